@@ -2,18 +2,30 @@
 //!
 //! Targets are spread over 64 buckets of one fact each, so a change resends only one bucket. With 1,250 targets a
 //! bucket has about 350 bytes. Weights and failure reasons have separate buckets, because most targets have neither.
+//!
+//! [`Encoder`] and [`Decoder`] are incremental: a changed result causes no other result to be formatted or parsed.
 
 use derive_more::Display;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 const STATE_PREFIX: &str = "seen/";
 const WEIGHT_PREFIX: &str = "weight/";
 const REASON_PREFIX: &str = "why/";
 /// The number of leading bits of a [`TargetId`] that select its bucket.
 const BUCKET_BITS: u32 = 6;
+/// A target is written as this many hexadecimal digits.
+const TARGET_BYTES: usize = 16;
+/// A bucket of states is a sorted list of targets, each followed by `u` or `d`.
+const STATE_BYTES: usize = TARGET_BYTES + 1;
 const MAX_REASON_BYTES: usize = 100;
 /// Limits a bucket of reasons, because a fact must fit into one gossip message.
 const MAX_BUCKET_BYTES: usize = 8 * 1024;
+
+/// The gossip keys and values of one node.
+pub type Facts = BTreeMap<String, String>;
 
 /// Identifies an address and a check. Nodes with the same configuration derive the same ID.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -83,82 +95,216 @@ impl TargetId {
     }
 }
 
-/// Encodes observations as facts. Empty buckets are omitted.
-pub fn encode(observations: &BTreeMap<TargetId, Observation>) -> BTreeMap<String, String> {
-    let mut facts: BTreeMap<String, String> = BTreeMap::new();
-    for (target, Observation { state, weight }) in observations {
-        let fact = facts.entry(bucket_key(STATE_PREFIX, *target)).or_default();
-        fact.push_str(&target.to_string());
-        fact.push(match state {
-            TargetState::Up => 'u',
-            TargetState::Down => 'd',
-        });
-        if *state == TargetState::Up && *weight != ObservedWeight::default() {
-            let ObservedWeight { adjustment, percent } = weight;
-            let fact = facts.entry(bucket_key(WEIGHT_PREFIX, *target)).or_default();
-            fact.push_str(&match adjustment {
-                WeightAdjustment::Configured => format!("{target}%{percent};"),
-                WeightAdjustment::Absolute(weight) => format!("{target}={weight}%{percent};"),
-                WeightAdjustment::Relative(delta) => format!("{target}{delta:+}%{percent};"),
-            });
-        }
+/// The leading bits of a [`TargetId`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Bucket(u64);
+
+impl Bucket {
+    fn of(target: TargetId) -> Self {
+        Self(target.0 >> (u64::BITS - BUCKET_BITS))
     }
-    facts
+
+    fn key(self, prefix: &str) -> String {
+        format!("{prefix}{:02x}", self.0)
+    }
+
+    fn targets(self) -> RangeInclusive<TargetId> {
+        let first = self.0 << (u64::BITS - BUCKET_BITS);
+        TargetId(first)..=TargetId(first | (u64::MAX >> BUCKET_BITS))
+    }
 }
 
-/// Decodes a director's observations. Malformed entries are skipped, because a later version may have written them.
-pub fn decode(facts: &BTreeMap<String, String>) -> BTreeMap<TargetId, Observation> {
-    let entries = buckets(STATE_PREFIX, facts).flat_map(|fact| fact.as_bytes().chunks_exact(17));
-    let entry = |entry: &[u8]| {
-        let target = parse_target(str::from_utf8(&entry[..16]).ok()?)?;
-        let state = match entry[16] {
-            b'u' => TargetState::Up,
-            b'd' => TargetState::Down,
-            _ => return None,
+/// Keeps this director's results, and yields the facts that have changed.
+#[derive(Debug, Default)]
+pub struct Encoder {
+    /// In their encoded form, because every target has a state.
+    states: BTreeMap<Bucket, String>,
+    weights: BTreeMap<TargetId, ObservedWeight>,
+    reasons: BTreeMap<TargetId, String>,
+    changed_states: BTreeSet<Bucket>,
+    changed_weights: BTreeSet<Bucket>,
+    changed_reasons: BTreeSet<Bucket>,
+}
+
+impl Encoder {
+    /// Sets or withdraws the observation of `target`, and the reason why it is down.
+    ///
+    /// A long reason is truncated, and a full bucket omits further ones.
+    pub fn set(&mut self, target: TargetId, observation: Option<Observation>, reason: Option<&str>) {
+        let bucket = Bucket::of(target);
+        if self.set_state(target, observation.map(|observation| observation.state)) {
+            self.changed_states.insert(bucket);
+        }
+        let weight = observation.filter(|observation| observation.state == TargetState::Up).map(|up| up.weight);
+        if set_entry(&mut self.weights, target, weight.filter(|weight| *weight != ObservedWeight::default())) {
+            self.changed_weights.insert(bucket);
+        }
+        let line = reason.map(|text| text[..text.floor_char_boundary(MAX_REASON_BYTES)].replace(char::is_control, " "));
+        if set_entry(&mut self.reasons, target, line) {
+            self.changed_reasons.insert(bucket);
+        }
+    }
+
+    /// Returns the facts that were changed since the last call. `None` deletes the key of an empty bucket.
+    pub fn take_changes(&mut self) -> Vec<(String, Option<String>)> {
+        let mut facts = Vec::new();
+        let mut add = |key, fact: String| facts.push((key, Some(fact).filter(|fact| !fact.is_empty())));
+        for bucket in mem::take(&mut self.changed_states) {
+            add(bucket.key(STATE_PREFIX), self.states.get(&bucket).cloned().unwrap_or_default());
+        }
+        for bucket in mem::take(&mut self.changed_weights) {
+            add(bucket.key(WEIGHT_PREFIX), self.weights.range(bucket.targets()).map(format_weight).collect());
+        }
+        for bucket in mem::take(&mut self.changed_reasons) {
+            let mut fact = String::new();
+            for (target, reason) in self.reasons.range(bucket.targets()) {
+                if fact.len() + reason.len() < MAX_BUCKET_BYTES {
+                    fact += &format!("{target}{reason}\n");
+                }
+            }
+            add(bucket.key(REASON_PREFIX), fact);
+        }
+        facts
+    }
+
+    /// Returns whether the state has changed.
+    fn set_state(&mut self, target: TargetId, state: Option<TargetState>) -> bool {
+        let entry = match state {
+            Some(TargetState::Up) => format!("{target}u"),
+            Some(TargetState::Down) => format!("{target}d"),
+            None => String::new(),
         };
-        Some((target, state.into()))
-    };
-    let mut observations: BTreeMap<TargetId, Observation> = entries.filter_map(entry).collect();
-    for (id, weight) in buckets(WEIGHT_PREFIX, facts).flat_map(|fact| fact.split(';')).filter_map(parse_weight) {
+        let fact = self.states.entry(Bucket::of(target)).or_default();
+        let digits = target.to_string();
+        let range = match state_entries(fact).binary_search_by(|other| other[..TARGET_BYTES].cmp(digits.as_bytes())) {
+            Ok(index) => index * STATE_BYTES..(index + 1) * STATE_BYTES,
+            Err(index) => index * STATE_BYTES..index * STATE_BYTES,
+        };
+        let changed = fact[range.clone()] != entry;
+        fact.replace_range(range, &entry);
+        changed
+    }
+}
+
+/// Keeps the observations in another director's facts.
+///
+/// Malformed entries are skipped, because a later version may have written them.
+#[derive(Debug, Default)]
+pub struct Decoder {
+    facts: Arc<Facts>,
+    states: BTreeMap<TargetId, TargetState>,
+    weights: BTreeMap<TargetId, ObservedWeight>,
+}
+
+impl Decoder {
+    /// Switches to `facts`. Returns the targets whose observation has changed, each with its previous one.
+    pub fn update(&mut self, facts: Arc<Facts>) -> BTreeMap<TargetId, Option<Observation>> {
+        let (mut old_states, mut new_states) = (Vec::new(), Vec::new());
+        for (old, new) in changed_buckets(STATE_PREFIX, &self.facts, &facts) {
+            let (old, new) = trim_common_ends(state_entries(old), state_entries(new));
+            old_states.extend(old.iter().filter_map(parse_state));
+            new_states.extend(new.iter().filter_map(parse_state));
+        }
+        let (mut old_weights, mut new_weights) = (Vec::new(), Vec::new());
+        for (old, new) in changed_buckets(WEIGHT_PREFIX, &self.facts, &facts) {
+            old_weights.extend(old.split(';').filter_map(parse_weight));
+            new_weights.extend(new.split(';').filter_map(parse_weight));
+        }
+        let states = old_states.iter().chain(&new_states).map(|(target, _)| *target);
+        let weights = old_weights.iter().chain(&new_weights).map(|(target, _)| *target);
+        let mut previous: BTreeMap<_, _> = states.chain(weights).map(|target| (target, self.get(target))).collect();
+        replace_entries(&mut self.states, &old_states, new_states);
+        replace_entries(&mut self.weights, &old_weights, new_weights);
+        self.facts = facts;
+        previous.retain(|target, observation| *observation != self.get(*target));
+        previous
+    }
+
+    /// The director's observation of `target`.
+    pub fn get(&self, target: TargetId) -> Option<Observation> {
+        let state = *self.states.get(&target)?;
         // The state and the weight of a target can arrive in different rounds.
-        if let Some(observation) = observations.get_mut(&id).filter(|observation| observation.state == TargetState::Up)
-        {
-            observation.weight = weight;
-        }
+        let weight = self.weights.get(&target).filter(|_| state == TargetState::Up);
+        Some(Observation { state, weight: weight.copied().unwrap_or_default() })
     }
-    observations
-}
 
-/// Encodes the reasons why targets are down. Long reasons are truncated, and a full bucket drops further ones.
-pub fn encode_reasons<'a>(reasons: impl Iterator<Item = (TargetId, &'a str)>) -> BTreeMap<String, String> {
-    let mut facts: BTreeMap<String, String> = BTreeMap::new();
-    for (target, reason) in reasons {
-        let fact = facts.entry(bucket_key(REASON_PREFIX, target)).or_default();
-        let end = reason.floor_char_boundary(MAX_REASON_BYTES);
-        if fact.len() + end < MAX_BUCKET_BYTES {
-            let line = reason[..end].replace(|c: char| c.is_control(), " ");
-            *fact += &format!("{target}{line}\n");
-        }
+    /// All observations, ordered by target.
+    pub fn observations(&self) -> impl Iterator<Item = (TargetId, Observation)> {
+        self.states.keys().filter_map(|target| Some((*target, self.get(*target)?)))
     }
-    facts
+
+    /// The reason why `target` is down. This searches a bucket of up to 8 KiB.
+    pub fn reason(&self, target: TargetId) -> Option<&str> {
+        let digits = target.to_string();
+        self.facts.get(&Bucket::of(target).key(REASON_PREFIX))?.lines().find_map(|line| line.strip_prefix(&digits))
+    }
 }
 
-/// Decodes the facts written by [`encode_reasons`].
-pub fn decode_reasons(facts: &BTreeMap<String, String>) -> BTreeMap<TargetId, &str> {
-    let lines = buckets(REASON_PREFIX, facts).flat_map(str::lines);
-    lines
-        .filter_map(|line| line.split_at_checked(16))
-        .filter_map(|(id, reason)| Some((parse_target(id)?, reason)))
-        .collect()
+/// Encodes a complete set of observations. Empty buckets are omitted.
+pub fn encode(observations: &BTreeMap<TargetId, Observation>) -> Facts {
+    let mut encoder = Encoder::default();
+    observations.iter().for_each(|(target, observation)| encoder.set(*target, Some(*observation), None));
+    encoder.take_changes().into_iter().filter_map(|(key, fact)| Some((key, fact?))).collect()
 }
 
-fn bucket_key(prefix: &str, target: TargetId) -> String {
-    format!("{prefix}{:02x}", target.0 >> (u64::BITS - BUCKET_BITS))
+/// Decodes all observations in a director's facts.
+pub fn decode(facts: &Facts) -> BTreeMap<TargetId, Observation> {
+    let mut decoder = Decoder::default();
+    decoder.update(Arc::new(facts.clone()));
+    decoder.observations().collect()
 }
 
-fn buckets<'a>(prefix: &'static str, facts: &'a BTreeMap<String, String>) -> impl Iterator<Item = &'a str> {
-    let buckets = facts.range(prefix.to_owned()..).take_while(move |(key, _)| key.starts_with(prefix));
-    buckets.map(|(_, fact)| fact.as_str())
+/// Inserts or removes an entry. Returns whether the map has changed.
+fn set_entry<T: PartialEq>(map: &mut BTreeMap<TargetId, T>, target: TargetId, value: Option<T>) -> bool {
+    let previous = match value {
+        Some(value) => map.insert(target, value),
+        None => map.remove(&target),
+    };
+    previous.as_ref() != map.get(&target)
+}
+
+fn replace_entries<T>(map: &mut BTreeMap<TargetId, T>, old: &[(TargetId, T)], new: Vec<(TargetId, T)>) {
+    for (target, _) in old {
+        map.remove(target);
+    }
+    map.extend(new);
+}
+
+/// Returns the old and the new text of each bucket that differs. A missing bucket is empty.
+fn changed_buckets<'a>(prefix: &str, old: &'a Facts, new: &'a Facts) -> Vec<(&'a str, &'a str)> {
+    let buckets = |facts: &'a Facts| facts.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
+    let current = buckets(new).map(|(key, fact)| (old.get(key).map_or("", String::as_str), fact.as_str()));
+    let deleted = buckets(old).filter(|(key, _)| !new.contains_key(*key)).map(|(_, fact)| (fact.as_str(), ""));
+    current.chain(deleted).filter(|(old, new)| old != new).collect()
+}
+
+/// Removes the elements with which both slices begin, and those with which both end.
+fn trim_common_ends<'a, T: PartialEq>(old: &'a [T], new: &'a [T]) -> (&'a [T], &'a [T]) {
+    let start = old.iter().zip(new).take_while(|(old, new)| old == new).count();
+    let (old, new) = (&old[start..], &new[start..]);
+    let end = old.iter().rev().zip(new.iter().rev()).take_while(|(old, new)| old == new).count();
+    (&old[..old.len() - end], &new[..new.len() - end])
+}
+
+fn state_entries(fact: &str) -> &[[u8; STATE_BYTES]] {
+    fact.as_bytes().as_chunks().0
+}
+
+fn parse_state([digits @ .., state]: &[u8; STATE_BYTES]) -> Option<(TargetId, TargetState)> {
+    let state = match state {
+        b'u' => TargetState::Up,
+        b'd' => TargetState::Down,
+        _ => return None,
+    };
+    Some((parse_target(str::from_utf8(digits).ok()?)?, state))
+}
+
+fn format_weight((target, ObservedWeight { adjustment, percent }): (&TargetId, &ObservedWeight)) -> String {
+    match adjustment {
+        WeightAdjustment::Configured => format!("{target}%{percent};"),
+        WeightAdjustment::Absolute(weight) => format!("{target}={weight}%{percent};"),
+        WeightAdjustment::Relative(delta) => format!("{target}{delta:+}%{percent};"),
+    }
 }
 
 fn parse_target(digits: &str) -> Option<TargetId> {
@@ -167,7 +313,7 @@ fn parse_target(digits: &str) -> Option<TargetId> {
 
 /// Parses `TARGET[=N|+N|-N]%PERCENT`.
 fn parse_weight(entry: &str) -> Option<(TargetId, ObservedWeight)> {
-    let (id, rest) = entry.split_at_checked(16)?;
+    let (id, rest) = entry.split_at_checked(TARGET_BYTES)?;
     let (adjustment, percent) = rest.split_once('%')?;
     let adjustment = match adjustment.as_bytes() {
         [] => WeightAdjustment::Configured,
@@ -185,6 +331,69 @@ mod tests {
 
     fn healthy_targets() -> BTreeMap<TargetId, Observation> {
         (0..1_250).map(|n| (TargetId::from_description(&format!("10.0.0.1:{n} tcp")), TargetState::Up.into())).collect()
+    }
+
+    fn publish(encoder: &mut Encoder, facts: &mut Facts) {
+        for (key, fact) in encoder.take_changes() {
+            match fact {
+                Some(fact) => facts.insert(key, fact),
+                None => facts.remove(&key),
+            };
+        }
+    }
+
+    fn decode_reasons(facts: Facts, targets: std::ops::Range<u64>) -> BTreeMap<TargetId, String> {
+        let mut decoder = Decoder::default();
+        decoder.update(Arc::new(facts));
+        targets.map(TargetId).filter_map(|target| Some((target, decoder.reason(target)?.to_owned()))).collect()
+    }
+
+    fn up(adjustment: WeightAdjustment, percent: u8) -> Option<Observation> {
+        Some(Observation { state: TargetState::Up, weight: ObservedWeight { adjustment, percent } })
+    }
+
+    /// A change to these expected values stops the sharing of results with earlier versions.
+    #[test]
+    fn facts_match_golden_values() {
+        let (mut encoder, mut facts) = (Encoder::default(), Facts::new());
+        encoder.set(TargetId(u64::MAX), Some(TargetState::Down.into()), Some("refused"));
+        encoder.set(TargetId(0xB), up(WeightAdjustment::Relative(7), 100), None);
+        encoder.set(TargetId(1), up(WeightAdjustment::Configured, 40), None);
+        encoder.set(TargetId(2), up(WeightAdjustment::Absolute(3), 100), None);
+        publish(&mut encoder, &mut facts);
+        let expected = [
+            ("seen/00", "0000000000000001u0000000000000002u000000000000000bu"),
+            ("seen/3f", "ffffffffffffffffd"),
+            ("weight/00", "0000000000000001%40;0000000000000002=3%100;000000000000000b+7%100;"),
+            ("why/3f", "ffffffffffffffffrefused\n"),
+        ];
+        assert_eq!(facts, expected.map(|(key, fact)| (key.to_owned(), fact.to_owned())).into());
+    }
+
+    #[test]
+    fn incremental_updates_equal_a_complete_encoding() {
+        let choices =
+            [None, Some(TargetState::Down.into()), Some(TargetState::Up.into()), up(WeightAdjustment::Absolute(3), 50)];
+        let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
+        let (mut facts, mut observations) = (Facts::new(), BTreeMap::new());
+        for round in 0..2_000 {
+            let before = observations.clone();
+            for change in 0..round % 5 {
+                let random = TargetId::from_description(&format!("{round} {change}")).0;
+                // Two buckets of eight targets each, and one that is often empty.
+                let number = (random >> 32) % 17;
+                let target = TargetId(((number / 8) << 62) | number);
+                let observation = choices[usize::try_from(random >> 62).unwrap()];
+                encoder.set(target, observation, None);
+                set_entry(&mut observations, target, observation);
+            }
+            publish(&mut encoder, &mut facts);
+            assert_eq!(facts, encode(&observations));
+            let changed = before.keys().chain(observations.keys()).filter(|id| before.get(id) != observations.get(id));
+            let expected: BTreeMap<_, _> = changed.map(|id| (*id, before.get(id).copied())).collect();
+            assert_eq!(decoder.update(Arc::new(facts.clone())), expected);
+            assert_eq!(decoder.observations().collect::<BTreeMap<_, _>>(), observations);
+        }
     }
 
     #[test]
@@ -240,19 +449,20 @@ mod tests {
             ),
             ("why/00", "short\n0000000000000001no\n\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}"),
         ];
-        let facts = facts.map(|(key, fact)| (key.to_owned(), fact.to_owned())).into();
+        let facts: Facts = facts.map(|(key, fact)| (key.to_owned(), fact.to_owned())).into();
         let expected = BTreeMap::from([(TargetId(1), TargetState::Down.into()), (TargetId(3), TargetState::Up.into())]);
         assert_eq!(decode(&facts), expected);
-        assert_eq!(decode_reasons(&facts), BTreeMap::from([(TargetId(1), "no")]));
+        assert_eq!(decode_reasons(facts, 0..10), BTreeMap::from([(TargetId(1), "no".to_owned())]));
     }
 
     #[test]
     fn reasons_are_single_lines_of_bounded_size() {
         let long = "\u{fc}".repeat(80);
-        let ids = || (0..1_000).map(TargetId);
-        let facts = encode_reasons(ids().map(|id| (id, if id.0 == 0 { "a\nb" } else { long.as_str() })));
-        let decoded = decode_reasons(&facts);
-        assert_eq!((decoded[&TargetId(0)], decoded[&TargetId(1)]), ("a b", "\u{fc}".repeat(50).as_str()));
+        let (mut encoder, mut facts) = (Encoder::default(), Facts::new());
+        (0..1_000).for_each(|n| encoder.set(TargetId(n), None, Some(if n == 0 { "a\nb" } else { &long })));
+        publish(&mut encoder, &mut facts);
+        let decoded = decode_reasons(facts.clone(), 0..1_000);
+        assert_eq!((&*decoded[&TargetId(0)], &*decoded[&TargetId(1)]), ("a b", "\u{fc}".repeat(50).as_str()));
         assert!(
             facts["why/00"].len() <= MAX_BUCKET_BYTES + MAX_REASON_BYTES && decoded.len() > 50,
             "{}",

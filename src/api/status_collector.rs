@@ -154,7 +154,7 @@ impl StatusCollector {
     /// A witness runs no checks, so it lists the services in their initial state.
     fn idle_monitor(&self) -> HealthMonitor {
         let config = self.config.borrow().clone();
-        HealthMonitor::new(LeaseInstant::now(), self.identity.record.id, config.health, &config.services)
+        HealthMonitor::new(LeaseInstant::now(), self.identity.record.id, config)
     }
 
     fn node_names(&self) -> NodeNames {

@@ -3,38 +3,47 @@
 use super::target::{CheckReport, CheckResult};
 use crate::config::{Check, LossPolicy, SlowPolicy};
 use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The local state of one target. Times are relative to the start of the monitor.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct CheckState {
-    interval: Duration,
-    retry_interval: Duration,
-    fall: u8,
-    rise: u8,
+    check: Arc<Check>,
     state: Option<TargetState>,
     /// The number of consecutive results that differ from `state`.
     streak: u8,
     probe_started: Option<Duration>,
     next_probe: Duration,
-    last_error: Option<String>,
-    down_reason: Option<String>,
+    last_error: Option<Box<str>>,
+    down_reason: Option<Box<str>>,
     adjustment: WeightAdjustment,
     response_time: Option<Duration>,
-    slow: Option<SlowPolicy>,
     is_slow: bool,
     /// The number of consecutive successes whose speed differs from `is_slow`.
     slow_streak: u8,
-    loss: Option<LossPolicy>,
     /// Recent results, with the latest in the lowest bit. A set bit is a failure.
     history: u128,
     result_count: u8,
 }
 
 impl CheckState {
-    pub(super) fn new(check: &Check, first_probe: Duration) -> Self {
-        let Check { interval, retry_interval, fall, rise, slow, loss, .. } = *check;
-        Self { interval, retry_interval, fall, rise, slow, loss, next_probe: first_probe, ..Self::default() }
+    pub(super) fn new(check: Arc<Check>, first_probe: Duration) -> Self {
+        Self {
+            check,
+            state: None,
+            streak: 0,
+            probe_started: None,
+            next_probe: first_probe,
+            last_error: None,
+            down_reason: None,
+            adjustment: WeightAdjustment::Configured,
+            response_time: None,
+            is_slow: false,
+            slow_streak: 0,
+            history: 0,
+            result_count: 0,
+        }
     }
 
     /// `None` until the first success, `fall` consecutive failures, or excessive loss.
@@ -44,7 +53,7 @@ impl CheckState {
 
     /// Returns the number of failures and the window size if the loss limit is exceeded.
     fn excessive_loss(&self) -> Option<(u32, u8)> {
-        let LossPolicy { window, max_failures } = self.loss?;
+        let LossPolicy { window, max_failures } = self.check.loss?;
         let failures = (self.history & !(u128::MAX << window)).count_ones();
         (self.result_count >= window && failures > u32::from(max_failures)).then_some((failures, window))
     }
@@ -66,7 +75,7 @@ impl CheckState {
 
     /// The adjustment from the latest success, and the reduction for slow responses.
     pub(super) fn weight(&self) -> ObservedWeight {
-        let percent = self.slow.filter(|_| self.is_slow).map_or(100, |slow| slow.weight_percent);
+        let percent = self.check.slow.filter(|_| self.is_slow).map_or(100, |slow| slow.weight_percent);
         ObservedWeight { adjustment: self.adjustment, percent }
     }
 
@@ -90,10 +99,10 @@ impl CheckState {
         self.probe_started = Some(now);
     }
 
-    /// Records a result. Returns true if the state or the weight changed, or if the very first probe was skipped.
+    /// Records a result. Returns whether the state, the weight or [`Self::was_always_skipped`] has changed.
     pub(super) fn record(&mut self, now: Duration, report: CheckReport) -> bool {
-        let (state, weight) = (self.state(), self.weight());
-        let slow = self.slow.filter(|slow| report.elapsed > slow.threshold);
+        let (state, weight, always_skipped) = (self.state(), self.weight(), self.was_always_skipped());
+        let slow = self.check.slow.filter(|slow| report.elapsed > slow.threshold);
         let result = match (report.result, slow) {
             (CheckResult::Up(_), Some(SlowPolicy { threshold, weight_percent: 0 })) => {
                 let (elapsed, limit) = (report.elapsed.as_millis(), threshold.as_millis());
@@ -108,38 +117,37 @@ impl CheckState {
         let (observed, required) = match result {
             CheckResult::Up(adjustment) => {
                 (self.last_error, self.adjustment, self.response_time) = (None, adjustment, Some(report.elapsed));
-                (TargetState::Up, if self.state.is_none() { 1 } else { self.rise })
+                (TargetState::Up, if self.state.is_none() { 1 } else { self.check.rise })
             }
             CheckResult::Down(error) => {
-                self.last_error = Some(error);
-                (TargetState::Down, self.fall)
+                self.last_error = Some(error.into());
+                (TargetState::Down, self.check.fall)
             }
             CheckResult::Skipped(error) => {
-                let first_attempt = self.result_count == 0 && self.last_error.is_none();
-                self.last_error = Some(error);
-                self.schedule_next(now, self.interval);
-                return first_attempt;
+                self.last_error = Some(error.into());
+                self.schedule_next(now, self.check.interval);
+                return always_skipped != self.was_always_skipped();
             }
         };
         self.history = self.history << 1 | u128::from(observed == TargetState::Down);
         self.result_count = self.result_count.saturating_add(1);
         if let Some((failures, window)) = self.excessive_loss().filter(|_| observed == TargetState::Up) {
-            self.last_error = Some(format!("{failures} of the last {window} probes failed"));
+            self.last_error = Some(format!("{failures} of the last {window} probes failed").into());
         }
         self.streak = if self.state == Some(observed) { 0 } else { self.streak + 1 };
         if self.streak >= required {
             (self.state, self.streak) = (Some(observed), 0);
         }
-        self.schedule_next(now, if self.streak > 0 { self.retry_interval } else { self.interval });
+        self.schedule_next(now, if self.streak > 0 { self.check.retry_interval } else { self.check.interval });
         if state != self.state() {
             self.down_reason.clone_from(&self.last_error);
         }
-        state != self.state() || weight != self.weight()
+        state != self.state() || weight != self.weight() || always_skipped
     }
 
     fn record_speed(&mut self, is_slow: bool) {
         self.slow_streak = if is_slow == self.is_slow { 0 } else { self.slow_streak + 1 };
-        if self.slow_streak >= if is_slow { self.fall } else { self.rise } {
+        if self.slow_streak >= if is_slow { self.check.fall } else { self.check.rise } {
             (self.is_slow, self.slow_streak) = (is_slow, 0);
         }
     }
@@ -160,10 +168,13 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    fn check() -> CheckState {
+    fn settings() -> Check {
         let slow = Some(SlowPolicy { threshold: ms(800), weight_percent: 0 });
-        let check = Check { interval: ms(2_000), retry_interval: ms(500), slow, ..fixtures::check(Probe::Tcp) };
-        CheckState::new(&check, ms(0))
+        Check { interval: ms(2_000), retry_interval: ms(500), slow, ..fixtures::check(Probe::Tcp) }
+    }
+
+    fn check() -> CheckState {
+        CheckState::new(settings().into(), ms(0))
     }
 
     fn success() -> CheckReport {
@@ -218,7 +229,8 @@ mod tests {
 
     #[test]
     fn intermittent_loss_takes_target_down() {
-        let mut check = CheckState { loss: Some(LossPolicy { window: 6, max_failures: 2 }), ..check() };
+        let loss = Some(LossPolicy { window: 6, max_failures: 2 });
+        let mut check = CheckState::new(Check { loss, ..settings() }.into(), ms(0));
         assert_eq!(play(&mut check, "+-+-+-"), "uuuuud", "three of six");
         assert_eq!(check.last_error(), Some("refused"));
         assert_eq!(play(&mut check, "+"), "d", "still three of the last six");
@@ -242,7 +254,8 @@ mod tests {
 
     #[test]
     fn consecutive_slow_responses_reduce_weight() {
-        let mut check = CheckState { slow: Some(SlowPolicy { threshold: ms(800), weight_percent: 40 }), ..check() };
+        let slow = Some(SlowPolicy { threshold: ms(800), weight_percent: 40 });
+        let mut check = CheckState::new(Check { slow, ..settings() }.into(), ms(0));
         let mut response_time = |millis| {
             let changed = check.record(ms(0), CheckReport { elapsed: ms(millis), ..success() });
             (check.weight().percent, changed)

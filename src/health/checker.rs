@@ -68,12 +68,13 @@ impl HealthChecker {
     /// Starts the thread. Call this after [`Lvs::start`], so that resumed real servers keep their state.
     pub fn start(mut handles: HealthHandles) -> io::Result<Self> {
         let config = handles.config.borrow_and_update().clone();
-        let mut monitor = HealthMonitor::new(LeaseInstant::now(), handles.node, config.health, &config.services);
+        let mut monitor = HealthMonitor::new(LeaseInstant::now(), handles.node, config.clone());
         monitor.resume(&handles.lvs.take_resumed_services());
         let (monitor, lvs) = (Arc::new(Mutex::new(monitor)), handles.lvs.clone());
         let (shutdown, shutdown_rx) = mpsc::channel(1);
         let durations = Arc::new(Mutex::default());
-        let driver = Driver { handles, monitor: monitor.clone(), durations: durations.clone(), probes: JoinSet::new() };
+        let driver =
+            Driver { handles, config, monitor: monitor.clone(), durations: durations.clone(), probes: JoinSet::new() };
         thread::spawn("checks", move || driver.run(shutdown_rx))?;
         Ok(Self { monitor, durations, lvs, shutdown })
     }
@@ -106,6 +107,8 @@ impl HealthChecker {
 
 struct Driver {
     handles: HealthHandles,
+    /// The configuration that the monitor has.
+    config: Arc<Config>,
     monitor: Arc<Mutex<HealthMonitor>>,
     durations: Arc<Mutex<CheckDurations>>,
     probes: JoinSet<(TargetId, &'static str, CheckReport)>,
@@ -132,8 +135,8 @@ impl Driver {
                 }
                 Ok(()) = self.handles.view.changed() => self.apply_cluster_state().await,
                 Ok(()) = self.handles.config.changed() => {
-                    let config = self.handles.config.borrow_and_update().clone();
-                    self.dispatch(Event::Configure(config.health, config.services.clone())).await;
+                    self.config = self.handles.config.borrow_and_update().clone();
+                    self.dispatch(Event::Configure(self.config.clone())).await;
                     self.apply_cluster_state().await;
                 }
                 Ok(()) = self.handles.bfd.changed() => self.apply_bfd_state().await,
@@ -159,7 +162,7 @@ impl Driver {
     async fn apply_cluster_state(&mut self) {
         // A borrow of the view blocks Raft, so it must end before this thread waits for the monitor's lock.
         let state = self.handles.view.borrow_and_update().state.clone();
-        let config = self.handles.config.borrow().clone();
+        let config = self.config.clone();
         let groups = state.groups.keys().filter(|group| state.holder_node(group) == Some(self.handles.node));
         let held = groups.flat_map(|group| config.instances_of(group)).collect();
         self.dispatch(Event::Overrides(state.server_overrides.clone())).await;
@@ -186,7 +189,7 @@ impl Driver {
     /// Whether this director records the events of the services of `vip`. That is the holder, whose view of the real
     /// servers is in effect, or the first of an anycast VIP's holders, or else the first director that has a lease session.
     fn is_responsible_for(&self, vip: Option<&str>) -> bool {
-        let (state, config) = (self.handles.view.borrow().state.clone(), self.handles.config.borrow().clone());
+        let (state, config) = (self.handles.view.borrow().state.clone(), &self.config);
         let holder = vip
             .and_then(|vip| anycast_holders(&state, vip).into_iter().min().or(state.holder_node(config.group_of(vip))));
         let first = || state.sessions.values().map(|session| session.node).min();
@@ -209,6 +212,7 @@ impl Driver {
                 }
                 Action::Changed(_) => {}
                 Action::SetServices(services) => self.handles.lvs.set_services(services),
+                Action::UpdateServices(services) => self.handles.lvs.update_services(services),
                 Action::ServicesReady(instance) => (self.handles.on_services_ready)(instance),
                 Action::PathDegraded(instance, degraded) => {
                     if degraded {

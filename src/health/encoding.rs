@@ -93,7 +93,7 @@ mod tests {
             slow: None,
             loss: None,
         };
-        let plain = Target { address: "10.0.0.1:80".parse().unwrap(), check: check.clone() };
+        let plain = Target { address: "10.0.0.1:80".parse().unwrap(), check: check.clone().into() };
         assert_eq!(
             encode_target(plain.address, &plain.check, 0),
             r#"["10.0.0.1:80",["tcp"],[null,null,null],[[2,0],[0,500000000],[1,0]],[3,2],null,null,0]"#
@@ -112,8 +112,10 @@ mod tests {
             Some(SlowPolicy { threshold: ms(800), weight_percent: 40 }),
             Some(LossPolicy { window: 10, max_failures: 4 }),
         );
-        let full =
-            Target { address: "[2001:db8::1]:443".parse().unwrap(), check: Check { connect, slow, loss, ..check } };
+        let full = Target {
+            address: "[2001:db8::1]:443".parse().unwrap(),
+            check: Check { connect, slow, loss, ..check }.into(),
+        };
         assert_eq!(full.id(1).0, 0x91D8_47B6_022E_0960);
     }
 

@@ -1,8 +1,11 @@
 //! Configuration values for tests.
 
-use crate::config::{Check, ConnectOptions, Probe, RealServerConfig, ServiceConfig};
+use crate::config::{Check, Config, ConnectOptions, Probe, RealServerConfig, ServiceConfig};
 use crate::model::ipvs::{Protocol, ServiceKey};
+use crate::testing::resolve_config;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A check with `fall = 3` and `rise = 2`, whose intervals and timeout are one second.
@@ -23,4 +26,9 @@ pub(super) fn service(servers: u8) -> ServiceConfig {
         quorum: 1,
         ..ServiceConfig::default()
     }
+}
+
+/// A configuration that has only these services.
+pub(super) fn config(services: &BTreeMap<String, ServiceConfig>) -> Arc<Config> {
+    Arc::new(Config { services: services.clone(), ..Arc::unwrap_or_clone(resolve_config("")) })
 }

@@ -8,6 +8,7 @@
 //!
 //! [`HealthMonitor`] is the sans-I/O state machine, and [`HealthChecker`] runs it on a thread.
 
+mod catalog;
 mod check_state;
 mod checker;
 mod encoding;

@@ -1,22 +1,25 @@
 //! The state machine that schedules checks, shares their results and derives the desired IPVS services.
+//!
+//! An evaluation visits only the targets that were marked as changed and the services that use them, so its cost does
+//! not depend on the number of other services.
 
+use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetIndex};
 use super::check_state::CheckState;
-use super::peers::{Facts, FailureReasons, HEARTBEAT_INTERVAL, HEARTBEAT_KEY, Peers};
+use super::peers::{HEARTBEAT_INTERVAL, HEARTBEAT_KEY, ObservationChange, Peers};
 use super::policy::{Evaluation, ServerInput, ServicePolicy};
 use super::status::{
     NodeNames, ObservationStatus, ServerQuery, ServerState, ServerStatus, ServicePage, ServiceStatus, describe_override,
 };
 use super::target::{CheckReport, CheckResult, Target};
 use super::verdict::{Tally, Verdict, combine_states, combine_weights};
-use crate::config::{HealthConfig, Probe, RealServerConfig, ServiceConfig};
+use crate::config::{Config, Probe, ServiceConfig};
 use crate::model::InstanceName;
 use crate::model::ipvs::{DesiredServices, Table, TableStats};
 use crate::notify::ServiceChange;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::assignment::observers;
-use hamesh_gossip::observation::{self, Observation, ObservedWeight, TargetId, TargetState};
+use hamesh_gossip::observation::{Encoder, Facts, Observation, ObservedWeight, TargetId, TargetState};
 use hamesh_raft::command::{NodeId, RealServerOverride};
-use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::SocketAddr;
@@ -42,7 +45,7 @@ pub enum Event {
     /// The gossip facts of all live nodes.
     Gossip(BTreeMap<NodeId, Arc<Facts>>),
     /// A new configuration. Servers and checks that remain keep their state.
-    Configure(HealthConfig, BTreeMap<String, ServiceConfig>),
+    Configure(Arc<Config>),
     /// The VRRP instances whose VIPs this node holds.
     HeldInstances(BTreeSet<InstanceName>),
     /// The anycast instances that this node takes part in, each with the directors that announce it.
@@ -63,11 +66,13 @@ pub enum Event {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Probe the target, then send [`Event::CheckCompleted`].
-    RunCheck(TargetId, Arc<Target>),
+    RunCheck(TargetId, Target),
     /// Set a gossip key, or delete it if the value is `None`.
     Publish(String, Option<String>),
-    /// Pass the desired services to the IPVS reconciler.
-    SetServices(Arc<DesiredServices>),
+    /// Pass all desired services to the IPVS reconciler. Sent once per configuration.
+    SetServices(DesiredServices),
+    /// Pass the desired services that have changed to the IPVS reconciler.
+    UpdateServices(DesiredServices),
     /// Report that a real server or a service's quorum went up or down.
     Notify(ServiceChange),
     /// The state in effect on this director has changed.
@@ -94,66 +99,64 @@ pub struct HealthChange {
 }
 
 /// The health state of all services on one director.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct HealthMonitor {
     /// All other times are relative to this instant.
     started: LeaseInstant,
     node: NodeId,
-    config: HealthConfig,
-    services: BTreeMap<String, ServiceEntry>,
-    targets: BTreeMap<TargetId, TargetEntry>,
+    catalog: Catalog,
+    /// By [`ServiceIndex`].
+    policies: Vec<ServicePolicy>,
+    /// By [`TargetIndex`]. Present while this director probes the target.
+    checks: Vec<Option<CheckState>>,
+    /// The observations in `peers`, by [`TargetIndex`].
+    tallies: Vec<Tally>,
     /// Upcoming probes. An entry is stale if it differs from the target's [`CheckState::next_probe`].
-    schedule: BTreeSet<(Duration, TargetId)>,
+    schedule: BTreeSet<(Duration, TargetIndex)>,
     peers: Peers,
     bfd_sessions: BTreeMap<String, CheckResult>,
     held: BTreeSet<InstanceName>,
     anycast: BTreeMap<InstanceName, BTreeSet<NodeId>>,
-    /// The anycast instances for which [`Action::ServicesReady`] was sent.
-    ready: BTreeSet<InstanceName>,
-    overrides: Overrides,
-    /// The next slow-start step, drain timeout or confirmation of a degraded path.
+    /// The anycast instances for which [`Action::ServicesReady`] has yet to be sent.
+    unready: BTreeSet<InstanceName>,
+    overrides: BTreeMap<String, BTreeMap<SocketAddr, RealServerOverride>>,
+    changed: Changed,
+    /// The next slow-start step or drain timeout of each service that has one.
+    service_deadlines: BTreeMap<ServiceIndex, Duration>,
+    /// The earliest of `service_deadlines` and the confirmations of degraded paths.
     policy_deadline: Option<Duration>,
     needs_evaluation: bool,
     /// The earliest time of the next evaluation that is not urgent.
     next_evaluation: Duration,
     /// The time of the latest event, if it caused an evaluation.
     evaluation_started: Option<Duration>,
-    assignment: Option<Assignment>,
     heartbeat: u64,
     next_heartbeat: Duration,
-    published: Facts,
-    desired: Option<Arc<DesiredServices>>,
-    /// The instances whose targets fail only here, and from when that counts as a degraded path.
+    published_heartbeat: Option<u64>,
+    published_results: Encoder,
+    /// `None` until the current configuration has been evaluated.
+    desired: Option<DesiredServices>,
+    /// The targets that fail only on this director, for each instance that has any.
+    local_failures: BTreeMap<InstanceName, BTreeSet<TargetIndex>>,
+    /// The instances with too many local failures, and from when that counts as a degraded path.
     suspected_paths: BTreeMap<InstanceName, Duration>,
     degraded: BTreeSet<InstanceName>,
 }
 
-#[derive(Debug)]
-struct ServiceEntry {
-    service: ServiceConfig,
-    policy: ServicePolicy,
-    /// The targets of each server, in the order of `service.servers`.
-    targets: Vec<Vec<TargetId>>,
+/// The inputs that have changed since the latest evaluation.
+#[derive(Debug, Default)]
+struct Changed {
+    /// The directors, or the instances whose targets are all probed here.
+    assignment: bool,
+    targets: BTreeSet<TargetIndex>,
+    services: BTreeSet<ServiceIndex>,
 }
 
-#[derive(Debug)]
-struct TargetEntry {
-    target: Arc<Target>,
-    instances: BTreeSet<InstanceName>,
-    /// Whether all services that use the target have `ha_suspend` or are anycast services.
-    holder_only: bool,
-    /// Whether a standalone service uses the target. Every director forwards to it, and so tests its own path.
-    standalone: bool,
-    /// Present while this director probes the target.
-    check: Option<CheckState>,
-}
-
-/// The inputs that determine which targets this director probes.
-#[derive(Debug, PartialEq)]
-struct Assignment {
-    directors: BTreeSet<NodeId>,
-    /// All targets of these instances are probed here.
-    instances: BTreeSet<InstanceName>,
+impl Changed {
+    fn everything(catalog: &Catalog) -> Self {
+        let (targets, services) = (0..catalog.targets().len(), 0..catalog.service_count());
+        Self { assignment: true, targets: targets.collect(), services: services.collect() }
+    }
 }
 
 /// One director's results for the targets of one server.
@@ -172,22 +175,44 @@ impl DirectorResults<'_> {
 
 impl HealthMonitor {
     /// Creates the monitor of `node`. Checks start with the first event.
-    pub fn new(
-        now: LeaseInstant,
-        node: NodeId,
-        config: HealthConfig,
-        services: &BTreeMap<String, ServiceConfig>,
-    ) -> Self {
-        let mut monitor = Self { started: now, node, needs_evaluation: true, ..Self::default() };
-        monitor.configure(config, services.clone());
-        monitor
+    pub fn new(now: LeaseInstant, node: NodeId, config: Arc<Config>) -> Self {
+        let catalog = Catalog::new(config);
+        Self {
+            started: now,
+            node,
+            policies: vec![ServicePolicy::default(); catalog.service_count()],
+            checks: vec![None; catalog.targets().len()],
+            tallies: vec![Tally::default(); catalog.targets().len()],
+            changed: Changed::everything(&catalog),
+            catalog,
+            schedule: BTreeSet::new(),
+            peers: Peers::default(),
+            bfd_sessions: BTreeMap::new(),
+            held: BTreeSet::new(),
+            anycast: BTreeMap::new(),
+            unready: BTreeSet::new(),
+            overrides: BTreeMap::new(),
+            service_deadlines: BTreeMap::new(),
+            policy_deadline: None,
+            needs_evaluation: true,
+            next_evaluation: Duration::ZERO,
+            evaluation_started: None,
+            heartbeat: 0,
+            next_heartbeat: Duration::ZERO,
+            published_heartbeat: None,
+            published_results: Encoder::default(),
+            desired: None,
+            local_failures: BTreeMap::new(),
+            suspected_paths: BTreeMap::new(),
+            degraded: BTreeSet::new(),
+        }
     }
 
-    /// Takes the initial server states from the IPVS table of the previous run.
+    /// Takes the initial server states from the IPVS table of the previous run. Call this before the first event.
     pub fn resume(&mut self, table: &Table) {
-        for ServiceEntry { service, policy, .. } in self.services.values_mut() {
-            if let Some(programmed) = service.listen.iter().find_map(|key| table.get(key)) {
-                policy.resume(service, programmed);
+        for (service, policy) in self.catalog.services().zip(&mut self.policies) {
+            if let Some(programmed) = service.config.listen.iter().find_map(|key| table.get(key)) {
+                policy.resume(service.config, programmed);
             }
         }
     }
@@ -197,42 +222,43 @@ impl HealthMonitor {
         let now = now.since(self.started);
         let mut actions = Vec::new();
         let urgent = matches!(event, Event::Configure(..) | Event::HeldInstances(_) | Event::Overrides(_));
-        self.needs_evaluation |= match event {
-            Event::Gossip(mut nodes) => {
-                nodes.remove(&self.node);
-                self.peers.update(now, nodes)
-            }
-            Event::Configure(config, services) => {
+        match event {
+            Event::Gossip(nodes) => self.update_peers(now, nodes),
+            Event::Configure(config) => {
                 // A monitor without services has had no ticks.
-                self.peers.expire(now);
-                actions.extend(self.configure(config, services).into_iter().map(Action::Notify));
-                true
+                self.expire_peers(now);
+                actions.extend(self.configure(config).into_iter().map(Action::Notify));
             }
-            Event::HeldInstances(held) => mem::replace(&mut self.held, held) != self.held,
-            Event::AnycastInstances(anycast) => mem::replace(&mut self.anycast, anycast) != self.anycast,
-            Event::Overrides(overrides) => mem::replace(&mut self.overrides, overrides) != self.overrides,
-            Event::CheckCompleted(id, report) => self.record_result(now, id, report),
+            Event::HeldInstances(held) => {
+                if mem::replace(&mut self.held, held) != self.held {
+                    self.mark_assignment();
+                }
+            }
+            Event::AnycastInstances(anycast) => self.update_anycast(anycast),
+            Event::Overrides(overrides) => self.update_overrides(overrides),
+            Event::CheckCompleted(id, report) => {
+                if let Some(target) = self.catalog.find_target(id) {
+                    self.record_result(now, target, report);
+                }
+            }
             Event::BfdSessions(sessions) => self.update_bfd(now, sessions),
-            Event::Tick => self.peers.expire(now) || self.policy_deadline.is_some_and(|deadline| now >= deadline),
+            Event::Tick => {
+                self.expire_peers(now);
+                self.needs_evaluation |= self.policy_deadline.is_some_and(|deadline| now >= deadline);
+            }
             Event::Stop => {
-                let omega = self.services.iter().filter(|(_, entry)| entry.service.omega);
-                let changes = omega.flat_map(|(name, entry)| entry.policy.service_removed(name, &entry.service));
+                let omega = self.catalog.services().zip(&self.policies).filter(|(service, _)| service.config.omega);
+                let changes = omega.flat_map(|(service, policy)| policy.service_removed(service.name, service.config));
                 return changes.map(Action::Notify).collect();
             }
-        };
+        }
         let may_evaluate = urgent || self.desired.is_none() || now >= self.next_evaluation;
         let evaluate = self.needs_evaluation && may_evaluate;
         self.evaluation_started = evaluate.then_some(now);
         if evaluate {
-            (self.needs_evaluation, self.next_evaluation) = (false, now + EVALUATION_INTERVAL);
-            self.assign_targets(now);
-            self.evaluate_services(now, &mut actions);
-            self.update_degraded_paths(now, &mut actions);
-            self.update_readiness(&mut actions);
+            self.evaluate(now, &mut actions);
         }
-        if evaluate || now >= self.next_heartbeat {
-            self.publish(now, &mut actions);
-        }
+        self.publish_heartbeat(now, &mut actions);
         self.start_due_checks(now, &mut actions);
         actions
     }
@@ -252,7 +278,7 @@ impl HealthMonitor {
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         let deadlines = [
             self.schedule.first().map(|(due, _)| *due),
-            (!self.services.is_empty()).then_some(self.next_heartbeat),
+            (self.catalog.service_count() > 0).then_some(self.next_heartbeat),
             self.policy_deadline.map(|deadline| deadline.max(self.next_evaluation)),
             self.needs_evaluation.then_some(self.next_evaluation),
         ];
@@ -262,124 +288,239 @@ impl HealthMonitor {
     /// Replaces the services, and returns the notifications for removed services and servers.
     ///
     /// A server whose check was modified keeps its state until the new check has a result.
-    fn configure(&mut self, config: HealthConfig, services: BTreeMap<String, ServiceConfig>) -> Vec<ServiceChange> {
-        let mut changes = Vec::new();
-        let (mut old_targets, mut old_services) = (mem::take(&mut self.targets), mem::take(&mut self.services));
-        let mut source_indices = BTreeMap::<TargetId, BTreeMap<_, usize>>::new();
-        for (name, service) in services {
-            let mut register = |target: Target| {
-                let indices = source_indices.entry(target.id(0)).or_default();
-                let (options, next_index) = (&target.check.connect, indices.len());
-                let id = target.id(*indices.entry((options.source, options.source_port)).or_insert(next_index));
-                let entry = self.targets.entry(id).or_insert_with(|| {
-                    let check = old_targets.remove(&id).and_then(|old| old.check);
-                    let (target, instances) = (Arc::new(target), BTreeSet::new());
-                    TargetEntry { target, instances, holder_only: true, standalone: false, check }
-                });
-                entry.instances.extend(service.vip.clone());
-                entry.standalone |= service.vip.is_none();
-                entry.holder_only &= service.ha_suspend || service.anycast;
-                id
-            };
-            let register_all = |server: &RealServerConfig| {
-                server.checks.iter().map(|check| register(Target::new(server.address, check))).collect()
-            };
-            let targets = service.servers.iter().map(register_all).collect();
-            let mut policy = old_services.remove(&name).map_or_else(ServicePolicy::default, |old| {
-                changes.extend(old.policy.servers_removed(&name, &old.service, &service.servers));
-                old.policy
-            });
-            policy.retain_servers(&service);
-            self.services.insert(name, ServiceEntry { service, policy, targets });
+    fn configure(&mut self, config: Arc<Config>) -> Vec<ServiceChange> {
+        let old = mem::replace(&mut self.catalog, Catalog::new(config));
+        let targets = self.catalog.targets();
+        let old_checks = mem::replace(&mut self.checks, vec![None; targets.len()]);
+        self.schedule.clear();
+        for (entry, check) in old.targets().iter().zip(old_checks) {
+            if let Some(index) = self.catalog.find_target(entry.id) {
+                self.schedule.extend(check.as_ref().and_then(CheckState::next_probe).map(|due| (due, index)));
+                self.checks[index] = check;
+            } else {
+                self.published_results.set(entry.id, None, None);
+            }
         }
-        (self.config, self.assignment) = (config, None);
+        self.tallies = targets.iter().map(|entry| self.peers.observations(entry.id).collect()).collect();
+
+        let (mut removed_servers, mut removed_services) = (Vec::new(), Vec::new());
+        let policies = vec![ServicePolicy::default(); self.catalog.service_count()];
+        for (old, mut policy) in old.services().zip(mem::replace(&mut self.policies, policies)) {
+            if let Some(new) = self.catalog.find_service(old.name) {
+                removed_servers.extend(policy.servers_removed(old.name, old.config, &new.config.servers));
+                policy.reconfigure(old.config, new.config);
+                self.policies[new.index] = policy;
+            } else {
+                removed_services.extend(policy.service_removed(old.name, old.config));
+            }
+        }
         // A reload can replace an instance, which then waits for its services again.
-        self.ready.clear();
-        changes.extend(old_services.iter().flat_map(|(name, old)| old.policy.service_removed(name, &old.service)));
-        changes
+        self.unready = self.anycast.keys().cloned().collect();
+        self.service_deadlines.clear();
+        self.local_failures.clear();
+        (self.desired, self.changed, self.needs_evaluation) = (None, Changed::everything(&self.catalog), true);
+        [removed_servers, removed_services].concat()
     }
 
-    /// Starts the checks that this director has become responsible for, and stops the others.
-    fn assign_targets(&mut self, now: Duration) {
+    fn mark_target(&mut self, target: TargetIndex) {
+        self.changed.targets.insert(target);
+        self.needs_evaluation = true;
+    }
+
+    fn mark_assignment(&mut self) {
+        (self.changed.assignment, self.needs_evaluation) = (true, true);
+    }
+
+    fn update_peers(&mut self, now: Duration, mut nodes: BTreeMap<NodeId, Arc<Facts>>) {
+        nodes.remove(&self.node);
+        let directors: Vec<NodeId> = self.peers.nodes().collect();
+        let changes = self.peers.update(now, nodes);
+        self.count_observations(changes);
+        if !self.peers.nodes().eq(directors) {
+            self.mark_assignment();
+        }
+    }
+
+    fn expire_peers(&mut self, now: Duration) {
+        let changes = self.peers.expire(now);
+        self.count_observations(changes);
+    }
+
+    fn count_observations(&mut self, changes: Vec<ObservationChange>) {
+        for ObservationChange { node, target, old, new } in changes {
+            let Some(target) = self.catalog.find_target(target) else { continue };
+            if let Some(observation) = old {
+                self.tallies[target].remove(node, observation);
+            }
+            if let Some(observation) = new {
+                self.tallies[target].add(node, observation);
+            }
+            self.mark_target(target);
+        }
+    }
+
+    fn update_anycast(&mut self, anycast: BTreeMap<InstanceName, BTreeSet<NodeId>>) {
+        let old = mem::replace(&mut self.anycast, anycast);
+        self.needs_evaluation |= old != self.anycast;
+        if !old.keys().eq(self.anycast.keys()) {
+            self.unready.retain(|instance| self.anycast.contains_key(instance));
+            self.unready.extend(self.anycast.keys().filter(|instance| !old.contains_key(*instance)).cloned());
+            self.changed = Changed::everything(&self.catalog);
+        }
+    }
+
+    fn update_overrides(&mut self, overrides: Overrides) {
+        let old = mem::take(&mut self.overrides);
+        for ((name, server), admin_override) in overrides {
+            self.overrides.entry(name).or_default().insert(server, admin_override);
+        }
+        let changed =
+            old.keys().chain(self.overrides.keys()).filter(|name| old.get(*name) != self.overrides.get(*name));
+        for service in changed.filter_map(|name| self.catalog.find_service(name)) {
+            self.changed.services.insert(service.index);
+            self.needs_evaluation = true;
+        }
+    }
+
+    /// Derives the actions that follow from the changed inputs.
+    fn evaluate(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        (self.needs_evaluation, self.next_evaluation) = (false, now + EVALUATION_INTERVAL);
+        let Changed { assignment, mut targets, mut services } = mem::take(&mut self.changed);
+        if assignment {
+            targets.extend(self.assign_targets(now));
+        }
+        for target in targets {
+            services.extend(self.catalog.services_of(target).map(|service| service.index));
+            self.encode_result(target);
+            self.update_local_failures(target);
+        }
+        services.extend(self.service_deadlines.iter().filter(|(_, due)| now >= **due).map(|(service, _)| *service));
+        self.evaluate_services(now, services, actions);
+        self.update_degraded_paths(now, actions);
+        self.update_readiness(actions);
+        actions.extend(self.published_results.take_changes().into_iter().map(|(key, fact)| Action::Publish(key, fact)));
+    }
+
+    /// Starts the checks that this director has become responsible for. Stops the others, and returns their targets.
+    fn assign_targets(&mut self, now: Duration) -> Vec<TargetIndex> {
         // A director that gave up a VIP because of a degraded path keeps probing its targets. Otherwise the path would
         // appear to have recovered, and the director would take the VIP back.
-        let instances = self.held.iter().chain(&self.degraded).chain(self.anycast.keys()).cloned().collect();
-        let assignment = Assignment { directors: self.peers.nodes().chain([self.node]).collect(), instances };
-        if self.assignment.as_ref() == Some(&assignment) {
-            return;
-        }
-        let mut started_as_holder = 0;
-        for (slot, (id, entry)) in (0..WARMUP_SLOTS).cycle().zip(&mut self.targets) {
-            let held = !entry.instances.is_disjoint(&assignment.instances);
-            let is_observer = || observers(*id, &assignment.directors, self.config.observers).contains(&self.node);
+        let instances = self.held.iter().chain(&self.degraded).chain(self.anycast.keys());
+        let held_targets: BTreeSet<_> = instances.flat_map(|instance| self.catalog.targets_of(instance)).collect();
+        let directors = self.peers.nodes().chain([self.node]).collect();
+        let (mut stopped, mut started_as_holder) = (Vec::new(), 0);
+        for (slot, (index, entry)) in (0..WARMUP_SLOTS).cycle().zip(self.catalog.targets_by_id()) {
+            let held = held_targets.contains(&index);
+            let is_observer =
+                || observers(entry.id, &directors, self.catalog.settings().observers).contains(&self.node);
             let assigned = held
                 || entry.standalone
                 || (!entry.holder_only && (entry.target.runs_on_every_director() || is_observer()));
             if !assigned {
-                entry.check = None;
-            } else if entry.check.is_none() {
+                stopped.extend(self.checks[index].take().map(|_| index));
+            } else if self.checks[index].is_none() {
                 let delay = match held {
                     true => HOLDER_BATCH_INTERVAL * (started_as_holder / HOLDER_BATCH_SIZE),
                     false => entry.target.check.warmup * slot / WARMUP_SLOTS,
                 };
                 started_as_holder += u32::from(held);
                 let first_probe = now + delay;
-                entry.check = Some(CheckState::new(&entry.target.check, first_probe));
-                self.schedule.insert((first_probe, *id));
+                self.checks[index] = Some(CheckState::new(entry.target.check.clone(), first_probe));
+                self.schedule.insert((first_probe, index));
             }
         }
-        self.assignment = Some(assignment);
+        stopped
     }
 
-    fn evaluate_services(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        let mut desired = DesiredServices::new();
-        let mut services = mem::take(&mut self.services);
-        self.policy_deadline = None;
-        let reasons = OnceCell::new();
-        for (name, ServiceEntry { service, policy, targets }) in &mut services {
-            let servers = service.servers.iter().zip(&*targets);
-            let inputs: Vec<_> =
-                servers.clone().map(|(server, ids)| self.server_input(name, service, server, ids)).collect();
-            let had_quorum = policy.has_quorum();
-            let Evaluation { table, changes, changed_servers, deadline } = policy.evaluate(now, name, service, &inputs);
-            actions.extend(changes.into_iter().map(Action::Notify));
-            let change = |server, up, reason| {
-                Action::Changed(HealthChange { service: name.clone(), vip: service.vip.clone(), server, up, reason })
-            };
-            for (server, ids) in servers.filter(|(server, _)| changed_servers.contains(&server.address)) {
-                let results = self.results_by_director(ids, reasons.get_or_init(|| self.peers.failure_reasons()));
-                let mut local_first = results.get(&self.node).into_iter().chain(results.values());
-                let reason = local_first.find_map(|results| results.reason).map(str::to_owned);
-                let is_down = policy.is_down(server);
-                actions.push(change(Some(server.address), !is_down, reason.filter(|_| is_down)));
+    fn encode_result(&mut self, target: TargetIndex) {
+        let entry = &self.catalog.targets()[target];
+        let check = self.checks[target].as_ref().filter(|_| !entry.target.is_local());
+        let (observation, reason) = (check.and_then(CheckState::observation), check.and_then(CheckState::down_reason));
+        self.published_results.set(entry.id, observation, reason);
+    }
+
+    fn update_local_failures(&mut self, target: TargetIndex) {
+        for instance in self.catalog.services_of(target).filter_map(|service| service.config.vip.as_ref()) {
+            if self.verdict(target, self.anycast.contains_key(instance)).fails_only_here {
+                self.local_failures.entry(instance.clone()).or_default().insert(target);
+            } else if let Some(failures) = self.local_failures.get_mut(instance) {
+                failures.remove(&target);
+                if failures.is_empty() {
+                    self.local_failures.remove(instance);
+                }
             }
-            actions.extend((policy.has_quorum() != had_quorum).then(|| change(None, !had_quorum, None)));
-            self.policy_deadline = self.policy_deadline.into_iter().chain(deadline).min();
-            desired.entry(service.group()).or_default().extend(table);
         }
-        self.services = services;
-        if self.desired.as_deref() != Some(&desired) {
-            actions.push(Action::SetServices(self.desired.insert(Arc::new(desired)).clone()));
+    }
+
+    fn evaluate_services(&mut self, now: Duration, services: BTreeSet<ServiceIndex>, actions: &mut Vec<Action>) {
+        let mut updates = DesiredServices::new();
+        for index in services {
+            let table = self.evaluate_service(now, index, actions);
+            let group = self.catalog.service(index).config.group();
+            let current = self.desired.as_ref().and_then(|desired| desired.get(&group));
+            if current.is_none_or(|current| table.iter().any(|(key, service)| current.get(key) != Some(service))) {
+                updates.entry(group).or_default().extend(table);
+            }
         }
+        self.policy_deadline = self.service_deadlines.values().copied().min();
+        match &mut self.desired {
+            None => actions.push(Action::SetServices(self.desired.insert(updates).clone())),
+            Some(_) if updates.is_empty() => {}
+            Some(desired) => {
+                for (group, table) in &updates {
+                    let services = table.iter().map(|(key, service)| (*key, service.clone()));
+                    desired.entry(group.clone()).or_default().extend(services);
+                }
+                actions.push(Action::UpdateServices(updates));
+            }
+        }
+    }
+
+    /// Reports the changes of a service and its servers, and returns its IPVS services.
+    fn evaluate_service(&mut self, now: Duration, index: ServiceIndex, actions: &mut Vec<Action>) -> Table {
+        let service @ ServiceEntry { name, config, .. } = self.catalog.service(index);
+        let inputs: Vec<_> = service.servers().map(|server| self.server_input(service, server)).collect();
+        let had_quorum = self.policies[index].has_quorum();
+        let Evaluation { table, changes, changed_servers, deadline } =
+            self.policies[index].evaluate(now, name, config, &inputs);
+        actions.extend(changes.into_iter().map(Action::Notify));
+        let change = |server, up, reason| {
+            Action::Changed(HealthChange { service: name.to_owned(), vip: config.vip.clone(), server, up, reason })
+        };
+        let policy = &self.policies[index];
+        for server in service.servers().filter(|server| changed_servers.contains(&server.index)) {
+            let is_down = policy.is_down(server.index);
+            let reason = is_down.then(|| self.failure_reason(server)).flatten();
+            actions.push(change(Some(server.config.address), !is_down, reason));
+        }
+        actions.extend((policy.has_quorum() != had_quorum).then(|| change(None, !had_quorum, None)));
+        match deadline {
+            Some(deadline) => self.service_deadlines.insert(index, deadline),
+            None => self.service_deadlines.remove(&index),
+        };
+        table
+    }
+
+    /// The error of this director, or else that of any other.
+    fn failure_reason(&self, server: ServerEntry<'_>) -> Option<String> {
+        let results = self.results_by_director(server);
+        let mut local_first = results.get(&self.node).into_iter().chain(results.values());
+        local_first.find_map(|results| results.reason).map(str::to_owned)
     }
 
     /// When a server fails, its first observer also sees it fail only locally, until the others have run their checks.
     /// A path therefore counts as degraded only after one more check interval, unless no server is left.
     fn update_degraded_paths(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        let mut counts = BTreeMap::<&InstanceName, (usize, usize, Duration)>::new();
-        for (id, entry) in &self.targets {
-            for instance in &entry.instances {
-                let (total, failing, interval) = counts.entry(instance).or_default();
-                *total += 1;
-                if self.verdict(*id, self.anycast.contains_key(instance)).fails_only_here {
-                    (*failing, *interval) = (*failing + 1, entry.target.check.interval.max(*interval));
-                }
+        let suspected = self.local_failures.iter().filter_map(|(instance, failing)| {
+            let total = self.catalog.targets_of(instance).len();
+            if failing.len() * 4 < total {
+                return None;
             }
-        }
-        counts.retain(|_, (total, failing, _)| *failing * 4 >= *total);
-        let suspected = counts.into_iter().map(|(instance, (total, failing, interval))| {
-            let due = self.suspected_paths.get(instance).copied().unwrap_or(now + interval + GOSSIP_ALLOWANCE);
-            (instance.clone(), if failing == total { due.min(now) } else { due })
+            let due = self.suspected_paths.get(instance).copied().unwrap_or_else(|| {
+                let intervals = failing.iter().map(|target| self.catalog.targets()[*target].target.check.interval);
+                now + intervals.max().unwrap_or_default() + GOSSIP_ALLOWANCE
+            });
+            Some((instance.clone(), if failing.len() == total { due.min(now) } else { due }))
         });
         self.suspected_paths = suspected.collect();
         let next_due = self.suspected_paths.values().copied().filter(|due| *due > now);
@@ -387,163 +528,149 @@ impl HealthMonitor {
         let confirmed = self.suspected_paths.iter().filter(|(_, due)| **due <= now);
         let degraded: BTreeSet<InstanceName> = confirmed.map(|(instance, _)| instance.clone()).collect();
         for instance in degraded.symmetric_difference(&self.degraded) {
-            // The target assignment depends on the degraded instances.
-            self.needs_evaluation = true;
             actions.push(Action::PathDegraded(instance.clone(), degraded.contains(instance)));
         }
-        self.degraded = degraded;
+        if mem::replace(&mut self.degraded, degraded) != self.degraded {
+            self.mark_assignment();
+        }
     }
 
     /// A director may announce an anycast VIP once it has the results of the directors that already do, and its own.
     /// Without its own results, it could attract traffic that it cannot forward.
     fn update_readiness(&mut self, actions: &mut Vec<Action>) {
         let has_result = |check: &CheckState| check.state().is_some() || check.was_always_skipped();
-        for (instance, announcers) in &self.anycast {
-            let has_peer_results = announcers.iter().all(|node| *node == self.node || self.peers.contains(*node));
-            let mut targets = self.targets.values().filter(|entry| entry.instances.contains(instance));
-            if !self.ready.contains(instance)
-                && targets.all(|entry| has_peer_results && entry.check.as_ref().is_some_and(has_result))
-            {
-                self.ready.insert(instance.clone());
-                actions.push(Action::ServicesReady(instance.clone()));
-            }
-        }
+        let is_ready = |instance: &InstanceName| {
+            let mut announcers = self.anycast.get(instance).into_iter().flatten();
+            let has_peer_results = announcers.all(|node| *node == self.node || self.peers.contains(*node));
+            let mut checks = self.catalog.targets_of(instance).iter().map(|target| self.checks[*target].as_ref());
+            checks.all(|check| has_peer_results && check.is_some_and(has_result))
+        };
+        actions.extend(self.unready.extract_if(.., is_ready).map(Action::ServicesReady));
     }
 
-    /// Gossips the keys that changed since the last call.
-    fn publish(&mut self, now: Duration, actions: &mut Vec<Action>) {
+    fn publish_heartbeat(&mut self, now: Duration, actions: &mut Vec<Action>) {
         if now >= self.next_heartbeat {
             self.heartbeat += 1;
             self.next_heartbeat = now + HEARTBEAT_INTERVAL;
         }
-        let shared = self.targets.iter().filter(|(_, entry)| !entry.target.is_local());
-        let checks = shared.filter_map(|(id, entry)| Some((*id, entry.check.as_ref()?)));
-        let observations = checks.clone().filter_map(|(id, check)| Some((id, check.observation()?)));
-        let mut facts = observation::encode(&observations.collect());
-        facts.extend(observation::encode_reasons(checks.filter_map(|(id, check)| Some((id, check.down_reason()?)))));
         // A node without a heartbeat is not chosen as an observer.
-        if !self.services.is_empty() {
-            facts.insert(HEARTBEAT_KEY.to_owned(), self.heartbeat.to_string());
+        let heartbeat = (self.catalog.service_count() > 0).then_some(self.heartbeat);
+        if mem::replace(&mut self.published_heartbeat, heartbeat) != heartbeat {
+            actions.push(Action::Publish(HEARTBEAT_KEY.to_owned(), heartbeat.map(|count| count.to_string())));
         }
-        for key in self.published.keys().filter(|key| !facts.contains_key(*key)) {
-            actions.push(Action::Publish(key.clone(), None));
-        }
-        for (key, value) in facts.iter().filter(|(key, value)| self.published.get(*key) != Some(*value)) {
-            actions.push(Action::Publish(key.clone(), Some(value.clone())));
-        }
-        self.published = facts;
     }
 
-    /// Records a result and schedules the next probe. Returns whether the services need to be evaluated.
-    fn record_result(&mut self, now: Duration, id: TargetId, report: CheckReport) -> bool {
-        let Some(check) = self.targets.get_mut(&id).and_then(|entry| entry.check.as_mut()) else { return false };
+    /// Records a result and schedules the next probe.
+    fn record_result(&mut self, now: Duration, target: TargetIndex, report: CheckReport) {
+        let Some(check) = &mut self.checks[target] else { return };
         let changed = check.record(now, report);
-        self.schedule.extend(check.next_probe().map(|due| (due, id)));
-        changed
+        self.schedule.extend(check.next_probe().map(|due| (due, target)));
+        if changed {
+            self.mark_target(target);
+        }
     }
 
-    /// Applies changed BFD results immediately. Returns whether the services need to be evaluated.
-    fn update_bfd(&mut self, now: Duration, sessions: BTreeMap<String, CheckResult>) -> bool {
-        let mut changed = false;
-        for (id, entry) in &mut self.targets {
-            if let (Probe::Bfd(name), Some(check)) = (&entry.target.check.probe, &mut entry.check)
+    /// Applies changed BFD results immediately.
+    fn update_bfd(&mut self, now: Duration, sessions: BTreeMap<String, CheckResult>) {
+        for target in self.catalog.bfd_targets().to_vec() {
+            if let Probe::Bfd(name) = &self.catalog.targets()[target].target.check.probe
+                && let Some(check) = &mut self.checks[target]
                 && let Some(result) = sessions.get(name)
                 && self.bfd_sessions.get(name) != Some(result)
             {
                 check.start_probe(now);
-                changed |= check.record(now, CheckReport { result: result.clone(), elapsed: Duration::ZERO });
-                self.schedule.extend(check.next_probe().map(|due| (due, *id)));
+                self.record_result(now, target, CheckReport { result: result.clone(), elapsed: Duration::ZERO });
             }
         }
         self.bfd_sessions = sessions;
-        changed
     }
 
     fn start_due_checks(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        while let Some(&(due, id)) = self.schedule.first().filter(|(due, _)| *due <= now) {
+        while let Some(&(due, index)) = self.schedule.first().filter(|(due, _)| *due <= now) {
             self.schedule.pop_first();
-            let Some(entry) = self.targets.get_mut(&id) else { continue };
-            let Some(check) = entry.check.as_mut().filter(|check| check.next_probe() == Some(due)) else { continue };
+            let Some(check) = self.checks[index].as_mut().filter(|check| check.next_probe() == Some(due)) else {
+                continue;
+            };
             check.start_probe(now);
+            let entry = &self.catalog.targets()[index];
             if let Probe::Bfd(name) = &entry.target.check.probe {
                 let starting = || CheckResult::Skipped("the BFD session is starting".to_owned());
                 let result = self.bfd_sessions.get(name).cloned().unwrap_or_else(starting);
-                self.needs_evaluation |= self.record_result(now, id, CheckReport { result, elapsed: Duration::ZERO });
+                self.record_result(now, index, CheckReport { result, elapsed: Duration::ZERO });
             } else {
-                actions.push(Action::RunCheck(id, entry.target.clone()));
+                actions.push(Action::RunCheck(entry.id, entry.target.clone()));
             }
         }
     }
 
     /// Combines the results for all targets of a server.
-    fn server_input(
-        &self,
-        name: &str,
-        service: &ServiceConfig,
-        server: &RealServerConfig,
-        ids: &[TargetId],
-    ) -> ServerInput {
-        let weights: Vec<_> = ids.iter().map(|id| self.target_weight(*id, server.weight, service.anycast)).collect();
+    fn server_input(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> ServerInput {
+        let (configured, anycast) = (server.config.weight, service.config.anycast);
+        let weights: Vec<_> =
+            server.targets.iter().map(|target| self.target_weight(*target, configured, anycast)).collect();
+        let overrides = self.overrides.get(service.name);
         ServerInput {
-            state: self.combined_state(ids, service.anycast),
-            weight: combine_weights(server.weight, &weights),
-            admin_override: self.overrides.get(&(name.to_owned(), server.address)).copied(),
+            state: self.combined_state(server, anycast),
+            weight: combine_weights(configured, &weights),
+            admin_override: overrides.and_then(|overrides| overrides.get(&server.config.address)).copied(),
         }
     }
 
-    fn combined_state(&self, ids: &[TargetId], anycast: bool) -> Option<TargetState> {
+    fn combined_state(&self, server: ServerEntry<'_>, anycast: bool) -> Option<TargetState> {
         // A script that no director can run must not keep the server's state unknown.
-        combine_states(ids.iter().filter_map(|id| match self.verdict(*id, anycast).state {
-            None if self.is_unrunnable_script(*id) => None,
+        combine_states(server.targets.iter().filter_map(|target| match self.verdict(*target, anycast).state {
+            None if self.is_unrunnable_script(*target) => None,
             state => Some(state),
         }))
     }
 
-    fn is_unrunnable_script(&self, id: TargetId) -> bool {
-        self.local_check(id).is_some_and(CheckState::was_always_skipped)
-            && self.targets.get(&id).is_some_and(|entry| matches!(entry.target.check.probe, Probe::Script { .. }))
+    fn is_unrunnable_script(&self, target: TargetIndex) -> bool {
+        self.local_check(target).is_some_and(CheckState::was_always_skipped)
+            && matches!(self.catalog.targets()[target].target.check.probe, Probe::Script { .. })
     }
 
-    fn local_check(&self, id: TargetId) -> Option<&CheckState> {
-        self.targets.get(&id)?.check.as_ref()
+    fn local_check(&self, target: TargetIndex) -> Option<&CheckState> {
+        self.checks[target].as_ref()
     }
 
     /// The observations of all directors, including this one.
-    fn cluster_tally(&self, id: TargetId) -> Tally {
-        let mut tally = self.peers.tally(id).clone();
-        if let Some(observation) = self.local_check(id).and_then(CheckState::observation) {
+    fn cluster_tally(&self, target: TargetIndex) -> Tally {
+        let mut tally = self.tallies[target].clone();
+        if let Some(observation) = self.local_check(target).and_then(CheckState::observation) {
             tally.add(self.node, observation);
         }
         tally
     }
 
-    fn verdict(&self, id: TargetId, anycast: bool) -> Verdict {
-        let local = self.local_check(id).and_then(CheckState::state);
+    fn verdict(&self, target: TargetIndex, anycast: bool) -> Verdict {
+        let local = self.local_check(target).and_then(CheckState::state);
         match anycast {
-            true => self.cluster_tally(id).majority_verdict(local),
-            false => self.peers.tally(id).verdict(local, self.config.min_agreement),
+            true => self.cluster_tally(target).majority_verdict(local),
+            false => self.tallies[target].verdict(local, self.catalog.settings().min_agreement),
         }
     }
 
-    fn target_weight(&self, id: TargetId, configured: u32, anycast: bool) -> ObservedWeight {
+    fn target_weight(&self, target: TargetIndex, configured: u32, anycast: bool) -> ObservedWeight {
         if anycast {
-            return self.cluster_tally(id).majority_weight(configured);
+            return self.cluster_tally(target).majority_weight(configured);
         }
-        let local = self.local_check(id).filter(|check| check.state().is_some()).map(CheckState::weight);
-        local.unwrap_or_else(|| self.peers.tally(id).agreed_weight(configured, self.config.min_agreement))
+        let local = self.local_check(target).filter(|check| check.state().is_some()).map(CheckState::weight);
+        local.unwrap_or_else(|| self.tallies[target].agreed_weight(configured, self.catalog.settings().min_agreement))
     }
 
     /// Returns the state of all services, with their counters taken from `stats`.
     ///
     /// Without `servers`, the real servers are only counted, which is much cheaper.
     pub fn status(&self, names: &NodeNames, stats: &TableStats, servers: bool) -> Vec<ServiceStatus> {
-        let reasons = if servers { self.peers.failure_reasons() } else { FailureReasons::default() };
-        let service_status = |(name, entry): (&String, &ServiceEntry)| {
-            let listed = if servers { 0..entry.targets.len() } else { 0..0 };
-            let servers = listed.map(|index| self.server_status(name, entry, index, names, &reasons));
-            self.service_status(name, entry, servers.collect(), stats)
+        let service_status = |service| {
+            let listed = ServiceEntry::servers(service).take_while(|_| servers);
+            self.service_status(
+                service,
+                listed.map(|server| self.server_status(service, server, names)).collect(),
+                stats,
+            )
         };
-        self.services.iter().map(service_status).collect()
+        self.catalog.services().map(service_status).collect()
     }
 
     /// Returns the service `name` with the real servers that `query` selects, or `None` if there is no such service.
@@ -554,63 +681,54 @@ impl HealthMonitor {
         names: &NodeNames,
         stats: &TableStats,
     ) -> Option<ServicePage> {
-        let entry = self.services.get(name)?;
+        let service = self.catalog.find_service(name)?;
         let mut matches = Vec::new();
-        for (index, (server, ids)) in entry.service.servers.iter().zip(&entry.targets).enumerate() {
-            let state = self.server_state(entry, index);
-            if query.matches(server.address, state) {
-                let is_reported_down = ids.iter().any(|id| self.is_reported_down(*id));
-                matches.push((state != ServerState::Down, !is_reported_down, index));
+        for server in service.servers() {
+            let state = self.server_state(service, server);
+            if query.matches(server.config.address, state) {
+                let is_reported_down = server.targets.iter().any(|target| self.is_reported_down(*target));
+                matches.push(((state != ServerState::Down, !is_reported_down), server));
             }
         }
-        matches.sort_unstable();
-        let reasons = self.peers.failure_reasons();
+        matches.sort_by_key(|(rank, _)| *rank);
         let page = matches.iter().skip(query.offset).take(query.limit);
-        let servers = page.map(|(.., index)| self.server_status(name, entry, *index, names, &reasons)).collect();
-        Some(ServicePage { service: self.service_status(name, entry, servers, stats), matched: matches.len() })
+        let servers = page.map(|(_, server)| self.server_status(service, *server, names)).collect();
+        Some(ServicePage { service: self.service_status(service, servers, stats), matched: matches.len() })
     }
 
     fn service_status(
         &self,
-        name: &str,
-        entry: &ServiceEntry,
+        service: ServiceEntry<'_>,
         servers: Vec<ServerStatus>,
         stats: &TableStats,
     ) -> ServiceStatus {
-        let ServiceEntry { service, policy, targets } = entry;
-        let counts = (0..targets.len()).map(|index| self.server_state(entry, index)).collect();
-        let sorry_weight = service.sorry_server.and_then(|(address, _)| self.effective_weight(service, address));
-        ServiceStatus::new(name, service, policy.has_quorum(), sorry_weight, counts, servers, stats)
+        let ServiceEntry { index, name, config, .. } = service;
+        let counts = service.servers().map(|server| self.server_state(service, server)).collect();
+        let sorry_weight = config.sorry_server.and_then(|(address, _)| self.effective_weight(config, address));
+        ServiceStatus::new(name, config, self.policies[index].has_quorum(), sorry_weight, counts, servers, stats)
     }
 
-    fn server_status(
-        &self,
-        service: &str,
-        entry: &ServiceEntry,
-        index: usize,
-        names: &NodeNames,
-        reasons: &FailureReasons<'_>,
-    ) -> ServerStatus {
-        let (server, ids) = (&entry.service.servers[index], &entry.targets[index]);
-        let input = self.server_input(service, &entry.service, server, ids);
-        let results = self.results_by_director(ids, reasons);
-        let checks = || ids.iter().filter_map(|id| self.local_check(*id));
+    fn server_status(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>, names: &NodeNames) -> ServerStatus {
+        let (address, configured) = (server.config.address, server.config.weight);
+        let input = self.server_input(service, server);
+        let results = self.results_by_director(server);
+        let checks = || server.targets.iter().filter_map(|target| self.local_check(*target));
         let response_time = checks().filter_map(CheckState::response_time).max();
         let observations = results.iter().map(|(node, results)| ObservationStatus {
             director: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
             state: results.state(),
-            weight: (results.state() == ServerState::Up).then(|| combine_weights(server.weight, &results.weights)),
+            weight: (results.state() == ServerState::Up).then(|| combine_weights(configured, &results.weights)),
             reason: results.reason.map(str::to_owned),
         });
         ServerStatus {
-            address: server.address,
+            address,
             weight: input.weight,
-            state: self.server_state(entry, index),
-            effective_weight: self.effective_weight(&entry.service, server.address),
+            state: self.server_state(service, server),
+            effective_weight: self.effective_weight(service.config, address),
             admin_override: input.admin_override.map(describe_override),
-            explanation: match entry.service.anycast {
-                true => self.explain_majority(server, ids),
-                false => self.explain_state(server, ids, &results),
+            explanation: match service.config.anycast {
+                true => self.explain_majority(server),
+                false => self.explain_state(server, &results),
             },
             reason: checks().find_map(CheckState::last_error).map(str::to_owned),
             response_ms: response_time.map(|time| time.as_secs_f64() * 1000.0),
@@ -620,15 +738,15 @@ impl HealthMonitor {
         }
     }
 
-    fn server_state(&self, entry: &ServiceEntry, index: usize) -> ServerState {
-        let assumed = || entry.policy.is_down(&entry.service.servers[index]).then_some(TargetState::Down);
-        self.combined_state(&entry.targets[index], entry.service.anycast).or_else(assumed).into()
+    fn server_state(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> ServerState {
+        let assumed = || self.policies[service.index].is_down(server.index).then_some(TargetState::Down);
+        self.combined_state(server, service.config.anycast).or_else(assumed).into()
     }
 
     /// Whether any director reports the target as down.
-    fn is_reported_down(&self, id: TargetId) -> bool {
-        self.local_check(id).and_then(CheckState::state) == Some(TargetState::Down)
-            || self.peers.observations(id).any(|(_, observation)| observation.state == TargetState::Down)
+    fn is_reported_down(&self, target: TargetIndex) -> bool {
+        let (down, _) = self.cluster_tally(target).counts();
+        down > 0
     }
 
     fn effective_weight(&self, service: &ServiceConfig, address: SocketAddr) -> Option<u32> {
@@ -636,11 +754,7 @@ impl HealthMonitor {
         Some(desired.servers.get(&address.into())?.weight)
     }
 
-    fn results_by_director<'a>(
-        &'a self,
-        ids: &[TargetId],
-        reasons: &FailureReasons<'a>,
-    ) -> BTreeMap<NodeId, DirectorResults<'a>> {
+    fn results_by_director<'a>(&'a self, server: ServerEntry<'_>) -> BTreeMap<NodeId, DirectorResults<'a>> {
         let mut directors = BTreeMap::<NodeId, DirectorResults<'a>>::new();
         let mut add = |node, state, weight, reason| {
             let results = directors.entry(node).or_default();
@@ -648,11 +762,13 @@ impl HealthMonitor {
             results.weights.push(weight);
             results.reason = results.reason.or(reason);
         };
-        for id in ids {
-            for (node, Observation { state, weight }) in self.peers.observations(*id) {
-                add(node, Some(state), weight, reasons.get(&node).and_then(|reasons| reasons.get(id).copied()));
+        for &target in server.targets {
+            let id = self.catalog.targets()[target].id;
+            for (node, Observation { state, weight }) in self.peers.observations(id) {
+                let reason = (state == TargetState::Down).then(|| self.peers.failure_reason(node, id)).flatten();
+                add(node, Some(state), weight, reason);
             }
-            if let Some(check) = self.local_check(*id) {
+            if let Some(check) = self.local_check(target) {
                 add(self.node, check.state(), check.weight(), check.down_reason().or(check.last_error()));
             }
         }
@@ -660,13 +776,13 @@ impl HealthMonitor {
     }
 
     /// Each check has its own majority. This describes the check that is closest to taking the server down.
-    fn explain_majority(&self, server: &RealServerConfig, ids: &[TargetId]) -> String {
-        if self.combined_state(ids, true).is_none() {
-            return self.explain_state(server, ids, &BTreeMap::new());
+    fn explain_majority(&self, server: ServerEntry<'_>) -> String {
+        if self.combined_state(server, true).is_none() {
+            return self.explain_state(server, &BTreeMap::new());
         }
-        let checks = ids.iter().map(|id| {
-            let Verdict { state, fails_only_here } = self.verdict(*id, true);
-            (state == Some(TargetState::Down), fails_only_here, self.cluster_tally(*id).counts())
+        let checks = server.targets.iter().map(|target| {
+            let Verdict { state, fails_only_here } = self.verdict(*target, true);
+            (state == Some(TargetState::Down), fails_only_here, self.cluster_tally(*target).counts())
         });
         let (is_down, fails_only_here, (down, total)) = checks.max().unwrap_or_default();
         let up = total - down;
@@ -677,24 +793,19 @@ impl HealthMonitor {
         }
     }
 
-    fn explain_state(
-        &self,
-        server: &RealServerConfig,
-        ids: &[TargetId],
-        results: &BTreeMap<NodeId, DirectorResults<'_>>,
-    ) -> String {
+    fn explain_state(&self, server: ServerEntry<'_>, results: &BTreeMap<NodeId, DirectorResults<'_>>) -> String {
         let peers = results.iter().filter(|(node, _)| **node != self.node).map(|(_, results)| results.state());
         let (total, down) = (peers.clone().count(), peers.filter(|state| *state == ServerState::Down).count());
-        let (up, required) = (total - down, self.config.min_agreement.min(total));
+        let (up, required) = (total - down, self.catalog.settings().min_agreement.min(total));
         match results.get(&self.node).map_or(ServerState::Unknown, DirectorResults::state) {
-            _ if server.checks.is_empty() => "no checks configured".to_owned(),
-            ServerState::Down if ids.iter().any(|id| self.verdict(*id, false).fails_only_here) => {
+            _ if server.targets.is_empty() => "no checks configured".to_owned(),
+            ServerState::Down if server.targets.iter().any(|target| self.verdict(*target, false).fails_only_here) => {
                 format!("down here, but up on {up} of {total} other directors: check the network path")
             }
             ServerState::Up if down > 0 => format!("up here, but down on {down} of {total} other directors"),
             ServerState::Up | ServerState::Down => "checked by this director".to_owned(),
             ServerState::Unknown if total == 0 => {
-                format!("no result yet: assumed {}", if server.alpha { "down" } else { "up" })
+                format!("no result yet: assumed {}", if server.config.alpha { "down" } else { "up" })
             }
             ServerState::Unknown => {
                 format!("no local result; down on {down} of {total} other directors ({required} required)")

@@ -9,6 +9,7 @@ use hamesh_gossip::observation::TargetState;
 use hamesh_raft::command::RealServerOverride;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 const SHUTDOWN_REASON: &str = "Shutting down";
@@ -29,7 +30,8 @@ pub(super) struct ServerInput {
 pub(super) struct ServicePolicy {
     /// `None` before the first evaluation.
     quorum: Option<bool>,
-    servers: BTreeMap<SocketAddr, ServerHistory>,
+    /// In the order of the service's servers. An entry is missing or `None` before the server's first evaluation.
+    servers: Vec<Option<ServerHistory>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -46,8 +48,8 @@ pub(super) struct Evaluation {
     /// One IPVS service for each listen address or mark.
     pub(super) table: ipvs::Table,
     pub(super) changes: Vec<ServiceChange>,
-    /// The servers that failed or recovered.
-    pub(super) changed_servers: BTreeSet<SocketAddr>,
+    /// The positions of the servers that failed or recovered.
+    pub(super) changed_servers: BTreeSet<usize>,
     /// The next slow-start step or drain timeout.
     pub(super) deadline: Option<Duration>,
 }
@@ -55,26 +57,28 @@ pub(super) struct Evaluation {
 impl ServicePolicy {
     /// Infers the server states from the previous run's IPVS service. They apply until the checks have results.
     pub(super) fn resume(&mut self, service: &ServiceConfig, programmed: &ipvs::Service) {
-        for server in &service.servers {
+        let infer = |server: &RealServerConfig| {
             let entry = programmed.servers.get(&server.address.into());
             let up = entry.is_some_and(|entry| entry.weight > 0 || !server.inhibit_on_failure);
-            self.servers.insert(server.address, ServerHistory { up, has_result: true, ..ServerHistory::default() });
-        }
+            Some(ServerHistory { up, has_result: true, ..ServerHistory::default() })
+        };
+        self.servers = service.servers.iter().map(infer).collect();
     }
 
-    /// Discards the state of servers that are no longer in `service`.
-    pub(super) fn retain_servers(&mut self, service: &ServiceConfig) {
-        let addresses: BTreeSet<SocketAddr> = service.servers.iter().map(|server| server.address).collect();
-        self.servers.retain(|address, _| addresses.contains(address));
+    /// Follows a reload from `old` to `new`. The servers that remain keep their state.
+    pub(super) fn reconfigure(&mut self, old: &ServiceConfig, new: &ServiceConfig) {
+        let histories: BTreeMap<SocketAddr, _> =
+            old.servers.iter().map(|server| server.address).zip(&self.servers).collect();
+        self.servers = new.servers.iter().map(|server| **histories.get(&server.address)?).collect();
     }
 
     pub(super) fn has_quorum(&self) -> bool {
         self.quorum.unwrap_or(true)
     }
 
-    /// Whether the server was down at the latest evaluation.
-    pub(super) fn is_down(&self, server: &RealServerConfig) -> bool {
-        self.servers.get(&server.address).is_some_and(|history| !history.up)
+    /// Whether the server at this position was down at the latest evaluation.
+    pub(super) fn is_down(&self, server: usize) -> bool {
+        matches!(self.servers.get(server), Some(Some(history)) if !history.up)
     }
 
     /// Evaluates the service. `inputs` are in the order of `service.servers`.
@@ -86,8 +90,8 @@ impl ServicePolicy {
         inputs: &[ServerInput],
     ) -> Evaluation {
         let (mut changes, changed_servers) = self.update_servers(now, name, service, inputs);
-        let servers = service.servers.iter().zip(inputs);
-        let available = servers.clone().filter(|(server, input)| !is_withdrawn(input) && !self.is_down(server));
+        let available =
+            inputs.iter().enumerate().filter(|(index, input)| !is_withdrawn(input) && !self.is_down(*index));
         // If this many servers fail at once, the check is probably broken, so all of them stay in the pool.
         let fail_open = available.clone().count() < service.min_up;
         let total_weight = available.map(|(_, input)| u64::from(full_weight(input))).sum();
@@ -96,8 +100,8 @@ impl ServicePolicy {
 
         let mut pool = BTreeMap::new();
         let mut deadline = None;
-        for (server, input) in servers {
-            let Some(history) = self.servers.get(&server.address) else { continue };
+        for ((server, input), history) in service.servers.iter().zip(inputs).zip(&self.servers) {
+            let Some(history) = history else { continue };
             let failed = !history.up && !fail_open;
             let (weight, next_change) = if input.admin_override == Some(RealServerOverride::Disable) {
                 continue;
@@ -135,7 +139,7 @@ impl ServicePolicy {
                 pool.entry(address.into()).or_insert(ipvs::RealServer::new(forwarding, 0));
             }
         }
-        Evaluation { table: table(service, &pool), changes, changed_servers, deadline }
+        Evaluation { table: table(service, Arc::new(pool)), changes, changed_servers, deadline }
     }
 
     fn update_quorum(
@@ -174,10 +178,11 @@ impl ServicePolicy {
         service: &ServiceConfig,
         remaining: &[RealServerConfig],
     ) -> Vec<ServiceChange> {
-        let is_up = |server: &&RealServerConfig| self.servers.get(&server.address).is_some_and(|history| history.up);
-        let is_removed = |server: &&RealServerConfig| !remaining.iter().any(|other| other.address == server.address);
-        let removed = service.servers.iter().filter(is_removed).filter(is_up);
-        removed.map(|server| server_change(name, service, server, false, SHUTDOWN_REASON)).collect()
+        let remaining: BTreeSet<SocketAddr> = remaining.iter().map(|server| server.address).collect();
+        let up =
+            service.servers.iter().zip(&self.servers).filter(|(_, history)| history.is_some_and(|history| history.up));
+        let removed = up.filter(|(server, _)| !remaining.contains(&server.address));
+        removed.map(|(server, _)| server_change(name, service, server, false, SHUTDOWN_REASON)).collect()
     }
 
     /// Updates the history of each server, and returns the notifications and the servers that changed state.
@@ -189,12 +194,13 @@ impl ServicePolicy {
         name: &str,
         service: &ServiceConfig,
         inputs: &[ServerInput],
-    ) -> (Vec<ServiceChange>, BTreeSet<SocketAddr>) {
+    ) -> (Vec<ServiceChange>, BTreeSet<usize>) {
         let (mut changes, mut changed_servers) = (Vec::new(), BTreeSet::new());
-        for (server, input) in service.servers.iter().zip(inputs) {
+        self.servers.resize(service.servers.len(), None);
+        for (index, (server, input)) in service.servers.iter().zip(inputs).enumerate() {
             let result = input.state.map(|state| state == TargetState::Up);
             let initial = ServerHistory { up: result.unwrap_or(!server.alpha), ..ServerHistory::default() };
-            let history = self.servers.entry(server.address).or_insert(initial);
+            let history = self.servers[index].get_or_insert(initial);
             // A reload that removes all checks resets the server to its initial state.
             let up = result.unwrap_or(if server.checks.is_empty() { !server.alpha } else { history.up });
             let changed = up != history.up;
@@ -207,7 +213,7 @@ impl ServicePolicy {
             history.has_result |= result.is_some();
             // The first success of a server with `alpha` is not a recovery.
             if (first_result && !up) || (changed && !first_result) {
-                changed_servers.insert(server.address);
+                changed_servers.insert(index);
             }
             if changed || (first_result && (server.alpha || !up)) {
                 let text = if up { "CHECK succeed on service" } else { "CHECK failed on service" };
@@ -276,8 +282,8 @@ fn maglev_layout(service: &ServiceConfig, pool: &BTreeMap<ipvs::Endpoint, ipvs::
     ipvs::MaglevLayout(entries.collect())
 }
 
-fn table(service: &ServiceConfig, servers: &BTreeMap<ipvs::Endpoint, ipvs::RealServer>) -> ipvs::Table {
-    let layout = service.anycast.then(|| maglev_layout(service, servers));
+fn table(service: &ServiceConfig, servers: Arc<BTreeMap<ipvs::Endpoint, ipvs::RealServer>>) -> ipvs::Table {
+    let layout = service.anycast.then(|| maglev_layout(service, &servers));
     let entry = |key: &ipvs::ServiceKey| {
         let granularity = service.granularity.unwrap_or(ipvs::Granularity::single_address(key.family()));
         let engine = service.engine.map(str::to_owned);

@@ -178,9 +178,9 @@ impl ServiceStatus {
         for stats in service.listen.iter().filter_map(|key| stats.get(key)) {
             *total.get_or_insert_default() += stats.traffic;
             for server in &mut servers {
-                if let Some((connections, traffic)) = stats.servers.get(&server.address.into()) {
-                    *server.connections.get_or_insert_default() += *connections;
-                    *server.traffic.get_or_insert_default() += *traffic;
+                if let Some((connections, traffic)) = stats.server(server.address.into()) {
+                    *server.connections.get_or_insert_default() += connections;
+                    *server.traffic.get_or_insert_default() += traffic;
                 }
             }
         }

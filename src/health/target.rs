@@ -4,6 +4,7 @@ use super::encoding::encode_target;
 use crate::config::{Check, Probe};
 use hamesh_gossip::observation::{TargetId, WeightAdjustment};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A check applied to one address.
@@ -12,13 +13,13 @@ pub struct Target {
     /// The real server's address and port, unless the check overrides them.
     pub address: SocketAddr,
     /// The probe, its timing and its thresholds.
-    pub check: Check,
+    pub check: Arc<Check>,
 }
 
 impl Target {
-    pub(super) fn new(server: SocketAddr, check: &Check) -> Self {
+    pub(super) fn new(server: SocketAddr, check: Arc<Check>) -> Self {
         let ip = check.connect.address.unwrap_or(server.ip());
-        Self { address: SocketAddr::new(ip, check.connect.port.unwrap_or(server.port())), check: check.clone() }
+        Self { address: SocketAddr::new(ip, check.connect.port.unwrap_or(server.port())), check }
     }
 
     /// The identifier in gossip. It excludes the source address and port, which differ between directors.

@@ -31,8 +31,6 @@ pub(super) struct Verdict {
 }
 
 impl Tally {
-    pub(super) const EMPTY: Self = Self { total: 0, down: 0, weights: BTreeMap::new() };
-
     pub(super) fn add(&mut self, node: NodeId, observation: Observation) {
         self.total += 1;
         self.down += usize::from(observation.state == TargetState::Down);
@@ -91,6 +89,14 @@ impl Tally {
         weights.extend(std::iter::repeat_n(ObservedWeight::default(), unadjusted));
         weights.sort_by_key(|weight| combine_weights(configured, &[*weight]));
         weights.get(min_agreement.min(weights.len()).saturating_sub(1)).copied().unwrap_or_default()
+    }
+}
+
+impl FromIterator<(NodeId, Observation)> for Tally {
+    fn from_iter<I: IntoIterator<Item = (NodeId, Observation)>>(observations: I) -> Self {
+        let mut tally = Self::default();
+        observations.into_iter().for_each(|(node, observation)| tally.add(node, observation));
+        tally
     }
 }
 
@@ -177,6 +183,6 @@ mod tests {
         let weight = ObservedWeight { adjustment: WeightAdjustment::Absolute(3), percent: 100 };
         tally.add(NodeId(1), Observation { state: TargetState::Up, weight });
         tally.remove(NodeId(1), Observation { state: TargetState::Up, weight });
-        assert_eq!(tally, Tally::EMPTY);
+        assert_eq!(tally, Tally::default());
     }
 }

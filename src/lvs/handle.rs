@@ -2,7 +2,7 @@
 
 use super::ownership::{remove_stale_services, scope};
 use super::progress::Progress;
-use super::reconciler::{Command, IpvsStatus, LvsError, Reconciler, schedulers};
+use super::reconciler::{Command, IpvsStatus, LvsError, Reconciler, StartOptions, schedulers};
 use crate::config::{Config, ServiceConfig};
 use crate::kernel::sysctl;
 use crate::kernel::thread::lock;
@@ -85,8 +85,9 @@ impl Lvs {
         }
         let (command_tx, commands) = channel();
         let (ready_tx, ready) = channel();
-        let (config, status, progress) = (config.clone(), self.0.status.clone(), self.0.progress.clone());
-        let run = move || match Reconciler::new(config, resumed, commands, status, progress) {
+        let (options, status, progress) =
+            (StartOptions::new(config, resumed), self.0.status.clone(), self.0.progress.clone());
+        let run = move || match Reconciler::new(options, commands, status, progress) {
             Ok(reconciler) => {
                 ready_tx.send(Ok(reconciler.programmed().clone())).ok();
                 reconciler.run();
@@ -113,8 +114,13 @@ impl Lvs {
     }
 
     /// Replaces the desired services of all groups.
-    pub fn set_services(&self, services: Arc<DesiredServices>) {
+    pub fn set_services(&self, services: DesiredServices) {
         self.send(Command::SetServices(services));
+    }
+
+    /// Replaces some of the services that were passed to [`Self::set_services`]. Only these are reconciled.
+    pub fn update_services(&self, services: DesiredServices) {
+        self.send(Command::UpdateServices(services));
     }
 
     /// Starts to program the services of `groups`, whether or not the returned future is polled.
@@ -163,7 +169,7 @@ impl Lvs {
         for stats in service.listen.iter().filter_map(|key| stats.get(key)) {
             let sum = counters.get_or_insert(ServiceCounters { read_at_ms, ..ServiceCounters::default() });
             sum.traffic += stats.traffic;
-            sum.active_connections += stats.servers.values().map(|(count, _)| u64::from(count.active)).sum::<u64>();
+            sum.active_connections += stats.active_connections();
         }
         counters
     }

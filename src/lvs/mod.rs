@@ -8,6 +8,7 @@ mod ownership;
 mod progress;
 mod reconciler;
 mod settings;
+mod tables;
 
 pub use handle::{IpvsMode, Lvs};
 pub use ownership::remove_stale_services;

@@ -4,13 +4,15 @@ use super::claims::PendingClaims;
 use super::ownership::{Ownership, scope};
 use super::progress::Progress;
 use super::settings::GlobalSettings;
+use super::tables::Tables;
 use crate::config::{Config, IpvsConfig};
 use crate::kernel::KernelError;
 use crate::kernel::ipvs::{BATCH_SIZE, Ipvs};
-use crate::model::ipvs::{DesiredServices, Scope, ServiceGroup, Table, TableStats, diff};
+use crate::model::ipvs::{DesiredServices, Scope, Service, ServiceGroup, Table, TableStats, diff};
 use chrono::Utc;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
@@ -68,14 +70,32 @@ pub(super) enum Command {
     Enable(ServiceGroup, oneshot::Sender<()>),
     Disable(ServiceGroup),
     ShutDown(oneshot::Sender<()>),
-    SetServices(Arc<DesiredServices>),
+    SetServices(DesiredServices),
+    UpdateServices(DesiredServices),
     Configure(Scope, IpvsConfig),
     LoadSchedulers(BTreeSet<&'static str>, Sender<Result<(), LvsError>>),
 }
 
+/// The parts of the configuration that the thread starts with.
+pub(super) struct StartOptions {
+    scope: Scope,
+    data_dir: PathBuf,
+    settings: IpvsConfig,
+    schedulers: BTreeSet<&'static str>,
+    /// The groups whose services are kept from the previous run.
+    resumed: BTreeSet<ServiceGroup>,
+}
+
+impl StartOptions {
+    pub(super) fn new(config: &Config, resumed: BTreeSet<ServiceGroup>) -> Self {
+        let (data_dir, settings) = (config.node.data_dir.clone(), config.ipvs.clone());
+        Self { scope: scope(config), data_dir, settings, schedulers: schedulers(config), resumed }
+    }
+}
+
 pub(super) struct Reconciler {
     ipvs: Ipvs,
-    scope: Scope,
+    tables: Tables,
     ownership: Ownership,
     settings: GlobalSettings,
     commands: Receiver<Command>,
@@ -83,11 +103,6 @@ pub(super) struct Reconciler {
     backlog: VecDeque<Command>,
     claims: PendingClaims,
     shutdown_waiters: Vec<oneshot::Sender<()>>,
-    /// `None` until the health monitor first reports. Until then, resumed services are left unchanged.
-    desired: Option<Arc<DesiredServices>>,
-    enabled: BTreeSet<ServiceGroup>,
-    /// A copy of the kernel's table, limited to `scope`.
-    programmed: Table,
     status: watch::Sender<IpvsStatus>,
     progress: Arc<Progress>,
 }
@@ -95,38 +110,35 @@ pub(super) struct Reconciler {
 impl Reconciler {
     /// Opens IPVS and removes stale services, except those of the `resumed` groups.
     pub(super) fn new(
-        config: Config,
-        resumed: BTreeSet<ServiceGroup>,
+        StartOptions { scope, data_dir, settings, schedulers, resumed }: StartOptions,
         commands: Receiver<Command>,
         status: watch::Sender<IpvsStatus>,
         progress: Arc<Progress>,
     ) -> Result<Self, LvsError> {
-        let (scope, mut ownership) = (scope(&config), Ownership::load(&config.node.data_dir));
+        let mut ownership = Ownership::load(&data_dir);
         let mut ipvs = match Ipvs::open() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(LvsError::Unsupported),
             result => result?,
         };
         // A flush would interrupt the resumed services.
         if resumed.is_empty() {
-            if config.ipvs.flush {
+            if settings.flush {
                 ipvs.flush()?;
             }
-            load_schedulers(&mut ipvs, &schedulers(&config))?;
+            load_schedulers(&mut ipvs, &schedulers)?;
         }
-        let settings = GlobalSettings::new(&mut ipvs, &config.ipvs)?;
+        let settings = GlobalSettings::new(&mut ipvs, &settings)?;
         ownership.set_scope(&scope, &mut ipvs)?;
+        let programmed = ipvs.table(&scope)?;
         let mut reconciler = Self {
-            programmed: ipvs.table(&scope)?,
             ipvs,
-            scope,
+            tables: Tables::new(scope, resumed, programmed),
             ownership,
             settings,
             commands,
             backlog: VecDeque::new(),
             claims: PendingClaims::default(),
             shutdown_waiters: Vec::new(),
-            desired: None,
-            enabled: resumed,
             status,
             progress,
         };
@@ -137,7 +149,7 @@ impl Reconciler {
     }
 
     pub(super) fn programmed(&self) -> &Table {
-        &self.programmed
+        self.tables.programmed()
     }
 
     /// Runs until all handles are dropped.
@@ -147,7 +159,7 @@ impl Reconciler {
             match self.next_command(next_audit) {
                 Ok(command) => {
                     self.handle(command);
-                    // Claims arrive in bursts, and each reconciliation compares the whole table.
+                    // Claims arrive in bursts, and each one causes a comparison of the whole table.
                     while let Some(command) = self.backlog.pop_front().or_else(|| self.commands.try_recv().ok()) {
                         self.handle(command);
                     }
@@ -170,7 +182,7 @@ impl Reconciler {
             Ok(command)
         } else if self.settings.is_resyncing() {
             self.commands.recv_timeout(until_audit.min(RESYNC_POLL_INTERVAL))
-        } else if self.scope == Scope::default() && self.programmed.is_empty() && self.settings.is_empty() {
+        } else if *self.tables.scope() == Scope::default() && self.programmed().is_empty() && self.settings.is_empty() {
             // There is nothing to audit.
             Ok(self.commands.recv()?)
         } else {
@@ -181,28 +193,30 @@ impl Reconciler {
     fn handle(&mut self, command: Command) {
         match command {
             Command::Enable(group, done) => {
-                self.enabled.insert(group.clone());
+                self.tables.enable(group.clone());
                 self.settings.request_resync();
                 self.claims.add(group, done);
             }
-            Command::Disable(group) => drop(self.enabled.remove(&group)),
+            Command::Disable(group) => self.tables.disable(&group),
             Command::ShutDown(done) => {
-                self.enabled.clear();
+                self.tables.disable_all();
                 self.settings.stop_sync(&mut self.ipvs);
                 self.shutdown_waiters.push(done);
             }
             Command::SetServices(desired) => {
-                if self.desired.replace(desired).is_none() {
+                if self.tables.desired().is_none() {
                     self.settings.request_resync();
                 }
+                self.tables.set_desired(desired);
             }
+            Command::UpdateServices(services) => self.tables.update_desired(services),
             Command::Configure(scope, settings) => {
                 self.settings.configure(&mut self.ipvs, &settings);
-                if scope != self.scope {
+                if scope != *self.tables.scope() {
                     if let Err(error) = self.ownership.set_scope(&scope, &mut self.ipvs) {
                         tracing::error!(%error, "cannot remove an IPVS service that is no longer configured");
                     }
-                    self.scope = scope;
+                    self.tables.set_scope(scope);
                     self.read_table(|_| true);
                 }
             }
@@ -210,27 +224,19 @@ impl Reconciler {
         }
     }
 
-    fn target_table(&self) -> Table {
-        let Some(desired) = &self.desired else {
-            return if self.enabled.is_empty() { Table::new() } else { self.programmed.clone() };
-        };
-        let services = self.enabled.iter().filter_map(|group| desired.get(group)).flatten();
-        services.filter(|(key, _)| self.scope.contains(key)).map(|(key, service)| (*key, service.clone())).collect()
-    }
-
     /// Programs the target table. Returns early if a command arrives, so that releasing one VIP does not wait for
     /// thousands of servers of another.
     fn reconcile(&mut self) {
-        let target = self.target_table();
-        let changes = diff(&self.programmed, &target);
-        let (changes, mut milestones) = self.claims.prioritise(changes, self.desired.as_deref(), &target);
+        let (changes, target) = self.tables.take_changes();
+        let (changes, mut milestones) = self.claims.prioritise(changes, self.tables.desired(), &target);
         let (mut last_error, mut applied) = (None, 0);
         self.claims.complete(applied, &mut milestones);
         for batch in changes.chunks(BATCH_SIZE) {
             let errors = self.progress.track(|| self.ipvs.apply(batch));
             if errors.is_empty() {
-                batch.iter().for_each(|change| change.apply_to(&mut self.programmed));
+                self.tables.record_applied(batch);
             } else {
+                self.tables.request_full_comparison();
                 self.read_table(|_| true);
             }
             for error in errors {
@@ -241,9 +247,11 @@ impl Reconciler {
             self.claims.complete(applied, &mut milestones);
             self.backlog.extend(self.commands.try_iter());
             if !self.backlog.is_empty() && batch.len() == BATCH_SIZE {
+                self.tables.request_full_comparison();
                 return;
             }
         }
+        self.tables.share_servers(&target);
         self.status.send_modify(|status| status.service_error = last_error);
         self.reconcile_settings();
         for waiter in self.shutdown_waiters.drain(..) {
@@ -252,7 +260,7 @@ impl Reconciler {
     }
 
     fn reconcile_settings(&mut self) {
-        let result = self.settings.reconcile(&mut self.ipvs, &self.enabled, &self.programmed);
+        let result = self.settings.reconcile(&mut self.ipvs, self.tables.enabled(), self.tables.programmed());
         let previous_error = self.status.borrow().settings_error.as_ref().map(ToString::to_string);
         match &result {
             Ok(1..) => tracing::warn!("reverted external changes to the IPVS sync daemons or timeouts"),
@@ -267,29 +275,32 @@ impl Reconciler {
         });
     }
 
-    /// Refreshes `programmed` from the kernel. Returns false on an error, or if a command arrives that cannot wait.
+    /// Refreshes the copy of the kernel's table. Returns false on an error, or if a command arrives that cannot wait.
     fn read_table(&mut self, can_wait: impl Fn(&Command) -> bool) -> bool {
-        let should_continue = || {
+        let (mut table, mut stats) = (Table::new(), TableStats::new());
+        let visit = |key, mut service: Service, service_stats| {
+            if let Some(previous) = self.tables.programmed().get(&key) {
+                service.share_servers(previous);
+                if let Some((layout, previous)) = service.layout.as_mut().zip(previous.layout.as_ref()) {
+                    layout.restore_weights(previous);
+                }
+            }
+            table.insert(key, service);
+            stats.insert(key, service_stats);
             self.progress.advance();
             self.backlog.extend(self.commands.try_iter());
             self.backlog.iter().all(&can_wait)
         };
-        match self.progress.track(|| self.ipvs.table_with_stats(&self.scope, should_continue)) {
-            Ok(Some((mut table, stats))) => {
-                for (key, service) in &mut table {
-                    let previous = self.programmed.get(key).and_then(|previous| previous.layout.as_ref());
-                    if let Some((layout, previous)) = service.layout.as_mut().zip(previous) {
-                        layout.restore_weights(previous);
-                    }
-                }
-                self.programmed = table;
+        match self.progress.track(|| self.ipvs.visit_services(self.tables.scope(), visit)) {
+            Ok(true) => {
+                self.tables.set_programmed(table);
                 self.status.send_modify(|status| {
                     status.stats = Arc::new(stats);
                     status.stats_read_at_ms = Utc::now().timestamp_millis().try_into().unwrap_or(0);
                 });
                 return true;
             }
-            Ok(None) => {}
+            Ok(false) => {}
             Err(error) => self.status.send_modify(|status| status.service_error = Some(Arc::new(error))),
         }
         false
@@ -297,16 +308,16 @@ impl Reconciler {
 
     /// Reverts external changes and retries failed ones.
     fn audit(&mut self) {
-        let expected = self.programmed.clone();
-        if !self.read_table(|command| matches!(command, Command::SetServices(_))) {
+        let expected = self.programmed().clone();
+        if !self.read_table(|command| matches!(command, Command::SetServices(_) | Command::UpdateServices(_))) {
             return;
         }
-        let repairs = diff(&self.programmed, &expected);
+        let repairs = diff(self.programmed(), &expected);
         if let Some(first) = repairs.first() {
             tracing::warn!(changes = repairs.len(), %first, "reverting external changes to IPVS");
             self.status.send_modify(|status| status.repaired += repairs.len() as u64);
         }
-        if self.desired.is_some() || self.enabled.is_empty() {
+        if self.tables.desired().is_some() || self.tables.enabled().is_empty() {
             self.reconcile();
         }
     }

@@ -79,7 +79,7 @@ fn keepalived_conf(weights: Weights) -> Result<String> {
             "virtual_server {} {} {{\n  lvs_sched wrr\n  lvs_method NAT\n  protocol TCP",
             endpoint.ip, endpoint.port
         )?;
-        for (address, server) in service.servers {
+        for (address, server) in service.servers.iter() {
             writeln!(text, "  real_server {} {} {{\n    weight {}\n  }}", address.ip, address.port, server.weight)?;
         }
         text += "}\n";

@@ -1,9 +1,10 @@
 //! Runs several monitors with lossless gossip against simulated real servers.
 
 mod anycast;
+mod incremental;
 
 use super::*;
-use crate::config::{Check, ScriptCommand, SlowPolicy};
+use crate::config::{Check, RealServerConfig, ScriptCommand, SlowPolicy};
 use crate::health::{WeightAdjustment, fixtures};
 use crate::model::ipvs::ServiceGroup;
 use std::net::IpAddr;
@@ -22,11 +23,21 @@ fn shared(facts: &BTreeMap<NodeId, BTreeMap<String, String>>) -> BTreeMap<NodeId
     facts.iter().map(|(node, facts)| (*node, Arc::new(facts.clone()))).collect()
 }
 
+/// Applies [`Action::UpdateServices`].
+fn update_services(desired: &mut DesiredServices, updates: DesiredServices) {
+    for (group, table) in updates {
+        for (key, service) in table {
+            let previous = desired.get_mut(&group).unwrap().insert(key, service);
+            assert!(previous.is_some(), "an update added {key}");
+        }
+    }
+}
+
 struct Cluster {
     now: LeaseInstant,
     monitors: BTreeMap<NodeId, HealthMonitor>,
     facts: BTreeMap<NodeId, BTreeMap<String, String>>,
-    desired: BTreeMap<NodeId, Arc<DesiredServices>>,
+    desired: BTreeMap<NodeId, DesiredServices>,
     degraded: BTreeSet<NodeId>,
     ready: BTreeSet<NodeId>,
     probes: BTreeMap<NodeId, usize>,
@@ -44,7 +55,7 @@ impl Cluster {
 
     fn with_services(count: u64, services: &BTreeMap<String, ServiceConfig>) -> Self {
         let now = LeaseInstant::default();
-        let monitor = |id| (NodeId(id), HealthMonitor::new(now, NodeId(id), HealthConfig::default(), services));
+        let monitor = |id| (NodeId(id), HealthMonitor::new(now, NodeId(id), fixtures::config(services)));
         let mut cluster = Self {
             now,
             monitors: (1..=count).map(monitor).collect(),
@@ -80,6 +91,7 @@ impl Cluster {
                     Action::Publish(key, Some(value)) => drop(self.facts.entry(node).or_default().insert(key, value)),
                     Action::Publish(key, None) => drop(self.facts.entry(node).or_default().remove(&key)),
                     Action::SetServices(desired) => drop(self.desired.insert(node, desired)),
+                    Action::UpdateServices(updates) => update_services(self.desired.get_mut(&node).unwrap(), updates),
                     Action::Notify(ServiceChange { script, mail, .. }) => assert_eq!((script, mail), (None, None)),
                     Action::Changed(change) => self.changes.entry(node).or_default().push(change),
                     Action::ServicesReady(_) => drop(self.ready.insert(node)),
@@ -254,12 +266,13 @@ fn distinct_sources_yield_distinct_targets_with_cluster_wide_ids() {
         for (service, source) in services.values_mut().zip(sources) {
             service.servers[0].checks[0].connect.source = Some([10, 0, 0, source].into());
         }
-        let mut monitor = HealthMonitor::new(LeaseInstant::default(), NodeId(1), HealthConfig::default(), &services);
+        let mut monitor = HealthMonitor::new(LeaseInstant::default(), NodeId(1), fixtures::config(&services));
         let actions = monitor.handle(LeaseInstant::default(), Event::HeldInstances(["web".to_owned()].into()));
         let checks = actions.into_iter().filter_map(|action| match action {
             Action::RunCheck(id, target) => Some((target.check.connect.source, id)),
             Action::Publish(..)
             | Action::SetServices(_)
+            | Action::UpdateServices(_)
             | Action::Notify(_)
             | Action::Changed(_)
             | Action::PathDegraded(..)
@@ -396,7 +409,11 @@ fn observations_of_dead_or_hung_director_expire() {
     let mut hung = cluster.facts.clone();
     hung.insert(NodeId(4), last);
     cluster.event(NodeId(4), Event::Gossip(shared(&hung)), &|_, _| true);
-    let known = |cluster: &Cluster| cluster.monitors[&NodeId(4)].peers.failure_reasons().len();
+    let known = |cluster: &Cluster| {
+        let monitor = &cluster.monitors[&NodeId(4)];
+        let observations = monitor.catalog.targets().iter().flat_map(|entry| monitor.peers.observations(entry.id));
+        observations.map(|(node, _)| node).collect::<BTreeSet<_>>().len()
+    };
     assert_eq!(known(&cluster), 3);
     cluster.now = cluster.now + 17 * SECOND;
     cluster.event(NodeId(4), Event::Tick, &|_, _| true);
@@ -427,7 +444,7 @@ fn reload(change: impl Fn(&mut ServiceConfig), responds: impl Fn(NodeId, u8) -> 
     assert_eq!(cluster.pool_size(1), 3);
     let mut other = services(4, 0);
     change(other.get_mut("web").unwrap());
-    let event = Event::Configure(HealthConfig::default(), other);
+    let event = Event::Configure(fixtures::config(&other));
     let monitor = cluster.monitors.get_mut(&NodeId(1)).unwrap();
     let mut probes = Vec::new();
     for action in monitor.handle(cluster.now, event) {
@@ -435,6 +452,7 @@ fn reload(change: impl Fn(&mut ServiceConfig), responds: impl Fn(NodeId, u8) -> 
             Action::SetServices(desired) => drop(cluster.desired.insert(NodeId(1), desired)),
             Action::RunCheck(id, target) => probes.push((id, target.address)),
             Action::Publish(..)
+            | Action::UpdateServices(_)
             | Action::Notify(_)
             | Action::Changed(_)
             | Action::PathDegraded(..)
@@ -480,13 +498,13 @@ fn reload_starts_and_stops_only_affected_checks() {
     let mut cluster = Cluster::new(1, 4, 0);
     cluster.run_for(5 * SECOND, |_, _| true);
     cluster.probes.clear();
-    cluster.event(NodeId(1), Event::Configure(HealthConfig::default(), services(5, 0)), &|_, _| true);
+    cluster.event(NodeId(1), Event::Configure(fixtures::config(&services(5, 0))), &|_, _| true);
     assert_eq!(cluster.probes[&NodeId(1)], 1, "only the new target is probed");
-    cluster.event(NodeId(1), Event::Configure(HealthConfig::default(), services(2, 0)), &|_, _| true);
+    cluster.event(NodeId(1), Event::Configure(fixtures::config(&services(2, 0))), &|_, _| true);
     cluster.probes.clear();
     cluster.run_for(10 * SECOND, |_, _| true);
     assert_eq!((cluster.probes[&NodeId(1)], cluster.pool_size(1)), (20, 2));
-    cluster.event(NodeId(1), Event::Configure(HealthConfig::default(), BTreeMap::new()), &|_, _| true);
+    cluster.event(NodeId(1), Event::Configure(fixtures::config(&BTreeMap::new())), &|_, _| true);
     assert_eq!(cluster.desired[&NodeId(1)].len(), 0);
 }
 
@@ -494,11 +512,11 @@ fn reload_starts_and_stops_only_affected_checks() {
 fn monitor_is_idle_without_services_and_starts_with_the_first() {
     let mut cluster = Cluster::with_services(1, &BTreeMap::new());
     assert_eq!(cluster.monitors[&NodeId(1)].next_deadline(), None);
-    cluster.event(NodeId(1), Event::Configure(HealthConfig::default(), services(2, 0)), &|_, _| true);
+    cluster.event(NodeId(1), Event::Configure(fixtures::config(&services(2, 0))), &|_, _| true);
     cluster.run_for(5 * SECOND, |_, server| server != 2);
     assert_eq!(cluster.pool_size(1), 1);
     assert!(cluster.facts[&NodeId(1)].contains_key(HEARTBEAT_KEY));
-    cluster.event(NodeId(1), Event::Configure(HealthConfig::default(), BTreeMap::new()), &|_, _| true);
+    cluster.event(NodeId(1), Event::Configure(fixtures::config(&BTreeMap::new())), &|_, _| true);
     cluster.run_for(2 * SECOND, |_, _| true);
     assert_eq!(cluster.monitors[&NodeId(1)].next_deadline(), None);
     assert_eq!(cluster.facts[&NodeId(1)], Facts::new());
@@ -510,7 +528,7 @@ fn removing_services_clears_degraded_path() {
     cluster.run_for(5 * SECOND, |_, _| true);
     cluster.run_for(6 * SECOND, |node, _| node != NodeId(1));
     assert_eq!(cluster.degraded, [NodeId(1)].into());
-    cluster.event(NodeId(1), Event::Configure(HealthConfig::default(), BTreeMap::new()), &|_, _| true);
+    cluster.event(NodeId(1), Event::Configure(fixtures::config(&BTreeMap::new())), &|_, _| true);
     assert!(cluster.degraded.is_empty());
 }
 
@@ -533,13 +551,13 @@ fn bfd_result_applies_immediately_without_probe() {
         server.checks[0].probe = Probe::Bfd(name.to_owned());
         (server.checks[0].fall, server.checks[0].rise) = (1, 1);
     }
-    let mut monitor = HealthMonitor::new(LeaseInstant::default(), NodeId(9), HealthConfig::default(), &services);
+    let mut monitor = HealthMonitor::new(LeaseInstant::default(), NodeId(9), fixtures::config(&services));
     let at = |millis| LeaseInstant::default() + Duration::from_millis(millis);
     let mut pool_size = 0;
     let mut handle = |monitor: &mut HealthMonitor, millis, event| {
         for action in monitor.handle(at(millis), event) {
             match action {
-                Action::SetServices(desired) => {
+                Action::SetServices(desired) | Action::UpdateServices(desired) => {
                     pool_size = desired[&"web".into()].values().map(|table| table.servers.len()).sum();
                 }
                 Action::RunCheck(..) => panic!("a BFD check must not run a probe"),
@@ -588,9 +606,9 @@ fn former_holder_probes_until_its_path_recovers() {
     let before = cluster.probes[&NodeId(1)];
     cluster.run_for(10 * SECOND, |_, _| true);
     let (directors, monitor) = (cluster.monitors.keys().copied().collect(), &cluster.monitors[&NodeId(1)]);
-    let is_assigned = |id: &&TargetId| observers(**id, &directors, monitor.config.observers).contains(&NodeId(1));
-    let assigned = monitor.targets.keys().filter(is_assigned).count();
-    assert!(assigned < monitor.targets.len());
+    let (targets, count) = (monitor.catalog.targets(), monitor.catalog.settings().observers);
+    let assigned = targets.iter().filter(|entry| observers(entry.id, &directors, count).contains(&NodeId(1))).count();
+    assert!(assigned < targets.len());
     assert_eq!(cluster.probes[&NodeId(1)] - before, assigned * 10, "only assigned targets are probed");
 }
 
@@ -636,7 +654,7 @@ fn new_holder(count: u16) -> (HealthMonitor, Vec<TargetId>) {
     let first = servers.remove(0);
     let on_port = |port| RealServerConfig { address: (first.address.ip(), port).into(), ..first.clone() };
     servers.extend((1..=count).map(on_port));
-    let mut monitor = HealthMonitor::new(LeaseInstant::default(), NodeId(1), HealthConfig::default(), &services);
+    let mut monitor = HealthMonitor::new(LeaseInstant::default(), NodeId(1), fixtures::config(&services));
     let actions = monitor.handle(LeaseInstant::default(), Event::HeldInstances(["web".to_owned()].into()));
     (monitor, started_probes(&actions))
 }

@@ -61,7 +61,7 @@ fn format_pool(table: &ipvs::Table) -> String {
     let server = |(endpoint, server): (&ipvs::Endpoint, &ipvs::RealServer)| {
         format!("{}x{}", last_octet(endpoint.ip), server.weight)
     };
-    let servers: Vec<_> = table.values().flat_map(|service| &service.servers).map(server).collect();
+    let servers: Vec<_> = table.values().flat_map(|service| service.servers.iter()).map(server).collect();
     servers.join(" ")
 }
 

@@ -8,9 +8,8 @@ use crate::config::IpvsTimeouts;
 use crate::kernel::error::KernelError;
 use crate::model::ipvs::{
     Change, Connections, Endpoint, MAGLEV, MaglevLayout, RealServer, Scope, Service, ServiceKey, ServiceStats,
-    Settings, Table, TableStats, Traffic,
+    Settings, Table, Traffic,
 };
-use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
@@ -47,34 +46,32 @@ impl Ipvs {
 
     /// Reads the services in `scope`, with their servers.
     pub fn table(&mut self, scope: &Scope) -> Result<Table, KernelError> {
-        Ok(self.table_with_stats(scope, || true)?.map(|(table, _)| table).unwrap_or_default())
+        let mut table = Table::new();
+        self.visit_services(scope, |key, service, _| {
+            table.insert(key, service);
+            true
+        })?;
+        Ok(table)
     }
 
-    /// Like [`Self::table`], with statistics. Calls `should_continue` before each service, and returns `None` if it
-    /// is false.
-    pub fn table_with_stats(
+    /// Reads the services in `scope` one at a time, for as long as `visit` returns true. Returns whether it always did.
+    pub fn visit_services(
         &mut self,
         scope: &Scope,
-        mut should_continue: impl FnMut() -> bool,
-    ) -> Result<Option<(Table, TableStats)>, KernelError> {
-        let (mut table, mut stats) = (Table::new(), TableStats::new());
+        mut visit: impl FnMut(ServiceKey, Service, ServiceStats) -> bool,
+    ) -> Result<bool, KernelError> {
         for (key, settings, traffic) in self.services()?.into_iter().filter(|(key, ..)| scope.contains(key)) {
-            if !should_continue() {
-                return Ok(None);
-            }
             let servers = self.servers(&key)?;
             let weights = servers.iter().rev().map(|(endpoint, server, ..)| (*endpoint, server.weight));
             let layout = (settings.scheduler == MAGLEV).then(|| MaglevLayout(weights.collect()));
-            let mut service = Service { settings, servers: BTreeMap::new(), layout };
-            let mut service_stats = ServiceStats { traffic, servers: BTreeMap::new() };
-            for (endpoint, server, connections, traffic) in servers {
-                service.servers.insert(endpoint, server);
-                service_stats.servers.insert(endpoint, (connections, traffic));
+            let stats = servers.iter().map(|(endpoint, _, connections, traffic)| (*endpoint, *connections, *traffic));
+            let stats = ServiceStats::new(traffic, stats.collect());
+            let servers = servers.iter().map(|(endpoint, server, ..)| (*endpoint, *server)).collect();
+            if !visit(key, Service { layout, ..Service::new(settings, servers) }, stats) {
+                return Ok(false);
             }
-            table.insert(key, service);
-            stats.insert(key, service_stats);
         }
-        Ok(Some((table, stats)))
+        Ok(true)
     }
 
     /// Applies `changes` in order and returns the errors. A failed change does not stop later ones.

@@ -47,7 +47,7 @@ impl Change {
             Self::RemoveService(key) => drop(table.remove(key)),
             Self::AddServer(key, endpoint, server) | Self::SetServer(key, endpoint, server) => {
                 let Some(service) = table.get_mut(key) else { return };
-                match (service.servers.insert(*endpoint, *server), &mut service.layout) {
+                match (service.servers_mut().insert(*endpoint, *server), &mut service.layout) {
                     (None, Some(layout)) => layout.add(*endpoint, server.weight),
                     (Some(_), Some(layout)) => layout.set_weight(*endpoint, server.weight),
                     (_, None) => {}
@@ -55,7 +55,7 @@ impl Change {
             }
             Self::RemoveServer(key, endpoint) => {
                 let Some(service) = table.get_mut(key) else { return };
-                service.servers.remove(endpoint);
+                service.servers_mut().remove(endpoint);
                 if let Some(layout) = &mut service.layout {
                     layout.remove(*endpoint);
                 }
@@ -80,15 +80,19 @@ fn apply_settings(service: &mut Service, settings: &Settings) {
 pub fn diff(current: &Table, desired: &Table) -> Vec<Change> {
     let obsolete = current.keys().filter(|key| !desired.contains_key(key));
     let mut changes: Vec<Change> = obsolete.map(|key| Change::RemoveService(*key)).collect();
-    for (&key, Service { settings, servers, layout }) in desired {
+    for (&key, service @ Service { settings, servers, layout }) in desired {
         let old = current.get(&key);
+        // The comparison does not visit servers that are shared.
+        if old == Some(service) {
+            continue;
+        }
         match old {
             None => changes.push(Change::AddService(key, settings.clone())),
             Some(old) if old.settings != *settings => changes.push(Change::SetService(key, settings.clone())),
             Some(_) => {}
         }
         let no_servers = BTreeMap::new();
-        let existing = old.map_or(&no_servers, |old| &old.servers);
+        let existing = old.map_or(&no_servers, |old| &*old.servers);
         if let Some(layout) = layout {
             changes.extend(arrange_servers(key, old, servers, layout));
         } else {

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::ops::AddAssign;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The schedulers in Linux. Each is a kernel module named `ip_vs_NAME`.
@@ -105,8 +106,8 @@ pub struct Endpoint {
 pub struct Service {
     /// The scheduling options.
     pub settings: Settings,
-    /// The real servers.
-    pub servers: BTreeMap<Endpoint, RealServer>,
+    /// The real servers. The desired table and the copy of the kernel's table share them while they are equal.
+    pub servers: Arc<BTreeMap<Endpoint, RealServer>>,
     /// In a copy of the kernel's table, this is set if the scheduler is `mh`. In a desired table, `None` accepts any layout.
     pub layout: Option<MaglevLayout>,
 }
@@ -268,8 +269,27 @@ pub type TableStats = BTreeMap<ServiceKey, ServiceStats>;
 pub struct ServiceStats {
     /// The total, including servers that have been removed.
     pub traffic: Traffic,
-    /// The statistics of each current server.
-    pub servers: BTreeMap<Endpoint, (Connections, Traffic)>,
+    /// Sorted by endpoint. A map would take twice the memory.
+    servers: Vec<(Endpoint, Connections, Traffic)>,
+}
+
+impl ServiceStats {
+    /// Combines the total of a service with the statistics of its current servers, in any order.
+    pub fn new(traffic: Traffic, mut servers: Vec<(Endpoint, Connections, Traffic)>) -> Self {
+        servers.sort_unstable_by_key(|(endpoint, ..)| *endpoint);
+        Self { traffic, servers }
+    }
+
+    /// The statistics of a server, or `None` if it is not in the service.
+    pub fn server(&self, endpoint: Endpoint) -> Option<(Connections, Traffic)> {
+        let index = self.servers.binary_search_by_key(&endpoint, |(endpoint, ..)| *endpoint).ok()?;
+        self.servers.get(index).map(|(_, connections, traffic)| (*connections, *traffic))
+    }
+
+    /// The established connections of all servers.
+    pub fn active_connections(&self) -> u64 {
+        self.servers.iter().map(|(_, connections, _)| u64::from(connections.active)).sum()
+    }
 }
 
 impl AddAssign for Traffic {
@@ -326,7 +346,19 @@ impl Granularity {
 impl Service {
     /// Creates a service that accepts any [`MaglevLayout`].
     pub fn new(settings: Settings, servers: BTreeMap<Endpoint, RealServer>) -> Self {
-        Self { settings, servers, layout: None }
+        Self { settings, servers: Arc::new(servers), layout: None }
+    }
+
+    /// Returns the servers for modification. Copies them first if another service shares them.
+    pub fn servers_mut(&mut self) -> &mut BTreeMap<Endpoint, RealServer> {
+        Arc::make_mut(&mut self.servers)
+    }
+
+    /// Frees this service's copy of the servers if `other` has equal ones.
+    pub fn share_servers(&mut self, other: &Self) {
+        if self.servers == other.servers {
+            self.servers = other.servers.clone();
+        }
     }
 }
 

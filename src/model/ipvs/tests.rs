@@ -72,7 +72,7 @@ pub(crate) fn keyed() -> impl Strategy<Value = (ServiceKey, Settings)> {
     key().prop_flat_map(|key| (Just(key), settings(key.family())))
 }
 
-fn table() -> impl Strategy<Value = Table> {
+pub(crate) fn table() -> impl Strategy<Value = Table> {
     proptest::collection::vec((keyed(), btree_map(endpoint(), server(), 0..5)), 0..6).prop_map(|services| {
         services.into_iter().map(|((key, settings), servers)| (key, Service::new(settings, servers))).collect()
     })
@@ -90,15 +90,15 @@ fn apply(table: &mut Table, change: &Change) -> Result<(), &'static str> {
         }
         Change::RemoveService(key) => table.remove(key).map(|_| ()).ok_or("ESRCH"),
         Change::AddServer(key, endpoint, server) => {
-            let servers = &mut table.get_mut(key).ok_or("ESRCH")?.servers;
+            let servers = table.get_mut(key).ok_or("ESRCH")?.servers_mut();
             servers.insert(*endpoint, *server).map_or(Ok(()), |_| Err("EEXIST"))
         }
         Change::SetServer(key, endpoint, server) => {
-            let servers = &mut table.get_mut(key).ok_or("ESRCH")?.servers;
+            let servers = table.get_mut(key).ok_or("ESRCH")?.servers_mut();
             servers.get_mut(endpoint).map(|current| *current = *server).ok_or("ENOENT")
         }
         Change::RemoveServer(key, endpoint) => {
-            table.get_mut(key).ok_or("ESRCH")?.servers.remove(endpoint).map(|_| ()).ok_or("ENOENT")
+            table.get_mut(key).ok_or("ESRCH")?.servers_mut().remove(endpoint).map(|_| ()).ok_or("ENOENT")
         }
     }
 }
@@ -132,7 +132,7 @@ fn maglev_table() -> impl Strategy<Value = Table> {
         let layout = servers.iter().map(|(endpoint, (server, former))| (*endpoint, last_weight(server, *former)));
         let layout = Some(MaglevLayout(layout.collect()));
         let servers = servers.into_iter().map(|(endpoint, (server, _))| (endpoint, server)).collect();
-        Table::from([(MAGLEV_KEY, Service { settings: Settings::new(MAGLEV), servers, layout })])
+        Table::from([(MAGLEV_KEY, Service { layout, ..Service::new(Settings::new(MAGLEV), servers) })])
     })
 }
 
@@ -206,7 +206,7 @@ proptest! {
     #[test]
     fn failure_and_recovery_change_one_maglev_server_in_place(up in maglev_table(), index in 0..8usize) {
         let mut down = up.clone();
-        down.get_mut(&MAGLEV_KEY).unwrap().servers.values_mut().skip(index).take(1).for_each(|server| server.weight = 0);
+        down.get_mut(&MAGLEV_KEY).unwrap().servers_mut().values_mut().skip(index).take(1).for_each(|server| server.weight = 0);
         for changes in [diff(&up, &down), diff(&down, &up)] {
             prop_assert!(matches!(changes[..], [] | [Change::SetServer(..)]), "{:?}", changes);
         }

@@ -235,7 +235,7 @@ pub fn thresholds_limit_connections(dir: &Path) -> Result<()> {
     let network = Network::for_nat(dir)?;
     become_director(&network.director)?;
     let mut limited = nat_service("rr", [1, 1]);
-    let first = limited.servers.values_mut().next().context("the service has no server")?;
+    let first = limited.servers_mut().values_mut().next().context("the service has no server")?;
     (first.upper_threshold, first.lower_threshold) = (3, 2);
     let mut service = TestService::on_vip(&network, limited)?;
     let chosen = service.open(10)?;

@@ -219,7 +219,7 @@ pub fn table_restored_by_ipvsadm_reads_back_equal(dir: &Path) -> Result<()> {
     ensure!(ipvs.table(&default_scope())?.is_empty(), "ipvsadm -C left services behind");
     host.bash("ipvsadm -R </run/saved")?;
     // ipvsadm saves no thresholds.
-    let servers = expected.values_mut().flat_map(|service| service.servers.values_mut());
+    let servers = expected.values_mut().flat_map(|service| service.servers_mut().values_mut());
     servers.for_each(|server| (server.upper_threshold, server.lower_threshold) = (0, 0));
     ensure!(diff(&ipvs.table(&default_scope())?, &expected).is_empty(), "ipvsadm restored a different table");
     Ok(())
@@ -239,8 +239,8 @@ pub fn updates_keep_foreign_services(dir: &Path) -> Result<()> {
         service.settings.persistence = None;
         service.settings.one_packet = false;
         service.settings.flags = hamesh::model::ipvs::SchedulerFlags { first: false, second: false, third: true };
-        service.servers.pop_first();
-        for server in service.servers.values_mut() {
+        service.servers_mut().pop_first();
+        for server in service.servers_mut().values_mut() {
             server.weight = 77;
             server.forwarding = Forwarding::Tunnel(Tunnel::Gue { port: 9, checksum: Checksum::Full });
         }

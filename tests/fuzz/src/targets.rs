@@ -72,9 +72,12 @@ pub fn health_observations(input: &[u8]) {
     // Weights apply only to healthy servers, so one server is always up.
     let entries = [("seen/00", text), ("seen/01", "0000000000000001u"), ("weight/00", text), ("why/00", text)];
     let entries = entries.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-    consume(observation::decode_reasons(&entries));
     let decoded = observation::decode(&entries);
     assert_eq!(observation::decode(&observation::encode(&decoded)), decoded);
+    let mut decoder = observation::Decoder::default();
+    decoder.update(std::sync::Arc::new(entries));
+    consume(decoder.reason(observation::TargetId(1)));
+    assert!(decoder.update(std::sync::Arc::default()).keys().eq(decoded.keys()), "not all results were withdrawn");
 }
 
 /// The argument of `hamesh join`.

@@ -24,7 +24,7 @@ impl Cluster {
     }
 
     fn start_director(&mut self, node: u64) {
-        let monitor = HealthMonitor::new(self.now, NodeId(node), HealthConfig::default(), &anycast_services());
+        let monitor = HealthMonitor::new(self.now, NodeId(node), fixtures::config(&anycast_services()));
         self.monitors.insert(NodeId(node), monitor);
     }
 
@@ -120,6 +120,6 @@ fn waiting_director_is_ready_when_a_reload_removes_the_services() {
     cluster.set_announcers(1, &[2], |_, _| true);
     cluster.run_for(SECOND, |_, _| true);
     assert_eq!(cluster.ready, BTreeSet::new());
-    cluster.event(NodeId(1), Event::Configure(HealthConfig::default(), BTreeMap::new()), &|_, _| true);
+    cluster.event(NodeId(1), Event::Configure(fixtures::config(&BTreeMap::new())), &|_, _| true);
     assert_eq!(cluster.ready, [NodeId(1)].into());
 }
