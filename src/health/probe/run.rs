@@ -14,21 +14,22 @@ use tokio::time::timeout;
 pub async fn run(address: SocketAddr, check: &Check) -> CheckReport {
     let start = Instant::now();
     let Check { probe, connect: options, timeout: time_limit, .. } = check;
+    // The larger futures are boxed, so that they do not determine the size of every TCP probe.
     let future = async {
         match probe {
-            Probe::Tcp => socket::connect_tcp(address, options).await.map(drop)?,
-            Probe::Http(http) => http::get(address, options, http).await?,
+            Probe::Tcp => socket::test_tcp(address, options).await?,
+            Probe::Http(http) => Box::pin(http::get(address, options, http)).await?,
             Probe::Udp { payload, reply } => {
-                udp::exchange(address, options, payload.as_deref(), reply.as_ref()).await?;
+                Box::pin(udp::exchange(address, options, payload.as_deref(), reply.as_ref())).await?;
             }
-            Probe::Dns { name, record } => dns::query(address, options, name, *record).await?,
-            Probe::Smtp { helo } => smtp::greet(address, options, helo).await?,
-            Probe::Ping => ping::echo(address.ip(), options).await?,
+            Probe::Dns { name, record } => Box::pin(dns::query(address, options, name, *record)).await?,
+            Probe::Smtp { helo } => Box::pin(smtp::greet(address, options, helo)).await?,
+            Probe::Ping => Box::pin(ping::echo(address.ip(), options)).await?,
             Probe::Script { command, dynamic } => {
-                return local::script(command, *time_limit, *dynamic).await;
+                return Box::pin(local::script(command, *time_limit, *dynamic)).await;
             }
-            Probe::File { path, weight, reverse } => return local::file(path, *weight, *reverse).await,
-            Probe::Process(name) => local::process(name).await?,
+            Probe::File { path, weight, reverse } => return Box::pin(local::file(path, *weight, *reverse)).await,
+            Probe::Process(name) => Box::pin(local::process(name)).await?,
             Probe::Bfd(_) => return Err(ProbeError::skipped("BFD results come from the session")),
         }
         Ok(WeightAdjustment::Configured)

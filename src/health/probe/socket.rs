@@ -5,24 +5,53 @@ use crate::config::ConnectOptions;
 use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{Error, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+use std::time::Duration;
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::task::yield_now;
 use tokio::time::timeout;
 
 /// Dropping the stream sends a reset, so neither side accumulates TIME_WAIT sockets.
 pub(super) async fn connect_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<TcpStream, ProbeError> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
-    let socket = socket.map_err(ProbeError::skipped)?;
-    let prepare = || -> Result<(), Error> {
-        socket.set_zero_linger()?;
+    finish_connect(start_connect(address, options)?, options).await
+}
+
+/// Connects and then resets the connection.
+///
+/// Probes start in batches, and a server on the LAN replies while the rest of the batch starts. Such a connection is
+/// never registered with epoll, which saves two of seven system calls.
+pub(super) async fn test_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<(), ProbeError> {
+    let socket = start_connect(address, options)?;
+    yield_now().await;
+    // `getpeername` succeeds only if the handshake is complete and the connection has not been reset.
+    if socket.peer_addr().is_ok() { Ok(()) } else { finish_connect(socket, options).await.map(drop) }
+}
+
+/// Sends the SYN.
+fn start_connect(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, ProbeError> {
+    let open = || -> Result<Socket, Error> {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking().cloexec(), None)?;
+        socket.set_linger(Some(Duration::ZERO))?;
         set_interface_and_mark(SockRef::from(&socket), options)?;
         if options.source.is_some() || options.source_port != 0 {
-            socket.set_reuseaddr(true)?;
-            socket.bind(source_address(address.ip(), options))?;
+            socket.set_reuse_address(true)?;
+            socket.bind(&source_address(address.ip(), options).into())?;
         }
-        Ok(())
+        Ok(socket)
     };
-    prepare().map_err(ProbeError::skipped)?;
-    let connected = socket.connect(address);
+    let socket = open().map_err(ProbeError::skipped)?;
+    match socket.connect(&address.into()) {
+        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(connect_error(error)),
+        Ok(()) | Err(_) => Ok(socket),
+    }
+}
+
+/// Waits for the end of the handshake.
+async fn finish_connect(socket: Socket, options: &ConnectOptions) -> Result<TcpStream, ProbeError> {
+    let connected = async {
+        let stream = TcpStream::from_std(socket.into())?;
+        stream.writable().await?;
+        stream.take_error()?.map_or(Ok(stream), Err)
+    };
     match options.timeout {
         None => connected.await.map_err(connect_error),
         Some(time_limit) => match timeout(time_limit, connected).await {

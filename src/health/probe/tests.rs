@@ -58,6 +58,8 @@ async fn connect_timeout_applies_only_to_handshake() {
     }
     let options = ConnectOptions { timeout: Some(Duration::from_millis(100)), ..ConnectOptions::default() };
     assert_eq!(check_with(address, &http(), &options, TIMEOUT).await, Err("no connection within 100ms".to_owned()));
+    let reason = check_with(address, &Probe::Tcp, &options, TIMEOUT).await;
+    assert_eq!(reason, Err("no connection within 100ms".to_owned()));
     // This server accepts immediately but never completes a response.
     let slow = server(b"", b"x").await;
     assert_eq!(check_with(slow, &Probe::Tcp, &options, TIMEOUT).await, Ok(()));
@@ -110,7 +112,7 @@ async fn http_status_must_be_in_range() {
 fn probe_future_is_small() {
     let check = fixtures::check(http());
     let size = size_of_val(&run((Ipv4Addr::LOCALHOST, 80).into(), &check));
-    assert!(size <= 4096, "{size} bytes");
+    assert!(size <= 1024, "{size} bytes");
 }
 
 #[tokio::test]
