@@ -3,7 +3,7 @@
 use super::monitor::{Action, Event, HealthChange, HealthMonitor};
 use super::probe;
 use super::status::{NodeNames, ServerQuery, ServicePage, ServiceStatus};
-use super::target::{CheckReport, CheckResult};
+use super::target::{CheckReport, CheckResult, Target};
 use crate::bfd::SessionStatus;
 use crate::cluster::leases::anycast_holders;
 use crate::config::{Config, VipMode};
@@ -15,21 +15,27 @@ use crate::model::histogram::Histogram;
 use crate::notify::NotifyClient;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::observation::{TargetId, WeightAdjustment};
-use hamesh_gossip::{Gossip, live_facts};
+use hamesh_gossip::{Gossip, NodeFacts, live_facts};
 use hamesh_raft::ClusterView;
 use hamesh_raft::command::NodeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many probes start before the thread polls for their replies. Thousands can be due at once, and starting them
+/// together would inflate their response times and the number of open sockets.
+const PROBE_BATCH_SIZE: usize = 32;
 
 /// The durations of all probes since the start, by check type and result (`up`, `down` or `skipped`).
 pub type CheckDurations = BTreeMap<[&'static str; 2], Histogram>;
+
+/// The target, the type of the check, and the result.
+type CompletedProbe = (TargetId, &'static str, CheckReport);
 
 /// The inputs and outputs of the health check thread.
 pub struct HealthHandles {
@@ -73,8 +79,14 @@ impl HealthChecker {
         let (monitor, lvs) = (Arc::new(Mutex::new(monitor)), handles.lvs.clone());
         let (shutdown, shutdown_rx) = mpsc::channel(1);
         let durations = Arc::new(Mutex::default());
-        let driver =
-            Driver { handles, config, monitor: monitor.clone(), durations: durations.clone(), probes: JoinSet::new() };
+        let driver = Driver {
+            handles,
+            config,
+            monitor: monitor.clone(),
+            durations: durations.clone(),
+            due: VecDeque::new(),
+            probes: JoinSet::new(),
+        };
         thread::spawn("checks", move || driver.run(shutdown_rx))?;
         Ok(Self { monitor, durations, lvs, shutdown })
     }
@@ -111,7 +123,9 @@ struct Driver {
     config: Arc<Config>,
     monitor: Arc<Mutex<HealthMonitor>>,
     durations: Arc<Mutex<CheckDurations>>,
-    probes: JoinSet<(TargetId, &'static str, CheckReport)>,
+    /// The probes that have yet to start. The monitor requests no further probe of their targets.
+    due: VecDeque<(TargetId, Target)>,
+    probes: JoinSet<CompletedProbe>,
 }
 
 impl Driver {
@@ -122,19 +136,18 @@ impl Driver {
         loop {
             let delay = lock(&self.monitor).next_deadline().map(|deadline| LeaseInstant::now().wait_time(deadline));
             tokio::select! {
-                Some(result) = self.probes.join_next() => match result {
-                    Ok((id, check_type, report)) => {
-                        self.record_duration(check_type, &report);
-                        self.dispatch(Event::CheckCompleted(id, report)).await;
+                Some(result) = self.probes.join_next() => {
+                    self.complete_probe(result).await;
+                    while let Some(result) = self.probes.try_join_next() {
+                        self.complete_probe(result).await;
                     }
-                    Err(error) => tracing::error!(%error, "health check task failed"),
-                },
-                Ok(()) = facts.changed() => {
-                    let live = live_facts(&facts.borrow_and_update());
-                    self.dispatch(Event::Gossip(live)).await;
                 }
+                () = yield_now(), if !self.due.is_empty() => self.start_probes(),
+                // Without services, the facts of other nodes are of no use and must not wake the thread.
+                Ok(()) = facts.changed(), if !self.config.services.is_empty() => self.apply_facts(&mut facts).await,
                 Ok(()) = self.handles.view.changed() => self.apply_cluster_state().await,
                 Ok(()) = self.handles.config.changed() => {
+                    self.apply_facts(&mut facts).await;
                     self.config = self.handles.config.borrow_and_update().clone();
                     self.dispatch(Event::Configure(self.config.clone())).await;
                     self.apply_cluster_state().await;
@@ -148,6 +161,27 @@ impl Driver {
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => self.dispatch(Event::Tick).await,
             }
         }
+    }
+
+    fn start_probes(&mut self) {
+        for (id, Target { address, check }) in self.due.drain(..PROBE_BATCH_SIZE.min(self.due.len())) {
+            self.probes.spawn(async move { (id, check.probe.type_name(), probe::run(address, &check).await) });
+        }
+    }
+
+    async fn complete_probe(&mut self, result: Result<CompletedProbe, JoinError>) {
+        match result {
+            Ok((id, check_type, report)) => {
+                self.record_duration(check_type, &report);
+                self.dispatch(Event::CheckCompleted(id, report)).await;
+            }
+            Err(error) => tracing::error!(%error, "health check task failed"),
+        }
+    }
+
+    async fn apply_facts(&mut self, facts: &mut watch::Receiver<BTreeMap<NodeId, NodeFacts>>) {
+        let live = live_facts(&facts.borrow_and_update());
+        self.dispatch(Event::Gossip(live)).await;
     }
 
     fn record_duration(&self, check_type: &'static str, report: &CheckReport) {
@@ -200,10 +234,7 @@ impl Driver {
         let actions = lock(&self.monitor).handle(LeaseInstant::now(), event);
         for action in actions {
             match action {
-                Action::RunCheck(id, target) => {
-                    let check_type = target.check.probe.type_name();
-                    self.probes.spawn(async move { (id, check_type, probe::run(target.address, &target.check).await) });
-                }
+                Action::RunCheck(id, target) => self.due.push_back((id, target)),
                 Action::Publish(key, Some(value)) => self.handles.gossip.set_fact(key, value),
                 Action::Publish(key, None) => self.handles.gossip.remove_fact(key),
                 Action::Notify(change) => self.handles.notifications.send_service_change(change).await,
