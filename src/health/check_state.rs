@@ -95,6 +95,13 @@ impl CheckState {
         self.probe_started.is_none().then_some(self.next_probe)
     }
 
+    /// Makes the next probe due now, unless this director has already seen a failure.
+    pub(super) fn suspect_failure(&mut self, now: Duration) {
+        if self.state() == Some(TargetState::Up) && self.streak == 0 {
+            self.next_probe = self.next_probe.min(now);
+        }
+    }
+
     pub(super) fn start_probe(&mut self, now: Duration) {
         self.probe_started = Some(now);
     }

@@ -335,7 +335,7 @@ impl HealthMonitor {
         nodes.remove(&self.node);
         let directors: Vec<NodeId> = self.peers.nodes().collect();
         let changes = self.peers.update(now, nodes);
-        self.count_observations(changes);
+        self.count_observations(now, changes);
         if !self.peers.nodes().eq(directors) {
             self.mark_assignment();
         }
@@ -343,10 +343,10 @@ impl HealthMonitor {
 
     fn expire_peers(&mut self, now: Duration) {
         let changes = self.peers.expire(now);
-        self.count_observations(changes);
+        self.count_observations(now, changes);
     }
 
-    fn count_observations(&mut self, changes: Vec<ObservationChange>) {
+    fn count_observations(&mut self, now: Duration, changes: Vec<ObservationChange>) {
         for ObservationChange { node, target, old, new } in changes {
             let Some(target) = self.catalog.find_target(target) else { continue };
             if let Some(observation) = old {
@@ -354,6 +354,13 @@ impl HealthMonitor {
             }
             if let Some(observation) = new {
                 self.tallies[target].add(node, observation);
+            }
+            // A director trusts only its own result, so it verifies a peer's report without waiting for the interval.
+            if [old, new].map(|observation| Some(observation?.state)) == [TargetState::Up, TargetState::Down].map(Some)
+                && let Some(check) = &mut self.checks[target]
+            {
+                check.suspect_failure(now);
+                self.schedule.extend(check.next_probe().map(|due| (due, target)));
             }
             self.mark_target(target);
         }

@@ -690,3 +690,17 @@ fn results_are_batched_even_if_an_evaluation_outlasts_the_interval() {
     assert_eq!(evaluations, 1);
     assert_eq!(monitor.next_deadline(), Some(now + evaluation_time), "the other results are evaluated after the pause");
 }
+
+#[test]
+fn failure_reported_by_a_peer_is_verified_before_the_next_interval() {
+    let mut services = services(8, 0);
+    let interval = 60 * SECOND;
+    let check = Check { interval, warmup: interval, fall: 1, ..fixtures::check(Probe::Tcp) };
+    services.get_mut("web").unwrap().servers.iter_mut().for_each(|server| server.checks = vec![check.clone().into()]);
+    let mut cluster = Cluster::with_services(3, &services);
+    // The holder has just probed all servers. The warm-up has spread the probes of the other directors.
+    cluster.run_for(2 * interval + SECOND / 2, |_, _| true);
+    assert_eq!(cluster.pool_size(1), 8);
+    cluster.run_for(interval / 3, |_, _| false);
+    assert!(cluster.changes.get(&NodeId(1)).into_iter().flatten().any(|change| !change.up));
+}
