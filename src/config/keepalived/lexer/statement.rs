@@ -5,7 +5,7 @@ use super::preprocessor::Preprocessor;
 use super::token::{Token, Word, tokenize};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::source::SourceFile;
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// A line of the form `HEAD [ARGUMENT ...] [{ BLOCK }]`.
@@ -51,63 +51,95 @@ pub fn with_keyword<'a>(statements: &'a [Statement], keyword: &'static str) -> i
 
 /// Returns the top-level statements of `file`, including lines that belong to no block.
 pub fn parse(file: &Arc<SourceFile>, config_id: &str, cx: &ParseContext) -> Vec<Statement> {
-    let tokens: Vec<_> = Preprocessor::new(file, config_id, cx).flat_map(|line| tokenize(&line, cx)).collect();
-    warn_unbalanced_braces(&tokens, cx);
-    let mut parser = Parser { tokens: &tokens, position: 0, cx };
-    let (mut statements, mut in_block) = (BTreeMap::new(), vec![false; tokens.len()]);
-    let mut loose_lines = BTreeMap::new();
-    for process in [Process::Parent, Process::Vrrp, Process::Checker] {
-        parser.position = 0;
-        while let Some(token) = parser.next_token() {
-            let Token::Words(head, arguments) = token else { continue };
-            let start = parser.position - 1;
-            match top_level_block(&head.value) {
-                Some((owner, block)) if owner == process => {
-                    statements.insert(start, parser.parse_statement(head, arguments, Some(block)));
-                    in_block[start..parser.position].fill(true);
-                }
-                Some(_) => parser.skip_block(),
-                None => drop(loose_lines.insert(start, parser.parse_statement(head, arguments, None))),
-            }
-        }
-    }
-    statements.extend(loose_lines.into_iter().filter(|(start, _)| !in_block[*start]));
-    statements.into_values().collect()
-}
-
-fn warn_unbalanced_braces(tokens: &[Token], cx: &ParseContext) {
-    let mut unclosed = Vec::new();
-    for token in tokens {
-        match token {
-            Token::Open(span) => unclosed.push(span),
-            Token::Close(span) if unclosed.pop().is_none() => {
-                cx.warn(span, "unmatched `}`; it is ignored outside a block, as in keepalived");
-            }
-            Token::Close(_) | Token::Words(..) => {}
-        }
-    }
-    if let Some(span) = unclosed.first() {
+    let mut open_braces = Vec::new();
+    let tokens = Preprocessor::new(file, config_id, cx).flat_map(|line| tokenize(&line, cx));
+    let tokens = tokens.inspect(|token| track_braces(token, &mut open_braces, cx));
+    let statements = Parser { tokens, window: VecDeque::new(), window_start: 0, position: 0, cx }.parse_file();
+    if let Some(span) = open_braces.first() {
         let warning = Diagnostic::warning(span, "unclosed block; it includes the rest of the file, as in keepalived");
         cx.report(warning.help("add the missing `}`").unclosed_block());
     }
+    statements
 }
 
-struct Parser<'a> {
-    tokens: &'a [Token],
+fn track_braces(token: &Token, open_braces: &mut Vec<Span>, cx: &ParseContext) {
+    match token {
+        Token::Open(span) => open_braces.push(span.clone()),
+        Token::Close(span) if open_braces.pop().is_none() => {
+            cx.warn(span, "unmatched `}`; it is ignored outside a block, as in keepalived");
+        }
+        Token::Close(_) | Token::Words(..) => {}
+    }
+}
+
+struct Parser<'a, I> {
+    tokens: I,
+    /// The tokens that some of keepalived's processes have read, and others have not.
+    window: VecDeque<Token>,
+    /// The index in the file of the first token in `window`.
+    window_start: usize,
+    /// The index in the file of the next token.
     position: usize,
     cx: &'a ParseContext,
 }
 
-impl<'a> Parser<'a> {
-    fn next_token(&mut self) -> Option<&'a Token> {
-        let token = self.tokens.get(self.position)?;
+impl<I: Iterator<Item = Token>> Parser<'_, I> {
+    /// Reads the file once for each of keepalived's processes, which can disagree about the end of a block.
+    ///
+    /// The process that is furthest behind reads next. Statements are therefore found in file order, and only the
+    /// tokens of about one block are in memory.
+    fn parse_file(mut self) -> Vec<Statement> {
+        let mut readers = [Process::Parent, Process::Vrrp, Process::Checker].map(|process| (process, 0));
+        // The tokens before `parsed_end` already belong to a statement, or to none.
+        let (mut statements, mut parsed_end) = (Vec::new(), 0);
+        loop {
+            readers.sort_by_key(|(_, position)| *position);
+            let (process, start) = readers[0];
+            self.restart_at(start);
+            let Some(token) = self.next_token() else { return statements };
+            if let Token::Words(head, arguments) = token.clone() {
+                let statement = match top_level_block(&head.value) {
+                    Some((owner, block)) if owner == process => {
+                        Some(self.parse_statement(head, arguments, Some(block)))
+                    }
+                    Some(_) => {
+                        self.skip_block();
+                        None
+                    }
+                    None => (start >= parsed_end).then(|| self.parse_statement(head, arguments, None)),
+                };
+                if let Some(statement) = statement {
+                    statements.push(statement);
+                    parsed_end = parsed_end.max(self.position);
+                }
+            }
+            readers[0].1 = self.position;
+        }
+    }
+
+    /// Continues at `position`, and discards the tokens before it.
+    fn restart_at(&mut self, position: usize) {
+        self.window.drain(..position - self.window_start);
+        (self.window_start, self.position) = (position, position);
+    }
+
+    fn peek_token(&mut self) -> Option<&Token> {
+        let index = self.position - self.window_start;
+        if index == self.window.len() {
+            self.window.extend(self.tokens.next());
+        }
+        self.window.get(index)
+    }
+
+    fn next_token(&mut self) -> Option<&Token> {
+        self.peek_token()?;
         self.position += 1;
-        Some(token)
+        self.window.get(self.position - 1 - self.window_start)
     }
 
     /// Consumes the next token and returns true if it is `{`.
     fn skip_opening_brace(&mut self) -> bool {
-        matches!(self.tokens.get(self.position), Some(Token::Open(_))) && self.next_token().is_some()
+        matches!(self.peek_token(), Some(Token::Open(_))) && self.next_token().is_some()
     }
 
     fn skip_block(&mut self) {
@@ -122,9 +154,9 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn parse_statement(&mut self, head: &Word, arguments: &[Word], block: Option<Block>) -> Statement {
-        let block = block.map(|block| self.parse_block(head, block));
-        Statement { head: head.clone(), arguments: arguments.to_vec(), block }
+    fn parse_statement(&mut self, head: Word, arguments: Vec<Word>, block: Option<Block>) -> Statement {
+        let block = block.map(|block| self.parse_block(&head, block));
+        Statement { head, arguments, block }
     }
 
     /// Parses the block of `keyword`, up to its `}` or the end of the input.
@@ -132,21 +164,23 @@ impl<'a> Parser<'a> {
         if !self.skip_opening_brace() {
             let message = format!("`{keyword}` has no `{{`; its block extends to the next `}}`, as in keepalived");
             let warning = Diagnostic::warning(span, message).help("put the contents in braces");
-            self.cx.report(if self.position == self.tokens.len() { warning.unclosed_block() } else { warning });
+            self.cx.report(if self.peek_token().is_none() { warning.unclosed_block() } else { warning });
         }
         let mut statements = Vec::new();
         loop {
-            match self.next_token() {
+            match self.next_token().cloned() {
                 Some(Token::Words(head, arguments)) => {
                     let nested = nested_block(keyword, &head.value).filter(|_| block == Block::Statements);
                     statements.push(self.parse_statement(head, arguments, nested));
                 }
                 Some(Token::Open(brace)) => {
                     let message = format!("unexpected `{{`; the next `}}` ends `{keyword}`, as in keepalived");
-                    self.cx.report(Diagnostic::warning(brace, message).related(span, "in this block"));
+                    self.cx.report(Diagnostic::warning(&brace, message).related(span, "in this block"));
                 }
-                Some(Token::Close(_)) | None => return statements,
+                Some(Token::Close(_)) | None => break,
             }
         }
+        statements.shrink_to_fit();
+        statements
     }
 }

@@ -30,6 +30,7 @@ const SHELL_QUOTED_KEYWORDS: &[&str] = &[
 /// A word without its quotes.
 pub type Word = Spanned<String>;
 
+#[derive(Clone)]
 pub(super) enum Token {
     /// The first word and the others, up to a brace or the end of the line.
     Words(Word, Vec<Word>),
