@@ -344,7 +344,9 @@ impl RawService {
     }
 
     pub fn build(self, listen: Vec<ServiceKey>) -> (String, ServiceConfig) {
-        let servers = self.servers.into_iter().map(|server| server.value).collect();
+        // `collect` would keep the larger buffer of `self.servers`.
+        let mut servers = Vec::with_capacity(self.servers.len());
+        servers.extend(self.servers.into_iter().map(|server| server.value));
         let sorry_server = self.sorry_server.map(|sorry| sorry.value);
         let vip = self.vip.map(|vip| vip.value);
         (self.name.value, ServiceConfig { vip, listen, servers, sorry_server, ..self.config })
@@ -352,6 +354,8 @@ impl RawService {
 }
 
 /// Keeps the first of several servers with the same address, and reports the others as `diagnostic`.
+///
+/// Consecutive servers with equal checks share them in the result.
 pub fn dedup_servers(
     servers: impl Iterator<Item = Spanned<RealServerConfig>>,
     diagnostic: impl Fn(&Span, String) -> Diagnostic,
@@ -366,7 +370,14 @@ pub fn dedup_servers(
         }
         is_new
     };
-    servers.filter(is_new).collect()
+    let mut unique: Vec<Spanned<RealServerConfig>> = Vec::new();
+    for mut server in servers.filter(is_new) {
+        if let Some(previous) = unique.last().filter(|previous| previous.value.checks == server.value.checks) {
+            server.value.checks = previous.value.checks.clone();
+        }
+        unique.push(server);
+    }
+    unique
 }
 
 /// Returns the port of a service, or `None` if it has several ports, the wildcard port 0 or a firewall mark.

@@ -50,9 +50,10 @@ fn list_commands(config: &Config) -> Vec<(String, &ScriptCommand)> {
         commands.extend(group.notify.scripts.values().map(|command| (format!("sync.{name}"), command)));
     }
     for (name, service) in &config.services {
-        let servers = service.servers.iter().flat_map(|server| {
-            server.checks.iter().filter_map(check_command).chain(&server.notify_up).chain(&server.notify_down)
-        });
+        let servers = service
+            .servers
+            .iter()
+            .flat_map(|server| server.checks.iter().filter_map(check_command).chain(server.notify_scripts()));
         let all = servers.chain(&service.quorum_up).chain(&service.quorum_down);
         commands.extend(all.map(|command| (format!("service.{name}"), command)));
     }

@@ -242,10 +242,10 @@ fn server_change(
     up: bool,
     text: &str,
 ) -> ServiceChange {
-    let script = if up { &server.notify_up } else { &server.notify_down };
+    let script = if up { server.notify_up.as_deref() } else { server.notify_down.as_deref() };
     let title = config::keepalived_endpoint(service.protocol, server.address.ip(), server.address.port());
     let mail = server.mail.then(|| text.to_owned());
-    ServiceChange { service: service.keepalived_name(name), server: Some(title), up, script: script.clone(), mail }
+    ServiceChange { service: service.keepalived_name(name), server: Some(title), up, script: script.cloned(), mail }
 }
 
 fn is_withdrawn(input: &ServerInput) -> bool {

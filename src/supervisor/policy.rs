@@ -28,7 +28,7 @@ impl Policy {
         for service in config.services.values() {
             policy.commands.extend(service.quorum_up.iter().chain(&service.quorum_down).cloned());
             for server in &service.servers {
-                policy.commands.extend(server.notify_up.iter().chain(&server.notify_down).cloned());
+                policy.commands.extend(server.notify_scripts().cloned());
                 server.checks.iter().for_each(|check| policy.permit_probe(&check.probe));
             }
         }

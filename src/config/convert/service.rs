@@ -61,14 +61,14 @@ fn real_server(server: &RealServerConfig, forwarding: Forwarding, checks: &[Chec
     Table::with("address", server.address)
         .set("weight", server.weight)
         .set_unless("forwarding", server.forwarding, forwarding)
-        .one_or_many("check", if server.checks == checks { Vec::new() } else { array(&server.checks, check) })
+        .one_or_many("check", if *server.checks == *checks { Vec::new() } else { array(server.checks.iter(), check) })
         .optional("inhibit_on_failure", server.inhibit_on_failure)
         .optional("upper_threshold", server.upper_threshold)
         .optional("lower_threshold", server.lower_threshold)
         .optional("alpha", server.alpha)
         .set_unless("mail", server.mail, mail)
-        .set("notify_up", server.notify_up.as_ref().map(command))
-        .set("notify_down", server.notify_down.as_ref().map(command))
+        .set("notify_up", server.notify_up.as_deref().map(command))
+        .set("notify_down", server.notify_down.as_deref().map(command))
 }
 
 impl ToToml for Forwarding {

@@ -5,6 +5,7 @@ use super::notify::ScriptCommand;
 use crate::model::ipvs::{Forwarding, Granularity, Protocol, SchedulerFlags, ServiceGroup, ServiceKey};
 use hamesh_raft::command::Family;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A virtual service (`[service.NAME]`, keepalived's `virtual_server`).
@@ -86,7 +87,7 @@ pub fn keepalived_endpoint(protocol: Protocol, ip: IpAddr, port: u16) -> String 
     format!("[{ip}]:{}:{port}", protocol.to_string().to_lowercase())
 }
 
-/// A backend of a virtual service.
+/// A backend of a virtual service. A configuration can have tens of thousands, so large fields are behind an [`Arc`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RealServerConfig {
     /// The server's address and port.
@@ -95,8 +96,8 @@ pub struct RealServerConfig {
     pub weight: u32,
     /// The IPVS forwarding method.
     pub forwarding: Forwarding,
-    /// The server is up while all of these pass.
-    pub checks: Vec<Check>,
+    /// The server is up while all of these pass. Servers with equal checks usually share one list.
+    pub checks: Arc<[Check]>,
     /// Whether a failed server stays at weight 0, keeping its connections, instead of being removed.
     pub inhibit_on_failure: bool,
     /// The connection count at which new connections stop. 0 means unlimited.
@@ -106,11 +107,18 @@ pub struct RealServerConfig {
     /// Whether the server starts as down until its checks pass.
     pub alpha: bool,
     /// Runs when the server comes up.
-    pub notify_up: Option<ScriptCommand>,
+    pub notify_up: Option<Arc<ScriptCommand>>,
     /// Runs when the server goes down.
-    pub notify_down: Option<ScriptCommand>,
+    pub notify_down: Option<Arc<ScriptCommand>>,
     /// Whether to send mail on state changes.
     pub mail: bool,
+}
+
+impl RealServerConfig {
+    /// Iterates over `notify_up` and `notify_down`.
+    pub fn notify_scripts(&self) -> impl Iterator<Item = &ScriptCommand> {
+        self.notify_up.as_deref().into_iter().chain(self.notify_down.as_deref())
+    }
 }
 
 impl Default for RealServerConfig {
@@ -119,7 +127,7 @@ impl Default for RealServerConfig {
             address: SocketAddr::from(([0, 0, 0, 0], 0)),
             weight: 1,
             forwarding: Forwarding::Nat,
-            checks: Vec::new(),
+            checks: Arc::default(),
             inhibit_on_failure: false,
             upper_threshold: 0,
             lower_threshold: 0,

@@ -49,6 +49,16 @@ fn server_port_matches_service_port_unless_nat() {
 }
 
 #[test]
+fn consecutive_servers_share_equal_checks() {
+    let server = |n, port| format!("real_server 10.1.0.{n} 80 {{ TCP_CHECK {{ connect_port {port}\n }} }}\n");
+    let servers = [server(1, 81), server(2, 81), server(3, 82)].concat();
+    let (services, _) = load_keepalived(&format!("virtual_server 10.0.0.1 80 {{\n protocol TCP\n {servers} }}\n"));
+    let servers = &services["10.0.0.1:80/tcp"].servers;
+    assert!(Arc::ptr_eq(&servers[0].checks, &servers[1].checks));
+    assert_eq!(Vec::from_iter(servers.iter().filter_map(|server| server.checks[0].connect.port)), [81, 81, 82]);
+}
+
+#[test]
 fn invalid_values_are_corrected_only_in_keepalived_format() {
     let checked = "HTTP_GET { url { status_code 200\n }\n url { path /\n } }";
     let server = format!("real_server 10.1.0.1 80 {{ weight 3\n {checked}\n }}\n");

@@ -12,6 +12,7 @@ use crate::config::syntax::{
 use crate::model::ipvs::{Checksum, Forwarding, MAX_WEIGHT, Protocol, SCHEDULERS, SchedulerFlags, Tunnel};
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The maximum of quorums and connection thresholds.
@@ -100,11 +101,11 @@ fn read_server(
 fn read_inherited(section: &Section<'_>, defaults: RealServerConfig, sessions: &[RawBfd]) -> RealServerConfig {
     RealServerConfig {
         forwarding: section.get("forwarding").and_then(read_forwarding).unwrap_or(defaults.forwarding),
-        checks: read_checks(section, sessions).unwrap_or(defaults.checks),
+        checks: read_checks(section, sessions).map_or(defaults.checks, Arc::from),
         inhibit_on_failure: section.boolean("inhibit_on_failure").unwrap_or(defaults.inhibit_on_failure),
         alpha: section.boolean("alpha").unwrap_or(defaults.alpha),
-        notify_up: section.read_table("notify_up", read_command).or(defaults.notify_up),
-        notify_down: section.read_table("notify_down", read_command).or(defaults.notify_down),
+        notify_up: section.read_table("notify_up", read_command).map(Arc::new).or(defaults.notify_up),
+        notify_down: section.read_table("notify_down", read_command).map(Arc::new).or(defaults.notify_down),
         mail: section.boolean("mail").unwrap_or(defaults.mail),
         ..defaults
     }

@@ -15,8 +15,12 @@ const SECOND: Duration = Duration::from_secs(1);
 /// One service, `web`, whose servers are probed every second with `fall = 3` and `rise = 2`.
 fn services(servers: u8, min_up: usize) -> BTreeMap<String, ServiceConfig> {
     let mut service = ServiceConfig { drain: Some(10 * SECOND), min_up, ..fixtures::service(servers) };
-    service.servers.iter_mut().for_each(|server| server.checks.push(fixtures::check(Probe::Tcp)));
+    service.servers.iter_mut().for_each(|server| server.checks = [fixtures::check(Probe::Tcp)].into());
     BTreeMap::from([("web".to_owned(), service)])
+}
+
+fn first_check(server: &mut RealServerConfig) -> &mut Check {
+    &mut Arc::make_mut(&mut server.checks)[0]
 }
 
 fn shared(facts: &BTreeMap<NodeId, BTreeMap<String, String>>) -> BTreeMap<NodeId, Arc<BTreeMap<String, String>>> {
@@ -159,7 +163,7 @@ fn unrunnable_script_does_not_block_recovery() {
     let mut services = services(3, 0);
     for server in &mut services.get_mut("web").unwrap().servers {
         let probe = Probe::Script { command: ScriptCommand::new(["/gone"]), dynamic: false };
-        server.checks.push(Check { probe, ..server.checks[0].clone() });
+        server.checks = [server.checks[0].clone(), Check { probe, ..server.checks[0].clone() }].into();
     }
     let mut cluster = Cluster::with_services(3, &services);
     cluster.run_for(3 * SECOND, |_, _| true);
@@ -226,7 +230,7 @@ fn ha_suspend_limits_probes_to_holder() {
 fn weight_follows_response_time() {
     let mut services = services(1, 0);
     let server = &mut services.get_mut("web").unwrap().servers[0];
-    (server.weight, server.checks[0].slow) =
+    (server.weight, first_check(server).slow) =
         (10, Some(SlowPolicy { threshold: Duration::from_millis(200), weight_percent: 35 }));
     let mut cluster = Cluster::with_services(1, &services);
     let weight = |cluster: &Cluster| {
@@ -264,7 +268,7 @@ fn distinct_sources_yield_distinct_targets_with_cluster_wide_ids() {
         let mut services = services(1, 0);
         services.insert("web2".to_owned(), services["web"].clone());
         for (service, source) in services.values_mut().zip(sources) {
-            service.servers[0].checks[0].connect.source = Some([10, 0, 0, source].into());
+            first_check(&mut service.servers[0]).connect.source = Some([10, 0, 0, source].into());
         }
         let mut monitor = HealthMonitor::new(LeaseInstant::default(), NodeId(1), fixtures::config(&services));
         let actions = monitor.handle(LeaseInstant::default(), Event::HeldInstances(["web".to_owned()].into()));
@@ -338,7 +342,7 @@ fn weight_adjustments_reach_non_observers() {
     let mut weighted = services(16, 0);
     let service = weighted.get_mut("web").unwrap();
     service.servers.iter_mut().for_each(|server| server.weight = 40);
-    service.servers[2].checks[0].slow = Some(SlowPolicy { threshold: Duration::ZERO, weight_percent: 25 });
+    first_check(&mut service.servers[2]).slow = Some(SlowPolicy { threshold: Duration::ZERO, weight_percent: 25 });
     let mut cluster = Cluster::with_services(8, &weighted);
     cluster.adjustment = |node, server| match (server, node.0) {
         (1, _) => WeightAdjustment::Absolute(7),
@@ -474,8 +478,9 @@ fn reload(change: impl Fn(&mut ServiceConfig), responds: impl Fn(NodeId, u8) -> 
 #[test]
 fn reload_preserves_server_state() {
     let second_down = |_: NodeId, server: u8| server != 2;
-    let set_interval =
-        |service: &mut ServiceConfig, server: usize, interval| service.servers[server].checks[0].interval = interval;
+    let set_interval = |service: &mut ServiceConfig, server: usize, interval| {
+        first_check(&mut service.servers[server]).interval = interval;
+    };
     assert_eq!(reload(|service| service.quorum = 2, second_down), [3, 3]);
     assert_eq!(reload(|service| set_interval(service, 1, SECOND / 2), second_down), [3, 3], "stays down");
     assert_eq!(reload(|service| set_interval(service, 1, SECOND / 2), |_, _| true), [3, 4]);
@@ -487,7 +492,7 @@ fn reload_preserves_server_state() {
     assert_eq!(reload(|service| drop(service.servers.remove(1)), second_down), [3, 3]);
     assert_eq!(reload(|service| drop(service.servers.remove(0)), second_down), [2, 2]);
     assert_eq!(
-        reload(|service| service.servers[1].checks.clear(), second_down),
+        reload(|service| service.servers[1].checks = [].into(), second_down),
         [4, 4],
         "a server without checks is up"
     );
@@ -548,8 +553,8 @@ fn status_lists_result_of_each_director() {
 fn bfd_result_applies_immediately_without_probe() {
     let mut services = services(2, 0);
     for (server, name) in services.get_mut("web").unwrap().servers.iter_mut().zip(["one", "two"]) {
-        server.checks[0].probe = Probe::Bfd(name.to_owned());
-        (server.checks[0].fall, server.checks[0].rise) = (1, 1);
+        let check = first_check(server);
+        (check.probe, check.fall, check.rise) = (Probe::Bfd(name.to_owned()), 1, 1);
     }
     let mut monitor = HealthMonitor::new(LeaseInstant::default(), NodeId(9), fixtures::config(&services));
     let at = |millis| LeaseInstant::default() + Duration::from_millis(millis);

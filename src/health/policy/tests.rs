@@ -18,7 +18,7 @@ fn service() -> ServiceConfig {
     };
     for (weight, server) in (1..).zip(&mut service.servers) {
         (server.weight, server.mail) = (weight, weight == 1);
-        (server.notify_up, server.notify_down) = (Some(script("up")), Some(script("down")));
+        (server.notify_up, server.notify_down) = (Some(script("up").into()), Some(script("down").into()));
     }
     service
 }
@@ -74,7 +74,7 @@ fn resumed_state_applies_until_first_result() {
     let states = [Some(TargetState::Up), Some(TargetState::Down), Some(TargetState::Up)];
     let programmed = before.evaluate(Duration::ZERO, "web", &service, &inputs(states)).table;
     service.servers[0].alpha = true;
-    service.servers.iter_mut().for_each(|server| server.checks.push(fixtures::check(Probe::Tcp)));
+    service.servers.iter_mut().for_each(|server| server.checks = [fixtures::check(Probe::Tcp)].into());
     let mut policy = ServicePolicy::default();
     policy.resume(&service, &programmed[&key]);
     let Evaluation { table, changes, .. } = policy.evaluate(Duration::ZERO, "web", &service, &inputs([None; 3]));

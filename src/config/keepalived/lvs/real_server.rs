@@ -9,6 +9,7 @@ use crate::config::keepalived::value;
 use crate::config::schema::RealServerConfig;
 use crate::model::ipvs::{Checksum, Forwarding, MAX_WEIGHT, Tunnel};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 const MAX_THRESHOLD: u32 = 1_000_000_000;
 
@@ -68,8 +69,8 @@ pub(super) fn parse(
             "inhibit_on_failure" => {
                 server.inhibit_on_failure = value::boolean(line, cx).unwrap_or(server.inhibit_on_failure);
             }
-            "notify_up" => server.notify_up = globals.scripts.parse_notify(line, cx),
-            "notify_down" => server.notify_down = globals.scripts.parse_notify(line, cx),
+            "notify_up" => server.notify_up = globals.scripts.parse_notify(line, cx).map(Arc::new),
+            "notify_down" => server.notify_down = globals.scripts.parse_notify(line, cx).map(Arc::new),
             "smtp_alert" => server.mail = value::boolean(line, cx).unwrap_or(server.mail),
             "uthreshold" => server.upper_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
             "lthreshold" => server.lower_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
@@ -94,6 +95,7 @@ pub(super) fn parse(
         }
     }
     let alpha = alpha && !checks.is_empty();
+    let checks = if checks.is_empty() { Arc::default() } else { checks.into() };
     let lower_threshold = settings.server.lower_threshold.min(settings.server.upper_threshold);
     Some(address.map(|address| RealServerConfig { address, lower_threshold, alpha, checks, ..settings.server }))
 }

@@ -45,7 +45,7 @@ fn load_uses(settings: &str, command: &str) -> (Vec<ScriptCommand>, String) {
     let mut commands = Vec::from_iter(config.scripts.values().map(|script| script.command.clone()));
     commands.extend(config.notify.startup.clone().map(|script| script.command));
     commands.extend(instance.notify.scripts.values().cloned().chain(service.quorum_up.clone()));
-    for check in &service.servers[0].checks {
+    for check in service.servers[0].checks.iter() {
         let Probe::Script { command, .. } = &check.probe else { panic!("{check:?}") };
         commands.push(command.clone());
     }

@@ -74,7 +74,7 @@ fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
         slow: None,
         loss: None,
     };
-    assert_eq!(first.checks, [check]);
+    assert_eq!(*first.checks, [check]);
     let tunnel = Forwarding::Tunnel(Tunnel::Gue { port: 5555, checksum: Checksum::Full });
     assert_eq!((second.weight, second.forwarding), (1, tunnel));
     let (retry_interval, timeout) = (Duration::from_millis(500), Duration::from_secs(1));
@@ -90,7 +90,7 @@ fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
         slow: None,
         loss: None,
     };
-    assert_eq!(second.checks, [check]);
+    assert_eq!(*second.checks, [check]);
     assert_eq!((third.weight, third.checks.len()), (0, 0), "not checked, as in keepalived");
     assert_eq!(config.warnings, []);
 }
@@ -145,13 +145,13 @@ fn dns_and_smtp_checks_have_keepalived_defaults() {
         slow: None,
         loss: None,
     };
-    assert_eq!(servers[0].checks, [check]);
+    assert_eq!(*servers[0].checks, [check]);
     let smtp = Probe::Smtp { helo: "lb.example.org".to_owned() };
     // The connection, the greeting and two replies have 2 s each.
     let (retry_interval, timeout) = (Duration::from_secs(1), Duration::from_secs(8));
     let connect = ConnectOptions { timeout: Some(Duration::from_secs(2)), ..connect };
     assert_eq!(
-        servers[1].checks,
+        *servers[1].checks,
         [Check {
             probe: smtp,
             connect,

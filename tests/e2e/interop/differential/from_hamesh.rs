@@ -129,7 +129,7 @@ fn add_server(effect: &mut Effect, service: &str, server: &RealServerConfig) {
     effect.add(&subject, "forwarding", forwarding_name(server.forwarding));
     effect.add(&subject, "weight", server.weight);
     effect.add(&subject, "inhibit", server.inhibit_on_failure);
-    for check in &server.checks {
+    for check in server.checks.iter() {
         describe_check(check, server.address).iter().for_each(|check| effect.add(&subject, "check", check));
     }
 }
