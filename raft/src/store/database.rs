@@ -30,6 +30,8 @@ const INCARNATION: &str = "incarnation";
 
 /// In bytes. Far above the size of any real snapshot.
 const MAX_RECORD_SIZE: usize = 256 << 20;
+/// Only writes use the cache, because [`Contents`] serves the reads.
+const CACHE_BYTES: usize = 1 << 20;
 
 /// The in-memory copy of the file.
 #[derive(Debug, Default)]
@@ -200,7 +202,7 @@ pub(super) fn open(dir: &Path, path: &Path) -> Result<Database, StoreError> {
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| StoreError::io(dir, error))?;
     }
     let mut builder = Database::builder();
-    builder.set_check_integrity_on_open(true).set_cache_size(8 << 20);
+    builder.set_check_integrity_on_open(true).set_cache_size(CACHE_BYTES);
     builder.open(path).map_err(|error| open_error(path, error))
 }
 
