@@ -24,7 +24,7 @@ pub struct ConfigSnapshot {
     node_file: OsString,
     cluster_text: Option<String>,
     /// The results of the methods of [`FileSource`], encoded with bincode.
-    results: Arc<Mutex<BTreeMap<Query, Vec<u8>>>>,
+    results: Arc<Mutex<BTreeMap<Query, Arc<[u8]>>>>,
     #[serde(skip)]
     locate: Option<fn(&Path) -> PathBuf>,
 }
@@ -64,30 +64,29 @@ impl ConfigSnapshot {
 
     /// Returns a file whose contents have changed since the load. `cluster_file` is the path of `cluster.toml`. Blocks.
     pub fn find_edited_file(&self, cluster_file: Option<&Path>) -> Option<PathBuf> {
-        let mut files = Vec::new();
-        if let Some((path, text)) = cluster_file.zip(self.cluster_text.as_ref()) {
-            files.push((path.to_owned(), text.clone().into_bytes()));
-        }
-        for (query, result) in &*self.results.lock().unwrap_or_else(PoisonError::into_inner) {
-            if let Query::Read(path) = query
-                && let Ok(Ok::<_, SerialError>(bytes)) = bincode::deserialize(result)
-            {
-                files.push((path.into(), bytes));
-            }
-        }
-        let is_edited = |(path, loaded): &(PathBuf, Vec<u8>)| {
-            let is_same = |now: Vec<u8>| SourceFile::decode(path, &now) == SourceFile::decode(path, loaded);
+        let read_result = |(query, result): (&Query, &Arc<[u8]>)| {
+            if let Query::Read(path) = query { Some((PathBuf::from(path), result.clone())) } else { None }
+        };
+        let results =
+            Vec::from_iter(self.results.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(read_result));
+        let files = results.iter().filter_map(|(path, result)| {
+            Some((path.as_path(), bincode::deserialize::<Result<&[u8], SerialError>>(result).ok()?.ok()?))
+        });
+        let is_edited = |&(path, loaded): &(&Path, &[u8])| {
+            let is_same =
+                |now: Vec<u8>| now == loaded || SourceFile::decode(path, &now) == SourceFile::decode(path, loaded);
             // A FIFO or a device cannot be read again.
             Disk.kind(path) != Some(FileKind::Other) && !Disk.read(path).is_ok_and(is_same)
         };
-        files.into_iter().find(is_edited).map(|(path, _)| path)
+        let cluster_file = cluster_file.zip(self.cluster_text.as_deref().map(str::as_bytes));
+        cluster_file.into_iter().chain(files).find(is_edited).map(|(path, _)| path.to_owned())
     }
 
     fn cached<T: Serialize + DeserializeOwned>(&self, query: Query, look_up: impl FnOnce() -> T) -> T {
         let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
         results.get(&query).and_then(|bytes| bincode::deserialize(bytes).ok()).unwrap_or_else(|| {
             let result = look_up();
-            results.extend(bincode::serialize(&result).map(|bytes| (query, bytes)));
+            results.extend(bincode::serialize(&result).map(|bytes| (query, bytes.into())));
             result
         })
     }
