@@ -81,6 +81,8 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
         if let Err(error) = check(&current, &mut findings).await {
             findings.insert(Finding::CheckFailed { cause: error.to_string() });
         }
+        // A reload must be able to free the configuration during the sleep.
+        drop(current);
         let previous = output.send_replace(findings.clone());
         for finding in findings.difference(&previous) {
             tracing::warn!(%finding, advice = %finding.advice(), "host setting affects fencing");
