@@ -1,10 +1,10 @@
 //! Obtains configurations from the supervisor, because the daemon may not be able to read their files.
 
 use crate::config::{Config, ConfigErrors, ConfigSnapshot};
+use crate::kernel::main_thread;
 use crate::privsep::{self, Connection, ReloadStep, Request};
 use std::io;
 use std::sync::Arc;
-use tokio::task::spawn_blocking;
 
 /// A configuration that both processes have loaded, and that is not in effect yet.
 pub struct Candidate {
@@ -17,7 +17,7 @@ impl Candidate {
     pub async fn load(cluster_text: Option<String>) -> io::Result<Result<Self, ConfigErrors>> {
         let mut connection = privsep::connect().await?;
         let snapshot: ConfigSnapshot = connection.call(&Request::LoadConfig { cluster_text }).await?;
-        let config = spawn_blocking(move || parse_snapshot(&snapshot)).await?;
+        let config = main_thread::run(move || parse_snapshot(&snapshot)).await?;
         Ok(config.map(|config| Self { config, connection }))
     }
 

@@ -20,8 +20,8 @@ use crate::config::Config;
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::health::{HealthChecker, HealthHandles};
 use crate::history::HistoryTask;
-use crate::kernel::thread;
 use crate::kernel::watchdog::Watchdog;
+use crate::kernel::{main_thread, memory, thread};
 use crate::lvs::{IpvsMode, Lvs};
 use crate::mesh::pki::identity::{Identity, IdentityError, RECORD_FILE};
 use crate::notify::{self, NotifyClient};
@@ -53,6 +53,7 @@ pub fn run(ipvs: IpvsMode) -> Result<(), DaemonError> {
 }
 
 fn run_process(ipvs: IpvsMode) -> Result<()> {
+    memory::configure_allocator();
     privsep::attach().context("only the supervisor can start the daemon; use `hamesh run`")?;
     // Executing /proc/self/exe has named the process `exe`.
     rustix::thread::set_name(c"hamesh-daemon")?;
@@ -60,6 +61,10 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     let confinement = give_up_privileges(&startup)?;
     let (config, follows_crash) = (parse_snapshot(&startup.config)?, startup.follows_crash);
     drop(startup);
+    main_thread::serve("lifecycle", || run_confined(config, confinement, follows_crash, ipvs))?
+}
+
+fn run_confined(config: Arc<Config>, confinement: Confinement, follows_crash: bool, ipvs: IpvsMode) -> Result<()> {
     let log = logging::init();
     if confinement == Confinement::StillRoot {
         tracing::warn!("the daemon keeps user ID 0, because this container or namespace permits no other user");

@@ -1,11 +1,13 @@
-//! Wrappers around Linux interfaces: netlink, IPVS, sockets, namespaces, sysctl, files, child processes, scheduling and
-//! the watchdog.
+//! Wrappers around Linux interfaces: netlink, IPVS, sockets, namespaces, sysctl, files, child processes, scheduling,
+//! memory and the watchdog.
 
 pub mod address;
 mod error;
 pub mod files;
 pub mod ipvs;
 pub mod link;
+pub(crate) mod main_thread;
+pub mod memory;
 pub mod neighbour;
 mod netlink;
 pub mod netns;

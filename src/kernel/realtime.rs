@@ -1,8 +1,6 @@
 #![allow(unsafe_code, reason = "sched_setscheduler has no safe wrapper in the crates we use")]
-//! Real-time scheduling and memory locking for time-critical threads.
+//! Real-time scheduling for time-critical threads.
 
-use rustix::mm::{MlockAllFlags, mlockall};
-use rustix::process::{Resource, getrlimit};
 use std::io;
 
 /// Above ordinary tasks, and below the kernel's real-time threads.
@@ -20,14 +18,4 @@ pub fn schedule(thread: i32, priority: i32) -> io::Result<()> {
         libc::sched_setscheduler(thread, libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK, &raw const parameters)
     };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-/// Keeps the process's pages in memory. A failure is only logged.
-pub fn lock_memory() {
-    // Under a limit, locking would make later allocations fail.
-    if getrlimit(Resource::Memlock).current.is_none()
-        && let Err(error) = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)
-    {
-        tracing::warn!(%error, "cannot lock memory");
-    }
 }

@@ -4,7 +4,7 @@ use super::connection::{Connection, encode, read_reply, receive_descriptor, send
 use super::protocol::Request;
 use crate::config::ScriptCommand;
 use crate::kernel::process::{self, Completion, Job};
-use crate::kernel::realtime;
+use crate::kernel::{memory, realtime};
 use rustix::net::SendFlags;
 use serde::de::DeserializeOwned;
 use std::fs::File;
@@ -150,5 +150,5 @@ pub fn enable_realtime(priority: i32) {
     if let Err(error) = result {
         tracing::warn!(%error, "cannot enable real-time scheduling; grant CAP_SYS_NICE or raise LimitRTPRIO");
     }
-    realtime::lock_memory();
+    memory::lock();
 }

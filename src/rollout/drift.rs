@@ -2,9 +2,9 @@
 
 use super::context::Rollout;
 use crate::cluster::facts::publish_digests;
+use crate::kernel::main_thread;
 use crate::privsep::{self, Request};
 use std::time::Duration;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 /// This also gives an installation or an operator time to complete the file and the reload.
@@ -19,7 +19,7 @@ pub async fn run(rollout: &Rollout) {
         let config = configs.borrow_and_update().clone();
         rollout.inputs.status.send_modify(|status| status.edited_file = None);
         let gossip = rollout.inputs.gossip.clone();
-        spawn_blocking(move || publish_digests(&gossip, &config)).await.ok();
+        main_thread::run(move || publish_digests(&gossip, &config)).await.ok();
         let watch_file = async {
             loop {
                 sleep(FILE_POLL_INTERVAL).await;

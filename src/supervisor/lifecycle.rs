@@ -11,8 +11,8 @@ use crate::daemon::restart::{RESTART_EXIT_CODE, RESTARTED_VARIABLE, is_restarted
 use crate::daemon::signals::{Signals, with_signals_blocked};
 use crate::daemon::{DaemonError, logging};
 use crate::failover::{self, FailoverError, fault_injection};
-use crate::kernel::netns;
 use crate::kernel::thread::lock;
+use crate::kernel::{memory, netns};
 use crate::lvs::IpvsMode;
 use crate::notify::open_fifos;
 use crate::privsep::Listener;
@@ -43,6 +43,7 @@ pub fn run(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode, DaemonError> {
 }
 
 fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
+    memory::configure_allocator();
     let _log = logging::init();
     let loaded = LoadedConfig::load(ConfigSnapshot::new(node_file, None))?;
     // Only the log thread exists yet, and it uses no network.

@@ -4,9 +4,9 @@ use super::state::{LoadedConfig, State};
 use super::{files, systemd, upgrade};
 use crate::config::ConfigSnapshot;
 use crate::kernel::files::open_regular;
-use crate::kernel::process;
 use crate::kernel::realtime::{self, LEASE_THREAD_PRIORITY};
 use crate::kernel::thread::lock;
+use crate::kernel::{memory, process};
 use crate::notify::{Notice, open_fifos};
 use crate::privsep::{Connection, Listener, ReloadStep, Request, Startup};
 use hamesh_fencing::clock::LeaseInstant;
@@ -58,7 +58,7 @@ impl Server {
                     config: state.loaded().snapshot.clone(),
                     follows_crash: state.notifier().is_some(),
                 };
-                connection.reply(Ok(startup)).await
+                release_memory_after(connection.reply(Ok(startup))).await
             }
             Request::Reports => {
                 self.predecessor.end(state).await;
@@ -81,7 +81,9 @@ impl Server {
             }
             Request::Stopping => connection.reply(blocking(systemd::report_stopping).await).await,
             Request::Failed(error) => connection.reply(blocking(move || systemd::report_failure(&error)).await).await,
-            Request::LoadConfig { cluster_text } => self.serve_reload(connection, cluster_text).await,
+            Request::LoadConfig { cluster_text } => {
+                release_memory_after(self.serve_reload(connection, cluster_text)).await
+            }
             Request::FindEditedFile => {
                 let snapshot = state.loaded().snapshot.clone();
                 let find = move || Ok(snapshot.find_edited_file(config.cluster_file.as_ref().map(|file| &*file.path)));
@@ -210,6 +212,13 @@ impl Server {
             connection.reply(result).await?;
         }
     }
+}
+
+/// Awaits a request that copies or replaces the configuration, and then returns the freed memory to the kernel.
+async fn release_memory_after<T>(request: impl Future<Output = T>) -> T {
+    let result = request.await;
+    spawn_blocking(memory::release_unused);
+    result
 }
 
 /// Keeps a slow disk or directory service from delaying the supervisor's main loop.

@@ -4,6 +4,7 @@ use super::inbox::Inbox;
 use super::monitor::Monitor;
 use super::policy::Policy;
 use crate::config::{Config, ConfigErrors, ConfigSnapshot, MailConfig, NotifyConfig};
+use crate::kernel::memory;
 use crate::kernel::thread::lock;
 use crate::model::event::{Event, LeaseEvent};
 use crate::notify::{Fifo, LeaseTracker, Mail, NotifyHandle};
@@ -30,7 +31,12 @@ pub struct LoadedConfig {
 impl LoadedConfig {
     /// Blocks.
     pub fn load(snapshot: ConfigSnapshot) -> Result<Self, ConfigErrors> {
-        let mut config = snapshot.load_privileged()?;
+        let loaded = snapshot.load_privileged().map(|config| Self::new(snapshot, config));
+        memory::release_unused();
+        loaded
+    }
+
+    fn new(snapshot: ConfigSnapshot, mut config: Config) -> Self {
         let policy = Arc::new(Policy::new(&config));
         config.services.clear();
         config.warnings.clear();
@@ -39,7 +45,7 @@ impl LoadedConfig {
             config.notify = NotifyConfig::default();
             config.instances.clear();
         }
-        Ok(Self { snapshot, config: Arc::new(config), policy })
+        Self { snapshot, config: Arc::new(config), policy }
     }
 }
 

@@ -1,0 +1,88 @@
+#![allow(unsafe_code, reason = "the controls of glibc's allocator have no safe wrapper")]
+//! Locks the process's memory, and returns freed memory to the kernel.
+//!
+//! glibc keeps freed memory for reuse, in one arena per thread. After a large configuration has been parsed, that is
+//! several times the memory in use. With another C library, only the locking has an effect.
+
+use rustix::mm::{MlockAllFlags, mlockall};
+use rustix::process::{Resource, getrlimit};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+static IS_LOCKED: AtomicBool = AtomicBool::new(false);
+
+/// Keeps each page in memory from its first use. A failure is only logged.
+pub fn lock() {
+    // Under a limit, locking would make later allocations fail.
+    if getrlimit(Resource::Memlock).current.is_some() {
+        return;
+    }
+    match mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT) {
+        Ok(()) => IS_LOCKED.store(true, Ordering::Relaxed),
+        Err(error) => tracing::warn!(%error, "cannot lock memory"),
+    }
+}
+
+/// Sets the parameters of the allocator. Call it before starting a thread.
+pub fn configure_allocator() {
+    #[cfg(target_env = "gnu")]
+    glibc::configure();
+}
+
+/// Returns freed memory to the kernel. Blocks for about 10 ms per 100 MiB.
+///
+/// The kernel does not discard locked pages. After [`lock`], this therefore unlocks the main thread's heap for the
+/// duration of the call, and releases only that heap. Code, stacks and the heaps of other threads stay locked.
+pub fn release_unused() {
+    #[cfg(target_env = "gnu")]
+    glibc::trim();
+    if IS_LOCKED.load(Ordering::Relaxed) {
+        lock();
+    }
+}
+
+#[cfg(target_env = "gnu")]
+mod glibc {
+    use std::ffi::{c_int, c_void};
+    use std::ptr;
+    use std::sync::atomic::{AtomicPtr, Ordering};
+
+    /// More than the number of threads, so that the lease thread shares its arena's lock with no other thread. The
+    /// default is 8 per CPU.
+    const MAX_ARENAS: c_int = 64;
+    /// Larger allocations get their own mapping, which `free` removes even if it is locked. By default, this limit and
+    /// the next grow with the largest allocation so far, up to 32 and 64 MiB.
+    const MAX_ARENA_ALLOCATION_BYTES: c_int = 512 << 10;
+    /// An arena shrinks when more memory than this is free at its end.
+    const MAX_SPARE_BYTES: c_int = 1 << 20;
+
+    /// The program break at startup. The main thread's arena grows from here.
+    static HEAP_START: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
+
+    pub fn configure() {
+        for (parameter, value) in [
+            (libc::M_ARENA_MAX, MAX_ARENAS),
+            (libc::M_MMAP_THRESHOLD, MAX_ARENA_ALLOCATION_BYTES),
+            (libc::M_TRIM_THRESHOLD, MAX_SPARE_BYTES),
+        ] {
+            // SAFETY: the call takes no pointers, and rejects an invalid value.
+            unsafe { libc::mallopt(parameter, value) };
+        }
+        HEAP_START.store(program_break(), Ordering::Relaxed);
+    }
+
+    /// Leaves the main thread's heap unlocked.
+    pub fn trim() {
+        let start = HEAP_START.load(Ordering::Relaxed);
+        if !start.is_null() {
+            // SAFETY: the call neither reads nor writes the range.
+            unsafe { libc::munlock(start, program_break().addr().saturating_sub(start.addr())) };
+        }
+        // SAFETY: the call takes no pointers. It locks one arena at a time, and discards only free pages.
+        unsafe { libc::malloc_trim(0) };
+    }
+
+    fn program_break() -> *mut c_void {
+        // SAFETY: an increment of 0 changes nothing.
+        unsafe { libc::sbrk(0) }
+    }
+}
