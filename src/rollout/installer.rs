@@ -40,6 +40,8 @@ pub async fn run(rollout: &Rollout) {
             has_quorum: view.effective.is_quorum(&reachable.collect()),
         };
         let task = lock(&rollout.reconciler).next_task(start.elapsed(), &node);
+        // A reload must be able to free the configuration during the wait.
+        drop(config);
         let installer = Installer { rollout, revisions };
         let (operation, number, result) = match task {
             Some(Task::Fetch(revision)) => ("install", revision.number, installer.fetch(&revision).await),

@@ -48,9 +48,11 @@ impl Server {
 
     /// An error means that the daemon has closed the connection.
     async fn serve(self: Arc<Self>, mut connection: Connection) -> io::Result<()> {
-        let (state, config) = (&self.state, self.state.config());
+        // Some requests last as long as the daemon, so they must not keep a configuration in memory.
+        let state = &self.state;
         match connection.receive().await? {
             Request::Start => {
+                let config = state.config();
                 let startup = Startup {
                     role: config.node.role,
                     data_dir: config.node.data_dir.clone().into(),
@@ -85,14 +87,16 @@ impl Server {
                 release_memory_after(self.serve_reload(connection, cluster_text)).await
             }
             Request::FindEditedFile => {
-                let snapshot = state.loaded().snapshot.clone();
+                let (snapshot, config) = (state.loaded().snapshot.clone(), state.config());
                 let find = move || Ok(snapshot.find_edited_file(config.cluster_file.as_ref().map(|file| &*file.path)));
                 connection.reply(blocking(find).await).await
             }
             Request::CheckClusterFile => {
+                let config = state.config();
                 connection.reply(blocking(move || files::find_writable_cluster_file(&config).map(drop)).await).await
             }
             Request::WriteClusterFile { text, keeps_copy } => {
+                let config = state.config();
                 connection.reply(blocking(move || files::replace_cluster_file(&config, &text, keeps_copy)).await).await
             }
             Request::Run(job) => {
@@ -119,18 +123,22 @@ impl Server {
                 connection.reply_with_descriptor(file.map(Into::into)).await
             }
             Request::OpenWatchdog => {
+                let config = state.config();
                 let open =
                     move || File::options().write(true).open(config.node.watchdog.as_ref().ok_or(ErrorKind::NotFound)?);
                 connection.reply_with_descriptor(blocking(open).await.map(Into::into)).await
             }
-            Request::BindAdminSocket => match blocking(move || files::bind_admin_socket(&config.admin.socket)).await {
-                Ok((listener, _file)) => {
-                    connection.reply_with_descriptor(Ok(listener.into())).await?;
-                    connection.closed().await;
-                    Ok(())
+            Request::BindAdminSocket => {
+                let path = state.config().admin.socket.clone();
+                match blocking(move || files::bind_admin_socket(&path)).await {
+                    Ok((listener, _file)) => {
+                        connection.reply_with_descriptor(Ok(listener.into())).await?;
+                        connection.closed().await;
+                        Ok(())
+                    }
+                    Err(error) => connection.reply::<()>(Err(error)).await,
                 }
-                Err(error) => connection.reply::<()>(Err(error)).await,
-            },
+            }
             Request::Realtime { thread, priority } => {
                 let task = Path::new("/proc").join(format!("{}/task/{thread}", self.daemon_id)).metadata();
                 connection
@@ -147,9 +155,10 @@ impl Server {
     }
 
     async fn serve_notices(&self, mut connection: Connection) -> io::Result<()> {
-        let (state, config) = (&self.state, self.state.config());
+        let state = &self.state;
         // The files keep their values across a crash of the daemon.
-        if state.notifier().is_none() && config.node.role == Role::Director {
+        if state.notifier().is_none() && state.config().node.role == Role::Director {
+            let config = state.config();
             spawn_blocking(move || files::initialize_tracked_files(&config, None)).await?;
         }
         connection.reply(state.start_notifier().await).await?;
