@@ -1,7 +1,7 @@
 #![allow(unsafe_code, reason = "the controls of glibc's allocator have no safe wrapper")]
 //! Locks the process's memory, and returns freed memory to the kernel.
 //!
-//! glibc keeps freed memory for reuse, in one arena per thread. After a large configuration has been parsed, that is
+//! glibc keeps freed memory for reuse. After a large configuration has been parsed, that is
 //! several times the memory in use. With another C library, only the locking has an effect.
 
 use rustix::mm::{MlockAllFlags, mlockall};
@@ -22,10 +22,20 @@ pub fn lock() {
     }
 }
 
+/// The assignment of threads to the allocator's arenas, each of which has a lock.
+#[derive(Clone, Copy, Debug)]
+pub enum Arenas {
+    /// All threads use one arena, which needs the least memory.
+    Shared,
+    /// A real-time thread does not wait for the allocations of other threads.
+    PerThread,
+}
+
 /// Sets the parameters of the allocator. Call it before starting a thread.
-pub fn configure_allocator() {
+#[cfg_attr(not(target_env = "gnu"), expect(unused_variables, reason = "only glibc has parameters"))]
+pub fn configure_allocator(arenas: Arenas) {
     #[cfg(target_env = "gnu")]
-    glibc::configure();
+    glibc::configure(arenas);
 }
 
 /// Returns freed memory to the kernel. Blocks for about 10 ms per 100 MiB.
@@ -42,12 +52,12 @@ pub fn release_unused() {
 
 #[cfg(target_env = "gnu")]
 mod glibc {
+    use super::Arenas;
     use std::ffi::{c_int, c_void};
     use std::ptr;
     use std::sync::atomic::{AtomicPtr, Ordering};
 
-    /// More than the number of threads, so that the lease thread shares its arena's lock with no other thread. The
-    /// default is 8 per CPU.
+    /// More than the daemon has threads. The default is 8 per CPU.
     const MAX_ARENAS: c_int = 64;
     /// Larger allocations get their own mapping, which `free` removes even if it is locked. By default, this limit and
     /// the next grow with the largest allocation so far, up to 32 and 64 MiB.
@@ -58,9 +68,13 @@ mod glibc {
     /// The program break at startup. The main thread's arena grows from here.
     static HEAP_START: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
 
-    pub fn configure() {
+    pub fn configure(arenas: Arenas) {
+        let max_arenas = match arenas {
+            Arenas::Shared => 1,
+            Arenas::PerThread => MAX_ARENAS,
+        };
         for (parameter, value) in [
-            (libc::M_ARENA_MAX, MAX_ARENAS),
+            (libc::M_ARENA_MAX, max_arenas),
             (libc::M_MMAP_THRESHOLD, MAX_ARENA_ALLOCATION_BYTES),
             (libc::M_TRIM_THRESHOLD, MAX_SPARE_BYTES),
         ] {

@@ -43,7 +43,7 @@ pub fn run(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode, DaemonError> {
 }
 
 fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
-    memory::configure_allocator();
+    memory::configure_allocator(memory::Arenas::Shared);
     let _log = logging::init();
     let loaded = LoadedConfig::load(ConfigSnapshot::new(node_file, None))?;
     // Only the log thread exists yet, and it uses no network.
