@@ -38,7 +38,7 @@ pub fn configure_allocator(arenas: Arenas) {
     glibc::configure(arenas);
 }
 
-/// Returns freed memory to the kernel. Blocks for about 10 ms per 100 MiB.
+/// Returns freed memory to the kernel. After a large configuration, this blocks for tens of milliseconds.
 ///
 /// The kernel does not discard locked pages. After [`lock`], this therefore unlocks the main thread's heap for the
 /// duration of the call, and releases only that heap. Code, stacks and the heaps of other threads stay locked.
@@ -65,7 +65,7 @@ mod glibc {
     /// An arena shrinks when more memory than this is free at its end.
     const MAX_SPARE_BYTES: c_int = 1 << 20;
 
-    /// The program break at startup. The main thread's arena grows from here.
+    /// The start of the main thread's arena, which ends at the program break.
     static HEAP_START: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
 
     pub fn configure(arenas: Arenas) {
@@ -81,7 +81,9 @@ mod glibc {
             // SAFETY: the call takes no pointers, and rejects an invalid value.
             unsafe { libc::mallopt(parameter, value) };
         }
-        HEAP_START.store(program_break(), Ordering::Relaxed);
+        // SAFETY: the call takes no pointers. With one thread, the total size of the arenas is that of the main one.
+        let size = usize::try_from(unsafe { libc::mallinfo() }.arena).unwrap_or_default();
+        HEAP_START.store(program_break().wrapping_byte_sub(size), Ordering::Relaxed);
     }
 
     /// Leaves the main thread's heap unlocked.
