@@ -701,7 +701,7 @@ fn failure_reported_by_a_peer_is_verified_before_the_next_interval() {
     let mut services = services(8, 0);
     let interval = 60 * SECOND;
     let check = Check { interval, warmup: interval, fall: 1, ..fixtures::check(Probe::Tcp) };
-    services.get_mut("web").unwrap().servers.iter_mut().for_each(|server| server.checks = vec![check.clone().into()]);
+    services.get_mut("web").unwrap().servers.iter_mut().for_each(|server| server.checks = [check.clone()].into());
     let mut cluster = Cluster::with_services(3, &services);
     // The holder has just probed all servers. The warm-up has spread the probes of the other directors.
     cluster.run_for(2 * interval + SECOND / 2, |_, _| true);
