@@ -177,13 +177,18 @@ fn move_group(world: &mut World) -> Option<()> {
     let Target { group, holder, standby, .. } = random_target(world)?;
     let instances = world.env.baseline.instances_of(&group);
     world.env.record(standby, if instances.len() > 1 { "trial: sync group moved" } else { "trial: group moved" });
-    let start = world.env.now;
+    let (start, has_moved) = (world.env.now, |world: &World| owner(world, &group) == Some(standby));
     world.submit(pin(&group, standby));
-    let disruptions = watch(world, Duration::from_secs(3), |world| owner(world, &group) == Some(standby));
-    if owner(world, &group) != Some(standby) {
+    let mut outage = watch(world, Duration::from_secs(3), has_moved).outages.remove(&group);
+    // A change of leader can discard the command. The daemon's proposer then repeats it too.
+    if !world.checks.committed.is_pinned(&group, standby) && !has_moved(world) {
+        world.submit(pin(&group, standby));
+        outage = outage.max(watch(world, Duration::from_secs(3), has_moved).outages.remove(&group));
+    }
+    if !has_moved(world) {
         world.env.fail(format!("fast transfer: {group} did not move to {standby}"));
     }
-    if let Some(outage) = disruptions.outages.get(&group).filter(|outage| **outage > transfer_bound(world)) {
+    if let Some(outage) = outage.filter(|outage| *outage > transfer_bound(world)) {
         world.env.fail(format!("fast transfer: moving {group} caused an outage of {outage:?}"));
     }
     for instance in instances {
