@@ -100,7 +100,8 @@ fn measure_gaps(mut socket: Socket, end: Instant) -> Result<Vec<Duration>> {
 struct Ownership {
     /// Which director announced an address last.
     owner: BTreeMap<Ipv4Addr, usize>,
-    first: Option<Instant>,
+    /// When each director first announced each address, since the start or reset.
+    first_announced: BTreeMap<(usize, Ipv4Addr), Instant>,
     last: Option<Instant>,
     changes: u64,
 }
@@ -143,7 +144,8 @@ impl OwnerTracker {
     /// Restarts the clock and the count of changes.
     pub fn reset(&self) {
         let mut ownership = lock(&self.ownership);
-        (ownership.changes, ownership.first, ownership.last) = (0, None, None);
+        (ownership.changes, ownership.last) = (0, None);
+        ownership.first_announced.clear();
         *lock(&self.started) = Instant::now();
     }
 
@@ -163,11 +165,19 @@ impl OwnerTracker {
         }
     }
 
-    /// The number of owner changes of virtual routers, and the time from the first to the last.
-    pub fn changes(&self) -> (u64, Duration) {
+    /// The number of owner changes of virtual routers.
+    pub fn changes(&self) -> u64 {
+        lock(&self.ownership).changes
+    }
+
+    /// The time from the first address that `director` announced to the last new one.
+    ///
+    /// Each director has its own observer threads, so a late announcement of the previous owner can be read after
+    /// those of the next. The time of the last change would then be that of a repetition, 5 s later.
+    pub fn takeover_span(&self, director: usize) -> Option<Duration> {
         let ownership = lock(&self.ownership);
-        let span = ownership.first.zip(ownership.last).map(|(first, last)| last.saturating_duration_since(first));
-        (ownership.changes, span.unwrap_or_default())
+        let times = || ownership.first_announced.iter().filter(|((by, _), _)| *by == director).map(|(_, time)| *time);
+        Some(times().max()? - times().min()?)
     }
 }
 
@@ -187,12 +197,12 @@ fn record_announcements(mut socket: Socket, director: usize, ownership: &Mutex<O
         let Some(arp) = parse_arp(&frame[..length]).filter(is_gratuitous) else { continue };
         let vip = arp.sender_ipv4_addr();
         let mut ownership = lock(ownership);
+        let now = Instant::now();
+        ownership.first_announced.entry((director, vip)).or_insert(now);
         let before = ownership.owner.insert(vip, director);
         if before == Some(director) {
             continue;
         }
-        let now = Instant::now();
-        ownership.first.get_or_insert(now);
         ownership.last = Some(now);
         // Count only the first address of each virtual router.
         ownership.changes += u64::from(vip.octets()[2] == 1);

@@ -114,8 +114,8 @@ impl Testbed {
         self.restart_master()?;
         let has_returned = owners.wait_owns_all(MASTER, self.routers, SETTLE_TIMEOUT).is_some();
         sleep(PHASE_PAUSE);
-        let (failback_changes, elapsed) = owners.changes();
-        Ok(Transitions { failover, failback: has_returned.then_some(elapsed), failback_changes })
+        let failback = owners.takeover_span(MASTER).filter(|_| has_returned);
+        Ok(Transitions { failover, failback, failback_changes: owners.changes() })
     }
 
     fn kill_master(&mut self) -> Result<()> {
