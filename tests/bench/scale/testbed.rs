@@ -39,9 +39,9 @@ pub struct SteadyState {
 pub struct Transitions {
     /// From killing the MASTER until the BACKUP has announced every address.
     pub failover: Option<Duration>,
-    /// From the first to the last change of an owner after the first director has restarted.
+    /// From the first to the last address that the first director announces after its restart.
     pub failback: Option<Duration>,
-    /// The number of those changes, counted in virtual routers.
+    /// The number of owner changes after that restart, counted in virtual routers.
     pub failback_changes: u64,
 }
 
