@@ -104,12 +104,12 @@ pub struct Grantor {
 }
 
 /// The groups to examine after an event. With many groups, examining all of them each time would be too slow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 enum Scope {
     /// Groups without a holder.
     Free,
-    /// Free groups, and those that the applied entries changed.
-    Changed,
+    /// Free groups, and those that the applied entries changed. The names are sorted.
+    Changed(Vec<GroupName>),
     All,
 }
 
@@ -196,7 +196,6 @@ impl Grantor {
 
     /// Handles one event.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
-        let previous = self.state.clone();
         let is_tick = matches!(event, Event::Tick(_));
         let mut actions = Vec::new();
         let scope = self.apply_event(now, event, &mut actions);
@@ -205,7 +204,7 @@ impl Grantor {
         if let Some(scope) = scope {
             let scope = if is_tick && self.schedule.is_scan_due(now) { Scope::All } else { scope };
             self.check_sessions(now, leadership, &mut actions);
-            let names = self.groups_in_scope(scope, &previous);
+            let names = self.groups_in_scope(&scope);
             self.grant_free_groups(now, leadership, &names, &mut actions);
             self.propose_transfers(now, leadership, &names, &mut actions);
             if scope == Scope::All {
@@ -280,16 +279,17 @@ impl Grantor {
             }
         }
         self.latest_grants = latest_grants(&self.state);
-        for name in self.state.changed_groups(&previous) {
+        let changed: Vec<GroupName> = self.state.changed_groups(&previous).into_iter().cloned().collect();
+        for name in &changed {
             if !self.state.groups.contains_key(name) {
                 self.groups.remove(name);
             }
         }
-        self.losses.update(now, &previous, &self.state);
+        self.losses.update(now, &self.state, &changed);
         self.suspects.retain(|sid, _| self.state.sessions.contains_key(sid));
         // An entry can also affect unchanged groups, for example by freeing an address or completing a transfer.
         self.schedule.request_scan(now);
-        if previous.members == self.state.members { Scope::Changed } else { Scope::All }
+        if previous.members == self.state.members { Scope::Changed(changed) } else { Scope::All }
     }
 
     fn update_responsive(&mut self, now: LeaseInstant) {
@@ -344,10 +344,11 @@ impl Grantor {
         now.next_expiry(timers.chain(grace_periods).chain(self.losses.hold_down_ends()))
     }
 
-    fn groups_in_scope(&self, scope: Scope, previous: &State) -> Vec<GroupName> {
-        let changed = if scope == Scope::Changed { self.state.changed_groups(previous) } else { Vec::new() };
-        let is_in_scope = |(name, group): &(&GroupName, &Arc<Group>)| {
-            scope == Scope::All || group.holder.is_none() || changed.binary_search(name).is_ok()
+    fn groups_in_scope(&self, scope: &Scope) -> Vec<GroupName> {
+        let is_in_scope = |(name, group): &(&GroupName, &Arc<Group>)| match scope {
+            Scope::Free => group.holder.is_none(),
+            Scope::Changed(changed) => group.holder.is_none() || changed.binary_search(name).is_ok(),
+            Scope::All => true,
         };
         self.state.groups.iter().filter(is_in_scope).map(|(name, _)| name.clone()).collect()
     }

@@ -45,10 +45,10 @@ impl LossHistory {
     /// Counts each ended grant as a loss, unless the cause was a pin, a drain or a candidate with a higher priority.
     ///
     /// The comparison uses the holder's priority at the time of the grant, so a flapping priority does cause losses.
-    pub(super) fn update(&mut self, now: LeaseInstant, previous: &State, state: &State) {
+    pub(super) fn update(&mut self, now: LeaseInstant, state: &State, changed_groups: &[GroupName]) {
         let retention = self.max_hold_down * 2;
         self.counts.retain(|_, count| now.since(count.last_at) < retention);
-        for group in state.changed_groups(previous) {
+        for group in changed_groups {
             let (old, new) = (self.grants.get(group), observe_grant(now, state, group));
             if old.map(|old| old.token) == new.as_ref().map(|new| new.token) {
                 continue;
