@@ -48,6 +48,8 @@ pub(super) struct Executor {
     /// True if the last time slice ended before the director was idle.
     preempted: bool,
     budget: CpuBudget,
+    /// The kind of work that the next time slice is charged as.
+    pending_work: Work,
     gate_driver: GateDriver,
     netlink: Netlink,
     response_sender: mpsc::UnboundedSender<Response>,
@@ -102,6 +104,7 @@ impl Executor {
             director: Director::new(LeaseInstant::now(), wall_now(), setup),
             preempted: true,
             budget: CpuBudget::default(),
+            pending_work: Work::Timers,
             gate_driver: GateDriver::new(host.gate, host.record_file).map_err(FailoverError::io("monitor the gate"))?,
             netlink: netlink.map_err(FailoverError::io("start the netlink thread"))?,
             response_sender,
@@ -171,7 +174,10 @@ impl Executor {
             biased;
             () = self.gate_driver.maintain() => {}
             Some(response) = self.responses.recv() => self.handle_response(response),
-            Some(packet) = self.packets.recv(), if !throttled => self.director.handle_event(packet),
+            Some(packet) = self.packets.recv(), if !throttled => {
+                self.director.handle_event(packet);
+                self.pending_work = Work::ReceivedPackets;
+            }
         }
     }
 
@@ -196,10 +202,9 @@ impl Executor {
         if !self.budget.required_pause(started).is_zero() && !is_due(started, self.director.lease_deadline()) {
             return;
         }
-        let mut work = Work::Timers;
         for packet in self.packets.take_batch() {
             self.director.handle_event(packet);
-            work = Work::ReceivedPackets;
+            self.pending_work = Work::ReceivedPackets;
         }
         if is_due(started, self.director.next_deadline()) {
             self.director.handle_event(Event::Tick);
@@ -226,6 +231,7 @@ impl Executor {
             });
             now = LeaseInstant::now();
         }
+        let work = std::mem::replace(&mut self.pending_work, Work::Timers);
         self.budget.charge(work, started, LeaseInstant::now());
     }
 
