@@ -67,7 +67,8 @@ impl Raft {
                 .await
                 .map_err(|fatal| StartError::Raft(fatal_cause(&fatal)))?;
             let watches = StatusWatches::spawn(&inner, timing.heartbeat);
-            let ticker = Ticker::spawn(inner.clone(), timing.election_min);
+            let raft = inner.clone();
+            let ticker = Ticker::spawn(timing.election_min, move |enabled| raft.runtime_config().tick(enabled));
             Ok(Self { me, inner, notifier, watches, ticker, store, runtime: Handle::current() })
         })
     }
