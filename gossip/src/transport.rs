@@ -95,17 +95,34 @@ pub(crate) fn node_at(address: SocketAddr) -> Option<NodeId> {
 mod tests {
     use super::*;
 
-    struct NullTransport;
+    /// Records the recipient of each message.
+    #[derive(Default)]
+    struct Recorder(Mutex<Vec<NodeId>>);
 
-    impl GossipTransport for NullTransport {
-        fn send(&self, _: NodeId, _: Vec<u8>) {}
+    impl GossipTransport for Recorder {
+        fn send(&self, to: NodeId, _: Vec<u8>) {
+            self.0.lock().unwrap().push(to);
+        }
+    }
+
+    #[tokio::test]
+    #[expect(clippy::default_trait_access, reason = "chitchat does not export the types of deltas and digests")]
+    async fn empty_acknowledgement_is_not_sent() {
+        let recorder = Arc::new(Recorder::default());
+        let mut socket =
+            SocketAdapter { transport: recorder.clone(), incoming: mpsc::channel(1).1, max_age: Duration::MAX };
+        let ack = ChitchatMessage::Ack { delta: Default::default() };
+        let syn_ack = ChitchatMessage::SynAck { digest: Default::default(), delta: Default::default() };
+        socket.send(address_of(NodeId(2)), ack).await.unwrap();
+        socket.send(address_of(NodeId(3)), syn_ack).await.unwrap();
+        assert_eq!(*recorder.0.lock().unwrap(), [NodeId(3)]);
     }
 
     #[tokio::test]
     async fn stale_message_is_dropped() {
         let (inbox, incoming) = mpsc::channel(2);
         let max_age = Duration::from_secs(10);
-        let mut socket = SocketAdapter { transport: Arc::new(NullTransport), incoming, max_age };
+        let mut socket = SocketAdapter { transport: Arc::new(Recorder::default()), incoming, max_age };
         let now = Instant::now();
         for (id, received_at) in [(2, now.checked_sub(2 * max_age).unwrap()), (3, now)] {
             let (from, bytes) = (NodeId(id), ChitchatMessage::BadCluster.serialize_to_vec());
