@@ -327,6 +327,42 @@ fn closed_gate_passes_routed_traffic_but_blocks_source_nat() {
     assert!(passes(VIP), "the MASTER's traffic must be routed");
 }
 
+/// Each reconfiguration replaces the rules and the address sets while packets pass through them.
+#[test]
+#[ignore = "needs network namespaces"]
+fn reconfiguration_neither_drops_held_nor_passes_fenced_traffic() {
+    const ROUNDS: u8 = 100;
+    let lan = Lan::new();
+    let [client, held, fenced] = [(&lan.client, CLIENT), (&lan.director, VIP), (&lan.director, OTHER_VIP)]
+        .map(|(host, address)| host.run(move || UdpSocket::bind((address, 9)).unwrap()));
+    let deliver = |server: &UdpSocket| {
+        client.send_to(b"hello", server.local_addr().unwrap()).unwrap();
+        server.recv(&mut [0; 8]).is_ok()
+    };
+    // Without the gate, both addresses are reachable. This also fills the client's neighbour table.
+    for server in [&held, &fenced] {
+        server.set_read_timeout(Some(TIMEOUT)).unwrap();
+        assert!(deliver(server));
+    }
+    fenced.set_nonblocking(true).unwrap();
+    let mut gate = installed(&lan);
+    gate.hold(&web()).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
+
+    thread::scope(|scope| {
+        let reconfiguration = scope.spawn(|| {
+            for round in 0..ROUNDS {
+                let added = (0..round).map(|number| group(100 + number, Ipv4Addr::new(10, 9, 1, number)));
+                gate.reconfigure(&Vec::from_iter(groups().into_iter().chain(added)), &config()).unwrap();
+            }
+        });
+        while !reconfiguration.is_finished() {
+            assert!(deliver(&held), "a packet to the held address was dropped");
+            assert!(!deliver(&fenced), "a packet to the fenced address passed");
+        }
+    });
+}
+
 #[test]
 #[ignore = "needs network namespaces"]
 fn open_gate_can_be_reconfigured() {
