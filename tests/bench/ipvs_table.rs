@@ -138,7 +138,7 @@ impl Director {
         Ok(signalled)
     }
 
-    /// Waits for the service that has the weight `one`. Returns when it first matched.
+    /// Waits until the server that [`Weights::one`] applies to has its expected weight, and returns that instant.
     pub fn wait_weight(&mut self, expected: &Table, process: &Process) -> Result<Instant> {
         self.wait_service(expected, SERVICES / 2, process)
     }

@@ -108,8 +108,9 @@ fn base(name: &'static str, hook: u32, priority: i32, rules: Vec<Rule>) -> Chain
     Chain { name, hook: Some((hook, priority)), rules }
 }
 
-/// The chains of `table`, except the lease chains and [`EGRESS`], which are rewritten separately. `usage` affects only
-/// their rules.
+/// The chains of `table`, except the lease chains and [`EGRESS`], which are rewritten separately.
+///
+/// The same chains exist for every `usage`. Only the rules in them differ.
 pub(super) fn chains(table: Table, features: KernelFeatures, usage: &Usage) -> Vec<Chain> {
     let mut chains: Vec<_> = Field::all(table).iter().map(|field| field.fence_chain(table)).collect();
     match table {

@@ -249,6 +249,7 @@ impl Gate {
         self.set_options(sets::addresses(Set::NoAccept, addresses))
     }
 
+    /// Rewrites the rules even if the usage is unchanged, because a failed commit may have taken effect.
     fn set_options(&mut self, elements: Elements) -> Result<(), GateError> {
         let before = self.options.clone();
         self.options.extend(elements.clone());
