@@ -52,8 +52,8 @@ pub struct Options {
     /// `sharing`: number of real servers
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(200..=100_000))]
     shared_servers: u32,
-    /// `sharing`: time between two checks of a server by one director
-    #[arg(long, default_value = "10s")]
+    /// `sharing`: time between two checks of a server by one director. At 10 s, the start of 24 daemons overloads two cores
+    #[arg(long, default_value = "30s")]
     check_interval: humantime::Duration,
     /// `sharing`: lease profile. With shorter timers, 24 daemons can overload a machine with two cores
     #[arg(long, default_value = "wan")]
@@ -96,7 +96,7 @@ impl Row {
             Self::Idle => idle::measure(dir, options.window()),
             Self::Checks => checks::measure(dir, options),
             Self::Table => table::measure(dir, options),
-            Self::Change => change::measure(dir, options.window()),
+            Self::Change => change::measure(dir),
             Self::Routers => routers::measure(dir, options),
             Self::Sharing => sharing::measure(dir, options),
         })

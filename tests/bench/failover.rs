@@ -1,5 +1,6 @@
 //! Measures the outage of one VIP after the MASTER of two directors stops or crashes, with hamesh and with keepalived.
 
+use crate::lan::with_profile;
 use anyhow::{Context, Result};
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::Process;
@@ -159,8 +160,7 @@ pub fn run(options: &Options) -> Result<()> {
         };
         let hamesh = {
             let topology = new_topology("hamesh")?;
-            let toml = cluster_toml(VrrpVariant::V3, &setting.priorities)
-                .replace("profile = \"default\"", &format!("profile = \"{}\"", setting.profile))
+            let toml = with_profile(&cluster_toml(VrrpVariant::V3, &setting.priorities), setting.profile)
                 .replace("interval = \"1s\"", &format!("interval = \"{}ms\"", millis(setting.interval)?));
             let mut cluster = Cluster::form(&topology, hamesh_path, &toml, |_| {})?;
             measure(&topology, &mut cluster, options.runs)?

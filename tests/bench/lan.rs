@@ -68,3 +68,8 @@ pub fn restart_with(cluster: &mut Cluster, cluster_toml: &str) -> Result<()> {
     }
     Ok(())
 }
+
+/// Selects another lease profile in the lab's `cluster.toml`.
+pub fn with_profile(cluster_toml: &str, profile: &str) -> String {
+    cluster_toml.replace("profile = \"default\"", &format!("profile = \"{profile}\""))
+}

@@ -6,7 +6,7 @@
 use super::figure::{Figure, Target, thousands};
 use crate::ipvs;
 use crate::ipvs_table::SERVERS;
-use crate::lan::Lan;
+use crate::lan::{Lan, with_profile};
 use crate::servers::{Listener, Servers, switchable_address};
 use crate::services::{ChangeReader, NEVER_AGAIN, Services};
 use crate::statistics::median;
@@ -30,10 +30,12 @@ const CHANGE_INTERVAL: Duration = Duration::from_millis(200);
 /// An odd number, so that the server is up in one quiet period and down in the next. A failed check is cheaper than a
 /// successful one, and both kinds of period must have the same share of each.
 const CHANGES_PER_PERIOD: u32 = 5;
+/// A change costs less than the variation of one period, so the median needs many rounds. Each lasts 4 s.
+const ROUNDS: u32 = 25;
 
-pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
-    let small = measure_size(&dir.join("small"), SMALL, window)?;
-    let large = measure_size(&dir.join("large"), SERVERS, window)?;
+pub fn measure(dir: &Path) -> Result<Vec<Figure>> {
+    let small = measure_size(&dir.join("small"), SMALL)?;
+    let large = measure_size(&dir.join("large"), SERVERS)?;
     let figure =
         |work: String, value, unit| Figure::new(format!("One server changes{work}{}", ipvs::remark()), value, unit);
     Ok(vec![
@@ -43,15 +45,17 @@ pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
     ])
 }
 
-/// Flaps for about `window` in total, and returns the median CPU time per change in microseconds.
-fn measure_size(dir: &Path, count: u32, window: Duration) -> Result<f64> {
+/// Returns the median CPU time per change in microseconds.
+fn measure_size(dir: &Path, count: u32) -> Result<f64> {
     let services =
         Services { servers: count, check_interval: NEVER_AGAIN, switchable: 1, switchable_interval: CHECK_INTERVAL };
     let lan = Lan::with_directors(dir, 1)?;
     let servers = Servers::connect(dir, lan.hosts(), "backend")?;
     let listener = Some(servers.start_switchable(FLAPPING_SERVER)?);
-    let toml =
-        cluster_toml(VrrpVariant::V3, &PRIORITIES[..1]) + &ChangeReader::cluster_toml() + &services.cluster_toml();
+    // The slowest profile causes the least background work, whose variation is the noise of this measurement.
+    let toml = with_profile(&cluster_toml(VrrpVariant::V3, &PRIORITIES[..1]), "wan")
+        + &ChangeReader::cluster_toml()
+        + &services.cluster_toml();
     let mut cluster = ipvs::use_if_available(lan.configure_cluster(&toml)?);
     cluster.init(&mut |_| {})?;
     // Polling the status would delay the checks.
@@ -68,13 +72,13 @@ fn measure_size(dir: &Path, count: u32, window: Duration) -> Result<f64> {
         flapper.verify_table(lan.host(0), services)?;
     }
     let mut samples = Vec::new();
-    for _ in 0..window.as_millis().div_ceil((2 * CHANGES_PER_PERIOD * CHANGE_INTERVAL).as_millis()) {
+    for _ in 0..ROUNDS {
         let process = cluster.process(0)?;
         samples.push(f64::midpoint(flapper.measure_period(process)?, flapper.measure_period(process)?));
     }
     println!("{count} servers, µs per change in each round: {samples:.0?}");
     let cost = median(samples);
-    ensure!(cost > 0.0, "the cost of a change is below the noise; raise --seconds");
+    ensure!(cost > 0.0, "the cost of a change is below the noise; use a quieter machine");
     Ok(cost)
 }
 

@@ -7,7 +7,7 @@
 use super::Options;
 use super::figure::{Figure, Target, thousands};
 use crate::ipvs;
-use crate::lan::{Lan, restart_with};
+use crate::lan::{Lan, restart_with, with_profile};
 use crate::servers::{Listener, Servers, switchable_address};
 use crate::services::{ChangeReader, Services};
 use crate::statistics::{median, percentile};
@@ -67,7 +67,7 @@ impl Testbed {
         let servers = Servers::connect(dir, lan.hosts(), "backend")?;
         let switchable = (0..FAILURES).map(|number| servers.start_switchable(number)).collect::<Result<_>>()?;
         let vip = cluster_toml(VrrpVariant::V3, &Vec::from_iter((0..directors).map(|number| 200 - number)));
-        let vip = vip.replace("profile = \"default\"", &format!("profile = \"{profile}\""));
+        let vip = with_profile(&vip, profile);
         let mut cluster = ipvs::use_if_available(lan.configure_cluster(&vip)?);
         cluster.init_and_join(&mut |_| {})?;
         restart_with(&mut cluster, &(vip + &ChangeReader::cluster_toml() + &services.cluster_toml()))?;
