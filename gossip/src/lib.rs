@@ -19,7 +19,7 @@ pub use transport::GossipTransport;
 
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ListenerHandle, NodeState,
-    spawn_chitchat,
+    VersionedValue, spawn_chitchat,
 };
 use failure_detector::FailureDetector;
 use hamesh_raft::command::NodeId;
@@ -46,6 +46,9 @@ const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(15 * 60);
 /// a node in a restart loop saturate a slow link.
 const DEAD_NODE_ROUNDS: u32 = 150;
 
+/// The gossip keys and values of one node. Successive versions share their unchanged values.
+pub type Facts = BTreeMap<String, Arc<str>>;
+
 /// The facts of a node's latest incarnation. They remain available after the node dies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeFacts {
@@ -54,13 +57,13 @@ pub struct NodeFacts {
     /// Identifies the start of the node that published the values.
     pub incarnation: u64,
     /// The facts by key. The `Arc` is replaced only when they change.
-    pub values: Arc<BTreeMap<String, String>>,
+    pub values: Arc<Facts>,
     /// chitchat's sequence number of the latest change.
     version: u64,
 }
 
 /// Selects the facts of the nodes that are alive.
-pub fn live_facts(facts: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<NodeId, Arc<BTreeMap<String, String>>> {
+pub fn live_facts(facts: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<NodeId, Arc<Facts>> {
     let alive = facts.iter().filter(|(_, facts)| facts.alive);
     alive.map(|(node, facts)| (*node, facts.values.clone())).collect()
 }
@@ -310,16 +313,27 @@ impl Driver {
                 Some(known) if known.incarnation == incarnation && known.version >= version => {
                     NodeFacts { alive, ..known.clone() }
                 }
-                Some(_) | None => {
+                known => {
                     self.has_new_facts = true;
-                    let values = state.key_values().map(|(key, value)| (key.to_owned(), value.to_owned()));
-                    NodeFacts { alive, incarnation, values: Arc::new(values.collect()), version }
+                    let values = copy_facts(state, known.filter(|known| known.incarnation == incarnation));
+                    NodeFacts { alive, incarnation, values: Arc::new(values), version }
                 }
             };
             snapshot.insert(node, facts);
         }
         snapshot
     }
+}
+
+/// Copies the values that are newer than `known`, and shares the others with it. A director's check results can
+/// amount to hundreds of kilobytes.
+fn copy_facts(state: &NodeState, known: Option<&NodeFacts>) -> Facts {
+    let present = state.key_values_including_deleted().filter(|(_, fact)| !fact.is_deleted());
+    let copy = |(key, fact): (&str, &VersionedValue)| {
+        let unchanged = known.filter(|known| fact.version <= known.version).and_then(|known| known.values.get(key));
+        (key.to_owned(), unchanged.cloned().unwrap_or_else(|| fact.value.as_str().into()))
+    };
+    present.map(copy).collect()
 }
 
 #[cfg(test)]
@@ -388,7 +402,7 @@ mod tests {
     }
 
     fn live_value(facts: &BTreeMap<NodeId, NodeFacts>, node: u64, key: &str) -> Option<String> {
-        facts.get(&NodeId(node)).filter(|facts| facts.alive)?.values.get(key).cloned()
+        facts.get(&NodeId(node)).filter(|facts| facts.alive)?.values.get(key).map(ToString::to_string)
     }
 
     #[tokio::test]
@@ -411,6 +425,19 @@ mod tests {
         .await;
         nodes[0].remove_fact("rs/10.1.1.1:80");
         wait_until(&nodes[1], "no value", |facts| live_value(facts, 1, "rs/10.1.1.1:80").is_none()).await;
+    }
+
+    #[tokio::test]
+    async fn unchanged_value_is_shared_between_versions() {
+        let gossip = node(&Arc::default(), 1, 1).await;
+        gossip.set_fact("constant", "value");
+        let mut versions = Vec::new();
+        for value in ["old", "new"] {
+            gossip.set_fact("variable", value);
+            wait_until(&gossip, value, |facts| live_value(facts, 1, "variable").as_deref() == Some(value)).await;
+            versions.push(gossip.facts().borrow()[&NodeId(1)].values["constant"].clone());
+        }
+        assert!(Arc::ptr_eq(&versions[0], &versions[1]));
     }
 
     #[tokio::test]
@@ -491,7 +518,8 @@ mod tests {
         assert!(timeout(TIMEOUT, short).await.is_ok(), "dead incarnations remain in the digest");
         sleep(SHORT_INTERVAL * DEAD_NODE_ROUNDS).await;
         let facts = one.facts().borrow().clone();
-        let (alive, value) = facts.get(&NodeId(2)).map(|two| (two.alive, two.values.get("k").cloned())).unwrap();
+        let (alive, value) =
+            facts.get(&NodeId(2)).map(|two| (two.alive, two.values.get("k").map(ToString::to_string))).unwrap();
         assert_eq!((alive, value), (false, Some(RESTARTS.to_string())));
     }
 

@@ -5,11 +5,12 @@
 //!
 //! [`Encoder`] and [`Decoder`] are incremental: a changed result causes no other result to be formatted or parsed.
 
+use crate::Facts;
 use derive_more::Display;
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::{mem, ptr};
 
 const STATE_PREFIX: &str = "seen/";
 const WEIGHT_PREFIX: &str = "weight/";
@@ -23,9 +24,6 @@ const STATE_BYTES: usize = TARGET_BYTES + 1;
 const MAX_REASON_BYTES: usize = 100;
 /// Limits a bucket of reasons, because a fact must fit into one gossip message.
 const MAX_BUCKET_BYTES: usize = 8 * 1024;
-
-/// The gossip keys and values of one node.
-pub type Facts = BTreeMap<String, String>;
 
 /// Identifies an address and a check. Nodes with the same configuration derive the same ID.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -244,7 +242,7 @@ impl Decoder {
 pub fn encode(observations: &BTreeMap<TargetId, Observation>) -> Facts {
     let mut encoder = Encoder::default();
     observations.iter().for_each(|(target, observation)| encoder.set(*target, Some(*observation), None));
-    encoder.take_changes().into_iter().filter_map(|(key, fact)| Some((key, fact?))).collect()
+    encoder.take_changes().into_iter().filter_map(|(key, fact)| Some((key, fact?.into()))).collect()
 }
 
 /// Decodes all observations in a director's facts.
@@ -273,9 +271,9 @@ fn replace_entries<T>(map: &mut BTreeMap<TargetId, T>, old: &[(TargetId, T)], ne
 /// Returns the old and the new text of each bucket that differs. A missing bucket is empty.
 fn changed_buckets<'a>(prefix: &str, old: &'a Facts, new: &'a Facts) -> Vec<(&'a str, &'a str)> {
     let buckets = |facts: &'a Facts| facts.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
-    let current = buckets(new).map(|(key, fact)| (old.get(key).map_or("", String::as_str), fact.as_str()));
-    let deleted = buckets(old).filter(|(key, _)| !new.contains_key(*key)).map(|(_, fact)| (fact.as_str(), ""));
-    current.chain(deleted).filter(|(old, new)| old != new).collect()
+    let current = buckets(new).map(|(key, fact)| (old.get(key).map_or("", AsRef::as_ref), &**fact));
+    let deleted = buckets(old).filter(|(key, _)| !new.contains_key(*key)).map(|(_, fact)| (&**fact, ""));
+    current.chain(deleted).filter(|(old, new)| !ptr::eq(*old, *new) && old != new).collect()
 }
 
 /// Removes the elements with which both slices begin, and those with which both end.
@@ -336,7 +334,7 @@ mod tests {
     fn publish(encoder: &mut Encoder, facts: &mut Facts) {
         for (key, fact) in encoder.take_changes() {
             match fact {
-                Some(fact) => facts.insert(key, fact),
+                Some(fact) => facts.insert(key, fact.into()),
                 None => facts.remove(&key),
             };
         }
@@ -367,7 +365,7 @@ mod tests {
             ("weight/00", "0000000000000001%40;0000000000000002=3%100;000000000000000b+7%100;"),
             ("why/3f", "ffffffffffffffffrefused\n"),
         ];
-        assert_eq!(facts, expected.map(|(key, fact)| (key.to_owned(), fact.to_owned())).into());
+        assert_eq!(facts, expected.map(|(key, fact)| (key.to_owned(), fact.into())).into());
     }
 
     #[test]

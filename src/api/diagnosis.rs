@@ -196,7 +196,7 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
     let Snapshot { state, facts, voters, .. } = snapshot;
     for (node, facts) in facts {
         if let Some(cause) = facts.values.get(RAFT_ERROR_KEY) {
-            warnings.add(Warning::RaftStopped { node: state.node_name(*node), cause: cause.clone() });
+            warnings.add(Warning::RaftStopped { node: state.node_name(*node), cause: cause.to_string() });
         }
     }
     if voters.len() < 3 && !snapshot.power.record.is_some_and(|record| record.is_ready()) {

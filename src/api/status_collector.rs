@@ -264,7 +264,7 @@ impl<'a> StatusBuilder<'a> {
             drained: member.drained,
             reason: error
                 .or_else(|| (reachable && !voter).then(|| voters::learner_reason(&snapshot.state, &snapshot.voters))),
-            version: facts.get(VERSION_KEY).cloned(),
+            version: facts.get(VERSION_KEY).map(ToString::to_string),
             formats: snapshot.levels.get(&id).map(|levels| NodeFormats {
                 oldest_level: levels.oldest,
                 newest_level: levels.newest,

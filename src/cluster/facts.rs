@@ -69,11 +69,11 @@ pub fn publish_digests(gossip: &Gossip, config: &Config) {
 
 /// Groups the live directors by their `cluster.toml`, and names the settings that differ or that only some have.
 pub fn file_drift(facts: &BTreeMap<NodeId, NodeFacts>) -> (Vec<Vec<NodeId>>, BTreeSet<String>) {
-    let mut variants = BTreeMap::<&String, Vec<NodeId>>::new();
+    let mut variants = BTreeMap::<&str, Vec<NodeId>>::new();
     for (node, facts) in facts.iter().filter(|(_, facts)| facts.alive) {
         facts.values.get(DIGESTS_KEY).into_iter().for_each(|json| variants.entry(json).or_default().push(*node));
     }
-    let parse = |json: &&String| serde_json::from_str::<BTreeMap<String, String>>(json).unwrap_or_default();
+    let parse = |json: &&str| serde_json::from_str::<BTreeMap<String, String>>(json).unwrap_or_default();
     let digests = Vec::from_iter(variants.keys().map(parse));
     let differing =
         digests.iter().flatten().filter(|(name, own)| digests.iter().any(|other| other.get(*name) != Some(*own)));

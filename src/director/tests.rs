@@ -466,7 +466,7 @@ fn failovers_after(before_grant: impl FnOnce(&mut Fixture, &dyn Fn(u8, u8) -> Ev
         Event::Packet(VrrpPacket { interface: "eth0".into(), header, ah_ip_header: None, payload })
     };
     let member = r#"{"interface": "eth0", "up": true, "address": "10.0.0.77", "mac": null, "reachability": "holder"}"#;
-    let facts = BTreeMap::from([("lan/a".to_owned(), member.to_owned())]);
+    let facts = BTreeMap::from([("lan/a".to_owned(), member.into())]);
     let mut test = Fixture::new(&cluster);
     test.commit(&Command::Drain { node: NODE, drained: true });
     test.send(Event::Peers(PeerLinks::from_gossip([(NodeId(2), &facts)].into_iter())));

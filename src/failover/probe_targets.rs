@@ -80,7 +80,7 @@ impl Scanner {
         // Unreachable nodes are included: the last list from a holder that has lost the mesh is still useful.
         let mut peers = self.gossip.facts().borrow().clone();
         peers.remove(&self.node);
-        let values = |key: &str| -> Vec<&String> { peers.values().filter_map(|peer| peer.values.get(key)).collect() };
+        let values = |key: &str| -> Vec<&Arc<str>> { peers.values().filter_map(|peer| peer.values.get(key)).collect() };
         let peer_hosts: Vec<SharedHosts> = values(HOSTS_KEY).into_iter().filter_map(|json| parse(json)).collect();
         let peer_addresses: Vec<Vec<IpAddr>> =
             values(ADDRESSES_KEY).into_iter().filter_map(|json| parse(json)).collect();

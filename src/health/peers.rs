@@ -1,6 +1,7 @@
 //! The check results that other directors publish through gossip.
 
-use hamesh_gossip::observation::{Decoder, Facts, Observation, TargetId};
+use hamesh_gossip::Facts;
+use hamesh_gossip::observation::{Decoder, Observation, TargetId};
 use hamesh_raft::command::NodeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;

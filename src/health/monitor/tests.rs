@@ -23,7 +23,7 @@ fn first_check(server: &mut RealServerConfig) -> &mut Check {
     &mut Arc::make_mut(&mut server.checks)[0]
 }
 
-fn shared(facts: &BTreeMap<NodeId, BTreeMap<String, String>>) -> BTreeMap<NodeId, Arc<BTreeMap<String, String>>> {
+fn shared(facts: &BTreeMap<NodeId, Facts>) -> BTreeMap<NodeId, Arc<Facts>> {
     facts.iter().map(|(node, facts)| (*node, Arc::new(facts.clone()))).collect()
 }
 
@@ -40,7 +40,7 @@ fn update_services(desired: &mut DesiredServices, updates: DesiredServices) {
 struct Cluster {
     now: LeaseInstant,
     monitors: BTreeMap<NodeId, HealthMonitor>,
-    facts: BTreeMap<NodeId, BTreeMap<String, String>>,
+    facts: BTreeMap<NodeId, Facts>,
     desired: BTreeMap<NodeId, DesiredServices>,
     degraded: BTreeSet<NodeId>,
     ready: BTreeSet<NodeId>,
@@ -92,7 +92,9 @@ impl Cluster {
                         };
                         events.push(Event::CheckCompleted(id, CheckReport { result, elapsed: self.response_time }));
                     }
-                    Action::Publish(key, Some(value)) => drop(self.facts.entry(node).or_default().insert(key, value)),
+                    Action::Publish(key, Some(value)) => {
+                        drop(self.facts.entry(node).or_default().insert(key, value.into()));
+                    }
                     Action::Publish(key, None) => drop(self.facts.entry(node).or_default().remove(&key)),
                     Action::SetServices(desired) => drop(self.desired.insert(node, desired)),
                     Action::UpdateServices(updates) => update_services(self.desired.get_mut(&node).unwrap(), updates),

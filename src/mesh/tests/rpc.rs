@@ -541,7 +541,9 @@ async fn gossip_runs_over_the_mesh() {
         let mut facts = handler.0.get().unwrap().facts();
         let all = facts.wait_for(|facts| {
             cluster.members.keys().all(|id| {
-                facts.get(id).is_some_and(|facts| facts.alive && facts.values.get("h/1") == Some(&id.to_string()))
+                facts
+                    .get(id)
+                    .is_some_and(|facts| facts.alive && facts.values.get("h/1") == Some(&id.to_string().into()))
             })
         });
         assert!(timeout(TIMEOUT, all).await.is_ok());

@@ -71,7 +71,7 @@ pub fn health_observations(input: &[u8]) {
     let text = &*String::from_utf8_lossy(input);
     // Weights apply only to healthy servers, so one server is always up.
     let entries = [("seen/00", text), ("seen/01", "0000000000000001u"), ("weight/00", text), ("why/00", text)];
-    let entries = entries.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+    let entries = entries.map(|(key, value)| (key.to_owned(), value.into())).into();
     let decoded = observation::decode(&entries);
     assert_eq!(observation::decode(&observation::encode(&decoded)), decoded);
     let mut decoder = observation::Decoder::default();

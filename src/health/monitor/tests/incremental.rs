@@ -74,7 +74,7 @@ impl Inputs {
                 let mut facts = encode(observations);
                 // The heartbeat of director 2 stands still.
                 let heartbeat = if peer == NodeId(2) { 0 } else { random.u64(..) };
-                facts.insert(HEARTBEAT_KEY.to_owned(), heartbeat.to_string());
+                facts.insert(HEARTBEAT_KEY.to_owned(), heartbeat.to_string().into());
                 self.facts.insert(peer, Arc::new(facts));
                 Event::Gossip(self.facts.clone())
             }
