@@ -40,8 +40,8 @@ const PREEMPT_DELAY: Duration = Duration::from_secs(1);
 const LAN_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The minimum time between two transfers of a group that are caused by LAN reports.
 const LAN_TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
-/// The groups of a batch are down together, so a larger one lengthens their outage. Each batch costs every node
-/// several passes over all groups, so a smaller one prolongs a large failback.
+/// The size of a batch of transfers. The groups of a batch are down together, so a large batch lengthens their outage.
+/// Every node makes several passes over all groups for each batch, so small batches prolong a large failback.
 const MAX_CONCURRENT_TRANSFERS: usize = 128;
 /// How long a session has to act on a grant, if its lease is shorter. A thousand grants may arrive together.
 const MIN_ACT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -266,8 +266,8 @@ impl HealthMonitor {
 
     /// Reports that [`Self::handle`] has returned and its actions are done.
     ///
-    /// An evaluation is followed by a pause of at least its own duration. With tens of thousands of servers it can take
-    /// longer than the usual interval, and without the pause every single result would cause another one.
+    /// An evaluation is followed by a pause of at least its own duration. If thousands of servers change, it can take
+    /// longer than the usual interval. Without the pause, every single result would then cause another evaluation.
     pub fn finish_event(&mut self, now: LeaseInstant) {
         if let Some(started) = self.evaluation_started.take() {
             let now = now.since(self.started);

@@ -39,6 +39,7 @@ pub fn configure_allocator(arenas: Arenas) {
 }
 
 /// Returns freed memory to the kernel. After a large configuration, this blocks for tens of milliseconds.
+/// It locks each arena in turn, so the allocations of a thread wait while its arena is trimmed.
 ///
 /// The kernel does not discard locked pages. After [`lock`], this therefore unlocks the main thread's heap for the
 /// duration of the call, and releases only that heap. Code, stacks and the heaps of other threads stay locked.
@@ -59,10 +60,10 @@ mod glibc {
 
     /// More than the daemon has threads. The default is 8 per CPU.
     const MAX_ARENAS: c_int = 64;
-    /// Larger allocations get their own mapping, which `free` removes even if it is locked. By default, this limit and
-    /// the next grow with the largest allocation so far, up to 32 and 64 MiB.
+    /// Larger allocations get their own mapping, which `free` removes even if it is locked. glibc's default grows
+    /// with the largest allocation so far, up to 32 MiB.
     const MAX_ARENA_ALLOCATION_BYTES: c_int = 512 << 10;
-    /// An arena shrinks when more memory than this is free at its end.
+    /// An arena shrinks when more memory than this is free at its end. glibc's default grows up to 64 MiB.
     const MAX_SPARE_BYTES: c_int = 1 << 20;
 
     /// The start of the main thread's arena, which ends at the program break.

@@ -31,8 +31,8 @@
 //!
 //! # Cost
 //!
-//! Rules that need an element of an empty set are left out (see `usage.rs`). No rule may therefore have an effect
-//! before its last lookup.
+//! Rules that need an element of an empty set are left out (see `usage.rs`). This is only correct if such a
+//! rule could have no effect, so every counter, assignment and verdict must follow the rule's last set lookup.
 //!
 //! # Saved rulesets
 //!

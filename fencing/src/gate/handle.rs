@@ -249,7 +249,7 @@ impl Gate {
         self.set_options(sets::addresses(Set::NoAccept, addresses))
     }
 
-    /// Rewrites the rules even if the usage is unchanged, because a failed commit may have taken effect.
+    /// Always rewrites the rules. After a failed commit, the kernel's rules may differ from `self.usage`.
     fn set_options(&mut self, elements: Elements) -> Result<(), GateError> {
         let before = self.options.clone();
         self.options.extend(elements.clone());

@@ -15,7 +15,7 @@ pub struct ConnectionTiming {
     pub backoff_min: Duration,
     /// The delay doubles up to this value.
     pub backoff_max: Duration,
-    /// A connection is lost after this long without a packet. It survives a pause of this duration less `keepalive`.
+    /// A connection is lost after this long without a packet. A peer can pause for `idle_timeout - keepalive`.
     pub idle_timeout: Duration,
     /// The dialing side sends a keep-alive after this long without a packet. QUIC repeats a lost one at once.
     pub keepalive: Duration,

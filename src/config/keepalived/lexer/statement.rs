@@ -90,7 +90,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
     /// tokens of about one block are in memory.
     fn parse_file(mut self) -> Vec<Statement> {
         let mut readers = [Process::Parent, Process::Vrrp, Process::Checker].map(|process| (process, 0));
-        // The tokens before `parsed_end` already belong to a statement, or to none.
+        // Each token before `parsed_end` has been parsed or skipped.
         let (mut statements, mut parsed_end) = (Vec::new(), 0);
         loop {
             readers.sort_by_key(|(_, position)| *position);
