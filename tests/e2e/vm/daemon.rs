@@ -150,7 +150,7 @@ impl Daemon {
         Ok(())
     }
 
-    fn process(&mut self) -> Result<&mut Process> {
+    pub fn process(&mut self) -> Result<&mut Process> {
         self.process.as_mut().context("hamesh was not started")
     }
 

@@ -6,7 +6,7 @@ use super::table::{open_ipvs, saved_rules, tcp_key};
 use anyhow::{Context, Result, ensure};
 use hamesh::health::ServiceStatus;
 use hamesh_lab::status::Status;
-use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
+use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -75,6 +75,15 @@ pub fn serves_only_under_a_lease(dir: &Path) -> Result<()> {
 
     daemon.stop()?;
     daemon.check_table(EMPTY_TABLE).context("after a clean stop")
+}
+
+/// The daemon unlocks its heap to return the parser's memory to the kernel.
+pub fn memory_is_locked_again_after_a_reload(dir: &Path) -> Result<()> {
+    let (_network, mut daemon) = start_serving(dir)?;
+    daemon.reload(&config_without_services())?;
+    daemon.wait_table(EMPTY_TABLE)?;
+    let process = daemon.process()?;
+    wait_until("the heap to be locked", || process.has_locked_heap())
 }
 
 pub fn reload_changes_services_and_keeps_connections(dir: &Path) -> Result<()> {

@@ -82,6 +82,19 @@ impl Process {
         Ok(Memory { anonymous, binary: pages.len() as u64 * sys::page_size() })
     }
 
+    /// Whether a process has its main heap locked in memory, according to `VmFlags` in proc_pid_smaps(5).
+    #[must_use]
+    pub fn has_locked_heap(&self) -> bool {
+        let is_locked = |mapping: &str| {
+            let flags = mapping.lines().find(|line| line.starts_with("VmFlags:"));
+            flags.is_some_and(|flags| flags.split(' ').any(|flag| flag == "lo"))
+        };
+        self.process_tree().into_iter().any(|id| {
+            let smaps = fs::read_to_string(format!("/proc/{id}/smaps")).unwrap_or_default();
+            smaps.contains("[heap]") && smaps.split("[heap]").skip(1).all(is_locked)
+        })
+    }
+
     /// The running threads, by thread ID.
     #[must_use]
     pub fn threads(&self) -> BTreeMap<u32, ThreadUsage> {
