@@ -431,7 +431,8 @@ mod tests {
         let first = *observations.keys().next().unwrap();
         observations.insert(first, TargetState::Down.into());
         let after = encode(&observations);
-        let changed: Vec<&String> = after.iter().filter(|(key, fact)| before[*key] != **fact).map(|(_, f)| f).collect();
+        let changed: Vec<&Arc<str>> =
+            after.iter().filter(|(key, fact)| before[*key] != **fact).map(|(_, f)| f).collect();
         assert_eq!(changed.len(), 1);
         assert!(after.len() == 64 && after.values().all(|fact| (100..1_000).contains(&fact.len())), "uneven buckets");
     }
@@ -447,7 +448,7 @@ mod tests {
             ),
             ("why/00", "short\n0000000000000001no\n\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}"),
         ];
-        let facts: Facts = facts.map(|(key, fact)| (key.to_owned(), fact.to_owned())).into();
+        let facts: Facts = facts.map(|(key, fact)| (key.to_owned(), fact.into())).into();
         let expected = BTreeMap::from([(TargetId(1), TargetState::Down.into()), (TargetId(3), TargetState::Up.into())]);
         assert_eq!(decode(&facts), expected);
         assert_eq!(decode_reasons(facts, 0..10), BTreeMap::from([(TargetId(1), "no".to_owned())]));
