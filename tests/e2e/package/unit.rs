@@ -176,6 +176,8 @@ fn unprivileged_witness_decides_a_failover(lab: &Fixture) -> Result<()> {
     ensure_contains(&witness.journal("hamesh")?, &["restarting in place"])?;
 
     for node in [&lb1, &witness] {
+        // The command fails until the VIP has its first holder.
+        wait_for("a status without critical problems", || node.bash("hamesh status"))?;
         node.bash("useradd -G hamesh reader; chmod 600 /etc/hamesh/hamesh.toml; runuser -u reader hamesh status")?;
         ensure_contains(&node.bash("runuser -u reader hamesh reload 2>&1 || echo exit $?")?, &["read-only", "exit 5"])?;
         node.bash("chmod 644 /etc/hamesh/hamesh.toml")?;
