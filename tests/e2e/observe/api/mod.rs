@@ -18,7 +18,7 @@ pub fn cases() -> Vec<TestCase> {
         case("tls_serves_commands_off_loopback", access::tls).full().needs(&["curl"]),
         case("responses_contain_no_secret", access::secrets),
         case("busy_default_port_does_not_stop_the_daemon", access::busy_port).full(),
-        case("health_urls_fail_while_the_vip_is_dark", probes::dark_vip).full().needs(&["nft"]),
+        case("health_urls_fail_while_the_vip_is_down", probes::unserved_vip).full().needs(&["nft"]),
         case("streams_are_bounded_and_block_nothing", streams::bounded_streams).full(),
         case("events_are_followed_across_a_restart", streams::follow).full(),
         case("schemathesis_finds_no_server_error", schema::schemathesis).full().needs(&["schemathesis"]),

@@ -27,7 +27,7 @@ fn check_urls(hosts: &[&Host], holder: Option<usize>) -> Result<()> {
     Ok(())
 }
 
-pub fn dark_vip(dir: &Path) -> Result<()> {
+pub fn unserved_vip(dir: &Path) -> Result<()> {
     let bed = Testbed::form(network(dir)?, &base_config(VrrpVariant::V3))?;
     let hosts = [&DIRECTORS.map(|node| bed.host(node))[..], &[&bed.topology.witness]].concat();
     let wait_holder = |holder| wait_for(&format!("the URLs to show {holder:?}"), || check_urls(&hosts, holder));
