@@ -3,11 +3,11 @@
 use crate::model::InstanceName;
 use crate::model::address::Mac;
 use hamesh_fencing::grantor::LanReachability;
-use hamesh_gossip::Facts;
 use hamesh_raft::command::{GroupName, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 /// One director's connection to the LAN of one VRRP instance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ pub struct PeerLinks {
 
 impl PeerLinks {
     /// Extracts the link states from each node's gossip keys. Values that do not parse are ignored.
-    pub fn from_gossip<'a>(nodes: impl Iterator<Item = (NodeId, &'a Facts)>) -> Self {
+    pub fn from_gossip<'a>(nodes: impl Iterator<Item = (NodeId, &'a BTreeMap<String, Arc<str>>)>) -> Self {
         let mut links = Self::default();
         for (node, values) in nodes {
             for (key, value) in values {
