@@ -355,7 +355,7 @@ impl RawService {
 
 /// Keeps the first of several servers with the same address, and reports the others as `diagnostic`.
 ///
-/// To save memory, a server whose checks equal those of the previous server refers to the same allocation.
+/// To save memory, consecutive servers with equal checks share one `Arc` of them.
 pub fn dedup_servers(
     servers: impl Iterator<Item = Spanned<RealServerConfig>>,
     diagnostic: impl Fn(&Span, String) -> Diagnostic,

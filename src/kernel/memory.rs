@@ -39,7 +39,7 @@ pub fn configure_allocator(arenas: Arenas) {
 }
 
 /// Returns freed memory to the kernel. After a large configuration, this blocks for tens of milliseconds.
-/// It locks each arena in turn, so the allocations of a thread wait while its arena is trimmed.
+/// It holds the mutex of each allocator arena in turn, which briefly blocks the allocations of other threads.
 ///
 /// The kernel does not discard locked pages. After [`lock`], this therefore unlocks the main thread's heap for the
 /// duration of the call, and releases only that heap. Code, stacks and the heaps of other threads stay locked.

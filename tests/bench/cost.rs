@@ -31,7 +31,7 @@ pub struct Options {
     /// Write the results of these rows into the manual's table and chart
     #[arg(long)]
     publish: bool,
-    /// Duration of each steady-state measurement
+    /// Duration of each steady-state measurement; `change` has a fixed duration
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
     /// On a kernel without IPVS, skip the comparisons in the virtual machine

@@ -69,7 +69,7 @@ pub fn restart_with(cluster: &mut Cluster, cluster_toml: &str) -> Result<()> {
     Ok(())
 }
 
-/// Selects another lease profile in the lab's `cluster.toml`.
+/// Returns `cluster_toml` with the lease profile `default` replaced by `profile`.
 pub fn with_profile(cluster_toml: &str, profile: &str) -> String {
     cluster_toml.replace("profile = \"default\"", &format!("profile = \"{profile}\""))
 }

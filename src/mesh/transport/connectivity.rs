@@ -15,7 +15,8 @@ pub struct ConnectionTiming {
     pub backoff_min: Duration,
     /// The delay doubles up to this value.
     pub backoff_max: Duration,
-    /// A connection is lost after this long without a packet. A peer can pause for `idle_timeout - keepalive`.
+    /// A connection is lost after this long without a packet. An idle connection can already be silent for
+    /// `keepalive`, so it only survives a stall of the peer that is shorter than `idle_timeout - keepalive`.
     pub idle_timeout: Duration,
     /// The dialing side sends a keep-alive after this long without a packet. QUIC repeats a lost one at once.
     pub keepalive: Duration,

@@ -39,7 +39,8 @@ pub struct SteadyState {
 pub struct Transitions {
     /// From killing the MASTER until the BACKUP has announced every address.
     pub failover: Option<Duration>,
-    /// From the first to the last address that the first director announces after its restart.
+    /// The time between the first and the last address announcement of the killed director after its restart.
+    /// Repeated announcements of an address do not count.
     pub failback: Option<Duration>,
     /// The number of owner changes after that restart, counted in virtual routers.
     pub failback_changes: u64,
