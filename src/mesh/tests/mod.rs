@@ -7,6 +7,7 @@ mod redundancy;
 mod rpc;
 mod slow_links;
 mod streams;
+mod traffic_class;
 
 use super::pki::authority::{self, Authority, PrivateKey};
 use super::pki::credentials::Credentials;

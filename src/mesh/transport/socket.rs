@@ -3,6 +3,8 @@
 //! Every datagram to a member is sent on all links, as in the Parallel Redundancy Protocol (IEC 62439-3). QUIC discards
 //! the duplicates (RFC 9000 section 12.3) and sees one path. The failure of a link therefore loses no datagram, and
 //! needs neither detection nor failover.
+//!
+//! All datagrams are marked as network control, so that a flood of client traffic does not delay them.
 
 use super::paths::{LinkState, PathTable};
 use super::quic::bind_socket;
@@ -11,6 +13,7 @@ use crate::mesh::pki::tls::TlsError;
 use hamesh_raft::command::NodeId;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
+use socket2::SockRef;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -22,6 +25,10 @@ use std::time::Instant;
 
 /// Far more joining nodes than a director probes at once.
 const MAX_PROBE_ROUTES: usize = 64;
+/// DSCP CS6, the class of network control (RFC 4594 section 3.2).
+const TRAFFIC_CLASS: u32 = 0xc0;
+/// `TC_PRIO_INTERACTIVE`, the highest priority in the local transmit queues that needs no privilege.
+const SOCKET_PRIORITY: u32 = 6;
 
 /// An error while opening an endpoint.
 #[derive(Debug, thiserror::Error)]
@@ -90,10 +97,43 @@ impl SharedPaths {
     }
 }
 
+/// Two handles to the socket of one link.
+#[derive(Debug)]
+struct LinkSocket {
+    address: IpAddr,
+    receiver: Arc<dyn AsyncUdpSocket>,
+    /// quinn overwrites the traffic class of each packet with its ECN bits, so sending bypasses it. QUIC then detects
+    /// that the path has no ECN (RFC 9000 section 13.4.2).
+    sender: UdpSocket,
+}
+
+impl LinkSocket {
+    fn new(address: IpAddr, socket: UdpSocket) -> io::Result<Self> {
+        let options = SockRef::from(&socket);
+        // An IPv6 socket uses this option for IPv4-mapped destinations.
+        options.set_tos_v4(TRAFFIC_CLASS)?;
+        if address.is_ipv6() {
+            options.set_tclass_v6(TRAFFIC_CLASS)?;
+        }
+        // Must follow IP_TOS, which overwrites the priority.
+        options.set_priority(SOCKET_PRIORITY)?;
+
+        let sender = socket.try_clone()?;
+        Ok(Self { address, receiver: TokioRuntime.wrap_udp_socket(socket)?, sender })
+    }
+
+    /// Drops the datagram after any error. Waiting for a full buffer would delay the other links.
+    fn send(&self, destination: SocketAddr, datagram: &[u8]) {
+        if let Err(error) = self.sender.send_to(datagram, destination) {
+            tracing::trace!(%destination, %error, "datagram not sent");
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct RedundantSocket {
-    /// The local address and the socket of each link. Never empty.
-    links: Vec<(IpAddr, Arc<dyn AsyncUdpSocket>)>,
+    /// Never empty.
+    links: Vec<LinkSocket>,
     paths: Arc<SharedPaths>,
     /// The link to read first. It rotates, so that a flood on one link cannot starve the others.
     next_receiver: AtomicUsize,
@@ -104,39 +144,38 @@ impl RedundantSocket {
     pub fn bind(addresses: &[SocketAddr], paths: Arc<SharedPaths>) -> Result<Self, BindError> {
         let sockets = bind_links(addresses).map_err(|(address, source)| BindError::Socket { address, source })?;
         let links = addresses.iter().zip(sockets).map(|(&address, socket)| {
-            let socket =
-                TokioRuntime.wrap_udp_socket(socket).map_err(|source| BindError::Socket { address, source })?;
-            Ok((address.ip(), socket))
+            LinkSocket::new(address.ip(), socket).map_err(|source| BindError::Socket { address, source })
         });
         Ok(Self { links: links.collect::<Result<_, BindError>>()?, paths, next_receiver: AtomicUsize::new(0) })
     }
 
-    fn send_on(&self, link: usize, destination: SocketAddr, transmit: &Transmit<'_>) -> io::Result<()> {
-        let result = self.links[link].1.try_send(&Transmit { destination, src_ip: None, ..transmit.clone() });
-        // Waiting for a full buffer would delay the other links, so the copy is dropped instead.
-        if self.links.len() > 1 { Ok(()) } else { result }
-    }
-
     fn sockets(&self) -> impl Iterator<Item = &Arc<dyn AsyncUdpSocket>> {
-        self.links.iter().map(|(_, socket)| socket)
+        self.links.iter().map(|link| &link.receiver)
     }
 }
 
 impl AsyncUdpSocket for RedundantSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(AnyWritable(self.sockets().map(|socket| socket.clone().create_io_poller()).collect()))
+        Box::pin(AlwaysWritable)
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let paths = self.paths.read();
-        if let Some(mut copies) = paths.destinations(transmit.destination) {
-            return copies.try_for_each(|(link, destination)| self.send_on(link, destination, transmit));
+        if let Some(copies) = paths.destinations(transmit.destination) {
+            for (link, destination) in copies {
+                self.links[link].send(destination, transmit.contents);
+            }
+            return Ok(());
         }
+
         // A reply to any other address leaves on the link of the request.
-        let request_link = self.links.iter().position(|(ip, _)| Some(*ip) == transmit.src_ip);
+        let request_link = self.links.iter().position(|link| Some(link.address) == transmit.src_ip);
         let link = request_link.or_else(|| self.paths.probe_link(transmit.destination)).unwrap_or(0);
         // A joining node may have more links than this one.
-        if link < self.links.len() { self.send_on(link, transmit.destination, transmit) } else { Ok(()) }
+        if let Some(link) = self.links.get(link) {
+            link.send(transmit.destination, transmit.contents);
+        }
+        Ok(())
     }
 
     fn poll_recv(
@@ -147,7 +186,7 @@ impl AsyncUdpSocket for RedundantSocket {
     ) -> Poll<io::Result<usize>> {
         let first = self.next_receiver.load(Ordering::Relaxed);
         for link in (first..self.links.len()).chain(0..first) {
-            let Poll::Ready(count) = self.links[link].1.poll_recv(cx, buffers, meta)? else { continue };
+            let Poll::Ready(count) = self.links[link].receiver.poll_recv(cx, buffers, meta)? else { continue };
             self.next_receiver.store(link + 1, Ordering::Relaxed);
             let (paths, now) = (self.paths.read(), self.paths.created.elapsed());
             for datagram in meta.iter_mut().take(count) {
@@ -159,11 +198,12 @@ impl AsyncUdpSocket for RedundantSocket {
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.links[0].1.local_addr()
+        self.links[0].receiver.local_addr()
     }
 
+    /// [`LinkSocket::send`] does not use segmentation offload.
     fn max_transmit_segments(&self) -> usize {
-        self.sockets().map(|socket| socket.max_transmit_segments()).min().unwrap_or(1)
+        1
     }
 
     fn max_receive_segments(&self) -> usize {
@@ -175,12 +215,12 @@ impl AsyncUdpSocket for RedundantSocket {
     }
 }
 
-/// Ready as soon as one link can send.
+/// Sending never blocks.
 #[derive(Debug)]
-struct AnyWritable(Vec<Pin<Box<dyn UdpPoller>>>);
+struct AlwaysWritable;
 
-impl UdpPoller for AnyWritable {
-    fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.iter_mut().map(|link| link.as_mut().poll_writable(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+impl UdpPoller for AlwaysWritable {
+    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 }
