@@ -1,5 +1,6 @@
 //! Raft timeouts and the configuration of openraft.
 
+use crate::disk::HUNG_WRITE;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use std::time::Duration;
 
@@ -11,6 +12,8 @@ const RETAINED_ENTRIES: u64 = 500;
 const MAX_REPLICATION_LAG: u64 = 3 * SNAPSHOT_INTERVAL;
 /// The time allowed for sending a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time allowed for a vote request. The voter may have to finish another write before it flushes its vote.
+const VOTE_TIMEOUT: Duration = HUNG_WRITE.saturating_mul(2);
 
 /// Raft timeouts, in whole milliseconds. Requires `heartbeat` < `election_min` < `election_max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,24 +27,27 @@ pub struct Timing {
     pub election_max: Duration,
 }
 
+impl Timing {
+    pub(crate) fn is_ordered(&self) -> bool {
+        self.heartbeat < self.election_min && self.election_min < self.election_max
+    }
+}
+
 pub(crate) fn openraft_config(timing: &Timing) -> Result<Config, ConfigError> {
     let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-    let election_max = ms(timing.election_max);
     Config {
         cluster_name: "hamesh".into(),
         heartbeat_interval: ms(timing.heartbeat),
-        election_timeout_min: ms(timing.election_min),
-        election_timeout_max: election_max,
+        // The module `election` replaces openraft's election timer, pre-vote and leader lease.
+        enable_elect: false,
+        election_timeout_min: ms(VOTE_TIMEOUT),
+        election_timeout_max: ms(VOTE_TIMEOUT) + 1,
         install_snapshot_timeout: ms(SNAPSHOT_TIMEOUT),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_INTERVAL),
         max_in_snapshot_log_to_keep: RETAINED_ENTRIES,
         replication_lag_threshold: MAX_REPLICATION_LAG,
-        // A node that returns from a partition must not force an election.
-        enable_pre_vote: Some(true),
         // A leader's expiry timers do not survive a restart, so it must win a new election.
         enable_leader_restore: Some(false),
-        // A leader without a quorum pauses its heartbeats, so that the other nodes can elect a new one.
-        quorum_loss_probe_interval: Some(2 * election_max),
         // Kept short: a failed RPC is cheap, but a late retry can cause an election.
         backoff: "20ms 20ms 20ms 40ms ..100ms".into(),
         ..Config::default()

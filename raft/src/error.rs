@@ -3,6 +3,7 @@
 use crate::adapter::TypeConfig;
 use crate::codec::{DecodeError, FormatLevel, LEVELS};
 use crate::command::NodeId;
+use crate::disk::DiskFault;
 use openraft::error::{ChangeMembershipError, ClientWriteError, Fatal, ForwardReason, ForwardToLeader, RaftError};
 use thiserror::Error;
 
@@ -80,6 +81,10 @@ pub enum ServeError {
     Refused { from: NodeId, reason: &'static str },
     #[error("the cluster uses format level {0}, but this node supports {LEVELS}; upgrade hamesh there")]
     UnsupportedLevel(FormatLevel),
+    #[error("the disk of the node does not work: {0}")]
+    Disk(DiskFault),
+    #[error("the node is still flushing its vote or earlier entries")]
+    Flushing,
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }

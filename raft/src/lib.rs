@@ -1,7 +1,7 @@
 //! The replicated state of a hamesh cluster, and the Raft node that maintains it.
 //!
-//! [`codec`], [`command`], [`membership`], [`state`] and [`voters`] perform no I/O. [`Raft`] replicates the state with
-//! openraft and persists it in a [`Store`].
+//! [`codec`], [`command`], [`disk`], [`followers`], [`membership`], [`state`] and [`voters`] perform no I/O. [`Raft`]
+//! replicates the state with openraft and persists it in a [`Store`].
 //!
 //! openraft's types are never exported, stored or sent, so upgrading openraft cannot change a disk or wire format.
 
@@ -10,8 +10,11 @@ pub mod address;
 pub mod codec;
 pub mod command;
 mod config;
+pub mod disk;
+mod election;
 pub mod entry;
 mod error;
+pub mod followers;
 pub mod membership;
 mod node;
 mod observer;
@@ -19,7 +22,6 @@ mod rpc;
 pub mod state;
 mod status;
 pub mod store;
-mod ticker;
 pub mod voters;
 
 pub use config::Timing;

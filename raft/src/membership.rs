@@ -38,6 +38,12 @@ impl Membership {
         !self.voter_sets.is_empty() && self.voter_sets.iter().all(|set| set.intersection(nodes).count() * 2 > set.len())
     }
 
+    /// How many of `nodes` can fail while the rest is certain to be a quorum. `None` if `nodes` is no quorum.
+    pub fn failure_margin(&self, nodes: &BTreeSet<NodeId>) -> Option<usize> {
+        let margins = self.voter_sets.iter().map(|set| set.intersection(nodes).count().checked_sub(set.len() / 2 + 1));
+        margins.min()?
+    }
+
     /// Whether `nodes` intersects every majority of each voter set.
     ///
     /// In a joint membership this is stronger than [`Self::intersects_every_quorum`]: it also covers the quorums of
@@ -70,6 +76,13 @@ mod tests {
         assert!(!membership.intersects_every_quorum(&set(&[1, 4])));
         assert!(!membership.intersects_every_majority(&set(&[1, 2])), "4 and 5 are a majority of the new set");
         assert!(membership.intersects_every_majority(&set(&[1, 3, 4])));
+    }
+
+    #[test]
+    fn failure_margin_is_that_of_the_weaker_voter_set() {
+        let membership = Membership { voter_sets: vec![set(&[1, 2, 3]), set(&[1, 2, 3, 4, 5])], ..Default::default() };
+        let margins = [&[1, 2, 3, 4, 5][..], &[1, 2, 3], &[3, 4, 5]].map(|ids| membership.failure_margin(&set(ids)));
+        assert_eq!(margins, [Some(1), Some(0), None]);
     }
 
     #[test]

@@ -4,6 +4,8 @@ use crate::adapter::{LogNotifier, LogStore, OpenRaft, Proposal, StateMachine, Ty
 use crate::codec::{FormatLevel, LOG};
 use crate::command::{Command, Leadership, NodeId, Outcome};
 use crate::config::{Timing, openraft_config};
+use crate::disk::DiskHealth;
+use crate::election::{self, Election};
 use crate::error::{
     BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped, change_error, fatal_cause,
     write_error,
@@ -13,7 +15,6 @@ use crate::observer::{ClusterView, LogObserver};
 use crate::rpc::{self, ClientFactory, MAX_COMMAND, RaftTransport};
 use crate::status::{self, RaftStatus, ReplicationStatus, StatusWatches};
 use crate::store::Store;
-use crate::ticker::Ticker;
 use futures_util::future::BoxFuture;
 use openraft::error::RaftError;
 use openraft::impls::ProgressResponder;
@@ -24,6 +25,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+/// openraft cannot shut down while it waits for a failed disk. Closing the store ends that wait.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A proposal that was committed and applied on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +47,9 @@ pub struct Raft {
     inner: OpenRaft,
     notifier: Arc<LogNotifier>,
     watches: StatusWatches,
-    ticker: Ticker,
+    election: Arc<Election>,
+    /// Aborted when the last handle is dropped.
+    _timers: Arc<JoinSet<()>>,
     store: Store,
     runtime: Handle,
 }
@@ -59,17 +67,28 @@ impl Raft {
         observer: Arc<dyn LogObserver>,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
+            if !timing.is_ordered() {
+                return Err(StartError::Timing(format!("the timeouts must increase: {timing:?}")));
+            }
             let config = openraft_config(&timing).map_err(|error| StartError::Timing(error.to_string()))?;
             let notifier = Arc::new(LogNotifier::new(observer));
             let machine = StateMachine::restore(store.clone(), notifier.clone());
             let log = LogStore { store: store.clone(), notifier: notifier.clone() };
-            let inner = OpenRaft::new(me.0, Arc::new(config), ClientFactory { me, transport }, log, machine)
+            let election = Arc::new(Election::new(me, timing, store.clone(), notifier.views()));
+            let clients = ClientFactory { transport, election: election.clone() };
+            let inner = OpenRaft::new(me.0, Arc::new(config), clients.clone(), log, machine)
                 .await
                 .map_err(|fatal| StartError::Raft(fatal_cause(&fatal)))?;
-            let watches = StatusWatches::spawn(&inner, timing.heartbeat);
+            let watches = StatusWatches::spawn(&inner, election.clone());
+
+            let mut timers = JoinSet::new();
+            timers.spawn(election::tick_while_leading(inner.clone()));
             let raft = inner.clone();
-            let ticker = Ticker::spawn(timing.election_min, move |enabled| raft.runtime_config().tick(enabled));
-            Ok(Self { me, inner, notifier, watches, ticker, store, runtime: Handle::current() })
+            timers.spawn(async move {
+                clients.election.run_timer(&raft, |voters| clients.request_pre_votes(voters)).await;
+            });
+            let runtime = Handle::current();
+            Ok(Self { me, inner, notifier, watches, election, _timers: Arc::new(timers), store, runtime })
         })
     }
 
@@ -110,6 +129,7 @@ impl Raft {
             }
             // This resets the fields that the level lacks, so that older and newer builds apply the same command.
             let command = LOG.decode(&bytes, MAX_COMMAND).map_err(|_| ProposeError::NeedsNewerFormat(level))?;
+            self.check_quorum()?;
             let (responder, response) = ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
             let mut request = self.inner.write(Proposal(Arc::new(command))).responder(responder);
             if let Some(leadership) = leadership {
@@ -122,14 +142,20 @@ impl Raft {
         })
     }
 
+    /// An entry that cannot be committed now could surprise its proposer much later.
+    fn check_quorum(&self) -> Result<(), ProposeError> {
+        if self.election.has_lost_quorum() { Err(ProposeError::NoQuorum) } else { Ok(()) }
+    }
+
     /// Handles an RPC that the authenticated node `from` sent with [`RaftTransport::call`].
     pub fn serve(&self, from: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, ServeError>> {
-        Box::pin(async move { rpc::serve(&self.inner, &self.ticker, from, &request).await })
+        Box::pin(async move { rpc::serve(&self.inner, &self.election, from, &request).await })
     }
 
     /// Adds `node` as a learner. Waits for the commit, but not for the learner to catch up.
     pub fn add_learner(&self, node: NodeId) -> BoxFuture<'_, Result<Applied, MembershipChangeError>> {
         Box::pin(async move {
+            self.check_quorum()?;
             let written = self.inner.add_learner(node.0, EmptyNode::new(), false).await.map_err(change_error)?;
             Ok(Applied { index: written.log_id.index, outcome: written.data })
         })
@@ -165,6 +191,9 @@ impl Raft {
         retain: bool,
         expected: &Membership,
     ) -> BoxFuture<'static, Result<Applied, MembershipChangeError>> {
+        if let Err(error) = self.check_quorum() {
+            return Box::pin(std::future::ready(Err(error.into())));
+        }
         let last_membership_log_id = to_openraft::membership_log_id(expected);
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id };
         let raft = self.inner.clone();
@@ -214,6 +243,17 @@ impl Raft {
         status::responded_within(&self.inner, node, span)
     }
 
+    /// The members that have not confirmed the committed entries for several seconds. Empty unless this node leads.
+    pub fn lagging_followers(&self) -> BTreeSet<NodeId> {
+        let is_leader = self.watches.status.borrow().leader == Some(self.me);
+        if is_leader { self.election.lagging_followers() } else { BTreeSet::new() }
+    }
+
+    /// Returns the current state of this node's disk.
+    pub fn disk_health(&self) -> DiskHealth {
+        self.store.disk_health()
+    }
+
     /// Retries RPCs to `node` immediately. Call this when the connection to it is restored.
     pub fn reset_backoff(&self, node: NodeId) {
         let raft = self.inner.clone();
@@ -224,7 +264,7 @@ impl Raft {
     /// Shuts the node down and closes the store, without transferring leadership.
     pub fn stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if let Err(error) = self.inner.shutdown().await {
+            if let Ok(Err(error)) = timeout(SHUTDOWN_TIMEOUT, self.inner.shutdown()).await {
                 tracing::error!(%error, "Raft shutdown failed");
             }
             self.store.close().await;

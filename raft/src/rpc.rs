@@ -2,13 +2,14 @@
 
 use crate::adapter::{OpenRaft, TypeConfig, from_openraft, to_openraft};
 use crate::codec::{FormatLevel, LEVELS, WIRE};
-use crate::command::NodeId;
+use crate::command::{Leadership, NodeId};
+use crate::election::Election;
 use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
 use crate::error::ServeError;
 use crate::membership::Membership;
 use crate::state::State;
-use crate::ticker::Ticker;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, ready};
+use futures_util::stream::{BoxStream, FuturesUnordered, StreamExt};
 use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::RPCOption;
@@ -18,9 +19,9 @@ use openraft::raft::{
 };
 use openraft::{EmptyNode, OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The maximum encoded size of a command, in bytes. Enough to grant 2,400 groups with names of maximum length.
 pub const MAX_COMMAND: usize = 192 << 10;
@@ -28,8 +29,8 @@ pub const MAX_COMMAND: usize = 192 << 10;
 /// The maximum size of a request or response, in bytes. Enough for a snapshot or 300 commands of maximum size.
 pub const MAX_MESSAGE: usize = 64 << 20;
 
-/// The timeout for an append that carries entries, in heartbeat intervals. With one interval, a follower with a slow
-/// disk would receive the same entries forever. With four, the next heartbeat still arrives within the leader lease.
+/// The timeout for an append that carries entries, in heartbeat intervals. The follower waits for its disk during one of
+/// them. With four, the next heartbeat still arrives within the leader lease.
 const APPEND_TIMEOUT_HEARTBEATS: u32 = 4;
 
 /// Carries Raft RPCs to other nodes.
@@ -155,7 +156,7 @@ pub fn validate_message(message: &[u8]) -> bool {
 /// Handles a request from the authenticated node `from`.
 pub(crate) async fn serve(
     raft: &OpenRaft,
-    ticker: &Ticker,
+    election: &Election,
     from: NodeId,
     request: &[u8],
 ) -> Result<Vec<u8>, ServeError> {
@@ -170,41 +171,33 @@ pub(crate) async fn serve(
     if let Some(level) = request.required_level().filter(|level| *level > LEVELS.newest) {
         return Err(ServeError::UnsupportedLevel(level));
     }
+    if let Request::Append { leader, .. } = &request {
+        election.append_received(leader.leadership);
+    }
+    // The leader then treats this node as unreachable, and requests do not pile up behind the disk.
+    if let Some(fault) = election.store.disk_health().fault {
+        return Err(ServeError::Disk(fault));
+    }
     let response = match request {
         Request::Append { leader, previous, entries, committed } => {
-            let rpc = AppendEntriesRequest {
-                vote: to_openraft::vote(leader),
-                prev_log_id: previous.map(to_openraft::log_id),
-                entries: entries.into_iter().map(to_openraft::entry).collect(),
-                leader_commit: committed.map(to_openraft::log_id),
-            };
-            let received_at = Instant::now();
-            let response = raft.append_entries(rpc).await?;
-            if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                ticker.pause(received_at);
-            }
-            Response::Append(match response {
-                AppendEntriesResponse::Success => AppendResult::Success,
-                AppendEntriesResponse::PartialSuccess(matched) => {
-                    AppendResult::Partial(matched.as_ref().map(from_openraft::log_id))
-                }
-                AppendEntriesResponse::Conflict => AppendResult::Conflict,
-                AppendEntriesResponse::HigherVote(vote) => AppendResult::HigherVote(from_openraft::vote(&vote)),
-            })
+            Response::Append(serve_append(raft, election, leader, previous, entries, committed).await?)
         }
         Request::Vote { candidate, last, transfer } => {
-            vote_response(&raft.vote(vote_request(candidate, last, transfer)).await?)
+            // The flag makes openraft ignore its own leader lease, which is far too long.
+            let ignores_lease = transfer || !election.has_leader();
+            vote_response(&raft.vote(vote_request(candidate, last, ignores_lease)).await?)
         }
-        Request::PreVote { candidate, last, transfer } => {
-            vote_response(&raft.pre_vote(vote_request(candidate, last, transfer)).await?)
-        }
+        Request::PreVote { candidate, last, .. } => Response::Vote {
+            vote: election.store.vote().unwrap_or(candidate),
+            granted: election.grants_pre_vote(last),
+            last: election.store.log_bounds().1,
+        },
         Request::Snapshot { leader, snapshot } => {
             let snapshot = to_openraft::snapshot(&snapshot);
             let response = raft.install_full_snapshot(to_openraft::vote(leader), snapshot).await?;
             Response::Snapshot { vote: from_openraft::vote(&response.vote) }
         }
         Request::Transfer { leader, to, last } => {
-            ticker.resume();
             let request = TransferLeaderRequest::new(to_openraft::vote(leader), to.0, last.map(to_openraft::log_id));
             Response::Transfer(match raft.handle_transfer_leader(request).await? {
                 Ok(()) => TransferResult::Done,
@@ -220,6 +213,48 @@ pub(crate) async fn serve(
         }
     };
     Ok(WIRE.encode(level, &response))
+}
+
+/// openraft responds only when all earlier writes are flushed, even to a heartbeat. If that takes too long, this confirms
+/// the part of the request that is already durable. The leader keeps its lease, and sends the rest again.
+async fn serve_append(
+    raft: &OpenRaft,
+    election: &Election,
+    leader: Vote,
+    previous: Option<LogId>,
+    entries: Vec<LogEntry>,
+    committed: Option<LogId>,
+) -> Result<AppendResult, ServeError> {
+    let ids = Vec::from_iter(previous.into_iter().chain(entries.iter().map(LogEntry::log_id)));
+    // A heartbeat times out after one interval.
+    let flush_timeout = election.timing.heartbeat / if entries.is_empty() { 4 } else { 1 };
+    let rpc = AppendEntriesRequest {
+        vote: to_openraft::vote(leader),
+        prev_log_id: previous.map(to_openraft::log_id),
+        entries: entries.into_iter().map(to_openraft::entry).collect(),
+        leader_commit: committed.map(to_openraft::log_id),
+    };
+    let Ok(response) = tokio::time::timeout(flush_timeout, raft.append_entries(rpc)).await else {
+        return durable_part(election, leader.leadership, &ids).ok_or(ServeError::Flushing);
+    };
+
+    Ok(match response? {
+        AppendEntriesResponse::Success => AppendResult::Success,
+        AppendEntriesResponse::PartialSuccess(matched) => {
+            AppendResult::Partial(matched.as_ref().map(from_openraft::log_id))
+        }
+        AppendEntriesResponse::Conflict => AppendResult::Conflict,
+        AppendEntriesResponse::HigherVote(vote) => AppendResult::HigherVote(from_openraft::vote(&vote)),
+    })
+}
+
+/// The response to an append whose previous entry and new entries are `ids`. `None` if nothing can be confirmed.
+fn durable_part(election: &Election, leader: Leadership, ids: &[LogId]) -> Option<AppendResult> {
+    let count = election.store.count_durable(leader, ids)?;
+    if count == ids.len() {
+        return Some(AppendResult::Success);
+    }
+    Some(AppendResult::Partial(Some(*ids[..count].last()?)))
 }
 
 fn vote_request(candidate: Vote, last: Option<LogId>, transfer: bool) -> VoteRequest<TypeConfig> {
@@ -238,16 +273,39 @@ fn vote_response(response: &VoteResponse<TypeConfig>) -> Response {
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
+#[derive(Clone)]
 pub(crate) struct ClientFactory {
-    pub(crate) me: NodeId,
     pub(crate) transport: Arc<dyn RaftTransport>,
+    pub(crate) election: Arc<Election>,
+}
+
+impl ClientFactory {
+    fn client(&self, to: NodeId) -> Client {
+        Client { to, transport: self.transport.clone(), election: self.election.clone(), max_entries: usize::MAX }
+    }
+
+    /// Yields those of `voters` that would elect this node, as their responses arrive.
+    pub(crate) fn request_pre_votes(&self, voters: BTreeSet<NodeId>) -> BoxStream<'static, NodeId> {
+        let Election { me, store, timing, .. } = &*self.election;
+        let term = store.vote().map_or(0, |vote| vote.leadership.term) + 1;
+        let candidate = Vote { leadership: Leadership { term, node: *me }, committed: false };
+        let request = Request::PreVote { candidate, last: store.log_bounds().1, transfer: false };
+        let timeout = timing.election_min;
+
+        let calls = voters.into_iter().map(|voter| {
+            let client = self.client(voter);
+            let request = request.clone();
+            async move { client.request_vote(request, timeout).await.ok()?.vote_granted.then_some(voter) }
+        });
+        FuturesUnordered::from_iter(calls).filter_map(ready).boxed()
+    }
 }
 
 /// Sends RPCs to one node.
 pub(crate) struct Client {
-    me: NodeId,
     to: NodeId,
     transport: Arc<dyn RaftTransport>,
+    election: Arc<Election>,
     /// The batch size limit. It halves after a failure, doubles after a response within one heartbeat interval, and
     /// grows slowly otherwise. With a fixed size, a slow link could time out on every retry.
     max_entries: usize,
@@ -257,7 +315,7 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Client {
-        Client { me: self.me, to: NodeId(target), transport: self.transport.clone(), max_entries: usize::MAX }
+        self.client(NodeId(target))
     }
 }
 
@@ -266,7 +324,7 @@ impl Client {
         let bytes = WIRE.encode(self.transport.format_level(self.to), &request);
         // Do not rely on the transport to enforce the timeout.
         let result = tokio::time::timeout(timeout, self.transport.call(self.to, bytes, timeout)).await;
-        let timed_out = Timeout { action: kind, id: self.me.0, target: self.to.0, timeout };
+        let timed_out = Timeout { action: kind, id: self.election.me.0, target: self.to.0, timeout };
         let bytes = result.map_err(|_| timed_out)?.map_err(|error| openraft::error::Unreachable::new(&error))?;
         WIRE.decode(&bytes, MAX_MESSAGE).map_err(|error| {
             let message = format!("cannot decode the response from {}: {error}", self.to);
@@ -298,14 +356,23 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let is_complete = rpc.entries.len() <= self.max_entries;
         rpc.entries.truncate(self.max_entries);
         let (sent, last) = (rpc.entries.len(), rpc.entries.last().map(|entry| entry.log_id));
+        let leader = from_openraft::vote(&rpc.vote);
+        let started = Instant::now();
+        self.election.update_followers(leader.leadership, |followers| followers.request_sent(started, self.to));
+        // Silence lets the followers elect a leader that works.
+        if !self.election.store.can_write() || (sent == 0 && self.election.pauses_heartbeats()) {
+            let cause = Unreachable("the leader has no quorum or no working disk".to_owned());
+            return Err(openraft::error::Unreachable::new(&cause).into());
+        }
+
+        let covers_commit = last.or(rpc.prev_log_id) >= rpc.leader_commit;
         let request = Request::Append {
-            leader: from_openraft::vote(&rpc.vote),
+            leader,
             previous: rpc.prev_log_id.as_ref().map(from_openraft::log_id),
             entries: rpc.entries.into_iter().map(from_openraft::entry).collect(),
             committed: rpc.leader_commit.as_ref().map(from_openraft::log_id),
         };
         let timeout = option.hard_ttl() * if sent > 0 { APPEND_TIMEOUT_HEARTBEATS } else { 1 };
-        let started = Instant::now();
         let response = self.call(RPCTypes::AppendEntries, request, timeout).await;
         if sent > 0 {
             self.max_entries = match &response {
@@ -319,6 +386,16 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let Response::Append(appended) = response? else {
             return Err(self.unexpected_response());
         };
+        if !matches!(appended, AppendResult::HigherVote(_)) {
+            let is_current = match appended {
+                AppendResult::Success => covers_commit,
+                AppendResult::Partial(matched) => matched.map(to_openraft::log_id) >= rpc.leader_commit,
+                AppendResult::Conflict | AppendResult::HigherVote(_) => false,
+            };
+            self.election.update_followers(leader.leadership, |followers| {
+                followers.response_received(started, self.to, is_current);
+            });
+        }
         Ok(match appended {
             AppendResult::Success if !is_complete => AppendEntriesResponse::PartialSuccess(last),
             AppendResult::Success => AppendEntriesResponse::Success,
@@ -333,16 +410,6 @@ impl RaftNetworkV2<TypeConfig> for Client {
     async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
         let (candidate, last) = (from_openraft::vote(&rpc.vote), rpc.last_log_id.as_ref().map(from_openraft::log_id));
         let request = Request::Vote { candidate, last, transfer: rpc.leadership_transfer };
-        self.request_vote(request, option.hard_ttl()).await
-    }
-
-    async fn pre_vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let (candidate, last) = (from_openraft::vote(&rpc.vote), rpc.last_log_id.as_ref().map(from_openraft::log_id));
-        let request = Request::PreVote { candidate, last, transfer: rpc.leadership_transfer };
         self.request_vote(request, option.hard_ttl()).await
     }
 

@@ -5,16 +5,20 @@
 
 use crate::adapter::{OpenRaft, TypeConfig, from_openraft};
 use crate::command::{Leadership, NodeId};
+use crate::election::Election;
 use crate::error::fatal_cause;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// A follower becomes unresponsive after this many heartbeat intervals without an acknowledgement.
 const UNRESPONSIVE_HEARTBEATS: u32 = 4;
+/// The metrics stop changing when the disk hangs, so they cannot trigger an update then.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type Metrics = RaftMetrics<TypeConfig>;
 
@@ -26,16 +30,21 @@ pub struct RaftStatus {
     /// The highest known term.
     pub term: u64,
     /// This node's leadership, for [`crate::Raft::propose_under`]. Set once the leader has applied an entry of its
-    /// own, and therefore all earlier commits.
+    /// own, and therefore all earlier commits. Unset while its disk does not work.
     pub leading: Option<Leadership>,
     /// The reason why Raft has stopped on this node. Recovery requires a restart.
     pub fatal: Option<String>,
 }
 
 impl RaftStatus {
-    fn new(metrics: &Metrics, running: bool) -> Self {
+    fn new(metrics: &Metrics, running: bool, election: &Election) -> Self {
         let error = metrics.running_state.as_ref().err().map(fatal_cause);
         let fatal = error.or_else(|| (!running).then(|| "shut down".into()));
+        if !election.store.can_write() {
+            // openraft receives no requests, so its leader may be outdated.
+            return Self { leader: election.remote_leader(), term: metrics.current_term, leading: None, fatal };
+        }
+
         let is_leader = metrics.state == ServerState::Leader && metrics.vote.committed && fatal.is_none();
         let leadership = from_openraft::leadership(&metrics.vote.leader_id);
         let last_applied = metrics.last_applied.as_ref().map(from_openraft::log_id);
@@ -82,10 +91,10 @@ pub(crate) struct StatusWatches {
 
 impl StatusWatches {
     /// Spawns the task that updates both watches.
-    pub(crate) fn spawn(raft: &OpenRaft, heartbeat: Duration) -> Self {
-        let timeout = heartbeat * UNRESPONSIVE_HEARTBEATS;
+    pub(crate) fn spawn(raft: &OpenRaft, election: Arc<Election>) -> Self {
+        let timeout = election.timing.heartbeat * UNRESPONSIVE_HEARTBEATS;
         let mut updates = raft.metrics();
-        let (status_tx, status) = watch::channel(RaftStatus::new(&updates.borrow_watched(), true));
+        let (status_tx, status) = watch::channel(RaftStatus::new(&updates.borrow_watched(), true, &election));
         let (replication_tx, replication) = watch::channel(ReplicationStatus::default());
         tokio::spawn(async move {
             let mut running = true;
@@ -93,9 +102,11 @@ impl StatusWatches {
                 // Cloned because openraft blocks while its metrics are borrowed.
                 let metrics = updates.borrow_watched().clone();
                 let next_timeout = ack_ages(&metrics).filter_map(|(_, age)| timeout.checked_sub(age)).min();
+                let checks_disk = metrics.state == ServerState::Leader || !election.store.can_write();
+                let next_timeout = next_timeout.or(checks_disk.then_some(DISK_CHECK_INTERVAL));
                 // Replication comes first, so that it is current when a watcher sees a new leadership.
                 send_if_changed(&replication_tx, ReplicationStatus::new(&metrics, timeout));
-                send_if_changed(&status_tx, RaftStatus::new(&metrics, running));
+                send_if_changed(&status_tx, RaftStatus::new(&metrics, running, &election));
                 if !running {
                     break;
                 }

@@ -89,6 +89,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, last: LogIdOf<TypeConfig>) -> io::Result<()> {
-        wait_for_flush(|done| self.store.purge(from_openraft::log_id(&last), done)).await
+        // Nothing depends on this flush, and a leader sends no heartbeats while it waits here.
+        self.store.purge(from_openraft::log_id(&last), Box::new(drop));
+        Ok(())
     }
 }

@@ -6,8 +6,10 @@
 use super::error::StoreError;
 use crate::codec::{self, DecodeError, FIRST_LEVEL, FormatLevel, LEVELS};
 use crate::entry::{LogEntry, LogId, Snapshot, Vote};
+use redb::backends::FileBackend;
 use redb::{
-    Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageError, Table, TableDefinition,
+    Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend, StorageError, Table,
+    TableDefinition,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -54,6 +56,8 @@ pub(super) enum Write {
     Truncate(u64, FlushCallback),
     Purge(LogId, FlushCallback),
     Vote(Vote, FlushCallback),
+    /// The vote on the disk has won its election.
+    Elected(Vote),
     Committed(Option<LogId>),
     Snapshot(Arc<Snapshot>, FlushCallback),
     Incarnation(u64, FlushCallback),
@@ -69,10 +73,22 @@ impl Write {
             Self::Truncate(..)
             | Self::Purge(..)
             | Self::Vote(..)
+            | Self::Elected(_)
             | Self::Committed(_)
             | Self::Incarnation(..)
             | Self::Close(_) => None,
         }
+    }
+
+    /// The other writes wait for the next transaction, because a crash may lose them.
+    pub(super) fn needs_flush(&self) -> bool {
+        !matches!(self, Self::Elected(_) | Self::Committed(_))
+    }
+
+    /// The index of the first entry that this write appends.
+    pub(super) fn first_index(&self) -> Option<u64> {
+        let Self::Append(entries, _) = self else { return None };
+        Some(entries.first()?.index)
     }
 
     pub(super) fn report(self, result: Result<(), StoreError>) {
@@ -84,7 +100,7 @@ impl Write {
             | Self::Snapshot(_, done)
             | Self::Incarnation(_, done)
             | Self::Close(done) => done(result),
-            Self::Committed(_) => {}
+            Self::Elected(_) | Self::Committed(_) => {}
         }
     }
 }
@@ -121,7 +137,7 @@ pub(super) fn commit(
                     log.retain_in(..=last.index, |_, _| false)?;
                     meta.insert(PURGED, encode(level, last).as_slice())?;
                 }
-                Write::Vote(vote, _) => drop(meta.insert(VOTE, encode(level, vote).as_slice())?),
+                Write::Vote(vote, _) | Write::Elected(vote) => drop(meta.insert(VOTE, encode(level, vote).as_slice())?),
                 Write::Snapshot(newest, _) => snapshot = Some(newest),
                 Write::Incarnation(count, _) => drop(meta.insert(INCARNATION, encode(level, count).as_slice())?),
                 Write::Committed(_) | Write::Close(_) => {}
@@ -186,24 +202,20 @@ fn read_level(meta: &impl ReadableTable<&'static str, &'static [u8]>) -> Result<
     Ok(meta.get(LEVEL)?.and_then(|record| record.value().first().copied()))
 }
 
-/// Opens the file and verifies all its checksums. Creates the file if it is missing.
-pub(super) fn open(dir: &Path, path: &Path) -> Result<Database, StoreError> {
-    let io = |error| StoreError::io(path, error);
-    std::fs::create_dir_all(dir).map_err(|error| StoreError::io(dir, error))?;
-    if !path.try_exists().map_err(io)? {
-        // The file is created atomically, so that an empty or partial one always indicates corruption.
-        let temporary = path.with_extension("new");
-        drop(std::fs::remove_file(&temporary)); // An interrupted start may have left one.
-        let database = Database::create(&temporary).map_err(|error| open_error(&temporary, error))?;
-        let initialized = commit(&database, &[], &mut None);
-        initialized.map_err(|error| StoreError::WriteFailed { path: temporary.clone(), reason: error.to_string() })?;
-        database.close().map_err(|error| open_error(&temporary, error))?;
-        std::fs::rename(&temporary, path).map_err(io)?;
-        File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| StoreError::io(dir, error))?;
-    }
+/// Writes an empty database to the new `file`.
+pub(super) fn initialize(file: File, path: &Path) -> Result<(), StoreError> {
+    let backend = FileBackend::new(file).map_err(|error| open_error(path, error))?;
+    let database = Database::builder().create_with_backend(backend).map_err(|error| open_error(path, error))?;
+    commit(&database, &[], &mut None)
+        .map_err(|error| StoreError::WriteFailed { path: path.to_owned(), reason: error.to_string() })?;
+    database.close().map_err(|error| open_error(path, error))
+}
+
+/// Opens the database and verifies all its checksums.
+pub(super) fn open(backend: impl StorageBackend, path: &Path) -> Result<Database, StoreError> {
     let mut builder = Database::builder();
     builder.set_check_integrity_on_open(true).set_cache_size(CACHE_BYTES);
-    builder.open(path).map_err(|error| open_error(path, error))
+    builder.create_with_backend(backend).map_err(|error| open_error(path, error))
 }
 
 fn open_error(path: &Path, error: DatabaseError) -> StoreError {

@@ -27,8 +27,8 @@ pub enum StoreError {
         path.display()
     )]
     UnsupportedVersion { path: PathBuf, found: FormatLevel },
-    /// A write failed. The contents of the file are now unknown, so all later writes fail too.
-    #[error("{}: a write failed and the store is read-only until restart: {reason}", path.display())]
+    /// A transaction failed. It may have reached the disk nevertheless.
+    #[error("cannot write {}: {reason}", path.display())]
     WriteFailed { path: PathBuf, reason: String },
     /// The store was closed.
     #[error("{} is closed", path.display())]

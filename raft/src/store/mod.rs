@@ -5,6 +5,7 @@
 
 mod database;
 mod error;
+mod file;
 mod writer;
 
 pub use error::StoreError;
@@ -12,14 +13,17 @@ pub(crate) use writer::wait_for_flush;
 
 use crate::codec::FormatLevel;
 use crate::command::{Leadership, NodeId};
+use crate::disk::DiskHealth;
 use crate::entry::{LogEntry, LogId, Snapshot, Vote};
 use crate::membership::Membership;
 use crate::state::State;
 use database::{Contents, FlushCallback, Write};
+use file::{Medium, StoreFile};
 use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 use writer::Writer;
 
 /// The name of the file in the data directory.
@@ -50,9 +54,13 @@ impl Store {
     /// Opens or creates the store in `dir`. Blocks while it verifies and loads the whole file.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         let path = dir.join(FILE);
-        let database = database::open(dir, &path)?;
+        Self::load(StoreFile::lock(dir, &path)?, path)
+    }
+
+    fn load(medium: impl Medium, path: PathBuf) -> Result<Self, StoreError> {
+        let database = medium.open()?;
         let contents = database::load(&database, &path)?;
-        let writer = Writer::start(database, path.clone())?;
+        let writer = Writer::start(medium, database, path.clone(), contents.vote.map(|vote| vote.leadership))?;
         Ok(Self { inner: Arc::new(Inner { path, contents: Mutex::new(contents), writer }) })
     }
 
@@ -86,7 +94,8 @@ impl Store {
     /// `membership` receives the current term. Its log ID becomes that of the snapshot.
     fn rewrite(dir: &Path, state: State, membership: impl FnOnce(u64) -> Membership) -> Result<(), StoreError> {
         let path = dir.join(FILE);
-        let database = database::open(dir, &path)?;
+        let file = StoreFile::lock(dir, &path)?;
+        let database = file.open()?;
         let old = database::load(&database, &path)?;
         let membership = membership(old.vote.map_or(0, |vote| vote.leadership.term));
         let Membership { leadership, index, .. } = membership;
@@ -136,6 +145,41 @@ impl Store {
             contents.incarnation
         };
         flushed.recv().map_err(|_| StoreError::Closed { path: self.inner.path.clone() })?.map(|()| next)
+    }
+
+    /// Returns the current state of the disk.
+    pub fn disk_health(&self) -> DiskHealth {
+        self.inner.writer.progress().disk.health(Instant::now())
+    }
+
+    pub(crate) fn can_write(&self) -> bool {
+        self.disk_health().fault.is_none()
+    }
+
+    /// When this process last flushed a vote, or the current time while it is flushing one.
+    pub(crate) fn voted_at(&self) -> Option<Instant> {
+        let contents = self.contents();
+        let progress = self.inner.writer.progress();
+        let is_flushed = contents.vote.map(|vote| vote.leadership) == progress.flushed_vote;
+        if is_flushed { progress.voted_at } else { Some(Instant::now()) }
+    }
+
+    /// Returns how many of `ids`, counted from the first, are durable in this log.
+    ///
+    /// Returns `None` unless the current vote is for `leader` and is durable too.
+    pub(crate) fn count_durable(&self, leader: Leadership, ids: &[LogId]) -> Option<usize> {
+        let contents = self.contents();
+        let progress = self.inner.writer.progress();
+        if contents.vote?.leadership != leader || progress.flushed_vote != Some(leader) {
+            return None;
+        }
+
+        let first_unflushed = progress.unflushed_appends.iter().min();
+        let is_durable = |id: &&LogId| {
+            let stored = contents.log.get(&id.index).map(LogEntry::log_id).or(contents.purged);
+            stored == Some(**id) && first_unflushed.is_none_or(|first| id.index < *first)
+        };
+        Some(ids.iter().take_while(is_durable).count())
     }
 
     /// Flushes the queued writes, closes the file and releases its lock.
@@ -209,8 +253,16 @@ impl Store {
 
     pub(crate) fn save_vote(&self, vote: Vote, done: FlushCallback) {
         let mut contents = self.contents();
-        contents.vote = Some(vote);
-        self.queue(&mut contents, Write::Vote(vote, done));
+        let previous = contents.vote.replace(vote).map(|vote| vote.leadership);
+        let flushed = self.inner.writer.progress().flushed_vote;
+        if previous != Some(vote.leadership) || flushed != previous {
+            return self.queue(&mut contents, Write::Vote(vote, done));
+        }
+
+        // Only `committed` has changed, which promises nothing. A flush of its own would prolong every election.
+        self.queue(&mut contents, Write::Elected(vote));
+        drop(contents);
+        done(Ok(()));
     }
 
     pub(crate) fn committed(&self) -> Option<LogId> {
@@ -254,4 +306,4 @@ impl Store {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -1,21 +1,28 @@
 //! The thread that writes the store to disk.
 //!
-//! It commits the queued writes in one transaction and then calls their callbacks, both in queue order. After a failed
-//! flush the contents of the file are unknown, so all later writes fail too.
+//! It commits the queued writes in one transaction and then calls their callbacks, both in queue order. If that fails,
+//! it reopens the database and repeats the transaction until it succeeds. To Raft, a failed disk is thus a slow one.
 
 use super::database::{FlushCallback, Write, commit};
 use super::error::StoreError;
+use super::file::Medium;
+use crate::command::Leadership;
+use crate::disk::{DiskMonitor, PROBE_INTERVAL};
+use crate::entry::LogId;
 use redb::Database;
+use std::collections::VecDeque;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Mutex, PoisonError};
+use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
-use tracing::{debug, error};
+use tracing::{debug, error, info};
 
-/// The maximum number of writes per transaction. This bounds the latency of the first one.
+/// The maximum number of writes that are added to a transaction at once. This bounds the latency of the first one.
 const MAX_BATCH: usize = 256;
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Calls `queue_write` with a callback, and waits until the write is durable.
 pub(crate) async fn wait_for_flush(queue_write: impl FnOnce(FlushCallback)) -> io::Result<()> {
@@ -24,28 +31,60 @@ pub(crate) async fn wait_for_flush(queue_write: impl FnOnce(FlushCallback)) -> i
     flushed.await.map_err(|_| io::Error::other("the Raft store thread has exited"))?.map_err(io::Error::other)
 }
 
+/// The state of the queued writes.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    pub disk: DiskMonitor,
+    /// The first index of each append that is not durable yet, in queue order.
+    pub unflushed_appends: VecDeque<u64>,
+    /// The leadership of the vote on the disk.
+    pub flushed_vote: Option<Leadership>,
+    /// When this process last finished flushing a vote.
+    pub voted_at: Option<Instant>,
+}
+
 #[derive(Debug)]
 pub(super) struct Writer {
     path: PathBuf,
     queue: Sender<Write>,
+    progress: Arc<Mutex<Progress>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Writer {
-    pub(super) fn start(database: Database, path: PathBuf) -> Result<Self, StoreError> {
+    /// `database` must be open on `medium`, and contain `flushed_vote`.
+    pub(super) fn start(
+        medium: impl Medium,
+        database: Database,
+        path: PathBuf,
+        flushed_vote: Option<Leadership>,
+    ) -> Result<Self, StoreError> {
         let (queue, writes) = channel();
-        let file = path.clone();
+        let progress = Arc::new(Mutex::new(Progress { flushed_vote, ..Progress::default() }));
+        let worker = Worker {
+            database: Some(database),
+            medium: Box::new(medium),
+            path: path.clone(),
+            progress: progress.clone(),
+            batch: Vec::new(),
+            committed: None,
+        };
         let thread = std::thread::Builder::new()
             .name("raft-store".into())
-            .spawn(move || run(database, &file, &writes))
+            .spawn(move || worker.run(&writes))
             .map_err(|error| StoreError::io(&path, error))?;
-        Ok(Self { path, queue, thread: Mutex::new(Some(thread)) })
+        Ok(Self { path, queue, progress, thread: Mutex::new(Some(thread)) })
     }
 
     pub(super) fn queue(&self, write: Write) {
+        self.progress().unflushed_appends.extend(write.first_index());
         if let Err(unsent) = self.queue.send(write) {
             unsent.0.report(Err(StoreError::Closed { path: self.path.clone() }));
         }
+    }
+
+    pub(super) fn progress(&self) -> MutexGuard<'_, Progress> {
+        lock(&self.progress)
     }
 
     pub(super) async fn close(&self) {
@@ -57,7 +96,7 @@ impl Writer {
     }
 
     fn join(&self) {
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = lock(&self.thread).take();
         if let Some(thread) = thread
             && thread.thread().id() != std::thread::current().id()
             && thread.join().is_err()
@@ -74,30 +113,128 @@ impl Drop for Writer {
     }
 }
 
-fn run(database: Database, path: &Path, writes: &Receiver<Write>) {
-    let mut result: Result<(), StoreError> = Ok(());
-    // The commit index is saved with the next write that needs a flush.
-    let mut committed = None;
-    while let Ok(first) = writes.recv() {
-        let mut batch: Vec<Write> = std::iter::once(first).chain(writes.try_iter().take(MAX_BATCH - 1)).collect();
-        let close = batch.iter().position(|write| matches!(write, Write::Close(_)));
-        let after_close = close.map(|close| batch.split_off(close + 1)).unwrap_or_default();
-        for write in &batch {
-            if let Write::Committed(log_id) = write {
-                committed = Some(*log_id);
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The state of the thread.
+struct Worker {
+    /// `None` after a failed write. It is declared first, so that it is closed before `medium` releases its lock.
+    database: Option<Database>,
+    medium: Box<dyn Medium>,
+    path: PathBuf,
+    progress: Arc<Mutex<Progress>>,
+    /// The writes of the next transaction.
+    batch: Vec<Write>,
+    /// The commit index, if it has changed since the last transaction.
+    committed: Option<Option<LogId>>,
+}
+
+impl Worker {
+    fn run(mut self, writes: &Receiver<Write>) {
+        self.reserve_space();
+        let mut probe_at = Instant::now() + PROBE_INTERVAL;
+        loop {
+            self.receive(writes, probe_at);
+            let is_probe_due = Instant::now() >= probe_at;
+            if !is_probe_due && !self.batch.iter().any(Write::needs_flush) {
+                continue;
+            }
+
+            let result = self.flush();
+            let is_closing = self.batch.iter().any(|write| matches!(write, Write::Close(_)));
+            // A node that cannot count its start must not run.
+            let is_starting = self.batch.iter().any(|write| matches!(write, Write::Incarnation(..)));
+            if is_closing || (is_starting && result.is_err()) {
+                return self.close(&result);
+            }
+
+            if is_probe_due || result.is_err() {
+                self.reserve_space();
+            }
+            if result.is_err() {
+                probe_at = Instant::now() + RETRY_INTERVAL;
+                continue;
+            }
+            self.report_flushed();
+            if is_probe_due {
+                probe_at = Instant::now() + PROBE_INTERVAL;
             }
         }
-        if result.is_ok() && batch.iter().any(|write| !matches!(write, Write::Committed(_))) {
-            result = commit(&database, &batch, &mut committed)
-                .map_err(|error| StoreError::WriteFailed { path: path.to_owned(), reason: error.to_string() })
-                .inspect_err(|error| error!(%error, "Raft store failed"));
+    }
+
+    /// Extends the batch. Waits for the first write, or after a failure for the next retry, until `deadline`.
+    fn receive(&mut self, writes: &Receiver<Write>, deadline: Instant) {
+        let mut received = 0;
+        while received < MAX_BATCH || self.database.is_none() {
+            let waits = received == 0 || self.database.is_none();
+            let timeout = if waits { deadline.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
+            match writes.recv_timeout(timeout) {
+                Ok(Write::Committed(log_id)) => self.committed = Some(log_id),
+                Ok(close @ Write::Close(_)) => return self.batch.push(close),
+                Ok(write) => self.batch.push(write),
+                Err(RecvTimeoutError::Timeout) => return,
+                Err(RecvTimeoutError::Disconnected) => return self.batch.push(Write::Close(Box::new(drop))),
+            }
+            received += 1;
         }
-        if close.is_some() {
-            drop(database); // Release the file lock before reporting `Close`.
-            batch.into_iter().for_each(|write| write.report(result.clone()));
-            after_close.into_iter().for_each(|write| write.report(Err(StoreError::Closed { path: path.to_owned() })));
-            return;
+    }
+
+    /// Commits the batch, which may be empty, and records the health of the disk.
+    fn flush(&mut self) -> Result<(), StoreError> {
+        let had_failed = self.database.is_none();
+        lock(&self.progress).disk.write_started(Instant::now());
+        let result = self.commit();
+        lock(&self.progress).disk.write_ended(Instant::now(), result.as_ref().err().map(ToString::to_string));
+
+        match &result {
+            Ok(()) if had_failed => info!("Raft store works again"),
+            Err(error) if !had_failed => error!(%error, "Raft store failed; retrying"),
+            Ok(()) | Err(_) => {}
         }
-        batch.into_iter().for_each(|write| write.report(result.clone()));
+        result
+    }
+
+    /// A failed transaction may have reached the disk. Repeating it is harmless, because each write only sets or
+    /// removes records. Opening rewrites and flushes the header, the only page whose state the failure left unknown.
+    fn commit(&mut self) -> Result<(), StoreError> {
+        let database = match self.database.take() {
+            Some(database) => database,
+            None => self.medium.open()?,
+        };
+        let mut committed = self.committed;
+        commit(&database, &self.batch, &mut committed)
+            .map_err(|error| StoreError::WriteFailed { path: self.path.clone(), reason: error.to_string() })?;
+        self.committed = None;
+        self.database = Some(database);
+        Ok(())
+    }
+
+    fn report_flushed(&mut self) {
+        for write in self.batch.drain(..) {
+            let mut progress = lock(&self.progress);
+            if write.first_index().is_some() {
+                progress.unflushed_appends.pop_front();
+            }
+            if let Write::Vote(vote, _) = &write {
+                progress.flushed_vote = Some(vote.leadership);
+                progress.voted_at = Some(Instant::now());
+            }
+            drop(progress);
+            write.report(Ok(()));
+        }
+    }
+
+    fn reserve_space(&self) {
+        let space = self.medium.reserve_space();
+        lock(&self.progress).disk.set_space(space);
+    }
+
+    fn close(mut self, result: &Result<(), StoreError>) {
+        let batch = std::mem::take(&mut self.batch);
+        drop(self); // Release the file lock before reporting `Close`.
+        for write in batch {
+            write.report(result.clone());
+        }
     }
 }

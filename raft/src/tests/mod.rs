@@ -2,6 +2,7 @@
 
 mod cluster;
 mod crash;
+mod disks;
 mod suite;
 
 use crate::codec::{FormatLevel, LEVELS};
@@ -193,10 +194,13 @@ struct TestNode {
 }
 
 async fn start(network: &Arc<TestNetwork>, id: u64, dir: &Path) -> TestNode {
+    start_on(network, id, Store::open(&dir.join(id.to_string())).unwrap(), TIMING).await
+}
+
+async fn start_on(network: &Arc<TestNetwork>, id: u64, store: Store, timing: Timing) -> TestNode {
     let (me, recorder) = (NodeId(id), Arc::new(Recorder::default()));
     let transport = Arc::new(TestTransport { me, network: network.clone() });
-    let store = Store::open(&dir.join(id.to_string())).unwrap();
-    let raft = Raft::start(me, store, TIMING, transport, recorder.clone()).await.unwrap();
+    let raft = Raft::start(me, store, timing, transport, recorder.clone()).await.unwrap();
     network.nodes.lock().unwrap().insert(me, raft.clone());
     TestNode { raft, recorder }
 }
@@ -229,15 +233,6 @@ fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-/// Bootstraps a single-node cluster and waits until the node is the leader.
-pub(crate) async fn single_node(store: Store) -> Raft {
-    let transport = Arc::new(TestTransport { me: NodeId(1), network: Arc::default() });
-    let raft = Raft::start(NodeId(1), store, SINGLE_NODE_TIMING, transport, Arc::new(NoopObserver)).await.unwrap();
-    raft.bootstrap().await.unwrap();
-    raft.status().wait_for(|status| status.leading.is_some()).await.unwrap();
-    raft
-}
-
 /// Starts the voters 1 to `n`, with node 1 as the leader.
 async fn cluster(n: u64, dir: &Path) -> (Arc<TestNetwork>, Vec<TestNode>) {
     let network = Arc::new(TestNetwork::default());
@@ -245,6 +240,13 @@ async fn cluster(n: u64, dir: &Path) -> (Arc<TestNetwork>, Vec<TestNode>) {
     for id in 1..=n {
         members.push(start(&network, id, dir).await);
     }
+    form_cluster(&members).await;
+    (network, members)
+}
+
+/// Makes voters of the empty nodes 1 to n, with node 1 as the leader.
+async fn form_cluster(members: &[TestNode]) {
+    let n = members.len() as u64;
     let first = &members[0];
     first.raft.bootstrap().await.unwrap();
     first.wait_until_leader().await;
@@ -255,9 +257,8 @@ async fn cluster(n: u64, dir: &Path) -> (Arc<TestNetwork>, Vec<TestNode>) {
         let expected = first.raft.view().borrow().effective.clone();
         let all: Vec<u64> = (1..=n).collect();
         let change = first.raft.change_voters(ids(&all), &expected).await.unwrap();
-        for member in &members {
+        for member in members {
             member.wait_for_view(|view| view.applied >= change.index).await;
         }
     }
-    (network, members)
 }

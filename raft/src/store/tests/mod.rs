@@ -1,11 +1,16 @@
+mod faulty_disk;
 mod power_loss;
+
+pub(crate) use faulty_disk::FaultyDisk;
 
 use super::*;
 use crate::codec::{FIRST_LEVEL, LEVELS, LOG};
 use crate::command::{Command, Leadership, NodeId, SessionId};
 use crate::entry::EntryPayload;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc;
+use std::time::Duration;
 
 const LEADERSHIP: Leadership = Leadership { term: 3, node: NodeId(2) };
 
@@ -114,71 +119,73 @@ fn close_rejects_writes_and_releases_lock() {
     assert_eq!(Store::open(dir.path()).unwrap().log_bounds().1, Some(log_id(39)));
 }
 
-/// A disk that fails after a given number of flushes.
-#[derive(Debug)]
-struct FailingDisk {
-    inner: redb::backends::InMemoryBackend,
-    flushes_left: Arc<AtomicUsize>,
-}
-
-impl redb::StorageBackend for FailingDisk {
-    fn len(&self) -> Result<u64, std::io::Error> {
-        self.inner.len()
+fn wait_until(condition: impl Fn() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < Duration::from_secs(60), "timed out");
+        std::thread::sleep(Duration::from_millis(5));
     }
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), std::io::Error> {
-        self.inner.read(offset, out)
-    }
-    fn set_len(&self, len: u64) -> Result<(), std::io::Error> {
-        self.inner.set_len(len)
-    }
-    fn sync_data(&self) -> Result<(), std::io::Error> {
-        let taken = self
-            .flushes_left
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |flushes_left| flushes_left.checked_sub(1));
-        taken.map_err(|_| std::io::Error::other("no more flushes"))?;
-        self.inner.sync_data()
-    }
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), std::io::Error> {
-        self.inner.write(offset, data)
-    }
-}
-
-/// Returns a store on a [`FailingDisk`], and the disk's counter of remaining flushes.
-fn failing_store() -> (Store, Arc<AtomicUsize>) {
-    let flushes_left = Arc::new(AtomicUsize::new(usize::MAX));
-    let backend = FailingDisk { inner: redb::backends::InMemoryBackend::new(), flushes_left: flushes_left.clone() };
-    let database = redb::Database::builder().create_with_backend(backend).unwrap();
-    let path = PathBuf::from("in-memory");
-    let writer = Writer::start(database, path.clone()).unwrap();
-    (Store { inner: Arc::new(Inner { path, contents: Mutex::default(), writer }) }, flushes_left)
 }
 
 #[test]
-fn failed_flush_fails_all_later_writes() {
-    let (store, flushes_left) = failing_store();
-    write_and_wait(|done| store.append(vec![entry(0)], done)).unwrap();
-    flushes_left.store(0, Ordering::SeqCst);
-    let failure = write_and_wait(|done| store.append(vec![entry(1)], done)).unwrap_err();
-    assert!(matches!(failure, StoreError::WriteFailed { .. }), "{failure}");
-    flushes_left.store(usize::MAX, Ordering::SeqCst); // The disk recovers, but the store must not.
-    let vote = Vote { leadership: LEADERSHIP, committed: false };
-    assert!(matches!(write_and_wait(|done| store.save_vote(vote, done)), Err(StoreError::WriteFailed { .. })));
-    assert!(matches!(store.next_incarnation(0), Err(StoreError::WriteFailed { .. })));
+fn failed_write_is_confirmed_only_when_its_retry_succeeds() {
+    // A transaction flushes twice. If the second flush fails, the transaction is in the page cache.
+    for successful_flushes in [0, 1] {
+        let disk = FaultyDisk::new();
+        let store = disk.store();
+        write_and_wait(|done| store.save_vote(Vote { leadership: LEADERSHIP, committed: true }, done)).unwrap();
+        write_and_wait(|done| store.append(vec![entry(0)], done)).unwrap();
+
+        disk.fail_after(successful_flushes);
+        let (sender, confirmed) = mpsc::channel();
+        store.append(vec![entry(1)], Box::new(move |result| sender.send(result).unwrap())).unwrap();
+        wait_until(|| !store.can_write());
+        store.append(vec![entry(2)], Box::new(drop)).unwrap();
+        assert!(confirmed.try_recv().is_err());
+        assert_eq!(store.count_durable(LEADERSHIP, &[0, 1, 2].map(log_id)), Some(1));
+
+        disk.repair();
+        confirmed.recv().unwrap().unwrap();
+        assert!(store.can_write());
+        drop(store);
+        assert_eq!(disk.store().entries(..), [0, 1, 2].map(entry));
+    }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn failed_flush_stops_raft() {
-    let (store, flushes_left) = failing_store();
-    let raft = crate::tests::single_node(store).await;
-    raft.propose(crate::tests::invite(1)).await.unwrap();
-    flushes_left.store(0, Ordering::SeqCst);
-    let refused = raft.propose(crate::tests::invite(2)).await;
-    assert!(matches!(refused, Err(crate::ProposeError::Stopped(_))), "{refused:?}");
-    flushes_left.store(usize::MAX, Ordering::SeqCst);
-    let mut status = raft.status();
-    let ended = status.wait_for(|status| status.fatal.is_some()).await.unwrap().clone();
-    assert!(ended.fatal.as_ref().is_some_and(|fatal| fatal.starts_with("in-memory: a write failed")), "{ended:?}");
-    assert!(raft.propose(crate::tests::invite(3)).await.is_err());
+#[test]
+fn failed_disk_fails_a_start_and_does_not_block_a_stop() {
+    let disk = FaultyDisk::new();
+    let store = disk.store();
+    disk.fail_after(0);
+    assert!(matches!(store.next_incarnation(0), Err(StoreError::WriteFailed { .. })));
+
+    let disk = FaultyDisk::new();
+    let store = disk.store();
+    disk.fail_after(0);
+    let (sender, confirmed) = mpsc::channel();
+    store.append(vec![entry(0)], Box::new(move |result| sender.send(result).unwrap())).unwrap();
+    drop(store);
+    assert!(confirmed.recv().unwrap().is_err());
+}
+
+#[test]
+fn entries_are_not_confirmed_to_another_leader_or_with_another_id() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = populated_store(dir.path());
+    let other = Leadership { term: 4, node: NodeId(1) };
+    assert_eq!(store.count_durable(LEADERSHIP, &[38, 39, 40].map(log_id)), Some(2));
+    assert_eq!(store.count_durable(LEADERSHIP, &[LogId { leadership: other, index: 39 }]), Some(0));
+    assert_eq!(store.count_durable(other, &[log_id(39)]), None);
+}
+
+#[test]
+fn file_is_private_and_keeps_its_reservation() {
+    let parent = tempfile::tempdir().unwrap();
+    let dir = parent.path().join("data");
+    drop(populated_store(&dir));
+    let file = dir.join(FILE).metadata().unwrap();
+    assert_eq!((dir.metadata().unwrap().mode() & 0o777, file.mode() & 0o777), (0o700, 0o600));
+    assert!(file.blocks() * 512 >= 8 << 20, "{} blocks", file.blocks());
 }
 
 fn modify_database(dir: &Path, change: impl FnOnce(&redb::WriteTransaction)) {

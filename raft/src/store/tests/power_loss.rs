@@ -1,10 +1,10 @@
 //! Durability across power loss, which keeps an arbitrary subset of the unflushed sectors.
 
 use super::*;
+use crate::disk::DiskSpace;
 use redb::StorageBackend;
 use std::io;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
 
 const SECTOR: usize = 512;
 const LOSSES: u64 = 150;
@@ -100,14 +100,17 @@ impl StorageBackend for VolatileDisk {
     }
 }
 
+impl Medium for VolatileDisk {
+    fn open(&self) -> Result<redb::Database, StoreError> {
+        database::open(self.clone(), Path::new("in-memory"))
+    }
+    fn reserve_space(&self) -> Option<DiskSpace> {
+        None
+    }
+}
+
 fn store_on(disk: VolatileDisk) -> Store {
-    let path = PathBuf::from("in-memory");
-    let database = redb::Database::builder()
-        .set_check_integrity_on_open(true)
-        .create_with_backend(disk)
-        .expect("the database opens after a power loss");
-    let contents = Mutex::new(database::load(&database, &path).expect("the contents are consistent"));
-    Store { inner: Arc::new(Inner { path: path.clone(), contents, writer: Writer::start(database, path).unwrap() }) }
+    Store::load(disk, "in-memory".into()).expect("the store is consistent after a power loss")
 }
 
 #[test]

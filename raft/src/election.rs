@@ -1,0 +1,203 @@
+//! Decides when to start an election, and when a leader counts as alive.
+//!
+//! openraft derives its election timer, the leader lease and the timeout of a vote request from one setting. A vote
+//! that takes longer than the timer to flush could then never be counted. openraft therefore gets a long timeout and
+//! starts no election, and this module runs the short timers and the pre-vote (Ongaro's dissertation, section 9.6).
+//!
+//! While a node flushes a vote, it neither starts nor supports another election. An election thus lasts as long as the
+//! disks need, and no timeout has to grow. These rules only affect liveness: openraft decides every real vote.
+
+use crate::adapter::OpenRaft;
+use crate::command::{Leadership, NodeId};
+use crate::config::Timing;
+use crate::entry::LogId;
+use crate::followers::Followers;
+use crate::observer::ClusterView;
+use crate::store::Store;
+use futures_util::{Stream, StreamExt};
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio::time::sleep_until;
+
+/// After a vote is flushed, the winner has this many heartbeat intervals to announce itself.
+const ANNOUNCEMENT_HEARTBEATS: u32 = 2;
+
+/// The state that the election timer shares with the RPC server and clients.
+pub(crate) struct Election {
+    pub(crate) me: NodeId,
+    pub(crate) timing: Timing,
+    pub(crate) store: Store,
+    view: watch::Receiver<ClusterView>,
+    contacts: Mutex<Contacts>,
+}
+
+#[derive(Default)]
+struct Contacts {
+    /// The sender and the arrival time of the last append.
+    leader: Option<(NodeId, Instant)>,
+    /// Of this node's latest leadership.
+    followers: Option<Followers>,
+}
+
+impl Election {
+    pub(crate) fn new(me: NodeId, timing: Timing, store: Store, view: watch::Receiver<ClusterView>) -> Self {
+        Self { me, timing, store, view, contacts: Mutex::default() }
+    }
+
+    /// Restarts the election timer, unless `sender` is outdated.
+    pub(crate) fn append_received(&self, sender: Leadership) {
+        if self.store.vote().is_none_or(|vote| vote.leadership <= sender) {
+            self.contacts().leader = Some((sender.node, Instant::now()));
+        }
+    }
+
+    /// Updates the record of `leadership`, unless this node has had a later one.
+    pub(crate) fn update_followers(&self, leadership: Leadership, update: impl FnOnce(&mut Followers)) {
+        let followers = &mut self.contacts().followers;
+        followers.take_if(|followers| followers.leadership() < leadership);
+        let followers = followers.get_or_insert_with(|| Followers::new(leadership, Instant::now()));
+        if followers.leadership() == leadership {
+            update(followers);
+        }
+    }
+
+    /// Empty unless this node is the leader.
+    pub(crate) fn lagging_followers(&self) -> BTreeSet<NodeId> {
+        let lagging = self.read_followers(|followers| followers.lagging(Instant::now()));
+        lagging.unwrap_or_default()
+    }
+
+    /// The other node whose lease as the leader is valid.
+    pub(crate) fn remote_leader(&self) -> Option<NodeId> {
+        let (leader, received_at) = self.contacts().leader?;
+        (received_at.elapsed() < self.timing.election_max).then_some(leader)
+    }
+
+    /// Whether the lease of a leader is valid, be it this node or another.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.remote_leader().is_some() || self.time_without_quorum().is_some_and(|time| time < self.timing.election_max)
+    }
+
+    /// Whether this node is the leader, and its lease has expired.
+    pub(crate) fn has_lost_quorum(&self) -> bool {
+        self.time_without_quorum().is_some_and(|time| time >= self.timing.election_max)
+    }
+
+    /// A leader that can send but not receive would prevent an election. Without a quorum it therefore alternates
+    /// between silence, for long enough that the followers' timers expire, and sending.
+    pub(crate) fn pauses_heartbeats(&self) -> bool {
+        let lease = self.timing.election_max;
+        let overdue = self.time_without_quorum().and_then(|time| time.checked_sub(lease));
+        overdue.is_some_and(|overdue| (overdue.as_nanos() / (2 * lease).as_nanos()).is_multiple_of(2))
+    }
+
+    /// Whether this node would vote for a candidate whose log ends at `last`.
+    pub(crate) fn grants_pre_vote(&self, last: Option<LogId>) -> bool {
+        let announcement = self.timing.heartbeat * ANNOUNCEMENT_HEARTBEATS;
+        let is_electing = self.store.voted_at().is_some_and(|voted_at| voted_at.elapsed() < announcement);
+        let rank = |id: Option<LogId>| id.map(|id| (id.leadership, id.index));
+        !is_electing && !self.has_leader() && rank(last) >= rank(self.store.log_bounds().1)
+    }
+
+    /// Starts an election whenever one is due, until Raft stops.
+    ///
+    /// `request_pre_votes` sends a pre-vote request to the given nodes, and yields those that grant it.
+    pub(crate) async fn run_timer<S>(&self, raft: &OpenRaft, request_pre_votes: impl Fn(BTreeSet<NodeId>) -> S)
+    where
+        S: Stream<Item = NodeId> + Unpin,
+    {
+        let mut server = raft.server_metrics();
+        let mut last_round = Instant::now();
+        let mut timeout = self.random_timeout();
+        loop {
+            let role = server.borrow_watched().state;
+            let due = if role == ServerState::Follower && self.is_sole_voter() && self.store.can_write() {
+                // No other node can lead. The delay only lets the role change after the previous round.
+                last_round + self.timing.heartbeat / 5
+            } else {
+                self.timer_start(last_round) + timeout
+            };
+
+            if role == ServerState::Leader || Instant::now() < due {
+                tokio::select! {
+                    changed = server.changed() => if changed.is_err() { return },
+                    () = sleep_until(due.into()), if role != ServerState::Leader => {}
+                }
+                continue;
+            }
+
+            last_round = Instant::now();
+            timeout = self.random_timeout();
+            if self.wins_pre_vote(last_round, &request_pre_votes).await && raft.trigger().elect(false).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn wins_pre_vote<S>(&self, started: Instant, request_pre_votes: impl Fn(BTreeSet<NodeId>) -> S) -> bool
+    where
+        S: Stream<Item = NodeId> + Unpin,
+    {
+        let ClusterView { membership, effective, .. } = self.view.borrow().clone();
+        // A removed voter may be needed as the leader until its removal is committed.
+        let is_voter = effective.is_voter(self.me) || membership.is_voter(self.me);
+        if !is_voter || !self.store.can_write() {
+            return false;
+        }
+
+        let mut supporters = BTreeSet::from([self.me]);
+        let mut grants = request_pre_votes(&effective.voters() - &supporters);
+        while !effective.is_quorum(&supporters) {
+            let Some(supporter) = grants.next().await else { return false };
+            supporters.insert(supporter);
+        }
+        // A leader or another candidate may have appeared meanwhile.
+        self.timer_start(started) == started
+    }
+
+    /// The election timeout counts from the last round, the last vote, or the end of the leader's lease.
+    fn timer_start(&self, last_round: Instant) -> Instant {
+        let lease_end = self.contacts().leader.map(|(_, received_at)| received_at + self.timing.election_max);
+        lease_end.into_iter().chain(self.store.voted_at()).fold(last_round, Ord::max)
+    }
+
+    fn random_timeout(&self) -> Duration {
+        let Timing { election_min, election_max, .. } = self.timing;
+        election_min + election_max.saturating_sub(election_min).mul_f64(fastrand::f64())
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        self.view.borrow().effective.voters() == [self.me].into()
+    }
+
+    /// `None` unless this node is the leader.
+    fn time_without_quorum(&self) -> Option<Duration> {
+        let membership = self.view.borrow().effective.clone();
+        self.read_followers(|followers| followers.time_without_quorum(Instant::now(), &membership))
+    }
+
+    fn read_followers<T>(&self, read: impl FnOnce(&Followers) -> T) -> Option<T> {
+        let leadership = self.store.vote()?.leadership;
+        self.contacts().followers.as_ref().filter(|followers| followers.leadership() == leadership).map(read)
+    }
+
+    fn contacts(&self) -> MutexGuard<'_, Contacts> {
+        self.contacts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Runs openraft's timer only on the leader, which needs it for heartbeats. It wakes five times per heartbeat interval.
+pub(crate) async fn tick_while_leading(raft: OpenRaft) {
+    let mut server = raft.server_metrics();
+    loop {
+        let is_leader = server.borrow_watched().state == ServerState::Leader;
+        raft.runtime_config().tick(is_leader);
+        if server.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The file that holds the database, and the space that is reserved for it.
+//!
+//! Blocks beyond the end of the file are allocated in advance, so that writes succeed on a full file system. A
+//! copy-on-write file system needs new blocks for every write, and cannot guarantee that.
+
+use super::database;
+use super::error::StoreError;
+use crate::disk::DiskSpace;
+use redb::{Database, StorageBackend};
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+use std::fs::{DirBuilder, File, TryLockError};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// In bytes. Several times the size of the longest log of a cluster with a few hundred VIP groups.
+const MIN_RESERVATION: u64 = 8 << 20;
+
+/// The storage below a [`Database`].
+pub(crate) trait Medium: Send + 'static {
+    /// Opens the database and verifies its checksums. Any earlier instance must have been dropped.
+    fn open(&self) -> Result<Database, StoreError>;
+
+    /// Reserves space for future writes if possible, and returns the remaining capacity.
+    fn reserve_space(&self) -> Option<DiskSpace>;
+}
+
+/// An open file with an exclusive lock. The lock lasts while the database is reopened after an error.
+pub(super) struct StoreFile {
+    path: PathBuf,
+    file: Arc<File>,
+}
+
+impl StoreFile {
+    /// Locks the file at `path` in `dir`. Creates both if they are missing.
+    pub(super) fn lock(dir: &Path, path: &Path) -> Result<Self, StoreError> {
+        let io = |error| StoreError::io(path, error);
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| StoreError::io(dir, error))?;
+        if !path.try_exists().map_err(io)? {
+            create(dir, path)?;
+        }
+
+        let file = File::options().read(true).write(true).open(path).map_err(io)?;
+        match file.try_lock() {
+            Ok(()) => Ok(Self { path: path.to_owned(), file: Arc::new(file) }),
+            Err(TryLockError::WouldBlock) => Err(StoreError::InUse { path: path.to_owned() }),
+            Err(TryLockError::Error(error)) => Err(io(error)),
+        }
+    }
+}
+
+impl Drop for StoreFile {
+    fn drop(&mut self) {
+        // Closing is not enough while a forked child has a copy of the descriptor.
+        self.file.unlock().ok();
+    }
+}
+
+/// The file is created atomically, so that an empty or partial one always indicates corruption.
+fn create(dir: &Path, path: &Path) -> Result<(), StoreError> {
+    let temporary = path.with_extension("new");
+    drop(std::fs::remove_file(&temporary)); // An interrupted start may have left one.
+    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&temporary);
+    database::initialize(file.map_err(|error| StoreError::io(&temporary, error))?, &temporary)?;
+
+    std::fs::rename(&temporary, path).map_err(|error| StoreError::io(path, error))?;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| StoreError::io(dir, error))
+}
+
+impl Medium for StoreFile {
+    fn open(&self) -> Result<Database, StoreError> {
+        let length = self.file.metadata().map_err(|error| StoreError::io(&self.path, error))?.len();
+        // redb would initialise an empty file.
+        if length == 0 {
+            return Err(StoreError::corrupt(&self.path, "file", "the file is empty"));
+        }
+        database::open(ReservingBackend { file: self.file.clone(), length: length.into() }, &self.path)
+    }
+
+    fn reserve_space(&self) -> Option<DiskSpace> {
+        reserve(&self.file);
+        space(&self.file)
+    }
+}
+
+/// A failure is harmless while space is available, and the next probe tries again.
+fn reserve(file: &File) {
+    let length = file.metadata().map_or(0, |metadata| metadata.len());
+    // redb grows the file by doubling it.
+    if let Err(error) = fallocate(file, FallocateFlags::KEEP_SIZE, 0, MIN_RESERVATION.max(2 * length)) {
+        tracing::debug!(%error, "cannot reserve space for the Raft store");
+    }
+}
+
+fn space(file: &File) -> Option<DiskSpace> {
+    fstatvfs(file).ok().map(DiskSpace::from)
+}
+
+/// Keeps the reservation when redb shrinks the file.
+#[derive(Debug)]
+struct ReservingBackend {
+    file: Arc<File>,
+    /// The length that redb has set. The file may be longer, which redb accepts when it opens the file.
+    length: AtomicU64,
+}
+
+impl StorageBackend for ReservingBackend {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.length.load(Ordering::Relaxed))
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.file.read_exact_at(out, offset)
+    }
+
+    fn set_len(&self, length: u64) -> io::Result<()> {
+        let file_length = self.file.metadata()?.len();
+        // redb requires that new space reads as zero.
+        let reused = length.min(file_length).saturating_sub(self.len()?);
+        self.file.write_all_at(&vec![0; usize::try_from(reused).map_err(io::Error::other)?], self.len()?)?;
+
+        // Truncation frees the reserved blocks, and another process could take them.
+        let has_room = || space(&self.file).is_some_and(|space| !space.is_nearly_full());
+        if length > file_length || has_room() {
+            self.file.set_len(length)?;
+            reserve(&self.file);
+        }
+        self.length.store(length, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.file.sync_data()
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(data, offset)
+    }
+}
