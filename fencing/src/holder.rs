@@ -34,6 +34,10 @@ pub const STANDBY_ROUND: u64 = 0;
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a resumed session waits for the log, if the lease is shorter. This allows for an election.
 const MIN_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(750);
+/// Limits the wait for an `OpenSession` that may have been lost.
+const MAX_OPEN_RETRY_INTERVAL: Duration = RETRY_INTERVAL.saturating_mul(8);
+/// Limits that wait while earlier attempts are committed too late, as they are on slow disks.
+const SLOW_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Identifies the process that runs a holder.
 #[derive(Clone, Copy, Debug, Hash)]
@@ -227,6 +231,7 @@ impl Holder {
     fn apply_event(&mut self, now: LeaseInstant, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Applied(index, state, membership) => {
+                self.detect_slow_commit(&state);
                 (self.applied, self.state, self.membership) = (index, state, membership);
                 self.claims.prune_ready_transfers(index, &self.state);
                 if self.is_registered() {
@@ -286,6 +291,21 @@ impl Holder {
                 }
                 self.stopping_since.get_or_insert(now);
             }
+        }
+    }
+
+    /// Each attempt to open a session supersedes the previous one, so retries must not outpace the commits.
+    fn detect_slow_commit(&mut self, next: &State) {
+        let Identity { node, incarnation, .. } = self.identity;
+        let applied_attempt = |state: &State| {
+            let own = state.sessions.values().filter(|own| own.node == node && own.incarnation == incarnation);
+            own.map(|own| own.attempt).max()
+        };
+        if let Phase::Opening { timeout, .. } = &mut self.phase
+            && *timeout >= MAX_OPEN_RETRY_INTERVAL
+            && applied_attempt(next) > applied_attempt(&self.state)
+        {
+            *timeout = (*timeout * 2).min(SLOW_OPEN_TIMEOUT);
         }
     }
 
@@ -453,7 +473,8 @@ impl Holder {
             self.run_session(now, sid, actions);
         } else if self.is_registered() && proposed_at.is_none_or(|at| now.since(at) >= timeout) {
             self.attempt += 1;
-            let timeout = if proposed_at.is_some() { (timeout * 2).min(RETRY_INTERVAL * 8) } else { timeout };
+            let timeout =
+                if proposed_at.is_some() { (timeout * 2).min(MAX_OPEN_RETRY_INTERVAL).max(timeout) } else { timeout };
             self.phase = Phase::Opening { proposed_at: Some(now), timeout };
             actions.push(Action::Propose(Command::OpenSession {
                 node: self.identity.node,

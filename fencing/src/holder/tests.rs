@@ -195,6 +195,21 @@ fn only_latest_open_attempt_is_used() {
 }
 
 #[test]
+fn session_opens_although_every_commit_outlasts_the_retry_interval() {
+    const COMMIT_MILLIS: u64 = 5000;
+    let mut fixture = Fixture::new();
+    let mut pending = BTreeMap::from([(COMMIT_MILLIS, fixture.deliver_state(at(0)))]);
+    for millis in (50..15_000).step_by(50) {
+        fixture.commit(&pending.remove(&millis).unwrap_or_default());
+        pending.insert(millis + COMMIT_MILLIS, fixture.deliver_state(at(millis)));
+        if fixture.holder.live_session().is_some() {
+            return;
+        }
+    }
+    panic!("no session after {} attempts", fixture.holder.attempt);
+}
+
+#[test]
 fn release_follows_unclaim_and_record_update() {
     let (mut fixture, _, token) = Fixture::holding();
     let actions = fixture.handle(at(20), Event::Resign(web()));
