@@ -18,6 +18,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// A leader that has lost its quorum may never reply.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A commit can wait for a pending write and then its own, and the local disk is only a sample.
+const WRITES_PER_COMMIT: u32 = 3;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Short, so that the holder's next attempt reaches a new leader soon.
 const HOLDER_PROPOSAL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -142,7 +144,13 @@ impl Proposer {
         if target == self.node {
             return self.propose_as_leader(self.node, command).await;
         }
-        Ok(self.rpc.request(target, &Request::Propose(command), ATTEMPT_TIMEOUT).await?)
+        Ok(self.rpc.request(target, &Request::Propose(command), self.attempt_timeout()).await?)
+    }
+
+    /// Grows while this node's disk is slow, because the voters' disks are probably slow too.
+    fn attempt_timeout(&self) -> Duration {
+        let disk = self.raft.disk_health();
+        if disk.fault.is_some() { ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT + disk.write_time * WRITES_PER_COMMIT }
     }
 
     /// Handles a proposal from another member, which may have no connection to the leader.
@@ -151,7 +159,8 @@ impl Proposer {
         if let Reply::NotLeader(Some(leader)) = reply
             && leader != origin
         {
-            return match self.rpc.request(leader, &Request::Forwarded { origin, command }, ATTEMPT_TIMEOUT).await {
+            let request = Request::Forwarded { origin, command };
+            return match self.rpc.request(leader, &request, self.attempt_timeout()).await {
                 Err(error @ RpcError::Remote(_)) => Err(error.into()),
                 forwarded => Ok(forwarded.unwrap_or(reply)),
             };
@@ -189,7 +198,7 @@ impl Proposer {
             }
         }
         let command = lock(&self.grantor).assign_successors(command);
-        match timeout(ATTEMPT_TIMEOUT, self.raft.propose_under(leadership, command)).await {
+        match timeout(self.attempt_timeout(), self.raft.propose_under(leadership, command)).await {
             Ok(Ok(applied)) => Ok(Reply::Applied { index: applied.index, outcome: applied.outcome }),
             Ok(Err(ProposeError::NotLeader(leader))) => Ok(Reply::NotLeader(leader)),
             Ok(Err(error @ ProposeError::NeedsNewerFormat(_))) => Ok(Reply::Refused(error.to_string())),
