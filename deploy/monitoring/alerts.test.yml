@@ -290,6 +290,33 @@ tests:
               summary: "lb1 rejected its last reload, and runs its previous configuration."
               description: "Run `hamesh reload` there for the error."
 
+  - name: the disk of one member fails, and that of another is slow for a moment
+    interval: 1m
+    input_series:
+      - series: 'hamesh_node_lagging{job="hamesh", instance="lb1", node="lb2"}'
+        values: 1x4
+      - series: 'hamesh_node_lagging{job="hamesh", instance="lb1", node="lb3"}'
+        values: 0x4
+      - series: 'hamesh_problems{job="hamesh", instance="lb1", node="lb2", code="disk_failed", severity="warning"}'
+        values: 1x4
+      - series: 'hamesh_problems{job="hamesh", instance="lb1", node="lb3", code="disk_slow", severity="warning"}'
+        values: _ _ _ 1 1
+    alert_rule_test:
+      - alertname: HameshNodeLagging
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { job: hamesh, node: lb2, severity: warning }
+            exp_annotations:
+              summary: "The member lb2 does not follow the Raft log."
+              description: "Run `hamesh status`."
+      - alertname: HameshDiskProblem
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { job: hamesh, node: lb2, code: disk_failed, severity: warning }
+            exp_annotations:
+              summary: "The disk of lb2 has a problem: disk_failed."
+              description: "Run `hamesh doctor` there."
+
   - name: a certificate expires in 29 days, and another in 31
     interval: 1m
     input_series:

@@ -135,6 +135,24 @@ groups:
           summary: Link {{ $labels.link }} to {{ $labels.node }} is down.
           description: Run `hamesh status`, and check that network.
 
+      - alert: HameshNodeLagging
+        expr: max by (job, node) (hamesh_node_lagging) == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: The member {{ $labels.node }} does not follow the Raft log.
+          description: Run `hamesh status`.
+
+      - alert: HameshDiskProblem
+        expr: max by (job, node, code) (hamesh_problems{code=~"disk_.*"}) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk of {{ $labels.node }} has a problem: {{ $labels.code }}."
+          description: Run `hamesh doctor` there.
+
       - alert: HameshReloadRejected
         expr: hamesh_config_last_reload_successful == 0
         for: 5m

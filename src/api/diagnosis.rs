@@ -10,6 +10,7 @@ use crate::director::{DirectorWarning, InstanceStatus, InterfaceStatus};
 use crate::failover::GateStatus;
 use crate::health::ServiceStatus;
 use crate::history::Problem;
+use crate::kernel::address::find_unassigned;
 use crate::mesh::pki::authority::expires_at;
 use crate::mesh::pki::identity::Identity;
 use crate::mesh::transport::lease_address;
@@ -20,7 +21,9 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::LanReachability;
 use hamesh_fencing::power::Stage;
 use hamesh_raft::command::NodeId;
+use hamesh_raft::disk::DiskHealth;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// How long a packet from an external host is reported.
@@ -32,6 +35,13 @@ const CA_WARNING_PERIOD: Duration = Duration::from_hours(365 * 24);
 /// Adds the failed connections of the local node.
 pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) {
     let Snapshot { state, voters, reachable, local, .. } = snapshot;
+    let missing = missing_listen_addresses(snapshot);
+    warnings.extend(missing.iter().copied().map(Warning::ListenAddressMissing));
+    if !snapshot.quorum && missing.len() == snapshot.config.node.address.listen().count() {
+        // The peers are not to blame.
+        return warnings.add(Warning::NoMeshAddress);
+    }
+
     let unreachable = snapshot.node_names(voters.difference(reachable));
     match (snapshot.quorum, unreachable.is_empty()) {
         _ if snapshot.power.is_waiting() => {}
@@ -63,6 +73,30 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
         };
         let nodes = snapshot.node_names(connected.iter().filter(is_down));
         warnings.extend((!nodes.is_empty()).then_some(Warning::LinkDown { number: index + 1, address, nodes }));
+    }
+}
+
+/// With `ip_nonlocal_bind`, the mesh can listen on an address that the host lacks.
+fn missing_listen_addresses(snapshot: &Snapshot) -> Vec<IpAddr> {
+    // Listing thousands of VIPs takes time, and a connection proves that its address exists.
+    let is_fully_connected = snapshot.reachable.len() == snapshot.state.members.len()
+        && snapshot.reachable.len() > 1
+        && snapshot.links.values().flatten().all(|link| link.up);
+    if is_fully_connected {
+        return Vec::new();
+    }
+    find_unassigned(snapshot.config.node.address.listen().map(|address| address.ip())).unwrap_or_default()
+}
+
+/// Adds the problems of the local node's disk.
+pub(super) fn check_disk(disk: DiskHealth, warnings: &mut WarningSet) {
+    if disk.space.is_some_and(|space| space.is_nearly_full()) {
+        warnings.add(Warning::DiskNearlyFull);
+    }
+    match disk.fault {
+        Some(fault) => warnings.add(Warning::DiskFailed(fault)),
+        None if disk.is_slow() => warnings.add(Warning::DiskSlow(disk.write_time)),
+        None => {}
     }
 }
 
@@ -193,15 +227,13 @@ fn instance_warnings(
 
 /// Adds the problems of the members and their configurations.
 pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: &mut WarningSet) {
-    let Snapshot { state, facts, voters, .. } = snapshot;
+    let Snapshot { state, facts, .. } = snapshot;
     for (node, facts) in facts {
         if let Some(cause) = facts.values.get(RAFT_ERROR_KEY) {
             warnings.add(Warning::RaftStopped { node: state.node_name(*node), cause: cause.to_string() });
         }
     }
-    if voters.len() < 3 && !snapshot.power.record.is_some_and(|record| record.is_ready()) {
-        warnings.add(Warning::TooFewVoters);
-    }
+    check_voters(snapshot, warnings);
     for member in state.members.values().filter(|member| member.drained) {
         warnings.add(Warning::Drained(member.name.clone()));
     }
@@ -226,6 +258,28 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
     let ca_expiry = identity.credentials().ca_expiry();
     if ca_expiry < wall_now() + CA_WARNING_PERIOD {
         warnings.add(Warning::CaExpiring(ca_expiry));
+    }
+}
+
+/// Adds the members that lag, and the reasons why the quorum would not survive the next failure.
+fn check_voters(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    warnings.extend(snapshot.node_names(&snapshot.lagging).into_iter().map(Warning::NodeLagging));
+    if snapshot.voters.len() < 3 {
+        if !snapshot.power.record.is_some_and(|record| record.is_ready()) {
+            warnings.add(Warning::TooFewVoters { has_enough_members: snapshot.state.members.len() >= 3 });
+        }
+        return;
+    }
+
+    // The lack of a quorum on either port is a problem of its own.
+    if !snapshot.quorum || !snapshot.has_lease_quorum() {
+        return;
+    }
+    let unusable = snapshot.node_names(&snapshot.unusable_voters());
+    match snapshot.failure_margin() {
+        None => warnings.add(Warning::NoFailover { unusable }),
+        Some(0) if !unusable.is_empty() => warnings.add(Warning::NoFailureMargin { unusable }),
+        Some(_) => {}
     }
 }
 

@@ -22,7 +22,7 @@ pub enum Risk {
 
 /// Checks that the node `name` can be stopped once it is drained. Other drained nodes are assumed to stop too.
 pub(super) fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
-    let is_running = |node: &NodeStatus| node.reachable && node.lease_port_reachable;
+    let is_running = |node: &NodeStatus| node.reachable && node.lease_port_reachable && !node.lagging;
     let is_available = |node: &NodeStatus| node.name != name && is_running(node) && !node.drained;
     let voters = Vec::from_iter(status.nodes.iter().filter(|node| node.voter));
     if voters.iter().any(|voter| voter.name == name && is_running(voter)) {
@@ -90,8 +90,12 @@ mod tests {
 
     #[test]
     fn voter_cannot_be_drained_while_another_is_unavailable() {
-        let faults: [fn(&mut NodeStatus); 3] =
-            [|node| node.reachable = false, |node| node.lease_port_reachable = false, |node| node.drained = true];
+        let faults: [fn(&mut NodeStatus); 4] = [
+            |node| node.reachable = false,
+            |node| node.lagging = true,
+            |node| node.lease_port_reachable = false,
+            |node| node.drained = true,
+        ];
         for fault in faults {
             let mut status = healthy_trio();
             fault(&mut status.nodes[LB3]);

@@ -3,13 +3,15 @@
 use super::snapshot::Snapshot;
 use super::status_collector::StatusCollector;
 use super::warning::{LEASE_EXPIRED, Occurrence, RELOAD_REJECTED, WarningSet};
+use crate::cluster::facts::publish_lagging;
 use crate::cluster::leases::{has_other_holder, lease_mode};
 use crate::history::{
     EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, Problem, Severity, summarize_names,
 };
 use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_fencing::clock::LeaseInstant;
-use std::collections::BTreeMap;
+use hamesh_raft::command::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -20,19 +22,26 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// Problems that are normal during an election or a restart become events only if they last this long.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
+/// A member that has just connected gets this long to catch up with the log.
+const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 /// A timer that fires this late shows that the process did not run.
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 
 /// Runs until it is aborted. `follows_crash` is true if the previous process ended without a stop.
 pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
-    let StatusCollector { history, raft, mesh, failover, config, .. } = &*collector;
+    let StatusCollector { history, raft, mesh, gossip, failover, config, .. } = &*collector;
     let (mut view, mut connectivity, mut interfaces) = (raft.view(), mesh.connectivity(), failover.interface_states());
     let mut tracker = ProblemTracker::default();
     let mut interruptions = InterruptionTracker::new(history.node_name(), follows_crash);
+    let mut lag = LagTracker::default();
     loop {
         let snapshot = collector.snapshot().await;
         let warnings = collector.check_node(&snapshot);
         let (now, time) = (LeaseInstant::now(), Utc::now());
+        let own_fault = raft.disk_health().fault.map(|_| snapshot.local);
+        if let Some(lagging) = lag.update(now, &snapshot.reachable, raft.lagging_followers(), own_fault) {
+            publish_lagging(gossip, lagging);
+        }
         tracker.update(now, time, history.node_name(), &warnings).into_iter().for_each(|event| history.record(event));
         interruptions.update(now, time, sample_leases(&snapshot)).into_iter().for_each(|event| history.record(event));
         drop(snapshot);
@@ -65,6 +74,41 @@ fn sample_leases(Snapshot { local, config, state, failover, .. }: &Snapshot) -> 
     });
     let remaining = failover.director.lease_remaining.unwrap_or_default();
     LeaseSample { groups: groups.collect(), remaining, ttl: config.lease.ttl }
+}
+
+/// Selects the members that this node reports as lagging, without I/O.
+#[derive(Default)]
+struct LagTracker {
+    reachable_since: BTreeMap<NodeId, LeaseInstant>,
+    reported: BTreeSet<NodeId>,
+}
+
+impl LagTracker {
+    /// Returns the report if it has changed.
+    ///
+    /// `followers` is empty except on the leader. `own_fault` is this node if its disk has failed, because there may
+    /// then be no leader to report it.
+    fn update(
+        &mut self,
+        now: LeaseInstant,
+        reachable: &BTreeSet<NodeId>,
+        followers: BTreeSet<NodeId>,
+        own_fault: Option<NodeId>,
+    ) -> Option<&BTreeSet<NodeId>> {
+        self.reachable_since.retain(|node, _| reachable.contains(node));
+        for node in reachable {
+            self.reachable_since.entry(*node).or_insert(now);
+        }
+
+        let has_had_time =
+            |node: &NodeId| self.reachable_since.get(node).is_some_and(|since| now.since(*since) >= CATCH_UP_TIME);
+        let lagging = followers.into_iter().filter(has_had_time).chain(own_fault).collect();
+        if self.reported == lagging {
+            return None;
+        }
+        self.reported = lagging;
+        Some(&self.reported)
+    }
 }
 
 /// Turns successive sets of warnings into events, without I/O.
@@ -138,7 +182,6 @@ mod tests {
     use crate::api::warning::Warning;
     use crate::history::{EventFilter, History};
     use crate::track::{TrackState, TrackStatus};
-    use hamesh_raft::command::NodeId;
 
     /// Feeds one sample per entry, with its time in milliseconds. Returns the messages of all events.
     fn messages<const N: usize>(samples: [(u64, Vec<(Warning, &str)>); N]) -> Vec<String> {
@@ -173,6 +216,16 @@ mod tests {
             messages([(0, failing("try 1")), (50, failing("try 2")), (100, vec![])]),
             ["entered FAULT for db, web: script check is down (try 1)", "script check is no longer down"]
         );
+    }
+
+    #[test]
+    fn returning_member_is_reported_as_lagging_only_after_it_could_catch_up() {
+        let (mut tracker, member) = (LagTracker::default(), BTreeSet::from([NodeId(2)]));
+        let at = |seconds| LeaseInstant::default() + Duration::from_secs(seconds);
+        assert_eq!(tracker.update(at(0), &BTreeSet::new(), member.clone(), None), None);
+        assert_eq!(tracker.update(at(10), &member, member.clone(), None), None);
+        assert_eq!(tracker.update(at(13), &member, member.clone(), None), Some(&member));
+        assert_eq!(tracker.update(at(14), &member, BTreeSet::new(), None), Some(&BTreeSet::new()));
     }
 
     #[test]

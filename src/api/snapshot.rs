@@ -1,6 +1,6 @@
 //! One consistent copy of the inputs of the status, the problems and the explanations.
 
-use crate::cluster::facts::published_mode;
+use crate::cluster::facts::{lagging_members, published_mode};
 use crate::cluster::formats::{SupportedLevels, supported_levels};
 use crate::cluster::leases::{anycast_holders, lease_mode, public_name};
 use crate::cluster::power_fencing::task::PowerStatus;
@@ -31,6 +31,8 @@ pub(super) struct Snapshot {
     pub(super) voters: BTreeSet<NodeId>,
     /// Includes the local node.
     pub(super) reachable: BTreeSet<NodeId>,
+    /// The reachable members that do not follow the Raft log, according to the leader or to themselves.
+    pub(super) lagging: BTreeSet<NodeId>,
     pub(super) connectivity: BTreeMap<NodeId, PeerConnectivity>,
     pub(super) levels: SupportedLevels,
     pub(super) links: BTreeMap<NodeId, Vec<LinkState>>,
@@ -58,6 +60,7 @@ impl Snapshot {
         reachable.insert(local);
         let leader = raft.leader.filter(|leader| reachable.contains(leader));
         reachable.retain(|node| state.members.contains_key(node));
+        let lagging = reachable.iter().filter_map(|node| facts.get(node)).flat_map(lagging_members).collect();
         // A node that is cut off only from the leader still renews its lease with the other voters.
         let has_lease = failover.director.lease_remaining.is_some_and(|remaining| !remaining.is_zero());
         Self {
@@ -70,6 +73,7 @@ impl Snapshot {
             leader,
             quorum: (leader.is_some() || has_lease) && effective.is_quorum(&reachable),
             voters: effective.voters(),
+            lagging: reachable.intersection(&lagging).copied().collect(),
             reachable,
             connectivity,
             links: mesh.links(),
@@ -102,6 +106,20 @@ impl Snapshot {
     /// become valid.
     pub(super) fn has_lease_quorum(&self) -> bool {
         self.membership.is_quorum(&self.failover.lease_peers.iter().copied().chain([self.local]).collect())
+    }
+
+    /// The voters that cannot help to complete a failover.
+    pub(super) fn unusable_voters(&self) -> BTreeSet<NodeId> {
+        let is_usable = |voter: &NodeId| {
+            let has_lease_port = *voter == self.local || self.failover.lease_peers.contains(voter);
+            self.reachable.contains(voter) && has_lease_port && !self.lagging.contains(voter)
+        };
+        self.voters.iter().copied().filter(|voter| !is_usable(voter)).collect()
+    }
+
+    /// How many more voters can fail without ending the quorum. `None` if the usable ones are no quorum.
+    pub(super) fn failure_margin(&self) -> Option<usize> {
+        self.membership.failure_margin(&(&self.voters - &self.unusable_voters()))
     }
 
     pub(super) fn node_names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<String> {

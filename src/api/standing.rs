@@ -27,6 +27,8 @@ pub(super) enum Standing<'a> {
     CannotRenew(&'a str),
     #[error("has no lease session: it is starting or stopping, or its renewals do not reach a quorum")]
     NoSession,
+    #[error("does not follow the Raft log")]
+    Lagging,
     #[error("drained by an operator")]
     Drained,
     #[error("FAULT: {0}")]
@@ -124,6 +126,8 @@ impl<'a> Standings<'a> {
             return Standing::Fault(reason);
         } else if member.drained {
             return Standing::Drained;
+        } else if snapshot.lagging.contains(&id) {
+            return Standing::Lagging;
         } else if !has_session {
             return Standing::NoSession;
         }

@@ -10,6 +10,7 @@ use crate::vrrp::router::StateKind;
 use chrono::{DateTime, Utc};
 use derive_more::Display;
 use hamesh_raft::command::{Role, WallTime};
+use hamesh_raft::disk::DiskHealth;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -118,6 +119,9 @@ pub struct NodeStatus {
     pub reachable: bool,
     /// Whether it is also connected on the lease port.
     pub lease_port_reachable: bool,
+    /// Whether it is reachable, but does not follow the Raft log. It then cannot help with a failover.
+    #[serde(default)]
+    pub lagging: bool,
     pub voter: bool,
     pub drained: bool,
     /// Why it is unreachable, or why it is not a voter.
@@ -254,6 +258,7 @@ pub struct LocalMetrics {
     pub node_certificate_expiry: WallTime,
     pub ca_certificate_expiry: WallTime,
     pub ipvs_repairs: u64,
+    pub disk: DiskHealth,
     pub reload_rejected: bool,
     pub check_durations: CheckDurations,
     pub failover: Arc<FailoverStatus>,

@@ -28,7 +28,7 @@ use crate::rollout::LocalStatus;
 use crate::track::TrackHandle;
 use chrono::{DateTime, Utc};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gossip::NodeFacts;
+use hamesh_gossip::Gossip;
 use hamesh_raft::codec::{LEVELS, LOG, RECORD, WIRE};
 use hamesh_raft::command::NodeId;
 use hamesh_raft::state::{Grant, Member};
@@ -45,7 +45,7 @@ pub struct StatusCollector {
     pub raft: Raft,
     pub mesh: Mesh,
     pub rpc: RpcClient,
-    pub facts: watch::Receiver<BTreeMap<NodeId, NodeFacts>>,
+    pub gossip: Gossip,
     pub failover: Failover,
     pub lvs: Lvs,
     /// `None` on a witness.
@@ -93,6 +93,7 @@ impl StatusCollector {
                 node_certificate_expiry: expires_at(&self.identity.credentials().certificate).unwrap_or_default(),
                 ca_certificate_expiry: self.identity.credentials().ca_expiry(),
                 ipvs_repairs: self.lvs.status().repaired,
+                disk: self.raft.disk_health(),
                 reload_rejected: *self.reload_rejected.borrow(),
                 check_durations: self.health.as_ref().map(HealthChecker::durations).unwrap_or_default(),
                 failover: snapshot.failover.clone(),
@@ -138,7 +139,7 @@ impl StatusCollector {
         let config = self.config.borrow().clone();
         let raft = self.raft.status().borrow().clone();
         let view = self.raft.view().borrow().clone();
-        let facts = self.facts.borrow().clone();
+        let facts = self.gossip.facts().borrow().clone();
         Snapshot::new(self.identity.record.id, config, &raft, view, &self.mesh, facts, failover)
             .with_power(self.power.status())
     }
@@ -166,6 +167,7 @@ impl StatusCollector {
     pub(super) fn check_node(&self, snapshot: &Snapshot) -> WarningSet {
         let mut warnings = WarningSet::default();
         diagnosis::check_connections(snapshot, &mut warnings);
+        diagnosis::check_disk(self.raft.disk_health(), &mut warnings);
         diagnosis::check_power_fencing(snapshot, &mut warnings);
         diagnosis::check_identity(snapshot, &self.identity, &mut warnings);
         diagnosis::check_director(snapshot, &self.trackers, &mut warnings);
@@ -260,6 +262,7 @@ impl<'a> StatusBuilder<'a> {
             links: links.map(|link| LinkStatus { address: link.address.to_string(), up: link.up }).collect(),
             reachable,
             lease_port_reachable: reachable && (id == snapshot.local || snapshot.failover.lease_peers.contains(&id)),
+            lagging: snapshot.lagging.contains(&id),
             voter,
             drained: member.drained,
             reason: error

@@ -14,11 +14,12 @@ use crate::vrrp::advert::Discard;
 use crate::vrrp::neighbour::format_mac;
 use hamesh_raft::codec::{FormatLevel, LevelRange};
 use hamesh_raft::command::{Family, GroupDefinition, GroupName, Role, WallTime};
+use hamesh_raft::disk::DiskFault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 const MAX_LISTED_SETTINGS: usize = 8;
 
@@ -29,7 +30,13 @@ pub enum Warning {
     #[error("Raft has stopped on {node}, so it cannot vote: {cause}")]
     RaftStopped { node: String, cause: String },
     #[error("fewer than 3 voters: the failure of one voter takes all VIPs down")]
-    TooFewVoters,
+    TooFewVoters { has_enough_members: bool },
+    #[error("one more stop or failure of a voter takes all VIPs down")]
+    NoFailureMargin { unusable: Vec<String> },
+    #[error("no VIP can fail over, because too few voters follow the Raft log")]
+    NoFailover { unusable: Vec<String> },
+    #[error("{0} does not follow the Raft log, so it can neither take over a VIP nor help with a failover")]
+    NodeLagging(String),
     #[error("{0} is drained")]
     Drained(String),
     #[error("the CA certificate expires at {}", format_time(.0))]
@@ -75,6 +82,10 @@ pub enum Warning {
     NoLeader,
     #[error("has no quorum: it reaches {} of {voters} voters", voters - unreachable.len())]
     NoQuorum { voters: usize, unreachable: Vec<String> },
+    #[error("has no quorum, because it lacks the address of node.listen")]
+    NoMeshAddress,
+    #[error("no interface has the address {0} of node.listen")]
+    ListenAddressMissing(IpAddr),
     #[error("cannot reach {0}")]
     NodeUnreachable(String),
     #[error("{node} cannot follow the Raft log: it supports format {supported}, but the cluster uses level {level}")]
@@ -105,6 +116,14 @@ pub enum Warning {
     RoleMismatch(Role),
     #[error("its identity and its Raft state belong to different cluster epochs")]
     EpochMismatch,
+
+    // One node's disk.
+    #[error("cannot write its Raft log, so it renews leases but does not vote: {0}")]
+    DiskFailed(DiskFault),
+    #[error("its disk is slow, which delays failovers: a write takes {:.1} s", .0.as_secs_f64())]
+    DiskSlow(Duration),
+    #[error("the file system of its data directory is nearly full")]
+    DiskNearlyFull,
 
     // One node's power fencing.
     #[error("does not serve, because it has not reached {peer} since it booted")]
@@ -189,7 +208,13 @@ impl Warning {
         use Severity::{Critical, Info, Warning};
         match self {
             Self::RaftStopped { .. } => ("raft_stopped", Warning),
-            Self::TooFewVoters => (TOO_FEW_VOTERS, Warning),
+            Self::TooFewVoters { .. } => (TOO_FEW_VOTERS, Warning),
+            Self::NoFailureMargin { .. } | Self::NoFailover { .. } => ("no_failure_margin", Warning),
+            Self::NodeLagging(_) => ("node_lagging", Warning),
+            Self::DiskFailed(_) => (DISK_FAILED, Warning),
+            Self::DiskSlow(_) => (DISK_SLOW, Warning),
+            Self::DiskNearlyFull => ("disk_nearly_full", Warning),
+            Self::ListenAddressMissing(_) => ("listen_address_missing", Warning),
             Self::Drained(_) => ("node_drained", Info),
             Self::CaExpiring(_) => ("ca_expiring", Warning),
             Self::ConfigDrift { .. } | Self::FileDrift { .. } => ("config_drift", Warning),
@@ -205,7 +230,7 @@ impl Warning {
             Self::HolderUnreachable { .. } => ("holder_unreachable", Warning),
             Self::ServiceDown { .. } => ("service_down", Critical),
             Self::ServersDown { .. } => ("servers_down", Warning),
-            Self::NoLeader | Self::NoQuorum { .. } => (NO_QUORUM, Critical),
+            Self::NoLeader | Self::NoQuorum { .. } | Self::NoMeshAddress => (NO_QUORUM, Critical),
             Self::NodeUnreachable(_) => (Problem::NODE_UNREACHABLE, Warning),
             Self::LeasePortBlocked { .. } => (Problem::LEASE_PORT_BLOCKED, Warning),
             Self::LinkDown { .. } => ("link_down", Warning),
@@ -249,10 +274,26 @@ impl Warning {
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other messages need no advice, or contain it")]
     fn advice(&self, vip: &str) -> Option<String> {
         let advice = match self {
-            Self::RaftStopped { .. } => {
-                "Check its disk and restart hamesh there. If the error persists, rejoin the node"
+            Self::RaftStopped { .. } => "Restart hamesh there. If the error persists, rejoin the node",
+            Self::TooFewVoters { has_enough_members: false } => {
+                "Add a director or a witness with `hamesh token` and `hamesh join`"
             }
-            Self::TooFewVoters => "Add a director or a witness with `hamesh token` and `hamesh join`",
+            Self::TooFewVoters { has_enough_members: true } => {
+                "The other members get a vote once they are reachable and have caught up"
+            }
+            Self::NoFailureMargin { unusable } | Self::NoFailover { unusable } => {
+                &format!("Do not stop or reboot another node until {} is back in service", unusable.join(", "))
+            }
+            Self::NodeLagging(_) => "Check its disk and its log. It catches up by itself once the cause is corrected",
+            Self::DiskFailed(_) => {
+                "Check `dmesg` and `df` there. The node resumes when the file system works; after a new mount, restart \
+                 hamesh"
+            }
+            Self::DiskSlow(_) => "Reduce the load on that disk, or move node.data_dir to a faster one",
+            Self::DiskNearlyFull => "Free some space. Until then, events and configuration changes may not be saved",
+            Self::ListenAddressMissing(_) => {
+                "Assign the address again, or correct node.listen in hamesh.toml and run `hamesh upgrade` there"
+            }
             Self::Drained(node) => &format!("Run `hamesh node undrain {node}` to return it to service"),
             Self::Host(finding) => &finding.advice(),
             Self::CaExpiring(_) | Self::CaRotationIncomplete => "Run `hamesh ca rotate` on a director",
@@ -268,7 +309,8 @@ impl Warning {
             Self::FormatUnsupported { node, .. } => &format!("Upgrade hamesh on {node}"),
             Self::SupervisorUnresponsive => "Drain the node, and kill and start hamesh there",
             Self::NotReloaded(_) => {
-                "Run `hamesh reload`, or undo the edit. To change cluster.toml on all nodes, use `hamesh config apply`"
+                "Run `hamesh reload`, or `hamesh upgrade` for a setting such as node.listen, or undo the edit. To \
+                 change cluster.toml on all nodes, use `hamesh config apply`"
             }
             Self::RevisionBehind(_) => "It retries until the cause is corrected",
             Self::HolderUnreachable { standby, isolated: true, .. } => {
@@ -342,7 +384,7 @@ impl Warning {
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other problems are rare")]
     fn resolution(&self) -> String {
         match self {
-            Self::NoLeader | Self::NoQuorum { .. } => "has a quorum again".to_owned(),
+            Self::NoLeader | Self::NoQuorum { .. } | Self::NoMeshAddress => "has a quorum again".to_owned(),
             Self::NodeUnreachable(node) => format!("reaches {node} again"),
             Self::LeasePortBlocked { nodes, .. } => {
                 format!("no longer lacks a connection to the lease port of {}", nodes.join(", "))
@@ -367,7 +409,9 @@ impl Warning {
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other messages do not change")]
     pub(super) fn summary(&self) -> String {
         match self {
-            Self::NoLeader | Self::NoQuorum { .. } => "no quorum".to_owned(),
+            Self::NoLeader | Self::NoQuorum { .. } | Self::NoMeshAddress => "no quorum".to_owned(),
+            Self::DiskFailed(_) => "cannot write its Raft log".to_owned(),
+            Self::DiskSlow(_) => "its disk is slow".to_owned(),
             Self::Tracker(TrackStatus { object, state: TrackState::Value(_), .. }) => {
                 format!("{object} has a failing value")
             }
@@ -384,6 +428,10 @@ impl Warning {
 
 /// The code of a cluster that does not survive the loss of a voter.
 pub const TOO_FEW_VOTERS: &str = "too_few_voters";
+/// The code of a node that cannot write its Raft log.
+pub const DISK_FAILED: &str = "disk_failed";
+/// The code of a node whose disk delays failovers.
+pub const DISK_SLOW: &str = "disk_slow";
 /// The code of a node that reaches no quorum on the lease port.
 pub const NO_LEASE_QUORUM: &str = "no_lease_quorum";
 pub(super) const LEASE_EXPIRED: &str = "lease_expired";

@@ -1,4 +1,4 @@
-//! The gossip facts that describe a node to operators: its version, its Raft failure and its configuration.
+//! The gossip facts that describe a node to operators: its version, its Raft problems and its configuration.
 
 use crate::config::sections::setting_digests;
 use crate::config::{Config, VipMode};
@@ -12,6 +12,8 @@ use std::time::Duration;
 pub const VERSION_KEY: &str = "version";
 /// The value is the error that stopped Raft.
 pub const RAFT_ERROR_KEY: &str = "raft-error";
+/// The value is a JSON array of the members that this node knows to lag.
+const LAGGING_KEY: &str = "lagging";
 /// Followed by a section name. The value is a JSON object of the settings that must be equal on all nodes.
 const CONFIG_PREFIX: &str = "config/";
 /// The value is a JSON object with a digest for each setting in a director's `cluster.toml`.
@@ -23,6 +25,18 @@ const MAX_LISTED_ADDRESSES: usize = 255;
 
 /// The nodes that use each value of a setting.
 pub type NodesByValue = BTreeMap<String, Vec<NodeId>>;
+
+/// Publishes the members that do not follow the Raft log, for [`lagging_members`].
+pub fn publish_lagging(gossip: &Gossip, members: &BTreeSet<NodeId>) {
+    let ids = Vec::from_iter(members.iter().map(|member| member.0));
+    gossip.set_fact(LAGGING_KEY, serde_json::json!(ids).to_string());
+}
+
+/// Returns the members that do not follow the log, according to the facts of one node.
+pub fn lagging_members(facts: &NodeFacts) -> BTreeSet<NodeId> {
+    let ids = facts.values.get(LAGGING_KEY).and_then(|json| serde_json::from_str::<Vec<u64>>(json).ok());
+    ids.into_iter().flatten().map(NodeId).collect()
+}
 
 /// Publishes `config` for [`config_drift`], and deletes the sections that only `previous` had.
 pub fn publish_config(gossip: &Gossip, config: &Config, previous: Option<&Config>) {

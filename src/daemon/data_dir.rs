@@ -3,7 +3,7 @@
 use super::error::DaemonError;
 use crate::cluster::certificate;
 use crate::config::NodeConfig;
-use crate::kernel::files::write_atomically;
+use crate::kernel::files::{create_private_directory, write_atomically};
 use crate::mesh::pki::identity::Identity;
 use anyhow::{Context, Result, anyhow, ensure};
 use hamesh_raft::Store;
@@ -23,7 +23,7 @@ const FIRST_MEMBER: NodeId = NodeId(1);
 
 /// Makes the next start create a new cluster.
 pub fn request_bootstrap(data_dir: &Path) -> Result<()> {
-    fs::create_dir_all(data_dir).with_context(|| format!("cannot create {}", data_dir.display()))?;
+    create_private_directory(data_dir).with_context(|| format!("cannot create {}", data_dir.display()))?;
     Ok(write_atomically(&data_dir.join(BOOTSTRAP_MARKER), b"", 0o600)?)
 }
 
@@ -102,7 +102,7 @@ pub(super) fn open_store(data_dir: &Path, node: NodeId) -> Result<Store> {
 ///
 /// Otherwise a later start could reach an unused incarnation, or replace the original while that restarts.
 pub(super) fn record_refusal(data_dir: &Path, reason: impl Display) -> anyhow::Error {
-    if let Err(error) = write_atomically(&data_dir.join(REFUSED_MARKER), reason.to_string().as_bytes(), 0o644) {
+    if let Err(error) = write_atomically(&data_dir.join(REFUSED_MARKER), reason.to_string().as_bytes(), 0o600) {
         tracing::error!(%error, "cannot record the refusal; do not start this node again");
     }
     refusal_error(data_dir, reason)

@@ -21,7 +21,7 @@ use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::health::{HealthChecker, HealthHandles};
 use crate::history::HistoryTask;
 use crate::kernel::watchdog::Watchdog;
-use crate::kernel::{main_thread, memory, thread};
+use crate::kernel::{files, main_thread, memory, thread};
 use crate::lvs::{IpvsMode, Lvs};
 use crate::mesh::pki::identity::{Identity, IdentityError, RECORD_FILE};
 use crate::notify::{self, NotifyClient};
@@ -69,6 +69,7 @@ fn run_confined(config: Arc<Config>, confinement: Confinement, follows_crash: bo
     if confinement == Confinement::StillRoot {
         tracing::warn!("the daemon keeps user ID 0, because this container or namespace permits no other user");
     }
+    prepare_data_dir(&config.node.data_dir);
     // Startup can resume a lease, so even an early SIGTERM must lead to a handover.
     let Signals { mut exit, hangup, dump } = Signals::install()?;
     // A second worker would be woken for almost every packet.
@@ -102,6 +103,16 @@ fn give_up_privileges(Startup { role, data_dir, runtime_dir, .. }: &Startup) -> 
     }
     let confinement = privsep::confine(*role, data_dir, runtime_dir.as_ref());
     Ok(confinement.context("cannot give up privileges").map_err(DaemonError::Unusable)?)
+}
+
+/// Another user could otherwise lock the Raft store, and so prevent the next start.
+fn prepare_data_dir(data_dir: &Path) {
+    if let Err(error) = files::make_private(data_dir) {
+        tracing::warn!(%error, "cannot make the data directory private");
+    }
+    if let Err(error) = files::create_spare_files(data_dir) {
+        tracing::warn!(%error, "cannot reserve space in the data directory");
+    }
 }
 
 /// Returns the running daemon if it is to be restarted.
@@ -238,7 +249,7 @@ impl Daemon {
             raft: cluster.raft.clone(),
             mesh: cluster.mesh.clone(),
             rpc: cluster.rpc.clone(),
-            facts: cluster.gossip.facts(),
+            gossip: cluster.gossip.clone(),
             failover: failover.clone(),
             lvs: lvs.clone(),
             health: health.clone(),
@@ -432,13 +443,13 @@ impl Daemon {
     }
 }
 
-/// Returns Raft's fatal error once this node serves no VIP. Renewals need no disk, so a failed disk moves no VIP.
+/// Returns Raft's fatal error once this node serves no VIP. A failed disk is not fatal, because the store retries.
 async fn wait_for_raft_failure(cluster: &Cluster, failover: &Failover) -> String {
     let mut status = cluster.raft.status();
     let cause = status.wait_for(|status| status.fatal.is_some()).await.ok().and_then(|status| status.fatal.clone());
     let cause = cause.unwrap_or_else(|| "its task exited".to_owned());
     cluster.gossip.set_fact(RAFT_ERROR_KEY, cause.clone());
-    tracing::error!(%cause, "Raft has stopped; this node keeps its VIPs but cannot vote. Check the disk and restart");
+    tracing::error!(%cause, "Raft has stopped; this node keeps its VIPs but cannot vote. Restart it");
     while failover.status().await.director.instances.values().any(|instance| instance.gate_open) {
         sleep(HELD_VIP_POLL_INTERVAL).await;
     }

@@ -2,7 +2,10 @@
 
 use super::finding::{Finding, abbreviate, or_ok, quote};
 use crate::api::host_check;
+use crate::api::status::Status;
+use crate::api::warning::{DISK_FAILED, DISK_SLOW};
 use crate::config::Config;
+use crate::kernel::address::find_unassigned;
 use crate::setup::keepalived::Keepalived;
 use crate::setup::systemd::KEEPALIVED;
 use hamesh_fencing::gate::Gate;
@@ -18,16 +21,23 @@ use std::path::Path;
 use tokio::runtime::Builder;
 
 const MIB: u64 = 1 << 20;
-/// The Raft log grows in steps of a few MiB.
+/// The Raft log reserves 8 MiB, and more as it grows.
 const MIN_FREE_BYTES: u64 = 16 * MIB;
 const LOW_FREE_BYTES: u64 = 128 * MIB;
 
 pub fn check_interfaces(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for listen in config.node.address.listen().map(|address| address.ip()) {
-        let Err(error) = UdpSocket::bind((listen, 0)) else { continue };
-        let fix = "Assign the address to an interface, or correct `node.listen`";
-        findings.push(Finding::failed(format!("cannot listen on {listen}: {error}"), fix));
+    let addresses = || config.node.address.listen().map(|address| address.ip());
+    // With `ip_nonlocal_bind`, any address can be bound.
+    let unassigned = find_unassigned(addresses()).unwrap_or_default();
+    for listen in addresses() {
+        let cause = match UdpSocket::bind((listen, 0)) {
+            Err(error) => error.to_string(),
+            Ok(_) if unassigned.contains(&listen) => "no interface has this address".to_owned(),
+            Ok(_) => continue,
+        };
+        let fix = "Assign the address to an interface, or correct `node.listen` and run `hamesh upgrade`";
+        findings.push(Finding::failed(format!("cannot listen on {listen}: {cause}"), fix));
     }
     let flags: BTreeMap<_, _> = match getifaddrs() {
         Ok(entries) => entries.map(|entry| (entry.interface_name, entry.flags)).collect(),
@@ -56,7 +66,21 @@ pub fn check_interfaces(config: &Config) -> Vec<Finding> {
     or_ok(findings, format!("up: {}", abbreviate(listen.iter().map(String::as_str).chain(users.into_keys()))))
 }
 
-pub fn check_disk(data_dir: &Path) -> Finding {
+pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
+    // Only the daemon times its writes.
+    let measured = status.and_then(|status| {
+        let mut own = status.problems.iter().filter(|problem| problem.node.as_ref() == Some(&status.node));
+        own.find(|problem| [DISK_FAILED, DISK_SLOW].contains(&problem.code.as_str()))
+    });
+    if let Some(problem) = measured {
+        let (message, fix) = (problem.message.clone(), problem.advice.clone().unwrap_or_default());
+        return if problem.code == DISK_FAILED {
+            Finding::failed(message, fix)
+        } else {
+            Finding::warning(message, fix)
+        };
+    }
+
     let name = data_dir.display();
     let disk = match statfs(data_dir) {
         Ok(disk) => disk,
@@ -67,7 +91,7 @@ pub fn check_disk(data_dir: &Path) -> Finding {
     };
     let free = disk.blocks_available().saturating_mul(u64::try_from(disk.block_size()).unwrap_or(0));
     let space = format!("{name} has {} MiB free", free / MIB);
-    let make_room = "Free space on its file system. A node that cannot write its Raft log stops voting";
+    let make_room = "Free space on its file system. Only the Raft log has reserved space";
     if disk.flags().contains(FsFlags::ST_RDONLY) {
         let fix = "Look for disk errors with `dmesg`, mount the file system for writing, and restart hamesh";
         Finding::failed(format!("{name} is on a read-only file system"), fix)

@@ -49,7 +49,7 @@ pub fn skip_cluster(reason: &str) -> Findings {
 
 /// Checks this host. `status` is that of its daemon, if the daemon responds.
 pub fn check_host(config: &Config, status: Option<&Status>) -> Findings {
-    let mut findings = Findings::from([(Check::Disk, vec![host::check_disk(&config.node.data_dir)])]);
+    let mut findings = Findings::from([(Check::Disk, vec![host::check_disk(&config.node.data_dir, status)])]);
     if config.node.role == Role::Witness {
         findings.insert(Check::Interfaces, host::check_interfaces(config));
         return findings;

@@ -13,10 +13,19 @@ pub fn check(Status { nodes, problems, .. }: &Status) -> Vec<Finding> {
         return vec![Finding::ok("both directors are reachable, and power fencing lets either continue alone")];
     }
     let voters = Vec::from_iter(nodes.iter().filter(|node| node.voter));
-    let (usable, lost): (Vec<&NodeStatus>, Vec<_>) = voters.iter().partition(|node| node.lease_port_reachable);
+    let (usable, lost): (Vec<&NodeStatus>, Vec<_>) =
+        voters.iter().partition(|node| node.lease_port_reachable && !node.lagging);
     let majority = voters.len() / 2 + 1;
-    let summary = format!("{} of {} voters are reachable", usable.len(), voters.len());
-    let action = if lost.iter().all(|node| node.reachable) { "Open the lease port to" } else { "Start or reconnect" };
+    let has_lagging = lost.iter().any(|node| node.lagging);
+    let summary =
+        format!("{} of {} voters are {}", usable.len(), voters.len(), if has_lagging { "usable" } else { "reachable" });
+    let action = if has_lagging {
+        "Run `hamesh status` for the problems of"
+    } else if lost.iter().all(|node| node.reachable) {
+        "Open the lease port to"
+    } else {
+        "Start or reconnect"
+    };
     let reconnect = format!("{action} {}", Vec::from_iter(lost.iter().map(|node| &*node.name)).join(", "));
     let Some(margin) = usable.len().checked_sub(majority) else {
         return vec![Finding::failed(format!("{summary}, but a quorum needs {majority}"), reconnect)];

@@ -14,6 +14,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
 };
+use nix::ifaddrs::getifaddrs;
 use rtnetlink::Handle;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -210,4 +211,15 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
         usable: !message.header.flags.intersects(unusable),
         lifetime,
     })
+}
+
+/// Returns those of `addresses` that no interface has. Blocks while it lists all addresses of the host.
+pub fn find_unassigned(addresses: impl Iterator<Item = IpAddr>) -> std::io::Result<Vec<IpAddr>> {
+    let assigned = BTreeSet::from_iter(getifaddrs()?.filter_map(|entry| {
+        let address = entry.address?;
+        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
+        v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
+    }));
+    // The whole loopback prefix is local.
+    Ok(addresses.filter(|address| !address.is_loopback() && !assigned.contains(address)).collect())
 }

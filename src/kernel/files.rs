@@ -1,29 +1,114 @@
 //! File operations that stay safe across crashes and beside other users.
 
-use std::fs::{self, File, OpenOptions};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+/// Creating a file on a full file system uses up one spare file. Replacing a file uses up none.
+const SPARE_FILES: usize = 4;
+/// One block. A copy of the directory could store zeros as a hole.
+const SPARE_CONTENTS: [u8; 4096] = [b'\n'; 4096];
 
 /// Replaces a file atomically and durably. The new file has the permission bits `mode`. The error names the file.
+///
+/// After [`create_spare_files`] in the same directory, up to 4 KiB can be written even if the file system is full.
 pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let mut result = write_new_file(path, bytes, mode);
+    if result.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
+        && spare_files(&directory_of(path)).any(|spare| write_spare_file(&spare, path, bytes, mode).is_ok())
+    {
+        result = Ok(());
+    }
+    result.map_err(|error| io::Error::new(error.kind(), format!("cannot write {}: {error}", path.display())))
+}
+
+fn write_new_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let temporary = path.with_file_name(format!(".{name}.hamesh-tmp"));
-    let write = || -> io::Result<()> {
-        // A temporary file left by a crash would keep its old permissions.
-        if let Err(error) = fs::remove_file(&temporary)
-            && error.kind() != ErrorKind::NotFound
-        {
-            return Err(error);
+    // A temporary file left by a crash would keep its old permissions.
+    if let Err(error) = fs::remove_file(&temporary)
+        && error.kind() != ErrorKind::NotFound
+    {
+        return Err(error);
+    }
+
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+    file.write_all(bytes).and_then(|()| file.sync_all()).inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+    fs::rename(&temporary, path)?;
+    File::open(directory_of(path))?.sync_all()
+}
+
+/// Overwrites the block of `spare`, and puts that file in the place of `path`. The previous file becomes the spare.
+fn write_spare_file(spare: &Path, path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let file = open_own_file(spare)?;
+    file.write_all_at(bytes, 0)?;
+    file.set_len(bytes.len() as u64)?;
+    file.set_permissions(Permissions::from_mode(mode))?;
+    file.sync_all()?;
+
+    if path.exists() {
+        renameat_with(CWD, spare, CWD, path, RenameFlags::EXCHANGE)?;
+    } else {
+        fs::rename(spare, path)?;
+    }
+    File::open(directory_of(path))?.sync_all()?;
+    // The previous contents may be a key.
+    open_own_file(spare).and_then(|previous| previous.write_all_at(&SPARE_CONTENTS, 0)).ok();
+    Ok(())
+}
+
+/// Root must not write through a link that the owner of the directory has left.
+fn open_own_file(path: &Path) -> io::Result<File> {
+    let file = File::options().write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.nlink() != 1 || metadata.uid() != rustix::process::geteuid().as_raw() {
+        return Err(ErrorKind::PermissionDenied.into());
+    }
+    Ok(file)
+}
+
+/// Reserves space in `directory` for [`write_atomically`].
+pub fn create_spare_files(directory: &Path) -> io::Result<()> {
+    for spare in spare_files(directory) {
+        if !spare.metadata().is_ok_and(|metadata| metadata.len() > 0) {
+            let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(spare)?;
+            file.write_all(&SPARE_CONTENTS)?;
         }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        // The parent of a bare file name is "", which cannot be opened.
-        File::open(Path::new(".").join(path.parent().unwrap_or(path)))?.sync_all()
+    }
+    Ok(())
+}
+
+fn spare_files(directory: &Path) -> impl Iterator<Item = PathBuf> {
+    (0..SPARE_FILES).map(move |number| directory.join(format!(".spare-{number}")))
+}
+
+/// The parent of a bare file name is "", which cannot be opened.
+fn directory_of(path: &Path) -> PathBuf {
+    Path::new(".").join(path.parent().unwrap_or(path))
+}
+
+/// Creates `directory` with mode 0700 unless it exists. Missing parents get the default mode.
+pub fn create_private_directory(directory: &Path) -> io::Result<()> {
+    directory.parent().map_or(Ok(()), fs::create_dir_all)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)
+}
+
+/// Removes all permissions of other users from `directory` and from the regular files in it.
+pub fn make_private(directory: &Path) -> io::Result<()> {
+    let restrict = |path: &Path| {
+        let mode = path.metadata()?.mode();
+        if mode & 0o077 == 0 { Ok(()) } else { fs::set_permissions(path, Permissions::from_mode(mode & 0o700)) }
     };
-    write().map_err(|error| io::Error::new(error.kind(), format!("cannot write {}: {error}", path.display())))
+    restrict(directory)?;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() {
+            restrict(&entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Opens a file for reading. Fails with `InvalidInput` unless it is a regular file.
@@ -47,5 +132,31 @@ mod tests {
         write_atomically(&dir.path().join("cluster.toml"), b"new", 0o600).unwrap();
         assert_eq!(names.map(|name| fs::read_to_string(dir.path().join(name)).unwrap()), ["old", "new", "old", "old"]);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), names.len());
+    }
+
+    #[test]
+    fn replaced_file_becomes_the_spare_and_is_erased() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node.key");
+        fs::write(&path, "the first key").unwrap();
+        create_spare_files(dir.path()).unwrap();
+        let spare = spare_files(dir.path()).next().unwrap();
+        for text in ["second", "third"] {
+            write_spare_file(&spare, &path, text.as_bytes(), 0o600).unwrap();
+            assert_eq!(fs::read_to_string(&path).unwrap(), text);
+            assert_eq!(fs::read(&spare).unwrap(), SPARE_CONTENTS);
+        }
+    }
+
+    #[test]
+    fn link_is_not_used_as_a_spare() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        fs::write(path("victim"), "kept").unwrap();
+        std::os::unix::fs::symlink(path("victim"), path("symbolic")).unwrap();
+        assert!(write_spare_file(&path("symbolic"), &path("new"), b"text", 0o600).is_err());
+        fs::hard_link(path("victim"), path("hard")).unwrap();
+        assert!(write_spare_file(&path("hard"), &path("new"), b"text", 0o600).is_err());
+        assert_eq!(fs::read_to_string(path("victim")).unwrap(), "kept");
     }
 }

@@ -32,6 +32,12 @@ fn add_node(page: &mut Page, status: &Status) {
     }
     page.gauge("hamesh_config_last_reload_successful", [], "0 if the last reload was rejected, otherwise 1.")
         .add_flag([], !local.reload_rejected);
+    page.gauge("hamesh_disk_write_seconds", [], "Duration of a durable write to the Raft log.")
+        .add([], local.disk.write_time.as_secs_f64());
+    let mut available = page.gauge("hamesh_disk_available_bytes", [], "Free space for the data directory.");
+    if let Some(space) = local.disk.space {
+        available.add([], space.available);
+    }
     let mut expiry = page.gauge(
         "hamesh_certificate_expiry_timestamp_seconds",
         ["certificate"],
@@ -67,6 +73,7 @@ fn add_cluster(page: &mut Page, status: &Status) {
     per_node("hamesh_node_lease_port_reachable", "1 if the member is also connected on the lease port.", |node| {
         node.lease_port_reachable
     });
+    per_node("hamesh_node_lagging", "1 if the member does not follow the Raft log.", |node| node.lagging);
     per_node("hamesh_node_voter", "1 if the member is a voter.", |node| node.voter);
     per_node("hamesh_node_drained", "1 if the member is drained.", |node| node.drained);
     let mut links =

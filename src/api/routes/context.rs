@@ -44,7 +44,8 @@ impl Api {
         let leased = state.groups.keys().map(|group| public_name(group));
         let remote = leased.filter(|name| !config.sync_groups.contains_key(*name));
         let key = format!("{}{name}", PeerLinkState::KEY_PREFIX);
-        let is_gossiped = || self.collector.facts.borrow().values().any(|facts| facts.values.contains_key(&key));
+        let is_gossiped =
+            || self.collector.gossip.facts().borrow().values().any(|facts| facts.values.contains_key(&key));
         if config.instances.contains_key(name) || remote.clone().any(|vip| vip == name) || is_gossiped() {
             return Ok(());
         }

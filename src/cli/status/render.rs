@@ -69,6 +69,7 @@ fn node_table(nodes: &[NodeStatus], local: &str) -> String {
             NodeStatus { reachable: false, .. } => (BAD, "unreachable"),
             NodeStatus { faults, .. } if !faults.is_empty() => (WARNING, "FAULT"),
             NodeStatus { lease_port_reachable: false, .. } => (WARNING, "no lease port"),
+            NodeStatus { lagging: true, .. } => (WARNING, "lagging"),
             NodeStatus { drained: true, .. } => (WARNING, "drained"),
             NodeStatus { .. } => (PLAIN, "up"),
         };

@@ -43,7 +43,7 @@ pub fn store(data_dir: &Path, record: Option<Record>) -> Result<()> {
         let removed = fs::remove_file(&path).and_then(|()| File::open(data_dir)?.sync_all());
         return removed.with_context(|| format!("cannot remove {}", path.display()));
     };
-    Ok(write_atomically(&path, &serde_json::to_vec(&StoredRecord { boot_id: boot_id()?, record })?, 0o644)?)
+    Ok(write_atomically(&path, &serde_json::to_vec(&StoredRecord { boot_id: boot_id()?, record })?, 0o600)?)
 }
 
 fn boot_id() -> Result<String> {

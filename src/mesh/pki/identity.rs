@@ -19,7 +19,7 @@ use super::authority::{
 };
 use super::credentials::Credentials;
 use super::parsed::ParsedCredentials;
-use crate::kernel::files::write_atomically;
+use crate::kernel::files::{create_private_directory, write_atomically};
 use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role, WallTime, to_hex};
 use hamesh_raft::state::{Member, State};
@@ -40,11 +40,11 @@ pub const REVISIONS_FILE: &str = "revisions.json";
 pub const FILES: [(&str, u32); 7] = [
     ("node.key", 0o600),
     ("ca.key", 0o600),
-    ("node.pem", 0o644),
-    ("ca.pem", 0o644),
-    ("members.toml", 0o644),
+    ("node.pem", 0o600),
+    ("ca.pem", 0o600),
+    ("members.toml", 0o600),
     (REVISIONS_FILE, 0o600),
-    (RECORD_FILE, 0o644),
+    (RECORD_FILE, 0o600),
 ];
 
 /// The name, address and credentials of a member.
@@ -240,9 +240,9 @@ fn credential_writes(old: Option<&Credentials>, new: &Credentials) -> Vec<(&'sta
         writes.push((name, key.to_pem() + &replaced.map(PrivateKey::to_pem).unwrap_or_default(), 0o600));
         cleanup.push((name, key.to_pem(), 0o600));
     }
-    writes.push(("ca.pem", new.trusted.iter().map(certificate_to_pem).collect(), 0o644));
+    writes.push(("ca.pem", new.trusted.iter().map(certificate_to_pem).collect(), 0o600));
     let chain = [&new.certificate].into_iter().chain(&new.endorsements);
-    writes.push(("node.pem", chain.map(certificate_to_pem).collect(), 0o644));
+    writes.push(("node.pem", chain.map(certificate_to_pem).collect(), 0o600));
     writes.extend(cleanup);
     writes
 }
@@ -282,7 +282,7 @@ pub fn load_or_create_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> 
         return Ok(key);
     }
     let key = PrivateKey::generate()?;
-    fs::create_dir_all(data_dir).map_err(file_error("create", data_dir))?;
+    create_private_directory(data_dir).map_err(file_error("create", data_dir))?;
     write_atomically(&data_dir.join("node.key"), key.to_pem().as_bytes(), 0o600)?;
     Ok(key)
 }
@@ -335,7 +335,7 @@ fn read(path: &Path) -> Result<String, IdentityError> {
 
 fn write_toml<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError> {
     let text = toml::to_string(value).map_err(corrupt(path))?;
-    Ok(write_atomically(path, text.as_bytes(), 0o644)?)
+    Ok(write_atomically(path, text.as_bytes(), 0o600)?)
 }
 
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
@@ -449,7 +449,7 @@ mod tests {
         assert_eq!(read.credentials().trusted, created.credentials().trusted);
         assert!(read.credentials().authority.is_some());
         assert!(initial_members(dir.path()).unwrap().is_empty());
-        for (name, mode) in [("node.key", 0o600), ("ca.key", 0o600), ("node.toml", 0o644)] {
+        for (name, mode) in [("node.key", 0o600), ("ca.key", 0o600), ("node.toml", 0o600)] {
             assert_eq!(fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777, mode, "{name}");
         }
     }

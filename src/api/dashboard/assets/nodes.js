@@ -23,7 +23,7 @@ function nodeState(node, status) {
   if (node.faults.length > 0) return { tone: "critical", label: "Fault" };
   if (node.drained) return { tone: "info", label: "Drained" };
   const hasProblem = status.problems.some((problem) => problem.node === node.name && problem.severity !== "info");
-  if (hasProblem || !node.lease_port_reachable) return { tone: "warning", label: "Degraded" };
+  if (hasProblem || node.lagging || !node.lease_port_reachable) return { tone: "warning", label: "Degraded" };
   return { tone: "ok", label: "Up" };
 }
 
