@@ -2,6 +2,7 @@
 
 use crate::clocks::{Clocks, Time};
 use crate::cluster_file::ClusterFile;
+use crate::disk::DiskFault;
 use crate::environment::Environment;
 use crate::gate::{Gate, GateKind, Held};
 use crate::kernel::Kernel;
@@ -44,6 +45,7 @@ pub struct Host {
 #[derive(Default)]
 pub struct HostFaults {
     pub slow_disk_until: Time,
+    pub disk: Option<DiskFault>,
     pub slow_kernel_until: Time,
     /// The process is killed after this many more executor steps.
     pub kill_after_steps: Option<u32>,

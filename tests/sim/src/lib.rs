@@ -7,6 +7,7 @@ mod checks;
 mod clocks;
 mod cluster_file;
 mod coverage;
+mod disk;
 mod environment;
 mod event;
 mod executor;

@@ -2,11 +2,11 @@
 //! model.
 
 use crate::clocks::Time;
+use crate::disk::{self, Writer};
 use crate::environment::{Environment, IDLE_TIMEOUT, LanReports, Timer};
 use crate::event::{Message, ProcessEvent};
 use crate::host::Host;
 use crate::log::{Payload, membership_of};
-use crate::persistent_fault::PersistentFault::DiskHangs;
 use crate::raft::{Output, Raft, Rpc};
 use crate::version::Version;
 use hamesh::cluster::membership::planner::{
@@ -21,6 +21,8 @@ use hamesh_fencing::message::Message as LeaseMessage;
 use hamesh_fencing::voter::{self, Voter};
 use hamesh_raft::ClusterView;
 use hamesh_raft::command::{Command, Leadership, NodeId, SessionId};
+use hamesh_raft::disk::DiskHealth;
+use hamesh_raft::followers::Followers;
 use hamesh_raft::membership::Membership;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,7 +49,11 @@ pub struct Replica {
     timer: Timer,
     poll_at: Time,
     register_at: Time,
-    flushing: bool,
+    writer: Writer,
+    /// Whether the disk was stalled after the last event.
+    is_disk_stalled: bool,
+    /// Of the latest leadership.
+    followers: Followers,
     log_generation: u64,
     applied_membership: Arc<Membership>,
     last_contact: Option<Time>,
@@ -87,7 +93,9 @@ impl Replica {
             timer: Timer::default(),
             poll_at: env.now,
             register_at: env.now,
-            flushing: false,
+            writer: Writer::new(env.now),
+            is_disk_stalled: disk::is_stalled(env, host),
+            followers: Followers::new(Leadership::default(), disk::instant(env.now)),
             log_generation: 0,
             applied_membership: Arc::new(host.disk.snapshot.membership.clone()),
             last_contact: None,
@@ -120,17 +128,27 @@ impl Replica {
         }
     }
 
-    fn disk_hangs(&self, env: &Environment) -> bool {
-        env.persistent_faults.has(self.id, &[DiskHangs])
+    pub fn disk_health(&self, now: Time) -> DiskHealth {
+        self.writer.health(now)
+    }
+
+    /// Empty unless this node is the leader.
+    pub fn lagging_followers(&self, now: Time) -> BTreeSet<NodeId> {
+        if self.raft.is_leader() { self.followers.lagging(disk::instant(now)) } else { BTreeSet::new() }
+    }
+
+    /// A node that has noticed a fault of its disk neither sends nor receives Raft messages.
+    fn has_left_raft(&self, env: &Environment) -> bool {
+        self.disk_health(env.now).fault.is_some()
     }
 
     pub fn on_timer(&mut self, env: &mut Environment, host: &Host, now: LeaseInstant) {
         if !self.timer.fire(env.now) {
             return;
         }
-        if self.disk_hangs(env) {
+        if disk::is_stalled(env, host) {
             // A campaign begins with a write.
-            self.raft.election_at = Time::MAX;
+            self.raft.election_at = env.now + self.timing.election_max;
         }
         self.raft.tick(env.now, election_timeout(env, self.timing));
         if env.now >= self.poll_at {
@@ -149,11 +167,15 @@ impl Replica {
         }
     }
 
-    pub fn on_flushed(&mut self, env: &Environment, host: &mut Host, generation: u64, index: u64) {
-        if generation == self.log_generation && !self.disk_hangs(env) {
-            self.flushing = false;
+    pub fn on_flushed(&mut self, env: &mut Environment, host: &mut Host, generation: u64, index: u64) {
+        if generation != self.log_generation {
+            return;
+        }
+        if self.writer.finish_write(env, host) {
             self.raft.flushed(env.now, index);
             self.raft.persist(&mut host.disk);
+        } else {
+            env.deliver(disk::RETRY_INTERVAL, self.id, Some(self.pid), ProcessEvent::Flushed { generation, index });
         }
     }
 
@@ -189,8 +211,16 @@ impl Replica {
     }
 
     fn receive_rpc(&mut self, env: &mut Environment, from: NodeId, mut rpc: Rpc) {
-        // A node whose disk hangs responds to heartbeats, but it cannot vote or apply entries as a follower.
-        if self.disk_hangs(env) {
+        if self.has_left_raft(env) {
+            return;
+        }
+        if let Rpc::Matched { leadership, index } = rpc
+            && leadership == self.followers.leadership()
+        {
+            self.followers.response_received(disk::instant(env.now), from, index >= self.raft.applied);
+        }
+        // Until then, a node whose disk hangs responds to heartbeats, but it cannot vote or apply entries as a follower.
+        if self.is_disk_stalled {
             match &mut rpc {
                 Rpc::Append { commit, .. } => *commit = 0,
                 Rpc::RequestVote { .. } | Rpc::Voted(_) | Rpc::Install { .. } | Rpc::TimeoutNow(_) => return,
@@ -228,14 +258,8 @@ impl Replica {
         self.handle_raft_outputs(env, host, now);
         self.update_grantor(env, now);
         self.handle_raft_outputs(env, host, now);
-        if !self.flushing && self.raft.has_unflushed() {
-            self.flushing = true;
-            let delay = if env.now < host.faults.slow_disk_until {
-                env.count("raft: slow flush");
-                env.millis(50..1_500)
-            } else {
-                env.micros(100..2_500)
-            };
+        self.is_disk_stalled = disk::is_stalled(env, host);
+        if let Some(delay) = self.writer.start_write(env, host, self.raft.has_unflushed()) {
             let event = ProcessEvent::Flushed { generation: self.log_generation, index: self.raft.last().1 };
             env.deliver(delay, self.id, Some(self.pid), event);
         }
@@ -260,7 +284,7 @@ impl Replica {
 
     fn handle_raft_output(&mut self, env: &mut Environment, host: &mut Host, now: LeaseInstant, output: Output) {
         match output {
-            Output::Send(to, rpc) => self.send(env, to, Message::Raft(rpc)),
+            Output::Send(to, rpc) => self.send_rpc(env, to, rpc),
             Output::Appended(index, entry) => {
                 if let Payload::Command(command) = &entry.payload {
                     self.voter.handle(now, voter::Event::Appended(index, command));
@@ -285,6 +309,7 @@ impl Replica {
                 self.rewrite_log(host);
             }
             Output::Elected => {
+                self.followers = Followers::new(self.raft.vote(), disk::instant(env.now));
                 env.record(self.id, "raft: leader elected");
                 if self.version == Version::Older {
                     env.count("upgrade: older build elected");
@@ -295,9 +320,18 @@ impl Replica {
         }
     }
 
+    fn send_rpc(&mut self, env: &mut Environment, to: NodeId, rpc: Rpc) {
+        if matches!(rpc, Rpc::Append { .. } | Rpc::Install { .. }) {
+            self.followers.request_sent(disk::instant(env.now), to);
+        }
+        if !self.has_left_raft(env) {
+            self.send(env, to, Message::Raft(rpc));
+        }
+    }
+
     fn rewrite_log(&mut self, host: &mut Host) {
         self.log_generation += 1;
-        self.flushing = false;
+        self.writer.restart_write();
         self.raft.persist(&mut host.disk);
     }
 

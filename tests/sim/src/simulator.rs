@@ -109,7 +109,9 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
         env.baseline.instances[index].mode = env.pick(&faults::MODES[1..]);
     }
     let mut world = World::new(env);
-    if has_persistent_faults {
+    if has_persistent_faults && seed.is_multiple_of(7) {
+        liveness::status::run(&mut world);
+    } else if has_persistent_faults {
         liveness::persistent::run(&mut world);
     } else if has_host_routes {
         faults::run_with_mode_changes(&mut world);

@@ -1,5 +1,6 @@
 //! Faults of a host's disk, kernel, interfaces and trackers.
 
+use crate::disk::DiskFault;
 use crate::event::ExecutorEvent;
 use crate::host::Call;
 use crate::kernel::Kernel;
@@ -9,6 +10,15 @@ use hamesh_raft::command::NodeId;
 
 pub fn slow_disk(world: &mut World, victim: NodeId) {
     world.host(victim).faults.slow_disk_until = world.env.now + world.env.lease_percent(10..400);
+}
+
+/// The voter goes on acknowledging renewals, and flushes its backlog later.
+pub fn stall_disk(world: &mut World, victim: NodeId) {
+    let fault = world.env.pick(&[DiskFault::Fails, DiskFault::Hangs]);
+    world.env.record(victim, "raft: disk stalled");
+    world.host(victim).faults.disk = Some(fault);
+    let duration = world.env.lease_percent(10..400);
+    world.defer(duration, move |world| world.host(victim).faults.disk = None);
 }
 
 /// Stalls IPVS and netlink on every node, and usually causes a failover meanwhile.

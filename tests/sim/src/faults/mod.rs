@@ -37,7 +37,8 @@ const ALL: Mix = &[
     (change_link_quality, 1), (lose_link, 1), (partition_lan, 1), (distort_lan_reports, 1),
     (force_election, 1), (fence_healthy_holder, 1), (fence_and_kill_voters, 4), (transfer, 1), (pin, 1), (drain, 1),
     (force_voters, 2), (replace_and_restore_voter, 1), (partition_during_voter_change, 1),
-    (slow_disk, 1), (slow_kernel, 1), (fail_call, 2), (disable_instance, 2), (recreate_link, 1), (flush_addresses, 1),
+    (slow_disk, 1), (stall_disk, 1),
+    (slow_kernel, 1), (fail_call, 2), (disable_instance, 2), (recreate_link, 1), (flush_addresses, 1),
     (change_priority, 1), (move_addresses, 1), (restructure, 2),
     (advertise_as_legacy_peer, 2), (forge_packet, 1), (forge_lease_messages, 1),
 ];
@@ -52,7 +53,7 @@ const THEMES: &[Mix] = &[
       (switch_version, 1), (propose_new_command, 1)],
     // Fences that some voters have not received or not flushed.
     &[(fence_and_kill_voters, 2), (fence_healthy_holder, 1), (slow_disk, 2), (kill, 1), (force_election, 1),
-      (cut_off_leader, 1), (isolate_with_late_acks, 1), (change_link_quality, 1)],
+      (cut_off_leader, 1), (isolate_with_late_acks, 1), (change_link_quality, 1), (stall_disk, 1)],
     // Voter changes during elections.
     &[(force_voters, 3), (replace_and_restore_voter, 2), (partition_during_voter_change, 2), (force_election, 2),
       (fence_healthy_holder, 1), (fence_and_kill_voters, 1), (kill, 1), (isolate_with_late_acks, 1),

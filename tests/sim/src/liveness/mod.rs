@@ -4,4 +4,5 @@ pub mod forced_recovery;
 mod observe;
 pub mod persistent;
 pub mod recovery;
+pub mod status;
 pub mod trials;
