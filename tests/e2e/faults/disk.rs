@@ -9,9 +9,10 @@ use anyhow::{Context, Result, ensure};
 use hamesh_lab::GROUP;
 use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::host::local_output;
-use hamesh_lab::wait::TIMEOUT;
-use std::fs::{self, File};
+use hamesh_lab::wait::{TIMEOUT, wait_for};
+use std::fs::{self, File, Permissions};
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -23,7 +24,9 @@ const RAFT_STORE: &str = "raft.redb";
 
 pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
-        disk_scenario("full_disk_on_holder_moves_no_vip", full_disk),
+        disk_scenario("full_disks_on_all_nodes_stop_no_failover_or_restart", full_disks),
+        disk_scenario("idle_voter_with_hung_disk_is_reported", hung_voter_disk),
+        scenario("existing_data_directory_is_made_private", open_data_directory).full(),
         disk_scenario("holder_with_stalled_disk_is_replaced_on_move", |f| stalled_holder_disk(f, false, Trigger::Move)),
         disk_scenario("holder_with_stalled_disk_is_replaced_on_lan_failure", |f| {
             stalled_holder_disk(f, false, Trigger::LanFailure)
@@ -95,6 +98,14 @@ impl Disk {
         self.mount(mode)
     }
 
+    fn fill(&self) -> Result<()> {
+        let mut file = File::options().create(true).append(true).open(self.mount_point.join("filler"))?;
+        for chunk in [vec![0; 1 << 20], vec![0; 1 << 16], vec![0; 1 << 10]] {
+            while file.write_all(&chunk).and_then(|()| file.sync_data()).is_ok() {}
+        }
+        Ok(())
+    }
+
     /// Blocks all writes until the guard is dropped.
     fn freeze(&self) -> Result<FrozenDisk<'_>> {
         run(&["fsfreeze", "-f"], &[&self.mount_point])?;
@@ -157,19 +168,58 @@ fn stalled_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<()> {
     })
 }
 
-fn full_disk(fixture: &mut Fixture) -> Result<()> {
-    let filler = Disk::attach(fixture, LB1)?.mount_point.join("filler");
+fn full_disks(fixture: &mut Fixture) -> Result<()> {
+    let disks = Disk::attach_all(fixture, &NODES)?;
     fixture.expect_undisturbed(|fixture| {
-        let mut file = File::create(&filler)?;
-        for chunk in [vec![0; 1 << 16], vec![0; 1 << 10]] {
-            while file.write_all(&chunk).and_then(|()| file.sync_data()).is_ok() {}
-        }
-        append_entries(fixture, 400)?;
-        fixture.expect_owner_stays(LB1)
+        disks.iter().try_for_each(Disk::fill)?;
+        fixture.wait_warning(LB1, &["lb2", "nearly full"])?;
+        // Enough for the store to grow and to take a snapshot.
+        append_entries(fixture, 1200).map(drop)
     })?;
-    fs::remove_file(filler)?;
-    // Raft has stopped, unless the store had enough free space in its own file.
-    fixture.cluster.kill(LB1)
+    fixture.expect_failover(|fixture| fixture.cluster.kill(LB1))?;
+
+    // Like a runaway log, take any space that a stop frees.
+    [LB2, LB3, WITNESS].into_iter().try_for_each(|node| fixture.cluster.stop(node))?;
+    disks.iter().try_for_each(Disk::fill)?;
+    fixture.recover()?;
+    // This replaces small files in the data directory.
+    fixture.cluster.command(LB2, &["cert", "rotate"])?;
+    for node in NODES {
+        ensure!(!fixture.log(node).contains("Raft store failed"), "a write failed on {}", fixture.cluster.name(node));
+    }
+    Ok(())
+}
+
+fn hung_voter_disk(fixture: &mut Fixture) -> Result<()> {
+    let disk = Disk::attach(fixture, WITNESS)?;
+    let name = fixture.cluster.name(WITNESS).to_owned();
+    fixture.expect_undisturbed(|fixture| {
+        let frozen = disk.freeze()?;
+        fixture.wait_warning(LB1, &[&name, "cannot write its Raft log"])?;
+        fixture.wait_warning(LB1, &[&name, "does not follow the Raft log"])?;
+        fixture.wait_warning(LB2, &["one more stop", &name])?;
+        drop(frozen);
+        wait_for("the status to be OK", || fixture.cluster.command(LB1, &["status", "--check"]).map(drop))
+    })
+}
+
+fn open_data_directory(fixture: &mut Fixture) -> Result<()> {
+    let directory = fixture.cluster.data_dir(LB3);
+    let mut paths = vec![directory.clone()];
+    paths.extend(fs::read_dir(&directory)?.flatten().map(|entry| entry.path()));
+    let ensure_private = || {
+        for path in &paths {
+            let mode = path.metadata()?.permissions().mode();
+            ensure!(mode & 0o077 == 0, "{} has mode {mode:o}", path.display());
+        }
+        Ok(())
+    };
+    ensure_private()?;
+
+    fixture.cluster.stop(LB3)?;
+    paths.iter().try_for_each(|path| fs::set_permissions(path, Permissions::from_mode(0o755)))?;
+    fixture.recover()?;
+    ensure_private()
 }
 
 fn stalled_holder_disk(fixture: &mut Fixture, leads: bool, trigger: Trigger) -> Result<()> {
@@ -185,7 +235,7 @@ fn stalled_holder_disk(fixture: &mut Fixture, leads: bool, trigger: Trigger) -> 
 
 fn failed_holder_disk(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
     fixture.add_trackers()?;
-    fail_disk(fixture, LB1, trigger, |fixture| fixture.wait_warning(LB2, &["lb1", "Raft has stopped"]))
+    fail_disk(fixture, LB1, trigger, |fixture| fixture.wait_warning(LB2, &["lb1", "cannot write its Raft log"]))
 }
 
 fn failed_leader_disk(fixture: &mut Fixture) -> Result<()> {

@@ -1,6 +1,8 @@
 //! Redundant mesh links, with the LAN as the second link, and a witness behind NAT.
 
-use super::fixture::{FAULT_DURATION, Fixture, LB1, LB2, LB3, NODES, edit, handover_scenario, heal, prepared_scenario};
+use super::fixture::{
+    FAULT_DURATION, Fixture, LB1, LB2, LB3, NODES, edit, handover_scenario, heal, prepared_scenario, scenario,
+};
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::ensure_contains;
 use anyhow::{Result, ensure};
@@ -27,6 +29,7 @@ pub fn cases() -> Vec<TestCase> {
     vec![
         prepared_scenario("loss_of_either_link_drops_no_request", configure_two_links, cut_each_link),
         handover_scenario("link_is_added_under_traffic_and_suffices_for_restarts", add_link_and_restart).full(),
+        scenario("missing_listen_address_is_reported_and_the_advice_works", renumber_with_nonlocal_bind).full(),
         prepared_scenario("node_joins_while_the_first_network_is_down", configure_two_links, rejoin_on_second_link)
             .full(),
         prepared_scenario(
@@ -37,6 +40,25 @@ pub fn cases() -> Vec<TestCase> {
         .needs(&["ip", "nft"])
         .full(),
     ]
+}
+
+/// With `ip_nonlocal_bind`, the daemon starts on an address that its host no longer has.
+fn renumber_with_nonlocal_bind(fixture: &mut Fixture) -> Result<()> {
+    let (old, new) = (fixture.topology.mesh_address(LB3), Ipv4Addr::new(10, 78, 0, 99));
+    let host = fixture.host(LB3).clone();
+    fixture.cluster.stop(LB3)?;
+    host.bash("echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind")?;
+    host.remove_address(MESH_NIC, old)?;
+    host.add_address(MESH_NIC, new, 24)?;
+    fixture.cluster.start(LB3, &[])?;
+    fixture.wait_warning(LB3, &[&format!("no interface has the address {old}"), "hamesh upgrade"])?;
+    let warnings = fixture.cluster.status(LB3)?.warnings.join("\n");
+    ensure!(!warnings.contains("recover") && !warnings.contains("cannot reach"), "{warnings}");
+
+    let file = fixture.cluster.config_file(LB3);
+    fs::write(&file, edit(&fs::read_to_string(&file)?, &old.to_string(), &new.to_string()))?;
+    fixture.cluster.command(LB3, &["upgrade"])?;
+    fixture.wait_healthy()
 }
 
 fn lan_address(topology: &Topology, node: usize) -> Ipv4Addr {

@@ -7,6 +7,7 @@ mod credentials;
 mod disk;
 mod fixture;
 mod flood;
+mod flushes;
 mod hostile_witness;
 mod lan_port;
 mod links;
@@ -33,6 +34,7 @@ pub fn cases() -> Vec<TestCase> {
         credentials::cases(),
         disk::cases(),
         flood::cases(),
+        flushes::cases(),
         hostile_witness::cases(),
         lan_port::cases(),
         links::cases(),
