@@ -13,7 +13,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// 1 Mbit/s.
-const SLOW_LINK_BYTES_PER_SECOND: u32 = 125_000;
+const SLOW_LINK: Impairment = Impairment::Throttle { rate: 125_000, max_delay: Duration::from_millis(500) };
 /// The minimum IPv6 MTU plus the Ethernet header.
 const MIN_MTU_FRAME_BYTES: usize = 1280 + 14;
 
@@ -137,8 +137,7 @@ fn slow_links(fixture: &mut Fixture) -> Result<()> {
     // More than the link carries in one heartbeat interval, and too few for a snapshot.
     let last_index = append_entries(fixture, 400)?;
     let (mesh, ports) = (&fixture.topology.mesh, fixture.topology.mesh_ports());
-    let throttle =
-        |port| mesh.impair(&[port], &ports, FrameFilter::Any, Impairment::Throttle(SLOW_LINK_BYTES_PER_SECOND));
+    let throttle = |port| mesh.impair(&[port], &ports, FrameFilter::Any, SLOW_LINK);
     let _throttles: Vec<Fault> = ports.iter().copied().map(throttle).collect();
     fixture.cluster.start(LB2, &[])?;
     fixture.cluster.wait(LB2, "the missing entries", |status| status.cluster.applied >= last_index)?;

@@ -40,6 +40,8 @@ pub struct Cluster {
     guards: bool,
     /// Extra options of `hamesh run`.
     run_options: &'static [&'static str],
+    /// Extra environment variables of every daemon.
+    environment: Vec<(&'static str, String)>,
 }
 
 /// The VRRP password file in each node's directory.
@@ -132,6 +134,11 @@ impl Cluster {
         Self { run_options: &["--no-ipvs"], ..self }
     }
 
+    /// Starts daemons with this environment variable from now on.
+    pub fn set_environment(&mut self, name: &'static str, value: String) {
+        self.environment.push((name, value));
+    }
+
     /// Writes the files of every node without starting any.
     ///
     /// # Errors
@@ -177,7 +184,7 @@ impl Cluster {
 
     fn write_node_configs(hosts: &[(Host, Ipv4Addr)], program: &Path, guards: bool) -> Result<Self> {
         let nodes = hosts.iter().map(|(host, _)| Node { host: host.clone(), process: None }).collect();
-        let cluster = Self { program: program.to_owned(), nodes, guards, run_options: &[] };
+        let cluster = Self { program: program.to_owned(), nodes, guards, run_options: &[], environment: Vec::new() };
         for (index, (node, (_, address))) in cluster.nodes.iter().zip(hosts).enumerate() {
             let file = node.config();
             let text = node_toml(node, guards, &format!("{address}:{MESH_PORT}"), index);
@@ -278,7 +285,8 @@ impl Cluster {
         let node = &mut self.nodes[node];
         let mut args = vec![command.into(), "--config".into(), node.config().into_os_string()];
         args.extend(self.run_options.iter().map(OsString::from));
-        node.process = Some(node.host.start("hamesh", &node.program(&self.program), &args, environment)?);
+        let environment = [&self.environment, environment].concat();
+        node.process = Some(node.host.start("hamesh", &node.program(&self.program), &args, &environment)?);
         Ok(())
     }
 

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 pub type Mac = [u8; 6];
 
 const BROADCAST: Mac = [0xff; 6];
+const DSCP_CS6: u8 = 48;
 
 /// Selects the frames that a fault or a capture applies to. Only `Any` matches frames with a VLAN tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +27,8 @@ pub enum FrameFilter {
     Udp(u16),
     /// Traffic between half of all IPv4 address pairs, as if one link of a two-link aggregate had failed.
     EverySecondFlow,
+    /// Everything except IPv4 packets that are marked as network control (DSCP CS6, RFC 4594).
+    BestEffort,
 }
 
 impl FrameFilter {
@@ -46,6 +49,8 @@ impl FrameFilter {
             (Self::EverySecondFlow, Some(LaxNetSlice::Ipv4(ip))) => {
                 (ip.header().source()[3] ^ ip.header().destination()[3]) % 2 == 1
             }
+            (Self::BestEffort, Some(LaxNetSlice::Ipv4(ip))) => ip.header().dcp().value() != DSCP_CS6,
+            (Self::BestEffort, _) => true,
             _ => false,
         }
     }

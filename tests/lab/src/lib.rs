@@ -9,6 +9,7 @@ pub mod client;
 pub mod cluster;
 pub mod container;
 pub mod demo;
+pub mod disk;
 pub mod frame;
 pub mod frr;
 pub mod gate_fixture;

@@ -68,12 +68,14 @@ pub enum Impairment {
     Corrupt(u16),
     /// Delays each frame by a random time between these bounds, which also reorders frames.
     Delay(Duration, Duration),
-    /// Limits the rate in bytes per second. Frames that would wait longer than [`MAX_QUEUE_DELAY`] are dropped.
-    Throttle(u32),
+    /// Limits the rate, with a queue that drops its tail.
+    Throttle {
+        /// In bytes per second.
+        rate: u32,
+        /// Frames that would wait longer are dropped.
+        max_delay: Duration,
+    },
 }
-
-/// The longest time that a frame waits on a throttled link.
-pub const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
 
 impl Drop for Fault {
     fn drop(&mut self) {
@@ -190,6 +192,18 @@ impl Switch {
         if let Some(state) = lock(&self.shared.state).ports.get_mut(port.0) {
             state.plugged = plugged;
         }
+    }
+
+    /// Switches the carrier of a port on or off, as a cable would.
+    ///
+    /// # Errors
+    /// A netlink request fails.
+    pub fn set_carrier(&self, port: Port, carrier: bool) -> Result<()> {
+        lock(&self.netns).netlink(|handle| async move {
+            let link = LinkUnspec::new_with_index(link_index(&handle, &format!("p{}", port.0)).await?);
+            handle.link().change(if carrier { link.up() } else { link.down() }.build()).execute().await?;
+            Ok(())
+        })
     }
 
     /// Drops matching frames sent from `from` to `to`. The reverse direction is unaffected.
@@ -430,10 +444,10 @@ impl State {
                     }
                     true
                 }
-                Impairment::Throttle(rate) => {
+                Impairment::Throttle { rate, max_delay } => {
                     let mut busy_until = lock(&rule.busy_until);
                     let start = (*busy_until).max(now);
-                    let overflows = start.saturating_duration_since(now) > MAX_QUEUE_DELAY;
+                    let overflows = start.saturating_duration_since(now) > max_delay;
                     if overflows {
                         copies.clear();
                     } else {

@@ -1,0 +1,138 @@
+//! Disks that are slow, hung, failed, full or reverted to a snapshot. These faults need no root privileges.
+
+use super::host::{Host, local_output};
+use super::wait::TIMEOUT;
+use anyhow::{Context, Result, ensure};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The behaviour of fsync(2) and fdatasync(2).
+#[derive(Clone, Copy, Debug)]
+pub enum Flush {
+    /// Unchanged.
+    Normal,
+    /// Each call takes this much longer, rounded up to 10 ms.
+    Delayed(Duration),
+    /// Calls block until the behaviour is changed.
+    Hung,
+    /// Calls fail with EIO.
+    Failing,
+}
+
+/// Compiles the library for [`set_flush`] into `dir`, and returns the value for `LD_PRELOAD`.
+///
+/// # Errors
+/// There is no C compiler, or `dir` cannot be written.
+pub fn build_flush_library(dir: &Path) -> Result<String> {
+    let source = dir.join("flush_fault.c");
+    let library = source.with_extension("so");
+    fs::write(&source, include_str!("flush_fault.c")).with_context(|| source.display().to_string())?;
+    run("cc", &["-shared".as_ref(), "-fPIC".as_ref(), "-o".as_ref(), library.as_ref(), source.as_ref()])?;
+    Ok(library.display().to_string())
+}
+
+/// Changes the flushes of all processes on `host` that have preloaded the library of [`build_flush_library`].
+///
+/// # Errors
+/// The host's directory cannot be written.
+pub fn set_flush(host: &Host, flush: Flush) -> Result<()> {
+    let run_dir = host.dir().join("run");
+    let counter = File::options().create(true).append(true).open(run_dir.join("flush-count"))?;
+    // The daemon may run as another user.
+    counter.set_permissions(Permissions::from_mode(0o666))?;
+
+    let setting = match flush {
+        Flush::Normal => "0".to_owned(),
+        Flush::Delayed(delay) => delay.as_millis().to_string(),
+        Flush::Hung => i32::MAX.to_string(),
+        Flush::Failing => "-1".to_owned(),
+    };
+    let staged = run_dir.join("flush-fault.new");
+    symlink(setting, &staged)?;
+    Ok(fs::rename(staged, run_dir.join("flush-fault"))?)
+}
+
+/// The number of flushes on `host` that were delayed or failed. Use it to verify that a fault took effect.
+#[must_use]
+pub fn affected_flushes(host: &Host) -> u64 {
+    fs::metadata(host.dir().join("run/flush-count")).map_or(0, |metadata| metadata.len())
+}
+
+/// A small tmpfs. Dropping it unmounts it.
+#[derive(Debug)]
+pub struct SmallDisk {
+    mount_point: PathBuf,
+}
+
+impl SmallDisk {
+    /// Creates `mount_point`, and mounts an empty file system of `size_mib` MiB. Running processes do not see it.
+    ///
+    /// # Errors
+    /// The mount fails, for example outside the [sandbox](crate::sandbox).
+    pub fn mount(mount_point: &Path, size_mib: u32) -> Result<Self> {
+        fs::create_dir_all(mount_point).with_context(|| mount_point.display().to_string())?;
+        let options = format!("size={size_mib}m,mode=700");
+        mount(Some("tmpfs"), mount_point, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))
+            .with_context(|| format!("mounting a tmpfs on {}", mount_point.display()))?;
+        Ok(Self { mount_point: mount_point.to_owned() })
+    }
+
+    /// Uses up all free space.
+    ///
+    /// # Errors
+    /// A write fails for another reason.
+    pub fn fill(&self) -> Result<()> {
+        let mut filler = File::options().create(true).append(true).open(self.mount_point.join("filler"))?;
+        match io::copy(&mut io::repeat(0), &mut filler) {
+            Err(error) if error.kind() != ErrorKind::StorageFull => Err(error).context("filling the disk"),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        if let Err(error) = umount2(&self.mount_point, MntFlags::MNT_DETACH) {
+            eprintln!("lab: unmounting {}: {error}", self.mount_point.display());
+        }
+    }
+}
+
+/// A copy of a directory, with owners and modes.
+#[derive(Debug)]
+pub struct Snapshot {
+    original: PathBuf,
+    copy: PathBuf,
+}
+
+impl Snapshot {
+    /// Copies `dir` to `DIR.snapshot`. The copy is consistent if nothing writes to `dir` meanwhile.
+    ///
+    /// # Errors
+    /// The copy fails.
+    pub fn take(dir: &Path) -> Result<Self> {
+        let copy = dir.with_extension("snapshot");
+        run("cp", &["-aT".as_ref(), dir.as_ref(), copy.as_ref()])?;
+        Ok(Self { original: dir.to_owned(), copy })
+    }
+
+    /// Replaces the directory with the copy. No daemon may be using it.
+    ///
+    /// # Errors
+    /// The directory cannot be replaced, for example because it is a mount point.
+    pub fn revert(self) -> Result<()> {
+        let result = fs::remove_dir_all(&self.original).and_then(|()| fs::rename(&self.copy, &self.original));
+        result.with_context(|| format!("reverting {}", self.original.display()))
+    }
+}
+
+fn run(program: &str, args: &[&OsStr]) -> Result<()> {
+    let (status, _, errors) = local_output(Path::new(program), args, TIMEOUT)?;
+    ensure!(status.success(), "{program} ended with {status}: {}", errors.trim());
+    Ok(())
+}
