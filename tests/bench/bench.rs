@@ -10,6 +10,7 @@ mod ipvs;
 mod ipvs_table;
 mod lan;
 mod program;
+mod report;
 mod routed;
 mod routers;
 mod scale;

@@ -16,6 +16,7 @@ mod routers;
 mod sharing;
 mod table;
 
+use crate::report;
 use anyhow::{Result, ensure};
 use clap::{ValueEnum, value_parser};
 use figure::Figure;
@@ -119,7 +120,7 @@ pub fn run(options: &Options) -> Result<()> {
         }
         println!("({:.0?})\n", start.elapsed());
     }
-    println!("{}", figure::terminal_table(measured.values().flatten()));
+    println!("{}", report::terminal_table(figure::HEADER, measured.values().flatten().map(Figure::cells)));
     if options.publish && !measured.is_empty() {
         publish::publish(measured)?;
     }

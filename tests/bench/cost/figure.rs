@@ -1,9 +1,8 @@
 //! One line of the cost table.
 
-use comfy_table::{Table, presets};
 use serde::{Deserialize, Serialize};
 
-const HEADER: [&str; 6] = ["Work", "hamesh", "keepalived", "Ratio", "Target", "Result"];
+pub const HEADER: [&str; 6] = ["Work", "hamesh", "keepalived", "Ratio", "Target", "Result"];
 
 /// A measured value of hamesh, in which less is better.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -81,7 +80,7 @@ impl Figure {
         format!("{}{}", round(value), self.unit)
     }
 
-    fn cells(&self) -> [String; 6] {
+    pub fn cells(&self) -> [String; 6] {
         let target = |target| match target {
             Target::Value(limit) => format!("≤ {limit}{}", self.unit),
             Target::Ratio(limit) => format!("ratio ≤ {limit}"),
@@ -106,15 +105,4 @@ fn round(value: f64) -> String {
 /// Formats a number below one million as the manual does, such as `37,205`.
 pub fn thousands(number: u32) -> String {
     if number < 1000 { number.to_string() } else { format!("{},{:03}", number / 1000, number % 1000) }
-}
-
-pub fn terminal_table<'a>(figures: impl Iterator<Item = &'a Figure>) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(HEADER).add_rows(figures.map(Figure::cells));
-    table
-}
-
-pub fn markdown_table(figures: &[Figure]) -> String {
-    let lines = String::from_iter(figures.iter().map(|figure| format!("| {} |\n", figure.cells().join(" | "))));
-    format!("| {} |\n|{}\n{lines}", HEADER.join(" | "), "---|".repeat(HEADER.len()))
 }
