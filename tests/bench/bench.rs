@@ -2,6 +2,7 @@
 //! invariant.
 
 mod api;
+mod availability;
 mod check_rate;
 mod cost;
 mod failover;
@@ -46,6 +47,8 @@ struct Options {
 
 #[derive(Subcommand, Debug)]
 enum Benchmark {
+    /// Outage and time with two owners in faults and operator mistakes, compared with keepalived
+    Availability(availability::Options),
     /// CPU and memory use against their targets, compared with keepalived
     Cost(cost::Options),
     /// Verifies that memory, descriptors and disk use stay flat during failovers, reloads and scrapes
@@ -72,6 +75,7 @@ enum Benchmark {
 fn main() -> Result<ExitCode> {
     raise_file_limit()?;
     match Options::parse().benchmark {
+        Some(Benchmark::Availability(options)) => return run_in_sandbox(|| availability::run(&options)),
         Some(Benchmark::Cost(options)) if vm::is_guest() => cost::run_in_guest(&options)?,
         Some(Benchmark::Cost(options)) => return run_in_sandbox(|| cost::run(&options)),
         Some(Benchmark::Soak(options)) => return run_in_sandbox(|| soak::run(&options)),

@@ -1,0 +1,101 @@
+//! One configuration, written as `cluster.toml` and as `keepalived.conf`.
+
+use hamesh_lab::{ADVERT_SECONDS, GROUP, LAN_NIC, VRID};
+
+/// The priorities of lb1 and lb2. They minimise VRRP's skew time, which is keepalived's best case.
+const PRIORITIES: [u8; 2] = [254, 253];
+
+/// The VIP with its prefix length.
+pub const ADDRESS: &str = "10.77.0.100/24";
+/// The path of [`Config::script`] on each host.
+pub const SCRIPT: &str = "/run/script";
+
+/// The settings that shorten keepalived's outages. hamesh runs with its defaults.
+///
+/// With `reload_check_config`, warnings are fatal too, such as those about script security.
+const KEEPALIVED_GLOBAL_DEFS: &str = "\
+global_defs {
+    vrrp_version 3
+    vrrp_rt_priority 20
+    vrrp_rlimit_rttime 1000000
+    vrrp_no_swap
+    vrrp_garp_master_refresh 1
+    vrrp_higher_prio_send_advert true
+    reload_check_config
+    enable_script_security
+    script_user root
+}
+";
+
+#[derive(Clone, Copy, Debug)]
+pub struct Config {
+    pub group: &'static str,
+    pub interface: &'static str,
+    pub vrid: u8,
+    pub addresses: &'static [&'static str],
+    /// Whether the mesh shares the LAN with the VIP, instead of having a network of its own.
+    pub mesh_on_lan: bool,
+    /// Whether hamesh's data is on small disks whose flushes can be delayed.
+    pub faulty_disks: bool,
+    /// The text of an executable file at [`SCRIPT`].
+    pub script: Option<&'static str>,
+    /// Appended to the group's section in `cluster.toml`. It can start further sections.
+    pub cluster_toml: &'static str,
+    /// Inserted into the `vrrp_instance`.
+    pub keepalived_options: &'static str,
+    /// Inserted before the `vrrp_instance`.
+    pub keepalived_blocks: &'static str,
+}
+
+impl Config {
+    pub const DEFAULT: Self = Self {
+        group: GROUP,
+        interface: LAN_NIC,
+        vrid: VRID,
+        addresses: &[ADDRESS],
+        mesh_on_lan: false,
+        faulty_disks: false,
+        script: None,
+        cluster_toml: "",
+        keepalived_options: "",
+        keepalived_blocks: "",
+    };
+
+    pub fn to_cluster_toml(self) -> String {
+        let Self { group, interface, vrid, addresses, cluster_toml, .. } = self;
+        let [lb1, lb2] = PRIORITIES;
+        format!(
+            "[vip.{group}]
+interface = {interface:?}
+vrid = {vrid}
+version = 3
+advertisement_interval = \"{ADVERT_SECONDS}s\"
+addresses = {addresses:?}
+priority = {{ lb1 = {lb1}, lb2 = {lb2} }}
+{cluster_toml}
+"
+        )
+    }
+
+    /// `director` is 0 for lb1 and 1 for lb2.
+    pub fn to_keepalived_conf(self, director: usize) -> String {
+        let Self { group, interface, vrid, keepalived_options, keepalived_blocks, .. } = self;
+        let priority = PRIORITIES[director];
+        let addresses = self.addresses.join("\n        ");
+        format!(
+            "{KEEPALIVED_GLOBAL_DEFS}{keepalived_blocks}
+vrrp_instance {group} {{
+    state BACKUP
+    interface {interface}
+    virtual_router_id {vrid}
+    priority {priority}
+    advert_int {ADVERT_SECONDS}
+    virtual_ipaddress {{
+        {addresses}
+    }}
+    {keepalived_options}
+}}
+"
+        )
+    }
+}

@@ -1,0 +1,113 @@
+//! The processes of one program on the nodes of a site.
+
+use super::config::Config;
+use crate::HAMESH;
+use crate::program::Program;
+use anyhow::{Context, Result, ensure};
+use hamesh_lab::cluster::Cluster;
+use hamesh_lab::disk::{SmallDisk, build_flush_library};
+use hamesh_lab::host::{Host, Process};
+use hamesh_lab::keepalived;
+use hamesh_lab::wait::wait_for;
+use nix::sys::signal::Signal;
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::time::Duration;
+
+const SMALL_DISK_MIB: u32 = 64;
+
+/// Nodes are numbered as in [`super::site`].
+pub enum Daemons {
+    Hamesh {
+        cluster: Cluster,
+        /// Empty without [`Config::faulty_disks`].
+        disks: Vec<SmallDisk>,
+    },
+    /// The two directors. keepalived has no witness.
+    Keepalived(Vec<(Host, Option<Process>)>),
+}
+
+impl Daemons {
+    /// Starts the program on `hosts`, each of which has its mesh address.
+    pub fn launch(program: Program, hosts: &[(Host, Ipv4Addr)], config: Config, dir: &Path) -> Result<Self> {
+        match program {
+            Program::Hamesh => Self::launch_hamesh(hosts, config, dir),
+            Program::Keepalived => Self::launch_keepalived(hosts, config),
+        }
+    }
+
+    fn launch_hamesh(hosts: &[(Host, Ipv4Addr)], config: Config, dir: &Path) -> Result<Self> {
+        let mut cluster = Cluster::configure_hosts(hosts, Path::new(HAMESH), &config.to_cluster_toml())?.without_ipvs();
+
+        let mut disks = Vec::new();
+        if config.faulty_disks {
+            cluster.set_environment("LD_PRELOAD", build_flush_library(dir)?);
+            for node in 0..cluster.size() {
+                disks.push(SmallDisk::mount(&cluster.data_dir(node), SMALL_DISK_MIB)?);
+            }
+        }
+
+        cluster.init_and_join(&mut |_| {})?;
+        cluster.wait(0, "the witness to lead", |status| status.cluster.leader.as_deref() == Some("witness"))?;
+        Ok(Self::Hamesh { cluster, disks })
+    }
+
+    fn launch_keepalived(hosts: &[(Host, Ipv4Addr)], config: Config) -> Result<Self> {
+        let mut directors = Vec::new();
+        for (director, (host, _)) in hosts.iter().take(2).enumerate() {
+            write_keepalived_conf(host, director, config)?;
+            directors.push((host.clone(), Some(keepalived::run_vrrp_only(host, &keepalived::program()?)?)));
+        }
+        Ok(Self::Keepalived(directors))
+    }
+
+    pub fn start(&mut self, node: usize) -> Result<()> {
+        match self {
+            Self::Hamesh { cluster, .. } => cluster.start(node, &[]),
+            Self::Keepalived(directors) => {
+                if let Some((host, process)) = directors.get_mut(node) {
+                    *process = Some(keepalived::run_vrrp_only(host, &keepalived::program()?)?);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// The main process that was last started on `node`. It may have exited.
+    pub fn process(&mut self, node: usize) -> Option<&mut Process> {
+        match self {
+            Self::Hamesh { cluster, .. } => cluster.process_mut(node).ok(),
+            Self::Keepalived(directors) => directors.get_mut(node)?.1.as_mut(),
+        }
+    }
+
+    /// Like [`Daemons::process`], unless the process has exited.
+    pub fn running_process(&mut self, node: usize) -> Result<Option<&mut Process>> {
+        let Some(process) = self.process(node) else { return Ok(None) };
+        let has_exited = process.wait(Duration::ZERO)?.is_some();
+        Ok((!has_exited).then_some(process))
+    }
+}
+
+/// Edits keepalived's configuration and reloads it. Returns false if keepalived's own check rejects the file.
+pub fn reload_keepalived(host: &Host, process: &Process, director: usize, config: Config) -> Result<bool> {
+    let log = host.dir().join("keepalived.log");
+    let offset = fs::read_to_string(&log)?.len();
+    write_keepalived_conf(host, director, config)?;
+    process.signal(Signal::SIGHUP)?;
+
+    wait_for("keepalived to check its configuration", || {
+        let new_lines = fs::read_to_string(&log)?.split_off(offset);
+        if new_lines.contains("New config failed validation") {
+            return Ok(false);
+        }
+        ensure!(new_lines.contains("Reloading"), "it has logged: {new_lines}");
+        Ok(true)
+    })
+}
+
+fn write_keepalived_conf(host: &Host, director: usize, config: Config) -> Result<()> {
+    let file = keepalived::config_path(host);
+    fs::write(&file, config.to_keepalived_conf(director)).with_context(|| file.display().to_string())
+}

@@ -1,0 +1,68 @@
+//! The rows of the benchmark. Each is a configuration and a function that runs unchanged on both programs.
+
+mod changes;
+mod disks;
+mod load;
+mod network;
+mod processes;
+
+use super::config::Config;
+use super::site::Site;
+use anyhow::Result;
+use std::time::Duration;
+
+/// The length of a fault, unless the situation states another. It exceeds the failover time of both programs.
+const FAULT_DURATION: Duration = Duration::from_secs(4);
+
+/// The steps of a situation. They begin with lb1 as the stable holder.
+pub type Play = fn(&mut Site) -> Result<()>;
+
+pub struct Situation {
+    pub name: &'static str,
+    pub description: &'static str,
+    pub play: Play,
+    pub config: Config,
+    /// For how long the steps leave no two nodes running and connected.
+    pub majority_unreachable: Option<Duration>,
+    /// Whether the steps would disturb a situation that is played at the same time.
+    pub is_cpu_bound: bool,
+    /// Published if the row misses, as complete sentences.
+    pub cause_of_miss: Option<&'static str>,
+}
+
+impl Situation {
+    const fn new(name: &'static str, description: &'static str, play: Play) -> Self {
+        Self {
+            name,
+            description,
+            play,
+            config: Config::DEFAULT,
+            majority_unreachable: None,
+            is_cpu_bound: false,
+            cause_of_miss: None,
+        }
+    }
+
+    const fn config(self, config: Config) -> Self {
+        Self { config, ..self }
+    }
+
+    const fn majority_unreachable(self, time: Duration) -> Self {
+        Self { majority_unreachable: Some(time), ..self }
+    }
+
+    const fn cpu_bound(self) -> Self {
+        Self { is_cpu_bound: true, ..self }
+    }
+
+    const fn cause_of_miss(self, cause: &'static str) -> Self {
+        Self { cause_of_miss: Some(cause), ..self }
+    }
+}
+
+/// In the order of the table.
+pub fn all() -> impl Iterator<Item = &'static Situation> {
+    [processes::SITUATIONS, network::SITUATIONS, load::SITUATIONS, disks::SITUATIONS, changes::SITUATIONS]
+        .into_iter()
+        .flatten()
+}

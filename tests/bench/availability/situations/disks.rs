@@ -1,0 +1,208 @@
+//! Faults of the disk that holds hamesh's data. keepalived stores nothing, so only the other steps affect it.
+
+use super::super::config::Config;
+use super::super::site::{LB1, LB2, NODES, Site, WITNESS};
+use super::processes::{power_cut, restart_in_turn};
+use super::{FAULT_DURATION, Play, Situation};
+use anyhow::{Context, Result, ensure};
+use hamesh_lab::disk::{Flush, Snapshot, affected_flushes, set_flush};
+use std::fs;
+use std::time::{Duration, Instant};
+
+const FAULTY_DISKS: Config = Config { faulty_disks: true, ..Config::DEFAULT };
+const SLOW: Flush = Flush::Delayed(Duration::from_millis(100));
+const VERY_SLOW: Flush = Flush::Delayed(Duration::from_secs(1));
+
+/// The time that a node gets to repair itself before the next fault.
+const REPAIR_TIME: Duration = Duration::from_secs(7);
+/// Enough log entries to need new blocks.
+const MANY_ENTRIES: usize = 50;
+const FEW_ENTRIES: usize = 5;
+/// Commands can take many seconds each when a disk has failed.
+const WRITE_TIME: Duration = Duration::from_secs(8);
+const SECTOR_BYTES: usize = 512;
+
+pub const SITUATIONS: &[Situation] = &[
+    Situation::new("slow-disks-restart", "100 ms per flush; all nodes are restarted in turn", |site| {
+        with_flushes(site, &NODES, SLOW, restart_in_turn)
+    })
+    .config(FAULTY_DISKS),
+    Situation::new("slow-disks-crash", "1 s per flush; the holder loses power", |site| {
+        with_flushes(site, &NODES, VERY_SLOW, Site::crash_holder)
+    })
+    .config(FAULTY_DISKS)
+    .cause_of_miss("A majority must store the end of the old grant and the new grant before the standby may serve."),
+    Situation::new("slow-disks-power-cut", "1 s per flush; all nodes lose power", |site| {
+        with_flushes(site, &NODES, VERY_SLOW, power_cut)
+    })
+    .config(FAULTY_DISKS)
+    .cause_of_miss("Opening the store, the election and the first grant each need several flushes in sequence."),
+    Situation::new("full-disks-crash", "all disks are full; the holder loses power", |site| {
+        fill_disks(site)?;
+        site.crash_holder()
+    })
+    .config(FAULTY_DISKS),
+    Situation::new("full-disks-restart", "all disks are full; all nodes are restarted in turn", |site| {
+        fill_disks(site)?;
+        restart_in_turn(site)
+    })
+    .config(FAULTY_DISKS),
+    Situation::new("hung-disks", "all disks hang", |site| interrupt_disks(site, &NODES, Flush::Hung))
+        .config(FAULTY_DISKS),
+    Situation::new("failed-disks", "the disks of the standby and the witness return errors", |site| {
+        interrupt_disks(site, &[LB2, WITNESS], Flush::Failing)
+    })
+    .config(FAULTY_DISKS),
+    Situation::new("hung-disk-crash", "the standby's disk hangs; the holder loses power", crash_with_hung_standby)
+        .config(FAULTY_DISKS)
+        .cause_of_miss("Only the witness can store the new grant. The failover waits until a second disk works."),
+    Situation::new("reverted-standby", "the standby is reverted to a snapshot; the holder loses power", revert_standby),
+    Situation::new("reverted-directors", "both directors are reverted to snapshots, 7 s apart", revert_directors),
+    Situation::new("reverted-together", "both directors are reverted at once; `recover` follows", revert_together)
+        .cause_of_miss("No quorum is left, so the VIP is down until the operator has run `hamesh recover`."),
+    Situation::new("damaged-log", "the standby's log is damaged; the holder loses power", damage_log),
+    Situation::new("flipped-bit", "one bit of the standby's `node.toml` is flipped", flip_bit),
+];
+
+/// Appends to the Raft log, until a command fails or the time is up.
+fn write_entries(site: &mut Site, count: usize) {
+    let deadline = Instant::now() + WRITE_TIME;
+    for _ in 0..count {
+        let succeeded = site.run_command(LB1, &["token"]);
+        if !succeeded || Instant::now() > deadline {
+            break;
+        }
+    }
+}
+
+/// The fault lasts beyond the steps.
+fn with_flushes(site: &mut Site, nodes: &[usize], flush: Flush, steps: Play) -> Result<()> {
+    for &node in nodes {
+        set_flush(site.host(node), flush)?;
+    }
+    steps(site)?;
+    site.wait(FAULT_DURATION)?;
+
+    let is_effective = site.cluster().is_none() || nodes.iter().any(|&node| affected_flushes(site.host(node)) > 0);
+    ensure!(is_effective, "the disk fault affected no flush");
+    Ok(())
+}
+
+fn repair_disks(site: &Site) -> Result<()> {
+    NODES.into_iter().try_for_each(|node| set_flush(site.host(node), Flush::Normal))
+}
+
+fn interrupt_disks(site: &mut Site, nodes: &[usize], flush: Flush) -> Result<()> {
+    with_flushes(site, nodes, flush, |site| {
+        write_entries(site, 1);
+        Ok(())
+    })?;
+    repair_disks(site)
+}
+
+fn crash_with_hung_standby(site: &mut Site) -> Result<()> {
+    with_flushes(site, &[LB2], Flush::Hung, |site| {
+        write_entries(site, FEW_ENTRIES);
+        site.crash_holder()
+    })?;
+    repair_disks(site)
+}
+
+fn fill_disks(site: &mut Site) -> Result<()> {
+    for disk in site.disks() {
+        disk.fill()?;
+    }
+    write_entries(site, MANY_ENTRIES);
+    Ok(())
+}
+
+fn take_snapshot(site: &Site, node: usize) -> Result<Option<Snapshot>> {
+    site.cluster().map(|cluster| Snapshot::take(&cluster.data_dir(node))).transpose()
+}
+
+/// The node must be powered off.
+fn boot_from(site: &mut Site, node: usize, snapshot: Option<Snapshot>) -> Result<()> {
+    if let Some(snapshot) = snapshot {
+        snapshot.revert()?;
+    }
+    site.power_on(node)
+}
+
+/// The snapshot is of the running daemon, so only its log is outdated.
+fn revert_standby(site: &mut Site) -> Result<()> {
+    let snapshot = take_snapshot(site, LB2)?;
+    write_entries(site, FEW_ENTRIES);
+
+    site.power_off(LB2)?;
+    boot_from(site, LB2, snapshot)?;
+    site.wait(REPAIR_TIME)?;
+
+    site.crash_holder()
+}
+
+/// Each daemon is restarted after its snapshot, as when its machine is patched.
+fn take_outdated_snapshots(site: &mut Site) -> Result<[(usize, Option<Snapshot>); 2]> {
+    let snapshots = [(LB2, take_snapshot(site, LB2)?), (LB1, take_snapshot(site, LB1)?)];
+    for node in [LB2, LB1] {
+        site.restart(node)?;
+        site.wait(FAULT_DURATION)?;
+    }
+    Ok(snapshots)
+}
+
+fn revert_directors(site: &mut Site) -> Result<()> {
+    for (node, snapshot) in take_outdated_snapshots(site)? {
+        site.stop(node)?;
+        site.power_off(node)?;
+        boot_from(site, node, snapshot)?;
+        site.wait(REPAIR_TIME)?;
+    }
+    Ok(())
+}
+
+fn revert_together(site: &mut Site) -> Result<()> {
+    let snapshots = take_outdated_snapshots(site)?;
+    site.power_off(LB2)?;
+    site.power_off(LB1)?;
+    for (node, snapshot) in snapshots {
+        boot_from(site, node, snapshot)?;
+    }
+    site.wait(FAULT_DURATION)?;
+
+    site.run_command(LB1, &["recover", "--yes"]);
+    site.start(LB1)
+}
+
+/// Restarts the standby with a changed file in its data directory.
+fn corrupt_standby(site: &mut Site, name: &str, corrupt: fn(&mut [u8]) -> Result<()>) -> Result<()> {
+    site.stop(LB2)?;
+    if let Some(cluster) = site.cluster() {
+        let file = cluster.data_dir(LB2).join(name);
+        let mut bytes = fs::read(&file).with_context(|| file.display().to_string())?;
+        corrupt(&mut bytes)?;
+        fs::write(&file, bytes)?;
+    }
+    site.start(LB2)
+}
+
+fn damage_log(site: &mut Site) -> Result<()> {
+    corrupt_standby(site, "raft.redb", |bytes| {
+        for byte in bytes.iter_mut().step_by(SECTOR_BYTES) {
+            *byte ^= 1;
+        }
+        Ok(())
+    })?;
+    site.wait(REPAIR_TIME)?;
+    site.crash_holder()
+}
+
+/// The standby then appears to belong to a later epoch than the others.
+fn flip_bit(site: &mut Site) -> Result<()> {
+    const KEY: &str = "epoch_first_index = ";
+    corrupt_standby(site, "node.toml", |bytes| {
+        let position = str::from_utf8(bytes)?.find(KEY).context("node.toml has no epoch_first_index")?;
+        bytes[position + KEY.len()] ^= 1;
+        Ok(())
+    })?;
+    site.wait(FAULT_DURATION)
+}

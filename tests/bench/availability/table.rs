@@ -1,0 +1,109 @@
+//! The table of results, for the terminal and for the manual.
+
+use super::situations::{self, Situation};
+use super::verdict::{Comparison, Verdict, seconds};
+use crate::report;
+use anyhow::Result;
+
+const BENCHMARK: &str = "availability";
+
+pub struct Row {
+    pub situation: &'static Situation,
+    pub comparison: Comparison,
+}
+
+impl Row {
+    fn verdict(&self) -> Verdict {
+        self.comparison.verdict(self.situation.majority_unreachable)
+    }
+
+    fn cells(&self, situation: String) -> [String; 7] {
+        let Comparison { hamesh, keepalived } = &self.comparison;
+        [
+            situation,
+            hamesh.outage_text(),
+            keepalived.outage_text(),
+            seconds(hamesh.two_owners),
+            seconds(keepalived.two_owners),
+            format!("{} / {}", hamesh.takeovers, keepalived.takeovers),
+            self.verdict().to_string(),
+        ]
+    }
+
+    /// A list item with the measured facts and the known cause.
+    fn describe_miss(&self) -> String {
+        let mut facts = vec![self.comparison.shortfall()];
+        facts.extend_from_slice(&self.comparison.hamesh.incidents);
+
+        // A known cause explains a longer outage, but not a second owner or an outage without an end.
+        let hamesh = &self.comparison.hamesh;
+        let cause = match self.situation.cause_of_miss {
+            Some(cause) if hamesh.two_owners.is_zero() && !hamesh.still_down => cause,
+            Some(_) | None => "The cause has not been analysed.",
+        };
+        format!("- `{}`: {}.\n  {cause}\n", self.situation.name, facts.join("; "))
+    }
+
+    fn describe_incidents(&self) -> Option<String> {
+        let incidents = [&self.comparison.hamesh.incidents[..], &self.comparison.keepalived.incidents].concat();
+        if incidents.is_empty() {
+            return None;
+        }
+        Some(format!("- `{}`: {}.\n", self.situation.name, incidents.join("; ")))
+    }
+}
+
+const HEADER: [&str; 7] =
+    ["Situation", "Outage: hamesh", "keepalived", "Two owners: hamesh", "keepalived", "Takeovers", "Result"];
+
+pub fn print(rows: &[Row]) {
+    let cells = rows.iter().map(|row| row.cells(row.situation.name.to_owned()));
+    println!("{}\n\n{}\n{}", report::terminal_table(HEADER, cells), summarise(rows), list_remarks(rows));
+}
+
+/// Replaces the stored results of these rows, and regenerates the table.
+pub fn publish(measured: Vec<Row>) -> Result<()> {
+    let measured = measured.into_iter().map(|row| (row.situation.name.to_owned(), row.comparison));
+    let stored = report::store_results(BENCHMARK, measured.collect())?;
+
+    let mut rows = Vec::new();
+    let mut runs = Vec::new();
+    for situation in situations::all() {
+        if let Some(run) = stored.get(situation.name) {
+            rows.push(Row { situation, comparison: run.figures.clone() });
+            runs.push((situation.name.to_owned(), run));
+        }
+    }
+
+    let cells = rows.iter().map(|row| row.cells(format!("`{}`: {}", row.situation.name, row.situation.description)));
+    let section = format!(
+        "{}\n{}\n{}{}",
+        summarise(&rows),
+        report::markdown_table(HEADER, cells),
+        list_remarks(&rows),
+        report::describe_runs(runs.into_iter()),
+    );
+    report::write_section(BENCHMARK, &section)
+}
+
+fn summarise(rows: &[Row]) -> String {
+    let count = |verdict| rows.iter().filter(|row| row.verdict() == verdict).count();
+    let exceptions = count(Verdict::MajorityUnreachable) + count(Verdict::SecondOwner);
+    format!(
+        "Situations: {}. Met: {}. Expected exceptions: {exceptions}. Missed: {}.\n",
+        rows.len(),
+        count(Verdict::Met),
+        count(Verdict::Missed),
+    )
+}
+
+/// Up to two lists, each followed by a blank line.
+fn list_remarks(rows: &[Row]) -> String {
+    let (missed, others): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(|row| row.verdict() == Verdict::Missed);
+    let lists = [
+        ("Missed rows", String::from_iter(missed.into_iter().map(Row::describe_miss))),
+        ("Commands and exits in the other rows", others.into_iter().filter_map(Row::describe_incidents).collect()),
+    ];
+    let filled = lists.iter().filter(|(_, items)| !items.is_empty());
+    filled.map(|(title, items)| format!("{title}:\n\n{items}\n")).collect()
+}

@@ -1,0 +1,101 @@
+//! The measurements of one situation, and the rule that judges them.
+
+use derive_more::Display;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::time::Duration;
+
+/// hamesh's outage may exceed keepalived's by this much.
+const TOLERANCE: Duration = Duration::from_millis(500);
+/// The time that a majority may need to serve again after it has become reachable.
+const MAJORITY_RETURN_TIME: Duration = Duration::from_secs(2);
+
+/// The result of one program in one situation.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Measurement {
+    /// The total time without replies, for the client that had the most.
+    pub outage: Duration,
+    /// Whether the service had not returned when the measurement ended. `outage` is then a lower bound.
+    pub still_down: bool,
+    /// The total time in which both directors answered ARP probes for the VIP.
+    pub two_owners: Duration,
+    /// How often another director began to answer.
+    pub takeovers: usize,
+    /// Failed commands and unrequested exits, each as a clause.
+    pub incidents: Vec<String>,
+}
+
+impl Measurement {
+    pub fn outage_text(&self) -> String {
+        let bound = if self.still_down { "over " } else { "" };
+        format!("{bound}{}", seconds(self.outage))
+    }
+}
+
+impl fmt::Display for Measurement {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let two_owners = seconds(self.two_owners);
+        write!(formatter, "outage {}, two owners {two_owners}, takeovers {}", self.outage_text(), self.takeovers)
+    }
+}
+
+/// Only an exact zero is printed as `0`.
+pub fn seconds(time: Duration) -> String {
+    if time.is_zero() {
+        return "0".to_owned();
+    }
+    format!("{:.2} s", time.as_secs_f64().max(0.01))
+}
+
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
+pub enum Verdict {
+    #[display("met")]
+    Met,
+    #[display("exception: majority unreachable")]
+    MajorityUnreachable,
+    #[display("exception: keepalived has two owners")]
+    SecondOwner,
+    #[display("missed")]
+    Missed,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Comparison {
+    pub hamesh: Measurement,
+    pub keepalived: Measurement,
+}
+
+impl Comparison {
+    /// An exception excuses an outage only for as long as its cause lasted.
+    pub fn verdict(&self, majority_unreachable: Option<Duration>) -> Verdict {
+        if !self.hamesh.two_owners.is_zero() || self.hamesh.still_down {
+            return Verdict::Missed;
+        }
+
+        let excess = self.excess();
+        if excess <= TOLERANCE {
+            Verdict::Met
+        } else if majority_unreachable.is_some_and(|time| excess <= time + MAJORITY_RETURN_TIME) {
+            Verdict::MajorityUnreachable
+        } else if excess <= self.keepalived.two_owners + TOLERANCE {
+            Verdict::SecondOwner
+        } else {
+            Verdict::Missed
+        }
+    }
+
+    /// The measurement that makes a row miss, as a clause.
+    pub fn shortfall(&self) -> String {
+        if !self.hamesh.two_owners.is_zero() {
+            format!("hamesh had two owners for {}", seconds(self.hamesh.two_owners))
+        } else if self.hamesh.still_down {
+            "hamesh did not return to service".to_owned()
+        } else {
+            format!("hamesh was down {} longer", seconds(self.excess()))
+        }
+    }
+
+    fn excess(&self) -> Duration {
+        self.hamesh.outage.saturating_sub(self.keepalived.outage)
+    }
+}
