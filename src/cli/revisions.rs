@@ -6,7 +6,7 @@ use super::options::{DaemonOptions, QueryOptions};
 use super::output::{BAD, GOOD, PLAIN, WARNING, paint, print};
 use super::table::styled_table;
 use crate::api::revisions::{ConfigText, Decision, RevisionEntry, RevisionList, RevisionState};
-use crate::config::parse_duration;
+use crate::config::{parse_duration, redact_lines};
 use crate::rollout::{Change, Plan};
 use chrono::Local;
 use similar::TextDiff;
@@ -25,7 +25,8 @@ const DIGEST_CHARS: usize = 8;
 pub enum RevisionCommand {
     /// Validate a cluster.toml on all directors, and put it into effect on all nodes.
     ///
-    /// The change is rolled back automatically if a VIP is left without a holder, or a director fails.
+    /// Each director first probes the new addresses, and runs the new checks and tracking scripts once. The change is
+    /// rolled back automatically if a VIP is left without a holder, a critical problem begins, or a director fails.
     #[command(after_help = "Examples:
   hamesh config apply new.toml --dry-run
   hamesh config apply new.toml
@@ -136,7 +137,8 @@ fn apply(client: &Client, text: String, label: &str, options: &ApplyOptions) -> 
 }
 
 fn print_plan(plan: &Plan, text: &str, label: &str) -> Result<(), Failure> {
-    let diff = TextDiff::from_lines(plan.running.as_str(), text).unified_diff().header("running", label).to_string();
+    let [running, text] = [&plan.running, text].map(|text| redact_lines(text, 0..text.len()));
+    let diff = TextDiff::from_lines(&running, &text).unified_diff().header("running", label).to_string();
     for line in diff.lines() {
         let style = [('+', GOOD), ('-', BAD)].into_iter().find(|(sign, _)| line.starts_with(*sign));
         print(&paint(style.map_or(PLAIN, |(_, style)| style), line))?;

@@ -1,5 +1,6 @@
 //! Collects configuration errors and warnings, and renders them in the style of rustc.
 
+use super::redact::{enclosing_lines, redact_lines, redact_message};
 use super::source::{FileKind, FileSource, SourceFile};
 use annotate_snippets::{Annotation, AnnotationKind, Level, Origin, Renderer, Snippet};
 use std::cell::RefCell;
@@ -62,7 +63,7 @@ pub enum Severity {
     Warning,
 }
 
-/// An error or warning. `Display` renders it with an excerpt of the file.
+/// An error or warning. `Display` renders it with an excerpt of the file, in which passwords are hidden.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
     /// Error or warning.
@@ -82,10 +83,13 @@ pub struct Diagnostic {
 
 impl Diagnostic {
     pub(super) fn error(span: &Span, message: impl Into<String>) -> Self {
-        let (span, message) = (span.clone(), message.into());
+        let message = match &span.range {
+            Some(range) => redact_message(message.into(), &span.file.text, range),
+            None => message.into(),
+        };
         Self {
             severity: Severity::Error,
-            span,
+            span: span.clone(),
             message,
             label: None,
             help: None,
@@ -105,7 +109,7 @@ impl Diagnostic {
         self.blocks_migration
     }
 
-    /// Returns `FILE:LINE:COLUMN: MESSAGE; HELP`. Unlike `Display`, it quotes no line, so it reveals no password.
+    /// Returns `FILE:LINE:COLUMN: MESSAGE; HELP`. Unlike `Display`, it quotes no line.
     pub fn summary(&self) -> String {
         let (line, column) = self.span.line_column();
         let position = if self.span.range.is_some() { format!(":{line}:{column}") } else { String::new() };
@@ -203,12 +207,11 @@ fn excerpt<'a>(file: &'a SourceFile, underlines: &[Underline<'a>]) -> Snippet<'a
     let text = &file.text;
     let first = underlines.iter().map(|underline| underline.range.start).min().unwrap_or_default();
     let last = underlines.iter().map(|underline| underline.range.end).max().unwrap_or_default();
-    let start = text[..first].rfind('\n').map_or(0, |newline| newline + 1);
-    let end = text[last..].find('\n').map_or(text.len(), |newline| last + newline);
+    let Range { start, end } = enclosing_lines(text, &(first..last));
     let annotations = underlines
         .iter()
         .map(|Underline { range, kind, label }| kind.span(range.start - start..range.end - start).label(*label));
-    Snippet::source(&text[start..end])
+    Snippet::source(redact_lines(text, start..end))
         .path(file.path.to_string_lossy())
         .line_start(text[..start].matches('\n').count() + 1)
         .annotations(annotations)

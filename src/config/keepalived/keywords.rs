@@ -115,11 +115,7 @@ pub(super) fn report_unexpected(word: &Word, expected: &[KeywordSet], cx: &Parse
 }
 
 fn describe_unknown(Word { value: keyword, span }: &Word, expected: &[KeywordSet], cx: &ParseContext) -> Diagnostic {
-    // Next to these keywords, the word may be a misplaced secret.
-    let may_be_secret =
-        expected.iter().flat_map(|set| set.iter()).any(|known| ["auth_pass", "active_key"].contains(&known));
-    let message = if may_be_secret { "unknown keyword".to_owned() } else { format!("unknown keyword `{keyword}`") };
-    let error = Diagnostic::error(span, message);
+    let error = Diagnostic::error(span, format!("unknown keyword `{keyword}`"));
     if let Some(c) = keyword.chars().find(|c| c.is_whitespace() || *c == '\u{feff}') {
         error.help(format!("it contains the invisible character U+{:04X}", u32::from(c)))
     } else if cx.has_too_many_diagnostics() {

@@ -56,17 +56,30 @@ fn command_line_does_not_need_the_credentials() {
 }
 
 #[test]
-fn summary_of_a_diagnostic_reveals_no_password() {
-    for line in ["auth_pass hunter2hunter2", "auth_pas hunter2", "auth_pass=hunter2", "auth_pass x\nhunter2"] {
+fn diagnostic_reveals_no_password() {
+    for line in [
+        "auth_pass hunter2hunter2",
+        "auth_pas hunter2",
+        "auth_pass=hunter2",
+        "auth_pass x\nhunter2",
+        "auth_pass my hunter2",
+        "auth_pass \"hunter2",
+        "auth_pass $hunter2",
+        "auth_pass x `hunter2`",
+        "auth_type PAS auth_pass hunter2",
+        "}\nauth_pass hunter2",
+        "}\nauth_pass=hunter2",
+        "}\nauth_hmac {\nkey 1 hunter2",
+    ] {
         let text = format!(
             "vrrp_instance web {{\ninterface eth0\nvirtual_router_id 1\nvirtual_ipaddress {{\n10.0.0.1\n}}\n\
              authentication {{\nauth_type PASS\n{line}\n}}\n}}\n"
         );
         let (result, _) = in_temp_dir(&[("k.conf", &text)], |dir| check(&dir.join("k.conf"), None));
         let found = result.unwrap_or_else(|errors| errors.iter().cloned().collect());
-        assert!(found.iter().any(|diagnostic| diagnostic.to_string().contains("hunter2")), "{line}");
-        for summary in found.iter().map(Diagnostic::summary) {
-            assert!(summary.contains("k.conf:") && !summary.contains("hunter2"), "{summary}");
+        assert!(found.iter().any(|diagnostic| diagnostic.to_string().contains("*******")), "{line}");
+        for output in found.iter().flat_map(|diagnostic| [diagnostic.summary(), diagnostic.to_string()]) {
+            assert!(output.contains("k.conf:") && !output.contains("hunter2"), "{output}");
         }
     }
 }

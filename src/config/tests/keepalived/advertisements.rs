@@ -162,7 +162,7 @@ fn auth_hmac_is_parsed_and_validated() {
         (format!("{one_key}\ntime_window 301"), "`time_window` must be between 1 and 300"),
         (format!("{one_key}\nanti_replay never"), "`anti_replay` must be one of time, monotonic"),
         (format!("{one_key}\nmode strict"), "`mode` must be one of enforce, permissive, receive-only"),
-        (format!("{one_key}\nkeys 1"), "unknown keyword / did you mean `key`?"),
+        (format!("{one_key}\nkeys 1"), "unknown keyword `***` / did you mean `key`?"),
     ] {
         let report = errors(&format!("{INSTANCE}auth_hmac {{\n{lines}\n}}\n}}\n"));
         assert!(report.contains(expected), "{lines}: {report}");

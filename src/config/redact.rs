@@ -1,0 +1,115 @@
+//! Hides passwords and keys wherever hamesh quotes a configuration file.
+//!
+//! The quoted lines usually contain a mistake, so this works on words rather than on the parsed file, and errs on the
+//! side of hiding too much.
+
+use std::ops::Range;
+
+/// The blocks of `keepalived.conf` in which a misplaced word may be a secret.
+const SECRET_BLOCKS: [&str; 2] = ["authentication", "auth_hmac"];
+/// The words of those blocks, and of the messages about them, that are not secret.
+const PUBLIC_WORDS: &str = "authentication auth_type auth_pass PASS AH auth_hmac key hex: active_key anti_replay time \
+                            monotonic time_window mode enforce permissive receive-only";
+/// Also matches the common misspellings of `auth_pass`, and the keys that an operator might try in TOML.
+const PASSWORD_KEYWORDS: [&str; 5] = ["auth_pas", "auth-pas", "authpas", "password", "passwd"];
+
+/// Returns the lines in `range` of `text`, with an asterisk for each byte of a secret. Offsets are preserved.
+pub fn redact_lines(text: &str, range: Range<usize>) -> String {
+    let mut redacted = text[range.clone()].to_owned();
+    for secret in find_secrets(text, range.clone()) {
+        let local = secret.start - range.start..secret.end - range.start;
+        redacted.replace_range(local, &"*".repeat(secret.len()));
+    }
+    redacted
+}
+
+/// Hides the words that `message` quotes in backticks, if `span` of `text` touches a secret.
+pub(super) fn redact_message(message: String, text: &str, span: &Range<usize>) -> String {
+    let overlaps = |secret: &Range<usize>| secret.start < span.end && span.start < secret.end;
+    if !message.contains('`') || !find_secrets(text, enclosing_lines(text, span)).iter().any(overlaps) {
+        return message;
+    }
+
+    // The secret may itself contain a backtick, so everything between the outermost two is hidden.
+    let (before, rest) = message.split_once('`').unwrap_or_default();
+    let (quoted, after) = rest.rsplit_once('`').unwrap_or((rest, ""));
+    if quoted.split('`').step_by(2).all(is_public) { message } else { format!("{before}`***`{after}") }
+}
+
+/// Extends `range` to whole lines, without the last line break.
+pub(super) fn enclosing_lines(text: &str, range: &Range<usize>) -> Range<usize> {
+    let start = text[..range.start].rfind('\n').map_or(0, |newline| newline + 1);
+    let end = text[range.end..].find('\n').map_or(text.len(), |newline| range.end + newline);
+    start..end
+}
+
+/// Returns the byte ranges of the secret words in `lines` of `text`.
+fn find_secrets(text: &str, lines: Range<usize>) -> Vec<Range<usize>> {
+    let mut offset = open_block_start(text, lines.start).unwrap_or(lines.start);
+    let mut secrets = Vec::new();
+    let mut in_secret_block = false;
+
+    for line in text[offset..lines.end].split_inclusive('\n') {
+        let mut follows_keyword = false;
+        let mut is_comment = false;
+        for piece in line.split_inclusive(|c: char| c.is_ascii_whitespace() || c == '=') {
+            let word = piece.trim_end_matches(|c: char| c.is_ascii_whitespace() || c == '=');
+            let start = offset;
+            offset += piece.len();
+
+            if word.is_empty() || word == "{" || word == "}" {
+                // `authentication = { ... }` in TOML only names files.
+                in_secret_block &= word != "}" && (follows_keyword || piece != "=");
+            } else if follows_keyword || (in_secret_block && !is_public(word) && !is_password_keyword(word)) {
+                secrets.push(start..start + word.len());
+                in_secret_block &= !word.ends_with('}');
+            } else {
+                is_comment |= word.starts_with(['#', '!']);
+                follows_keyword = is_password_keyword(word);
+                in_secret_block |= !is_comment && SECRET_BLOCKS.contains(&piece.trim_end().trim_end_matches('{'));
+            }
+        }
+    }
+    secrets.retain(|secret| secret.start >= lines.start);
+    secrets
+}
+
+/// Finds the line that may have opened a secret block which is not closed before `position`.
+fn open_block_start(text: &str, position: usize) -> Option<usize> {
+    let after_brace = text[..position].rfind('}').map_or(0, |brace| brace + 1);
+    let unclosed = &text[after_brace..position];
+    let keyword = SECRET_BLOCKS.iter().filter_map(|block| unclosed.find(block)).min()?;
+    Some(after_brace + unclosed[..keyword].rfind('\n').map_or(0, |newline| newline + 1))
+}
+
+fn is_public(word: &str) -> bool {
+    PUBLIC_WORDS.split(' ').any(|public| public == word)
+}
+
+fn is_password_keyword(word: &str) -> bool {
+    let word = word.rsplit(['{', '.', '#', '!', '$']).next().unwrap_or(word).to_ascii_lowercase();
+    PASSWORD_KEYWORDS.iter().any(|keyword| word.strip_prefix(keyword).is_some_and(|rest| matches!(rest, "" | "s")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_secrets_are_hidden() {
+        for (text, expected) in [
+            ("  auth_pass hünter 2 }", "  auth_pass ******* * }"),
+            ("# auth_pass=old\nvrid = 1", "# auth_pass=***\nvrid = 1"),
+            (
+                "authentication {\nauth_type PASS\nstray\n}\npriority 5",
+                "authentication {\nauth_type PASS\n*****\n}\npriority 5",
+            ),
+            ("auth_hmac {\nkey 1 abc\n}", "auth_hmac {\nkey * ***\n}"),
+            ("authentication = { password = 'abc' }", "authentication = { password = ***** }"),
+            ("authentication = { pass_file = 'a' }", "authentication = { pass_file = 'a' }"),
+            ("# no authentication\npassword_file = 'a'", "# no authentication\npassword_file = 'a'"),
+        ] {
+            assert_eq!(redact_lines(text, 0..text.len()), expected);
+        }
+    }
+}
