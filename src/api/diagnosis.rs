@@ -145,6 +145,9 @@ pub(super) fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, warnin
             DirectorWarning::ClaimFailed(group, error) => {
                 warnings.add_for(snapshot.config.instances_of(group), Warning::ClaimFailed(error.clone()));
             }
+            DirectorWarning::AddressesRejected { instance, .. } => {
+                warnings.add_for([instance.clone()], Warning::Director(warning.clone()));
+            }
             DirectorWarning::ArmFailed(_) | DirectorWarning::AddressInUse { .. } => {
                 warnings.add(Warning::Director(warning.clone()));
             }

@@ -36,6 +36,11 @@ pub enum Finding {
         "the VIP {vip} is a permanent address on {device}, so the routing daemon announces it even without the lease"
     )]
     PermanentAnnouncement { vip: IpAddr, device: String },
+    #[error(
+        "the VIP {vip} on {device} was not added by hamesh. The gate blocks it without the lease, but it stays and \
+         answers once hamesh stops"
+    )]
+    ForeignVip { vip: IpAddr, device: String },
     #[error("{file} contains a saved copy of hamesh's nftables tables, which can make loading the firewall fail")]
     SavedGate { file: &'static str },
     #[error("source NAT to a VIP has matched mesh packets, so they now bypass connection tracking")]
@@ -57,6 +62,9 @@ impl Finding {
             }
             Self::PermanentAnnouncement { device, .. } => {
                 format!("Remove it from {device}; hamesh adds it when needed")
+            }
+            Self::ForeignVip { device, .. } => {
+                format!("Remove it from {device}. If it is this host's own address, remove it from the configuration")
             }
             Self::SavedGate { .. } => format!("Delete the tables named {TABLE_NAME} from that file"),
             Self::MeshTranslated { port } => format!(
@@ -117,9 +125,8 @@ pub async fn check(config: &Config, findings: &mut BTreeSet<Finding>) -> Result<
         }
     }
     let vips = Vec::from_iter(expected_devices.keys().copied());
-    for (index, assigned) in
-        addresses.find_everywhere(&vips).await?.into_iter().filter(|(_, assigned)| !assigned.added_by_hamesh)
-    {
+    let copies = addresses.find_everywhere(&vips).await?;
+    for (index, assigned) in copies.into_iter().filter(|(_, assigned)| !assigned.origin.is_own_vip()) {
         let vip = assigned.vip.address;
         // An error means that the device has just been deleted.
         let Ok(device) = nix::net::if_::if_indextoname(index) else { continue };
@@ -129,6 +136,8 @@ pub async fn check(config: &Config, findings: &mut BTreeSet<Finding>) -> Result<
             findings.insert(Finding::PermanentAnnouncement { vip, device });
         } else if !expected.contains(&device.as_str()) {
             findings.insert(Finding::VipOnOtherDevice { vip, device });
+        } else if !config.node.guard {
+            findings.insert(Finding::ForeignVip { vip, device });
         }
     }
     Ok(())

@@ -87,6 +87,7 @@ impl ClusterConfig {
                 ipvs: validated.ipvs,
                 net_namespace,
                 cluster_file: self.file,
+                uses_keepalived_conf: false,
                 included,
                 warnings,
             })
@@ -225,5 +226,6 @@ fn load_node(
     validate_power_fencing(&node, &cluster.raw, &cx);
     let power_fencing = node.power_fencing.map(|raw| toml::load_power_fencing(raw, &cx));
     let admin = toml::load_credentials(node.admin, &cx);
-    Ok(Config { power_fencing, ..cluster.into_config(node.config, admin, &node.listen, cx)? })
+    let uses_keepalived_conf = node.keepalived_config.is_some();
+    Ok(Config { power_fencing, uses_keepalived_conf, ..cluster.into_config(node.config, admin, &node.listen, cx)? })
 }

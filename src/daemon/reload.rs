@@ -8,9 +8,9 @@ use crate::bfd::{Bfd, BfdError};
 use crate::cluster::facts::publish_config;
 use crate::config::diff::{self, DisruptiveChange};
 use crate::config::{Config, ConfigErrors, Diagnostic};
-use crate::failover::{Failover, FailoverError, StaticNetwork};
+use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::history::{EventKind, History, NewEvent, Severity};
-use crate::lvs::{Lvs, LvsError};
+use crate::lvs::{Lvs, LvsError, find_taken_service};
 use crate::mesh::transport::HandlerError;
 use crate::privsep::ReloadStep;
 use crate::rollout::Reload;
@@ -149,15 +149,28 @@ impl Reloader {
         Ok(diff::summary(&old, &new))
     }
 
-    async fn validate(&self, old: &Config, new: &Config) -> Result<(), ReloadError> {
+    async fn validate(&self, old: &Arc<Config>, new: &Arc<Config>) -> Result<(), ReloadError> {
         if let Some(change) = diff::disruptive_change(old, new) {
             return Err(change.into());
         }
+        self.check_nothing_is_taken(old, new).await?;
         // The instance would need a new lease, which would interrupt its traffic.
         match self.held_instances(old).await.into_iter().find(|name| diff::sync_group_changed(old, new, name)) {
             Some(name) => Err(ReloadError::HeldSyncGroup(name)),
             None => Ok(()),
         }
+    }
+
+    /// Fails if `new` adds an address, a device or an IPVS service that exists and that hamesh did not create.
+    pub async fn check_nothing_is_taken(&self, old: &Arc<Config>, new: &Arc<Config>) -> Result<(), FailoverError> {
+        failover::check_nothing_is_taken(old, new).await?;
+        if new.node.role != Role::Director || self.lvs.is_disabled() {
+            return Ok(());
+        }
+
+        let (old, new) = (old.clone(), new.clone());
+        let taken = spawn_blocking(move || find_taken_service(&old, &new)).await.unwrap_or_default();
+        taken.map_or(Ok(()), |key| Err(LvsError::ServiceTaken(key).into()))
     }
 
     /// The instances that this node serves, or that it has been granted and is about to serve.

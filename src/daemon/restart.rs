@@ -12,6 +12,7 @@ use crate::bfd::BfdError;
 use crate::config::ConfigErrors;
 use crate::config::diff::{self, DisruptiveChange};
 use crate::director::{InstanceChange, lease_definition};
+use crate::failover::FailoverError;
 use crate::history::Severity;
 use crate::mesh::transport::{bind_links, lease_address};
 use crate::privsep::{self, ReloadStep, Request};
@@ -41,6 +42,8 @@ pub enum RestartError {
     Bfd(#[from] BfdError),
     #[error(transparent)]
     Io(#[from] io::Error),
+    #[error(transparent)]
+    Taken(#[from] FailoverError),
     #[error("lease.ttl has changed while this node holds VIPs; use `systemctl restart hamesh`")]
     LeaseTtlChanged,
     #[error("vip.{0} has changed while this node holds it; reload first, or use `systemctl restart hamesh`")]
@@ -126,6 +129,7 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     socket_check.map_err(|error| ListenError::Admin(new.admin.socket.clone(), error))?;
     check_tcp_listener(&old.admin, &new.admin)?;
     reloader.bfd.prepare(&new.bfd)?;
+    reloader.check_nothing_is_taken(&old, &new).await?;
 
     // A session is resumed as a whole, so one changed instance would end all of its leases.
     let state = reloader.raft.view().borrow().state.clone();

@@ -139,7 +139,8 @@ pub enum Operation {
     EnableServices(Vec<ServiceGroup>),
     /// Remove all IPVS services and stop the synchronization daemons.
     ShutDownIpvs,
-    /// Add or update the addresses with this lifetime, then add the routes. A rejected route is not a failure.
+    /// Add or update the addresses with this lifetime, then add the routes. A rejected route is not a failure. Nor is a
+    /// rejected address, unless all are; report those with `Event::Rejections` first.
     AddAddresses(AddressSet, Duration),
     /// Remove the routes, then the addresses. Missing ones are ignored.
     RemoveAddresses(AddressSet),

@@ -28,6 +28,8 @@ pub enum Event {
     Tick,
     /// An operation has finished.
     Completed(OperationId, Result<(), HostError>),
+    /// The kernel has rejected these addresses or, where there is no error, has accepted them after all.
+    Rejections(BTreeMap<IpAddr, Option<HostError>>),
 
     /// The last applied log index, the replicated state at that index, and the effective membership.
     Applied(u64, Arc<State>, Membership),

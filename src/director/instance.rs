@@ -1,6 +1,6 @@
 //! One VRRP instance: its router state machine, effective priority and notifications.
 
-use super::action::{Action, AddressSet};
+use super::action::{Action, AddressSet, HostError};
 use super::adverts::AdvertChannel;
 use super::attachment::Attachment;
 use super::context::Context;
@@ -8,7 +8,7 @@ use super::event::VrrpPacket;
 use super::failover_timer::FailoverTimer;
 use super::groups::local_instances;
 use super::links::Links;
-use super::status::{FailoverDurations, InstanceStatus, TransitionCounts};
+use super::status::{DirectorWarning, FailoverDurations, InstanceStatus, TransitionCounts};
 use crate::config::{Config, InstanceConfig};
 use crate::model::InstanceName;
 use crate::model::address::format_addresses;
@@ -40,6 +40,10 @@ pub(super) struct Instance {
     last_source: Option<IpAddr>,
     /// A director on the VIPs' LAN, if this one is known to be on another.
     off_lan: Option<NodeId>,
+    /// The addresses that the kernel rejected when they were last added. A standby keeps them until its link changes.
+    rejected: BTreeMap<IpAddr, HostError>,
+    /// True if another candidate can add more of the group's addresses, or has not tried yet.
+    yields: bool,
     tracking: Tracking,
     /// The availability of its group as last passed to the router, or `None` before the router has started.
     available: Option<bool>,
@@ -135,6 +139,8 @@ impl Instance {
             last_source: attachment.primary_address,
             attachment,
             off_lan: None,
+            rejected: BTreeMap::new(),
+            yields: false,
             available: None,
             token: None,
             stage: RouteStage::Serving,
@@ -169,6 +175,7 @@ impl Instance {
         self.adverts.reconfigure(cx, &config);
         self.received.log_limiter.reset();
         (self.definition, self.config) = (config.definition(), config);
+        self.rejected.retain(|address, _| self.definition.addresses.contains(address));
         cx.push_router_event(&self.name, router::Event::Announce);
     }
 
@@ -246,6 +253,7 @@ impl Instance {
         if let Some(at) = transfer_ready_at {
             self.failover_timer.on_resigned(at);
         }
+        self.rejected.clear();
         (self.token, self.stage, self.received.last_member_advert) = (Some(token), RouteStage::Serving, None);
     }
 
@@ -264,7 +272,42 @@ impl Instance {
         if attachment.is_up() && attachment.mac_differs_from(&self.attachment) {
             cx.push_router_event(&self.name, router::Event::Announce);
         }
+        // A director that has the addresses retries them with each refresh.
+        if attachment != self.attachment && matches!(self.router.state(), State::Backup { .. } | State::Fault { .. }) {
+            self.rejected.clear();
+        }
         std::mem::replace(&mut self.attachment, attachment) != self.attachment
+    }
+
+    /// Applies those `changes` that concern this instance's addresses.
+    pub(super) fn record_rejections(&mut self, changes: &BTreeMap<IpAddr, Option<HostError>>) {
+        for address in &self.definition.addresses {
+            match changes.get(address) {
+                Some(Some(error)) => {
+                    tracing::error!(instance = %self.name, %error, "address rejected; serving the others");
+                    self.rejected.insert(*address, error.clone());
+                }
+                Some(None) => drop(self.rejected.remove(address)),
+                None => {}
+            }
+        }
+    }
+
+    pub(super) fn rejected_count(&self) -> usize {
+        self.rejected.len()
+    }
+
+    pub(super) fn rejection_warning(&self) -> Option<DirectorWarning> {
+        let error = self.rejected.values().next()?.clone();
+        Some(DirectorWarning::AddressesRejected { instance: self.name.clone(), count: self.rejected.len(), error })
+    }
+
+    pub(super) fn yields(&self) -> bool {
+        self.yields
+    }
+
+    pub(super) fn set_yields(&mut self, yields: bool) {
+        self.yields = yields;
     }
 
     /// The reason why this instance puts its group into FAULT, if it does.
@@ -308,7 +351,7 @@ impl Instance {
 
     /// The priority as a candidate for the lease. With 0 the leader moves the lease even if no candidate preempts.
     pub(super) fn candidate_priority(&self) -> u8 {
-        if self.tracking.path_degraded { 0 } else { self.priority() }
+        if self.tracking.path_degraded || self.yields { 0 } else { self.priority() }
     }
 
     pub(super) fn is_tracking_pending(&self) -> bool {

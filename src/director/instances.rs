@@ -2,7 +2,7 @@
 //!
 //! A group is a candidate for its lease only while all of its routers are. If one instance has a fault, all enter FAULT.
 
-use super::action::Action;
+use super::action::{Action, HostError};
 use super::context::Context;
 use super::event::VrrpPacket;
 use super::groups::{lease_definition, local_instances};
@@ -284,6 +284,18 @@ impl Instances {
 
     pub(super) fn set_off_lan(&mut self, cx: &mut Context, name: &InstanceName, director_on_lan: Option<NodeId>) {
         self.instances.entry(name.clone()).and_modify(|instance| instance.set_off_lan(director_on_lan));
+        self.update_groups_of(cx, [name]);
+    }
+
+    pub(super) fn record_rejections(&mut self, changes: &BTreeMap<IpAddr, Option<HostError>>) {
+        for instance in self.instances.values_mut() {
+            instance.record_rejections(changes);
+        }
+        self.changed = true;
+    }
+
+    pub(super) fn set_yields(&mut self, cx: &mut Context, name: &InstanceName, yields: bool) {
+        self.instances.entry(name.clone()).and_modify(|instance| instance.set_yields(yields));
         self.update_groups_of(cx, [name]);
     }
 

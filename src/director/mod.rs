@@ -296,6 +296,7 @@ impl Director {
         });
         let mut warnings = self.activations.warnings(now, &self.instances);
         warnings.extend(self.reconfiguration.warnings(self.instances.config(), &self.cluster));
+        warnings.extend(self.instances.iter().filter_map(|instance| instance.rejection_warning()));
         DirectorStatus {
             session: lease.sid,
             lease_remaining: lease.remaining,
@@ -371,6 +372,7 @@ impl Director {
                     self.on_link_changed(interface);
                 }
             }
+            Event::Rejections(changes) => instances.record_rejections(&changes),
             Event::Applied(index, state, membership) => {
                 unfenced.on_contact(cx, instances, activations);
                 if !self.cluster.members.keys().eq(state.members.keys()) {

@@ -7,6 +7,7 @@ use hamesh_raft::command::{GroupName, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 /// One director's connection to the LAN of one VRRP instance.
@@ -31,6 +32,9 @@ pub struct PeerLinkState {
     /// The instance's sync group, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<GroupName>,
+    /// The number of the instance's addresses that its kernel has rejected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rejected: Option<NonZeroUsize>,
 }
 
 impl PeerLinkState {
@@ -138,6 +142,7 @@ mod tests {
             in_vip_subnet: None,
             reachability,
             lease,
+            rejected: None,
         }
     }
 

@@ -16,6 +16,7 @@ use hamesh_raft::command::{Family, NodeId};
 use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::num::NonZeroUsize;
 
 pub(super) struct Peers {
     node: NodeId,
@@ -109,6 +110,7 @@ impl Peers {
         if self.stale && cx.now().reached(self.next_publication) {
             self.update_monitors(instances, state);
             self.update_off_lan(cx, instances, state);
+            self.update_yielding(cx, instances, state);
             self.publish(cx, instances, state);
             self.next_publication = cx.now() + instances.min_pass_interval();
             self.stale = false;
@@ -174,12 +176,44 @@ impl Peers {
                     .then(|| instance.is_in_vip_subnet()),
                 reachability: self.reachability(cx.now(), instance, state),
                 lease: instance.config().sync_group.clone(),
+                rejected: NonZeroUsize::new(instance.rejected_count()),
             };
             if self.published.get(instance.name()) != Some(&current) {
                 self.published.insert(instance.name().clone(), current.clone());
                 cx.emit(Action::Publish(instance.name().clone(), Some(current)));
             }
         }
+    }
+
+    /// Gives up a group's priority while another director can add more of its addresses. Among directors that do equally
+    /// well, priorities and trackers decide as usual.
+    fn update_yielding(&self, cx: &mut Context, instances: &mut Instances, state: &State) {
+        let mut changes = Vec::new();
+        for instance in instances.iter() {
+            let yields = instance.rejected_count() > 0 && self.has_better_candidate(instances, instance, state);
+            if yields != instance.yields() {
+                changes.push((instance.name().clone(), yields));
+            }
+        }
+        for (name, yields) in changes {
+            instances.set_yields(cx, &name, yields);
+        }
+    }
+
+    fn has_better_candidate(&self, instances: &Instances, instance: &Instance, state: &State) -> bool {
+        let group = instance.group();
+        let rejected_here: usize = instances.in_group(group).map(Instance::rejected_count).sum();
+        let rejected_on = |node| -> usize {
+            let reports = instances.in_group(group).filter_map(|member| self.links.get(member.name(), node)?.rejected);
+            reports.map(NonZeroUsize::get).fold(0, usize::saturating_add)
+        };
+        let can_take_over = |node| {
+            let candidate =
+                state.candidate_on(group, node).and_then(|sid| state.groups.get(group)?.candidates.get(&sid));
+            let is_drained = state.members.get(&node).is_none_or(|member| member.drained);
+            !is_drained && candidate.is_some_and(|candidate| candidate.priority > 0)
+        };
+        self.others(instance).any(|(node, peer)| peer.up && can_take_over(node) && rejected_on(node) < rejected_here)
     }
 
     fn update_off_lan(&mut self, cx: &mut Context, instances: &mut Instances, state: &State) {

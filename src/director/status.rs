@@ -98,6 +98,19 @@ pub enum DirectorWarning {
     /// A recent claim of this group failed.
     #[error("{0} could not be claimed here: {1}. hamesh will retry")]
     ClaimFailed(GroupName, ClaimError),
+    /// The kernel rejects some of an instance's addresses.
+    #[error(
+        "cannot serve {count} of the addresses of vip.{instance}: {error}. It serves the others unless another director \
+         can add more. Check the interface's settings, such as disable_ipv6"
+    )]
+    AddressesRejected {
+        /// The instance.
+        instance: InstanceName,
+        /// The number of rejected addresses.
+        count: usize,
+        /// The error for the lowest of them.
+        error: HostError,
+    },
     /// A reload has moved an address between groups, and the old group still holds it.
     #[error(
         "{address} of vip.{instance} is held as vip.{holder}. vip.{instance} cannot serve that address or fail over \

@@ -8,6 +8,7 @@ use crate::model::address::Vip;
 use hamesh_fencing::gate::GateError;
 use std::fmt::Display;
 use std::io;
+use std::net::IpAddr;
 
 /// A failure to start, reconfigure or clean up a director.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +30,13 @@ pub enum FailoverError {
          `guard = true` in [node]. If keepalived is not running, run `ip address del {0} dev INTERFACE`"
     )]
     OtherMaster(Vip),
+    #[error(
+        "{address} is this host's own address on {device}, so it cannot become a VIP. Choose another address, or remove \
+         it from {device} first"
+    )]
+    AddressTaken { address: IpAddr, device: String },
+    #[error("the interface {0} already exists and hamesh did not create it. Give the virtual MAC device another name")]
+    DeviceTaken(String),
     #[error(
         "guard mode needs Linux 5.16 or newer: this kernel cannot block keepalived's gratuitous ARP. keepalived is left \
          unguarded"

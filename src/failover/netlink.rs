@@ -19,6 +19,7 @@ use crate::privsep;
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
@@ -105,6 +106,8 @@ struct Worker {
     links: Links,
     addresses: Addresses,
     refresh: Refresh,
+    /// The addresses that the director knows as rejected, and that are retried with each refresh.
+    rejected: BTreeSet<IpAddr>,
 }
 
 impl Worker {
@@ -117,16 +120,28 @@ impl Worker {
         let handle =
             Netlink { requests: sender, watched: watch::Sender::default(), lease_deadline: watch::Sender::default() };
         let (lease_deadline, refresh) = (handle.lease_deadline.subscribe(), Refresh::default());
-        Ok((handle, Self { requests, responses, lease_deadline, lease_runtime, guard_mode, links, addresses, refresh }))
+        let rejected = BTreeSet::new();
+        let worker = Self {
+            requests,
+            responses,
+            lease_deadline,
+            lease_runtime,
+            guard_mode,
+            links,
+            addresses,
+            refresh,
+            rejected,
+        };
+        Ok((handle, worker))
     }
 
     async fn run(mut self) {
         loop {
             if self.requests.is_empty()
-                && let Some(Placement { interface, vips }) = self.refresh.remaining.pop()
+                && let Some(placement) = self.refresh.remaining.pop()
             {
                 if self.is_lease_valid()
-                    && let Err(error) = self.addresses.set(&interface, &vips, self.refresh.lifetime).await
+                    && let Err(error) = self.refresh_addresses(&placement, self.refresh.lifetime).await
                 {
                     tracing::error!(%error, "address refresh failed");
                 }
@@ -153,10 +168,8 @@ impl Worker {
     async fn perform(&mut self, id: OperationId, operation: Operation) -> Result<(), FailoverError> {
         match operation {
             Operation::AddAddresses(set, lifetime) => {
-                for Placement { interface, vips } in &set.placements {
-                    let added = self.addresses.set(interface, vips, lifetime).await;
-                    added.inspect_err(|error| tracing::warn!(%error, "addresses not added"))?;
-                }
+                let added = self.add_addresses(&set.placements, lifetime).await;
+                added.inspect_err(|error| tracing::warn!(%error, "addresses not added"))?;
                 self.add_routes(&set).await;
             }
             Operation::RemoveAddresses(set) => {
@@ -197,6 +210,52 @@ impl Worker {
         Ok(())
     }
 
+    /// Reports rejected addresses with an event, and fails for them only if none is left.
+    async fn add_addresses(&mut self, placements: &[Placement], lifetime: Duration) -> Result<(), KernelError> {
+        let mut rejections = Vec::new();
+        for Placement { interface, vips } in placements {
+            rejections.extend(self.addresses.set(interface, vips, lifetime).await?);
+        }
+
+        let addresses = Vec::from_iter(placements.iter().flat_map(|placement| &placement.vips).map(|vip| vip.address));
+        if rejections.len() == addresses.len() {
+            return rejections.pop().map_or(Ok(()), |(_, error)| Err(error));
+        }
+        // The director forgets earlier rejections at each claim.
+        for (address, _) in &rejections {
+            self.rejected.remove(address);
+        }
+        self.report_rejections(addresses, rejections);
+        Ok(())
+    }
+
+    async fn refresh_addresses(&mut self, placement: &Placement, lifetime: Duration) -> Result<(), KernelError> {
+        let rejections = self.addresses.set(&placement.interface, &placement.vips, lifetime).await?;
+        self.report_rejections(placement.vips.iter().map(|vip| vip.address), rejections);
+        Ok(())
+    }
+
+    /// Reports those of the `attempted` addresses whose result has changed.
+    fn report_rejections(
+        &mut self,
+        attempted: impl IntoIterator<Item = IpAddr>,
+        rejections: Vec<(IpAddr, KernelError)>,
+    ) {
+        let mut rejections = BTreeMap::from_iter(rejections);
+        let mut changes = BTreeMap::new();
+        for address in attempted {
+            let error = rejections.remove(&address);
+            let has_changed =
+                if error.is_some() { self.rejected.insert(address) } else { self.rejected.remove(&address) };
+            if has_changed {
+                changes.insert(address, error.map(HostError::new));
+            }
+        }
+        if !changes.is_empty() {
+            self.responses.send(Response::Event(Event::Rejections(changes))).ok();
+        }
+    }
+
     /// A rejected route does not fail the claim. Other directors would probably reject it too, leaving the VIP unserved.
     async fn add_routes(&self, set: &AddressSet) {
         for routing in &set.routing {
@@ -213,10 +272,10 @@ impl Worker {
     ) -> Result<(), KernelError> {
         let assigned: BTreeSet<_> =
             self.addresses.list(&interface).await?.iter().map(|address| address.vip.identity()).collect();
-        vips.retain(|vip| !assigned.contains(&vip.identity()));
+        vips.retain(|vip| !assigned.contains(&vip.identity()) && !self.rejected.contains(&vip.address));
         let Some(first) = vips.first() else { return Ok(()) };
         tracing::warn!(interface = interface.name, count = vips.len(), %first, "restoring deleted addresses");
-        self.addresses.set(&interface, &vips, lifetime).await
+        self.addresses.set(&interface, &vips, lifetime).await.map(drop)
     }
 }
 

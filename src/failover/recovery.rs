@@ -5,13 +5,15 @@
 //! keeps the gate's identifier, which lets its first session supersede the old one without waiting for it to expire.
 
 use super::error::FailoverError;
+use super::foreign::left_by_keepalived;
 use super::gate_driver::gate_config;
 use super::sockets::LinkSockets;
 use super::{fault_injection, static_network};
 use crate::config::Config;
 use crate::director::{self, link_specs, localnode_addresses};
-use crate::kernel::address::{Addresses, AssignedAddress};
+use crate::kernel::address::Addresses;
 use crate::kernel::link::{self, Links};
+use crate::kernel::ownership::Origin;
 use crate::kernel::routing::Routes;
 use crate::lvs::Lvs;
 use crate::mesh::pki::authority;
@@ -54,7 +56,7 @@ pub async fn check_no_other_master(config: &Config) -> Result<(), FailoverError>
     }
     let (_, addresses) = link::connect().map_err(FailoverError::netlink)?;
     let assigned = addresses.find_everywhere(&Vec::from_iter(config.vips())).await?;
-    let foreign = assigned.into_iter().find(|(_, address)| !address.added_by_hamesh && address.lifetime.is_none());
+    let foreign = assigned.into_iter().find(|(_, address)| address.origin != Origin::Vip && address.lifetime.is_none());
     foreign.map_or(Ok(()), |(_, address)| Err(FailoverError::OtherMaster(address.vip)))
 }
 
@@ -127,14 +129,12 @@ pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedH
     let kept_addresses = resumed.as_ref().map(|record| director::resumed_addresses(config, record)).unwrap_or_default();
     let mut open_links = Vec::new();
     for (name, link) in existing {
-        let is_stale = |AssignedAddress { vip, lifetime, .. }: &AssignedAddress| {
-            // An earlier configuration may have put a VIP on this interface. A permanent copy is not from hamesh.
-            let is_ours = stale.get(name).is_some_and(|stale| stale.contains(&vip.address))
-                || (lifetime.is_some() && vips.binary_search(&vip.address).is_ok());
-            is_ours && !kept_addresses.contains(&(name, vip.address))
-        };
         if !config.node.guard {
-            remove_stale_addresses(&addresses, &link.interface, is_stale).await?;
+            // An earlier configuration may have put any VIP on this interface.
+            let is_stale = |address| vips.binary_search(&address).is_ok() && !kept_addresses.contains(&(name, address));
+            let inherited = stale.get(name).filter(|_| config.uses_keepalived_conf);
+            let sends_adverts = config.instances.values().any(|instance| instance.interface == name);
+            remove_stale_addresses(&addresses, &link.interface, is_stale, inherited, sends_adverts).await?;
         }
         // A virtual MAC device must not send anything before the gate is in place.
         if specs[name].vmac.is_some() {
@@ -223,13 +223,20 @@ async fn lock_ruleset() -> Result<LockedRuleset, GateError> {
     Gate::acquire()
 }
 
+/// `inherited` are the VIPs that a keepalived may have left on the interface.
 async fn remove_stale_addresses(
     addresses: &Addresses,
     interface: &Interface,
-    is_stale: impl Fn(&AssignedAddress) -> bool,
+    is_stale: impl Fn(IpAddr) -> bool,
+    inherited: Option<&BTreeSet<IpAddr>>,
+    sends_adverts: bool,
 ) -> Result<(), FailoverError> {
     let assigned = addresses.list(interface).await?;
-    let vips: Vec<_> = assigned.into_iter().filter(is_stale).map(|address| address.vip).collect();
+    let mut vips = inherited.map(|vips| left_by_keepalived(&assigned, vips, sends_adverts)).unwrap_or_default();
+    addresses.adopt(interface, vips.iter().copied());
+
+    vips.extend(assigned.iter().filter(|found| found.origin.is_own_vip()).map(|found| found.vip));
+    vips.retain(|vip| is_stale(vip.address));
     if let Some(first) = vips.first() {
         tracing::info!(interface = interface.name, count = vips.len(), %first, "removing addresses of the previous run");
         addresses.remove(interface, &vips).await?;

@@ -5,10 +5,13 @@
 
 use super::error::KernelError;
 use super::netlink::{address_family, io_error, request};
+use super::ownership::{Origin, STATIC_PROTOCOL, VIP_PROTOCOL};
+use super::thread::lock;
 use crate::model::address::{AddressAttributes, Interface, Vip};
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use hamesh_raft::command::Family;
+use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{
@@ -18,20 +21,16 @@ use nix::ifaddrs::getifaddrs;
 use rtnetlink::Handle;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-
-/// The `IFA_PROTO` value that marks VIPs, shown by `ip address` as `proto 0x70`. Linux before 5.18 ignores it.
-const VIP_PROTOCOL: u8 = 112;
-/// The `IFA_PROTO` value of static addresses. Unlike a VIP, a static address can be the source of advertisements.
-const STATIC_PROTOCOL: u8 = 113;
 
 /// An address as reported by the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AssignedAddress {
     /// The address. Of its attributes, only `peer` is filled in.
     pub vip: Vip,
-    /// Whether hamesh added it as a VIP. Always false before Linux 5.18.
-    pub added_by_hamesh: bool,
+    /// Its creator.
+    pub origin: Origin,
     /// False if IPv6 duplicate address detection is running or has failed.
     pub usable: bool,
     /// The remaining valid lifetime in whole seconds, or `None` for a permanent address.
@@ -39,46 +38,117 @@ pub struct AssignedAddress {
 }
 
 /// A netlink client for addresses. On one interface, a failure for one address does not stop the others.
+///
+/// It never changes or removes an address that hamesh did not add, unless the caller has [adopted](Self::adopt) it.
 #[derive(Clone, Debug)]
-pub struct Addresses(pub(super) Handle);
+pub struct Addresses {
+    handle: Handle,
+    /// The VIPs that are known to be hamesh's. Without this cache, each refresh and removal would need a dump.
+    own: Arc<Mutex<BTreeSet<AddressKey>>>,
+}
+
+/// An interface index and a [`Vip::identity`].
+type AddressKey = (u32, (IpNet, Option<IpAddr>));
 
 impl Addresses {
+    pub(super) fn new(handle: Handle) -> Self {
+        Self { handle, own: Arc::default() }
+    }
+
     /// Adds or refreshes `vips`. Their lifetime is `ttl` rounded up to whole seconds, plus one second.
-    pub async fn set(&self, interface: &Interface, vips: &[Vip], ttl: Duration) -> Result<(), KernelError> {
+    ///
+    /// Returns the addresses that the kernel rejects on this interface. One that another program has added is left as
+    /// it is, and counts as present.
+    ///
+    /// # Errors
+    /// Any failure that is not specific to an address, such as a missing interface.
+    pub async fn set(
+        &self,
+        interface: &Interface,
+        vips: &[Vip],
+        ttl: Duration,
+    ) -> Result<Vec<(IpAddr, KernelError)>, KernelError> {
+        let failures = self.put(interface, vips, ttl).await;
+        let (existing, mut failures): (Vec<_>, Vec<_>) =
+            failures.into_iter().partition(|(_, error)| error.errno() == Some(libc::EEXIST));
+
+        // These are foreign, or a previous process has added them.
+        if !existing.is_empty() {
+            let assigned = self.list(interface).await?;
+            let own = assigned.iter().filter(|found| found.origin.is_own_vip());
+            self.adopt(interface, own.map(|found| found.vip));
+
+            let is_foreign = |vip: &Vip| {
+                assigned.iter().any(|found| found.origin == Origin::Foreign && found.vip.is_same_address(vip))
+            };
+            let retried = Vec::from_iter(existing.into_iter().map(|(vip, _)| vip).filter(|vip| !is_foreign(vip)));
+            self.adopt(interface, retried.iter().copied());
+            failures.extend(self.put(interface, &retried, ttl).await);
+        }
+
+        let classify =
+            |(vip, error): (Vip, _)| if is_rejection(&error) { Ok((vip.address, error)) } else { Err(error) };
+        failures.into_iter().map(classify).collect()
+    }
+
+    /// Replaces the addresses that are known to be hamesh's, and creates the others. Returns the failures.
+    async fn put(&self, interface: &Interface, vips: &[Vip], ttl: Duration) -> Vec<(Vip, KernelError)> {
         let seconds = u32::try_from(ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0) + 1).unwrap_or(u32::MAX - 1);
-        let send = |vip: &Vip| {
+        let send = async |vip: &Vip| {
             // A VIP can move, so outgoing connections should not use it. IPv4 prefers a network's oldest address.
             let preferred = if vip.attributes.preferred.unwrap_or(vip.address.is_ipv4()) { seconds } else { 0 };
             let message = add_message(interface.index, *vip, VIP_PROTOCOL, Some(lifetimes(seconds, preferred)));
-            request(&self.0, message, NLM_F_CREATE | NLM_F_REPLACE, format!("add {vip} to {}", interface.name))
+            let is_own = lock(&self.own).contains(&(interface.index, vip.identity()));
+            let flags = NLM_F_CREATE | if is_own { NLM_F_REPLACE } else { NLM_F_EXCL };
+
+            let result = request(&self.handle, message, flags, format!("add {vip} to {}", interface.name)).await;
+            if result.is_ok() && !is_own {
+                self.adopt(interface, [*vip]);
+            }
+            result.err().map(|error| (*vip, error))
         };
-        join_all(vips.iter().map(send)).await.into_iter().collect()
+        join_all(vips.iter().map(send)).await.into_iter().flatten().collect()
     }
 
-    /// Removes `vips`. A missing address or interface is not an error.
+    /// Makes this client treat `vips` as its own, whoever has added them.
+    pub fn adopt(&self, interface: &Interface, vips: impl IntoIterator<Item = Vip>) {
+        lock(&self.own).extend(vips.into_iter().map(|vip| (interface.index, vip.identity())));
+    }
+
+    /// Removes those `vips` that belong to hamesh. A missing address or interface is not an error.
     pub async fn remove(&self, interface: &Interface, vips: &[Vip]) -> Result<(), KernelError> {
-        let mut missing = self.delete(interface, vips).await?;
-        // An IPv6 address that existed before keeps its original prefix length, and deleting it requires that length.
-        missing.retain(|vip| vip.address.is_ipv6());
-        if missing.is_empty() {
+        let (mut known, mut unknown) = (Vec::new(), Vec::new());
+        for vip in vips {
+            let is_own = lock(&self.own).remove(&(interface.index, vip.identity()));
+            if is_own { &mut known } else { &mut unknown }.push(*vip);
+        }
+
+        // An IPv6 address that was replaced keeps its original prefix length, and deleting it requires that length.
+        let missing = self.delete(interface, &known).await;
+        unknown.extend(missing.iter().flatten().filter(|vip| vip.address.is_ipv6()));
+        let removed = self.remove_marked(interface, &unknown).await;
+        missing.and(removed)
+    }
+
+    /// Removes those `vips` that the kernel lists with hamesh's mark.
+    async fn remove_marked(&self, interface: &Interface, vips: &[Vip]) -> Result<(), KernelError> {
+        if vips.is_empty() {
             return Ok(());
         }
-        match self.list(interface).await {
-            Ok(assigned) => {
-                let assigned = assigned.iter().map(|assigned| assigned.vip);
-                let remaining = assigned.filter(|vip| missing.iter().any(|other| other.is_same_address(vip)));
-                self.delete(interface, &remaining.collect::<Vec<_>>()).await.map(drop)
-            }
-            Err(error) if is_gone(&error) => Ok(()),
-            Err(error) => Err(error),
-        }
+        let assigned = match self.list(interface).await {
+            Err(error) if is_gone(&error) => return Ok(()),
+            assigned => assigned?,
+        };
+        let wanted = BTreeSet::from_iter(vips.iter().map(Vip::identity));
+        let own = assigned.iter().filter(|found| found.origin.is_own_vip() && wanted.contains(&found.vip.identity()));
+        self.delete(interface, &Vec::from_iter(own.map(|found| found.vip))).await.map(drop)
     }
 
     /// Returns the addresses that the kernel did not find.
     async fn delete(&self, interface: &Interface, vips: &[Vip]) -> Result<Vec<Vip>, KernelError> {
         let send = async |vip: &Vip| {
             let message = RouteNetlinkMessage::DelAddress(message(interface.index, *vip));
-            match request(&self.0, message, 0, format!("remove {vip} from {}", interface.name)).await {
+            match request(&self.handle, message, 0, format!("remove {vip} from {}", interface.name)).await {
                 Ok(()) => Ok(None),
                 Err(error) if is_gone(&error) => Ok(Some(*vip)),
                 Err(error) => Err(error),
@@ -88,11 +158,11 @@ impl Addresses {
         Ok(results?.into_iter().flatten().collect())
     }
 
-    /// Removes `addresses` from all interfaces, except permanent addresses that hamesh did not add as VIPs.
+    /// Removes `addresses` from all interfaces, where hamesh has added them as VIPs.
     pub async fn remove_everywhere(&self, addresses: &[IpAddr]) -> Result<(), KernelError> {
         for (index, found) in self.find_everywhere(addresses).await? {
-            if found.added_by_hamesh || found.lifetime.is_some() {
-                self.remove(&Interface { index, name: format!("interface {index}") }, &[found.vip]).await?;
+            if found.origin.is_own_vip() {
+                self.delete(&Interface { index, name: format!("interface {index}") }, &[found.vip]).await?;
             }
         }
         Ok(())
@@ -106,11 +176,12 @@ impl Addresses {
 
     /// Lists the VIPs on any interface that carry hamesh's protocol number. Empty before Linux 5.18.
     pub async fn added_by_hamesh(&self) -> Result<Vec<IpAddr>, KernelError> {
-        Ok(self.all().await?.filter(|(_, found)| found.added_by_hamesh).map(|(_, found)| found.vip.address).collect())
+        let marked = self.all().await?.filter(|(_, found)| found.origin == Origin::Vip);
+        Ok(marked.map(|(_, found)| found.vip.address).collect())
     }
 
     async fn all(&self) -> Result<impl Iterator<Item = (u32, AssignedAddress)>, KernelError> {
-        let replies: Result<Vec<_>, _> = self.0.address().get().execute().try_collect().await;
+        let replies: Result<Vec<_>, _> = self.handle.address().get().execute().try_collect().await;
         let messages = replies.map_err(|error| KernelError::new("list all addresses", io_error(error)))?;
         Ok(messages.into_iter().filter_map(|message| Some((message.header.index, parse_address(&message)?))))
     }
@@ -123,19 +194,17 @@ impl Addresses {
             let deprecated = (vip.attributes.preferred == Some(false)).then(|| lifetimes(u32::MAX, 0));
             let message = add_message(interface.index, *vip, STATIC_PROTOCOL, deprecated);
             let operation = format!("add {vip} to {}", interface.name);
-            result = result.and(request(&self.0, message, NLM_F_CREATE | NLM_F_EXCL, operation).await);
+            result = result.and(request(&self.handle, message, NLM_F_CREATE | NLM_F_EXCL, operation).await);
         }
         result
     }
 
     /// Removes those `addresses` that [`Self::add_static`] added. Before Linux 5.18 they are unmarked, and stay.
     pub async fn remove_static(&self, interface: &Interface, addresses: &[Vip]) -> Result<(), KernelError> {
-        let marker = AddressAttribute::Protocol(AddressProtocol::Other(STATIC_PROTOCOL));
-        let messages = self.dump(interface).await?;
-        let marked = messages.iter().filter(|message| message.attributes.contains(&marker)).filter_map(parse_address);
-        let mut vips: Vec<Vip> = marked.map(|assigned| assigned.vip).collect();
+        let marked = self.list(interface).await?.into_iter().filter(|found| found.origin == Origin::Static);
+        let mut vips = Vec::from_iter(marked.map(|found| found.vip));
         vips.retain(|vip| addresses.iter().any(|other| other.is_same_address(vip)));
-        self.remove(interface, &vips).await
+        self.delete(interface, &vips).await.map(drop)
     }
 
     /// Lists the addresses of `interface`, in the kernel's order.
@@ -145,7 +214,7 @@ impl Addresses {
 
     async fn dump(&self, interface: &Interface) -> Result<Vec<AddressMessage>, KernelError> {
         let failed = |error| KernelError::new(format!("list the addresses of {}", interface.name), io_error(error));
-        self.0.address().get().set_link_index_filter(interface.index).execute().try_collect().await.map_err(failed)
+        self.handle.address().get().set_link_index_filter(interface.index).execute().try_collect().await.map_err(failed)
     }
 }
 
@@ -154,8 +223,10 @@ fn is_gone(error: &KernelError) -> bool {
     matches!(error.errno(), Some(libc::EADDRNOTAVAIL | libc::ENODEV))
 }
 
-pub(super) fn has_vip_protocol(message: &AddressMessage) -> bool {
-    message.attributes.contains(&AddressAttribute::Protocol(AddressProtocol::Other(VIP_PROTOCOL)))
+/// Whether the kernel will keep refusing the address, for example because IPv6 is disabled on the interface.
+fn is_rejection(error: &KernelError) -> bool {
+    use libc::{EACCES, EADDRNOTAVAIL, EAFNOSUPPORT, EINVAL, ENOBUFS, EOPNOTSUPP};
+    matches!(error.errno(), Some(EACCES | EADDRNOTAVAIL | EAFNOSUPPORT | EINVAL | ENOBUFS | EOPNOTSUPP))
 }
 
 fn message(index: u32, vip: Vip) -> AddressMessage {
@@ -207,7 +278,7 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
     let attributes = AddressAttributes { peer, ..AddressAttributes::default() };
     Some(AssignedAddress {
         vip: Vip { address: own, prefix_len: message.header.prefix_len, attributes },
-        added_by_hamesh: has_vip_protocol(message),
+        origin: Origin::of(message, lifetime),
         usable: !message.header.flags.intersects(unusable),
         lifetime,
     })

@@ -1,8 +1,9 @@
 //! Queries and monitors network interfaces, and manages the macvlan interfaces for virtual MAC addresses.
 
-use super::address::{self, Addresses};
+use super::address::Addresses;
 use super::error::KernelError;
 use super::netlink::{ROUTE_PROTOCOL, io_error};
+use super::ownership::{self, Origin, VIP_PROTOCOL};
 use super::sysctl;
 use crate::model::address::{Interface, Mac};
 use crate::model::link::Link;
@@ -26,14 +27,15 @@ pub struct Links(Handle);
 pub fn connect() -> io::Result<(Links, Addresses)> {
     let (connection, handle, _) = new_connection()?;
     tokio::spawn(connection);
-    Ok((Links(handle.clone()), Addresses(handle)))
+    Ok((Links(handle.clone()), Addresses::new(handle)))
 }
 
 impl Links {
     /// Creates or reuses the macvlan `name` on `parent`. A new interface is down until [`Self::set_up`] is called.
     ///
-    /// An existing VRRP macvlan is replaced if its parent, MAC address or mode differs. keepalived uses private mode,
-    /// which hides the MASTER's advertisements from the parent because they come from the same MAC address.
+    /// hamesh's own macvlan is replaced if its parent or MAC address differs. Another program's is taken over only if it
+    /// has this parent and MAC address, because it then is the same virtual router. keepalived leaves one in private
+    /// mode, which hides the MASTER's advertisements from the parent, so that one is replaced too.
     ///
     /// # Errors
     /// An unrelated interface has this name, or a netlink or sysctl operation fails.
@@ -42,13 +44,15 @@ impl Links {
             KernelError::new(format_args!("create the virtual MAC interface {name} on {}", parent.name), source)
         };
         let mut existing = self.find(name).await.map_err(failed)?;
-        let has_mac = |link: &LinkMessage| link.attributes.contains(&LinkAttribute::Address(mac.to_vec()));
-        let is_reusable = |link: &LinkMessage| {
-            let has_parent = link.attributes.contains(&LinkAttribute::Link(parent.index));
-            has_parent && has_mac(link) && macvlan_mode(link) == Some(MacVlanMode::Bridge)
+        let needs_replacement = |link: &mut LinkMessage| {
+            if is_virtual_router(link, parent.index, mac) {
+                macvlan_mode(link) != Some(MacVlanMode::Bridge)
+            } else {
+                ownership::is_own_device(link)
+            }
         };
-        if existing.take_if(|link| is_vmac(link) && !is_reusable(link)).is_some() {
-            self.remove(name).await?;
+        if let Some(link) = existing.take_if(needs_replacement) {
+            self.delete(&link).await.map_err(failed)?;
         }
         // The macvlan joins its parent's VRF. The controller must be a VRF: bridge and bond ports cannot have macvlans.
         let parent_link = self.find(&parent.name).await.map_err(failed)?;
@@ -60,8 +64,14 @@ impl Links {
             existing = self.find(name).await.map_err(failed)?;
         }
         let message = existing.ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
-        if !has_mac(&message) || macvlan_mode(&message).is_none() {
+        if !is_virtual_router(&message, parent.index, mac) {
             return Err(failed(io::Error::other("another interface has this name; configure a different one")));
+        }
+        // The kernel ignores an alias in the request that creates a device.
+        if !ownership::is_own_device(&message) {
+            let mark =
+                LinkUnspec::new_with_index(message.header.index).append_extra_attribute(ownership::device_mark());
+            self.0.link().change(mark.build()).execute().await.map_err(|error| failed(io_error(error)))?;
         }
         if let Some(vrf) = vrf.filter(|vrf| !message.attributes.contains(vrf)) {
             let enslave = LinkUnspec::new_with_index(message.header.index).append_extra_attribute(vrf).build();
@@ -82,13 +92,28 @@ impl Links {
         self.0.link().change(up).execute().await.map_err(failed)
     }
 
-    /// Deletes an interface with its addresses and routes. A missing interface is not an error.
+    /// Whether [`Self::ensure_macvlan`] would refuse `name`, because an unrelated interface has it.
+    pub async fn is_name_taken(&self, name: &str, parent: &str, mac: Mac) -> Result<bool, KernelError> {
+        let failed = |error| KernelError::new(format_args!("look up interface {name}"), error);
+        let Some(link) = self.find(name).await.map_err(failed)? else { return Ok(false) };
+        let parent = self.find(parent).await.map_err(failed)?;
+        let is_same_router = parent.is_some_and(|parent| is_virtual_router(&link, parent.header.index, mac));
+        Ok(!is_same_router && !ownership::is_own_device(&link))
+    }
+
+    /// Deletes the interface `name` with its addresses and routes, if it exists and hamesh has created it.
     pub async fn remove(&self, name: &str) -> Result<(), KernelError> {
         let failed = |error| KernelError::new(format_args!("remove the interface {name}"), error);
-        let Some(link) = self.find(name).await.map_err(failed)? else { return Ok(()) };
+        match self.find(name).await.map_err(failed)? {
+            Some(link) if ownership::is_own_device(&link) => self.delete(&link).await.map_err(failed),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    async fn delete(&self, link: &LinkMessage) -> io::Result<()> {
         match self.0.link().del(link.header.index).execute().await.map_err(io_error) {
-            Err(error) if error.raw_os_error() != Some(libc::ENODEV) => Err(failed(error)),
-            Ok(()) | Err(_) => Ok(()),
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
+            result => result,
         }
     }
 
@@ -133,14 +158,14 @@ impl Links {
         });
         let up = message.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp);
         let interface = Interface { index: message.header.index, name: name.to_owned() };
-        let assigned = match Addresses(self.0.clone()).list(&interface).await {
+        let assigned = match Addresses::new(self.0.clone()).list(&interface).await {
             // The interface was deleted between the two requests.
             Err(error) if error.errno() == Some(libc::ENODEV) => return Ok(None),
             assigned => assigned?,
         };
         let mut link = Link { interface, mac, up, forwards_ipv6: forwards_ipv6(name), ..Link::default() };
-        for own in assigned.iter().filter(|own| own.usable && !own.added_by_hamesh && !vips.contains(&own.vip.address))
-        {
+        let fixed = assigned.iter().filter(|own| own.origin != Origin::Vip && !vips.contains(&own.vip.address));
+        for own in fixed.filter(|own| own.usable) {
             link.own_addresses.push(own.vip.address);
             link.networks.push(own.vip.network());
             match own.vip.address {
@@ -152,11 +177,10 @@ impl Links {
     }
 }
 
-/// Whether `link` is a macvlan with a virtual router MAC address (RFC 9568 section 7.3).
-fn is_vmac(link: &LinkMessage) -> bool {
-    let is_virtual = |mac: &[u8]| matches!(mac, [0, 0, 0x5e, 0, 1 | 2, _]);
-    macvlan_mode(link).is_some()
-        && link.attributes.iter().any(|attribute| matches!(attribute, LinkAttribute::Address(mac) if is_virtual(mac)))
+/// Whether `link` is a macvlan with the address `mac` on the interface with the index `parent`.
+fn is_virtual_router(link: &LinkMessage, parent: u32, mac: Mac) -> bool {
+    let expected = [LinkAttribute::Link(parent), LinkAttribute::Address(mac.to_vec())];
+    macvlan_mode(link).is_some() && expected.iter().all(|attribute| link.attributes.contains(attribute))
 }
 
 /// Returns `None` if `link` is not a macvlan.
@@ -229,7 +253,7 @@ fn parse_change(message: &RouteNetlinkMessage) -> Option<LinkChange> {
         let gone = link.header.interface_family == AddressFamily::Unspec;
         Some(if gone { LinkChange::Removed(link.header.index) } else { LinkChange::Link(link.header.index) })
     } else if let RouteNetlinkMessage::NewAddress(address) = message {
-        (!address::has_vip_protocol(address)).then_some(LinkChange::Address(address.header.index))
+        (!ownership::has_protocol(address, VIP_PROTOCOL)).then_some(LinkChange::Address(address.header.index))
     } else if let RouteNetlinkMessage::DelAddress(address) = message {
         Some(LinkChange::Address(address.header.index))
     } else if let RouteNetlinkMessage::DelRoute(route) = message {

@@ -11,6 +11,7 @@ pub mod memory;
 pub mod neighbour;
 mod netlink;
 pub mod netns;
+pub mod ownership;
 pub mod process;
 pub mod realtime;
 mod route_message;

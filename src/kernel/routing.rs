@@ -7,7 +7,7 @@ use super::route_message::{encode_route, encode_rule, route_destination, route_m
 use crate::model::route::{LOCAL_TABLE, Route, Routing, Rule};
 use futures_util::TryStreamExt;
 use hamesh_raft::command::Family;
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope};
 use netlink_packet_route::rule::RuleAttribute;
@@ -116,9 +116,8 @@ impl Routes {
             }
         }
         for &address in addresses {
-            let operation = format!("add local {address} dev lo");
-            let message = encode_route(&Route::local(address), &self.0, &operation).await?;
-            request(handle, RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE, operation).await?;
+            // Another program's local route has the same effect, and stays.
+            self.add(&Route::local(address)).await.or_else(|error| error.ignore(&[libc::EEXIST]))?;
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use super::address::{Addresses, AssignedAddress};
 use super::link::{LinkChange, LinkMonitor, Links, connect};
+use super::ownership::Origin;
 use super::routing::Routes;
 use super::sysctl::promote_secondaries;
 use crate::model::address::{AddressAttributes, Interface, Label, Vip};
@@ -120,6 +121,48 @@ fn remove_everywhere_removes_only_listed_vips() {
 
 #[test]
 #[ignore = "needs network namespaces"]
+fn foreign_address_is_neither_changed_nor_removed() {
+    with_veth_pair(async |_| {
+        let (_, addresses, eth0) = eth0().await;
+        ip("addr add 10.9.0.5/24 dev eth0 valid_lft 3600 preferred_lft 3600");
+        ip("addr add fd00::5/48 dev eth0 nodad");
+        let vips = [vip(1), vip(5), Vip::new("fd00::5".parse().unwrap(), 64), vip(10)];
+        addresses.set(&eth0, &vips, LONG_LIFETIME).await.unwrap();
+
+        // A second client stands for the process that follows a crash.
+        let (_, successor) = connect().unwrap();
+        successor.set(&eth0, &vips, LONG_LIFETIME * 2).await.unwrap();
+        let assigned = addresses.list(&eth0).await.unwrap();
+        let own = Vec::from_iter(assigned.iter().filter(|found| found.origin == Origin::Vip));
+        assert!(matches!(own[..], [found] if found.vip == vip(10) && found.lifetime > Some(LONG_LIFETIME * 3 / 2)));
+
+        connect().unwrap().1.remove(&eth0, &vips).await.unwrap();
+        assert_eq!(ipv4_addresses(&addresses, &eth0).await, [vip(1), vip(5)]);
+        addresses.remove(&eth0, &vips).await.unwrap();
+        addresses.remove_everywhere(&vips.map(|vip| vip.address)).await.unwrap();
+        assert_eq!(ipv4_addresses(&addresses, &eth0).await, [vip(1), vip(5)]);
+        assert!(ip_output("addr show dev eth0").contains("fd00::5/48"));
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn foreign_local_route_survives() {
+    with_veth_pair(async |_| {
+        let routes = Routes::new(eth0().await.0);
+        let addresses: [IpAddr; 2] = ["10.9.0.50", "fd00::50"].map(|address| address.parse().unwrap());
+        for address in addresses {
+            ip(&format!("route add local {address} dev lo"));
+        }
+        routes.set_local(&addresses).await.unwrap();
+        routes.set_local(&[]).await.unwrap();
+        let shown = ip_output("route show table all");
+        assert!(addresses.iter().all(|address| shown.contains(&format!("local {address} "))), "{shown}");
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
 fn address_without_refresh_is_removed_after_its_lifetime() {
     with_veth_pair(async |_| {
         let (_, addresses, eth0) = eth0().await;
@@ -156,13 +199,13 @@ fn vip_lifetime_is_rounded_up_ttl_plus_one_second() {
                 // The kernel reports the remaining lifetime, and counts it in jiffies.
                 let age = (start.elapsed() + Duration::from_millis(20)).as_secs();
                 assert!(
-                    assigned.added_by_hamesh
+                    assigned.origin == Origin::Vip
                         && (seconds - age..=seconds).contains(&assigned.lifetime.unwrap().as_secs()),
                     "{assigned:?} for {ttl:?}"
                 );
             }
             let own = all.iter().find(|assigned| assigned.vip == vip(1)).unwrap();
-            assert_eq!((own.added_by_hamesh, own.lifetime), (false, None));
+            assert_eq!((own.origin, own.lifetime), (Origin::Foreign, None));
         }
         let shown = ip_output("-6 addr show dev eth0 to fd00::10");
         let as_expected = shown.contains("nodad") && shown.contains("deprecated") && !shown.contains("tentative");
@@ -308,9 +351,12 @@ fn macvlan_is_reused_or_replaced_but_other_interfaces_are_kept() {
         assert_ne!(renumbered.index, device.index, "a new VRID replaces the macvlan");
         let device = links.ensure_macvlan("vrrp.51", &eth0, mac).await.unwrap();
         ip("link add other link eth0 type macvlan mode bridge");
-        for name in ["other", "lo", "eth0"] {
+        ip("link add frr link eth0 address 00:00:5e:00:01:07 type macvlan mode bridge");
+        for name in ["other", "frr", "lo", "eth0"] {
             let error = links.ensure_macvlan(name, &eth0, mac).await.unwrap_err().to_string();
             assert!(error.contains("another interface has this name"), "{error}");
+            links.remove(name).await.unwrap();
+            assert!(links.is_name_taken(name, "eth0", mac).await.unwrap(), "{name} was deleted");
         }
         ip("link add eth1 type veth peer name eth2");
         let eth1 = links.get("eth1", &[]).await.unwrap().unwrap().interface;
@@ -366,8 +412,8 @@ fn ipv6_vip_on_macvlan_reaches_link_local_client() {
 fn ipv6_address_is_removed_despite_different_prefix_length() {
     with_veth_pair(async |_| {
         let (_, addresses, eth0) = eth0().await;
-        ip("addr add 2001:db8:9::9/64 dev eth0 nodad");
         let vip = Vip::new("2001:db8:9::9".parse().unwrap(), 128);
+        addresses.set(&eth0, &[Vip::new(vip.address, 64)], LONG_LIFETIME).await.unwrap();
         addresses.set(&eth0, &[vip], LONG_LIFETIME).await.unwrap();
         let assigned =
             async || addresses.list(&eth0).await.unwrap().iter().any(|assigned| assigned.vip.address == vip.address);

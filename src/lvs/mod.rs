@@ -11,5 +11,5 @@ mod settings;
 mod tables;
 
 pub use handle::{IpvsMode, Lvs};
-pub use ownership::remove_stale_services;
+pub use ownership::{find_taken_service, remove_stale_services};
 pub use reconciler::{IpvsStatus, LvsError};

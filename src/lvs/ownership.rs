@@ -7,22 +7,28 @@
 use crate::config::Config;
 use crate::kernel::KernelError;
 use crate::kernel::ipvs::Ipvs;
-use crate::model::ipvs::{Change, Scope};
-use std::collections::BTreeSet;
+use crate::model::ipvs::{Change, Scope, ServiceKey};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-/// The scope that `config` manages: all addresses of instances that have services, and the other configured services.
-///
-/// A standalone service may share its address with the services of other programs.
+/// The scope that `config` manages: exactly its services. Other programs may have services on the same addresses.
 pub(super) fn scope(config: &Config) -> Scope {
-    let names: BTreeSet<_> = config.services.values().filter_map(|service| service.vip.as_ref()).collect();
-    let instances = names.into_iter().filter_map(|name| config.instances.get(name));
-    let addresses = instances.flat_map(|instance| instance.definition().addresses).collect();
-    let vips = Scope { addresses, keys: BTreeSet::new() };
-    let keys = config.services.values().flat_map(|service| &service.listen).filter(|key| !vips.contains(key));
-    Scope { keys: keys.copied().collect(), ..vips }
+    let keys = config.services.values().flat_map(|service| &service.listen);
+    Scope { keys: keys.copied().collect(), ..Scope::default() }
+}
+
+/// Finds a service that `new` adds to `old`, and that another program has already created. Blocks.
+pub fn find_taken_service(old: &Config, new: &Config) -> Option<ServiceKey> {
+    let added = &scope(new).keys - &scope(old).keys;
+    if added.is_empty() || new.ipvs.flush {
+        return None;
+    }
+    // A service that an earlier reload has removed may still be in the kernel.
+    let recorded = Ownership::load(&old.node.data_dir).scope;
+    // The reload itself reports a kernel without IPVS.
+    let existing = Ipvs::open().and_then(|mut ipvs| ipvs.services()).ok()?;
+    existing.into_iter().map(|(key, ..)| key).find(|key| added.contains(key) && !recorded.contains(key))
 }
 
 /// Removes all services that an earlier run with this data directory has programmed.
@@ -97,10 +103,21 @@ impl Ownership {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ipvs::{Endpoint, Protocol, ServiceKey};
+    use crate::model::ipvs::{Endpoint, Protocol};
+    use crate::testing::resolve_config;
     use hamesh_raft::command::Family;
     use std::net::IpAddr;
     use std::num::NonZeroU32;
+
+    #[test]
+    fn other_service_on_a_vip_is_outside_the_scope() {
+        let config = resolve_config(
+            "[vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['10.0.0.9/24']\n\
+             [service.web]\nvip = 'web'\nlisten = '10.0.0.9:80'\nforwarding = 'nat'\nserver = []",
+        );
+        let key = |port| ServiceKey::Address(Protocol::Tcp, Endpoint { ip: [10, 0, 0, 9].into(), port });
+        assert!(scope(&config).contains(&key(80)) && !scope(&config).contains(&key(443)));
+    }
 
     #[test]
     fn scope_survives_restart() {

@@ -8,7 +8,7 @@ use super::tables::Tables;
 use crate::config::{Config, IpvsConfig};
 use crate::kernel::KernelError;
 use crate::kernel::ipvs::{BATCH_SIZE, Ipvs};
-use crate::model::ipvs::{DesiredServices, Scope, Service, ServiceGroup, Table, TableStats, diff};
+use crate::model::ipvs::{DesiredServices, Scope, Service, ServiceGroup, ServiceKey, Table, TableStats, diff};
 use chrono::Utc;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -38,6 +38,8 @@ pub enum LvsError {
     Scheduler(&'static str, KernelError),
     #[error("cannot program the configured services: {0}")]
     Kernel(Arc<KernelError>),
+    #[error("the IPVS service {0} exists and hamesh did not create it. Remove it with ipvsadm, or change `listen`")]
+    ServiceTaken(ServiceKey),
     #[error("cannot start the IPVS thread: {0}")]
     Thread(io::Error),
     #[error("timed out removing stale IPVS services")]
@@ -254,6 +256,12 @@ impl Reconciler {
         self.tables.share_servers(&target);
         self.status.send_modify(|status| status.service_error = last_error);
         self.reconcile_settings();
+        // After a clean stop, a service with the same key belongs to another program.
+        if !self.shutdown_waiters.is_empty()
+            && let Err(error) = self.ownership.set_scope(&Scope::default(), &mut self.ipvs)
+        {
+            tracing::error!(%error, "cannot remove an IPVS service at shutdown");
+        }
         for waiter in self.shutdown_waiters.drain(..) {
             waiter.send(()).ok();
         }

@@ -52,6 +52,8 @@ pub struct Config {
     pub net_namespace: Option<String>,
     /// The `cluster.toml`, if the node uses one.
     pub cluster_file: Option<ClusterFile>,
+    /// Whether `node.keepalived_config` is set.
+    pub uses_keepalived_conf: bool,
     /// The files and patterns that `keepalived.conf` includes. The value is false if they are missing or empty.
     pub included: BTreeMap<PathBuf, bool>,
     /// Warnings from parsing and validation.

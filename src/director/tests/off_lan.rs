@@ -22,6 +22,7 @@ fn gossip(address: [u8; 4], in_vip_subnet: Option<bool>) -> Event {
         in_vip_subnet,
         reachability: LanReachability::Unknown,
         lease: None,
+        rejected: None,
     };
     Event::Peers(PeerLinks { groups: [("a".to_owned(), [(PEER, state)].into())].into() })
 }

@@ -1,7 +1,7 @@
 //! Which director holds the VIP: operator commands, preemption, flap damping and failed claims.
 
 use super::fixture::{
-    Fixture, LB1, LB2, LB3, default_config, edit, handover_scenario, long_lease_config, scenario_with,
+    Fixture, LB1, LB2, LB3, default_config, edit, extra_group, handover_scenario, long_lease_config, scenario_with,
 };
 use crate::harness::TestCase;
 use anyhow::{Context, Result, ensure};
@@ -12,10 +12,12 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 const PREEMPT_DELAY: Duration = Duration::from_secs(4);
+const EXCLUDED_IPV6: &str = "excluded_addresses = [\"fd77::9/64\"]\n";
 
 pub fn cases() -> Vec<TestCase> {
     let damped = edit(&default_config(), "damping = \"0s\"", "damping = \"30s\"");
-    let dual_stack = default_config() + "excluded_addresses = [\"fd77::9/64\"]\n";
+    let dual_stack = default_config() + EXCLUDED_IPV6;
+    let only_ipv6 = default_config() + &extra_group(1, &[], "lb1 = 200, lb2 = 100") + EXCLUDED_IPV6;
     vec![
         handover_scenario("moved_vip_stays_until_unpinned", move_and_unpin),
         handover_scenario("drained_holder_hands_over", drain).full(),
@@ -24,7 +26,8 @@ pub fn cases() -> Vec<TestCase> {
         handover_scenario("flapping_link_hands_over_each_time", |f| (0..8).try_for_each(|_| flap_link(f).map(drop)))
             .full(),
         scenario_with("flapping_link_is_damped", damped, damping).full(),
-        scenario_with("failed_claim_backs_off", dual_stack, failed_claim).full(),
+        scenario_with("failed_claim_backs_off", only_ipv6, failed_claim).full(),
+        scenario_with("rejected_address_moves_the_vip_only_to_a_better_director", dual_stack, rejected_address).full(),
     ]
 }
 
@@ -76,23 +79,46 @@ fn damping(fixture: &mut Fixture) -> Result<()> {
     Ok(())
 }
 
-/// The preferred director cannot add the group's IPv6 address. It reports that and backs off, while another serves.
+fn set_ipv6(fixture: &Fixture, director: usize, enabled: bool) -> Result<()> {
+    let file = format!("/proc/sys/net/ipv6/conf/{LAN_NIC}/disable_ipv6");
+    fixture.host(director).netns().run(|| Ok(fs::write(file, if enabled { "0" } else { "1" })?))
+}
+
+/// The preferred director cannot add a group's only address. It reports that and backs off, while another serves.
 fn failed_claim(fixture: &mut Fixture) -> Result<()> {
-    let stop_and_set_ipv6 = |fixture: &mut Fixture, enabled: bool| {
-        fixture.cluster.stop(LB1)?;
-        let file = format!("/proc/sys/net/ipv6/conf/{LAN_NIC}/disable_ipv6");
-        fixture.host(LB1).netns().run(|| Ok(fs::write(file, if enabled { "0" } else { "1" })?))
-    };
-    stop_and_set_ipv6(fixture, false)?;
+    fixture.cluster.stop(LB1)?;
+    set_ipv6(fixture, LB1, false)?;
     fixture.wait_owner(LB2)?;
+
     let start = Instant::now();
     fixture.cluster.start(LB1, &[])?;
     wait_until("five failed claims", || fixture.log(LB1).matches("claim failed").count() >= 5)?;
     let backoff = Duration::from_secs(1 + 2 + 4 + 8);
     ensure!(start.elapsed() >= backoff, "five claims in {:?}: the director does not back off", start.elapsed());
     fixture.wait_warning(LB1, &["could not bring the VIP up"])?;
+    fixture.wait_address(LB2, "fd77::9/64", true)?;
+
+    fixture.cluster.stop(LB1)?;
+    set_ipv6(fixture, LB1, true)
+}
+
+fn rejected_address(fixture: &mut Fixture) -> Result<()> {
+    let wait_rejected =
+        |fixture: &Fixture, node: &str| fixture.wait_warning(LB1, &[node, "cannot serve 1 of the addresses"]);
+    set_ipv6(fixture, LB1, false)?;
+    wait_rejected(fixture, "lb1")?;
     fixture.wait_owner(LB2)?;
-    let answered = fixture.topology.observer.first_reply(start, |host| host == "lb1");
-    ensure!(answered.is_none(), "lb1 answered although its claim failed");
-    stop_and_set_ipv6(fixture, true)
+    fixture.expect_owner_stays(LB2)?;
+
+    // No director does better, so the priorities decide again.
+    set_ipv6(fixture, LB2, false)?;
+    set_ipv6(fixture, LB3, false)?;
+    wait_rejected(fixture, "lb3")?;
+    fixture.wait_owner(LB1)?;
+    fixture.expect_owner_stays(LB1)?;
+
+    set_ipv6(fixture, LB3, true)?;
+    fixture.wait_owner(LB3)?;
+    fixture.wait_address(LB3, "fd77::9/64", true)?;
+    set_ipv6(fixture, LB1, true)
 }

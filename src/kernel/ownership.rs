@@ -1,0 +1,78 @@
+//! Decides which of the kernel's objects belong to hamesh. It changes and deletes no others.
+//!
+//! hamesh marks each object that it creates, so the answer survives a crash and needs no file:
+//!
+//! | Object | Mark | Shown as |
+//! |---|---|---|
+//! | VIP | `IFA_PROTO` 112 | `proto 0x70` |
+//! | Static address | `IFA_PROTO` 113 | `proto 0x71` |
+//! | Route, rule | Protocol 112 | `proto 112` |
+//! | Virtual MAC device | `IFLA_IFALIAS` | `alias hamesh` |
+//!
+//! The netlink clients of this module's parent apply these rules themselves, so a caller cannot bypass them by naming an
+//! object. IPVS has no marks; `lvs/ownership.rs` records its services instead.
+
+use netlink_packet_route::address::{AddressAttribute, AddressMessage, AddressProtocol};
+use netlink_packet_route::link::{LinkAttribute, LinkMessage};
+use std::sync::LazyLock;
+use std::time::Duration;
+
+pub(super) const VIP_PROTOCOL: u8 = 112;
+/// Unlike a VIP, a static address can be the source of advertisements.
+pub(super) const STATIC_PROTOCOL: u8 = 113;
+const DEVICE_ALIAS: &str = "hamesh";
+
+/// Exceeds the lifetime of every VIP, and is below that of a DHCP lease that is being renewed.
+const MAX_VIP_LIFETIME: Duration = Duration::from_secs(120);
+
+static KERNEL_MARKS_ADDRESSES: LazyLock<bool> = LazyLock::new(|| {
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0_u32));
+    (numbers.next(), numbers.next()) >= (Some(5), Some(18))
+});
+
+/// The creator of an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// hamesh added it as a VIP.
+    Vip,
+    /// Linux before 5.18 stores no mark, and the address has a lifetime as short as a VIP's. It belongs to hamesh if
+    /// the configuration or the gate lists it.
+    PossibleVip,
+    /// hamesh added it from `[static]`.
+    Static,
+    /// The operator or another program added it.
+    Foreign,
+}
+
+impl Origin {
+    /// `lifetime` is `None` for a permanent address.
+    pub(super) fn of(message: &AddressMessage, lifetime: Option<Duration>) -> Self {
+        if has_protocol(message, VIP_PROTOCOL) {
+            Self::Vip
+        } else if has_protocol(message, STATIC_PROTOCOL) {
+            Self::Static
+        } else if !*KERNEL_MARKS_ADDRESSES && lifetime.is_some_and(|lifetime| lifetime <= MAX_VIP_LIFETIME) {
+            Self::PossibleVip
+        } else {
+            Self::Foreign
+        }
+    }
+
+    /// Whether an address that is known as a VIP may be removed.
+    pub fn is_own_vip(self) -> bool {
+        matches!(self, Self::Vip | Self::PossibleVip)
+    }
+}
+
+pub(super) fn has_protocol(message: &AddressMessage, protocol: u8) -> bool {
+    message.attributes.contains(&AddressAttribute::Protocol(AddressProtocol::Other(protocol)))
+}
+
+pub(super) fn device_mark() -> LinkAttribute {
+    LinkAttribute::IfAlias(DEVICE_ALIAS.to_owned())
+}
+
+pub(super) fn is_own_device(link: &LinkMessage) -> bool {
+    link.attributes.contains(&device_mark())
+}
