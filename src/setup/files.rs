@@ -151,7 +151,8 @@ pub fn check_vips(config: &Config, vips: &[IpNet], vrid: Option<u8>) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::MemoryFiles;
+    use crate::config::{ClusterConfig, MemoryFiles, NodeConfig};
+    use crate::director::InstanceChange;
 
     fn nets(texts: &[&str]) -> Vec<IpNet> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
@@ -173,6 +174,19 @@ mod tests {
         let expected = [("main", "ens5", 100, 2, Some(100)), ("main6", "ens5", 255, 1, Some(100))];
         assert_eq!(Vec::from_iter(groups), expected);
         assert_eq!(config.warnings, []);
+    }
+
+    #[test]
+    fn recipes_keep_the_group_of_the_quick_start() {
+        let node = NodeConfig::new("lb1", "10.0.0.11:7112".parse().unwrap());
+        let generated =
+            InstanceConfig { interface: "eth0".into(), ..generate(&["10.0.0.100/24"], None).instances["main"].clone() };
+        for recipe in ["ansible", "haproxy", "lvs-direct-routing", "mariadb", "nginx"] {
+            let file = format!("{}/deploy/examples/{recipe}/cluster.toml", env!("CARGO_MANIFEST_DIR"));
+            let config = ClusterConfig::from_toml(&fs::read_to_string(file).unwrap()).unwrap().resolve(&node).unwrap();
+            let change = config.instances.get("main").map(|main| InstanceChange::between(&generated, main));
+            assert_eq!(change, Some(InstanceChange::InPlace), "{recipe}");
+        }
     }
 
     #[test]

@@ -48,7 +48,7 @@ fn late_holder_is_rejected(db1: &Container, db2: &Container) -> Result<()> {
     // The lock holds db2's script in its first call.
     db1.bash("systemd-run mariadb -e \"DO GET_LOCK('failover', 60); DO SLEEP(600)\"")?;
     let locker: u64 = wait_for("the lock", || Ok(sql(db1, "SELECT IS_USED_LOCK('failover')")?.parse()?))?;
-    db1.bash("hamesh vip move db --to db2")?;
+    db1.bash("hamesh vip move main --to db2")?;
     let script = wait_for("db2's script", || db2.bash("pgrep --oldest --exact mariadb-promote"))?;
     let stale_token = token(db2)?;
     let hamesh = "$(systemctl show --property MainPID --value hamesh) $(pgrep --exact hamesh-daemon)";
@@ -77,7 +77,7 @@ fn planned_move_waits_for_replication(lab: &Fixture, db1: &Container, db2: &Cont
     })?;
     sql(db2, "STOP REPLICA SQL_THREAD")?;
     insert_order(lab, 3)?;
-    db1.bash("hamesh vip move db --to db2")?;
+    db1.bash("hamesh vip move main --to db2")?;
     wait_for("db2's script to wait for replication", || {
         ensure!(sql(db2, "SHOW PROCESSLIST")?.contains("MASTER_GTID_WAIT"), "no session waits");
         Ok(())
