@@ -1,7 +1,7 @@
 //! Reads `cluster.toml` as plain TOML, for the questions that do not depend on a node.
 
 use crate::model::digest::digest_of;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use toml::{Table, Value};
 
 /// Reaches a key of a named section, such as `vip.web.track`.
@@ -28,6 +28,12 @@ fn expand<'a>(name: &str, value: &'a Value) -> Vec<(String, &'a Value)> {
         Some(table) => table.iter().map(|(key, value)| (format!("{name}.{key}"), value)).collect(),
         None => vec![(name.to_owned(), value)],
     }
+}
+
+/// Returns the names of the `[vip.NAME]` sections.
+pub fn vip_names(text: &str) -> BTreeSet<String> {
+    let root = text.parse::<Table>().unwrap_or_default();
+    root.get("vip").and_then(Value::as_table).into_iter().flat_map(Table::keys).cloned().collect()
 }
 
 /// Returns each pair of a VIP and a node name in its `priority` table.

@@ -3,6 +3,8 @@
 use crate::config::{Config, ConfigErrors, ConfigSnapshot};
 use crate::kernel::main_thread;
 use crate::privsep::{self, Connection, ReloadStep, Request};
+use crate::rollout::Outcome;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -24,6 +26,11 @@ impl Candidate {
     /// Makes the supervisor perform `step` with this configuration.
     pub async fn perform(&mut self, step: ReloadStep) -> io::Result<()> {
         self.connection.call(&step).await
+    }
+
+    /// Makes the supervisor run these tracking scripts once. A script that takes too long has no outcome.
+    pub async fn run_track_scripts(&mut self, names: BTreeSet<String>) -> io::Result<BTreeMap<String, Outcome>> {
+        self.connection.call(&ReloadStep::RunTrackScripts(names)).await
     }
 }
 

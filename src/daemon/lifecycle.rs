@@ -286,6 +286,7 @@ impl Daemon {
             gossip: cluster.gossip.clone(),
             failover: failover.clone(),
             trackers: trackers.clone(),
+            health: health.clone(),
             history,
             reload: reloader.clone(),
             status: rollout_sender,

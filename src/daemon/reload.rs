@@ -13,7 +13,7 @@ use crate::history::{EventKind, History, NewEvent, Severity};
 use crate::lvs::{Lvs, LvsError, find_taken_service};
 use crate::mesh::transport::HandlerError;
 use crate::privsep::ReloadStep;
-use crate::rollout::Reload;
+use crate::rollout::{Checked, Reload, new_scripts};
 use futures_util::future::BoxFuture;
 use hamesh_gossip::Gossip;
 use hamesh_raft::Raft;
@@ -184,14 +184,15 @@ impl Reloader {
 }
 
 impl Reload for Reloader {
-    fn check(&self, text: String) -> BoxFuture<'_, Result<Arc<Config>, HandlerError>> {
+    fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>> {
         Box::pin(async move {
             if text.trim().is_empty() {
                 return Err(ReloadError::EmptyText.into());
             }
-            let (old, candidate) = self.load(Some(text)).await?;
+            let (old, mut candidate) = self.load(Some(text)).await?;
             check_complete(&old, &candidate.config)?;
-            Ok(candidate.config)
+            let scripts = candidate.run_track_scripts(new_scripts(&old, &candidate.config)).await?;
+            Ok(Checked { config: candidate.config, scripts })
         })
     }
 

@@ -1,6 +1,7 @@
 //! The inputs of the director.
 
 use super::action::{HostError, OperationId, SuspectedConflict};
+use super::outdated::KnownRevision;
 use super::peer_links::PeerLinks;
 use crate::config::Config;
 use crate::model::InstanceName;
@@ -62,6 +63,8 @@ pub enum Event {
     ServicesReady(InstanceName),
     /// Switch to this configuration.
     Reload(Arc<Config>),
+    /// The node has learned the text of a revision of `cluster.toml`. Send the first one before the node registers.
+    Revision(KnownRevision),
     /// Hand over all groups and clean up the host.
     Stop,
 }

@@ -41,6 +41,8 @@ pub(super) struct Instances {
     timers: TimerQueue,
     /// Instances that must not request their lease until they have been reconfigured.
     retiring: BTreeSet<InstanceName>,
+    /// Groups that must not request their lease, because the cluster may have removed them.
+    withheld: BTreeSet<GroupName>,
     /// Includes instances that a reload has yet to create.
     track_effects: BTreeMap<InstanceName, TrackEffect>,
     notified_sync_states: BTreeMap<GroupName, EventKind>,
@@ -73,6 +75,7 @@ impl Instances {
             instances,
             timers: TimerQueue::default(),
             retiring: BTreeSet::new(),
+            withheld: BTreeSet::new(),
             track_effects: BTreeMap::new(),
             notified_sync_states: BTreeMap::new(),
             notifications_muted: false,
@@ -193,6 +196,7 @@ impl Instances {
         let names = self.names_in_group(group);
         if routers().all(|router| router.candidate)
             && !names.iter().any(|name| self.retiring.contains(name))
+            && !self.withheld.contains(group)
             && names == local_instances(&self.config, group)
             && let Some(definition) = lease_definition(&self.config, group)
             && let Some(priority) = self.in_group(group).map(Instance::candidate_priority).min()
@@ -374,6 +378,21 @@ impl Instances {
 
     pub(super) fn retiring(&self) -> &BTreeSet<InstanceName> {
         &self.retiring
+    }
+
+    pub(super) fn withheld(&self) -> &BTreeSet<GroupName> {
+        &self.withheld
+    }
+
+    /// Withdraws the requests for the leases of `groups`, and renews those of the groups that were withheld before.
+    pub(super) fn set_withheld(&mut self, cx: &mut Context, groups: BTreeSet<GroupName>) {
+        for group in groups.difference(&self.withheld) {
+            cx.push_holder_event(holder::Event::Resign(group.clone()));
+        }
+        let previous = std::mem::replace(&mut self.withheld, groups);
+        for group in &previous - &self.withheld {
+            self.update_group(cx, &group);
+        }
     }
 
     /// Reconfigures an instance in place. [`Self::finish_update`] must follow.

@@ -22,6 +22,7 @@ mod instance_index;
 mod instances;
 mod leases;
 mod links;
+mod outdated;
 mod peer_links;
 mod peers;
 mod reconfiguration;
@@ -41,6 +42,7 @@ pub use event::{Event, LanId, NeighbourPacket, VrrpPacket};
 pub use groups::{lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services};
 pub use leases::ActionSequence;
 pub use links::link_specs;
+pub use outdated::KnownRevision;
 pub use peer_links::{PeerLinkState, PeerLinks};
 pub use reconfiguration::InstanceChange;
 pub use status::{
@@ -68,6 +70,7 @@ use host_routes::IncomingRoutes;
 use instances::Instances;
 use leases::Leases;
 use links::Links;
+use outdated::OutdatedGroups;
 use peers::Peers;
 use reconfiguration::{Parts, Reconfiguration};
 use shutdown::Shutdown;
@@ -130,6 +133,7 @@ pub struct Director {
     conflicts: Conflicts,
     gate_options: GateOptions,
     reconfiguration: Reconfiguration,
+    outdated: OutdatedGroups,
     unfenced: UnfencedMode,
     shutdown: Option<Shutdown>,
 }
@@ -185,6 +189,7 @@ impl Director {
             conflicts: Conflicts::default(),
             gate_options: GateOptions::default(),
             reconfiguration: Reconfiguration::default(),
+            outdated: OutdatedGroups::default(),
             unfenced: UnfencedMode::default(),
             shutdown: None,
         }
@@ -382,6 +387,7 @@ impl Director {
                 peers.invalidate();
                 self.incoming_routes.invalidate();
                 self.leases.schedule_holder_query(cx);
+                self.outdated.update(cx, instances, self.leases.holder(), &state);
                 self.cluster = state.clone();
                 cx.push_holder_event(holder::Event::Applied(index, state, membership));
             }
@@ -412,6 +418,10 @@ impl Director {
             Event::PathDegraded(name, degraded) => instances.set_path_degraded(cx, &name, degraded),
             Event::ServicesReady(name) => instances.set_services_ready(cx, &name),
             Event::Reload(config) => self.reconfiguration.request(cx, config),
+            Event::Revision(known) => {
+                self.outdated.set_known(known);
+                self.outdated.update(cx, instances, self.leases.holder(), &self.cluster);
+            }
             Event::Stop => {
                 self.shutdown.get_or_insert(Shutdown::HandingOver);
                 instances.mute_notifications();

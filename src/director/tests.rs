@@ -2,6 +2,7 @@
 
 mod host_routes;
 mod off_lan;
+mod outdated;
 
 use super::*;
 use crate::config::{ClusterConfig, MemoryFiles, NodeConfig};

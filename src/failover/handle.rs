@@ -8,7 +8,7 @@ use super::lease_service::ClusterHandles;
 use super::probe_targets::Scanner;
 use super::recovery::prepare_host;
 use crate::config::Config;
-use crate::director::{Event, PeerLinkState, PeerLinks};
+use crate::director::{Event, KnownRevision, PeerLinkState, PeerLinks};
 use crate::kernel::realtime;
 use crate::kernel::watchdog::Watchdog;
 use crate::lvs::Lvs;
@@ -212,6 +212,11 @@ impl Failover {
     /// Reports that the services of an anycast instance equal those of the other directors.
     pub fn set_services_ready(&self, instance: InstanceName) {
         self.send_event(Event::ServicesReady(instance));
+    }
+
+    /// Reports the newest revision of `cluster.toml` whose text this node knows.
+    pub fn set_known_revision(&self, known: KnownRevision) {
+        self.send_event(Event::Revision(known));
     }
 
     /// Whether each used or tracked interface is up, after its configured delays. A missing interface is down.

@@ -17,7 +17,7 @@ pub struct Target {
 }
 
 impl Target {
-    pub(super) fn new(server: SocketAddr, check: Arc<Check>) -> Self {
+    pub(crate) fn new(server: SocketAddr, check: Arc<Check>) -> Self {
         let ip = check.connect.address.unwrap_or(server.ip());
         Self { address: SocketAddr::new(ip, check.connect.port.unwrap_or(server.port())), check }
     }

@@ -2,7 +2,6 @@
 
 use super::connection::{Connection, encode, read_reply, receive_descriptor, send_descriptor};
 use super::protocol::Request;
-use crate::config::ScriptCommand;
 use crate::kernel::process::{self, Completion, Job};
 use crate::kernel::{memory, realtime};
 use rustix::net::SendFlags;
@@ -109,15 +108,6 @@ pub async fn run_script(job: Job) -> Completion {
         Ok(Ok(completion)) => completion,
         Ok(Err(error)) => Completion::not_started(error),
         Err(_) => Completion::not_started("the supervisor does not respond"),
-    }
-}
-
-/// Checks the user, path and permissions of any script without starting it.
-pub async fn check_runnable(command: &ScriptCommand) -> io::Result<()> {
-    if is_supervised() {
-        call(&Request::CheckRunnable(command.clone())).await
-    } else {
-        process::check_runnable(command).map_err(io::Error::other)
     }
 }
 

@@ -1,10 +1,11 @@
 //! The daemon's requests. The supervisor trusts none of them, and checks each against its own configuration.
 
-use crate::config::{ConfigSnapshot, ScriptCommand};
+use crate::config::ConfigSnapshot;
 use crate::kernel::process::Job;
 use hamesh_raft::codec::FormatLevel;
 use hamesh_raft::command::Role;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -45,8 +46,6 @@ pub enum Request {
     },
     /// Runs a configured script, and returns its [`Completion`](crate::kernel::process::Completion).
     Run(Job),
-    /// Fails unless the script could be started.
-    CheckRunnable(ScriptCommand),
     /// Returns the command lines of the processes with this name, as `Vec<Vec<u8>>`.
     CommandLines(String),
     /// Passes a read-only descriptor for a configured file.
@@ -74,6 +73,8 @@ pub enum Request {
 pub enum ReloadStep {
     /// Fails unless its `admin.socket` can be bound.
     CheckAdminSocket,
+    /// Runs these tracking scripts once. The reply has the outcome of each that has finished in time, by name.
+    RunTrackScripts(BTreeSet<String>),
     /// Opens its FIFOs. This is the last step that can fail.
     Prepare,
     /// Makes it the configuration in effect.

@@ -1,100 +1,155 @@
-//! Determines the effect of a new configuration on this director, without running any of its scripts.
+//! Determines the effect of a new configuration on this director.
 
-use super::message::{NodeCheck, VipCheck};
-use crate::config::{Config, InstanceConfig, Track, TrackTarget, diff, missing_interfaces};
-use crate::director::DirectorStatus;
-use crate::health::probe::local::count_processes;
-use crate::privsep::check_runnable;
-use crate::track::TrackHandle;
+use super::context::Checked;
+use super::message::{NodeCheck, ServiceFailure, VipCheck};
+use super::rehearsal::{Outcome, find_address_users, running_position, test_services, test_trackers};
+use crate::config::{Config, InstanceConfig, TrackTarget, diff, missing_interfaces};
+use crate::director::{DirectorStatus, InstanceChange};
+use crate::track::{TrackHandle, priority_delta};
 use crate::vrrp::OWNER_PRIORITY;
-use nix::net::if_::if_nametoindex;
+use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// `director` and `trackers` describe the `old` configuration.
-pub async fn check_node(old: &Config, new: &Config, director: &DirectorStatus, trackers: &TrackHandle) -> NodeCheck {
-    let addresses = |instance: &InstanceConfig| Vec::from_iter(instance.all_addresses().map(|net| net.addr()));
-    let is_open = |name: &String| director.instances.get(name).is_some_and(|instance| instance.gate_open);
-    let served = BTreeMap::from_iter(old.instances.iter().filter(|(name, _)| is_open(name)));
-    let served_addresses = BTreeSet::from_iter(served.values().flat_map(|instance| addresses(instance)));
+pub async fn check_node(
+    old: &Config,
+    Checked { config: new, scripts }: &Checked,
+    state: &State,
+    director: &DirectorStatus,
+    trackers: &TrackHandle,
+) -> NodeCheck {
+    let (outcomes, failing_services, in_use) =
+        tokio::join!(test_trackers(old, new, scripts), test_services(old, new), find_address_users(old, new, state));
 
-    // A fault of one instance affects its whole sync group.
-    let mut faults = BTreeMap::new();
-    for (name, interface) in missing_interfaces(new) {
-        faults.insert(new.group_of(name), format!("interface {interface} does not exist"));
-    }
-    let mut vips = BTreeMap::new();
-    for (name, instance) in &new.instances {
-        let (before, statuses) = (old.local_instance(name), trackers.status(name));
-        let mut delta = 0;
-        for track in instance.track.iter().filter(|_| instance.priority.is_some()) {
-            let is_redefined =
-                matches!(&track.target, TrackTarget::Script(id) if old.scripts.get(id) != new.scripts.get(id));
-            let position = before.and_then(|before| before.track.iter().position(|known| known == track));
-            let fault = match position.filter(|_| !is_redefined).and_then(|index| statuses.get(index)) {
-                Some(status) => {
-                    delta += status.priority_delta;
-                    status.fault.then(|| format!("{} is {}", status.object, status.state))
-                }
-                None => predict_fault(new, track).await,
-            };
-            faults.extend(fault.map(|fault| (instance.group_name(name), fault)));
-        }
-        let weighted = |base: u8| u8::try_from((i64::from(base) + delta).clamp(1, 254)).unwrap_or(base);
-        let check = VipCheck {
-            group: instance.group_name(name).to_owned(),
-            is_served: served.contains_key(name) || addresses(instance).iter().any(|ip| served_addresses.contains(ip)),
-            had_priority: before.is_some(),
-            priority: instance.priority.map(|base| if base == OWNER_PRIORITY { base } else { weighted(base) }),
-            nopreempt: instance.nopreempt,
-            fault: None,
-        };
-        vips.insert(name.clone(), check);
-    }
-    vips.values_mut().for_each(|vip| vip.fault = faults.get(vip.group.as_str()).cloned());
-
-    let remaining = new.vips();
-    let removed = served.iter().filter(|(name, instance)| {
-        !new.instances.contains_key(**name) && !addresses(instance).iter().any(|ip| remaining.contains(ip))
+    let served = director.instances.iter().filter(|(_, instance)| instance.gate_open);
+    let served = BTreeMap::from_iter(served.filter_map(|(name, _)| Some((name.as_str(), old.instances.get(name)?))));
+    let served_addresses = BTreeSet::from_iter(served.values().flat_map(|instance| instance.definition().addresses));
+    let failing_services = failing_services.into_iter().map(|(name, reason)| {
+        let running = old.services.get(&name);
+        let is_served =
+            running.is_some_and(|service| service.vip.as_deref().is_none_or(|vip| served.contains_key(vip)));
+        (name, ServiceFailure { is_served, reason })
     });
+
+    let mut vips = check_vips(old, new, trackers, &outcomes);
+    for (name, vip) in &mut vips {
+        let mut addresses = new.instances[name].all_addresses();
+        vip.is_served =
+            served.contains_key(name.as_str()) || addresses.any(|net| served_addresses.contains(&net.addr()));
+    }
+
     // A new instance waits three intervals for a MASTER (RFC 9568 section 6.1), and the old lease may have to expire.
     let interval = new.instances.values().map(|instance| instance.interval).max().unwrap_or_default();
     let withdrawal = old.instances.values().map(|instance| instance.withdrawal_delay).max().unwrap_or_default();
+    let added_sync_groups = new.sync_groups.keys().filter(|name| !old.sync_groups.contains_key(*name));
     NodeCheck {
         is_running: old.cluster_text() == new.cluster_text(),
         changes: diff::summary(old, new),
-        removed: removed.map(|(name, _)| (*name).clone()).collect(),
-        added_sync_groups: new
-            .sync_groups
-            .keys()
-            .filter(|name| !old.sync_groups.contains_key(*name))
-            .cloned()
-            .collect(),
+        dropped: served_addresses.difference(&new.vips()).copied().collect(),
+        interrupted: find_interruptions(old, &served, new),
+        in_use,
+        failing_services: failing_services.collect(),
+        added_sync_groups: added_sync_groups.cloned().collect(),
         takeover_time: interval * 3 + withdrawal + new.lease.ttl * 2,
         detection_time: detection_time(old, new),
         vips,
     }
 }
 
-/// Returns the reason if a tracker that does not run yet is certain to cause FAULT.
-async fn predict_fault(config: &Config, track: &Track) -> Option<String> {
-    if track.weight != 0 || track.reverse {
-        return None;
+/// Predicts the priority or FAULT of each instance. `outcomes` are those of the trackers that do not run yet.
+fn check_vips(
+    old: &Config,
+    new: &Config,
+    trackers: &TrackHandle,
+    outcomes: &[(TrackTarget, Outcome)],
+) -> BTreeMap<String, VipCheck> {
+    // A fault of one instance affects its whole sync group.
+    let mut faults = BTreeMap::new();
+    for (name, interface) in missing_interfaces(new) {
+        faults.insert(new.group_of(name), format!("interface {interface} does not exist"));
     }
-    match &track.target {
-        TrackTarget::Interface(name) => {
-            if_nametoindex(name.as_str()).err().map(|_| format!("interface {name} does not exist"))
+
+    let mut vips = BTreeMap::new();
+    for (name, instance) in &new.instances {
+        let group = instance.group_name(name);
+        let statuses = trackers.status(name);
+        let mut delta = 0;
+        for track in instance.track.iter().filter(|_| instance.priority.is_some()) {
+            if let Some(status) = running_position(old, new, name, track).and_then(|index| statuses.get(index)) {
+                delta += status.priority_delta;
+                faults.extend(status.fault.then(|| (group, format!("{} is {}", status.object, status.state))));
+            } else if let Some((_, outcome)) = outcomes.iter().find(|(target, _)| *target == track.target) {
+                match priority_delta(track, outcome.is_ok().into()) {
+                    Some(weight) => delta += weight,
+                    None => {
+                        let reason =
+                            outcome.clone().err().unwrap_or_else(|| "a tracker with `reverse` is up".to_owned());
+                        faults.insert(group, reason);
+                    }
+                }
+            }
         }
-        TrackTarget::Script(name) => {
-            let error = check_runnable(&config.scripts.get(name)?.command).await.err()?;
-            Some(format!("script {name} cannot run: {error}"))
-        }
-        TrackTarget::Process(process) => {
-            let count = count_processes(process).await.ok()?;
-            (count < process.min_count).then(|| format!("process {process} is not running"))
-        }
-        TrackTarget::File(_) | TrackTarget::Bfd(_) | TrackTarget::Check(_) => None,
+
+        let weighted = |base: u8| u8::try_from((i64::from(base) + delta).clamp(1, 254)).unwrap_or(base);
+        let check = VipCheck {
+            group: group.to_owned(),
+            had_priority: old.local_instance(name).is_some(),
+            priority: instance.priority.map(|base| if base == OWNER_PRIORITY { base } else { weighted(base) }),
+            nopreempt: instance.nopreempt,
+            ..VipCheck::default()
+        };
+        vips.insert(name.clone(), check);
     }
+
+    for vip in vips.values_mut() {
+        vip.fault = faults.get(vip.group.as_str()).cloned();
+    }
+    vips
+}
+
+/// Finds the `served` addresses that `new` keeps, but under a new lease. See [`NodeCheck::interrupted`].
+fn find_interruptions(
+    old: &Config,
+    served: &BTreeMap<&str, &InstanceConfig>,
+    new: &Config,
+) -> BTreeMap<IpAddr, Duration> {
+    // One instance that needs a new lease interrupts its whole group.
+    let mut delays = BTreeMap::<&str, Duration>::new();
+    for (name, instance) in &new.instances {
+        let delay = match served.get(name.as_str()).map(|old| InstanceChange::between(old, instance)) {
+            Some(InstanceChange::Unchanged | InstanceChange::InPlace | InstanceChange::Amend) => continue,
+            Some(InstanceChange::Readdress) => Duration::ZERO,
+            None if old.instances.contains_key(name) => Duration::ZERO,
+            Some(InstanceChange::Replace) | None => listening_time(instance),
+        };
+        let longest = delays.entry(instance.group_name(name)).or_default();
+        *longest = delay.max(*longest);
+    }
+
+    let mut holders = BTreeMap::new();
+    for (name, instance) in served {
+        holders.extend(instance.all_addresses().map(|net| (net.addr(), instance.group_name(name))));
+    }
+    let mut interrupted = BTreeMap::new();
+    for (name, instance) in &new.instances {
+        let group = instance.group_name(name);
+        for address in instance.definition().addresses {
+            let Some(holder) = holders.get(&address) else { continue };
+            let moves = (*holder != group).then_some(Duration::ZERO);
+            interrupted.extend(delays.get(group).copied().or(moves).map(|delay| (address, delay)));
+        }
+    }
+    interrupted
+}
+
+/// How long a new router waits for an external MASTER before it requests the lease, without the skew time.
+fn listening_time(instance: &InstanceConfig) -> Duration {
+    if !instance.uses_vrrp() || instance.legacy_peers.is_empty() || instance.priority == Some(OWNER_PRIORITY) {
+        return Duration::ZERO;
+    }
+    instance.interval * u32::from(instance.timing.down_timer_adverts)
 }
 
 /// The longest time until a script or check that `new` adds or changes has failed often enough to count as down.
@@ -110,4 +165,32 @@ fn detection_time(old: &Config, new: &Config) -> Duration {
         if let TrackTarget::Check(tracked) = &track.target { Some(tracked.check.timeout) } else { None }
     });
     scripts.chain(checks).max().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::resolve_config;
+
+    fn vip(name: &str, vrid: u8, hosts: &[u8]) -> String {
+        let addresses = Vec::from_iter(hosts.iter().map(|host| format!("10.7.0.{host}/24")));
+        format!("[vip.{name}]\ninterface = 'eth0'\nvrid = {vrid}\naddresses = {addresses:?}\n")
+    }
+
+    #[test]
+    fn address_is_interrupted_only_if_it_needs_a_new_lease() {
+        let old = resolve_config(&(vip("a", 1, &[1, 2]) + &vip("b", 2, &[3])));
+        let served = BTreeMap::from([("a", &old.instances["a"])]);
+        for (text, expected) in [
+            (vip("a", 1, &[1, 4]) + "priority = 7", vec![]),
+            (vip("a", 9, &[1]), vec![(1, 3)]),
+            (vip("renamed", 1, &[1, 2]), vec![(1, 3), (2, 3)]),
+            (vip("renamed", 1, &[1]) + "legacy_peers = []", vec![(1, 0)]),
+            (vip("a", 1, &[1]) + &vip("b", 2, &[2, 3]), vec![(2, 0)]),
+        ] {
+            let expected =
+                expected.into_iter().map(|(host, secs)| ([10, 7, 0, host].into(), Duration::from_secs(secs)));
+            assert_eq!(find_interruptions(&old, &served, &resolve_config(&text)), expected.collect(), "{text}");
+        }
+    }
 }

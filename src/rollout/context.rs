@@ -1,13 +1,17 @@
 //! The state that the parts of a rollout share, and the replies to other nodes.
 
 use super::check::check_node;
+use super::harm::{Baseline, find_faults};
 use super::message::{NodeCheck, NodeReport, Request, RunningText};
 use super::reconciler::Reconciler;
+use super::rehearsal::Outcome;
 use super::store::{Store, check_writable};
 use crate::cluster::proposer::Proposer;
 use crate::cluster::rpc::{self, MAX_MESSAGE_BYTES, Reply, RpcClient, RpcError};
 use crate::config::Config;
+use crate::director::KnownRevision;
 use crate::failover::Failover;
+use crate::health::HealthChecker;
 use crate::history::{EventKind, History, NewEvent, Severity};
 use crate::kernel::thread::lock;
 use crate::mesh::transport::HandlerError;
@@ -19,6 +23,7 @@ use hamesh_raft::codec::WIRE;
 use hamesh_raft::command::{NodeId, Role};
 use hamesh_raft::state::State;
 use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -30,10 +35,17 @@ const ISOLATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Loads this node's configuration with another text in place of its `cluster.toml`. Changes no file.
 pub trait Reload: Send + Sync {
-    /// Returns the configuration, or the reason why a reload would reject it.
-    fn check(&self, text: String) -> BoxFuture<'_, Result<Arc<Config>, HandlerError>>;
+    /// Returns the configuration, or the reason why a reload would reject it. Runs its new tracking scripts once.
+    fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>>;
     /// Puts the configuration into effect, and returns a summary of the changes.
     fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>>;
+}
+
+/// A valid configuration that is not in effect.
+pub struct Checked {
+    pub config: Arc<Config>,
+    /// The outcomes of the tracking scripts that it adds or changes, by name.
+    pub scripts: BTreeMap<String, Outcome>,
 }
 
 /// The connections of [`Rollout`] to the rest of the daemon.
@@ -47,6 +59,8 @@ pub struct RolloutInputs {
     pub gossip: Gossip,
     pub failover: Failover,
     pub trackers: TrackHandle,
+    /// `None` on a witness.
+    pub health: Option<HealthChecker>,
     pub history: History,
     pub reload: Arc<dyn Reload>,
     pub status: watch::Sender<LocalStatus>,
@@ -67,6 +81,10 @@ pub struct Rollout {
     /// Only the installer changes it.
     pub(super) store: watch::Sender<Arc<Store>>,
     pub(super) reconciler: Mutex<Reconciler>,
+    /// Taken before the last pending revision was installed.
+    pub(super) baseline: Mutex<Option<Baseline>>,
+    /// The last value that the director has received.
+    published: Mutex<KnownRevision>,
 }
 
 impl Rollout {
@@ -74,7 +92,24 @@ impl Rollout {
         let data_dir = inputs.config.borrow().node.data_dir.clone();
         let store = spawn_blocking(move || Store::load(&data_dir)).await.unwrap_or_default();
         let reconciler = Mutex::new(Reconciler::new(ISOLATION_TIMEOUT));
-        Self { inputs, store: watch::Sender::new(Arc::new(store)), reconciler }
+
+        // The director needs this before the node registers.
+        let known = KnownRevision { number: store.progress.installed, ..KnownRevision::default() };
+        inputs.failover.set_known_revision(known.clone());
+        Self {
+            inputs,
+            store: watch::Sender::new(Arc::new(store)),
+            reconciler,
+            baseline: Mutex::default(),
+            published: Mutex::new(known),
+        }
+    }
+
+    pub(super) fn publish_known_revision(&self) {
+        let known = lock(&self.reconciler).known_revision().clone();
+        if std::mem::replace(&mut *lock(&self.published), known.clone()) != known {
+            self.inputs.failover.set_known_revision(known);
+        }
     }
 
     /// Answers the request of another member.
@@ -95,7 +130,7 @@ impl Rollout {
             }
             Request::Running(digest) => {
                 // The text is read last, so that it is at least as new as the revision.
-                let progress = self.store().progress;
+                let progress = self.store().progress.within(&self.state().revisions);
                 WIRE.encode(level, &RunningText::new(progress, &self.running_text(), digest))
             }
             Request::Stored(digest) => WIRE.encode(level, &self.store().text(digest)),
@@ -108,13 +143,19 @@ impl Rollout {
         check_writable(&old).await?;
         let new = self.inputs.reload.check(text).await?;
         let status = self.inputs.failover.status().await;
-        Ok(check_node(&old, &new, &status.director, &self.inputs.trackers).await)
+        Ok(check_node(&old, &new, &self.state(), &status.director, &self.inputs.trackers).await)
     }
 
     async fn report(&self) -> NodeReport {
         // The attempt is read first, so that the VIPs are those after it.
         let attempt = lock(&self.reconciler).attempt();
-        NodeReport::new(attempt, &self.inputs.failover.status().await.director)
+        let status = self.inputs.failover.status().await;
+        let baseline = lock(&self.baseline);
+        NodeReport {
+            faults: find_faults(&self.config(), &self.inputs.trackers),
+            critical: baseline.as_ref().and_then(|before| before.find_critical_problem(&self.inputs, &status.director)),
+            ..NodeReport::new(attempt, &status.director)
+        }
     }
 
     /// Sends `request` to a director, which may be this node. Nothing that a witness sends is used.

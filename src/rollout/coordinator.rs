@@ -11,7 +11,7 @@ use crate::mesh::wall_now;
 use crate::model::digest::digest_of;
 use futures_util::future::join_all;
 use hamesh_raft::command::{Command, ConfigDigest, NewRevision, NodeId, Trial};
-use hamesh_raft::state::{CommandError, RevisionStatus};
+use hamesh_raft::state::{CommandError, Revision, RevisionStatus};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -77,7 +77,9 @@ impl Rollout {
             return Ok(Plan { running, revision: (!dry_run).then_some(pending.number), ..Plan::default() });
         }
         let checks: Checks = self.call_each(&directors, &Request::Check(text.clone()), TRANSFER_TIMEOUT).await;
-        let plan = Plan { running, ..Plan::new(&state, &checks, &priority_names(&text)) };
+        let has_run = |old: &Revision| matches!(old.status, RevisionStatus::Local | RevisionStatus::Confirmed);
+        let is_return = revisions.iter().any(|old| has_run(old) && old.digest == digest);
+        let plan = Plan { running, ..Plan::new(&state, &checks, &priority_names(&text), is_return) };
         if dry_run {
             return Ok(plan);
         }
@@ -90,8 +92,7 @@ impl Rollout {
         }
 
         self.stage(&directors, text).await?;
-        let last =
-            revisions.iter().rfind(|old| matches!(old.status, RevisionStatus::Local | RevisionStatus::Confirmed));
+        let last = revisions.iter().rfind(|old| has_run(old));
         let local = Some(digest_of(&plan.running)).filter(|local| *local != digest);
         let new = NewRevision {
             previous: revisions.last_number(),
@@ -159,7 +160,7 @@ impl Rollout {
         self.find_text(digest).await.ok_or(RolloutError::TextUnavailable(number))
     }
 
-    async fn find_text(&self, digest: ConfigDigest) -> Option<String> {
+    pub(super) async fn find_text(&self, digest: ConfigDigest) -> Option<String> {
         for director in self.reachable_directors() {
             let reply = self.call::<Option<String>>(director, &Request::Stored(digest), TRANSFER_TIMEOUT).await;
             if let Some(text) = reply.ok().flatten().filter(|text| digest_of(text) == digest) {

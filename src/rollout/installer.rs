@@ -1,6 +1,7 @@
 //! Performs the operations that bring this node to the current revision.
 
 use super::context::Rollout;
+use super::harm::Baseline;
 use super::message::{Request, RunningText};
 use super::progress::Progress;
 use super::reconciler::{Job, NodeState, Operation, Purpose, Task};
@@ -29,22 +30,31 @@ pub async fn run(rollout: &Rollout) {
         let view = views.borrow_and_update().clone();
         let (store, config, revisions) = (rollout.store(), rollout.config(), &view.state.revisions);
         let progress = store.progress;
+        let replaced = find_replaced_text(rollout, &store).await;
         let reachable = view.state.members.keys().copied().filter(|node| rollout.inputs.proposer.is_running(*node));
         let registered = view.state.members.get(&rollout.inputs.node).map(|member| member.incarnation);
         let node = NodeState {
             revisions,
             progress,
             running: config.cluster_text().unwrap_or_default(),
-            replaced: progress.undo.and_then(|undo| store.text(undo.replaced)).map(String::as_str),
+            replaced: replaced.as_deref(),
             is_registered: registered == Some(rollout.inputs.incarnation),
             has_quorum: view.effective.is_quorum(&reachable.collect()),
         };
         let task = lock(&rollout.reconciler).next_task(start.elapsed(), &node);
+        rollout.publish_known_revision();
         // A reload must be able to free the configuration during the wait.
         drop(config);
         let installer = Installer { rollout, revisions };
         let (operation, number, result) = match task {
-            Some(Task::Fetch(revision)) => ("install", revision.number, installer.fetch(&revision).await),
+            Some(Task::Fetch(revision)) => {
+                let result = installer.fetch(&revision).await;
+                if result.is_err() && retry_delay >= MIN_REPORTED_DELAY {
+                    lock(&rollout.reconciler).give_up_waiting(revision.number);
+                    rollout.publish_known_revision();
+                }
+                ("install", revision.number, result)
+            }
             Some(Task::Run(job)) => {
                 let operation = if matches!(job.purpose, Purpose::Restore(_)) { "undo" } else { "install" };
                 (operation, job.revision, installer.run(job).await)
@@ -75,6 +85,15 @@ pub async fn run(rollout: &Rollout) {
     }
 }
 
+/// Returns the text that a rollback restores. If this node's copy was damaged, another director may have one.
+async fn find_replaced_text(rollout: &Rollout, store: &Store) -> Option<String> {
+    let digest = store.progress.undo?.replaced;
+    match store.text(digest) {
+        Some(text) => Some(text.clone()),
+        None => rollout.find_text(digest).await,
+    }
+}
+
 struct Installer<'a> {
     rollout: &'a Rollout,
     revisions: &'a Revisions,
@@ -93,6 +112,10 @@ impl Installer<'_> {
     }
 
     async fn run(&self, mut job: Job) -> Result<(), String> {
+        if job.purpose == Purpose::Try {
+            *lock(&self.rollout.baseline) = Some(Baseline::take(&self.rollout.inputs));
+        }
+
         let mut changes = None;
         while let Some(operation) = job.next_operation() {
             match self.perform(operation).await {

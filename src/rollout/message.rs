@@ -2,10 +2,12 @@
 
 use super::progress::Progress;
 use crate::director::{DirectorStatus, InstanceStatus};
+use crate::model::address::Mac;
 use crate::model::digest::digest_of;
 use hamesh_raft::command::{ConfigDigest, GroupName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// A request to a director.
@@ -32,14 +34,29 @@ pub struct NodeCheck {
     pub changes: String,
     /// The instances of the new text, by name.
     pub vips: BTreeMap<String, VipCheck>,
-    /// The instances that the director serves, and whose name and addresses the new text lacks.
-    pub removed: Vec<String>,
+    /// The addresses that the director serves, and that the new text lacks.
+    pub dropped: Vec<IpAddr>,
+    /// The served addresses that need a new lease, with the time for which their new router first listens for a MASTER.
+    pub interrupted: BTreeMap<IpAddr, Duration>,
+    /// The new addresses for which another host has answered a probe.
+    pub in_use: BTreeMap<IpAddr, Mac>,
+    /// The services whose new checks fail for every server, by name.
+    pub failing_services: BTreeMap<String, ServiceFailure>,
     /// The sync groups that the new text adds.
     pub added_sync_groups: Vec<GroupName>,
     /// The longest time in which an instance normally finds a new holder.
     pub takeover_time: Duration,
     /// The longest time in which a tracker detects a failure.
     pub detection_time: Duration,
+}
+
+/// A service of a new text that would have no healthy server.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ServiceFailure {
+    /// Whether the director now serves a service of this name.
+    pub is_served: bool,
+    /// The first server and the reason why its check fails.
+    pub reason: String,
 }
 
 /// One instance of a new text on one director.
@@ -90,6 +107,10 @@ pub struct NodeReport {
     pub attempt: Option<Attempt>,
     /// The instances that this director or an external MASTER serves.
     pub served: BTreeSet<String>,
+    /// The instances that this director cannot serve until something changes, with the reason.
+    pub faults: BTreeMap<String, String>,
+    /// A critical problem that the director did not have before the revision.
+    pub critical: Option<String>,
 }
 
 impl NodeReport {
@@ -98,7 +119,7 @@ impl NodeReport {
         let is_served =
             |instance: &InstanceStatus| instance.gate_open || instance.vrrp.state.followed_master().is_some();
         let served = director.instances.iter().filter(|(_, instance)| is_served(instance));
-        Self { attempt, served: served.map(|(name, _)| name.clone()).collect() }
+        Self { attempt, served: served.map(|(name, _)| name.clone()).collect(), ..Self::default() }
     }
 }
 

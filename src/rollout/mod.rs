@@ -1,9 +1,10 @@
 //! Puts one `cluster.toml` into effect on all nodes, and rolls it back if it does harm.
 //!
-//! 1. `coordinator` has every reachable director validate the text (`check`), and combines the results (`plan`).
+//! 1. `coordinator` has every reachable director validate the text (`check`) and try its new checks and addresses
+//!    (`rehearsal`). It combines the results (`plan`).
 //! 2. It sends the text to these directors, and commits its digest as a pending revision.
 //! 3. On each node, `installer` reloads the text and writes it to `cluster.toml`, as `reconciler` decides.
-//! 4. On the leader, `trial_runner` polls the directors, and confirms or rolls back the revision as `trial` decides.
+//! 4. On the leader, `trial_runner` polls the directors (`harm`), and confirms or rolls back the revision as `trial` decides.
 //!
 //! The text never enters the Raft log. A node accepts it only from its own admin socket or from a director, so a
 //! witness cannot supply one, even as the leader.
@@ -12,21 +13,24 @@ mod check;
 mod context;
 mod coordinator;
 mod drift;
+mod harm;
 mod installer;
 pub(crate) mod message;
 mod plan;
 mod progress;
 mod reconciler;
+mod rehearsal;
 mod store;
 mod trial;
 mod trial_runner;
 
-pub(crate) use context::{LocalStatus, Reload, Rollout, RolloutInputs};
+pub(crate) use context::{Checked, LocalStatus, Reload, Rollout, RolloutInputs};
 pub(crate) use coordinator::{Change, MAX_TEXT_BYTES, RolloutError};
 pub use message::{Attempt, NodeReport, Request, RunningText};
 pub(crate) use plan::Plan;
 pub use progress::{Progress, Undo};
 pub use reconciler::{Job, NodeState, Operation, Purpose, Reconciler, Task};
+pub(crate) use rehearsal::{Outcome, REHEARSAL_TIMEOUT, new_scripts};
 #[cfg(test)]
 pub(crate) use store::Store;
 pub use trial::{Condition, Reports, TrialTimer, Verdict};

@@ -1,10 +1,13 @@
 //! Combines the directors' checks of a text into a forecast for the cluster, without I/O.
 
 use super::message::{NodeCheck, VipCheck};
+use crate::model::text::list_first;
+use crate::vrrp::neighbour::format_mac;
 use hamesh_raft::command::{NodeId, Role, Trial, split_anycast_group};
 use hamesh_raft::state::State;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 use utoipa::ToSchema;
 
@@ -14,6 +17,7 @@ const INSTALL_TIME: Duration = Duration::from_secs(5);
 const MIN_SETTLE_TIME: Duration = Duration::from_secs(5);
 /// A slower tracker does not prolong the trial.
 const MAX_DETECTION_TIME: Duration = Duration::from_mins(1);
+const MAX_LISTED_ADDRESSES: usize = 8;
 
 /// The check of each reachable director, or its reason for rejecting the text.
 pub type Checks = BTreeMap<NodeId, Result<NodeCheck, String>>;
@@ -36,24 +40,26 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// `priority_names` has the pairs of VIP and node name from the text.
-    pub(super) fn new(state: &State, checks: &Checks, priority_names: &[(String, String)]) -> Self {
+    /// `priority_names` has the pairs of VIP and node name from the text. `is_return` is true if the text has been in
+    /// effect before.
+    pub(super) fn new(state: &State, checks: &Checks, priority_names: &[(String, String)], is_return: bool) -> Self {
         let mut plan = Self::default();
         for (node, member) in state.members.iter().filter(|(_, member)| member.role == Role::Director) {
             let name = &member.name;
             match checks.get(node) {
                 None => plan.warnings.push(format!("{name} is unreachable, and installs the file when it returns")),
                 Some(Err(error)) => plan.errors.push(format!("{name}: {error}")),
-                Some(Ok(check)) => {
-                    plan.effects.push(format!("{name}: {}", check.changes));
-                    plan.warnings.extend(check.removed.iter().map(|vip| format!("vip.{vip} is removed from {name}")));
-                }
+                Some(Ok(check)) => plan.effects.push(format!("{name}: {}", check.changes)),
             }
         }
         // A forecast that lacks a director would mislead.
         if !plan.errors.is_empty() {
             return plan;
         }
+        plan.forecast_conflicts(checks);
+        plan.forecast_outages(checks, is_return);
+        plan.forecast_services(state, checks);
+
         let mut vips = BTreeMap::<&String, Vec<(NodeId, &VipCheck)>>::new();
         for (node, check) in valid(checks) {
             check.vips.iter().for_each(|(name, vip)| vips.entry(name).or_default().push((node, vip)));
@@ -85,6 +91,48 @@ impl Plan {
     /// Whether the text may be applied.
     pub fn is_acceptable(&self, force: bool) -> bool {
         self.errors.is_empty() && (force || self.risks.is_empty())
+    }
+
+    fn forecast_conflicts(&mut self, checks: &Checks) {
+        for (address, mac) in BTreeMap::from_iter(valid(checks).flat_map(|(_, check)| &check.in_use)) {
+            self.risks.push(format!("{address} is in use by the host with the MAC address {}", format_mac(*mac)));
+        }
+    }
+
+    /// A return to an earlier text needs no `--force` for these, because the operator may be ending an incident.
+    fn forecast_outages(&mut self, checks: &Checks, is_return: bool) {
+        let mut outages = Vec::new();
+        let dropped = BTreeSet::from_iter(valid(checks).flat_map(|(_, check)| &check.dropped));
+        if !dropped.is_empty() {
+            outages.push(format!("{} would no longer be served", list_first(MAX_LISTED_ADDRESSES, dropped)));
+        }
+
+        let mut by_seconds = BTreeMap::<u64, BTreeSet<&IpAddr>>::new();
+        for (address, delay) in valid(checks).flat_map(|(_, check)| &check.interrupted) {
+            by_seconds.entry(delay.as_secs()).or_default().insert(address);
+        }
+        for (seconds, addresses) in by_seconds {
+            let addresses = list_first(MAX_LISTED_ADDRESSES, addresses);
+            if seconds == 0 {
+                self.warnings.push(format!("{addresses} would be down briefly, until a new lease is granted"));
+            } else {
+                outages.push(format!(
+                    "{addresses} would be down for about {seconds} s. To avoid that, keep the name, `vrid`, \
+                     `interface` and `virtual_mac` of the VIP group"
+                ));
+            }
+        }
+        if is_return { &mut self.warnings } else { &mut self.risks }.extend(outages);
+    }
+
+    fn forecast_services(&mut self, state: &State, checks: &Checks) {
+        for (node, check) in valid(checks) {
+            for (name, failure) in &check.failing_services {
+                let list = if failure.is_served { &mut self.risks } else { &mut self.warnings };
+                let director = state.node_name(node);
+                list.push(format!("service.{name} would have no healthy server on {director}: {}", failure.reason));
+            }
+        }
     }
 
     fn forecast_faults(&mut self, state: &State, vip: &str, directors: &[(NodeId, &VipCheck)]) {
@@ -168,7 +216,7 @@ mod tests {
         }));
         assert_eq!(define_trial(&checks, None).vips, ["web"]);
         let names = Vec::from_iter(named.split_whitespace().map(|name| ("web".to_owned(), name.to_owned())));
-        Plan::new(&State::default(), &checks, &names)
+        Plan::new(&State::default(), &checks, &names, false)
     }
 
     fn priority(priority: u8) -> VipCheck {
@@ -200,6 +248,19 @@ mod tests {
         let plan = plan([faulty(), faulty()], "");
         assert_eq!(plan.risks, ["vip.web would be left without a holder"]);
         assert!(!plan.is_acceptable(false) && plan.is_acceptable(true));
+    }
+
+    #[test]
+    fn outage_must_be_forced_unless_the_text_has_run_before() {
+        let [first, second] = [100, 101].map(|host| IpAddr::from([10, 0, 0, host]));
+        let interrupted = BTreeMap::from([(second, Duration::from_secs(3))]);
+        let check = NodeCheck { dropped: vec![first], interrupted, ..NodeCheck::default() };
+        let plan = |is_return| Plan::new(&State::default(), &[(NodeId(1), Ok(check.clone()))].into(), &[], is_return);
+
+        let risks = plan(false).risks;
+        assert_eq!(risks[0], "10.0.0.100 would no longer be served");
+        assert!(risks[1].starts_with("10.0.0.101 would be down for about 3 s"));
+        assert_eq!((plan(true).warnings, plan(true).risks), (risks, Vec::new()));
     }
 
     #[test]

@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 pub struct Progress {
     /// The last confirmed revision that the node has installed, or 0.
     pub installed: u64,
+    /// The digest of that revision.
+    #[serde(default)]
+    pub digest: Option<ConfigDigest>,
     /// Saved before a pending revision is installed, and cleared once its result has been applied.
     pub undo: Option<Undo>,
 }
@@ -44,6 +47,20 @@ pub enum Step<'a> {
 }
 
 impl Progress {
+    /// Forgets an installed revision that `revisions` do not confirm.
+    ///
+    /// A node that takes over or recovers may lack the end of the log, and then gives the same numbers to other texts.
+    #[must_use]
+    pub fn within(self, revisions: &Revisions) -> Self {
+        let is_valid = match revisions.get(self.installed) {
+            Some(revision) => {
+                revision.status == RevisionStatus::Confirmed && self.digest.is_none_or(|own| own == revision.digest)
+            }
+            None => self.installed <= revisions.last_number(),
+        };
+        if is_valid { self } else { Self { installed: 0, digest: None, ..self } }
+    }
+
     /// `attempted` is the last pending revision that this process has tried or given up.
     pub(super) fn next_step<'a>(
         &self,
@@ -59,7 +76,7 @@ impl Progress {
                 if let Some(undo) = self.undo.filter(|undo| current.is_none_or(|new| new.number < undo.revision)) {
                     return Some(Step::Restore(undo));
                 }
-                let current = current.filter(|revision| revision.number > self.installed)?;
+                let current = current.filter(|revision| revision.number > self.within(revisions).installed)?;
                 match current.trial() {
                     Some(_) => (attempted != Some(current.number)).then_some(Step::Try(current)),
                     None => Some(Step::Adopt(current)),
@@ -105,7 +122,7 @@ mod tests {
     }
 
     fn progress(installed: u64, tried: Option<u64>) -> Progress {
-        Progress { installed, undo: tried.map(|revision| Undo { revision, replaced: OWN }) }
+        Progress { installed, digest: None, undo: tried.map(|revision| Undo { revision, replaced: OWN }) }
     }
 
     fn step(progress: Progress, outcomes: &str, contact: Contact, attempted: Option<u64>) -> String {
@@ -138,6 +155,16 @@ mod tests {
             let found = step(progress(installed, tried), outcomes, Contact::Current, attempted);
             assert_eq!(found, expected, "{installed} {tried:?} {outcomes}");
         }
+    }
+
+    #[test]
+    fn revision_from_a_discarded_log_does_not_hide_later_ones() {
+        let lost = Progress { digest: Some(OWN), ..progress(3, None) };
+        for (outcomes, expected) in [("c", "adopt 1"), ("cp", "try 2"), ("ccp", "try 3"), ("ccc", "adopt 3")] {
+            assert_eq!(step(lost, outcomes, Contact::Current, None), expected, "{outcomes}");
+        }
+        let kept = Progress { digest: Some(ConfigDigest([0; 32])), ..lost };
+        assert_eq!(step(kept, "ccc", Contact::Current, None), "none");
     }
 
     #[test]

@@ -4,6 +4,8 @@
 
 use super::message::{Attempt, RunningText};
 use super::progress::{Contact, Progress, Step, Undo};
+use crate::config::sections::vip_names;
+use crate::director::KnownRevision;
 use crate::model::digest::digest_of;
 use hamesh_raft::state::{Revision, Revisions};
 use std::collections::VecDeque;
@@ -106,12 +108,31 @@ pub struct Reconciler {
     fetched: Option<String>,
     /// A confirmed revision that the directors have installed and then replaced locally.
     superseded: Option<u64>,
+    known: KnownRevision,
 }
 
 impl Reconciler {
     /// A node that has no quorum for `isolation_timeout` undoes a pending revision by itself.
     pub fn new(isolation_timeout: Duration) -> Self {
-        Self { isolation_timeout, isolated_since: None, attempt: None, staged: None, fetched: None, superseded: None }
+        Self {
+            isolation_timeout,
+            isolated_since: None,
+            attempt: None,
+            staged: None,
+            fetched: None,
+            superseded: None,
+            known: KnownRevision::default(),
+        }
+    }
+
+    /// For the director, which must not request a VIP that a newer revision may have removed.
+    pub fn known_revision(&self) -> &KnownRevision {
+        &self.known
+    }
+
+    /// Lets the director use its own file, because no director provides the text of `revision`.
+    pub fn give_up_waiting(&mut self, revision: u64) {
+        self.known.number = self.known.number.max(revision);
     }
 
     /// The last pending revision that this process has tried or given up.
@@ -128,7 +149,10 @@ impl Reconciler {
     pub fn next_task(&mut self, now: Duration, node: &NodeState<'_>) -> Option<Task> {
         let contact = self.update_contact(now, node);
         let attempted = self.attempt.as_ref().map(|attempt| attempt.revision);
-        let (revision, job) = match node.progress.next_step(node.revisions, contact, attempted)? {
+        let step = node.progress.next_step(node.revisions, contact, attempted);
+        self.update_known(node, contact, step.as_ref());
+
+        let (revision, job) = match step? {
             Step::Try(revision) => (revision, self.try_pending(node, revision)),
             Step::Adopt(revision) => (revision, self.adopt(node, revision)),
             Step::Restore(undo) => return Some(Task::Run(self.restore(node, undo, contact))),
@@ -175,6 +199,17 @@ impl Reconciler {
         }
     }
 
+    fn update_known(&mut self, node: &NodeState<'_>, contact: Contact, step: Option<&Step<'_>>) {
+        let number = match (contact, step) {
+            (Contact::Starting, _) => node.progress.installed,
+            (_, Some(Step::Restore(_))) | (Contact::Current, None) => {
+                node.revisions.current().map_or(0, |new| new.number)
+            }
+            (_, Some(Step::Try(_) | Step::Adopt(_)) | None) => return,
+        };
+        self.known = KnownRevision { number, ..KnownRevision::default() };
+    }
+
     fn try_pending(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<Job> {
         let text = self.take_text(node, revision)?;
         let progress = node.progress.before_trial(node.revisions, revision.number, digest_of(node.running));
@@ -187,8 +222,11 @@ impl Reconciler {
         let is_installed = self.attempt.as_ref().is_some_and(|tried| tried.revision == number && tried.error.is_none());
         let text =
             if is_installed || self.superseded == Some(number) { None } else { Some(self.take_text(node, revision)?) };
+        self.give_up_waiting(number);
+
+        let progress = Progress { installed: number, digest: Some(revision.digest), undo: None };
         let mut operations = Vec::from_iter(text.iter().flat_map(|text| install(node, text)));
-        operations.push(Operation::Save(Progress { installed: number, undo: None }, Vec::from_iter(text)));
+        operations.push(Operation::Save(progress, Vec::from_iter(text)));
         Some(Job::new(number, Purpose::Adopt, operations))
     }
 
@@ -210,7 +248,10 @@ impl Reconciler {
     fn take_text(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<String> {
         let fetched = self.fetched.take().filter(|text| has_text(revision, text));
         let received = self.staged.take_if(|text| has_text(revision, text)).or(fetched);
-        received.or_else(|| has_text(revision, node.running).then(|| node.running.to_owned()))
+        let text = received.or_else(|| has_text(revision, node.running).then(|| node.running.to_owned()))?;
+
+        self.known = KnownRevision { number: revision.number, removed: &vip_names(node.running) - &vip_names(&text) };
+        Some(text)
     }
 }
 
@@ -259,12 +300,32 @@ mod tests {
 
     #[test]
     fn revision_is_skipped_only_after_a_local_edit_on_a_director() {
-        let installed = Progress { installed: 1, undo: None };
+        let installed = Progress { installed: 1, digest: Some(digest_of("new")), undo: None };
         assert!(operations_after(installed, "new").unwrap().contains(&Operation::Reload("new".into())));
         assert_eq!(operations_after(installed, "edited").unwrap(), [Operation::Save(installed, Vec::new())]);
         assert!(operations_after(Progress::default(), "old").is_err());
         let on_trial = Progress { undo: Some(Undo { revision: 2, replaced: digest_of("new") }), ..installed };
         assert!(operations_after(on_trial, "newer").is_err(), "a rollback returns the director to revision 1");
+    }
+
+    #[test]
+    fn removed_vip_is_known_while_the_installation_keeps_failing() {
+        let (revisions, mut reconciler) = (revisions(), Reconciler::new(Duration::ZERO));
+        let node = NodeState {
+            revisions: &revisions,
+            progress: Progress::default(),
+            running: "[vip.old]",
+            replaced: None,
+            is_registered: true,
+            has_quorum: true,
+        };
+        assert!(matches!(reconciler.next_task(Duration::ZERO, &node), Some(Task::Fetch(_))));
+        assert_eq!(reconciler.known_revision().number, 0);
+
+        reconciler.stage("new".into());
+        assert!(matches!(reconciler.next_task(Duration::ZERO, &node), Some(Task::Run(_))));
+        assert!(matches!(reconciler.next_task(Duration::ZERO, &node), Some(Task::Fetch(_))));
+        assert_eq!(*reconciler.known_revision(), KnownRevision { number: 1, removed: ["old".to_owned()].into() });
     }
 
     #[test]

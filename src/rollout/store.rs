@@ -39,12 +39,18 @@ impl Store {
     pub fn load(data_dir: &Path) -> Self {
         let path = data_dir.join(REVISIONS_FILE);
         let read = || -> io::Result<Self> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
-        read().unwrap_or_else(|error| {
+        let mut store = read().unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(path = %path.display(), %error, "cannot read the stored revisions");
             }
             Self::default()
-        })
+        });
+
+        // A damaged text can still be a valid configuration.
+        for (digest, _) in store.texts.extract_if(.., |digest, text| digest_of(text).to_string() != *digest) {
+            tracing::warn!(path = %path.display(), digest, "discarding a damaged configuration text");
+        }
+        store
     }
 
     pub fn save(&self, data_dir: &Path) -> Result<(), StoreError> {
@@ -98,4 +104,24 @@ pub fn write_cluster_file(config: &Config, text: &str, revisions: &Revisions) ->
     let keeps_copy = revisions.iter().all(|revision| revision.digest != digest);
     let request = Request::WriteClusterFile { text: text.to_owned(), keeps_copy };
     privsep::call_blocking::<()>(&request).map(drop).map_err(failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damaged_text_is_not_loaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = Store::default();
+        store.insert("vrid = 51");
+        store.insert("vrid = 7");
+        store.save(dir.path()).unwrap();
+
+        let path = dir.path().join(REVISIONS_FILE);
+        fs::write(&path, fs::read_to_string(&path).unwrap().replace("vrid = 51", "vrid = 53")).unwrap();
+        let loaded = Store::load(dir.path());
+        assert_eq!(loaded.text(digest_of("vrid = 51")), None);
+        assert!(loaded.text(digest_of("vrid = 7")).is_some());
+    }
 }

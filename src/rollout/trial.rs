@@ -20,7 +20,7 @@ pub enum Condition {
     Healthy,
     /// Normal for a moment, for example while a VIP moves.
     Impaired(String),
-    /// A director has rejected the revision.
+    /// A director has rejected the revision, or the revision does lasting harm.
     Failed(String),
 }
 
@@ -41,11 +41,36 @@ impl Condition {
                 None => impairment = impairment.or_else(|| Some(format!("{node} does not respond"))),
             }
         }
+        if let Some(harm) = find_harm(revision, trial, reports) {
+            return Self::Failed(String::from_iter(harm.chars().take(MAX_ERROR_CHARS)));
+        }
+
         let is_served = |vip: &String| reports.values().flatten().any(|report| report.served.contains(vip));
         let unserved = list_first(MAX_LISTED_VIPS, trial.vips.iter().filter(|vip| !is_served(vip)));
         let no_holder = (!unserved.is_empty()).then(|| format!("vip.{unserved} has no holder"));
         impairment.or(no_holder).map_or(Self::Healthy, Self::Impaired)
     }
+}
+
+/// Finds a critical problem on a director that runs `revision`, or a VIP that none of the directors can serve with it.
+fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> {
+    let runs_revision = |report: &&NodeReport| report.attempt.as_ref().is_some_and(|tried| tried.revision == revision);
+    let running = reports.iter().filter_map(|(node, report)| Some((node, report.as_ref().filter(runs_revision)?)));
+    let running = Vec::from_iter(running);
+    for (node, report) in &running {
+        if let Some(problem) = &report.critical {
+            return Some(format!("{node} reported that {problem}"));
+        }
+    }
+
+    if running.is_empty() || running.len() < reports.len() {
+        return None;
+    }
+    trial.vips.iter().find_map(|vip| {
+        let faults = running.iter().map(|(node, report)| Some(format!("{node}: {}", report.faults.get(vip)?)));
+        let faults: Vec<_> = faults.collect::<Option<_>>()?;
+        Some(format!("no director can serve vip.{vip} ({})", faults.join("; ")))
+    })
 }
 
 /// The end of a trial.
@@ -108,7 +133,11 @@ mod tests {
 
     fn report(revision: u64, error: Option<&str>, served: &str) -> Option<NodeReport> {
         let attempt = Some(Attempt { revision, error: error.map(str::to_owned) });
-        Some(NodeReport { attempt, served: served.split_whitespace().map(str::to_owned).collect() })
+        Some(NodeReport {
+            attempt,
+            served: served.split_whitespace().map(str::to_owned).collect(),
+            ..NodeReport::default()
+        })
     }
 
     #[test]
@@ -123,6 +152,26 @@ mod tests {
         ] {
             let reports = Reports::from([("lb1".into(), lb1), ("lb2".into(), lb2)]);
             assert_eq!(Condition::assess(2, &trial(None), &reports), expected);
+        }
+    }
+
+    #[test]
+    fn critical_problem_or_fault_on_all_directors_fails_at_once() {
+        let faults = BTreeMap::from([("web".to_owned(), "down".to_owned())]);
+        let faulty =
+            |revision| report(revision, None, "").map(|report| NodeReport { faults: faults.clone(), ..report });
+        let critical = |revision| faulty(revision).map(|report| NodeReport { critical: Some("x".into()), ..report });
+        for (lb1, lb2, expected) in [
+            (faulty(2), faulty(2), Some("no director can serve vip.web (lb1: down; lb2: down)")),
+            (faulty(2), report(2, None, ""), None),
+            (faulty(2), faulty(1), None),
+            (faulty(2), None, None),
+            (critical(2), None, Some("lb1 reported that x")),
+            (critical(1), report(2, None, "web"), None),
+        ] {
+            let condition = Condition::assess(2, &trial(None), &[("lb1".into(), lb1), ("lb2".into(), lb2)].into());
+            let failure = if let Condition::Failed(reason) = &condition { Some(reason.as_str()) } else { None };
+            assert_eq!(failure, expected);
         }
     }
 

@@ -1,23 +1,16 @@
 //! Detects a node's name, address and interface.
 
 use crate::config::{Disk, FileSource, InterfaceAddress, find_interface};
-use crate::kernel::socket::NeighbourSocket;
+use crate::kernel::socket::find_users;
 use crate::model::address::Mac;
 use anyhow::{Context, Result, ensure};
-use hamesh_raft::command::Family;
-use nix::ifaddrs::getifaddrs;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::time::Duration;
-use std::{io, thread};
 
 /// The mesh port of a node whose address is detected, or given without a port.
 pub const DEFAULT_PORT: u16 = 7112;
 /// A documentation address (RFC 5737), which normally matches only the default route.
 const DISTANT_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254)), DEFAULT_PORT);
-const PROBE_COUNT: u32 = 3;
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// Bounds the work on a flooded LAN.
-const MAX_MESSAGES_PER_PROBE: usize = 1024;
 
 /// Values that replace the detected ones. The doc comments are the `--help` texts.
 #[derive(Clone, Default, clap::Args)]
@@ -80,18 +73,7 @@ impl Host {
     /// Probes the LAN of `vip`, and returns the MAC address of another host that uses it. Needs `CAP_NET_RAW`.
     pub fn find_user_of(&self, vip: IpAddr) -> io::Result<Option<Mac>> {
         let Some(own) = self.addresses.iter().find(|own| own.address.contains(&vip)) else { return Ok(None) };
-        let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == own.interface);
-        let Some(mac) = entries.find_map(|entry| entry.address?.as_link_addr()?.addr()) else { return Ok(None) };
-        let socket = NeighbourSocket::open(&own.interface, Family::of(vip))?;
-        for _ in 0..PROBE_COUNT {
-            socket.probe(mac, own.address.addr(), None, vip)?;
-            thread::sleep(PROBE_INTERVAL);
-            let mut messages = std::iter::from_fn(|| socket.try_receive().ok()).take(MAX_MESSAGES_PER_PROBE);
-            if let Some(message) = messages.find(|message| message.claimed == vip) {
-                return Ok(Some(message.mac));
-            }
-        }
-        Ok(None)
+        Ok(find_users(&own.interface, own.address.addr(), &[vip].into())?.remove(&vip))
     }
 
     /// Completes `overrides`. The first node listens on the LAN of `vips`, and the others on their route to it.

@@ -2,21 +2,26 @@
 
 use super::state::{LoadedConfig, State};
 use super::{files, systemd, upgrade};
-use crate::config::ConfigSnapshot;
+use crate::config::{Config, ConfigSnapshot};
 use crate::kernel::files::open_regular;
+use crate::kernel::process::{Job, Output};
 use crate::kernel::realtime::{self, LEASE_THREAD_PRIORITY};
 use crate::kernel::thread::lock;
 use crate::kernel::{memory, process};
 use crate::notify::{Notice, open_fifos};
 use crate::privsep::{Connection, Listener, ReloadStep, Request, Startup};
+use crate::rollout::{Outcome, REHEARSAL_TIMEOUT};
+use futures_util::future::join_all;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::Role;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::timeout;
 
 /// The context of one daemon's requests.
 pub struct Server {
@@ -109,10 +114,6 @@ impl Server {
                     () = connection.closed() => Ok(()),
                     completion = process::run(&job) => connection.reply(Ok(completion)).await,
                 }
-            }
-            Request::CheckRunnable(command) => {
-                let check = move || process::check_runnable(&command).map_err(io::Error::other);
-                connection.reply(blocking(check).await).await
             }
             Request::CommandLines(name) => {
                 connection.reply(blocking(move || process::list_command_lines(&name)).await).await
@@ -207,6 +208,10 @@ impl Server {
                 ReloadStep::CheckAdminSocket => {
                     blocking(move || files::bind_admin_socket(&config.admin.socket).map(drop)).await
                 }
+                ReloadStep::RunTrackScripts(names) => {
+                    connection.reply(Ok(run_track_scripts(&config, &names).await)).await?;
+                    continue;
+                }
                 ReloadStep::Prepare => {
                     blocking(move || open_fifos(&config).map_err(io::Error::other)).await.map(|opened| fifos = opened)
                 }
@@ -221,6 +226,21 @@ impl Server {
             connection.reply(result).await?;
         }
     }
+}
+
+/// The daemon gains nothing by this: it could also commit `config`, which would permit these scripts.
+async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMap<String, Outcome> {
+    let mut runs = Vec::new();
+    for (name, script) in &config.scripts {
+        if config.node.role == Role::Director && names.contains(name) {
+            let job = Job::new(script.command.clone(), script.timeout, Output::Capture);
+            runs.push(async move {
+                let completion = timeout(REHEARSAL_TIMEOUT, process::run(&job)).await.ok()?;
+                Some((name.clone(), completion.into_result()))
+            });
+        }
+    }
+    join_all(runs).await.into_iter().flatten().collect()
 }
 
 /// Awaits a request that copies or replaces the configuration, and then returns the freed memory to the kernel.
@@ -239,7 +259,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 mod tests {
     use super::*;
     use crate::config::ScriptCommand;
-    use crate::kernel::process::{Completion, Job, Output};
+    use crate::kernel::process::Completion;
     use crate::supervisor::monitor::Monitor;
     use crate::testing::TIMEOUT;
     use serde::de::DeserializeOwned;

@@ -10,4 +10,5 @@ mod tests;
 mod tracker;
 
 pub use task::{TrackHandle, TrackInputs, start};
+pub(crate) use tracker::priority_delta;
 pub use tracker::{TrackState, TrackStatus};

@@ -368,7 +368,7 @@ fn debounce_key(process: &TrackProcess) -> String {
 }
 
 /// The amount that `track` adds to the priority when its object has `value`, or `None` for FAULT.
-pub(super) fn priority_delta(track: &Track, value: i64) -> Option<i64> {
+pub(crate) fn priority_delta(track: &Track, value: i64) -> Option<i64> {
     let weight = i64::from(track.weight) * if track.reverse { -1 } else { 1 };
     let up = value != 0;
     match (&track.target, track.weight) {

@@ -8,9 +8,16 @@ use hamesh_raft::command::Family;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{LinkAddr, SockaddrStorage, bind};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
-use std::io;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
+use std::time::Duration;
+use std::{io, thread};
+
+const PROBE_COUNT: u32 = 3;
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// Bounds the work on a flooded LAN.
+const MAX_MESSAGES_PER_PROBE: usize = 1024;
 
 /// Sends and receives ARP or NDP. Sending never blocks, and this host's own packets are not received.
 #[derive(Debug)]
@@ -115,6 +122,33 @@ fn ndp_filter() -> [SockFilter; 7] {
         instruction(RETURN, 0, 0, u32::MAX),
         instruction(RETURN, 0, 0, 0),
     ]
+}
+
+/// Probes the LAN of `interface`, and returns the MAC address of each host that uses one of `targets`. Blocks for 0.3 s.
+///
+/// # Errors
+/// As [`NeighbourSocket::open`] and [`NeighbourSocket::probe`]. `source` must have the family of `targets`.
+pub fn find_users(interface: &str, source: IpAddr, targets: &BTreeSet<IpAddr>) -> io::Result<BTreeMap<IpAddr, Mac>> {
+    let mut users = BTreeMap::new();
+    let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
+    let Some(mac) = entries.find_map(|entry| entry.address?.as_link_addr()?.addr()) else { return Ok(users) };
+    let socket = NeighbourSocket::open(interface, Family::of(source))?;
+
+    for _ in 0..PROBE_COUNT {
+        for target in targets {
+            match socket.probe(mac, source, None, *target) {
+                // Thousands of probes can fill the queue.
+                Err(error) if matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS)) => {}
+                result => result?,
+            }
+        }
+        thread::sleep(PROBE_INTERVAL);
+
+        let messages = std::iter::from_fn(|| socket.try_receive().ok()).take(MAX_MESSAGES_PER_PROBE);
+        let claims = messages.filter(|message| targets.contains(&message.claimed));
+        users.extend(claims.map(|message| (message.claimed, message.mac)));
+    }
+    Ok(users)
 }
 
 /// Whether `mac` belongs to an interface of this host.

@@ -13,6 +13,7 @@ mod lan_port;
 mod links;
 mod members;
 mod network;
+mod ownership;
 mod placement;
 mod process;
 mod quorum_loss;
@@ -40,6 +41,7 @@ pub fn cases() -> Vec<TestCase> {
         links::cases(),
         members::cases(),
         network::cases(),
+        ownership::cases(),
         placement::cases(),
         process::cases(),
         quorum_loss::cases(),

@@ -1,22 +1,24 @@
 //! `hamesh config apply`, its automatic rollback, and the warnings about drift.
 
 use super::fixture::{
-    Fixture, LB1, LB2, LB3, NODES, default_config, edit, handover_scenario, long_lease_config, scenario,
+    FAULT_DURATION, Fixture, LB1, LB2, LB3, NODES, default_config, edit, extra_group, handover_scenario,
+    long_lease_config, scenario,
 };
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{DIRECTORS, ensure_contains};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::WITNESS;
-use hamesh_lab::wait::wait_for;
+use hamesh_lab::wait::{holds_for, wait_for};
 use std::fs;
+use std::net::TcpListener;
 use std::process::Command;
 
 const FIRST: &str = "10.77.0.100/24";
 const SECOND: &str = "10.77.0.101/24";
 const FAILED: i32 = 1;
 const NOT_PERMITTED: i32 = 5;
-const REFUSED: i32 = 7;
+pub const REFUSED: i32 = 7;
 
 pub fn cases() -> Vec<TestCase> {
     vec![
@@ -27,6 +29,10 @@ pub fn cases() -> Vec<TestCase> {
         handover_scenario("applied_change_is_undone_after_the_leader_is_killed", killed_leader).full(),
         scenario("applied_change_is_retried_by_node_that_rejects_it", rejecting_node).full(),
         scenario("applied_change_is_undone_by_isolated_node", isolated_director).full(),
+        scenario("applied_address_of_another_host_is_refused_or_rolled_back", used_address).full(),
+        scenario("applied_failing_checks_are_refused_or_rolled_back", failing_checks).full(),
+        handover_scenario("applied_tracker_and_priorities_lose_no_request", added_tracker).full(),
+        scenario("applied_removal_is_not_undone_by_a_returning_director", removed_vip).full(),
         scenario("applied_change_ends_reported_drift", drift).full(),
     ]
 }
@@ -80,6 +86,8 @@ fn typos(fixture: &mut Fixture) -> Result<()> {
                 edit(&valid, "lb2 =", "lb22 ="),
                 ["+priority = { lb1 = 200, lb22", "not a member. lb2 would lose its priority"],
             ),
+            (edit(&valid, FIRST, SECOND), ["risk: 10.77.0.100 would no longer be served", "--force"]),
+            (edit(&valid, "vip.web", "vip.www"), ["risk: 10.77.0.100 would be down for about 3 s", "--force"]),
             (edit(&valid, "vrid", "vird"), ["error: lb3: ", "vird"]),
             (edit(&valid, "profile = \"default\"", "ttl = \"3s\""), ["error: lb1: ", "cannot be reloaded"]),
         ] {
@@ -91,13 +99,95 @@ fn typos(fixture: &mut Fixture) -> Result<()> {
         config(fixture, LB1, &["history"], 0, &["no configuration has been applied"]).map(drop)
     })?;
 
-    // Only running the script reveals this mistake. The witness leads, so it decides.
+    // The witness leads, so it decides on the rollback.
     let failing = format!("{valid}track = [{{ script = \"up\" }}]\n[track_script.up]\ncommand = [\"/bin/false\"]\n");
-    apply(fixture, LB2, &failing, &[], FAILED, &["revision 2 was rolled back: vip.web has no holder"])?;
+    apply(fixture, LB2, &failing, &[], REFUSED, &["FAULT on lb1: script up fails", no_holder])?;
+    apply(
+        fixture,
+        LB2,
+        &failing,
+        &["--force"],
+        FAILED,
+        &["revision 2 was rolled back: no director can serve vip.web"],
+    )?;
     wait_running(fixture, &NODES, &valid)?;
     ensure!(config(fixture, LB3, &["show", "2"], 0, &[])? == failing, "the rejected text was not kept");
     wait_for("the event", || {
         ensure_contains(&fixture.cluster.command(LB3, &["events"])?, &["revision 2 was rolled back"])
+    })
+}
+
+fn used_address(fixture: &mut Fixture) -> Result<()> {
+    let new = with_second_address(&default_config());
+    fixture.topology.peer.add_address(LAN_NIC, [10, 77, 0, 101], 24)?;
+    fixture.expect_undisturbed(|fixture| {
+        apply(fixture, LB2, &new, &[], REFUSED, &["risk: 10.77.0.101 is in use by the host with the MAC"])?;
+        apply(fixture, LB2, &new, &["--force"], FAILED, &["rolled back: lb1 reported that", "also uses 10.77.0.101"])?;
+        fixture.wait_address(LB1, SECOND, false)?;
+
+        // The conflict is still recent, and must not count against the next revision.
+        fixture.topology.peer.remove_address(LAN_NIC, [10, 77, 0, 101])?;
+        apply(fixture, LB2, &new, &[], 0, &["revision 3 is confirmed"])
+    })
+}
+
+/// Starts a TCP listener on the loopback interface of each director.
+fn listen_on_directors(fixture: &Fixture, port: u16) -> Result<Vec<TcpListener>> {
+    let listen = |node| fixture.host(node).netns().run(|| Ok(TcpListener::bind(("0.0.0.0", port))?));
+    DIRECTORS.into_iter().map(listen).collect()
+}
+
+fn with_tracked_port(config: &str, port: u16) -> String {
+    format!("{config}track = [{{ check = {{ tcp = {{}}, port = {port}, interval = \"5s\" }} }}]\n")
+}
+
+fn failing_checks(fixture: &mut Fixture) -> Result<()> {
+    let wrong_port = with_tracked_port(&default_config(), 8440);
+    let phrases = ["FAULT on lb3: check ", "8440", "vip.web would be left without a holder"];
+    fixture.expect_undisturbed(|fixture| apply(fixture, LB2, &wrong_port, &["--dry-run"], REFUSED, &phrases))?;
+    apply(fixture, LB2, &wrong_port, &["--force"], FAILED, &["rolled back: no director can serve vip.web"])?;
+    wait_running(fixture, &NODES, &default_config())?;
+
+    for node in NODES {
+        fixture.cluster.stop(node)?;
+    }
+    fixture.cluster.disable_ipvs();
+    fixture.recover()?;
+    let _servers = listen_on_directors(fixture, 8404)?;
+    let service = |port| {
+        default_config()
+            + "[service.web]\nvip = 'web'\nlisten = '10.77.0.100:81'\nforwarding = 'direct'\n"
+            + &format!("server = [{{ address = '127.0.0.1:81' }}]\ncheck = {{ tcp = {{}}, port = {port}, fall = 1 }}\n")
+    };
+    apply(fixture, LB2, &service(8404), &[], 0, &["is confirmed"])?;
+    apply(fixture, LB2, &service(8440), &[], REFUSED, &["risk: service.web would have no healthy server on lb1"])?;
+    apply(fixture, LB2, &service(8440), &["--force"], FAILED, &["lb1 reported that service.web has too few healthy"])
+}
+
+/// The differences between the quick start and a recipe.
+fn added_tracker(fixture: &mut Fixture) -> Result<()> {
+    let _servers = listen_on_directors(fixture, 8404)?;
+    let new = with_tracked_port(&edit(&long_lease_config(), "lb1 = 200", "lb1 = 210"), 8404);
+    fixture.expect_undisturbed(|fixture| apply(fixture, LB2, &new, &[], 0, &["revision 2 is confirmed"]))
+}
+
+/// lb3 cannot install the revision, so it keeps the removed group in its configuration.
+fn removed_vip(fixture: &mut Fixture) -> Result<()> {
+    let routed = "[vip.old]\nmode = 'routed'\naddresses = ['203.0.113.10/32']\n";
+    apply(fixture, LB1, &(default_config() + routed), &[], 0, &["is confirmed"])?;
+    fixture.cluster.stop(LB3)?;
+    fixture.cluster.wait(LB1, "lb3 to be unreachable", |status| status.nodes.iter().any(|node| !node.reachable))?;
+    fixture.host(LB3).bash("ip link add taken type bridge")?;
+    let new = default_config() + &extra_group(1, &[SECOND], "lb3 = 100") + "virtual_mac = 'taken'\n";
+    apply(fixture, LB1, &new, &["--force"], 0, &["203.0.113.10 would no longer be served", "is confirmed"])?;
+
+    let earlier = fixture.log(LB3).len();
+    fixture.cluster.start(LB3, &[])?;
+    fixture.wait_warning(LB1, &["lb3", "cannot install configuration revision", "taken already exists"])?;
+    fixture.wait_healthy()?;
+    holds_for(FAULT_DURATION, || {
+        ensure!(!fixture.log(LB3)[earlier..].contains("group claimed"), "lb3 has claimed the removed group");
+        Ok(())
     })
 }
 

@@ -205,7 +205,7 @@ fn change_modes(site: &mut Site) -> Result<()> {
     let routed = anycast.replace("\"anycast\"", "\"routed\"");
     for (text, expected) in [(&routed, 1), (&anycast, Site::DIRECTORS.len()), (&removed, 0)] {
         fs::write(&draft, text)?;
-        site.cluster.command(LB1, &["config", "apply", &draft.to_string_lossy()])?;
+        site.cluster.command(LB1, &["config", "apply", "--force", &draft.to_string_lossy()])?;
         wait_for("the announcements", || {
             site.anycast.iter().try_for_each(|vip| {
                 let mut count = 0;

@@ -130,8 +130,14 @@ impl Cluster {
 
     /// Starts daemons with `--no-ipvs` from now on.
     #[must_use]
-    pub fn without_ipvs(self) -> Self {
-        Self { run_options: &["--no-ipvs"], ..self }
+    pub fn without_ipvs(mut self) -> Self {
+        self.disable_ipvs();
+        self
+    }
+
+    /// As [`Cluster::without_ipvs`], for a cluster that is borrowed.
+    pub fn disable_ipvs(&mut self) {
+        self.run_options = &["--no-ipvs"];
     }
 
     /// Starts daemons with this environment variable from now on.

@@ -1,6 +1,7 @@
 //! The events and network messages of a simulation.
 
 use crate::raft::Rpc;
+use hamesh::director::KnownRevision;
 use hamesh::director::VrrpPacket;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::Message as LeaseMessage;
@@ -57,6 +58,7 @@ pub enum ExecutorEvent {
     GossipChanged,
     WallClockStepped,
     Reload,
+    Revision(KnownRevision),
     Stop,
 }
 

@@ -207,6 +207,7 @@ impl Executor {
                 self.pending_reloads.push_back(cx.host.config().clone());
                 self.director.handle_event(Event::Reload(cx.host.config().clone()));
             }
+            ExecutorEvent::Revision(known) => self.director.handle_event(Event::Revision(known)),
             ExecutorEvent::Stop => {
                 self.stopping = true;
                 self.input(cx, Event::Stop);

@@ -7,6 +7,7 @@ use crate::cluster_file::ClusterFile;
 use crate::event::ExecutorEvent;
 use crate::executor::Executor;
 use crate::world::World;
+use hamesh::director::KnownRevision;
 use hamesh::model::digest::digest_of;
 use hamesh::rollout::{
     Condition, Job, NodeReport, NodeState, Operation, Progress, Purpose, Reconciler, Reports, Task, TrialTimer, Verdict,
@@ -31,6 +32,8 @@ pub struct Agent {
     pub job: Option<Job>,
     id: NodeId,
     is_reloading: bool,
+    /// The last value that the director has received.
+    published: Option<KnownRevision>,
     /// The pending revision, and when this process first saw it.
     trial: Option<(u64, Time)>,
     timer: TrialTimer,
@@ -46,6 +49,7 @@ impl Agent {
             job: None,
             id,
             is_reloading: false,
+            published: None,
             trial: None,
             timer: TrialTimer::default(),
         }
@@ -71,7 +75,14 @@ impl Agent {
             is_registered: raft.state.members[&self.id].incarnation == self.incarnation,
             has_quorum: raft.effective().is_quorum(&reachable.iter().copied().collect()),
         };
-        match self.reconciler.next_task(env.now, &state)? {
+        let task = self.reconciler.next_task(env.now, &state);
+        let known = self.reconciler.known_revision();
+        if self.published.as_ref() != Some(known) {
+            self.published = Some(known.clone());
+            env.notify(self.id, ExecutorEvent::Revision(known.clone()));
+        }
+
+        match task? {
             Task::Fetch(revision) => return Some(revision),
             Task::Run(job) => {
                 env.trace(self.id, || format!("starts {job:?}"));

@@ -147,8 +147,10 @@ impl Rollouts {
             Some(RunningText::new(self.stores[&director].progress, &running, revision.digest))
         });
         let replies = replies.collect();
-        if self.agents.get_mut(&id).is_some_and(|agent| agent.reconciler.receive(revision, replies).is_ok()) {
-            world.env.record(id, "rollout: text fetched");
+        let Some(agent) = self.agents.get_mut(&id) else { return };
+        match agent.reconciler.receive(revision, replies) {
+            Ok(()) => world.env.record(id, "rollout: text fetched"),
+            Err(_) => agent.reconciler.give_up_waiting(revision.number),
         }
     }
 }
