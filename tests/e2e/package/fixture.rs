@@ -71,10 +71,29 @@ impl Fixture {
 
 /// Packages the binary under test in `format`, and returns the only file that this leaves in the new directory `output`.
 pub fn build_package(format: &str, output: &Path) -> Result<PathBuf> {
+    let cargo_home = tempfile::tempdir()?;
+    fetch_locked_crates(cargo_home.path())?;
+
     let mut build = Command::new(format!("{DEPLOY_DIR}/package/build"));
+    build.env("CARGO_HOME", cargo_home.path()).env("CARGO_NET_OFFLINE", "true");
     build.arg("--fast").arg("--binary").arg(hamesh()).arg("--output").arg(output).arg(format);
     run(&mut build)?;
     Ok(fs::read_dir(output)?.next().context("no package was built")??.path())
+}
+
+/// Gives the empty `cargo_home` what cargo would download on a new machine: the index, and the archives of the registry
+/// crates in Cargo.lock. Tests have no network, so these come from the user's cargo home, which may hold other crates too.
+fn fetch_locked_crates(cargo_home: &Path) -> Result<()> {
+    let script = r#"
+        cd "${CARGO_HOME:-$HOME/.cargo}"
+        if [ -e config.toml ]; then cp config.toml "$1"; fi
+        cp -R --parents registry/index "$1"
+        awk -F '"' '/^name =/ { name = $2 } /^version =/ { version = $2 } /^source =/ { print name "-" version }' "$2" |
+            while read -r crate; do find registry/cache -name "$crate.crate"; done |
+            xargs cp --parents --target-directory "$1"
+    "#;
+    let lock_file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.lock");
+    run(Command::new("bash").args(["-ec", script, "bash"]).arg(cargo_home).arg(lock_file)).map(drop)
 }
 
 /// Copies the Debian package into `dir`. It is built again only if the binary or a file in deploy/ has changed.
