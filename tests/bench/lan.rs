@@ -3,7 +3,7 @@
 
 use crate::HAMESH;
 use anyhow::Result;
-use hamesh_lab::cluster::Cluster;
+use hamesh_lab::cluster::{Cluster, edit};
 use hamesh_lab::host::Host;
 use hamesh_lab::{LAN_NIC, PREFIX};
 use std::fs;
@@ -71,5 +71,5 @@ pub fn restart_with(cluster: &mut Cluster, cluster_toml: &str) -> Result<()> {
 
 /// Returns `cluster_toml` with the lease profile `default` replaced by `profile`.
 pub fn with_profile(cluster_toml: &str, profile: &str) -> String {
-    cluster_toml.replace("profile = \"default\"", &format!("profile = \"{profile}\""))
+    edit(cluster_toml, "profile = \"default\"", &format!("profile = \"{profile}\""))
 }

@@ -6,7 +6,7 @@ pub use crate::testbed::{LB1, LB2, LB3};
 use crate::vrrp::{ensure_no_director_overlap, ensure_owned_since};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::GROUP;
-use hamesh_lab::cluster::{Cluster, WITNESS, cluster_toml};
+use hamesh_lab::cluster::{Cluster, WITNESS, cluster_toml, edit};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
 use hamesh_lab::switch::Fault;
@@ -39,12 +39,6 @@ pub fn default_config() -> String {
 /// A `cluster.toml` whose lease outlasts a restart of the daemon, even on an overloaded machine.
 pub fn long_lease_config() -> String {
     edit(&default_config(), "profile = \"default\"", "ttl = \"10s\"")
-}
-
-/// Replaces text that must be present.
-pub fn edit(config: &str, old: &str, new: &str) -> String {
-    assert!(config.contains(old), "the configuration does not contain `{old}`");
-    config.replace(old, new)
 }
 
 /// The section of the additional VIP group `extraN`. `priorities` is the content of its priority table.

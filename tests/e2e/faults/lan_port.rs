@@ -1,11 +1,11 @@
 //! LAN ports that fail while keeping their carrier, with two directors and a witness.
 
-use super::fixture::{edit, heal};
+use super::fixture::heal;
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{LB1, LB2, Testbed, base_config, ip};
 use crate::vrrp::{V3, V3_IPV6, V3_IPV6_VMAC, V3_UNICAST, V3_VMAC, variant_name};
 use anyhow::{Result, ensure};
-use hamesh_lab::cluster::{Cluster, WITNESS};
+use hamesh_lab::cluster::{Cluster, WITNESS, edit};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
 use hamesh_lab::status::Status;

@@ -1,12 +1,12 @@
 //! Redundant mesh links, with the LAN as the second link, and a witness behind NAT.
 
 use super::fixture::{
-    FAULT_DURATION, Fixture, LB1, LB2, LB3, NODES, edit, handover_scenario, heal, prepared_scenario, scenario,
+    FAULT_DURATION, Fixture, LB1, LB2, LB3, NODES, handover_scenario, heal, prepared_scenario, scenario,
 };
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::ensure_contains;
 use anyhow::{Result, ensure};
-use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS};
+use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS, edit};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
 use hamesh_lab::switch::{Fault, Port, Switch};

@@ -1,12 +1,12 @@
 //! Which director holds the VIP: operator commands, preemption, flap damping and failed claims.
 
 use super::fixture::{
-    Fixture, LB1, LB2, LB3, default_config, edit, extra_group, handover_scenario, long_lease_config, scenario_with,
+    Fixture, LB1, LB2, LB3, default_config, extra_group, handover_scenario, long_lease_config, scenario_with,
 };
 use crate::harness::TestCase;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;
-use hamesh_lab::cluster::WITNESS;
+use hamesh_lab::cluster::{WITNESS, edit};
 use hamesh_lab::wait::wait_until;
 use std::fs;
 use std::time::{Duration, Instant};

@@ -1,13 +1,13 @@
 //! Daemons that stop, restart, crash or freeze, and kernel state that another program removes.
 
 use super::fixture::{
-    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, NODES, default_config, edit, extra_group, handover_scenario,
-    harmless_scenario, long_lease_config, scenario, scenario_with,
+    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, NODES, default_config, extra_group, handover_scenario, harmless_scenario,
+    long_lease_config, scenario, scenario_with,
 };
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::WITNESS;
+use hamesh_lab::cluster::{WITNESS, edit};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::wait::{TIMEOUT, wait_until};
 use hamesh_lab::{LAN_NIC, VIP};

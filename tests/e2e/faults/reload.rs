@@ -1,12 +1,12 @@
 //! Configuration changes while the VIP is held.
 
 use super::admin::AdminConnection;
-use super::fixture::{Fixture, LB1, LB2, LB3, NODES, edit, extra_group, handover_scenario, long_lease_config};
+use super::fixture::{Fixture, LB1, LB2, LB3, NODES, extra_group, handover_scenario, long_lease_config};
 use super::tokens::SYNC_GROUP;
 use crate::harness::{TestCase, report_latency};
 use anyhow::{Result, ensure};
 use hamesh_lab::GROUP;
-use hamesh_lab::cluster::WITNESS;
+use hamesh_lab::cluster::{WITNESS, edit};
 use hamesh_lab::status::VipStatus;
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};

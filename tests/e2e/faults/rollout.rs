@@ -1,14 +1,14 @@
 //! `hamesh config apply`, its automatic rollback, and the warnings about drift.
 
 use super::fixture::{
-    FAULT_DURATION, Fixture, LB1, LB2, LB3, NODES, default_config, edit, extra_group, handover_scenario,
+    FAULT_DURATION, Fixture, LB1, LB2, LB3, NODES, default_config, extra_group, handover_scenario,
     long_lease_config, scenario,
 };
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{DIRECTORS, ensure_contains};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;
-use hamesh_lab::cluster::WITNESS;
+use hamesh_lab::cluster::{WITNESS, edit};
 use hamesh_lab::wait::{holds_for, wait_for};
 use std::fs;
 use std::net::TcpListener;

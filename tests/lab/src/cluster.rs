@@ -50,6 +50,16 @@ const PASS_FILE: &str = "vrrp.pass";
 /// The index of the witness.
 pub const WITNESS: usize = 3;
 
+/// Returns `config` with every occurrence of `old` replaced by `new`.
+///
+/// # Panics
+/// `config` does not contain `old`, so the caller would run with a configuration that it did not intend.
+#[must_use]
+pub fn edit(config: &str, old: &str, new: &str) -> String {
+    assert!(config.contains(old), "the configuration does not contain `{old}`");
+    config.replace(old, new)
+}
+
 /// Returns a `cluster.toml` with one VIP group. `priorities` starts with lb1.
 #[must_use]
 pub fn cluster_toml(variant: VrrpVariant, priorities: &[u8]) -> String {
