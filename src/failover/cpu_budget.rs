@@ -10,7 +10,7 @@ use std::time::Duration;
 const MAX_BURST: Duration = Duration::from_secs(1);
 
 /// The cause of some work, which determines its share.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Work {
     /// Any host on the LAN can cause this work, and reading the packets costs further time.
     ReceivedPackets,

@@ -1,7 +1,7 @@
 //! Polls the director and performs its actions.
 
 use super::announcer::Announcer;
-use super::cpu_budget::{CpuBudget, Work};
+use super::cpu_budget::CpuBudget;
 use super::error::FailoverError;
 use super::fault_injection::kill_point;
 use super::gate_driver::{GateDriver, GateStatus};
@@ -48,8 +48,6 @@ pub(super) struct Executor {
     /// True if the last time slice ended before the director was idle.
     preempted: bool,
     budget: CpuBudget,
-    /// The kind of work that the next time slice is charged as.
-    pending_work: Work,
     gate_driver: GateDriver,
     netlink: Netlink,
     response_sender: mpsc::UnboundedSender<Response>,
@@ -104,7 +102,6 @@ impl Executor {
             director: Director::new(LeaseInstant::now(), wall_now(), setup),
             preempted: true,
             budget: CpuBudget::default(),
-            pending_work: Work::Timers,
             gate_driver: GateDriver::new(host.gate, host.record_file).map_err(FailoverError::io("monitor the gate"))?,
             netlink: netlink.map_err(FailoverError::io("start the netlink thread"))?,
             response_sender,
@@ -174,10 +171,7 @@ impl Executor {
             biased;
             () = self.gate_driver.maintain() => {}
             Some(response) = self.responses.recv() => self.handle_response(response),
-            Some(packet) = self.packets.recv(), if !throttled => {
-                self.director.handle_event(packet);
-                self.pending_work = Work::ReceivedPackets;
-            }
+            Some(packet) = self.packets.recv(), if !throttled => self.director.handle_event(packet),
         }
     }
 
@@ -204,7 +198,6 @@ impl Executor {
         }
         for packet in self.packets.take_batch() {
             self.director.handle_event(packet);
-            self.pending_work = Work::ReceivedPackets;
         }
         if is_due(started, self.director.next_deadline()) {
             self.director.handle_event(Event::Tick);
@@ -231,8 +224,7 @@ impl Executor {
             });
             now = LeaseInstant::now();
         }
-        let work = std::mem::replace(&mut self.pending_work, Work::Timers);
-        self.budget.charge(work, started, LeaseInstant::now());
+        self.budget.charge(self.packets.take_work(), started, LeaseInstant::now());
     }
 
     fn perform(&mut self, action: Action, leases: &LeaseService, reports: &mut ReportWriter) {

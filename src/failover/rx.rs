@@ -2,6 +2,7 @@
 //!
 //! Advertisements have a queue of their own, so an ARP flood cannot displace them. A full queue drops and counts packets.
 
+use super::cpu_budget::Work;
 use super::sockets::LinkSockets;
 use crate::director::{Event, NeighbourPacket, VrrpPacket};
 use crate::kernel::socket::{NeighbourSocket, VrrpSocket};
@@ -33,6 +34,8 @@ const ERROR_PAUSE: Duration = Duration::from_millis(200);
 pub(super) struct PacketQueues {
     adverts: Queue,
     neighbours: Queue,
+    /// Whether a packet has left the queues since the last [`Self::take_work`].
+    has_delivered: bool,
 }
 
 struct Queue {
@@ -67,17 +70,26 @@ impl PacketQueues {
         tasks
     }
 
+    /// Waits for one packet. Cancel safe.
     pub(super) async fn recv(&mut self) -> Option<Event> {
-        tokio::select! {
+        let packet = tokio::select! {
             biased;
             packet = self.adverts.receiver.recv() => packet,
             packet = self.neighbours.receiver.recv() => packet,
-        }
+        };
+        self.has_delivered = true;
+        packet
     }
 
     pub(super) fn take_batch(&mut self) -> impl Iterator<Item = Event> {
         let queues = [&mut self.adverts, &mut self.neighbours].into_iter();
-        queues.flat_map(|queue| std::iter::from_fn(|| queue.receiver.try_recv().ok()).take(PACKET_BATCH))
+        let packets = queues.flat_map(|queue| std::iter::from_fn(|| queue.receiver.try_recv().ok()).take(PACKET_BATCH));
+        packets.inspect(|_| self.has_delivered = true)
+    }
+
+    /// The kind of work that the time since the previous call is charged as.
+    pub(super) fn take_work(&mut self) -> Work {
+        if std::mem::take(&mut self.has_delivered) { Work::ReceivedPackets } else { Work::Timers }
     }
 
     pub(super) fn dropped_adverts(&self) -> u64 {
@@ -174,5 +186,28 @@ impl Reader {
             }
             (self.window_start, self.packets_in_window) = (Instant::now(), 0);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A flood that the lease thread keeps up with arrives one packet at a time, and leaves every batch empty.
+    #[tokio::test]
+    async fn single_packet_is_charged_like_a_batch() {
+        let mut queues = PacketQueues::default();
+
+        queues.adverts.sender.try_send(Event::Tick).unwrap();
+        queues.recv().await.unwrap();
+        assert_eq!(queues.take_batch().count(), 0);
+        assert_eq!(queues.take_work(), Work::ReceivedPackets);
+
+        assert_eq!(queues.take_batch().count(), 0);
+        assert_eq!(queues.take_work(), Work::Timers);
+
+        queues.neighbours.sender.try_send(Event::Tick).unwrap();
+        assert_eq!(queues.take_batch().count(), 1);
+        assert_eq!(queues.take_work(), Work::ReceivedPackets);
     }
 }
