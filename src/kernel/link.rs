@@ -14,7 +14,9 @@ use netlink_packet_route::link::{
 };
 use netlink_packet_route::rule::RuleAttribute;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use netlink_sys::AsyncSocket;
 use rtnetlink::{Handle, LinkMacVlan, LinkUnspec, MulticastGroup, new_connection, new_multicast_connection};
+use socket2::{SockFilter, SockRef};
 use std::fs;
 use std::io;
 use std::net::IpAddr;
@@ -225,7 +227,8 @@ impl LinkMonitor {
     pub fn start() -> io::Result<Self> {
         use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv4Rule, Ipv6Ifaddr, Ipv6Route, Ipv6Rule, Link};
         let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule, Ipv6Rule];
-        let (connection, _, messages) = new_multicast_connection(&groups)?;
+        let (mut connection, _, messages) = new_multicast_connection(&groups)?;
+        SockRef::from(connection.socket_mut().socket_ref()).attach_filter(&notification_filter())?;
         tokio::spawn(connection);
         Ok(Self { messages: messages.map(|(message, _)| message).boxed() })
     }
@@ -243,6 +246,33 @@ impl LinkMonitor {
             }
         }
     }
+}
+
+/// Drops the notifications of new routes and rules, and of deleted routes that hamesh did not add.
+///
+/// A routing daemon can change a million routes at once. Their notifications would occupy the real-time netlink thread
+/// and overflow the socket.
+fn notification_filter() -> [SockFilter; 8] {
+    // Classic BPF opcodes. Loads are big-endian, but the netlink header is in host byte order.
+    const LOAD_U16: u16 = 0x28;
+    const LOAD_U8: u16 = 0x30;
+    const JUMP_IF_EQUAL: u16 = 0x15;
+    const RETURN: u16 = 0x06;
+    /// The offset of `nlmsg_type`.
+    const MESSAGE_TYPE: u32 = 4;
+    /// The offset of `rtm_protocol`.
+    const PROTOCOL: u32 = 21;
+
+    [
+        SockFilter::new(LOAD_U16, 0, 0, MESSAGE_TYPE),
+        SockFilter::new(JUMP_IF_EQUAL, 5, 0, libc::RTM_NEWROUTE.to_be().into()),
+        SockFilter::new(JUMP_IF_EQUAL, 4, 0, libc::RTM_NEWRULE.to_be().into()),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 2, libc::RTM_DELROUTE.to_be().into()),
+        SockFilter::new(LOAD_U8, 0, 0, PROTOCOL),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, u8::from(ROUTE_PROTOCOL).into()),
+        SockFilter::new(RETURN, 0, 0, u32::MAX),
+        SockFilter::new(RETURN, 0, 0, 0),
+    ]
 }
 
 fn parse_change(message: &RouteNetlinkMessage) -> Option<LinkChange> {

@@ -11,7 +11,7 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope};
 use netlink_packet_route::rule::RuleAttribute;
-use rtnetlink::IpVersion;
+use rtnetlink::{IpVersion, new_connection_with_strict_check};
 use std::net::IpAddr;
 
 /// A netlink client for routes and rules.
@@ -139,10 +139,31 @@ impl Routes {
     }
 
     async fn list_own(&self, family: Family) -> Result<Vec<RouteMessage>, KernelError> {
+        self.dump(family, |route| route.header.protocol == ROUTE_PROTOCOL).await
+    }
+
+    /// Requests only hamesh's routes, because parsing a full BGP table takes many seconds. Returns the received routes
+    /// that `keep` accepts.
+    ///
+    /// The kernel filters a dump only on a socket with strict checking. Linux before 4.20 has none, and sends all routes.
+    pub(super) async fn dump(
+        &self,
+        family: Family,
+        keep: fn(&RouteMessage) -> bool,
+    ) -> Result<Vec<RouteMessage>, KernelError> {
+        // The connection closes when this handle is dropped, even in the middle of a dump.
+        let handle = match new_connection_with_strict_check() {
+            Ok((connection, handle, _)) => {
+                tokio::spawn(connection);
+                handle
+            }
+            Err(_) => self.0.handle().clone(),
+        };
+
         let mut query = RouteMessage::default();
         query.header.address_family = address_family(family);
-        let routes = self.0.handle().route().get(query).execute();
-        let own = routes.try_filter(|route| std::future::ready(route.header.protocol == ROUTE_PROTOCOL));
-        own.try_collect().await.map_err(|error| KernelError::new("list routes", io_error(error)))
+        query.header.protocol = ROUTE_PROTOCOL;
+        let routes = handle.route().get(query).execute().try_filter(|route| std::future::ready(keep(route)));
+        routes.try_collect().await.map_err(|error| KernelError::new("list routes", io_error(error)))
     }
 }

@@ -486,6 +486,57 @@ fn route(to: &str, via: Option<&str>, table: u32) -> Route {
     Route { via, device: Some("eth0".to_owned()), table, ..Route::new(prefix(to)) }
 }
 
+/// Adds or deletes far more routes of another program than a netlink socket has room for.
+fn change_foreign_routes(verb: &str) {
+    let mut commands = String::new();
+    for number in 0..5000 {
+        let (high, low) = (number / 256, number % 256);
+        commands += &format!("route {verb} 20.{high}.{low}.0/24 dev eth0 proto bgp\n");
+        commands += &format!("route {verb} 2001:db8:{number}::/48 dev eth0 proto bgp\n");
+    }
+    let batch = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&batch, commands).unwrap();
+    ip(&format!("-batch {}", batch.path().display()));
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn foreign_routes_do_not_reach_the_monitor() {
+    with_veth_pair(async |_| {
+        let mut monitor = LinkMonitor::start().unwrap();
+        ip("route add 10.20.0.0/16 dev eth0 proto 112");
+
+        // The monitor shares this thread, so every notification that passes the filter stays in its socket.
+        change_foreign_routes("add");
+        change_foreign_routes("del");
+        ip("route del 10.20.0.0/16");
+
+        loop {
+            let change = monitor.next().await.unwrap();
+            assert_ne!(change, LinkChange::Overrun);
+            if change == LinkChange::RoutingRemoved {
+                break;
+            }
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn kernel_omits_foreign_routes_from_the_dump() {
+    with_veth_pair(async |_| {
+        change_foreign_routes("add");
+        ip("route add 10.20.0.0/16 dev eth0 proto 112 table 1000");
+        ip("route add fd20::/64 dev eth0 proto 112");
+
+        let routes = Routes::new(connect().unwrap().0);
+        for family in [Family::V4, Family::V6] {
+            let dumped = routes.dump(family, |_| true).await.unwrap();
+            assert_eq!(dumped.len(), 1, "{family:?}");
+        }
+    });
+}
+
 fn metric(keyword: &str) -> usize {
     METRICS.iter().position(|(known, _)| *known == keyword).unwrap()
 }
