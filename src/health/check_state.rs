@@ -102,6 +102,26 @@ impl CheckState {
         }
     }
 
+    /// Makes the next probe due at `time` or earlier. This has no effect while a probe is running.
+    pub(super) fn probe_by(&mut self, time: Duration) {
+        self.next_probe = self.next_probe.min(time);
+    }
+
+    /// When the running probe started.
+    pub(super) fn probe_started(&self) -> Option<Duration> {
+        self.probe_started
+    }
+
+    /// Whether the latest probe that could run has failed.
+    pub(super) fn has_latest_failed(&self) -> bool {
+        self.history & 1 == 1
+    }
+
+    /// Whether the target is down, and its latest successes count towards `rise`.
+    pub(super) fn is_rising(&self) -> bool {
+        self.state == Some(TargetState::Down) && self.streak > 0
+    }
+
     pub(super) fn start_probe(&mut self, now: Duration) {
         self.probe_started = Some(now);
     }

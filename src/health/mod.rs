@@ -11,6 +11,7 @@
 mod catalog;
 mod check_state;
 mod checker;
+mod cross_check;
 mod encoding;
 #[cfg(test)]
 mod fixtures;

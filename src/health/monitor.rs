@@ -5,6 +5,7 @@
 
 use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetIndex};
 use super::check_state::CheckState;
+use super::cross_check::CrossChecks;
 use super::peers::{HEARTBEAT_INTERVAL, HEARTBEAT_KEY, ObservationChange, Peers};
 use super::policy::{Evaluation, ServerInput, ServicePolicy};
 use super::status::{
@@ -34,8 +35,6 @@ const WARMUP_SLOTS: u32 = 64;
 /// A new holder starts this many probes per [`HOLDER_BATCH_INTERVAL`]. Each running probe needs a file descriptor.
 const HOLDER_BATCH_SIZE: u32 = 250;
 const HOLDER_BATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// The time that another director's result normally needs to arrive.
-const GOSSIP_ALLOWANCE: Duration = Duration::from_millis(500);
 
 /// The administrator's overrides, by service name and real server.
 type Overrides = BTreeMap<(String, SocketAddr), RealServerOverride>;
@@ -124,7 +123,7 @@ pub struct HealthMonitor {
     changed: Changed,
     /// The next slow-start step or drain timeout of each service that has one.
     service_deadlines: BTreeMap<ServiceIndex, Duration>,
-    /// The earliest of `service_deadlines` and the confirmations of degraded paths.
+    /// The earliest of `service_deadlines`.
     policy_deadline: Option<Duration>,
     needs_evaluation: bool,
     /// The earliest time of the next evaluation that is not urgent.
@@ -139,8 +138,7 @@ pub struct HealthMonitor {
     desired: Option<DesiredServices>,
     /// The targets that fail only on this director, for each instance that has any.
     local_failures: BTreeMap<InstanceName, BTreeSet<TargetIndex>>,
-    /// The instances with too many local failures, and from when that counts as a degraded path.
-    suspected_paths: BTreeMap<InstanceName, Duration>,
+    cross_checks: CrossChecks,
     degraded: BTreeSet<InstanceName>,
 }
 
@@ -204,7 +202,7 @@ impl HealthMonitor {
             published_results: Encoder::default(),
             desired: None,
             local_failures: BTreeMap::new(),
-            suspected_paths: BTreeMap::new(),
+            cross_checks: CrossChecks::default(),
             degraded: BTreeSet::new(),
         }
     }
@@ -319,6 +317,7 @@ impl HealthMonitor {
         self.unready = self.anycast.keys().cloned().collect();
         self.service_deadlines.clear();
         self.local_failures.clear();
+        self.cross_checks.retain(|id| self.catalog.find_target(id).is_some());
         (self.desired, self.changed, self.needs_evaluation) = (None, Changed::everything(&self.catalog), true);
         [removed_servers, removed_services].concat()
     }
@@ -334,6 +333,12 @@ impl HealthMonitor {
 
     fn update_peers(&mut self, now: Duration, mut nodes: BTreeMap<NodeId, Arc<Facts>>) {
         nodes.remove(&self.node);
+        for id in self.cross_checks.receive(now, self.node, &nodes) {
+            if let Some(target) = self.catalog.find_target(id) {
+                self.schedule_cross_check(now, target);
+            }
+        }
+
         let directors: Vec<NodeId> = self.peers.nodes().collect();
         let changes = self.peers.update(now, nodes);
         self.count_observations(now, changes);
@@ -404,9 +409,11 @@ impl HealthMonitor {
         }
         services.extend(self.service_deadlines.iter().filter(|(_, due)| now >= **due).map(|(service, _)| *service));
         self.evaluate_services(now, services, actions);
-        self.update_degraded_paths(now, actions);
+        self.update_degraded_paths(actions);
         self.update_readiness(actions);
-        actions.extend(self.published_results.take_changes().into_iter().map(|(key, fact)| Action::Publish(key, fact)));
+        for (key, fact) in self.published_results.take_changes().into_iter().chain(self.cross_checks.take_changes()) {
+            actions.push(Action::Publish(key, fact));
+        }
     }
 
     /// Starts the checks that this director has become responsible for. Stops the others, and returns their targets.
@@ -447,9 +454,17 @@ impl HealthMonitor {
         self.published_results.set(entry.id, observation, reason);
     }
 
+    /// A confirmed failure lasts until the target is up here. Otherwise a restart of the server would end it, and the VIP
+    /// would return to a director whose path is still broken.
     fn update_local_failures(&mut self, target: TargetIndex) {
+        let id = self.catalog.targets()[target].id;
+        if self.local_check(target).and_then(CheckState::state) != Some(TargetState::Down) {
+            self.cross_checks.forget(id);
+        }
+
+        let is_confirmed = self.cross_checks.is_confirmed(id);
         for instance in self.catalog.services_of(target).filter_map(|service| service.config.vip.as_ref()) {
-            if self.verdict(target, self.anycast.contains_key(instance)).fails_only_here {
+            if is_confirmed || self.verdict(target, self.anycast.contains_key(instance)).fails_only_here {
                 self.local_failures.entry(instance.clone()).or_default().insert(target);
             } else if let Some(failures) = self.local_failures.get_mut(instance) {
                 failures.remove(&target);
@@ -516,25 +531,32 @@ impl HealthMonitor {
         local_first.find_map(|results| results.reason).map(str::to_owned)
     }
 
-    /// When a server fails, its first observer also sees it fail only locally, until the others have run their checks.
-    /// A path therefore counts as degraded only after one more check interval, unless no server is left.
-    fn update_degraded_paths(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        let suspected = self.local_failures.iter().filter_map(|(instance, failing)| {
-            let total = self.catalog.targets_of(instance).len();
-            if failing.len() * 4 < total {
-                return None;
+    /// A path is suspected if a quarter of an instance's targets fail only here, and degraded once cross-checks have
+    /// confirmed that many.
+    fn update_degraded_paths(&mut self, actions: &mut Vec<Action>) {
+        let mut suspected_targets = BTreeSet::new();
+        let mut degraded = BTreeSet::new();
+        for (instance, failing) in &self.local_failures {
+            let threshold = self.catalog.targets_of(instance).len().div_ceil(4);
+            if failing.len() < threshold {
+                continue;
             }
-            let due = self.suspected_paths.get(instance).copied().unwrap_or_else(|| {
-                let intervals = failing.iter().map(|target| self.catalog.targets()[*target].target.check.interval);
-                now + intervals.max().unwrap_or_default() + GOSSIP_ALLOWANCE
-            });
-            Some((instance.clone(), if failing.len() == total { due.min(now) } else { due }))
-        });
-        self.suspected_paths = suspected.collect();
-        let next_due = self.suspected_paths.values().copied().filter(|due| *due > now);
-        self.policy_deadline = next_due.chain(self.policy_deadline).min();
-        let confirmed = self.suspected_paths.iter().filter(|(_, due)| **due <= now);
-        let degraded: BTreeSet<InstanceName> = confirmed.map(|(instance, _)| instance.clone()).collect();
+
+            let mut confirmed = 0;
+            for target in failing {
+                let id = self.catalog.targets()[*target].id;
+                if self.cross_checks.is_confirmed(id) {
+                    confirmed += 1;
+                } else if !self.local_check(*target).is_some_and(CheckState::is_rising) {
+                    suspected_targets.insert(id);
+                }
+            }
+            if confirmed >= threshold {
+                degraded.insert(instance.clone());
+            }
+        }
+        self.cross_checks.request(&suspected_targets);
+
         for instance in degraded.symmetric_difference(&self.degraded) {
             actions.push(Action::PathDegraded(instance.clone(), degraded.contains(instance)));
         }
@@ -571,11 +593,55 @@ impl HealthMonitor {
     /// Records a result and schedules the next probe.
     fn record_result(&mut self, now: Duration, target: TargetIndex, report: CheckReport) {
         let Some(check) = &mut self.checks[target] else { return };
+        let was_rising = check.is_rising();
+        let started = check.probe_started().filter(|_| !matches!(report.result, CheckResult::Skipped(_)));
         let changed = check.record(now, report);
         self.schedule.extend(check.next_probe().map(|due| (due, target)));
-        if changed {
+
+        // A target that stops rising needs a new cross-check.
+        if changed || was_rising != check.is_rising() {
             self.mark_target(target);
         }
+        if let Some(started) = started {
+            self.advance_cross_checks(now, target, started);
+        }
+    }
+
+    /// Passes the result of the probe that began at `started` to the cross-checks.
+    fn advance_cross_checks(&mut self, now: Duration, target: TargetIndex, started: Duration) {
+        let Some(check) = &self.checks[target] else { return };
+        let id = self.catalog.targets()[target].id;
+        let measured_at = started.saturating_sub(self.result_age(target));
+
+        if check.is_rising() {
+            self.cross_checks.cancel(id);
+        }
+        let has_advanced = match check.has_latest_failed() {
+            true => self.cross_checks.record_failure(id, measured_at),
+            false => self.cross_checks.record_success(id, measured_at),
+        };
+        if has_advanced {
+            self.mark_target(target);
+        }
+
+        if self.cross_checks.has_message_after(id, measured_at) {
+            self.schedule_cross_check(now, target);
+        }
+    }
+
+    /// Schedules the earliest probe whose result is not older than `now`.
+    fn schedule_cross_check(&mut self, now: Duration, target: TargetIndex) {
+        let due = now + self.result_age(target);
+        if let Some(check) = &mut self.checks[target] {
+            check.probe_by(due);
+            self.schedule.extend(check.next_probe().map(|due| (due, target)));
+        }
+    }
+
+    /// How old a result can be when its probe starts. A BFD check only reads the state of a session.
+    fn result_age(&self, target: TargetIndex) -> Duration {
+        let check = &self.catalog.targets()[target].target.check;
+        if matches!(check.probe, Probe::Bfd(_)) { check.interval } else { Duration::ZERO }
     }
 
     /// Applies changed BFD results immediately.

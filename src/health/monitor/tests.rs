@@ -189,6 +189,54 @@ fn holder_that_notices_a_failed_server_first_keeps_its_path() {
     assert_eq!(cluster.degraded, [NodeId(1)].into(), "a lasting difference is a broken path");
 }
 
+/// One server with keepalived's usual timing: an interval of 6 s, and one retry after a second.
+fn single_server(rise: u8) -> BTreeMap<String, ServiceConfig> {
+    let mut services = services(1, 0);
+    let check = first_check(&mut services.get_mut("web").unwrap().servers[0]);
+    *check = Check { interval: 6 * SECOND, fall: 2, rise, ..check.clone() };
+    services
+}
+
+#[test]
+fn restarts_of_the_only_server_degrade_no_path() {
+    let mut random = fastrand::Rng::with_seed(1);
+    for (directors, rise) in [(2, 1), (2, 3), (3, 1), (3, 2)] {
+        let mut cluster = Cluster::with_services(directors, &single_server(rise));
+        for is_up in [true, false].repeat(40) {
+            for _ in 0..random.u32(20..200) {
+                cluster.run_for(STEP, |_, _| is_up);
+                assert_eq!(cluster.degraded, BTreeSet::new(), "{directors} directors, rise = {rise}");
+            }
+        }
+    }
+}
+
+#[test]
+fn outdated_result_of_a_stalled_peer_degrades_no_path() {
+    let mut cluster = Cluster::with_services(2, &single_server(1));
+    cluster.run_for(10 * SECOND, |_, _| true);
+    cluster.monitors.remove(&NodeId(2));
+    for _ in 0..400 {
+        cluster.run_for(STEP, |_, _| false);
+        assert_eq!(cluster.degraded, BTreeSet::new());
+    }
+}
+
+#[test]
+fn broken_path_stays_degraded_while_the_server_restarts() {
+    let mut cluster = Cluster::with_services(2, &single_server(1));
+    cluster.run_for(10 * SECOND, |_, _| true);
+    cluster.run_for(8 * SECOND, |node, _| node != NodeId(1));
+    for is_up in [false, true] {
+        for _ in 0..200 {
+            cluster.run_for(STEP, |node, _| is_up && node != NodeId(1));
+            assert_eq!(cluster.degraded, [NodeId(1)].into());
+        }
+    }
+    cluster.run_for(7 * SECOND, |_, _| true);
+    assert_eq!(cluster.degraded, BTreeSet::new());
+}
+
 #[test]
 fn failures_on_one_director_degrade_only_its_path() {
     let mut cluster = Cluster::new(3, 4, 0);

@@ -13,6 +13,7 @@ use crate::testbed::{
 };
 use anyhow::{Context, Result, ensure};
 use hamesh::health::{ObservationStatus, ServerState, ServiceStatus};
+use hamesh_lab::cluster::edit;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
 use hamesh_lab::switch::Fault;
@@ -61,6 +62,7 @@ pub fn cases() -> Vec<TestCase> {
             backup_cut_from_servers_affects_only_itself,
         )
         .full(),
+        TestCase::new("health::restart_of_all_servers_moves_no_vip", restart_of_all_servers_moves_no_vip).full(),
         TestCase::new("health::drain_applies_on_every_director", drain_applies_on_every_director).full(),
         TestCase::new("health::reload_keeps_server_state", reload_keeps_server_state).full(),
         TestCase::new("health::pool_below_min_up_keeps_all_servers", pool_below_min_up_keeps_all_servers).full(),
@@ -140,6 +142,23 @@ fn backup_cut_from_servers_affects_only_itself(dir: &Path) -> Result<()> {
     ensure!(cut.affected_frames() > 0, "the cut dropped no frames");
     drop(cut);
     wait_states(&bed, &[LB3], ALL_UP)?;
+    bed.ensure_keeps_vip("lb1", since)
+}
+
+/// The retry keeps a director's result "up" for two seconds after the first director has reported the failure.
+fn restart_of_all_servers_moves_no_vip(dir: &Path) -> Result<()> {
+    let (bed, mut pool) = start(dir)?;
+    bed.reload_all(&edit(&config(), "interval = \"500ms\"", "interval = \"6s\", retry_interval = \"2s\""))?;
+    let since = Instant::now();
+    for _ in 0..3 {
+        pool.stop(&PORTS);
+        wait_states(&bed, &DIRECTORS, ALL_DOWN)?;
+        pool.start(&PORTS)?;
+        wait_states(&bed, &DIRECTORS, ALL_UP)?;
+    }
+
+    let events = bed.cluster.command(LB1, &["events"])?;
+    ensure!(!events.contains("cannot reach real servers"), "a path was reported as degraded:\n{events}");
     bed.ensure_keeps_vip("lb1", since)
 }
 
