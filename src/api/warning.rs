@@ -159,7 +159,7 @@ pub enum Warning {
     Tracker(TrackStatus),
     #[error("{0} has no result yet")]
     TrackerPending(String),
-    #[error("cannot reach real servers that other directors reach")]
+    #[error("{}", Problem::PATH_DEGRADED_MESSAGE)]
     PathDegraded,
     #[error("receives no advertisements from the holder {0}")]
     NoAdverts(String),

@@ -4,15 +4,18 @@ use super::event::{Event, EventFilter, EventKind, NewEvent, Severity, single_lin
 use super::log::{EventLog, Record, Version, VersionVector};
 use super::problem::Problem;
 use crate::kernel::thread::lock;
+use chrono::{DateTime, Utc};
 use hamesh_raft::command::NodeId;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
 const STARTED: &str = "node_started";
 const STOPPING: &str = "node_stopping";
 const RESTARTING: &str = "node_restarting";
+/// The number of replaced reports to keep for each node. A transfer is recorded within about two seconds.
+const MAX_REPLACED_REPORTS: usize = 8;
 
 /// The current problems of a node, as it sends them to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,12 +45,27 @@ struct State {
     version: Version,
     /// Includes this node.
     reports: BTreeMap<NodeId, Arc<ProblemReport>>,
+    /// The previous reports of each node, newest first.
+    replaced_reports: BTreeMap<NodeId, VecDeque<ReplacedReport>>,
+}
+
+struct ReplacedReport {
+    report: Arc<ProblemReport>,
+    replaced_at: DateTime<Utc>,
 }
 
 impl State {
     fn next_version(&mut self) -> Version {
         self.version.number += 1;
         self.version
+    }
+
+    fn replace_report(&mut self, node: NodeId, report: ProblemReport) {
+        if let Some(previous) = self.reports.insert(node, Arc::new(report)) {
+            let replaced = self.replaced_reports.entry(node).or_default();
+            replaced.push_front(ReplacedReport { report: previous, replaced_at: Utc::now() });
+            replaced.truncate(MAX_REPLACED_REPORTS);
+        }
     }
 }
 
@@ -64,7 +82,12 @@ impl History {
             name: name.to_owned(),
             last_sequence: watch::Sender::new(log.last_sequence()),
             local_changes: watch::Sender::new(()),
-            state: Mutex::new(State { log, version: Version { incarnation, number: 0 }, reports: BTreeMap::new() }),
+            state: Mutex::new(State {
+                log,
+                version: Version { incarnation, number: 0 },
+                reports: BTreeMap::new(),
+                replaced_reports: BTreeMap::new(),
+            }),
         }))
     }
 
@@ -179,6 +202,14 @@ impl History {
         lock(&self.0.state).reports.get(&node).cloned().unwrap_or_default()
     }
 
+    /// The reports of `node` that were current at `time` or later, newest first.
+    pub(super) fn reports_since(&self, node: NodeId, time: DateTime<Utc>) -> Vec<Arc<ProblemReport>> {
+        let state = lock(&self.0.state);
+        let replaced = state.replaced_reports.get(&node).into_iter().flatten();
+        let recent = replaced.filter(|replaced| replaced.replaced_at >= time).map(|replaced| &replaced.report);
+        state.reports.get(&node).into_iter().chain(recent).cloned().collect()
+    }
+
     /// The report for the peers. Its version replaces any report of an earlier process.
     pub(super) fn own_report(&self) -> Arc<ProblemReport> {
         let State { version, reports, .. } = &mut *lock(&self.0.state);
@@ -190,7 +221,7 @@ impl History {
         report.problems = report.problems.into_iter().map(|problem| problem.received_from(name)).collect();
         let mut state = lock(&self.0.state);
         if state.reports.get(&node).is_none_or(|known| known.version < report.version) {
-            state.reports.insert(node, Arc::new(report));
+            state.replace_report(node, report);
         }
     }
 
@@ -201,7 +232,7 @@ impl History {
         update(&mut report);
         if report != *current {
             report.version = state.next_version();
-            state.reports.insert(self.0.node, Arc::new(report));
+            state.replace_report(self.0.node, report);
             self.0.local_changes.send_replace(());
         }
     }
@@ -243,6 +274,19 @@ mod tests {
         assert!(!reports_crash(&third));
         third.record_restart();
         assert!(!reports_crash(&restart(&third, 4)));
+    }
+
+    #[test]
+    fn replaced_report_is_kept_for_a_transfer_of_its_time() {
+        let history = History::detached(LB1, "lb1");
+        let start = Utc::now();
+        for stopping in [true, false] {
+            history.update_report(|report| report.stopping = stopping);
+        }
+
+        let since = |time| Vec::from_iter(history.reports_since(LB1, time).iter().map(|report| report.stopping));
+        assert_eq!(since(start), [false, true]);
+        assert_eq!(since(DateTime::<Utc>::MAX_UTC), [false]);
     }
 
     #[test]

@@ -32,6 +32,8 @@ impl Problem {
     pub const CLAIM_FAILED: &str = "claim_failed";
     /// The code of a director that cannot reach real servers that others reach.
     pub const PATH_DEGRADED: &str = "path_degraded";
+    /// The message of [`Self::PATH_DEGRADED`].
+    pub const PATH_DEGRADED_MESSAGE: &str = "cannot reach real servers that other directors reach";
     /// The code of a router outside the cluster that is MASTER of a VIP without a holder.
     pub const EXTERNAL_MASTER: &str = "external_master";
     /// The code of a router outside the cluster that is MASTER of a VIP with a holder.

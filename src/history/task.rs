@@ -2,10 +2,10 @@
 
 use super::event::{Event, EventFilter, EventKind, NewEvent, Severity, Transfer};
 use super::file::HistoryFile;
-use super::handle::{History, ProblemReport};
+use super::handle::History;
 use super::members::membership_events;
 use super::replication::Replicator;
-use super::transfers::{Circumstances, HolderChange, find_changes};
+use super::transfers::{Circumstances, HolderChange, RecentPreemptors, find_changes};
 use crate::cluster::leases::public_name;
 use crate::cluster::rpc::RpcClient;
 use crate::cluster::rpc_server::Delegates;
@@ -17,7 +17,6 @@ use hamesh_gossip::{Gossip, live_facts};
 use hamesh_raft::command::NodeId;
 use hamesh_raft::{ClusterView, Raft};
 use std::cell::LazyCell;
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -34,6 +33,8 @@ const FOLLOWER_DELAY: Duration = Duration::from_millis(1000);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A reload counts as the cause of a release within this time.
 const RELOAD_WINDOW: TimeDelta = TimeDelta::seconds(3);
+/// A problem that ended this long before a release can still be its cause.
+const REPORT_WINDOW: TimeDelta = TimeDelta::milliseconds(500);
 /// Written events are synced to disk after this time, so that they do not compete with Raft's writes during a failover.
 const SYNC_DELAY: Duration = Duration::from_secs(1);
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -89,7 +90,7 @@ impl HistoryTask {
             gossip,
             view,
             pending: Vec::new(),
-            reports: BTreeMap::new(),
+            preemptors: RecentPreemptors::default(),
         };
         let (flushes, flush_requests) = mpsc::channel(1);
         let runtime = thread::spawn("history", move || recorder.run(flush_requests))?;
@@ -169,8 +170,7 @@ struct Recorder {
     /// The last view that was examined.
     view: ClusterView,
     pending: Vec<HolderChange>,
-    /// The reports that the previous holders had when `pending` began. A short fault may have ended since.
-    reports: BTreeMap<NodeId, Arc<ProblemReport>>,
+    preemptors: RecentPreemptors,
 }
 
 impl Recorder {
@@ -234,10 +234,9 @@ impl Recorder {
         if self.is_leader() {
             membership_events(&before, &self.view).into_iter().for_each(|event| self.history.record(event));
         }
-        find_changes(&mut self.pending, &before.state, &self.view.state, Utc::now());
-        for holder in self.pending.iter().filter_map(HolderChange::previous_holder) {
-            self.reports.entry(holder).or_insert_with(|| self.history.report_of(holder));
-        }
+        let now = Utc::now();
+        self.preemptors.update(&before.state, &self.view.state, now);
+        find_changes(&mut self.pending, &before.state, &self.view.state, now, &self.preemptors);
     }
 
     /// Logs the oldest `count` pending changes, and records those that the history lacks.
@@ -247,7 +246,6 @@ impl Recorder {
             PeerLinks::from_gossip(live_facts(&facts).iter().map(|(node, values)| (*node, &**values)))
         });
         let reloads = self.history.query(&EventFilter { kind: Some(EventKind::Config), ..EventFilter::default() });
-        let earlier_reports = std::mem::take(&mut self.reports);
         for change in self.pending.drain(..count) {
             let mut vips = config.instances_of(&change.group);
             if vips.is_empty() {
@@ -257,8 +255,7 @@ impl Recorder {
                 vips.push(public_name(&change.group).to_owned());
             }
             let holder = change.previous_holder().unwrap_or_default();
-            let mut reports = vec![self.history.report_of(holder)];
-            reports.extend(earlier_reports.get(&holder).cloned());
+            let reports = self.history.reports_since(holder, change.released_at() - REPORT_WINDOW);
             let name = self.view.state.node_name(holder);
             let has_reloaded = reloads.iter().any(|event| {
                 event.node == name

@@ -8,16 +8,59 @@ use super::handle::ProblemReport;
 use super::problem::Problem;
 use crate::cluster::leases::{has_other_holder, lease_mode};
 use crate::config::VipMode;
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_raft::command::{GroupName, NodeId};
-use hamesh_raft::state::{Grant, State};
-use std::collections::BTreeSet;
+use hamesh_raft::state::{Grant, Group, State};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// The longest time from the leader's decision to preempt a holder to the release, including a withdrawal delay.
+const PREEMPTION_WINDOW: TimeDelta = TimeDelta::seconds(3);
+
+/// Remembers the groups whose holder was outranked a moment ago.
+///
+/// A transfer completes even if the priorities change back after the leader has decided on it.
+#[derive(Default)]
+pub(super) struct RecentPreemptors(BTreeMap<GroupName, OutrankedGroup>);
+
+/// The last version of a group in which a candidate could preempt the holder.
+struct OutrankedGroup {
+    group: Arc<Group>,
+    until: DateTime<Utc>,
+}
+
+impl RecentPreemptors {
+    /// Call this with each pair of successive states, before [`find_changes`].
+    pub(super) fn update(&mut self, before: &State, after: &State, time: DateTime<Utc>) {
+        self.0.retain(|_, outranked| time - outranked.until < PREEMPTION_WINDOW);
+
+        for name in after.changed_groups(before) {
+            if let Some(group) = before.groups.get(name).filter(|group| has_preemptor(group)) {
+                self.0.insert(name.clone(), OutrankedGroup { group: group.clone(), until: time });
+            }
+        }
+    }
+
+    /// The remembered version of a group, if its holder is still that of `state`.
+    fn get(&self, name: &str, state: &State) -> Option<Arc<Group>> {
+        let group = &self.0.get(name)?.group;
+        (group.holder.as_ref()?.token == state.holder(name)?.token).then(|| group.clone())
+    }
+}
+
+fn has_preemptor(group: &Group) -> bool {
+    let Some(holder) = group.holder.as_ref().and_then(|grant| group.candidates.get(&grant.sid)) else { return false };
+    let is_yielding = holder.priority == 0;
+    group.candidates.values().any(|other| other.priority > holder.priority && (other.preempt || is_yielding))
+}
 
 /// One change of the holder of a group.
 pub(super) struct HolderChange {
     pub(super) group: GroupName,
     time: DateTime<Utc>,
+    released_at: DateTime<Utc>,
+    /// The group when the previous holder was last outranked, if that was shortly before the release.
+    outranked: Option<Arc<Group>>,
     /// The last state with the previous holder.
     before: Arc<State>,
     /// The first state without it.
@@ -32,6 +75,7 @@ pub(super) fn find_changes(
     before: &Arc<State>,
     after: &Arc<State>,
     time: DateTime<Utc>,
+    preemptors: &RecentPreemptors,
 ) {
     let token = |state: &State, group: &str| state.holder(group).map(|grant| grant.token);
     let groups = after.changed_groups(before).into_iter();
@@ -44,6 +88,8 @@ pub(super) fn find_changes(
     pending.extend(changed.into_iter().map(|group| HolderChange {
         group: group.clone(),
         time,
+        released_at: time,
+        outranked: preemptors.get(group, before),
         before: before.clone(),
         released: after.clone(),
         after: after.clone(),
@@ -62,6 +108,10 @@ pub(super) struct Circumstances<'a> {
 impl HolderChange {
     pub(super) fn time(&self) -> DateTime<Utc> {
         self.time
+    }
+
+    pub(super) fn released_at(&self) -> DateTime<Utc> {
+        self.released_at
     }
 
     pub(super) fn previous_holder(&self) -> Option<NodeId> {
@@ -94,6 +144,19 @@ impl HolderChange {
         };
         let transfer = Transfer::new(from, to, latest.token.0, cause, reason);
         Some(NewEvent::transfer(code, severity, &self.group, mode, transfer).with_vips(vips).at(self.time))
+    }
+
+    /// The priorities of the previous holder and of `successor`, if the latter was higher at or shortly before the release.
+    fn preemption_priorities(&self, old: &Grant, successor: NodeId) -> Option<(u8, u8)> {
+        let successor = self.after.candidate_on(&self.group, successor)?;
+        let priorities = |earlier: &Arc<Group>, later: &Arc<Group>| {
+            let low = earlier.candidates.get(&old.sid)?.priority;
+            let high = later.candidates.get(&successor)?.priority;
+            (low < high).then_some((low, high))
+        };
+
+        let recent = self.outranked.as_ref().and_then(|group| priorities(group, group));
+        recent.or_else(|| priorities(self.before.groups.get(&self.group)?, self.after.groups.get(&self.group)?))
     }
 
     /// The conditions are tested from the most certain to the least.
@@ -155,12 +218,11 @@ impl HolderChange {
             return (ExternalRouter, format!("{name} yielded: {}", router.message));
         }
         if let Some(successor) = planned {
-            let priority = |state: &State, node| {
-                Some(state.groups.get(group)?.candidates.get(&state.candidate_on(group, node)?)?.priority)
-            };
-            if let Some((low, high)) = priority(before, node).zip(priority(after, successor))
-                && low < high
-            {
+            if let Some((low, high)) = self.preemption_priorities(old, successor) {
+                // Only a degraded path lowers a priority to 0.
+                if low == 0 {
+                    return (PathDegraded, format!("{name} {}", Problem::PATH_DEGRADED_MESSAGE));
+                }
                 let tracker = problem(Problem::TRACKER_DOWN).map(|tracker| format!(". On {name}, {}", tracker.message));
                 let (successor, tracker) = (after.node_name(successor), tracker.unwrap_or_default());
                 return (Preempted, format!("{successor} has priority {high}, higher than {low} on {name}{tracker}"));

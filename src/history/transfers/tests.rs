@@ -17,6 +17,8 @@ struct Cluster {
     index: u64,
     vrid: u8,
     pending: Vec<HolderChange>,
+    preemptors: RecentPreemptors,
+    time: DateTime<Utc>,
     /// The report of the previous holder.
     report: ProblemReport,
     has_reloaded: bool,
@@ -73,7 +75,8 @@ impl Cluster {
         self.index += 1;
         let outcome = Arc::make_mut(&mut self.state).apply(self.index, Leadership::default(), &command);
         assert!(!matches!(outcome, Outcome::Refused(_)), "{command:?}: {outcome:?}");
-        find_changes(&mut self.pending, &before, &self.state, Utc::now());
+        self.preemptors.update(&before, &self.state, self.time);
+        find_changes(&mut self.pending, &before, &self.state, self.time, &self.preemptors);
     }
 
     fn start(&mut self, node: NodeId, incarnation: u64) {
@@ -203,6 +206,21 @@ fn preemption_names_the_priorities_and_the_tracker() {
     cluster.transfer_to_lb2();
     let expected = "lb1 -> lb2: lb2 has priority 100, higher than 50 on lb1. On lb1, script load is down (token 12)";
     assert_eq!(cluster.messages(), [expected]);
+}
+
+#[test]
+fn transfer_names_a_lower_priority_that_has_just_been_restored() {
+    let cause_after = |priority, elapsed| {
+        let mut cluster = Cluster::new();
+        cluster.campaign(LB1, priority);
+        cluster.campaign(LB1, 200);
+        cluster.time += elapsed;
+        cluster.transfer_to_lb2();
+        cluster.cause()
+    };
+    assert_eq!(cause_after(0, TimeDelta::seconds(1)), TransferCause::PathDegraded);
+    assert_eq!(cause_after(50, TimeDelta::seconds(1)), TransferCause::Preempted);
+    assert_eq!(cause_after(0, PREEMPTION_WINDOW), TransferCause::LanUnreachable);
 }
 
 #[test]
