@@ -14,6 +14,9 @@ use std::time::Duration;
 
 const SHUTDOWN_REASON: &str = "Shutting down";
 const SLOW_START_STEPS: u32 = 20;
+/// How long a failed server of a UDP service leaves the table in spite of `inhibit_on_failure` or a drain. The kernel
+/// expires flows in the background, and only those of servers that are not in the table.
+const FLOW_EXPIRY_TIME: Duration = Duration::from_secs(1);
 
 /// The current health and override of a real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +44,8 @@ struct ServerHistory {
     /// When the server recovered or stopped draining. Slow start begins then.
     restored_at: Option<Duration>,
     draining_since: Option<Duration>,
+    /// Since when the server is down and `min_up` does not keep it in use.
+    failed_since: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -100,9 +105,23 @@ impl ServicePolicy {
 
         let mut pool = BTreeMap::new();
         let mut deadline = None;
-        for ((server, input), history) in service.servers.iter().zip(inputs).zip(&self.servers) {
+        let expires_flows = service.protocol == ipvs::Protocol::Udp && !service.one_packet;
+        let mut eviction = ipvs::Eviction { expires_flows, ..ipvs::Eviction::default() };
+        for ((server, input), history) in service.servers.iter().zip(inputs).zip(&mut self.servers) {
             let Some(history) = history else { continue };
             let failed = !history.up && !fail_open;
+            history.failed_since = failed.then(|| history.failed_since.unwrap_or(now));
+
+            let would_stay = server.inhibit_on_failure || history.draining_since.is_some();
+            if expires_flows
+                && would_stay
+                && let Some(since) = history.failed_since
+                && now < since + FLOW_EXPIRY_TIME
+            {
+                deadline = deadline.into_iter().chain([since + FLOW_EXPIRY_TIME]).min();
+                continue;
+            }
+
             let (weight, next_change) = if input.admin_override == Some(RealServerOverride::Disable) {
                 continue;
             } else if let Some(since) = history.draining_since {
@@ -125,6 +144,15 @@ impl ServicePolicy {
                 (full_weight(input), None)
             };
             deadline = next_change.into_iter().chain(deadline).min();
+
+            if service.persistence.is_some() {
+                if failed {
+                    eviction.failed_servers.insert(server.address.into());
+                } else if history.draining_since.is_some() || full_weight(input) == 0 {
+                    eviction.has_drained_server = true;
+                }
+            }
+
             let RealServerConfig { forwarding, upper_threshold, lower_threshold, .. } = *server;
             pool.insert(
                 server.address.into(),
@@ -133,13 +161,14 @@ impl ServicePolicy {
         }
         if let Some((address, forwarding)) = service.sorry_server {
             if use_sorry_server {
+                eviction.failed_servers.remove(&address.into());
                 pool.insert(address.into(), ipvs::RealServer::new(forwarding, sorry_server_weight(service)));
             } else if service.sorry_server_inhibit {
                 // The sorry server may also be a regular server, which then keeps its weight.
                 pool.entry(address.into()).or_insert(ipvs::RealServer::new(forwarding, 0));
             }
         }
-        Evaluation { table: table(service, Arc::new(pool)), changes, changed_servers, deadline }
+        Evaluation { table: table(service, Arc::new(pool), &eviction), changes, changed_servers, deadline }
     }
 
     fn update_quorum(
@@ -282,7 +311,11 @@ fn maglev_layout(service: &ServiceConfig, pool: &BTreeMap<ipvs::Endpoint, ipvs::
     ipvs::MaglevLayout(entries.collect())
 }
 
-fn table(service: &ServiceConfig, servers: Arc<BTreeMap<ipvs::Endpoint, ipvs::RealServer>>) -> ipvs::Table {
+fn table(
+    service: &ServiceConfig,
+    servers: Arc<BTreeMap<ipvs::Endpoint, ipvs::RealServer>>,
+    eviction: &ipvs::Eviction,
+) -> ipvs::Table {
     let layout = service.anycast.then(|| maglev_layout(service, &servers));
     let entry = |key: &ipvs::ServiceKey| {
         let granularity = service.granularity.unwrap_or(ipvs::Granularity::single_address(key.family()));
@@ -290,7 +323,7 @@ fn table(service: &ServiceConfig, servers: Arc<BTreeMap<ipvs::Endpoint, ipvs::Re
         let persistence = service.persistence.map(|timeout| ipvs::Persistence { timeout, granularity, engine });
         let (flags, one_packet) = (service.flags, service.one_packet);
         let settings = ipvs::Settings { scheduler: service.scheduler.to_owned(), flags, one_packet, persistence };
-        (*key, ipvs::Service { settings, servers: servers.clone(), layout: layout.clone() })
+        (*key, ipvs::Service { settings, servers: servers.clone(), layout: layout.clone(), eviction: eviction.clone() })
     };
     service.listen.iter().map(entry).collect()
 }

@@ -61,6 +61,14 @@ pub fn schedule_established_flows() -> Result<(), KernelError> {
     ["sloppy_tcp", "sloppy_sctp", "schedule_icmp"].iter().try_for_each(|name| set(&format!("net/ipv4/vs/{name}"), "1"))
 }
 
+/// Sets the boolean sysctl `net.ipv4.vs.NAME`, and returns its previous value.
+pub fn replace_ipvs_flag(name: &str, value: bool) -> Result<bool, KernelError> {
+    let name = format!("net/ipv4/vs/{name}");
+    let previous = fs::read_to_string(format!("/proc/sys/{name}")).is_ok_and(|text| text.trim() != "0");
+    set(&name, if value { "1" } else { "0" })?;
+    Ok(previous)
+}
+
 /// Whether this host forwards packets. Also true if the setting cannot be read, to avoid false warnings.
 pub fn is_forwarding_enabled(family: Family) -> bool {
     let name = match family {

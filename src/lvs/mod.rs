@@ -3,6 +3,7 @@
 //! The reconciler has its own thread, because programming a large table takes longer than a lease renewal can wait.
 
 mod claims;
+mod eviction;
 mod handle;
 mod ownership;
 mod progress;

@@ -1,6 +1,7 @@
 //! The thread that programs IPVS and reverts changes made by other programs.
 
 use super::claims::PendingClaims;
+use super::eviction::Evictor;
 use super::ownership::{Ownership, scope};
 use super::progress::Progress;
 use super::settings::GlobalSettings;
@@ -100,6 +101,7 @@ pub(super) struct Reconciler {
     tables: Tables,
     ownership: Ownership,
     settings: GlobalSettings,
+    evictor: Evictor,
     commands: Receiver<Command>,
     /// Commands received but not yet handled.
     backlog: VecDeque<Command>,
@@ -137,6 +139,7 @@ impl Reconciler {
             tables: Tables::new(scope, resumed, programmed),
             ownership,
             settings,
+            evictor: Evictor::default(),
             commands,
             backlog: VecDeque::new(),
             claims: PendingClaims::default(),
@@ -230,6 +233,11 @@ impl Reconciler {
     /// thousands of servers of another.
     fn reconcile(&mut self) {
         let (changes, target) = self.tables.take_changes();
+        self.evictor.record_changes(&changes, &target);
+        // A drained server must not have weight 0 while templates expire, so this comes before the changes.
+        if self.tables.expires_templates() == Some(false) {
+            self.evictor.set_template_expiry(Some(false));
+        }
         let (changes, mut milestones) = self.claims.prioritise(changes, self.tables.desired(), &target);
         let (mut last_error, mut applied) = (None, 0);
         self.claims.complete(applied, &mut milestones);
@@ -253,6 +261,8 @@ impl Reconciler {
                 return;
             }
         }
+        self.evictor.set_template_expiry(self.tables.expires_templates());
+        self.evictor.expire_flows(&mut self.ipvs);
         self.tables.share_servers(&target);
         self.status.send_modify(|status| status.service_error = last_error);
         self.reconcile_settings();

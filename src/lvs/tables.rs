@@ -1,5 +1,6 @@
 //! Compares the desired services with a copy of the kernel's table. Nothing here performs I/O.
 
+use super::eviction::QuiescentServers;
 use crate::model::ipvs::{Change, DesiredServices, Scope, ServiceGroup, Table, diff};
 use std::collections::BTreeSet;
 
@@ -12,6 +13,7 @@ pub(super) struct Tables {
     /// A copy of the kernel's table, limited to `scope`.
     programmed: Table,
     pending: Pending,
+    quiescent: QuiescentServers,
 }
 
 /// The services that can differ from the kernel's table.
@@ -22,7 +24,14 @@ enum Pending {
 
 impl Tables {
     pub(super) fn new(scope: Scope, enabled: BTreeSet<ServiceGroup>, programmed: Table) -> Self {
-        Self { scope, desired: None, enabled, programmed, pending: Pending::All }
+        Self {
+            scope,
+            desired: None,
+            enabled,
+            programmed,
+            pending: Pending::All,
+            quiescent: QuiescentServers::default(),
+        }
     }
 
     pub(super) fn scope(&self) -> &Scope {
@@ -93,16 +102,27 @@ impl Tables {
     ///
     /// Call [`Self::request_full_comparison`] unless all changes are then applied.
     pub(super) fn take_changes(&mut self) -> (Vec<Change>, Table) {
-        match std::mem::replace(&mut self.pending, Pending::Only(Table::new())) {
-            Pending::All => {
-                let target = self.target_table();
-                (diff(&self.programmed, &target), target)
-            }
-            Pending::Only(target) => {
+        if let Pending::Only(mut target) = std::mem::replace(&mut self.pending, Pending::Only(Table::new())) {
+            let had_conflict = self.quiescent.has_conflict();
+            self.quiescent.update(&target);
+            // The start or end of a conflict affects other services too.
+            if self.quiescent.has_conflict() == had_conflict {
+                self.quiescent.resolve_conflict(&mut target);
                 let current = target.keys().filter_map(|key| Some((*key, self.programmed.get(key)?.clone())));
-                (diff(&current.collect(), &target), target)
+                return (diff(&current.collect(), &target), target);
             }
         }
+
+        let mut target = self.target_table();
+        self.quiescent = QuiescentServers::default();
+        self.quiescent.update(&target);
+        self.quiescent.resolve_conflict(&mut target);
+        (diff(&self.programmed, &target), target)
+    }
+
+    /// The value of `expire_quiescent_template` that the latest [`Self::take_changes`] requires, if any.
+    pub(super) fn expires_templates(&self) -> Option<bool> {
+        self.quiescent.expires_templates()
     }
 
     /// Records changes that the kernel has accepted.
@@ -132,11 +152,40 @@ impl Tables {
 mod tests {
     use super::*;
     use crate::model::ipvs::tests::{endpoint, server, table};
+    use crate::model::ipvs::{Endpoint, Eviction, Forwarding, Protocol, RealServer, Service, ServiceKey, Settings};
     use crate::testing::proptest_config;
     use proptest::collection::{btree_map, vec};
     use proptest::prelude::*;
     use proptest::sample::Index;
     use std::sync::Arc;
+
+    #[test]
+    fn failed_server_stays_at_weight_0_unless_another_is_drained() {
+        let server = Endpoint { ip: [10, 0, 5, 1].into(), port: 80 };
+        let key = |port| ServiceKey::Address(Protocol::Tcp, Endpoint { ip: [203, 0, 113, 1].into(), port });
+        let desired = |port, eviction| {
+            let servers = [(server, RealServer::new(Forwarding::Nat, 0))].into();
+            let service = Service { eviction, ..Service::new(Settings::new("rr"), servers) };
+            DesiredServices::from([(ServiceGroup::Standalone, [(key(port), service)].into())])
+        };
+        let drained = |has_drained_server| desired(81, Eviction { has_drained_server, ..Eviction::default() });
+        let reconcile = |tables: &mut Tables| {
+            let (changes, _) = tables.take_changes();
+            tables.record_applied(&changes);
+            (tables.programmed()[&key(80)].servers.contains_key(&server), tables.expires_templates())
+        };
+        let scope = Scope { keys: [key(80), key(81)].into(), ..Scope::default() };
+        let mut tables = Tables::new(scope, [ServiceGroup::Standalone].into(), Table::new());
+
+        tables.set_desired(desired(80, Eviction { failed_servers: [server].into(), ..Eviction::default() }));
+        assert_eq!(reconcile(&mut tables), (true, Some(true)));
+        tables.update_desired(drained(true));
+        assert_eq!(reconcile(&mut tables), (false, Some(false)));
+        tables.update_desired(drained(false));
+        assert_eq!(reconcile(&mut tables), (true, Some(true)));
+        tables.update_desired(desired(80, Eviction::default()));
+        assert_eq!(reconcile(&mut tables), (true, None));
+    }
 
     proptest! {
         #![proptest_config(proptest_config())]

@@ -311,3 +311,41 @@ fn anycast_layout_is_unchanged_by_failures_and_drains() {
         assert_eq!(layout, [(1, 1), (2, 2), (3, 3), (9, 3)]);
     }
 }
+
+fn inhibiting_service() -> ServiceConfig {
+    let mut service = service();
+    for server in &mut service.servers {
+        server.inhibit_on_failure = true;
+    }
+    service
+}
+
+#[test]
+fn inhibited_udp_server_leaves_the_table_until_its_flows_have_expired() {
+    let service = ServiceConfig { protocol: ipvs::Protocol::Udp, ..inhibiting_service() };
+    let mut policy = ServicePolicy::default();
+    let mut pool_at = |second, down: &[u8]| {
+        let (pool, _, deadline) = evaluate_at(&mut policy, second, &service, down, None);
+        (pool, deadline)
+    };
+    assert_eq!(pool_at(0, &[]), ("1x1 2x2 3x3".to_owned(), None));
+    assert_eq!(pool_at(5, &[2]), ("1x1 3x3".to_owned(), Some(6)));
+    assert_eq!(pool_at(6, &[2]), ("1x1 2x0 3x3".to_owned(), None));
+}
+
+#[test]
+fn persistent_service_distinguishes_failed_from_drained_servers() {
+    let service = ServiceConfig { persistence: Some(Duration::from_secs(300)), ..inhibiting_service() };
+    let eviction = |state, admin_override| {
+        let healthy = ServerInput { state: Some(TargetState::Up), weight: 1, admin_override: None };
+        let inputs = [ServerInput { state: Some(state), admin_override, ..healthy }, healthy, healthy];
+        let table = ServicePolicy::default().evaluate(Duration::ZERO, "web", &service, &inputs).table;
+        let eviction = &table[&service.listen[0]].eviction;
+        (eviction.failed_servers.len(), eviction.has_drained_server)
+    };
+    assert_eq!(eviction(TargetState::Up, None), (0, false));
+    assert_eq!(eviction(TargetState::Down, None), (1, false));
+    assert_eq!(eviction(TargetState::Up, Some(RealServerOverride::Drain)), (0, true));
+    assert_eq!(eviction(TargetState::Up, Some(RealServerOverride::Weight(0))), (0, true));
+    assert_eq!(eviction(TargetState::Down, Some(RealServerOverride::Drain)), (1, false));
+}

@@ -6,9 +6,10 @@ use super::genetlink::{self, GenlSocket};
 use super::sync_daemon::{SyncDaemon, SyncRole};
 use crate::config::IpvsTimeouts;
 use crate::kernel::error::KernelError;
+use crate::kernel::sysctl;
 use crate::model::ipvs::{
-    Change, Connections, Endpoint, MAGLEV, MaglevLayout, RealServer, Scope, Service, ServiceKey, ServiceStats,
-    Settings, Table, Traffic,
+    Change, Connections, Endpoint, Forwarding, MAGLEV, MaglevLayout, RealServer, Scope, Service, ServiceKey,
+    ServiceStats, Settings, Table, Traffic,
 };
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -98,6 +99,29 @@ impl Ipvs {
             }
         }
         Ok(())
+    }
+
+    /// Makes the kernel expire the connections and UDP flows of all servers that have been removed, in the background.
+    ///
+    /// Linux 5.9 and later start that work when a server is removed while `expire_nodest_conn` is set. The sysctl must
+    /// not stay set: connections would then no longer survive a short removal of their server or service. This sets it
+    /// only for the removal of a placeholder. `scheduler` is any loaded scheduler.
+    pub fn expire_connections_of_removed_servers(&mut self, scheduler: &str) -> Result<(), KernelError> {
+        const SYSCTL: &str = "expire_nodest_conn";
+        let key = ServiceKey::Mark(NonZeroU32::MAX, hamesh_raft::command::Family::V4);
+        let server = Endpoint { ip: [192, 0, 2, 1].into(), port: 0 };
+
+        self.apply_one(Change::AddService(key, Settings::new(scheduler)))?;
+        let added = self.apply_one(Change::AddServer(key, server, RealServer::new(Forwarding::Direct, 0)));
+
+        let was_set = sysctl::replace_ipvs_flag(SYSCTL, true);
+        let removed = self.apply_one(Change::RemoveService(key));
+        sysctl::replace_ipvs_flag(SYSCTL, was_set?)?;
+        added.and(removed)
+    }
+
+    fn apply_one(&mut self, change: Change) -> Result<(), KernelError> {
+        self.apply(&[change]).pop().map_or(Ok(()), Err)
     }
 
     /// Removes all services, including those of other programs.

@@ -80,7 +80,7 @@ fn apply_settings(service: &mut Service, settings: &Settings) {
 pub fn diff(current: &Table, desired: &Table) -> Vec<Change> {
     let obsolete = current.keys().filter(|key| !desired.contains_key(key));
     let mut changes: Vec<Change> = obsolete.map(|key| Change::RemoveService(*key)).collect();
-    for (&key, service @ Service { settings, servers, layout }) in desired {
+    for (&key, service @ Service { settings, servers, layout, .. }) in desired {
         let old = current.get(&key);
         // The comparison does not visit servers that are shared.
         if old == Some(service) {

@@ -110,6 +110,19 @@ pub struct Service {
     pub servers: Arc<BTreeMap<Endpoint, RealServer>>,
     /// In a copy of the kernel's table, this is set if the scheduler is `mh`. In a desired table, `None` accepts any layout.
     pub layout: Option<MaglevLayout>,
+    /// Only a desired table has this. The kernel does not store it.
+    pub eviction: Eviction,
+}
+
+/// Determines which clients must leave the servers that take no new connections.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Eviction {
+    /// Whether the removal of a server must also end its flows. A UDP client would otherwise keep using its flow.
+    pub expires_flows: bool,
+    /// In a persistent service, the servers that have weight 0 because they failed. Their clients must leave.
+    pub failed_servers: BTreeSet<Endpoint>,
+    /// Whether the service is persistent and has a healthy server that was given weight 0. Its clients must stay.
+    pub has_drained_server: bool,
 }
 
 /// The servers of an `mh` service in the order of their addition, each with its last non-zero weight.
@@ -346,7 +359,7 @@ impl Granularity {
 impl Service {
     /// Creates a service that accepts any [`MaglevLayout`].
     pub fn new(settings: Settings, servers: BTreeMap<Endpoint, RealServer>) -> Self {
-        Self { settings, servers: Arc::new(servers), layout: None }
+        Self { settings, servers: Arc::new(servers), layout: None, eviction: Eviction::default() }
     }
 
     /// Returns the servers for modification. Copies them first if another service shares them.

@@ -9,6 +9,7 @@
 mod anycast;
 mod clocks;
 pub mod daemon;
+mod failed_server;
 mod interfaces;
 pub mod network;
 mod nftables;
@@ -95,6 +96,15 @@ const FULL_BOOTS: &[Boot] = &[
             node::restart_in_place_keeps_a_dead_server_out,
             node::start_after_kill_removes_stale_services,
             node::large_table_is_complete_before_the_gate_opens,
+        ],
+    },
+    Boot {
+        name: "vm::clients_leave_a_failed_server",
+        vm: GUEST,
+        programs: &["ip"],
+        checks: checks![
+            failed_server::udp_flows_leave_a_failed_server,
+            failed_server::persistent_clients_leave_a_failed_server_but_not_a_drained_one,
         ],
     },
     Boot {
