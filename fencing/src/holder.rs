@@ -66,6 +66,8 @@ pub enum Event {
     /// When a planned change moves the group's traffic elsewhere, withdraw its routes this long before it is unclaimed.
     /// Must follow a [`Self::Campaign`]. The default is zero.
     SetWithdrawalDelay(GroupName, Duration),
+    /// The work that [`Action::Withdraw`] started is complete, so the rest of the withdrawal delay is skipped.
+    Withdrawn(GroupName),
     /// Withdraw the candidacy, and release the group if it is held.
     Resign(GroupName),
     /// [`Action::Claim`] succeeded.
@@ -248,6 +250,7 @@ impl Holder {
                     candidacy.withdrawal_delay = Some(delay).filter(|delay| !delay.is_zero());
                 }
             }
+            Event::Withdrawn(group) => self.claims.end_withdrawal(now, &group),
             Event::Resign(group) => {
                 if let Some(candidacy) = self.candidacies.get_mut(&group) {
                     candidacy.wanted = false;

@@ -137,6 +137,8 @@ pub struct OperationId(pub u64);
 pub enum Operation {
     /// Program the IPVS services of these groups.
     EnableServices(Vec<ServiceGroup>),
+    /// Send the IPVS connections of these groups to the other directors. A failure is not reported.
+    ReplayConnections(Vec<ServiceGroup>),
     /// Remove all IPVS services and stop the synchronization daemons.
     ShutDownIpvs,
     /// Add or update the addresses with this lifetime, then add the routes. A rejected route is not a failure. Nor is a

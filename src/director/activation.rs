@@ -103,7 +103,7 @@ impl Activations {
         if merge_definitions(hold(instances, group, token).definitions).as_ref() != Some(granted) {
             return self.fail(cx, instances, group, token, ClaimError::DefinitionMismatch);
         }
-        let services = instances_with_services(instances, group);
+        let services = instances.services(group);
         let programming = (!services.is_empty()).then(|| cx.start(Operation::EnableServices(services)));
         let stage = match programming {
             Some(id) if !self.is_open(group) => Stage::ProgrammingIpvs(id),
@@ -225,7 +225,7 @@ impl Activations {
         result: &Result<(), HostError>,
     ) -> ReleaseOutcome {
         let stage = self.groups.remove(group).map(|activation| activation.stage);
-        cx.emit(Action::DisableServices(instances_with_services(instances, group)));
+        cx.emit(Action::DisableServices(instances.services(group)));
         instances.in_group(group).for_each(|instance| addresses.remove(instance.name()));
         instances.broadcast(cx, group, &router::Event::Revoked);
         if let Err(error) = result {
@@ -323,11 +323,6 @@ impl Activations {
 fn hold(instances: &Instances, group: &str, token: FencingToken) -> Hold {
     let definitions = instances.in_group(group).map(|instance| instance.definition().clone()).collect();
     Hold { group: group.to_owned(), token, definitions }
-}
-
-fn instances_with_services(instances: &Instances, group: &str) -> Vec<ServiceGroup> {
-    let names = instances.names_in_group(group).into_iter();
-    names.filter(|name| instances.config().uses_ipvs(name)).map(ServiceGroup::Instance).collect()
 }
 
 /// The subjects of the notifications that depend on the group's lease.

@@ -15,18 +15,22 @@ use super::timer_queue::TimerQueue;
 use crate::config::{Config, InstanceConfig};
 use crate::model::InstanceName;
 use crate::model::event::{EventKind, Subject};
+use crate::model::ipvs::ServiceGroup;
 use crate::model::track::TrackEffect;
 use crate::vrrp::address_lists::AddressLists;
 use crate::vrrp::{advert, ah, router};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::gate::ObservedAdvertisement;
 use hamesh_fencing::holder;
-use hamesh_raft::command::{Family, FencingToken, GroupName, NodeId};
+use hamesh_raft::command::{Family, FencingToken, GroupName, NodeId, split_anycast_group};
 use hamesh_raft::state::Candidate;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// How long a planned move waits for the replay of the IPVS connections, at most.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits the writes that a peer with a changing address list can cause.
 const SAVE_DELAY: Duration = Duration::from_millis(50);
@@ -207,9 +211,35 @@ impl Instances {
                 group.to_owned(),
                 Candidate { definition, priority, preempt },
             ));
-            let delay = self.in_group(group).map(|instance| instance.config().withdrawal_delay).max();
-            cx.push_holder_event(holder::Event::SetWithdrawalDelay(group.to_owned(), delay.unwrap_or_default()));
+            self.update_withdrawal_delay(cx, group);
         }
+    }
+
+    /// Sets the longest time for which the holder of `group` keeps serving after its successor has been named.
+    pub(super) fn update_withdrawal_delay(&self, cx: &mut Context, group: &str) {
+        let mut delay = self.configured_withdrawal_delay(group);
+        if delay.is_zero() && !self.synchronised_services(group).is_empty() {
+            delay = REPLAY_TIMEOUT;
+        }
+        cx.push_holder_event(holder::Event::SetWithdrawalDelay(group.to_owned(), delay));
+    }
+
+    pub(super) fn configured_withdrawal_delay(&self, group: &str) -> Duration {
+        self.in_group(group).map(|instance| instance.config().withdrawal_delay).max().unwrap_or_default()
+    }
+
+    /// The instances of `group` that use IPVS.
+    pub(super) fn services(&self, group: &str) -> Vec<ServiceGroup> {
+        let names = self.names_in_group(group).into_iter();
+        names.filter(|name| self.config.uses_ipvs(name)).map(ServiceGroup::Instance).collect()
+    }
+
+    /// The services whose connections the next holder needs. Anycast directors find a connection's server by its hash.
+    pub(super) fn synchronised_services(&self, group: &str) -> Vec<ServiceGroup> {
+        if self.config.ipvs.sync.is_none() || split_anycast_group(group).is_some() {
+            return Vec::new();
+        }
+        self.services(group)
     }
 
     /// Moves the group's routers into or out of FAULT, and starts the new ones.

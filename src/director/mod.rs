@@ -11,6 +11,7 @@ mod addresses;
 mod adverts;
 mod attachment;
 mod conflicts;
+mod connection_replay;
 mod context;
 mod event;
 mod failover_timer;
@@ -58,6 +59,7 @@ use crate::vrrp::router;
 use activation::{Activations, ReleaseOutcome};
 use addresses::Addresses;
 use conflicts::Conflicts;
+use connection_replay::{ConnectionReplays, replay_to_new_directors};
 use context::{Context, earliest};
 use gate_options::GateOptions;
 use hamesh_fencing::clock::LeaseInstant;
@@ -128,6 +130,7 @@ pub struct Director {
     standalone: StandaloneServices,
     addresses: Addresses,
     incoming_routes: IncomingRoutes,
+    replays: ConnectionReplays,
     links: Links,
     peers: Peers,
     conflicts: Conflicts,
@@ -184,6 +187,7 @@ impl Director {
             standalone,
             addresses,
             incoming_routes: IncomingRoutes::default(),
+            replays: ConnectionReplays::default(),
             links,
             peers: Peers::new(identity.node, setup.off_lan),
             conflicts: Conflicts::default(),
@@ -369,6 +373,7 @@ impl Director {
             Event::Completed(id, result) => {
                 activations.on_completed(cx, instances, addresses, id, &result);
                 addresses.on_completed(cx, id, &result);
+                self.replays.on_completed(cx, id);
                 self.reconfiguration.on_completed(cx, id, &result);
                 if let Some(shutdown) = &mut self.shutdown {
                     shutdown.on_completed(id);
@@ -388,6 +393,7 @@ impl Director {
                 self.incoming_routes.invalidate();
                 self.leases.schedule_holder_query(cx);
                 self.outdated.update(cx, instances, self.leases.holder(), &state);
+                replay_to_new_directors(cx, instances, activations, self.node, &self.cluster, &state);
                 self.cluster = state.clone();
                 cx.push_holder_event(holder::Event::Applied(index, state, membership));
             }
@@ -479,7 +485,10 @@ impl Director {
             holder::Action::Amend(group, _, allowed) => {
                 self.reconfigure(|reload, parts| reload.amend(parts, &group, &allowed));
             }
-            holder::Action::Withdraw(group) => host_routes::withdraw(cx, instances, addresses, &group),
+            holder::Action::Withdraw(group) => {
+                host_routes::withdraw(cx, instances, addresses, &group);
+                self.replays.on_withdraw(cx, instances, &group);
+            }
             holder::Action::Unclaim(group, token) => {
                 let groups = Vec::from_iter([(group, token)].into_iter().chain(self.leases.next_unclaims()));
                 activations.release_all(cx, instances, &groups);

@@ -218,6 +218,9 @@ impl Reconfiguration {
             if has_services != previous.uses_ipvs(instance.name()) || (has_services && previous.services.is_empty()) {
                 parts.activations.update_services(parts.cx, instance, has_services);
             }
+            if config.ipvs.sync.is_some() || previous.ipvs.sync.is_some() {
+                parts.instances.update_withdrawal_delay(parts.cx, instance.group());
+            }
         }
         if localnode_addresses(&previous) != localnode_addresses(config) {
             self.update_local_routes_at = Some(parts.cx.now());

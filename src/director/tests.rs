@@ -1,5 +1,6 @@
 //! Tests of a director in a one-node cluster. The simulator covers larger clusters and random faults.
 
+mod connection_replay;
 mod host_routes;
 mod off_lan;
 mod outdated;

@@ -281,6 +281,9 @@ impl Executor {
         let lvs = self.outputs.lvs.clone();
         match &operation {
             Operation::EnableServices(groups) => return self.complete_after(id, lvs.enable(groups.clone())),
+            Operation::ReplayConnections(groups) => {
+                return self.complete_after(id, lvs.replay_connections(groups.clone()));
+            }
             Operation::ShutDownIpvs => return self.complete_after(id, async move { lvs.shut_down().await }),
             Operation::AddAddresses(..) => kill_point("claim", 1),
             Operation::OpenLink(interface, _) => drop(self.opening.insert(interface.name.clone(), id)),

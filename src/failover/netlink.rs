@@ -205,7 +205,7 @@ impl Worker {
                 self.responses.send(Response::Opened(id, interface.name, sockets)).ok();
             }
             // The executor sends these to the IPVS thread.
-            Operation::EnableServices(_) | Operation::ShutDownIpvs => {}
+            Operation::EnableServices(_) | Operation::ReplayConnections(_) | Operation::ShutDownIpvs => {}
         }
         Ok(())
     }

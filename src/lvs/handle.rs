@@ -148,6 +148,16 @@ impl Lvs {
         }
     }
 
+    /// Starts to send the connections of the services of `groups` to the other directors, if connection sync is
+    /// configured. The future completes when that has ended, successfully or not.
+    pub fn replay_connections(&self, groups: Vec<ServiceGroup>) -> impl Future<Output = ()> + Send + use<> {
+        let (done, completion) = oneshot::channel();
+        self.send(Command::ReplayConnections(groups, done));
+        async move {
+            completion.await.ok();
+        }
+    }
+
     /// Removes the services of `group` in the background.
     pub fn disable(&self, group: ServiceGroup) {
         self.send(Command::Disable(group));

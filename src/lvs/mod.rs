@@ -8,6 +8,7 @@ mod handle;
 mod ownership;
 mod progress;
 mod reconciler;
+mod replay;
 mod settings;
 mod tables;
 

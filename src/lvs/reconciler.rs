@@ -4,6 +4,7 @@ use super::claims::PendingClaims;
 use super::eviction::Evictor;
 use super::ownership::{Ownership, scope};
 use super::progress::Progress;
+use super::replay::{ReplayRequest, Replayer};
 use super::settings::GlobalSettings;
 use super::tables::Tables;
 use crate::config::{Config, IpvsConfig};
@@ -72,6 +73,7 @@ pub struct IpvsStatus {
 pub(super) enum Command {
     Enable(ServiceGroup, oneshot::Sender<()>),
     Disable(ServiceGroup),
+    ReplayConnections(Vec<ServiceGroup>, oneshot::Sender<()>),
     ShutDown(oneshot::Sender<()>),
     SetServices(DesiredServices),
     UpdateServices(DesiredServices),
@@ -102,6 +104,7 @@ pub(super) struct Reconciler {
     ownership: Ownership,
     settings: GlobalSettings,
     evictor: Evictor,
+    replayer: Replayer,
     commands: Receiver<Command>,
     /// Commands received but not yet handled.
     backlog: VecDeque<Command>,
@@ -140,6 +143,7 @@ impl Reconciler {
             ownership,
             settings,
             evictor: Evictor::default(),
+            replayer: Replayer::default(),
             commands,
             backlog: VecDeque::new(),
             claims: PendingClaims::default(),
@@ -203,6 +207,11 @@ impl Reconciler {
                 self.claims.add(group, done);
             }
             Command::Disable(group) => self.tables.disable(&group),
+            Command::ReplayConnections(groups, done) => {
+                if let Some(master) = self.settings.master_daemon() {
+                    self.replayer.send(ReplayRequest { master, services: self.tables.services_of(&groups), done });
+                }
+            }
             Command::ShutDown(done) => {
                 self.tables.disable_all();
                 self.settings.stop_sync(&mut self.ipvs);

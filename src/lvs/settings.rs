@@ -74,6 +74,11 @@ impl GlobalSettings {
         self.sync.is_none() && self.timeouts == IpvsTimeouts::default()
     }
 
+    /// The settings with which this director sends connections, or `None` without connection sync.
+    pub(super) fn master_daemon(&self) -> Option<SyncDaemon> {
+        Some(sync_daemon(self.sync.as_ref()?, SyncRole::Master))
+    }
+
     pub(super) fn is_resyncing(&self) -> bool {
         self.resync.is_some()
     }
@@ -139,11 +144,12 @@ fn desired_daemons(sync: &IpvsSyncConfig, enabled: &BTreeSet<ServiceGroup>) -> V
         Some(vip) if enabled.contains(&vip.as_str().into()) => &[SyncRole::Master],
         Some(_) => &[SyncRole::Backup],
     };
-    let daemon = |role: &SyncRole| {
-        let IpvsSyncConfig { interface, vip: _, id, maxlen, group, port, ttl } = sync.clone();
-        SyncDaemon { role: *role, interface, id, maxlen, group, port, ttl }
-    };
-    roles.iter().map(daemon).collect()
+    roles.iter().map(|role| sync_daemon(sync, *role)).collect()
+}
+
+fn sync_daemon(sync: &IpvsSyncConfig, role: SyncRole) -> SyncDaemon {
+    let IpvsSyncConfig { interface, vip: _, id, maxlen, group, port, ttl } = sync.clone();
+    SyncDaemon { role, interface, id, maxlen, group, port, ttl }
 }
 
 /// Returns the daemons to stop and the daemons to start.

@@ -50,6 +50,12 @@ impl Tables {
         &self.programmed
     }
 
+    /// The desired services of `groups`.
+    pub(super) fn services_of(&self, groups: &[ServiceGroup]) -> Table {
+        let tables = groups.iter().filter_map(|group| self.desired.as_ref()?.get(group));
+        tables.flat_map(Table::clone).collect()
+    }
+
     pub(super) fn set_scope(&mut self, scope: Scope) {
         self.scope = scope;
         self.request_full_comparison();

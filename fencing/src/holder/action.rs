@@ -28,7 +28,7 @@ pub enum Action {
     Claim(GroupName, FencingToken, GroupDefinition),
     /// Change the addresses of a claimed group without interrupting those that remain. Success is not reported.
     Amend(GroupName, FencingToken, GroupDefinition),
-    /// Withdraw the group's routes, but keep serving it. [`Self::Unclaim`] follows.
+    /// Withdraw the group's routes and hand over its connections, but keep serving it. [`Self::Unclaim`] follows.
     Withdraw(GroupName),
     /// Stop serving the group, then report `Event::Unclaimed`.
     Unclaim(GroupName, FencingToken),

@@ -190,6 +190,12 @@ impl Claims {
         }
     }
 
+    pub(super) fn end_withdrawal(&mut self, now: LeaseInstant, group: &str) {
+        if let Some(Claim { step: Step::Withdrawing { until }, .. }) = self.groups.get_mut(group) {
+            *until = now;
+        }
+    }
+
     pub(super) fn unclaimed(&mut self, group: &str, token: FencingToken) {
         if let Some(claim) = self.groups.get_mut(group).filter(|claim| claim.token == token) {
             (claim.step, claim.proposed_at) = (Step::Releasing, None);

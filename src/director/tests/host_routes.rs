@@ -13,7 +13,7 @@ fn announced(mode: &str) -> String {
 
 impl Fixture {
     /// Adds the director lb2, and makes it a candidate for `group` with the addresses of `[vip.a]`.
-    fn add_peer(&mut self, group: &str) -> SessionId {
+    pub(super) fn add_peer(&mut self, group: &str) -> SessionId {
         let (id, role, rack) = (InvitationId(1), Role::Director, "b".to_owned());
         let mesh = self.state.members[&NODE].address.clone();
         let member = NewMember { name: "lb2".into(), role, rack: rack.clone(), address: mesh.clone(), key: [1; 32] };
@@ -36,11 +36,11 @@ impl Fixture {
         sid
     }
 
-    fn session(&self) -> SessionId {
+    pub(super) fn session(&self) -> SessionId {
         self.director.holder().live_session().unwrap()
     }
 
-    fn transfer(&mut self, from: SessionId, to: SessionId) -> FencingToken {
+    pub(super) fn transfer(&mut self, from: SessionId, to: SessionId) -> FencingToken {
         self.commit(&Command::PrepareTransfer { sid: from, successors: vec![("a".into(), to)] });
         let token = FencingToken(self.index);
         self.send(Event::Tick);

@@ -10,5 +10,5 @@ mod sync_daemon;
 mod tests;
 
 pub use client::{BATCH_SIZE, Ipvs};
-pub use connection_resync::resync_connections;
+pub use connection_resync::{resync_connections, send_connections};
 pub use sync_daemon::{SyncDaemon, SyncRole};

@@ -29,6 +29,8 @@ const WITNESS: DualStack = ["10.5.0.14", "fd05::14"];
 const SORRY_SERVER: &str = "sorry";
 /// How long a drained server stays in the table.
 const DRAIN_TIME: Duration = Duration::from_secs(8);
+/// The kernel's sync daemon sends an incomplete message within this time.
+const SYNC_FLUSH_TIME: Duration = Duration::from_secs(4);
 
 const FULL_TABLE: TableSize = TableSize { services: 7, servers: 13 };
 /// The sorted output of `ipvsadm -Sn` on the holder.
@@ -187,6 +189,7 @@ pub fn services_follow_the_lease(dir: &Path) -> Result<()> {
         drain_keeps_established_connections,
         clock_steps_keep_the_lease,
         partition_moves_services_and_connections,
+        idle_connections_survive_a_failback,
         killed_holder_is_fenced,
         frozen_holder_is_fenced,
         localnode_backup_serves_only_forwarded_traffic,
@@ -347,6 +350,26 @@ fn partition_moves_services_and_connections(pair: &mut Pair) -> Result<()> {
         })?;
     }
     pair.lb1.heal_partition()
+}
+
+/// The kernel's sync daemon never reports these connections to lb1, which is stopped when they open.
+fn idle_connections_survive_a_failback(pair: &mut Pair) -> Result<()> {
+    let targets = [service_addr(V4), service_addr(V6), socket_addr(EXTRA_VIPS[2], PORT)];
+    let connect =
+        |pair: &Pair| targets.into_iter().map(|target| pair.network.connect(target)).collect::<Result<Vec<_>>>();
+
+    // These have no time to be synchronized, because the kernel holds its messages back for two seconds.
+    let mut connections = connect(pair)?;
+    pair.lb1.stop()?;
+    pair.wait_holder(&pair.lb2)?;
+    connections.iter_mut().try_for_each(Connection::ping).context("after lb1 was stopped")?;
+
+    connections.extend(connect(pair)?);
+    sleep(SYNC_FLUSH_TIME);
+    pair.lb1.start()?;
+    pair.wait_holder(&pair.lb1)?;
+    connections.iter_mut().try_for_each(Connection::ping).context("after the failback")?;
+    connections.into_iter().try_for_each(Connection::reset)
 }
 
 /// Checks that lb2 takes over from a failed lb1, that lb1's stale services are unreachable, and that lb1 removes them

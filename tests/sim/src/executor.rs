@@ -564,9 +564,11 @@ impl Executor {
 impl Job {
     fn worker(&self) -> Worker {
         match self {
-            Self::DisableServices(_) | Self::Operation(_, Operation::EnableServices(_) | Operation::ShutDownIpvs) => {
-                Worker::Ipvs
-            }
+            Self::DisableServices(_)
+            | Self::Operation(
+                _,
+                Operation::EnableServices(_) | Operation::ReplayConnections(_) | Operation::ShutDownIpvs,
+            ) => Worker::Ipvs,
             Self::Operation(..) => Worker::Netlink,
         }
     }
@@ -600,7 +602,7 @@ fn run_operation(cx: &mut Context<'_>, operation: &Operation) -> Result<(), Host
             cx.try_call(Call::ChangeLink)?;
         }
         // The daemon's IPVS thread retries by itself and reports no failure.
-        Operation::EnableServices(_) | Operation::ShutDownIpvs => {}
+        Operation::EnableServices(_) | Operation::ReplayConnections(_) | Operation::ShutDownIpvs => {}
         Operation::SetLocalRoutes(_) => {}
     }
     cx.host.kernel.perform(cx.env.now, operation)

@@ -127,6 +127,7 @@ impl Kernel {
     pub fn perform(&mut self, now: Time, operation: &Operation) -> Result<(), HostError> {
         match operation {
             Operation::EnableServices(groups) => self.services.extend(groups.iter().cloned()),
+            Operation::ReplayConnections(_) => {}
             Operation::ShutDownIpvs => self.services.clear(),
             Operation::AddAddresses(set, lifetime) | Operation::RestoreAddresses(set, lifetime) => {
                 self.add_addresses(&set.placements, now + *lifetime)?;

@@ -20,6 +20,7 @@ const FIRST_VRID: u8 = 51;
 /// Has every instance, service and sync group. Editing a copy is much faster than parsing.
 static TEMPLATE: LazyLock<Config> = LazyLock::new(|| {
     let mut toml = format!("[sync.{SYNC_GROUP}]\nvips = {:?}\n", &INSTANCES[..2]);
+    toml += "[ipvs]\nsync = { interface = \"eth0\" }\n";
     toml += &format!("[service.{STANDALONE_SERVICE}]\nlisten = \"10.5.0.1:80\"\nforwarding = \"nat\"\nserver = []\n");
     for (name, vrid) in INSTANCES.into_iter().zip(FIRST_VRID..) {
         toml += &format!(
