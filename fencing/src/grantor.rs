@@ -384,6 +384,7 @@ impl Grantor {
             | Command::Register { .. }
             | Command::ReplaceKey { .. }
             | Command::OpenSession { .. }
+            | Command::ShortenLease { .. }
             | Command::DeclareCandidacy { .. }
             | Command::WithdrawCandidacy { .. }
             | Command::PrepareTransfer { .. }

@@ -6,6 +6,7 @@
 mod action;
 mod candidacy;
 mod claims;
+mod lease_backoff;
 mod relay;
 mod renewals;
 
@@ -18,6 +19,7 @@ use claims::Claims;
 use hamesh_raft::command::{Command, FencingToken, GateId, GroupName, NodeId, SessionId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::{Candidate, State};
+use lease_backoff::LeaseBackoff;
 use relay::RelayTimer;
 use renewals::Renewals;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +28,7 @@ use std::time::Duration;
 
 pub use action::Action;
 pub use candidacy::MAX_PREEMPTION_BACKOFF;
+pub use lease_backoff::{MAX_LENGTHENED_TTL, longest_promise};
 pub use renewals::LeaseTiming;
 
 /// The [`SessionQuery::round`] of a standby's queries. The leader numbers its rounds from 1.
@@ -38,6 +41,8 @@ const MIN_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(750);
 const MAX_OPEN_RETRY_INTERVAL: Duration = RETRY_INTERVAL.saturating_mul(8);
 /// Limits that wait while earlier attempts are committed too late, as they are on slow disks.
 const SLOW_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
+/// A lost `ShortenLease` only prolongs the long lease, so it is repeated with a later renewal.
+const SHORTEN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Identifies the process that runs a holder.
 #[derive(Clone, Copy, Debug, Hash)]
@@ -140,7 +145,10 @@ enum Phase {
 #[derive(Clone, Debug, Hash)]
 pub struct Holder {
     identity: Identity,
+    /// The durations that deadlines are computed with. The state has longer ones while the lease is being shortened.
     timing: LeaseTiming,
+    backoff: LeaseBackoff,
+    shortening: Option<Shortening>,
     phase: Phase,
     /// How many `OpenSession` commands this process has proposed.
     attempt: u64,
@@ -159,6 +167,14 @@ pub struct Holder {
     timer: Option<LeaseInstant>,
 }
 
+/// A session that uses a shorter lease than the applied state shows.
+#[derive(Clone, Copy, Debug, Hash)]
+struct Shortening {
+    /// No deadline of the longer lease is after this time.
+    long_lease_end: LeaseInstant,
+    proposed_at: Option<LeaseInstant>,
+}
+
 /// When all groups are next compared with the applied state. Skipping that scan keeps the cost of a renewal
 /// independent of the number of groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -173,10 +189,15 @@ enum Scan {
 
 impl Holder {
     /// Creates a holder without a session. The gate must be closed.
-    pub fn new(identity: Identity, timing: LeaseTiming) -> Self {
+    ///
+    /// The lease becomes longer than `timing` if it is lost twice within twice `damping`, and returns to `timing` once
+    /// that would have been enough for `damping`. Zero keeps the lease fixed.
+    pub fn new(identity: Identity, timing: LeaseTiming, damping: Duration) -> Self {
         Self {
             identity,
             timing,
+            backoff: LeaseBackoff::new(timing, damping),
+            shortening: None,
             phase: Phase::Opening { proposed_at: None, timeout: RETRY_INTERVAL },
             attempt: 0,
             stopping_since: None,
@@ -196,10 +217,18 @@ impl Holder {
     /// Resumes the session of the previous process. The caller must have adopted the gate that `record` names.
     ///
     /// The holder claims only the recorded grants and those made after its own registration. The previous process may
-    /// have released any other.
-    pub fn resume(now: LeaseInstant, identity: Identity, renew_interval: Duration, record: LeaseRecord) -> Self {
-        let timing = LeaseTiming { ttl: record.ttl, promise: record.promise, renew_interval };
-        let mut holder = Self::new(identity, timing);
+    /// have released any other. `configured` and `damping` are as for [`Self::new`].
+    pub fn resume(
+        now: LeaseInstant,
+        identity: Identity,
+        configured: LeaseTiming,
+        damping: Duration,
+        record: LeaseRecord,
+    ) -> Self {
+        let timing = LeaseTiming { ttl: record.ttl, promise: record.promise, ..configured };
+        let mut holder = Self::new(identity, configured, damping);
+        holder.timing = timing;
+        holder.backoff.on_session_started(now, timing.ttl);
         holder.phase = Phase::Live { sid: record.sid };
         holder.renewals = Renewals::new(now, now + timing.ttl);
         holder.claims = Claims::resumed(record, now + timing.ttl);
@@ -348,6 +377,11 @@ impl Holder {
         Status { sid, remaining, held: self.claims.held() }
     }
 
+    /// The lease duration of the current or last session, which may be longer than the configured one.
+    pub fn ttl(&self) -> Duration {
+        self.timing.ttl
+    }
+
     /// The session that is being renewed, if there is one.
     pub fn live_session(&self) -> Option<SessionId> {
         if let Phase::Live { sid } = self.phase { Some(sid) } else { None }
@@ -408,7 +442,11 @@ impl Holder {
         if ack.process != self.identity.process || self.phase != (Phase::Live { sid: ack.sid }) {
             return;
         }
+        let previous_deadline = self.renewals.deadline();
         if let Some(deadline) = self.renewals.handle_ack(now, from, ack, self.timing) {
+            if let Some(previous) = previous_deadline {
+                self.backoff.on_renewed(now, self.timing.ttl, now.until(previous));
+            }
             // Arming opens every held group, so groups that the session has lost must be closed first.
             if self.scan != Scan::Due {
                 actions.push(Action::Arm(deadline));
@@ -468,8 +506,10 @@ impl Holder {
                 && session.attempt == self.attempt
                 && session.fenced.is_none()
         });
-        if let Some((sid, _)) = opened {
+        if let Some((sid, session)) = opened {
             let sid = *sid;
+            self.timing = LeaseTiming { ttl: session.ttl, promise: session.promise, ..self.timing };
+            self.backoff.on_session_started(now, session.ttl);
             self.phase = Phase::Live { sid };
             self.renewals = Renewals::new(now, now + self.timing.promise * 2);
             self.claims = Claims::new(sid);
@@ -479,12 +519,14 @@ impl Holder {
             let timeout =
                 if proposed_at.is_some() { (timeout * 2).min(MAX_OPEN_RETRY_INTERVAL).max(timeout) } else { timeout };
             self.phase = Phase::Opening { proposed_at: Some(now), timeout };
+            let timing = self.backoff.next_timing(now, &self.state);
             actions.push(Action::Propose(Command::OpenSession {
                 node: self.identity.node,
                 incarnation: self.identity.incarnation,
                 attempt: self.attempt,
-                ttl: self.timing.ttl,
-                promise: self.timing.promise,
+                ttl: timing.ttl,
+                promise: timing.promise,
+                lengthened: timing != self.backoff.configured(),
                 gate: self.identity.gate,
                 closed_gate: Some(self.identity.gate),
             }));
@@ -498,6 +540,7 @@ impl Holder {
             None => self.is_registered(),
         };
         if has_ended || self.renewals.has_expired(now) {
+            self.note_loss(now);
             return self.end_session(now, actions);
         }
         // Further renewals would keep the groups from other nodes, although this one cannot serve them.
@@ -506,6 +549,7 @@ impl Holder {
         {
             return self.end_session(now, actions);
         }
+        self.shorten_lease(now, sid, actions);
         let scan_due = self.scan == Scan::Due;
         let may_act = scan_due
             && self.renewals.deadline().is_some()
@@ -514,6 +558,10 @@ impl Holder {
         if may_act {
             let record = self.empty_record(sid);
             self.claims.reconcile(now, &self.state, self.stopping_since, &self.candidacies, &record, actions);
+            // The claim may cause the next stall, during which the leader must not wait for a report of the grant.
+            if self.is_lengthened() && actions.iter().any(|action| matches!(action, Action::Claim(..))) {
+                self.renewals.send_now(now);
+            }
         }
         if self.stopping_since.is_some() && self.claims.is_idle() {
             actions.push(Action::WriteRecord(None));
@@ -538,6 +586,50 @@ impl Holder {
         }
     }
 
+    fn is_lengthened(&self) -> bool {
+        self.timing.ttl > self.backoff.configured().ttl
+    }
+
+    /// Call this before ending a session that has expired or was fenced.
+    fn note_loss(&mut self, now: LeaseInstant) {
+        let Some(deadline) = self.renewals.deadline() else { return };
+        if !self.claims.is_idle() && !self.renewals.is_stopped() {
+            self.backoff.on_lease_lost(now.earlier(deadline), self.timing.ttl);
+        }
+    }
+
+    /// Returns to the configured lease without closing the gate (rule "shorten last").
+    fn shorten_lease(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
+        // A state that is still being replayed may show too few members.
+        if !self.claims.has_caught_up(self.applied) {
+            return;
+        }
+        if self.is_lengthened() && self.backoff.may_shorten(now, &self.state) {
+            self.backoff.on_shortened();
+            self.timing = self.backoff.configured();
+            self.renewals.limit_deadline(now + self.timing.ttl);
+            self.shortening = None;
+        }
+
+        let Some(session) = self.state.sessions.get(&sid).filter(|session| session.ttl > self.timing.ttl) else {
+            self.shortening = None;
+            return;
+        };
+        let shortening =
+            self.shortening.get_or_insert(Shortening { long_lease_end: now + session.ttl, proposed_at: None });
+        let long_lease_end = shortening.long_lease_end;
+        let is_overtaken = self.renewals.deadline().is_some_and(|short| short.wait_time(long_lease_end).is_zero());
+        let is_due = shortening.proposed_at.is_none_or(|at| now.since(at) >= SHORTEN_RETRY_INTERVAL);
+        if !is_overtaken || !is_due {
+            return;
+        }
+
+        shortening.proposed_at = Some(now);
+        let LeaseTiming { ttl, promise, .. } = self.timing;
+        let record = self.claims.write_record(&self.empty_record(sid));
+        actions.extend([record, Action::Propose(Command::ShortenLease { sid, ttl, promise })]);
+    }
+
     fn relay_unapplied(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
         let unapplied = self.claims.unapplied(sid, &self.state, &self.candidacies);
         if let Some(batch) = self.relay.next_batch(now, &unapplied) {
@@ -554,6 +646,7 @@ impl Holder {
         actions.extend(self.claims.unclaim_all());
         self.scan = Scan::Due;
         self.renewals = Renewals::default();
+        self.shortening = None;
         (self.relay, self.catch_up_deadline) = (RelayTimer::default(), None);
         self.phase = Phase::ClosingGate { requested_at: now };
     }

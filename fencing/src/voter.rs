@@ -145,6 +145,7 @@ impl Voter {
             | Command::Join { .. }
             | Command::Register { .. }
             | Command::ReplaceKey { .. }
+            | Command::ShortenLease { .. }
             | Command::DeclareCandidacy { .. }
             | Command::WithdrawCandidacy { .. }
             | Command::Release { .. }

@@ -108,6 +108,8 @@ pub struct Session {
     pub ttl: Duration,
     /// How long after an acknowledgement a voter prevents expiry.
     pub promise: Duration,
+    /// Whether `ttl` exceeds the node's configuration, because leases were lost repeatedly.
+    pub lengthened: bool,
     /// The gate that enforces the session's leases.
     pub gate: GateId,
     /// The log index of the first [`Command::Fence`] for this session.
@@ -165,10 +167,11 @@ impl State {
             Command::Join { invitation, member, at } => self.join(*invitation, member, *at),
             Command::Register { node, incarnation, rack, address } => self.register(*node, *incarnation, rack, address),
             Command::ReplaceKey { node, key } => self.replace_key(*node, *key),
-            &Command::OpenSession { node, incarnation, attempt, ttl, promise, gate, closed_gate } => {
-                let session = Session { node, incarnation, attempt, ttl, promise, gate, fenced: None };
+            &Command::OpenSession { node, incarnation, attempt, ttl, promise, lengthened, gate, closed_gate } => {
+                let session = Session { node, incarnation, attempt, ttl, promise, lengthened, gate, fenced: None };
                 self.open_session(SessionId(index), session, closed_gate)
             }
+            &Command::ShortenLease { sid, ttl, promise } => self.shorten_lease(sid, ttl, promise),
             Command::CloseSession { sid, grants } => {
                 self.end_session(*sid, index).map(|()| self.grant_if_possible(grants, index))
             }
@@ -483,6 +486,20 @@ impl State {
         }
         self.sessions.insert(sid, session);
         Ok(Outcome::Opened(sid))
+    }
+
+    fn shorten_lease(&mut self, sid: SessionId, ttl: Duration, promise: Duration) -> Result {
+        let session = self.sessions.get_mut(&sid).ok_or(CommandError::SessionEnded)?;
+        if promise < ttl || ttl.is_zero() {
+            return Err(CommandError::InvalidLeaseTiming);
+        }
+        if ttl > session.ttl || promise > session.promise {
+            return Err(CommandError::LeaseNotShorter);
+        }
+        session.ttl = ttl;
+        session.promise = promise;
+        session.lengthened = false;
+        Ok(Outcome::Done)
     }
 
     fn end_session(&mut self, sid: SessionId, index: u64) -> Result<()> {

@@ -194,7 +194,16 @@ mod tests {
 
     fn open_session(state: &mut State, node: u64) {
         let (ttl, gate) = (Duration::from_secs(1), GateId(1));
-        let session = Session { node: NodeId(node), incarnation: 1, attempt: 1, ttl, promise: ttl, gate, fenced: None };
+        let session = Session {
+            node: NodeId(node),
+            incarnation: 1,
+            attempt: 1,
+            ttl,
+            promise: ttl,
+            lengthened: false,
+            gate,
+            fenced: None,
+        };
         state.sessions.insert(SessionId(node), session);
     }
 

@@ -28,7 +28,16 @@ fn new_member(name: &str, key: u8) -> NewMember {
 fn open(node: u64, incarnation: u64, attempt: u64, closed_gate: bool) -> Command {
     let gate = GateId(u128::from(node));
     let (ttl, promise, closed_gate) = (TTL, TTL * 2, closed_gate.then_some(gate));
-    Command::OpenSession { node: NodeId(node), incarnation, attempt, ttl, promise, gate, closed_gate }
+    Command::OpenSession {
+        node: NodeId(node),
+        incarnation,
+        attempt,
+        ttl,
+        promise,
+        lengthened: false,
+        gate,
+        closed_gate,
+    }
 }
 
 fn candidate(sid: SessionId, group: &str, addresses: &[u8]) -> Command {

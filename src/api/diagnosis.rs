@@ -5,7 +5,7 @@ use super::standing::{Standing, Standings};
 use super::warning::{Warning, WarningSet};
 use crate::cluster::facts::{RAFT_ERROR_KEY, config_drift, file_drift};
 use crate::cluster::leases::public_name;
-use crate::config::VipMode;
+use crate::config::{NotifyTrigger, VipMode};
 use crate::director::{DirectorWarning, InstanceStatus, InterfaceStatus};
 use crate::failover::GateStatus;
 use crate::health::ServiceStatus;
@@ -140,6 +140,7 @@ pub(super) fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, warnin
     if matches!(snapshot.failover.gate, Some(GateStatus::Disabled)) {
         warnings.add(Warning::GateDisabled);
     }
+    warnings.extend(lengthened_lease(snapshot));
     for warning in &snapshot.failover.director.warnings {
         match warning {
             DirectorWarning::ClaimFailed(group, error) => {
@@ -160,6 +161,21 @@ pub(super) fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, warnin
             warnings.add_for(group.unwrap_or_else(|| vec![name.clone()]), warning);
         }
     }
+}
+
+fn lengthened_lease(Snapshot { config, state, failover, .. }: &Snapshot) -> Option<Warning> {
+    let session = state.sessions.get(&failover.director.session?)?;
+    if !session.lengthened {
+        return None;
+    }
+
+    let instances = config.instances.values().map(|instance| &instance.notify);
+    let mut notifiers = instances.chain(config.sync_groups.values().map(|group| &group.notify));
+    let script = notifiers
+        .find_map(|notify| notify.scripts.get(&NotifyTrigger::Master).or(notify.scripts.get(&NotifyTrigger::Any)));
+    // Any local user can read the status, and the arguments may contain secrets.
+    let master_script = script.and_then(|script| script.argv.first()).cloned();
+    Some(Warning::LeaseLengthened { ttl: session.ttl, configured: config.lease.ttl, master_script })
 }
 
 fn instance_warnings(

@@ -73,7 +73,9 @@ fn sample_leases(Snapshot { local, config, state, failover, .. }: &Snapshot) -> 
         Some((group.clone(), HeldGroup { token: grant.token.0, is_served, mode, has_other_holder, vips }))
     });
     let remaining = failover.director.lease_remaining.unwrap_or_default();
-    LeaseSample { groups: groups.collect(), remaining, ttl: config.lease.ttl }
+    let sessions = state.sessions.values().filter(|session| session.node == *local);
+    let ttl = sessions.map(|session| session.ttl).fold(config.lease.ttl, Ord::max);
+    LeaseSample { groups: groups.collect(), remaining, ttl }
 }
 
 /// Selects the members that this node reports as lagging, without I/O.

@@ -96,6 +96,8 @@ pub enum Warning {
     LinkDown { number: usize, address: SocketAddr, nodes: Vec<String> },
     #[error("cannot renew leases, because it reaches no quorum on UDP port {port}")]
     NoLeaseQuorum { port: u16 },
+    #[error("uses a lease of {ttl:?} instead of {configured:?}, because leases were lost repeatedly")]
+    LeaseLengthened { ttl: Duration, configured: Duration, master_script: Option<String> },
     #[error("rejected its last reload, and still runs the previous configuration")]
     ReloadRejected,
     #[error("{0} was edited but not reloaded")]
@@ -235,6 +237,7 @@ impl Warning {
             Self::LeasePortBlocked { .. } => (Problem::LEASE_PORT_BLOCKED, Warning),
             Self::LinkDown { .. } => ("link_down", Warning),
             Self::NoLeaseQuorum { .. } => (NO_LEASE_QUORUM, Warning),
+            Self::LeaseLengthened { .. } => ("lease_lengthened", Warning),
             Self::ReloadRejected => (RELOAD_REJECTED, Warning),
             Self::NoAdverts(_) => ("no_adverts", Warning),
             Self::CloneRefused { .. } => ("clone_refused", Warning),
@@ -317,6 +320,13 @@ impl Warning {
                 &format!("Check the switch port and VLAN of {standby} first")
             }
             Self::NoAdverts(_) => "Check that VRRP (IP protocol 112) is not blocked, or run `hamesh doctor`",
+            Self::LeaseLengthened { master_script, .. } => &format!(
+                "A failover takes that much longer until renewals are punctual again. Look for an overloaded link or \
+                 CPU{}. If the stalls are expected, raise lease.ttl",
+                master_script.as_ref().map_or_else(String::new, |script| {
+                    format!(", and check whether the notify script {script} blocks the mesh")
+                })
+            ),
             Self::ReloadRejected => "Run `hamesh config check` there, correct the file and reload",
             Self::HolderUnreachable { standby, .. } => &format!(
                 "Check the switch ports and VLANs of both. If clients can reach only {standby}, run \
@@ -390,6 +400,7 @@ impl Warning {
                 format!("no longer lacks a connection to the lease port of {}", nodes.join(", "))
             }
             Self::LinkDown { number, nodes, .. } => format!("link {number} is no longer down for {}", nodes.join(", ")),
+            Self::LeaseLengthened { ttl, .. } => format!("no longer uses a lease of {ttl:?}"),
             Self::NoLeaseQuorum { .. } => "can renew leases again".to_owned(),
             Self::InterfaceDown { name, .. } | Self::SecondaryInterfaceDown(name) => {
                 format!("interface {name} is no longer down")

@@ -114,6 +114,9 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
         Command::OpenSession { node, ttl, .. } => {
             ("open-session", format!("{} uses a lease of {}", node_name(node), humantime::format_duration(*ttl)))
         }
+        Command::ShortenLease { sid, ttl, .. } => {
+            ("shorten-lease", format!("{} returns to a lease of {}", owner(sid), humantime::format_duration(*ttl)))
+        }
         Command::CloseSession { sid, grants } => {
             ("close-session", format!("{} ended its lease{}", owner(sid), then(grants)))
         }

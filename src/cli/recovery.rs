@@ -18,6 +18,7 @@ use hamesh_raft::command::Role;
 use hamesh_raft::{Store, store};
 use std::io::{self, Write};
 use std::path::PathBuf;
+use std::thread;
 
 const REJOIN_ADVICE: &str =
     "To add another node, move its data directory away, run `hamesh token` here and `hamesh join TOKEN` there";
@@ -115,6 +116,11 @@ impl RestoreArgs {
         }
         println!("the backup of {} is from {}", backup.node, backup.created);
         confirm(&backup.node, "every other node", self.yes)?;
+
+        // The gate of a node that has just been killed stays open until its lease ends.
+        let wait = config.longest_promise(&backup.cluster_state()?);
+        println!("waiting {} s for the last leases to end", wait.as_secs());
+        thread::sleep(wait);
 
         if !has_node_file {
             files::write(path, &backup.node_config)?;

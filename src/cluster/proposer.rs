@@ -215,6 +215,7 @@ impl Proposer {
             // If the node fails, its VIPs are unreachable for the duration of the promise.
             Command::OpenSession { node, promise, .. } => *node == origin && *promise < MAX_LEASE_TTL * 2,
             Command::CloseSession { sid, .. }
+            | Command::ShortenLease { sid, .. }
             | Command::DeclareCandidacy { sid, .. }
             | Command::WithdrawCandidacy { sid, .. }
             | Command::PrepareTransfer { sid, .. } => owns(sid),

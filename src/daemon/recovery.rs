@@ -12,7 +12,6 @@ use crate::kernel::files::write_atomically;
 use crate::mesh::pki::identity::{Identity, NodeRecord, write_record};
 use crate::mesh::wall_now;
 use anyhow::{Context, Result, anyhow};
-use hamesh_fencing::clock::{MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::power::{Record, Stage, takeover_epoch};
 use hamesh_raft::Store;
 use hamesh_raft::command::{ClusterEpoch, NodeId};
@@ -105,8 +104,7 @@ async fn outwait_leases(config: &Config) -> Result<(NodeRecord, u64, State)> {
     let store = Store::open(&config.node.data_dir)?;
     let (last_index, state) = store.latest_state();
     // A holder may have renewed its lease just before it lost its quorum.
-    let promises = state.sessions.values().map(|session| session.promise);
-    sleep(promises.fold(promise_duration(config.lease.ttl, MAX_CLOSE_DELAY), Ord::max)).await;
+    sleep(config.longest_promise(&state)).await;
     Ok((record, last_index, state))
 }
 

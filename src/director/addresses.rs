@@ -23,7 +23,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_CONCURRENT_REMOVALS: usize = 32;
 
 pub(super) struct Addresses {
+    /// The configured lease duration.
     lease_duration: Duration,
+    /// The time by which the current lease is longer. It adds to each lifetime, but not to the refresh interval.
+    lease_extension: Duration,
     persistent_gate: bool,
     installed: BTreeMap<InstanceName, AddressSet>,
     /// The installed instances whose addresses are announced as routes. They attract traffic until they expire.
@@ -51,6 +54,7 @@ impl Addresses {
     pub(super) fn new(lease_duration: Duration, persistent_gate: bool) -> Self {
         Self {
             lease_duration,
+            lease_extension: Duration::ZERO,
             persistent_gate,
             installed: BTreeMap::new(),
             announced: BTreeSet::new(),
@@ -61,6 +65,11 @@ impl Addresses {
             refresh: None,
             restore: None,
         }
+    }
+
+    /// Makes the addresses outlast a lease of `ttl`, from their next refresh on.
+    pub(super) fn set_current_lease(&mut self, ttl: Duration) {
+        self.lease_extension = ttl.saturating_sub(self.lease_duration);
     }
 
     /// Records the instance's addresses as installed, so they are refreshed and later removed. Does not add them.
@@ -138,7 +147,7 @@ impl Addresses {
         let lifetime = scaled.min(MAX_LIFETIME).max(self.lease_duration);
         self.shortest_lifetime = self.shortest_lifetime.min(lifetime);
         self.refresh_after = self.refresh_after.earlier(cx.now() + (lifetime / 2).max(MIN_REFRESH_INTERVAL));
-        lifetime
+        lifetime + self.lease_extension
     }
 
     /// Refreshes the addresses when due. `after_gap` is true if the gate had expired, which may have aborted a refresh.
@@ -153,7 +162,7 @@ impl Addresses {
         let placements = self.installed.values().flat_map(|set| set.placements.clone()).collect();
         self.refresh = Some(cx.start(Operation::RefreshAddresses(placements, lifetime)));
         self.refresh_after = cx.now() + (self.shortest_lifetime / 2).max(MIN_REFRESH_INTERVAL);
-        self.shortest_lifetime = lifetime;
+        self.shortest_lifetime = lifetime - self.lease_extension;
     }
 
     /// Schedules a check that the addresses on `interface`, and all routes, still exist.

@@ -3,6 +3,7 @@
 use crate::config::{Config, InstanceConfig};
 use crate::model::InstanceName;
 use crate::model::ipvs::ServiceGroup;
+use hamesh_fencing::holder::MAX_LENGTHENED_TTL;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_raft::command::{GateId, GroupDefinition};
 use std::collections::BTreeSet;
@@ -43,7 +44,8 @@ pub fn localnode_addresses(config: &Config) -> Vec<IpAddr> {
 /// because the director can only close addresses that are in its configuration.
 pub fn resumable(config: &Config, record: &LeaseRecord, gate: GateId) -> Option<Vec<GroupDefinition>> {
     let groups: Vec<_> = record.grants.iter().map(|(group, _)| config.instances_of(group)).collect();
-    if record.gate != gate || record.ttl != config.lease.ttl || groups.iter().any(Vec::is_empty) {
+    let possible_ttls = config.lease.ttl..=config.lease.ttl.max(MAX_LENGTHENED_TTL);
+    if record.gate != gate || !possible_ttls.contains(&record.ttl) || groups.iter().any(Vec::is_empty) {
         return None;
     }
     groups.iter().flatten().map(|name| config.local_instance(name).map(InstanceConfig::definition)).collect()

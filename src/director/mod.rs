@@ -90,7 +90,7 @@ const ROUTER_BATCH: usize = 256;
 pub struct Setup {
     /// Identifies the node, the process and the gate.
     pub identity: holder::Identity,
-    /// The timing of new sessions.
+    /// The configured timing of sessions.
     pub timing: LeaseTiming,
     /// The configuration.
     pub config: Arc<Config>,
@@ -161,8 +161,8 @@ impl Director {
         let grants: BTreeMap<_, _> = resumed.iter().flat_map(|record| record.grants.clone()).collect();
         let standalone = StandaloneServices::new(&config, resumed.is_some());
         let holder = match resumed {
-            Some(record) => Holder::resume(now, identity, timing.renew_interval, record),
-            None => Holder::new(identity, timing),
+            Some(record) => Holder::resume(now, identity, timing, config.lease.damping, record),
+            None => Holder::new(identity, timing, config.lease.damping),
         };
         let links = Links::new(&mut cx, &config, setup.links);
         let is_resumed = |group: &str| grants.contains_key(group);
@@ -477,6 +477,7 @@ impl Director {
             holder::Action::WriteRecord(record) => cx.fence(FenceOp::WriteRecord(record)),
             holder::Action::Arm(deadline) => {
                 self.standalone.set_leased(cx, true);
+                addresses.set_current_lease(self.leases.holder().ttl());
                 Activations::arm(cx, deadline);
             }
             holder::Action::Claim(group, token, granted) => {
@@ -546,7 +547,8 @@ impl Director {
             self.shutdown.is_none() && self.cluster.members.get(&self.node).is_some_and(|member| !member.drained);
         if self.isolated && in_service && self.leases.holder().is_between_sessions() {
             let reloading = self.reconfiguration.has_requests() || !instances.retiring().is_empty();
-            unfenced.on_isolated(cx, instances, reloading);
+            let min_delay = unfenced::min_delay(&self.cluster, self.node);
+            unfenced.on_isolated(cx, instances, min_delay, reloading);
         } else {
             unfenced.on_contact(cx, instances, activations);
         }

@@ -18,7 +18,8 @@ use super::instances::Instances;
 use crate::model::InstanceName;
 use crate::vrrp::router::State;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_raft::command::FencingToken;
+use hamesh_raft::command::{FencingToken, NodeId};
+use hamesh_raft::state::State as ClusterState;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -30,6 +31,12 @@ const MIN_ARM_DURATION: Duration = Duration::from_millis(300);
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const CLOSE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The configured delay is at least three configured leases. This is the same for the lengthened leases of other nodes.
+pub(super) fn min_delay(cluster: &ClusterState, node: NodeId) -> Duration {
+    let lengthened = cluster.sessions.values().filter(|session| session.lengthened && session.node != node);
+    lengthened.map(|session| session.ttl * 3).max().unwrap_or_default()
+}
 
 #[derive(Default)]
 pub(super) struct UnfencedMode {
@@ -59,14 +66,20 @@ impl UnfencedMode {
     }
 
     /// Counts the time in isolation, and switches each instance to plain VRRP after its delay unless `postpone` is set.
-    pub(super) fn on_isolated(&mut self, cx: &mut Context, instances: &mut Instances, postpone: bool) {
+    pub(super) fn on_isolated(
+        &mut self,
+        cx: &mut Context,
+        instances: &mut Instances,
+        min_delay: Duration,
+        postpone: bool,
+    ) {
         let isolated_for = cx.now().since(*self.isolated_since.get_or_insert(cx.now()));
         self.enter_at = None;
         if postpone || self.leaving {
             return;
         }
         let waiting = instances.unfenced_after().iter().filter(|(name, _)| !self.instances.contains(*name));
-        for (name, delay) in waiting.map(|(name, delay)| (name.clone(), *delay)).collect::<Vec<_>>() {
+        for (name, delay) in waiting.map(|(name, delay)| (name.clone(), min_delay.max(*delay))).collect::<Vec<_>>() {
             if isolated_for < delay {
                 self.enter_at = earliest([self.enter_at, Some(cx.now() + (delay - isolated_for))]);
                 continue;

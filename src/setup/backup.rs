@@ -8,6 +8,7 @@ use crate::mesh::pki::identity::{self, FILES, Identity, RECORD_FILE};
 use anyhow::{Context, Result, ensure};
 use chrono::{DateTime, SubsecRound, Utc};
 use hamesh_raft::command::ClusterEpoch;
+use hamesh_raft::state::State;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -96,6 +97,11 @@ impl Backup {
         self.write_identity(data_dir, Some(RECORD_FILE))?;
         let (last_index, state) = import_state(&self.state)?;
         begin_epoch(data_dir, &record, last_index, &state)
+    }
+
+    /// The replicated state at the time of the backup.
+    pub fn cluster_state(&self) -> Result<State> {
+        Ok(import_state(&self.state)?.1)
     }
 
     fn write_identity(&self, directory: &Path, except: Option<&str>) -> Result<()> {

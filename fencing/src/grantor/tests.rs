@@ -87,6 +87,7 @@ impl Fixture {
             attempt: 1,
             ttl: TTL,
             promise: PROMISE,
+            lengthened: false,
             gate,
             closed_gate: None,
         });

@@ -7,7 +7,7 @@ use hamesh_raft::membership::Membership;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The durations of a session. They are fixed when the session is opened.
+/// The durations of a session. They never increase while the session is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeaseTiming {
     /// How long a renewal is valid, counted from its transmission.
@@ -55,6 +55,19 @@ impl Renewals {
     /// Stops renewing and ignores outstanding acknowledgements, so that the lease expires.
     pub(super) fn stop(&mut self) {
         self.stopped = true;
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.stopped
+    }
+
+    /// Ends the lease at `limit` at the latest, so that the next renewal of a shorter lease counts as an extension.
+    pub(super) fn limit_deadline(&mut self, limit: LeaseInstant) {
+        self.deadline = self.deadline.map(|deadline| deadline.earlier(limit));
+    }
+
+    pub(super) fn send_now(&mut self, now: LeaseInstant) {
+        self.next_send = Some(now);
     }
 
     /// The next transmission or the end of the session, whichever comes first.

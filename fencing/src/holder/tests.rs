@@ -1,4 +1,5 @@
 mod deadlines;
+mod overload;
 
 use super::*;
 use crate::message::{GrantChange, RelayedProposal, SessionActivity};
@@ -13,6 +14,7 @@ const NODE: NodeId = NodeId(1);
 const GATE: GateId = GateId(7);
 const TIMING: LeaseTiming =
     LeaseTiming { ttl: TTL, promise: Duration::from_millis(1013), renew_interval: Duration::from_millis(200) };
+const DAMPING: Duration = Duration::from_secs(30);
 const LEADERSHIP: Leadership = Leadership { term: 1, node: NODE };
 
 fn at(millis: u64) -> LeaseInstant {
@@ -46,7 +48,8 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let identity = Identity { node: NODE, incarnation: 1, process: 5, gate: GATE };
-        let mut fixture = Self { holder: Holder::new(identity, TIMING), state: State::default(), index: 0, seq: 0 };
+        let mut fixture =
+            Self { holder: Holder::new(identity, TIMING, DAMPING), state: State::default(), index: 0, seq: 0 };
         for command in first_member() {
             fixture.append(&command);
         }
@@ -267,7 +270,7 @@ fn resumed_session_claims_only_recorded_grants_that_are_still_valid() {
     let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
     let register = Command::Register { node: NODE, incarnation: 2, rack: String::new(), address };
     let claims_with = |grants: BTreeSet<(GroupName, FencingToken)>, replayed: bool| {
-        let mut holder = Holder::resume(at(100), identity, TIMING.renew_interval, record(grants));
+        let mut holder = Holder::resume(at(100), identity, TIMING, DAMPING, record(grants));
         holder.handle(at(100), Event::Campaign(web(), candidate()));
         let mut state = if replayed { fixture.state.clone() } else { State::default() };
         state.apply(fixture.index + 1, LEADERSHIP, &register);
@@ -299,7 +302,7 @@ fn resumed_grant_without_candidacy_is_kept_for_one_lease() {
     };
     let identity = Identity { node: NODE, incarnation: 2, process: 6, gate: GATE };
     for wanted in [false, true] {
-        let mut holder = Holder::resume(at(100), identity, TIMING.renew_interval, record.clone());
+        let mut holder = Holder::resume(at(100), identity, TIMING, DAMPING, record.clone());
         let mut actions = Vec::new();
         let mut renew = |holder: &mut Holder, ms| {
             let sent = holder.handle(at(ms), Event::Tick);
@@ -417,6 +420,7 @@ impl Fixture {
             attempt: 1,
             ttl,
             promise,
+            lengthened: false,
             gate,
             closed_gate: None,
         }));
@@ -678,7 +682,7 @@ fn resumed_session_keeps_arming_if_a_release_is_applied_before_its_registration(
     let identity = Identity { node: NODE, incarnation: 2, process: 5, gate: GATE };
     let grants = BTreeSet::from([(web(), token)]);
     let record = LeaseRecord { sid, ttl: TTL, promise: TIMING.promise, gate: GATE, grants, applied: fixture.index };
-    fixture.holder = Holder::resume(at(100), identity, TIMING.renew_interval, record);
+    fixture.holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
     fixture.handle(at(100), Event::Unclaimed(web(), token));
     fixture.append(&Command::Release { group: web(), token, to: None });
     fixture.deliver_state(at(100));
@@ -692,7 +696,7 @@ fn resumed_session_ends_if_log_does_not_catch_up() {
     let identity = Identity { node: NODE, incarnation: 2, process: 5, gate: GATE };
     let (grants, applied) = (BTreeSet::from([(web(), token)]), fixture.index + 1);
     let record = LeaseRecord { sid, ttl: TTL, promise: TIMING.promise, gate: GATE, grants, applied };
-    fixture.holder = Holder::resume(at(100), identity, TIMING.renew_interval, record);
+    fixture.holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
     fixture.deliver_state(at(600));
     for voter in [2, 3] {
         fixture.ack(at(600), sid, voter, &voters(1, &[1, 2, 3]));
@@ -709,7 +713,7 @@ fn resumed_grant_is_not_claimed_from_state_older_than_record() {
     for (applied, claims) in [(fixture.index, true), (fixture.index + 1, false)] {
         let grants = BTreeSet::from([(web(), token)]);
         let record = LeaseRecord { sid, ttl: TTL, promise: TIMING.promise, gate: GATE, grants, applied };
-        let mut holder = Holder::resume(at(100), identity, TIMING.renew_interval, record);
+        let mut holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
         holder.handle(at(100), Event::Campaign(web(), candidate()));
         holder.handle(at(101), Event::Applied(fixture.index, Arc::new(fixture.state.clone()), voters(1, &[1, 2, 3])));
         let acks = [2, 3].map(|from| (from, Ack { sid, seq: 1, process: 6, membership: voters(1, &[1, 2, 3]) }));
@@ -741,7 +745,7 @@ fn unapplied_release_is_relayed_after_the_record_is_written() {
 fn resumed_session_that_cannot_register_releases_unrecorded_grant() {
     let (mut fixture, sid, token) = Fixture::holding();
     let identity = Identity { incarnation: 2, ..fixture.holder.identity };
-    fixture.holder = Holder::resume(at(0), identity, TIMING.renew_interval, fixture.holder.empty_record(sid));
+    fixture.holder = Holder::resume(at(0), identity, TIMING, DAMPING, fixture.holder.empty_record(sid));
     for millis in [0, 500] {
         fixture.deliver_state(at(millis));
         for voter in [2, 3] {

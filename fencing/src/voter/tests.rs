@@ -21,7 +21,16 @@ fn voters(index: u64, ids: &[u64]) -> Membership {
 
 fn open(closed_gate: Option<GateId>, attempt: u64) -> Command {
     let (ttl, promise) = (TTL, TTL + Duration::from_millis(13));
-    Command::OpenSession { node: NODE, incarnation: 1, attempt, ttl, promise, gate: GATE, closed_gate }
+    Command::OpenSession {
+        node: NODE,
+        incarnation: 1,
+        attempt,
+        ttl,
+        promise,
+        lengthened: false,
+        gate: GATE,
+        closed_gate,
+    }
 }
 
 /// A cluster with one registered director, which has opened session [`SID`].

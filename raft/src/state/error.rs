@@ -33,6 +33,8 @@ pub enum CommandError {
     NotDirector(String),
     #[error("the lease duration must be positive and no longer than the promise")]
     InvalidLeaseTiming,
+    #[error("the lease of an open session cannot become longer")]
+    LeaseNotShorter,
     #[error("the session has ended")]
     SessionEnded,
     #[error("the lease of {0} is being revoked")]

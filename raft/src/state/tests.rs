@@ -57,6 +57,7 @@ impl Log {
             attempt,
             ttl,
             promise,
+            lengthened: false,
             gate,
             closed_gate,
         }) {
@@ -457,4 +458,18 @@ fn changed_groups_lists_added_changed_and_removed_groups() {
     after.groups.retain(|name, _| name != "a" && name != "g");
     after.groups.extend(with_groups(&["b", "d", "f"]).groups);
     assert_eq!(after.changed_groups(&before), ["a", "b", "d", "f", "g"]);
+}
+
+#[test]
+fn lease_of_a_session_can_only_become_shorter() {
+    let mut log = Log::new();
+    let sid = log.open(1, 1, 1, true).unwrap();
+    let short = TTL / 2;
+    for (ttl, promise, is_accepted) in
+        [(short, TTL, true), (TTL, TTL, false), (short, TTL * 2, false), (short, short / 2, false)]
+    {
+        assert_eq!(log.apply(&Command::ShortenLease { sid, ttl, promise }) == Outcome::Done, is_accepted);
+        let session = &log.state.sessions[&sid];
+        assert_eq!((session.ttl, session.promise), (short, TTL));
+    }
 }

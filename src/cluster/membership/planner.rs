@@ -313,7 +313,8 @@ mod tests {
                 "key": vec![0; 32], "incarnation": 1, "attempt": 1, "drained": false,
             });
             let (ttl, gate) = (Duration::from_secs(1), GateId(1));
-            let session = Session { node, incarnation: 1, attempt: 1, ttl, promise: ttl, gate, fenced: None };
+            let session =
+                Session { node, incarnation: 1, attempt: 1, ttl, promise: ttl, lengthened: false, gate, fenced: None };
             state.members.insert(node, serde_json::from_value(member).unwrap());
             state.sessions.insert(SessionId(node.0), session);
         }

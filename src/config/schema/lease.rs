@@ -13,7 +13,8 @@ pub struct LeaseProfile {
     pub renew: Duration,
     /// Raft's timers.
     pub raft: RaftTiming,
-    /// The maximum hold-down time of a director that loses a lease repeatedly. Zero disables the hold-down.
+    /// For a director that loses a lease repeatedly: the maximum hold-down time, and how long its lease stays longer
+    /// after the last stall. Zero disables both.
     pub damping: Duration,
 }
 

@@ -11,7 +11,10 @@ use super::service::{HealthConfig, IpvsConfig, ServiceConfig};
 use super::track::{TrackScript, UpDownDelays};
 use crate::config::diagnostic::Diagnostic;
 use crate::model::InstanceName;
+use hamesh_fencing::clock::MAX_CLOSE_DELAY;
+use hamesh_fencing::holder;
 use hamesh_raft::command::{GroupDefinition, GroupName, split_anycast_group};
+use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -64,6 +67,11 @@ impl Config {
     /// Returns the text of `cluster.toml`, if the node uses one.
     pub fn cluster_text(&self) -> Option<&str> {
         self.cluster_file.as_ref()?.text.as_deref()
+    }
+
+    /// Returns how long a node must wait until every lease has ended, even one that its `state` does not show.
+    pub fn longest_promise(&self, state: &State) -> Duration {
+        holder::longest_promise(state, self.lease.ttl, self.power_fencing.is_some(), MAX_CLOSE_DELAY)
     }
 
     /// Returns the definitions of all instances.

@@ -27,6 +27,7 @@ impl Fixture {
             attempt: 1,
             ttl,
             promise,
+            lengthened: false,
             gate,
             closed_gate: None,
         });

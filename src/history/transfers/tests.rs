@@ -83,7 +83,16 @@ impl Cluster {
         self.apply(Command::Register { node, incarnation, rack: String::new(), address: ([10, 0, 0, 1], 1).into() });
         let (ttl, gate) = (Duration::from_secs(1), GateId(node.0.into()));
         let closed_gate = Some(gate);
-        self.apply(Command::OpenSession { node, incarnation, attempt: 1, ttl, promise: ttl, gate, closed_gate });
+        self.apply(Command::OpenSession {
+            node,
+            incarnation,
+            attempt: 1,
+            ttl,
+            promise: ttl,
+            lengthened: false,
+            gate,
+            closed_gate,
+        });
     }
 
     fn session(&self, node: NodeId) -> SessionId {
@@ -266,7 +275,16 @@ fn new_session_of_the_same_process_names_the_blocked_lease_port() {
     cluster.report(Problem::LEASE_PORT_BLOCKED, "", false, "cannot reach the lease port of lb2");
     let (ttl, gate) = (Duration::from_secs(1), GateId(1));
     let closed_gate = Some(gate);
-    cluster.apply(Command::OpenSession { node: LB1, incarnation: 1, attempt: 2, ttl, promise: ttl, gate, closed_gate });
+    cluster.apply(Command::OpenSession {
+        node: LB1,
+        incarnation: 1,
+        attempt: 2,
+        ttl,
+        promise: ttl,
+        lengthened: false,
+        gate,
+        closed_gate,
+    });
     let expected = "lb1 -> none: lb1 could not renew its lease in time: it cannot reach the lease port of lb2";
     assert_eq!(cluster.messages(), [expected]);
 }

@@ -13,6 +13,7 @@ mod lan_port;
 mod links;
 mod members;
 mod network;
+mod overload;
 mod ownership;
 mod placement;
 mod process;
@@ -41,6 +42,7 @@ pub fn cases() -> Vec<TestCase> {
         links::cases(),
         members::cases(),
         network::cases(),
+        overload::cases(),
         ownership::cases(),
         placement::cases(),
         process::cases(),

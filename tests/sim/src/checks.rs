@@ -78,6 +78,7 @@ impl Checks {
             leased[position + 1..].iter().for_each(|second| check_single_owner(env, first, second));
         }
         leased.iter().for_each(|open| self.check_lease(env, open));
+        leased.iter().for_each(|open| self.check_deadline(env, open));
         unfenced.iter().for_each(|open| self.check_unfenced(env, open));
     }
 
@@ -95,6 +96,18 @@ impl Checks {
         if let Some(address) = definition.addresses.iter().find(|address| !grant.definition.addresses.contains(address))
         {
             env.fail(format!("lease required: {address} is open on {id}, but the lease of {group} does not cover it"));
+        }
+    }
+
+    /// A gate is not armed for longer than the committed lease duration, on which the voters rely.
+    fn check_deadline(&self, env: &mut Environment, Open { node, gate, .. }: &Open<'_>) {
+        let Some(session) = self.committed.sessions.values().find(|session| session.gate == *gate) else { return };
+        let now = node.host.clocks.read(env.now);
+        let deadline = node.host.gates().find(|own| own.id == *gate).and_then(|gate| gate.deadline(now));
+        let remaining = deadline.map(|deadline| now.until(deadline)).unwrap_or_default();
+        if remaining > session.ttl {
+            let id = node.id();
+            env.fail(format!("kernel expiry: {id} is armed for {remaining:?}, but its lease is {:?}", session.ttl));
         }
     }
 
@@ -140,7 +153,7 @@ impl Checks {
     fn check_new_sessions(&mut self, env: &mut Environment, state: &State) {
         for (sid, session) in &state.sessions {
             let opened_at = *self.session_opened_at.entry(*sid).or_insert_with(|| {
-                env.count(profile_event(session.ttl));
+                env.count(if session.lengthened { "lease: session lengthened" } else { profile_event(session.ttl) });
                 if state.sessions.values().any(|other| other.ttl != session.ttl) {
                     env.count("lease: sessions with different durations");
                 }

@@ -156,6 +156,13 @@ impl Environment {
         self.profiles[self.rng.usize(0..2)]
     }
 
+    /// Replaces `lease.damping` in both profiles. Call this before the nodes are created.
+    pub fn set_damping(&mut self, damping: Duration) {
+        for profile in self.profiles.iter_mut().chain([&mut self.baseline.profile]) {
+            profile.damping = damping;
+        }
+    }
+
     pub fn longest_ttl(&self) -> Duration {
         self.profiles[0].ttl.max(self.profiles[1].ttl)
     }

@@ -33,8 +33,10 @@ impl Node {
         self.host.id
     }
 
+    /// The configured lease duration, or the longer one that the node uses.
     pub fn ttl(&self) -> Duration {
-        self.host.settings().profile.ttl
+        let current = self.executor().map(|executor| executor.director().holder().ttl());
+        self.host.settings().profile.ttl.max(current.unwrap_or_default())
     }
 
     pub fn raft(&self) -> Option<&Raft> {
@@ -121,7 +123,8 @@ impl Node {
                 None => {}
             }
         }
-        host.gate.must_close_by = env.now + process.max_open_time(env, host);
+        // A lease that is being shortened may still have its long deadline.
+        host.gate.must_close_by = host.gate.must_close_by.max(env.now + process.max_open_time(env, host));
         process.handle(env, host, now, delivery.event);
         if process.replica.has_stopped() {
             self.kill(env, "process: stopped by SIGTERM");
@@ -135,7 +138,9 @@ impl Process {
     fn max_open_time(&self, env: &Environment, host: &Host) -> Duration {
         let master_down =
             if self.replica.mesh_suspended { host.settings().advert_interval * 3 } else { Duration::ZERO };
-        let nominal = host.settings().profile.ttl.max(master_down) + host.gate.close_delay();
+        let current = self.executor.as_ref().map(|executor| executor.director().holder().ttl());
+        let ttl = host.settings().profile.ttl.max(current.unwrap_or_default());
+        let nominal = ttl.max(master_down) + host.gate.close_delay();
         nominal * (MILLION + 2 * env.max_drift_ppm) / MILLION
     }
 

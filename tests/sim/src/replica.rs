@@ -463,6 +463,7 @@ impl Replica {
             ("command: PrepareTransfer", matches!(command, Command::PrepareTransfer { .. })),
             ("command: CloseSession", matches!(command, Command::CloseSession { .. })),
             ("command: OpenSession", matches!(command, Command::OpenSession { .. })),
+            ("command: ShortenLease", matches!(command, Command::ShortenLease { .. })),
             ("command: Pin", matches!(command, Command::Pin { node: Some(_), .. })),
             ("command: Drain", matches!(command, Command::Drain { drained: true, .. })),
         ];

@@ -108,11 +108,17 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
     for index in (0..env.baseline.instances.len()).filter(|_| has_host_routes) {
         env.baseline.instances[index].mode = env.pick(&faults::MODES[1..]);
     }
+    let has_overload = seed % 50 == 7 && !has_persistent_faults && env.baseline.unfenced_after.is_none();
+    if has_overload {
+        env.set_damping(liveness::overload::damping(&env));
+    }
     let mut world = World::new(env);
     if has_persistent_faults && seed.is_multiple_of(7) {
         liveness::status::run(&mut world);
     } else if has_persistent_faults {
         liveness::persistent::run(&mut world);
+    } else if has_overload {
+        liveness::overload::run(&mut world);
     } else if has_host_routes {
         faults::run_with_mode_changes(&mut world);
     } else if world.env.baseline.unfenced_after.is_none() && world.env.one_in(16) {

@@ -90,7 +90,7 @@ impl Driver {
                 let register = Command::Register { node: NODE, incarnation, rack: String::new(), address };
                 self.proposals.push(Action::Propose(register));
                 let identity = Identity { incarnation, ..fixture.holder.identity };
-                fixture.holder = Holder::resume(self.now, identity, TIMING.renew_interval, record);
+                fixture.holder = Holder::resume(self.now, identity, TIMING, DAMPING, record);
                 self.operations.clear();
             }
             Step::Stop => self.handle(Event::Stop),

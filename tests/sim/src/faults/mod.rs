@@ -22,6 +22,7 @@ use host::*;
 use network::*;
 use process::*;
 use reload::*;
+use std::time::Duration;
 
 /// Injects one fault. Faults that affect the whole cluster ignore the victim.
 type Fault = fn(&mut World, NodeId);
@@ -85,6 +86,28 @@ const ROLLOUTS: Mix = &[
     (kill, 3), (cut_power, 1), (stop, 1), (pause, 1), (partition, 2), (isolate, 2), (cut_off_leader, 2),
     (cut_one_way, 1), (lose_link, 1), (force_election, 1), (slow_disk, 1), (fail_call, 1),
 ];
+
+/// The theme of the time in which a lengthened lease returns to normal.
+#[rustfmt::skip]
+const SHORTENING: Mix = &[
+    (kill, 2), (kill_between_steps, 2), (kill_after_failed_record, 2), (fail_call, 2), (fence_healthy_holder, 1),
+    (force_election, 1), (isolate_with_late_acks, 1), (suspend, 1), (transfer, 1),
+];
+
+/// Waits for up to `damping` until a holder starts to shorten its lease, and injects faults during the remaining steps.
+pub fn run_during_shortening(world: &mut World, damping: Duration) {
+    let is_shortening = |world: &World| {
+        let mut sessions = world.checks.committed.sessions.values();
+        sessions.any(|session| session.ttl > world.node(session.node).ttl())
+    };
+    let end = world.env.now + damping;
+    while !is_shortening(world) && world.step(end) {}
+
+    world.env.faults_enabled = true;
+    let start = world.env.lease_percent(1..400);
+    world.defer(start, |world| inject_next(world, SHORTENING, 250));
+    world.run_for(start + world.env.longest_ttl() * 6);
+}
 
 /// Injects faults from now on, with enough time between them for some trials to succeed. Returns the time to end them.
 pub fn start_for_rollouts(world: &mut World) -> Time {

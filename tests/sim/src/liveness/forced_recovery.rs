@@ -6,7 +6,7 @@ use crate::log::{Disk, Payload, Snapshot};
 use crate::persistent_fault::PersistentFault::Killed;
 use crate::persistent_fault::PersistentFaults;
 use crate::world::World;
-use hamesh_fencing::clock::promise_duration;
+use hamesh_fencing::holder::longest_promise;
 use hamesh_raft::command::{Leadership, NodeId};
 use hamesh_raft::membership::Membership;
 use std::collections::BTreeSet;
@@ -25,7 +25,8 @@ pub fn run(world: &mut World) {
         env.persistent_faults.add(Killed, id, env.now);
     }
     end_faults(world);
-    world.run_for(promise_duration(world.env.longest_ttl(), world.env.close_delay));
+    let known = &world.node(survivor).host.disk.snapshot.state;
+    world.run_for(longest_promise(known, world.env.longest_ttl(), false, world.env.close_delay));
     world.run_until(world.node(survivor).host.paused_until);
 
     let now = world.env.now;

@@ -2,6 +2,7 @@
 
 pub mod forced_recovery;
 mod observe;
+pub mod overload;
 pub mod persistent;
 pub mod recovery;
 pub mod status;

@@ -31,6 +31,12 @@ pub fn longest_ttl(world: &World) -> Duration {
     sessions.chain(world.nodes.iter().map(Node::ttl)).max().unwrap_or_default()
 }
 
+/// The lease duration of `node`. While its lease is being shortened, the voters still wait for the longer one.
+pub fn ttl_of(world: &World, node: NodeId) -> Duration {
+    let sessions = world.checks.committed.sessions.values().filter(|session| session.node == node);
+    sessions.map(|session| session.ttl).fold(world.node(node).ttl(), Duration::max)
+}
+
 pub fn two_elections(world: &World) -> Duration {
     world.nodes.iter().map(|node| node.host.settings().profile.raft.election_max * 2).max().unwrap_or_default()
 }

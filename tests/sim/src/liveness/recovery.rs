@@ -44,6 +44,9 @@ pub fn end_faults(world: &mut World) {
 /// Reports a violation unless the cluster becomes stable within `timeout`.
 pub fn wait_until_stable(world: &mut World, timeout: Duration) {
     let required = STABLE_TIME + world.nodes.iter().map(Node::ttl).max().unwrap_or_default() / 5;
+    // A lengthened lease may have to expire first.
+    let lengthened = world.checks.committed.sessions.values().filter(|session| session.lengthened);
+    let timeout = timeout + lengthened.map(|session| session.ttl).max().unwrap_or_default();
     let start = world.env.now;
     let (mut stable_since, mut retry_at, mut last_owners) = (start, start, Vec::new());
     let mut last_problem = "";

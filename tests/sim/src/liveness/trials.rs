@@ -166,7 +166,7 @@ fn disrupt_holder(world: &mut World) -> Option<()> {
 fn block_holder_input(world: &mut World) -> Option<()> {
     let Target { group, holder, .. } = random_target(world).filter(|target| !is_voter(world, target.holder))?;
     world.env.record(holder, "trial: holder cannot receive");
-    let bound = failover_bound(world.node(holder).ttl());
+    let bound = failover_bound(ttl_of(world, holder));
     world.env.cut_mesh(world.peers_of(holder).into_iter().map(|peer| (peer, holder)).collect(), bound);
     expect_failover(world, &group, holder, bound);
     Some(())
@@ -223,7 +223,7 @@ fn move_to_cut_off_node(world: &mut World) -> Option<()> {
     let Target { group, standby, .. } = random_target(world).filter(|target| !is_voter(world, target.standby))?;
     let leader = world.leader()?;
     world.env.record(standby, "trial: grantee cut off");
-    let bound = failover_bound(world.node(standby).ttl());
+    let bound = failover_bound(ttl_of(world, standby));
     world.env.cut_mesh(links_between(standby, [leader]), bound);
     world.submit_at(leader, pin(&group, standby));
     let handover = handover_time(world);
@@ -303,7 +303,7 @@ fn crash_holder(world: &mut World) -> Option<()> {
     groups.retain(|group| owner(world, group) == Some(holder) && !standbys(world, group, holder).is_empty());
     world.env.record(holder, "trial: holder crashed");
     world.cut_power(holder, RECOVERY_TIMEOUT);
-    let bound = (world.node(holder).ttl() + extra_close_delay(world)).max(two_elections(world)) + TAKEOVER_TIME;
+    let bound = (ttl_of(world, holder) + extra_close_delay(world)).max(two_elections(world)) + TAKEOVER_TIME;
     let goal = format!("{groups:?} to fail over after the crash of {holder}");
     expect_within(world, bound, &goal, |world| groups.iter().all(|group| owner(world, group).is_some()));
     Some(())

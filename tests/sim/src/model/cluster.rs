@@ -3,11 +3,12 @@
 //! Only lb1, the followers, their disks and their links can be slow. The leader and lb2 react within the same step,
 //! which is the worst case for safety.
 
-use super::nodes::{Director, Entry, Failure, GROUP, LEASE, Member, TICK, VOTERS};
+use super::nodes::{Director, Entry, Failure, GROUP, LEASE, LONG_LEASE, Member, TICK, VOTERS};
 use super::nodes::{gate_id, identity, instant, lease_timing, membership, start_voter, voter_id};
 use super::shared::{Shared, digest};
 use super::step::{CoveragePoint, Delivery, FaultBudget, Step};
 use hamesh::director::ActionSequence;
+use hamesh_fencing::clock::{MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder::{self, Action, Holder};
 use hamesh_fencing::message::{Ack, Message, Renew, SessionQuery};
@@ -68,7 +69,7 @@ impl Cluster {
 
     /// The possible next steps. Time stops at the tick `until`.
     pub fn steps(&mut self, until: u32) -> Vec<Step> {
-        let FaultBudget { delays, crashes, elections, installs, fences, catch_ups, kills, moves, failures } =
+        let FaultBudget { delays, crashes, elections, installs, fences, catch_ups, kills, moves, failures, .. } =
             self.faults;
         let mut steps = Vec::new();
         if self.is_final() {
@@ -432,11 +433,11 @@ impl Cluster {
         director.holder = match director.record.clone().filter(|record| record.gate == gate_id(0)) {
             Some(record) => {
                 self.coverage.push(CoveragePoint::Resumed);
-                Holder::resume(now, me, TICK, record)
+                Holder::resume(now, me, lease_timing(), damping(self.faults), record)
             }
             None => {
                 (director.armed, director.open) = (None, None);
-                Holder::new(me, lease_timing())
+                Holder::new(me, lease_timing(), Duration::ZERO)
             }
         };
         director.campaign(0, now);
@@ -543,6 +544,12 @@ impl Cluster {
             self.violation = Some(format!("increasing tokens: the token decreased to {:?}", token(&state)));
         }
         self.newest_token = self.newest_token.max(token(&state));
+        let is_long = |state: &State| state.sessions.values().any(|session| session.lengthened);
+        if self.states.last().is_some_and(|previous| is_long(previous) && token(previous) == token(&state))
+            && !is_long(&state)
+        {
+            self.coverage.push(CoveragePoint::Shortened);
+        }
         Arc::make_mut(&mut self.states).push(state);
     }
 
@@ -746,7 +753,9 @@ impl Cluster {
                     director.open
                 ));
             }
-            if director.armed.is_some_and(|until| !(instant(self.tick) + LEASE).reached(until)) {
+            let session = state.sessions.values().find(|session| session.gate == gate_id(at));
+            let ttl = session.map_or(LEASE, |session| session.ttl);
+            if director.armed.is_some_and(|until| !(instant(self.tick) + ttl).reached(until)) {
                 violation.get_or_insert(format!("kernel expiry: lb{} is armed for more than a lease", at + 1));
             }
         }
@@ -790,17 +799,20 @@ impl Cluster {
         let leadership = Leadership { term: 1, node: voter_id(0) };
         let mut state = State::default();
         let mut index = 0;
-        for command in registrations() {
+        for command in registrations(faults.long_lease) {
             index += 1;
             state.apply(index, leadership, &command);
         }
-        let mut directors = [0, 1].map(Director::new);
+        let mut directors = [Director::new(0, damping(faults)), Director::new(1, Duration::ZERO)];
         // Both directors open a session and become candidates.
         for _ in 0..3 {
             for director in &mut directors {
                 let event = holder::Event::Applied(index, Arc::new(state.clone()), membership());
                 for action in director.holder.handle(instant(0), event) {
-                    if let Action::Propose(command) = action {
+                    if let Action::Propose(mut command) = action {
+                        if faults.long_lease {
+                            lengthen_lease_of_lb1(&mut command);
+                        }
                         index += 1;
                         state.apply(index, leadership, &command);
                     }
@@ -848,8 +860,22 @@ impl Cluster {
     }
 }
 
-/// Commands that admit both directors. The voters hold no lease, so the state need not list them.
-fn registrations() -> Vec<Command> {
+/// With a long lease, lb1 starts to shorten it in the last tick before the search. Otherwise its lease is fixed.
+fn damping(faults: FaultBudget) -> Duration {
+    if faults.long_lease { TICK * WARM_UP_TICKS } else { Duration::ZERO }
+}
+
+fn lengthen_lease_of_lb1(command: &mut Command) {
+    if let Command::OpenSession { node: NodeId(1), ttl, promise, lengthened, .. } = command {
+        *ttl = LONG_LEASE;
+        *promise = promise_duration(LONG_LEASE, MAX_CLOSE_DELAY);
+        *lengthened = true;
+    }
+}
+
+/// Commands that admit both directors. The voters hold no lease, so the state need not list them. A `long_lease` needs a
+/// third member, because a pair has a fixed lease.
+fn registrations(long_lease: bool) -> Vec<Command> {
     let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 7112));
     let new_member = |node: u64| NewMember {
         name: format!("lb{node}"),
@@ -864,17 +890,17 @@ fn registrations() -> Vec<Command> {
         rack: String::new(),
         address: address.clone(),
     };
-    let id = InvitationId(2);
-    vec![
-        Command::Bootstrap {
-            cluster: ClusterId(1),
-            name: String::new(),
-            epoch: ClusterEpoch::FIRST,
-            first_member: new_member(1),
-        },
-        Command::Invite { id, secret_hash: [0; 32], role: Role::Director, expires_at: LEASE },
-        Command::Join { invitation: id, member: new_member(2), at: Duration::ZERO },
-        register(1),
-        register(2),
-    ]
+    let mut commands = vec![Command::Bootstrap {
+        cluster: ClusterId(1),
+        name: String::new(),
+        epoch: ClusterEpoch::FIRST,
+        first_member: new_member(1),
+    }];
+    for node in 2..=2 + u64::from(long_lease) {
+        let id = InvitationId(node);
+        commands.push(Command::Invite { id, secret_hash: [0; 32], role: Role::Director, expires_at: LEASE });
+        commands.push(Command::Join { invitation: id, member: new_member(node), at: Duration::ZERO });
+    }
+    commands.extend([register(1), register(2)]);
+    commands
 }

@@ -45,6 +45,7 @@ fn spaces(long: bool) -> Vec<Space> {
         (3, FaultBudget { catch_ups: 1, ..fenced }),
         (3, FaultBudget { installs: 1, delays: 1, ..fenced }),
         (3, FaultBudget { catch_ups: 1, moves: 1, failures: 1, ..none }),
+        (3, FaultBudget { long_lease: true, kills: 1, ..none }),
     ]
 }
 

@@ -68,11 +68,13 @@ pub struct FaultBudget {
     pub moves: u8,
     /// Failed fencing operations on lb1.
     pub failures: u8,
+    /// lb1 has a lengthened lease, which it has just started to shorten.
+    pub long_lease: bool,
 }
 
 impl fmt::Debug for FaultBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { delays, crashes, elections, installs, fences, catch_ups, kills, moves, failures } = self;
+        let Self { delays, crashes, elections, installs, fences, catch_ups, kills, moves, failures, long_lease } = self;
         let all = [
             (delays, "delayed messages"),
             (crashes, "crashes"),
@@ -83,6 +85,7 @@ impl fmt::Debug for FaultBudget {
             (kills, "kills"),
             (moves, "moves"),
             (failures, "failed operations"),
+            (&u8::from(*long_lease), "long lease"),
         ];
         let parts: Vec<_> =
             all.iter().filter(|(count, _)| **count > 0).map(|(count, name)| format!("{count} {name}")).collect();
@@ -110,6 +113,7 @@ pub enum CoveragePoint {
     Killed,
     Resumed,
     TransferPrepared,
+    Shortened,
     ClosedByHolder,
     ClosedByTimeout,
     TransferReady,
@@ -118,7 +122,7 @@ pub enum CoveragePoint {
 }
 
 impl CoveragePoint {
-    pub const ALL: [(Self, &'static str); 22] = [
+    pub const ALL: [(Self, &'static str); 23] = [
         (Self::Renewed, "lease renewed"),
         (Self::NoQuorum, "renewal without a quorum"),
         (Self::RenewDelayed, "renewal delayed"),
@@ -136,6 +140,7 @@ impl CoveragePoint {
         (Self::Killed, "holder killed"),
         (Self::Resumed, "session resumed"),
         (Self::TransferPrepared, "successor named"),
+        (Self::Shortened, "lease shortened"),
         (Self::ClosedByHolder, "gate closed by the holder"),
         (Self::ClosedByTimeout, "gate closed by its timeout"),
         (Self::TransferReady, "successor received TransferReady"),

@@ -1,0 +1,74 @@
+//! Faults that delay the renewals of every holder.
+
+use super::fixture::{Fixture, LB1, LB2, LB3, default_config, edit, harmless_scenario, scenario_with};
+use crate::harness::TestCase;
+use anyhow::{Result, ensure};
+use hamesh_lab::cluster::{MESH_PORT, WITNESS};
+use hamesh_lab::wait::wait_for;
+use std::fs;
+
+/// Blocks all traffic for longer than the default lease, once the file `/run/reload` exists. `/run/reloading` exists
+/// meanwhile.
+const FIREWALL_SCRIPT: &str = r#"[vip.web.notify]
+master = { command = ["/bin/sh", "-c", """
+[ -e /run/reload ] || exit 0
+touch /run/reloading
+nft 'add table ip reload; add chain ip reload input { type filter hook input priority 0; policy drop; }'
+sleep 1.5
+nft delete table ip reload
+rm /run/reloading
+"""] }
+"#;
+
+pub fn cases() -> Vec<TestCase> {
+    let config = edit(&default_config(), "damping = \"0s\"", "damping = \"15s\"") + FIREWALL_SCRIPT;
+    vec![
+        harmless_scenario("congested_port_that_passes_only_cs6_moves_no_vip", pass_only_cs6).needs(&["nft"]).full(),
+        scenario_with("firewall_reload_in_master_script_settles", config, reload_firewall)
+            .needs(&["nft"])
+            .needs_root()
+            .full(),
+    ]
+}
+
+fn pass_only_cs6(fixture: &mut Fixture) -> Result<()> {
+    let lease_port = MESH_PORT + 1;
+    fixture.host(LB1).bash(&format!(
+        "nft -f - <<END
+table ip congestion {{
+    chain input {{
+        type filter hook input priority 0
+        udp dport {{ {MESH_PORT}, {lease_port} }} ip dscp != cs6 drop
+    }}
+}}
+END"
+    ))?;
+    fixture.expect_owner_stays(LB1)?;
+    fixture.cluster.wait_all_connected()
+}
+
+fn reload_firewall(fixture: &mut Fixture) -> Result<()> {
+    for director in [LB1, LB2, LB3] {
+        fs::write(fixture.host(director).dir().join("run/reload"), "")?;
+    }
+    fixture.cluster.stop(LB1)?;
+    fixture.wait_warning(WITNESS, &["instead of 1s", "notify script /bin/sh"])?;
+
+    fixture.cluster.start(LB1, &[])?;
+    fixture.wait_warning(WITNESS, &["lb1", "instead of 1s"])?;
+    let reloading = fixture.host(LB1).dir().join("run/reloading");
+    wait_for("lb1 to keep the VIP through its script", || {
+        let grant = fixture.grant(LB1)?;
+        fixture.expect_owner_stays(LB1)?;
+        ensure!(fixture.grant(LB1)? == grant && !reloading.exists(), "lb1 has only just taken over");
+        Ok(())
+    })?;
+
+    let is_lengthened = |warning: &String| warning.contains("instead of 1s");
+    let warnings = fixture.cluster.status(LB1)?.warnings;
+    ensure!(warnings.iter().any(is_lengthened), "the lease is no longer lengthened: {warnings:?}");
+    fixture.expect_undisturbed(|fixture| {
+        fixture.cluster.wait(LB1, "the configured lease", |status| !status.warnings.iter().any(is_lengthened))?;
+        fixture.expect_owner_stays(LB1)
+    })
+}
