@@ -6,6 +6,7 @@
 mod action;
 mod candidacy;
 mod claims;
+mod deferral;
 mod lease_backoff;
 mod relay;
 mod renewals;
@@ -16,6 +17,7 @@ use crate::record::LeaseRecord;
 use action::RETRY_INTERVAL;
 use candidacy::Candidacy;
 use claims::Claims;
+use deferral::Deferral;
 use hamesh_raft::command::{Command, FencingToken, GateId, GroupName, NodeId, SessionId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::{Candidate, State};
@@ -73,6 +75,8 @@ pub enum Event {
     SetWithdrawalDelay(GroupName, Duration),
     /// The work that [`Action::Withdraw`] started is complete, so the rest of the withdrawal delay is skipped.
     Withdrawn(GroupName),
+    /// This node has served the group without a lease, so it does not wait for the previous holder to return.
+    ServedWithoutLease(GroupName),
     /// Withdraw the candidacy, and release the group if it is held.
     Resign(GroupName),
     /// [`Action::Claim`] succeeded.
@@ -159,6 +163,7 @@ pub struct Holder {
     /// When a resumed session ends if the applied state is still too old to act on.
     catch_up_deadline: Option<LeaseInstant>,
     candidacies: BTreeMap<GroupName, Candidacy>,
+    deferral: Deferral,
     applied: u64,
     state: Arc<State>,
     membership: Membership,
@@ -206,6 +211,7 @@ impl Holder {
             relay: RelayTimer::default(),
             catch_up_deadline: None,
             candidacies: BTreeMap::new(),
+            deferral: Deferral::default(),
             applied: 0,
             state: Arc::new(State::default()),
             membership: Membership::default(),
@@ -268,6 +274,12 @@ impl Holder {
                 if self.is_registered() {
                     self.claims.set_registered(index);
                 }
+                // The retries have backed off during the outage, and the peer does not wait for long.
+                if let Phase::Opening { timeout, .. } = &mut self.phase
+                    && self.deferral.take_waiting_peer(self.identity.node, &self.state)
+                {
+                    *timeout = RETRY_INTERVAL;
+                }
             }
             Event::AckReceived(from, ack) => self.handle_ack(now, from, &ack, actions),
             Event::Tick => {}
@@ -280,6 +292,7 @@ impl Holder {
                 }
             }
             Event::Withdrawn(group) => self.claims.end_withdrawal(now, &group),
+            Event::ServedWithoutLease(group) => self.deferral.on_served_without_lease(&group),
             Event::Resign(group) => {
                 if let Some(candidacy) = self.candidacies.get_mut(&group) {
                     candidacy.wanted = false;
@@ -358,7 +371,7 @@ impl Holder {
             Phase::Live { .. } if self.scan == Scan::Idle => None,
             Phase::Live { .. } => {
                 let candidacies = self.candidacies.values().flat_map(Candidacy::timers);
-                now.next_expiry(stop.chain(self.claims.timers()).chain(candidacies))
+                now.next_expiry(stop.chain(self.claims.timers()).chain(candidacies).chain(self.deferral.deadline()))
             }
             // A resumed session can be stopped before the applied state contains it.
             Phase::Closing { sid, .. } if !self.state.sessions.contains_key(&sid) => Some(now),
@@ -510,6 +523,7 @@ impl Holder {
             let sid = *sid;
             self.timing = LeaseTiming { ttl: session.ttl, promise: session.promise, ..self.timing };
             self.backoff.on_session_started(now, session.ttl);
+            self.deferral.on_session_opened(now, self.identity.node, &self.state, self.backoff.configured().ttl);
             self.phase = Phase::Live { sid };
             self.renewals = Renewals::new(now, now + self.timing.promise * 2);
             self.claims = Claims::new(sid);
@@ -592,8 +606,11 @@ impl Holder {
 
     /// Call this before ending a session that has expired or was fenced.
     fn note_loss(&mut self, now: LeaseInstant) {
-        let Some(deadline) = self.renewals.deadline() else { return };
-        if !self.claims.is_idle() && !self.renewals.is_stopped() {
+        let Some(deadline) = self.renewals.deadline().filter(|_| !self.renewals.is_stopped()) else { return };
+        if now.reached(deadline) {
+            self.deferral.on_lease_expired(now, self.identity.node, self.applied, &self.state);
+        }
+        if !self.claims.is_idle() {
             self.backoff.on_lease_lost(now.earlier(deadline), self.timing.ttl);
         }
     }
@@ -661,7 +678,8 @@ impl Holder {
         let mut up_to_date = true;
         for (group, candidacy) in &mut self.candidacies {
             let declared = self.state.groups.get(group).and_then(|group| group.candidates.get(&sid));
-            let must_wait = candidacy.is_backing_off(now) || self.claims.is_leaving(group);
+            let must_wait =
+                candidacy.is_backing_off(now) || self.claims.is_leaving(group) || self.deferral.is_deferred(now, group);
             let Candidate { definition, priority, preempt } = &candidacy.candidate;
             let may_preempt = candidacy.may_preempt(now);
             up_to_date &= !candidacy.wanted || may_preempt == *preempt;

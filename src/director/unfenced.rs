@@ -18,6 +18,7 @@ use super::instances::Instances;
 use crate::model::InstanceName;
 use crate::vrrp::router::State;
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::holder;
 use hamesh_raft::command::{FencingToken, NodeId};
 use hamesh_raft::state::State as ClusterState;
 use std::collections::BTreeSet;
@@ -101,7 +102,12 @@ impl UnfencedMode {
     pub(super) fn leave(&mut self, cx: &mut Context, instances: &Instances, activations: &mut Activations) {
         if self.is_active() && !self.leaving {
             (self.leaving, self.arm_at, self.retry_at) = (true, None, None);
-            self.instances.iter().for_each(|name| self.release(cx, instances, activations, name));
+            for name in &self.instances {
+                if activations.contains(name) {
+                    cx.push_holder_event(holder::Event::ServedWithoutLease(name.clone()));
+                }
+                self.release(cx, instances, activations, name);
+            }
             activations.close_all(cx);
         }
     }

@@ -1,11 +1,14 @@
 //! Faults that delay the renewals of every holder.
 
-use super::fixture::{Fixture, LB1, LB2, LB3, default_config, edit, harmless_scenario, scenario_with};
+use super::fixture::{
+    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, default_config, edit, harmless_scenario, scenario, scenario_with,
+};
 use crate::harness::TestCase;
 use anyhow::{Result, ensure};
 use hamesh_lab::cluster::{MESH_PORT, WITNESS};
-use hamesh_lab::wait::wait_for;
+use hamesh_lab::wait::{wait_for, wait_until};
 use std::fs;
+use std::time::Instant;
 
 /// Blocks all traffic for longer than the default lease, once the file `/run/reload` exists. `/run/reloading` exists
 /// meanwhile.
@@ -28,6 +31,7 @@ pub fn cases() -> Vec<TestCase> {
             .needs(&["nft"])
             .needs_root()
             .full(),
+        scenario("vip_returns_to_its_holder_after_quorum_loss", lose_quorum).full(),
     ]
 }
 
@@ -71,4 +75,27 @@ fn reload_firewall(fixture: &mut Fixture) -> Result<()> {
         fixture.cluster.wait(LB1, "the configured lease", |status| !status.warnings.iter().any(is_lengthened))?;
         fixture.expect_owner_stays(LB1)
     })
+}
+
+/// Without preemption, so that only the return itself can put the VIP on lb3, the director with the lowest priority.
+fn lose_quorum(fixture: &mut Fixture) -> Result<()> {
+    fixture.reload_all(&(default_config() + "nopreempt = true\n"))?;
+    fixture.move_vip(LB3)?;
+    fixture.unpin_vip()?;
+
+    let start = Instant::now();
+    let partitions = [LB1, LB2, LB3].map(|node| fixture.isolate(node));
+    for node in [LB1, LB2, LB3] {
+        wait_until("the lease to expire", || fixture.cluster.status(node).is_ok_and(|status| !status.cluster.quorum))?;
+    }
+    fixture.expect_silence_after(DEFAULT_LEASE)?;
+    drop(partitions);
+
+    fixture.wait_owner(LB3)?;
+    let other = fixture.topology.observer.first_reply(start, |host| host != "lb3");
+    ensure!(other.is_none(), "another director has served the VIP");
+    fixture.cluster.wait(WITNESS, "every director to be a candidate", |status| {
+        status.vip().is_some_and(|vip| vip.candidates.len() == 3)
+    })?;
+    fixture.move_vip(LB1)
 }

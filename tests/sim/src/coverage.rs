@@ -145,6 +145,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "trial: holder restarted",
     "trial: leader lost",
     "trial: link re-created",
+    "trial: quorum lost",
     "trial: stall after each takeover",
     "trial: stalled claim cancelled",
     "trial: standby lost",

@@ -216,6 +216,35 @@ fn resumed_session_is_shortened_whichever_lease_was_recorded() {
 }
 
 #[test]
+fn candidacy_for_the_group_of_another_director_is_deferred_after_a_loss() {
+    let mut cluster = Cluster::new(3);
+    cluster.grant_to_peer("dns", 1, TTL, false);
+    cluster.fixture.handle(at(cluster.millis), Event::Campaign("dns".to_owned(), candidate()));
+    cluster.run(500);
+    cluster.stall(1500);
+
+    let last_declared = |wanted: &str| {
+        let is_wanted = |action: &Action| matches!(action, Action::Propose(Command::DeclareCandidacy { group, .. }) if group == wanted);
+        cluster.history.iter().rfind(|(_, action)| is_wanted(action)).unwrap().0
+    };
+    assert_eq!(last_declared("dns") - last_declared("web"), 1000);
+}
+
+#[test]
+fn previous_holder_retries_at_once_when_a_peer_has_a_new_session() {
+    let mut cluster = Cluster::new(3);
+    cluster.is_connected = false;
+    cluster.run(5200);
+    let (last_attempt, _) = cluster.history.last().unwrap();
+    assert!((250..1500).contains(&(cluster.millis - last_attempt)), "the next regular attempt is not due soon");
+
+    cluster.grant_to_peer("dns", 1, TTL, false);
+    cluster.is_connected = true;
+    cluster.run(50);
+    assert!(cluster.fixture.holder.has_claim("web"));
+}
+
+#[test]
 fn longest_promise_covers_unseen_sessions_except_in_a_pair_with_power_fencing() {
     for (members, has_power_fencing, seconds) in [(3, false, 8), (3, true, 8), (2, false, 8), (2, true, 1)] {
         let state = Cluster::new(members).fixture.state;

@@ -29,6 +29,7 @@ pub fn run(world: &mut World) {
         lose_leader,
         lose_standby,
         lose_each_network,
+        lose_quorum,
         restart_holder,
         disrupt_holder,
         block_holder_input,
@@ -115,6 +116,33 @@ fn lose_each_network(world: &mut World) -> Option<()> {
         world.env.lose_link(LinkLoss { network, node: None }, duration);
         expect_no_disruption(world, duration, "losing a network");
         world.env.networks.losses.clear();
+    }
+    Some(())
+}
+
+/// Checks the rule "previous holder first". A single voter would keep its lease.
+fn lose_quorum(world: &mut World) -> Option<()> {
+    let Target { group, holder, .. } = random_target(world).filter(|_| tolerates_voter_loss(world))?;
+    // A director without a lease could serve, or could keep the mesh suspended.
+    if world.env.baseline.unfenced_after.is_some() {
+        return None;
+    }
+    // A director that is still reconnecting after an earlier trial may not know the holder.
+    let has_lease = |id: &NodeId| world.node(*id).lease_status(world.env.now).is_some_and(|it| it.remaining.is_some());
+    if !world.env.directors.iter().all(has_lease) {
+        return None;
+    }
+    world.env.record(holder, "trial: quorum lost");
+    let duration = longest_ttl(world) + world.env.millis(50..3000);
+    for node in world.ids() {
+        world.env.cut_mesh(links_between(node, world.peers_of(node)), duration);
+    }
+    world.run_for(duration);
+
+    let goal = format!("{group} to be served after a loss of the quorum");
+    expect_within(world, RECOVERY_TIMEOUT, &goal, |world| owner(world, &group).is_some());
+    if let Some(other) = owner(world, &group).filter(|owner| *owner != holder) {
+        world.env.fail(format!("no needless failover: {group} went from {holder} to {other} when the quorum returned"));
     }
     Some(())
 }

@@ -1,0 +1,92 @@
+//! Returns each group to its previous holder after a loss of the quorum.
+//!
+//! All leases end together then, and the first candidate to open a new session would receive every group. A director
+//! whose lease has expired therefore defers its candidacy for the groups that other directors held.
+
+use crate::clock::LeaseInstant;
+use hamesh_raft::command::{GroupName, NodeId};
+use hamesh_raft::state::State;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// The delay is one lease, within these limits. If only this director had lost its lease and the holder crashes next,
+/// the failover then stays within one lease plus 0.5 s.
+const MIN_DELAY: Duration = Duration::from_millis(400);
+const MAX_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct Deferral {
+    groups: BTreeSet<GroupName>,
+    /// A lease has expired, and the next session has not opened yet.
+    has_expired: bool,
+    /// `None` until the next session opens.
+    until: Option<LeaseInstant>,
+    /// The applied log index when this director lost groups of its own, until the next session of any director.
+    lost_index: Option<u64>,
+}
+
+impl Deferral {
+    /// Notes that the lease of `node` has expired. `state` is the applied state at the log index `applied`.
+    pub(super) fn on_lease_expired(&mut self, now: LeaseInstant, node: NodeId, applied: u64, state: &State) {
+        // Otherwise the previous holders have not had their time yet.
+        if self.until.is_some_and(|until| now.reached(until)) {
+            self.groups.clear();
+        }
+        self.until = None;
+
+        self.has_expired = true;
+        self.note_holders(node, state);
+        if state.groups.keys().any(|group| state.holder_node(group) == Some(node)) {
+            self.lost_index = Some(applied);
+        }
+    }
+
+    pub(super) fn on_session_opened(&mut self, now: LeaseInstant, node: NodeId, state: &State, ttl: Duration) {
+        self.lost_index = None;
+        if std::mem::take(&mut self.has_expired) {
+            // A group may have moved while this director was cut off.
+            self.note_holders(node, state);
+            self.until = Some(now + ttl.clamp(MIN_DELAY, MAX_DELAY));
+        }
+    }
+
+    /// A group without a holder keeps its previous one.
+    fn note_holders(&mut self, node: NodeId, state: &State) {
+        for group in state.groups.keys() {
+            match state.holder_node(group) {
+                Some(holder) if holder == node => {
+                    self.groups.remove(group);
+                }
+                Some(_) => {
+                    self.groups.insert(group.clone());
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Returns true, once per loss, when another director has opened a session and is now waiting for this one.
+    pub(super) fn take_waiting_peer(&mut self, node: NodeId, state: &State) -> bool {
+        let Some(lost_index) = self.lost_index else { return false };
+        let is_waiting = state.sessions.iter().any(|(sid, session)| sid.0 > lost_index && session.node != node);
+        if is_waiting {
+            self.lost_index = None;
+        }
+        is_waiting
+    }
+
+    /// Ends the deferral of all groups if `group` is among them, because this director has served in their place.
+    pub(super) fn on_served_without_lease(&mut self, group: &str) {
+        if self.groups.contains(group) {
+            *self = Self::default();
+        }
+    }
+
+    pub(super) fn is_deferred(&self, now: LeaseInstant, group: &str) -> bool {
+        self.until.is_some_and(|until| !now.reached(until)) && self.groups.contains(group)
+    }
+
+    pub(super) fn deadline(&self) -> Option<LeaseInstant> {
+        self.until
+    }
+}
