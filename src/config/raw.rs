@@ -161,6 +161,7 @@ pub struct RawInstance {
     pub routing: Routing,
     pub sync_group: Option<GroupName>,
     pub unfenced_after: Option<Spanned<Duration>>,
+    pub serves_without_quorum: bool,
     pub overrides: NodeOverrides,
 }
 
@@ -266,6 +267,7 @@ impl RawInstance {
             routing: self.routing,
             sync_group: self.sync_group,
             unfenced_after: self.unfenced_after.map(|after| after.value),
+            serves_without_quorum: self.serves_without_quorum,
         };
         Some((self.name.value, instance))
     }

@@ -117,6 +117,7 @@ fn deploy_examples_are_valid() {
         routing: crate::model::route::Routing::default(),
         sync_group: None,
         unfenced_after: None,
+        serves_without_quorum: false,
     };
     assert_eq!(config.instances, BTreeMap::from([("web".to_owned(), web)]));
     assert_eq!(config.warnings, []);

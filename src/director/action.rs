@@ -64,6 +64,8 @@ pub enum Action {
     Publish(InstanceName, Option<PeerLinkState>),
     /// Stop (`true`) or resume voting, replying and proposing in the mesh.
     SuspendMesh(bool),
+    /// Refresh and restore addresses until this time, as after a [`FenceOp::Arm`]. The gate does not change.
+    AllowRefresh(LeaseInstant),
 
     /// Deliver a state change to scripts, FIFOs and mail.
     Notify(event::Event),

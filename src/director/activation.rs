@@ -21,8 +21,11 @@ use crate::model::ipvs::ServiceGroup;
 use crate::vrrp::router;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
-use hamesh_raft::command::{FencingToken, GroupDefinition, GroupName};
+use hamesh_raft::command::{FencingToken, GroupDefinition, GroupName, split_anycast_group};
 use std::collections::BTreeMap;
+
+/// The token of a group that is served without a lease. It is lower than any granted token.
+pub const UNFENCED_TOKEN: FencingToken = FencingToken(0);
 
 #[derive(Default)]
 pub(super) struct Activations {
@@ -149,7 +152,11 @@ impl Activations {
             return;
         }
         let ready = self.groups.iter().filter(|(_, activation)| activation.stage == Stage::Ready);
-        let holds: Vec<_> = ready.map(|(group, activation)| hold(instances, group, activation.token)).collect();
+        let holds = ready.map(|(group, activation)| hold(instances, group, activation.token));
+        let (exempt, holds): (Vec<_>, Vec<_>) = holds.partition(bypasses_gate);
+        for hold in exempt {
+            self.on_opened(cx, instances, hold, &Ok(()));
+        }
         if !holds.is_empty() {
             cx.fence(FenceOp::Open(holds));
         }
@@ -318,6 +325,12 @@ impl Activations {
         let failures = recent.map(|(group, (_, error))| DirectorWarning::ClaimFailed(group.clone(), error.clone()));
         self.arm_error.clone().map(DirectorWarning::ArmFailed).into_iter().chain(failures).collect()
     }
+}
+
+/// Whether `hold` is an anycast group without a lease. The gate must not hold it, because a reload may make its addresses
+/// exclusive.
+pub(super) fn bypasses_gate(hold: &Hold) -> bool {
+    hold.token == UNFENCED_TOKEN && split_anycast_group(&hold.group).is_some()
 }
 
 fn hold(instances: &Instances, group: &str, token: FencingToken) -> Hold {

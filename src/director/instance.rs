@@ -244,6 +244,10 @@ impl Instance {
         AddressSet { placements, routing: Vec::from_iter(Some(routing).filter(|routing| !routing.is_empty())) }
     }
 
+    pub(super) fn route_stage(&self) -> RouteStage {
+        self.stage
+    }
+
     pub(super) fn set_route_stage(&mut self, stage: RouteStage) {
         self.stage = stage;
     }

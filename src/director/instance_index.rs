@@ -13,6 +13,7 @@ pub(super) struct InstanceIndex {
     groups: BTreeMap<GroupName, Vec<InstanceName>>,
     interfaces: BTreeMap<String, InterfaceIndex>,
     unfenced_after: BTreeMap<InstanceName, Duration>,
+    served_without_quorum: BTreeSet<GroupName>,
 }
 
 #[derive(Default)]
@@ -48,6 +49,9 @@ impl InstanceIndex {
             .owners
             .extend(keys(config).map(|key| (key, name.clone())));
         self.unfenced_after.extend(config.unfenced_after.map(|delay| (name.clone(), delay)));
+        if config.serves_without_quorum {
+            self.served_without_quorum.insert(instance.group().to_owned());
+        }
     }
 
     pub(super) fn remove(&mut self, instance: &Instance) {
@@ -67,6 +71,7 @@ impl InstanceIndex {
             self.interfaces.extend((!index.users.is_empty()).then_some((interface, index)));
         }
         self.unfenced_after.remove(name);
+        self.served_without_quorum.remove(instance.group());
     }
 
     pub(super) fn in_group(&self, group: &str) -> &[InstanceName] {
@@ -84,6 +89,10 @@ impl InstanceIndex {
 
     pub(super) fn unfenced_after(&self) -> &BTreeMap<InstanceName, Duration> {
         &self.unfenced_after
+    }
+
+    pub(super) fn served_without_quorum(&self) -> &BTreeSet<GroupName> {
+        &self.served_without_quorum
     }
 }
 

@@ -124,6 +124,11 @@ impl Instances {
         self.index.unfenced_after()
     }
 
+    /// The anycast groups with `quorum_loss = "serve"`.
+    pub(super) fn groups_served_without_quorum(&self) -> &BTreeSet<GroupName> {
+        self.index.served_without_quorum()
+    }
+
     /// The minimum time between two runs of a task that visits every instance.
     pub(super) fn min_pass_interval(&self) -> Duration {
         MIN_PASS_INTERVAL.max(PASS_INTERVAL_PER_INSTANCE * u32::try_from(self.instances.len()).unwrap_or(u32::MAX))

@@ -9,6 +9,7 @@ mod action;
 mod activation;
 mod addresses;
 mod adverts;
+mod anycast_fallback;
 mod attachment;
 mod conflicts;
 mod connection_replay;
@@ -39,6 +40,7 @@ pub use action::{
     Action, AddressSet, Advertisement, Announcement, FenceOp, Hold, HostError, LinkSpec, LinkWatchSet, OffLanVerdicts,
     Operation, OperationId, Placement, ReloadError, SuspectedConflict,
 };
+pub use activation::UNFENCED_TOKEN;
 pub use event::{Event, LanId, NeighbourPacket, VrrpPacket};
 pub use groups::{lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services};
 pub use leases::ActionSequence;
@@ -49,15 +51,15 @@ pub use reconfiguration::InstanceChange;
 pub use status::{
     ClaimError, DirectorStatus, DirectorWarning, FailoverDurations, InstanceStatus, InterfaceStatus, TransitionCounts,
 };
-pub use unfenced::UNFENCED_TOKEN;
 
 use crate::config::Config;
 use crate::model::InstanceName;
 use crate::model::link::Link;
 use crate::vrrp::address_lists::AddressLists;
 use crate::vrrp::router;
-use activation::{Activations, ReleaseOutcome};
+use activation::{Activations, ReleaseOutcome, bypasses_gate};
 use addresses::Addresses;
+use anycast_fallback::AnycastFallback;
 use conflicts::Conflicts;
 use connection_replay::{ConnectionReplays, replay_to_new_directors};
 use context::{Context, earliest};
@@ -66,7 +68,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::{self, Holder, LeaseTiming};
 use hamesh_fencing::message::Message;
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_raft::command::{GroupDefinition, NodeId};
+use hamesh_raft::command::{FencingToken, GroupDefinition, GroupName, NodeId};
 use hamesh_raft::state::State;
 use host_routes::IncomingRoutes;
 use instances::Instances;
@@ -138,6 +140,7 @@ pub struct Director {
     reconfiguration: Reconfiguration,
     outdated: OutdatedGroups,
     unfenced: UnfencedMode,
+    anycast_fallback: AnycastFallback,
     shutdown: Option<Shutdown>,
 }
 
@@ -181,6 +184,7 @@ impl Director {
             phase: Phase::Inputs,
             poll_keepalived_at: instances.config().node.guard.then_some(now),
             leases: Leases::new(&cx, holder),
+            anycast_fallback: AnycastFallback::new(&cx),
             cx,
             instances,
             activations,
@@ -251,6 +255,7 @@ impl Director {
     fn on_closed(&mut self, hold: Hold, result: &Result<(), HostError>) {
         let Self { cx, instances, leases, activations, addresses, unfenced, .. } = self;
         match activations.on_closed(cx, instances, addresses, &hold, result) {
+            outcome if bypasses_gate(&hold) => self.anycast_fallback.on_released(cx, &hold.group, outcome),
             outcome if hold.token == UNFENCED_TOKEN => unfenced.on_released(cx, instances, activations, outcome),
             ReleaseOutcome::Released => cx.push_holder_event(holder::Event::Unclaimed(hold.group, hold.token)),
             ReleaseOutcome::ClaimFailed => cx.push_holder_event(holder::Event::ClaimFailed(hold.group, hold.token)),
@@ -269,6 +274,7 @@ impl Director {
             self.gate_options.next_deadline(),
             self.reconfiguration.next_deadline(),
             self.unfenced.next_deadline(),
+            self.anycast_fallback.next_deadline(),
             self.poll_keepalived_at,
         ];
         let timers = timers.into_iter().chain(self.instances.next_deadlines()).chain(self.conflicts.next_deadlines());
@@ -295,7 +301,7 @@ impl Director {
             let (name, open) = (instance.name(), self.activations.is_open(instance.group()));
             let unfenced = open && self.unfenced.instances().contains(name);
             let status = InstanceStatus {
-                gate_open: unfenced || (open && lease_valid),
+                gate_open: unfenced || (open && (lease_valid || instance.config().serves_without_quorum)),
                 unfenced,
                 conflict: self.conflicts.last_conflict(name),
                 failed_removals: self.addresses.failed_removals(name),
@@ -355,7 +361,9 @@ impl Director {
             }
             Phase::Maintenance => {
                 // Each task can create work for the others, so they repeat until none has an action.
-                for task in [Self::poll_host, Self::poll_reload, Self::poll_unfenced, Self::poll_lan] {
+                for task in
+                    [Self::poll_host, Self::poll_reload, Self::poll_unfenced, Self::poll_anycast, Self::poll_lan]
+                {
                     task(self);
                     if self.cx.has_actions() {
                         return Phase::Maintenance;
@@ -433,6 +441,7 @@ impl Director {
                 instances.mute_notifications();
                 unfenced.on_contact(cx, instances, activations);
                 cx.push_holder_event(holder::Event::Stop);
+                self.with_anycast(|fallback, parts| fallback.release_unwanted(parts));
             }
         }
     }
@@ -481,6 +490,7 @@ impl Director {
                 Activations::arm(cx, deadline);
             }
             holder::Action::Claim(group, token, granted) => {
+                self.anycast_fallback.on_granted(&group);
                 activations.claim(cx, instances, addresses, &group, token, &granted);
             }
             holder::Action::Amend(group, _, allowed) => {
@@ -492,7 +502,7 @@ impl Director {
             }
             holder::Action::Unclaim(group, token) => {
                 let groups = Vec::from_iter([(group, token)].into_iter().chain(self.leases.next_unclaims()));
-                activations.release_all(cx, instances, &groups);
+                self.unclaim(groups);
             }
             holder::Action::CloseGate => {
                 if !activations.groups().is_empty() {
@@ -507,6 +517,19 @@ impl Director {
         }
     }
 
+    fn unclaim(&mut self, groups: Vec<(GroupName, FencingToken)>) {
+        let mut released = Vec::new();
+        for (group, token) in groups {
+            let is_kept = self.with_anycast(|fallback, parts| fallback.take_over(parts, &group));
+            if !is_kept {
+                released.push((group, token));
+            }
+        }
+        if !released.is_empty() {
+            self.activations.release_all(&mut self.cx, &self.instances, &released);
+        }
+    }
+
     fn run_router(&mut self, name: &str, event: router::Event) {
         let Self { cx, instances, .. } = self;
         if matches!(event, router::Event::Granted) {
@@ -518,6 +541,11 @@ impl Director {
         }
         if effects.started_listening {
             self.leases.schedule_holder_query(cx);
+        }
+        if effects.release_lease
+            && let Some(group) = instances.get(name).map(|instance| instance.group().to_owned())
+        {
+            self.with_anycast(|fallback, parts| fallback.release(parts, &group));
         }
     }
 
@@ -555,6 +583,10 @@ impl Director {
         unfenced.poll(cx, instances, activations, &mut self.addresses);
     }
 
+    fn poll_anycast(&mut self) {
+        self.with_anycast(AnycastFallback::poll);
+    }
+
     fn poll_lan(&mut self) {
         let Self { cx, instances, peers, .. } = self;
         if instances.take_changed() {
@@ -570,6 +602,20 @@ impl Director {
             self.poll_keepalived_at = Some(cx.now() + instances.min_pass_interval());
             cx.emit(Action::PollKeepalived);
         }
+    }
+
+    fn with_anycast<T>(&mut self, step: impl FnOnce(&mut AnycastFallback, &mut anycast_fallback::Parts<'_>) -> T) -> T {
+        let mut parts = anycast_fallback::Parts {
+            cx: &mut self.cx,
+            instances: &mut self.instances,
+            activations: &mut self.activations,
+            addresses: &mut self.addresses,
+            holder: self.leases.holder(),
+            cluster: &self.cluster,
+            node: self.node,
+            is_stopping: self.shutdown.is_some(),
+        };
+        step(&mut self.anycast_fallback, &mut parts)
     }
 
     fn reconfigure(&mut self, step: impl FnOnce(&mut Reconfiguration, &mut Parts<'_>)) {

@@ -382,7 +382,9 @@ impl Reconfiguration {
 fn is_released(parts: &Parts<'_>, busy_groups: &BTreeSet<&str>, name: &str) -> bool {
     let old_group = parts.instances.get(name).map(Instance::group);
     let mut groups = old_group.into_iter().chain([parts.instances.config().group_of(name)]);
-    !groups.any(|group| parts.holder.has_claim(group) || busy_groups.contains(group))
+    // The holder does not know about an anycast group that is served without a lease.
+    let is_still_served = |group| parts.instances.retiring().contains(name) && parts.activations.contains(group);
+    !groups.any(|group| parts.holder.has_claim(group) || is_still_served(group) || busy_groups.contains(group))
 }
 
 fn finish_update(parts: &mut Parts<'_>, names: &[InstanceName]) {

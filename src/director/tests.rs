@@ -72,6 +72,8 @@ struct Fixture {
     failing: &'static str,
     /// Operations with this label do not complete.
     hanging: &'static str,
+    /// Renewals and proposals are lost.
+    is_cut_off: bool,
 }
 
 impl Fixture {
@@ -103,6 +105,7 @@ impl Fixture {
             assigned,
             failing,
             hanging,
+            is_cut_off: false,
         };
         let first_member = NewMember {
             name: "lb1".into(),
@@ -167,6 +170,7 @@ impl Fixture {
                 }
                 self.director.handle_event(Event::Completed(id, result));
             }
+            Action::Send(..) | Action::Propose(_) if self.is_cut_off => {}
             Action::Send(_, Message::Renew(renew)) => {
                 let ack =
                     Ack { sid: renew.sid, seq: renew.seq, process: renew.process, membership: Self::membership() };

@@ -11,7 +11,7 @@
 //! Validation rejects the option in sync groups, so each group here is a single instance.
 
 use super::action::{Action, HostError};
-use super::activation::{Activations, ReleaseOutcome};
+use super::activation::{Activations, ReleaseOutcome, UNFENCED_TOKEN};
 use super::addresses::Addresses;
 use super::context::{Context, earliest};
 use super::instances::Instances;
@@ -19,13 +19,10 @@ use crate::model::InstanceName;
 use crate::vrrp::router::State;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
-use hamesh_raft::command::{FencingToken, NodeId};
+use hamesh_raft::command::NodeId;
 use hamesh_raft::state::State as ClusterState;
 use std::collections::BTreeSet;
 use std::time::Duration;
-
-/// The token of a group that is served without a lease. It is lower than any granted token.
-pub const UNFENCED_TOKEN: FencingToken = FencingToken(0);
 
 /// A shorter deadline could not be extended reliably.
 const MIN_ARM_DURATION: Duration = Duration::from_millis(300);

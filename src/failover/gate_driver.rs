@@ -1,7 +1,7 @@
 //! Applies [`FenceOp`]s to the gate and the lease record, and keeps the gate intact between them.
 
 use super::fault_injection::kill_point;
-use crate::config::{Config, InstanceConfig};
+use crate::config::{Config, InstanceConfig, ServiceConfig};
 use crate::director::{FenceOp, Hold, HostError};
 use crate::kernel::socket::register_descriptor;
 use crate::mesh::transport::lease_address;
@@ -220,7 +220,7 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
     let interfaces: BTreeSet<_> =
         instances().filter(|instance| instance.uses_vrrp()).flat_map(InstanceConfig::required_interfaces).collect();
     let (mut service_marks, mut service_endpoints) = (BTreeSet::new(), BTreeSet::new());
-    for service in configs.iter().flat_map(|config| config.services.values()) {
+    for service in configs.iter().flat_map(|config| leased_services(config)) {
         for key in &service.listen {
             match *key {
                 ServiceKey::Mark(mark, _) => drop(service_marks.insert(mark.get())),
@@ -246,7 +246,26 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
         vrrp_interfaces: interfaces.into_iter().map(str::to_owned).collect(),
         virtual_macs: virtual_macs.collect(),
         guard_mode,
+        exempt_addresses: exempt_addresses(instances()),
     }
+}
+
+fn leased_services(config: &Config) -> impl Iterator<Item = &ServiceConfig> {
+    config.services.values().filter(|service| {
+        let instance = service.vip.as_ref().and_then(|vip| config.instances.get(vip));
+        !instance.is_some_and(|instance| instance.serves_without_quorum)
+    })
+}
+
+/// During a reload, an address stays fenced if either configuration needs a lease for it.
+fn exempt_addresses<'a>(instances: impl Iterator<Item = &'a InstanceConfig>) -> BTreeSet<IpAddr> {
+    let mut exempt = BTreeSet::new();
+    let mut fenced = BTreeSet::new();
+    for instance in instances {
+        let addresses = if instance.serves_without_quorum { &mut exempt } else { &mut fenced };
+        addresses.extend(instance.definition().addresses);
+    }
+    &exempt - &fenced
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use hamesh_raft::command::GroupDefinition;
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// The settings that the gate needs besides the VIP groups. The named interfaces need not exist yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,9 +21,16 @@ pub struct GateConfig {
     /// The IP protocol number, address and port of each IPVS service that belongs to no VIP group. Its packets are only
     /// delivered while the gate is armed. Port 0 stands for all ports.
     pub service_endpoints: BTreeSet<(u8, SocketAddr)>,
+    /// The anycast addresses that are served even without a lease. The gate ignores them, whether or not they are held.
+    pub exempt_addresses: BTreeSet<IpAddr>,
 }
 
 impl GateConfig {
+    /// Whether `group` has addresses, and the gate ignores all of them.
+    pub(super) fn is_exempt(&self, group: &GroupDefinition) -> bool {
+        !group.addresses.is_empty() && group.addresses.iter().all(|address| self.exempt_addresses.contains(address))
+    }
+
     /// The interfaces of the egress chain, without duplicates, which the kernel rejects.
     pub(super) fn egress_interfaces(&self) -> Vec<String> {
         let devices = self.virtual_macs.iter().filter(|_| !self.guard_mode).map(|(_, device)| device);

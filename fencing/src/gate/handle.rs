@@ -527,7 +527,8 @@ impl LockedRuleset {
         let Some(TableInfo { id: Some(id), persistent, .. }) = self.existing else { return Err(GateError::NotFound) };
         let current = self.existing_resources(Scope::Held)?;
         let is_held = |group: &&GroupDefinition| current.contains(&Resources::of(std::slice::from_ref(*group), config));
-        let held: Vec<_> = groups.iter().filter(is_held).cloned().collect();
+        // The kernel does not show whether an exempt group is held, and a later configuration may end its exemption.
+        let held: Vec<_> = groups.iter().filter(is_held).filter(|group| !config.is_exempt(group)).cloned().collect();
         let deletion = dump::egress_deletion(&mut self.socket).map_err(read_error)?;
         // The kernel cannot change a table's owner and its chains in the same transaction.
         let features = KernelFeatures::all(persistent);

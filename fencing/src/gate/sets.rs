@@ -223,10 +223,15 @@ impl Resources {
         let is_included =
             |(group, _): &&(GroupDefinition, String)| groups.iter().any(|included| group.covers(included));
         let virtual_macs = config.virtual_macs.iter().filter(is_included);
+        let addresses = groups.iter().flat_map(|group| group.addresses.iter().copied());
         Self {
             devices: virtual_macs.map(|(_, device)| device.clone()).collect(),
-            addresses: groups.iter().flat_map(|group| group.addresses.iter().copied()).collect(),
-            vrids: groups.iter().map(|group| (group.family, group.vrid)).collect(),
+            addresses: addresses.filter(|address| !config.exempt_addresses.contains(address)).collect(),
+            vrids: groups
+                .iter()
+                .filter(|group| !config.is_exempt(group))
+                .map(|group| (group.family, group.vrid))
+                .collect(),
         }
     }
 

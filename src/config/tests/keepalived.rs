@@ -108,6 +108,7 @@ vrrp_instance VI_2 {
         routing: crate::model::route::Routing::default(),
         sync_group: None,
         unfenced_after: None,
+        serves_without_quorum: false,
     };
     let second = InstanceConfig {
         interface: "eth1".into(),

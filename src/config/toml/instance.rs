@@ -21,8 +21,10 @@ use std::time::Duration;
 
 const MODES: [(&str, VipMode); 3] =
     [("vrrp", VipMode::Vrrp), ("routed", VipMode::Routed), ("anycast", VipMode::Anycast)];
+/// Whether an anycast group is served without a quorum.
+const ANYCAST_QUORUM_LOSS: [(&str, bool); 2] = [("release", false), ("serve", true)];
 /// The keys that only `mode = "vrrp"` accepts.
-const VRRP_KEYS: [&str; 23] = [
+const VRRP_KEYS: [&str; 22] = [
     "accept",
     "advertisement_interval",
     "authentication",
@@ -36,7 +38,6 @@ const VRRP_KEYS: [&str; 23] = [
     "localnode",
     "lower_prio_no_advert",
     "multicast",
-    "quorum_loss",
     "quorum_loss_after",
     "source",
     "track_primary",
@@ -126,7 +127,9 @@ pub fn read_instance(name: Spanned<String>, section: &Section<'_>, globals: &Raw
             rules: section.list("rules").filter_map(|rule| syntax::parse_rule(&rule.words()?, None, cx)).collect(),
         },
         sync_group: None,
-        unfenced_after: read_quorum_loss(section, globals.lease.ttl),
+        unfenced_after: if mode == VipMode::Vrrp { read_quorum_loss(section, globals.lease.ttl) } else { None },
+        serves_without_quorum: mode == VipMode::Anycast
+            && section.choice("quorum_loss", &ANYCAST_QUORUM_LOSS) == Some(true),
         overrides: NodeOverrides { priority: node_priorities, source: node_sources, rack_weight },
     }
 }
@@ -145,7 +148,7 @@ pub fn read_sync_group(name: Spanned<String>, section: &Section<'_>, globals: &R
 fn reject_other_modes_keys(section: &Section<'_>, mode: VipMode) {
     let keys = match mode {
         VipMode::Vrrp => vec!["withdrawal_delay"],
-        VipMode::Routed => VRRP_KEYS.to_vec(),
+        VipMode::Routed => [&VRRP_KEYS[..], &["quorum_loss"]].concat(),
         VipMode::Anycast => [&VRRP_KEYS[..], &ELECTION_KEYS].concat(),
     };
     for key in keys {

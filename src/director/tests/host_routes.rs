@@ -165,3 +165,75 @@ fn anycast_director_waits_for_its_services() {
     test.send(Event::ServicesReady("a".into()));
     assert!(!test.assigned.is_empty() && test.status("a").gate_open);
 }
+
+/// The anycast instance `a` is served without a quorum, unlike the VRRP instance `b`.
+fn anycast_and_vrrp() -> String {
+    announced("anycast") + "quorum_loss = 'serve'\n" + &vip("b", 2, &[2])
+}
+
+fn without_quorum() -> Fixture {
+    let mut test = Fixture::running(&anycast_and_vrrp());
+    assert_eq!(test.assigned.len(), 2);
+    test.is_cut_off = true;
+    test.send(Event::Tick);
+    test
+}
+
+#[test]
+fn anycast_fallback_keeps_only_its_own_address_and_never_opens_the_gate() {
+    let mut test = without_quorum();
+    assert_eq!(test.assigned, [address(1)].into());
+    assert!(test.status("a").gate_open && !test.status("b").gate_open);
+    assert_eq!(test.notifications(&Subject::Instance("a".into())), []);
+    assert_eq!(["Arm", "Open"].map(|label| test.count(label)), [0, 0]);
+    assert!(test.count("RefreshAddresses") >= 10);
+
+    test.is_cut_off = false;
+    test.send(Event::Tick);
+    assert_eq!((test.count("RemoveAddresses"), test.assigned.len()), (0, 2));
+    assert_eq!(test.notifications(&Subject::Instance("a".into())), []);
+    assert!(test.director.holder().has_claim("a@lb1"));
+}
+
+#[test]
+fn anycast_fallback_follows_the_health_of_the_director() {
+    let mut test = without_quorum();
+    test.send(Event::Link("lo".into(), None));
+    assert_eq!((test.status("a").vrrp.state.kind(), test.assigned.len()), (StateKind::Fault, 0));
+    test.send(Event::Link("lo".into(), Some(link("lo", 1))));
+    assert_eq!((test.status("a").vrrp.state.kind(), test.assigned.len()), (StateKind::Master, 1));
+    assert_eq!(test.count("Open"), 0);
+}
+
+#[test]
+fn anycast_fallback_ends_when_a_grant_would_be_refused() {
+    let ends: [fn(&mut Fixture); 6] = [
+        |test| test.commit(&Command::Drain { node: NODE, drained: true }),
+        |test| test.director.handle_event(Event::Stop),
+        |test| test.director.handle_event(Event::Reload(config(&announced("anycast")))),
+        |test| test.director.handle_event(Event::Reload(config(&announced("routed")))),
+        |test| test.director.handle_event(Event::Reload(config(""))),
+        |test| {
+            test.commit(&Command::CloseSession {
+                sid: *test.state.sessions.keys().next().unwrap(),
+                grants: Vec::new(),
+            });
+            let peer = test.add_peer("a");
+            test.commit(&Command::Grant { grants: vec![("a".into(), peer)] });
+        },
+    ];
+    for (case, end) in ends.into_iter().enumerate() {
+        let mut test = without_quorum();
+        end(&mut test);
+        test.send(Event::Tick);
+        assert_eq!((test.count("Open"), test.assigned.len()), (0, 0), "case {case}");
+    }
+}
+
+#[test]
+fn anycast_fallback_starts_without_a_quorum() {
+    let mut test = Fixture::new(&anycast_and_vrrp());
+    test.is_cut_off = true;
+    test.send(Event::Tick);
+    assert_eq!(test.assigned, [address(1)].into());
+}

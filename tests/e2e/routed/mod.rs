@@ -47,6 +47,7 @@ pub fn cases() -> Vec<TestCase> {
         cases.push(case("joined_director_receives_anycast_flows", daemon, join).full());
     }
     cases.push(case("applied_file_changes_modes_and_removes_a_vip", RoutingDaemon::Bird, change_modes).full());
+    cases.push(case("anycast_vip_is_served_without_a_quorum", RoutingDaemon::Bird, serve_without_quorum).full());
     cases.push(case("permanent_copy_of_a_vip_is_reported", RoutingDaemon::Bird, permanent_copy).full());
     let control = TestCase::new("routed::two_servers_are_detected_without_the_gate", without_gate);
     cases.push(with_prerequisites(control, RoutingDaemon::Bird).full());
@@ -218,6 +219,42 @@ fn change_modes(site: &mut Site) -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+/// No request to the anycast VIP is lost, from the change of the setting until after the quorum has returned.
+fn serve_without_quorum(site: &mut Site) -> Result<()> {
+    site.form_cluster()?;
+    let start = Instant::now();
+    for director in [LB1, LB2, LB3] {
+        let file = site.cluster.cluster_file(director);
+        let text = fs::read_to_string(&file)?.replace("\"anycast\"", "\"anycast\"\nquorum_loss = \"serve\"");
+        fs::write(&file, text)?;
+        site.cluster.command(director, &["reload"])?;
+    }
+
+    let is_announced = |site: &Site, director, vips: &[Vip]| {
+        vips.iter().any(|vip| site.network.is_announced(director, vip.address).unwrap_or(true))
+    };
+    let lose_quorum = |site: &Site| {
+        for director in [LB1, LB2, LB3] {
+            site.network.cut_mesh(director)?;
+        }
+        wait_until("the routed VIP to be withdrawn", || !is_announced(site, LB1, &site.routed))
+    };
+    lose_quorum(site)?;
+    // An address that is not refreshed expires within this window.
+    holds_for(FAILOVER_WINDOW + ANYCAST_WITHDRAWAL_DELAY, || {
+        ensure!(is_announced(site, LB1, &site.anycast), "lb1 has withdrawn the anycast VIP");
+        Ok(())
+    })?;
+    site.revert(Event::MeshPartition)?;
+    ensure_no_loss(site.anycast.iter(), start)?;
+
+    lose_quorum(site)?;
+    site.cluster.freeze(LB1)?;
+    wait_until("the frozen director to withdraw", || !is_announced(site, LB1, &site.anycast))?;
+    site.cluster.thaw(LB1)?;
+    site.revert(Event::MeshPartition)
 }
 
 fn permanent_copy(site: &mut Site) -> Result<()> {

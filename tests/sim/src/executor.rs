@@ -417,6 +417,7 @@ impl Executor {
             | Action::PollKeepalived
             | Action::Notify(_)
             | Action::LeaseChanged(_)
+            | Action::AllowRefresh(_)
             | Action::SaveAddressLists(_)
             | Action::SaveOffLan(_) => {}
         }

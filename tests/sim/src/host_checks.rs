@@ -60,7 +60,13 @@ pub fn when_settled(
     now: LeaseInstant,
 ) -> Option<String> {
     let Host { id, kernel, gate, .. } = host;
-    let held = || gate.held().iter().map(|held| &held.definition);
+    let instances = director.status(now).instances;
+    // With `quorum_loss = "serve"`, an instance is served although the gate does not hold it.
+    let exempt = config.instances.iter().filter(|(name, instance)| {
+        instance.serves_without_quorum && instances.get(*name).is_some_and(|status| status.gate_open)
+    });
+    let exempt = Vec::from_iter(exempt.map(|(_, instance)| instance.definition()));
+    let held = || gate.held().iter().map(|held| &held.definition).chain(&exempt);
     let is_held = |name: &str| held().any(|definition| instance_name(definition) == name);
     // The successor of a routed group announces it before the claim.
     let routed = config.instances.iter().filter(|(_, instance)| !instance.uses_vrrp());
@@ -84,7 +90,7 @@ pub fn when_settled(
     if has_standalone && lease.remaining.is_some() && !kernel.services.contains(&ServiceGroup::Standalone) {
         return Some(format!("router state: {id} has a lease but no standalone services"));
     }
-    let (instances, claimed) = (director.status(now).instances, lease.held);
+    let claimed = lease.held;
     let is_master =
         |name: &String| instances.get(name).is_some_and(|status| matches!(status.vrrp.state, State::Master(_)));
     if let Some(name) = instances.keys().find(|name| is_master(name) && !is_held(name)) {

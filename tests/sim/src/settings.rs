@@ -52,6 +52,8 @@ pub struct Settings {
     pub legacy_peers: LegacyPeers,
     /// The delay of `quorum_loss = "vrrp"`. The option excludes sync groups.
     pub unfenced_after: Option<Duration>,
+    /// Anycast instances have `quorum_loss = "serve"`.
+    pub serves_without_quorum: bool,
     pub has_sync_group: bool,
     pub has_standalone_service: bool,
     /// Otherwise each instance has its own interface.
@@ -96,6 +98,7 @@ impl Settings {
             advert_interval: Duration::from_millis(intervals[rng.usize(..intervals.len())]),
             legacy_peers: LegacyPeers::Only(legacy_peers),
             unfenced_after: None,
+            serves_without_quorum: false,
             has_sync_group: rng.u8(0..3) == 0,
             has_standalone_service: rng.u8(0..3) == 0,
             shared_interface: rng.bool(),
@@ -166,6 +169,7 @@ impl Settings {
                 if is_synced && settings.mode == VipMode::Anycast { VipMode::Routed } else { settings.mode };
             instance.anycast_group =
                 (instance.mode == VipMode::Anycast).then(|| anycast_group(name, &self.node.to_string()));
+            instance.serves_without_quorum = self.serves_without_quorum && instance.mode == VipMode::Anycast;
             instance.withdrawal_delay = if instance.uses_vrrp() { Duration::ZERO } else { self.profile.ttl / 8 };
             instance.virtual_mac =
                 (settings.has_virtual_mac && instance.uses_vrrp()).then(|| format!("vrrp.{}", instance.vrid));

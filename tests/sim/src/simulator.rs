@@ -108,6 +108,7 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
     for index in (0..env.baseline.instances.len()).filter(|_| has_host_routes) {
         env.baseline.instances[index].mode = env.pick(&faults::MODES[1..]);
     }
+    env.baseline.serves_without_quorum = has_host_routes && seed % 20 == 3;
     let has_overload = seed % 50 == 7 && !has_persistent_faults && env.baseline.unfenced_after.is_none();
     if has_overload {
         env.set_damping(liveness::overload::damping(&env));

@@ -301,3 +301,18 @@ fn without_egress_hook_only_packet_sockets_bypass_gate() {
     sleep_until(arm_briefly(&mut gate, || lan.arp_replies(VIP) == 3));
     assert_eq!((lan.arp_replies(VIP), lan.echoes(VIP)), (0, false));
 }
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn exempt_address_passes_a_closed_gate_until_the_exemption_ends() {
+    let lan = Lan::new();
+    let exempting = || GateConfig { exempt_addresses: [VIP.into()].into(), ..config() };
+    let gate = lan.director.run(move || acquire().install(ID, &groups(), &exempting()).unwrap());
+    assert_eq!((lan.echoes(VIP), lan.echoes(OTHER_VIP)), (true, false));
+
+    drop(gate);
+    let mut gate = lan.director.run(move || acquire().adopt(&groups(), &exempting()).unwrap());
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
+    gate.reconfigure(&groups(), &config()).unwrap();
+    assert!(!lan.echoes(VIP), "the adopted gate holds a group that was never claimed");
+}

@@ -255,6 +255,7 @@ impl InstanceOptions {
             routing: self.routing,
             sync_group: None,
             unfenced_after: None,
+            serves_without_quorum: false,
             overrides: NodeOverrides::default(),
         }
     }
