@@ -382,6 +382,8 @@ impl Grantor {
             | Command::RevokeInvitation { .. }
             | Command::Join { .. }
             | Command::Register { .. }
+            | Command::Rejoin { .. }
+            | Command::AdvanceEpoch { .. }
             | Command::ReplaceKey { .. }
             | Command::OpenSession { .. }
             | Command::ShortenLease { .. }

@@ -272,7 +272,7 @@ impl Holder {
                 (self.applied, self.state, self.membership) = (index, state, membership);
                 self.claims.prune_ready_transfers(index, &self.state);
                 if self.is_registered() {
-                    self.claims.set_registered(index);
+                    self.claims.set_registered(index, &self.state);
                 }
                 // The retries have backed off during the outage, and the peer does not wait for long.
                 if let Phase::Opening { timeout, .. } = &mut self.phase

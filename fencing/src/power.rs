@@ -215,13 +215,13 @@ impl PowerFencing {
 /// The two nodes never choose the same epoch, even with equal logs and wrong clocks.
 pub fn takeover_epoch(
     current: ClusterEpoch,
-    last_index: u64,
+    last_token: u64,
     now: WallTime,
     node: NodeId,
     peer: NodeId,
 ) -> ClusterEpoch {
-    let epoch = current.next(last_index, now);
-    ClusterEpoch { first_index: epoch.first_index.next_multiple_of(2) + u64::from(node > peer), ..epoch }
+    let epoch = current.next(last_token, now);
+    ClusterEpoch { first_token: epoch.first_token.next_multiple_of(2) + u64::from(node > peer), ..epoch }
 }
 
 #[cfg(test)]

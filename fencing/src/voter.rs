@@ -23,6 +23,8 @@ pub enum Event<'a> {
     Flushed(u64),
     /// The last applied log index, the resulting state, and the last applied membership.
     Applied(u64, &'a State, &'a Membership),
+    /// Memberships before this log index give the node no vote, because it has lost entries since then.
+    VotesFrom(u64),
     /// A member sent a message.
     Received(NodeId, &'a Message),
 }
@@ -40,6 +42,8 @@ pub struct Voter {
     node: NodeId,
     started_at: LeaseInstant,
     voting_since: Option<LeaseInstant>,
+    /// See [`Event::VotesFrom`].
+    votes_from: u64,
     /// The last applied membership, followed by those that are only appended.
     memberships: Vec<Membership>,
     sessions: BTreeMap<SessionId, TrackedSession>,
@@ -81,6 +85,7 @@ impl Voter {
             node,
             started_at,
             voting_since: None,
+            votes_from: 0,
             memberships: Vec::new(),
             sessions: BTreeMap::new(),
             pending_ends: BTreeMap::new(),
@@ -100,6 +105,10 @@ impl Voter {
             }
             Event::Flushed(index) => self.flushed_index = self.flushed_index.max(index),
             Event::Applied(index, state, membership) => self.apply(now, index, state, membership),
+            Event::VotesFrom(index) => {
+                self.votes_from = index;
+                self.voting_since = None;
+            }
             Event::Received(from, message) => {
                 return self.reply(now, from, message).map(Action::Reply).into_iter().collect();
             }
@@ -144,6 +153,8 @@ impl Voter {
             | Command::RevokeInvitation { .. }
             | Command::Join { .. }
             | Command::Register { .. }
+            | Command::Rejoin { .. }
+            | Command::AdvanceEpoch { .. }
             | Command::ReplaceKey { .. }
             | Command::ShortenLease { .. }
             | Command::DeclareCandidacy { .. }
@@ -180,17 +191,21 @@ impl Voter {
         // This also drops uncommitted memberships that a snapshot has replaced.
         self.memberships.retain(|appended| appended.index > index);
         self.memberships.insert(0, membership.clone());
-        match membership.is_voter(self.node) {
+        match self.votes_in(membership) {
             true => self.voting_since = self.voting_since.or(Some(now)),
             false => self.voting_since = None,
         }
+    }
+
+    fn votes_in(&self, membership: &Membership) -> bool {
+        membership.is_voter(self.node) && membership.index >= self.votes_from
     }
 
     fn reply(&mut self, now: LeaseInstant, from: NodeId, message: &Message) -> Option<Message> {
         match message {
             Message::Renew(renew) => self.promise(now, from, renew).map(Message::Ack),
             Message::SessionQuery(SessionQuery { sid, round }) => {
-                self.memberships.last().filter(|membership| membership.is_voter(self.node))?;
+                self.memberships.last().filter(|membership| self.votes_in(membership))?;
                 let activity = self.activity(now, *sid)?;
                 Some(Message::SessionReport(SessionReport { sid: *sid, round: *round, activity }))
             }
@@ -199,7 +214,7 @@ impl Voter {
     }
 
     fn promise(&mut self, now: LeaseInstant, from: NodeId, renew: &Renew) -> Option<Ack> {
-        let membership = self.memberships.last().filter(|membership| membership.is_voter(self.node))?;
+        let membership = self.memberships.last().filter(|membership| self.votes_in(membership))?;
         let tracked = self.sessions.get_mut(&renew.sid)?;
         let is_ending = self.pending_ends.values().any(|end| end.ends(renew.sid, tracked));
         if tracked.node != from || tracked.fenced.is_some() || is_ending {

@@ -42,45 +42,62 @@ pub fn may_share_addresses(group: &str, other: &str) -> bool {
     group == other || vip(group).is_some_and(|own| vip(other) == Some(own))
 }
 
-/// Identifies a grant by its log index. The tokens of a group only increase, also across restarts and forced recovery.
+/// Identifies a grant; see [`crate::state::State::token_at`]. The tokens of a group only increase, also across restarts
+/// and forced recovery.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FencingToken(pub u64);
 
-/// Separates the histories before and after a forced recovery. Nodes in different epochs do not connect.
+/// A range of fencing tokens. A forced recovery begins a new epoch, and so does a majority that overrules one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClusterEpoch {
-    /// Starts at 1 and increases with each forced recovery. Restoring an old backup can repeat a value.
+    /// Starts at 1 and increases with each epoch. Restoring an old backup can repeat a value.
     pub counter: u32,
-    /// The log index at which the epoch begins. It orders the epochs of a cluster.
-    pub first_index: u64,
+    /// The lowest token of the epoch. It orders the epochs of a cluster.
+    pub first_token: u64,
 }
 
 impl ClusterEpoch {
     /// The epoch of a new cluster.
-    pub const FIRST: Self = Self { counter: 1, first_index: 0 };
+    pub const FIRST: Self = Self { counter: 1, first_token: 0 };
 
-    /// Returns the epoch that a forced recovery begins on a node whose log ends at `last_index`.
+    /// Returns the epoch that follows this one on a node that knows no token above `last_token`.
     ///
-    /// Its log must begin above every index that the cluster has used, including those that this node never saw. It
+    /// It must begin above every token that the cluster has used, including those that this node never saw. It
     /// therefore begins at the Unix time in microseconds, because no log grows by a million entries per second. If the
-    /// clock is not at least 1 s ahead of `last_index`, it begins 10^9 entries after that. Until the year 2255, the
-    /// index is exact as a JSON number (RFC 8259 section 6).
+    /// clock is not at least 1 s ahead of `last_token`, it begins 10^9 tokens after that. Until the year 2255, a token
+    /// is exact as a JSON number (RFC 8259 section 6).
     #[must_use]
-    pub fn next(self, last_index: u64, now: WallTime) -> Self {
+    pub fn next(self, last_token: u64, now: WallTime) -> Self {
         const MIN_CLOCK_LEAD: u64 = 1_000_000;
         const FALLBACK_GAP: u64 = 1_000_000_000;
         let microseconds = now.as_secs() * 1_000_000 + u64::from(now.subsec_micros());
+        let last_token = last_token.max(self.first_token);
         // An epoch that began ahead of a correct clock would supersede later ones that do not know it.
-        let first_index =
-            if microseconds >= last_index + MIN_CLOCK_LEAD { microseconds } else { last_index + FALLBACK_GAP };
-        Self { counter: self.counter + 1, first_index }
+        let is_clock_ahead = microseconds >= last_token.saturating_add(MIN_CLOCK_LEAD);
+        let first_token = if is_clock_ahead { microseconds } else { last_token.saturating_add(FALLBACK_GAP) };
+        Self { counter: self.counter.saturating_add(1), first_token }
     }
 
     /// Whether this epoch began after `other`.
     pub fn supersedes(self, other: Self) -> bool {
-        self.first_index > other.first_index
+        self.first_token > other.first_token
+    }
+
+    /// Whichever of the two epochs began later.
+    #[must_use]
+    pub fn later(self, other: Self) -> Self {
+        if other.supersedes(self) { other } else { self }
+    }
+
+    /// Identifies the log that begins with this epoch.
+    pub fn log_origin(self) -> LogOrigin {
+        LogOrigin(self.first_token)
     }
 }
+
+/// Identifies a Raft log by its first index. A forced recovery begins a new log. Nodes with different logs do not connect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct LogOrigin(pub u64);
 
 /// The random identifier of a cluster.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -217,6 +234,22 @@ pub enum Command {
         rack: String,
         /// The current addresses of the mesh endpoint.
         address: MeshAddress,
+    },
+    /// Records a start of a node whose log is unusable. The leader keeps the node out of the Raft membership until its
+    /// next [`Command::Register`].
+    Rejoin {
+        node: NodeId,
+        /// Must not be less than the registered value.
+        incarnation: u64,
+        /// The current addresses of the mesh endpoint.
+        address: MeshAddress,
+    },
+    /// Continues the log in a later epoch, because another log may have issued higher tokens than this one.
+    AdvanceEpoch {
+        /// Must begin above the tokens of this log.
+        epoch: ClusterEpoch,
+        /// A token of the other log. The command is refused if the current epoch already begins above it.
+        foreign_token: FencingToken,
     },
     /// Replaces the registered key of a member. Its previous key is refused from then on.
     ReplaceKey {
@@ -407,6 +440,8 @@ pub enum Outcome {
     Joined(NodeId),
     /// `OpenSession` opened this session.
     Opened(SessionId),
+    /// `Rejoin` was committed at this index and under this leadership.
+    Rejoining(u64, Leadership),
     /// The state is unchanged. Contains the text of the [`crate::state::CommandError`].
     Refused(String),
 }

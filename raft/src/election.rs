@@ -115,7 +115,11 @@ impl Election {
         let mut timeout = self.random_timeout();
         loop {
             let role = server.borrow_watched().state;
-            let due = if role == ServerState::Follower && self.is_sole_voter() && self.store.can_write() {
+            let due = if role == ServerState::Follower
+                && self.is_sole_voter()
+                && self.store.can_write()
+                && self.store.may_vote()
+            {
                 // No other node can lead. The delay only lets the role change after the previous round.
                 last_round + self.timing.heartbeat / 5
             } else {
@@ -145,7 +149,7 @@ impl Election {
         let ClusterView { membership, effective, .. } = self.view.borrow().clone();
         // A removed voter may be needed as the leader until its removal is committed.
         let is_voter = effective.is_voter(self.me) || membership.is_voter(self.me);
-        if !is_voter || !self.store.can_write() {
+        if !is_voter || !self.store.can_write() || !self.store.may_vote() {
             return false;
         }
 

@@ -85,6 +85,8 @@ pub enum ServeError {
     Disk(DiskFault),
     #[error("the node is still flushing its vote or earlier entries")]
     Flushing,
+    #[error("the node is rejoining the cluster")]
+    Rejoining,
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }

@@ -28,6 +28,11 @@ impl Membership {
         self.voters().union(&self.learners).copied().collect()
     }
 
+    /// Whether `node` is a voter or a learner.
+    pub fn has_member(&self, node: NodeId) -> bool {
+        self.is_voter(node) || self.learners.contains(&node)
+    }
+
     /// Whether `node` votes.
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.voter_sets.iter().any(|set| set.contains(&node))

@@ -10,6 +10,8 @@ use crate::error::{
     BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped, change_error, fatal_cause,
     write_error,
 };
+use crate::log_guard::LogGuard;
+use crate::log_status::LogFault;
 use crate::membership::Membership;
 use crate::observer::{ClusterView, LogObserver};
 use crate::rpc::{self, ClientFactory, MAX_COMMAND, RaftTransport};
@@ -50,6 +52,7 @@ pub struct Raft {
     election: Arc<Election>,
     /// Aborted when the last handle is dropped.
     _timers: Arc<JoinSet<()>>,
+    guard: LogGuard,
     store: Store,
     runtime: Handle,
 }
@@ -72,6 +75,7 @@ impl Raft {
             }
             let config = openraft_config(&timing).map_err(|error| StartError::Timing(error.to_string()))?;
             let notifier = Arc::new(LogNotifier::new(observer));
+            notifier.votes_from(store.status().votes_from());
             let machine = StateMachine::restore(store.clone(), notifier.clone());
             let log = LogStore { store: store.clone(), notifier: notifier.clone() };
             let election = Arc::new(Election::new(me, timing, store.clone(), notifier.views()));
@@ -88,7 +92,8 @@ impl Raft {
                 clients.election.run_timer(&raft, |voters| clients.request_pre_votes(voters)).await;
             });
             let runtime = Handle::current();
-            Ok(Self { me, inner, notifier, watches, election, _timers: Arc::new(timers), store, runtime })
+            let guard = LogGuard::new(store.clone(), notifier.clone());
+            Ok(Self { me, inner, notifier, watches, election, _timers: Arc::new(timers), guard, store, runtime })
         })
     }
 
@@ -149,7 +154,19 @@ impl Raft {
 
     /// Handles an RPC that the authenticated node `from` sent with [`RaftTransport::call`].
     pub fn serve(&self, from: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, ServeError>> {
-        Box::pin(async move { rpc::serve(&self.inner, &self.election, from, &request).await })
+        Box::pin(async move { rpc::serve(&self.inner, &self.election, &self.guard, from, &request).await })
+    }
+
+    /// Stops voting, campaigning and accepting entries, and marks the log as unusable. Does not wait for the disk.
+    ///
+    /// A follower also does this by itself if the leader's requests reveal a fault. The node must then be restarted.
+    pub fn abandon_log(&self, fault: LogFault) {
+        self.guard.abandon_log(fault);
+    }
+
+    /// Watches for a fault that was found in the log since [`Self::start`].
+    pub fn new_log_fault(&self) -> watch::Receiver<Option<LogFault>> {
+        self.guard.new_fault()
     }
 
     /// Adds `node` as a learner. Waits for the commit, but not for the learner to catch up.

@@ -21,6 +21,9 @@ pub trait LogObserver: Send + Sync + 'static {
     /// A snapshot can advance [`ClusterView::applied`] past entries that were never reported as appended, and past
     /// appended entries that were never committed.
     fn applied(&self, view: &ClusterView);
+    /// Memberships before `index` give this node no vote; see [`crate::LogStatus::votes_from`]. This is the first call
+    /// at startup, and is repeated when the log becomes unusable.
+    fn votes_from(&self, index: u64);
 }
 
 /// This node's copy of the replicated state and the membership.

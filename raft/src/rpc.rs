@@ -6,6 +6,7 @@ use crate::command::{Leadership, NodeId};
 use crate::election::Election;
 use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
 use crate::error::ServeError;
+use crate::log_guard::LogGuard;
 use crate::membership::Membership;
 use crate::state::State;
 use futures_util::future::{BoxFuture, ready};
@@ -51,11 +52,33 @@ pub struct Unreachable(pub String);
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    Append { leader: Vote, previous: Option<LogId>, entries: Vec<LogEntry>, committed: Option<LogId> },
-    Vote { candidate: Vote, last: Option<LogId>, transfer: bool },
-    PreVote { candidate: Vote, last: Option<LogId>, transfer: bool },
-    Snapshot { leader: Vote, snapshot: Snapshot },
-    Transfer { leader: Vote, to: NodeId, last: Option<LogId> },
+    Append {
+        leader: Vote,
+        previous: Option<LogId>,
+        entries: Vec<LogEntry>,
+        committed: Option<LogId>,
+        /// An entry that the recipient has confirmed to this leader.
+        acknowledged: Option<LogId>,
+    },
+    Vote {
+        candidate: Vote,
+        last: Option<LogId>,
+        transfer: bool,
+    },
+    PreVote {
+        candidate: Vote,
+        last: Option<LogId>,
+        transfer: bool,
+    },
+    Snapshot {
+        leader: Vote,
+        snapshot: Snapshot,
+    },
+    Transfer {
+        leader: Vote,
+        to: NodeId,
+        last: Option<LogId>,
+    },
 }
 
 #[doc(hidden)]
@@ -157,6 +180,7 @@ pub fn validate_message(message: &[u8]) -> bool {
 pub(crate) async fn serve(
     raft: &OpenRaft,
     election: &Election,
+    guard: &LogGuard,
     from: NodeId,
     request: &[u8],
 ) -> Result<Vec<u8>, ServeError> {
@@ -171,6 +195,15 @@ pub(crate) async fn serve(
     if let Some(level) = request.required_level().filter(|level| *level > LEVELS.newest) {
         return Err(ServeError::UnsupportedLevel(level));
     }
+    match &request {
+        Request::Append { leader, previous, entries, acknowledged, .. } => {
+            let leader_entries = previous.iter().copied().chain(entries.iter().map(LogEntry::log_id));
+            guard.check_replication(*leader, *acknowledged, leader_entries)?;
+        }
+        Request::Snapshot { leader, snapshot } => guard.check_replication(*leader, None, snapshot.last.into_iter())?,
+        Request::Vote { .. } | Request::PreVote { .. } | Request::Transfer { .. } => guard.check_vote()?,
+    }
+
     if let Request::Append { leader, .. } = &request {
         election.append_received(leader.leadership);
     }
@@ -179,7 +212,7 @@ pub(crate) async fn serve(
         return Err(ServeError::Disk(fault));
     }
     let response = match request {
-        Request::Append { leader, previous, entries, committed } => {
+        Request::Append { leader, previous, entries, committed, .. } => {
             Response::Append(serve_append(raft, election, leader, previous, entries, committed).await?)
         }
         Request::Vote { candidate, last, transfer } => {
@@ -281,7 +314,13 @@ pub(crate) struct ClientFactory {
 
 impl ClientFactory {
     fn client(&self, to: NodeId) -> Client {
-        Client { to, transport: self.transport.clone(), election: self.election.clone(), max_entries: usize::MAX }
+        Client {
+            to,
+            transport: self.transport.clone(),
+            election: self.election.clone(),
+            max_entries: usize::MAX,
+            acknowledged: None,
+        }
     }
 
     /// Yields those of `voters` that would elect this node, as their responses arrive.
@@ -309,6 +348,8 @@ pub(crate) struct Client {
     /// The batch size limit. It halves after a failure, doubles after a response within one heartbeat interval, and
     /// grows slowly otherwise. With a fixed size, a slow link could time out on every retry.
     max_entries: usize,
+    /// The last entry that the node has confirmed, and the leader that it confirmed it to.
+    acknowledged: Option<(Vote, LogId)>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for ClientFactory {
@@ -368,6 +409,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let covers_commit = last.or(rpc.prev_log_id) >= rpc.leader_commit;
         let request = Request::Append {
             leader,
+            acknowledged: self.acknowledged.filter(|(vote, _)| *vote == leader).map(|(_, entry)| entry),
             previous: rpc.prev_log_id.as_ref().map(from_openraft::log_id),
             entries: rpc.entries.into_iter().map(from_openraft::entry).collect(),
             committed: rpc.leader_commit.as_ref().map(from_openraft::log_id),
@@ -386,6 +428,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let Response::Append(appended) = response? else {
             return Err(self.unexpected_response());
         };
+        if appended == AppendResult::Success {
+            self.acknowledged = last.or(rpc.prev_log_id).map(|entry| (leader, from_openraft::log_id(&entry)));
+        }
         if !matches!(appended, AppendResult::HigherVote(_)) {
             let is_current = match appended {
                 AppendResult::Success => covers_commit,

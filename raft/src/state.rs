@@ -13,11 +13,11 @@ use crate::address::MeshAddress;
 use crate::codec::{FIRST_LEVEL, FormatLevel, Since};
 use crate::command::{
     ClusterEpoch, ClusterId, Command, FencingToken, GateId, GroupDefinition, GroupName, InvitationId, Leadership,
-    NewMember, NodeId, Outcome, RealServerOverride, Role, SessionId, WallTime, anycast_group, may_share_addresses,
-    split_anycast_group,
+    LogOrigin, NewMember, NodeId, Outcome, RealServerOverride, Role, SessionId, WallTime, anycast_group,
+    may_share_addresses, split_anycast_group,
 };
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +26,8 @@ type Result<T = Outcome> = std::result::Result<T, CommandError>;
 
 /// A join deletes the invitations that expired longer ago than this.
 const INVITATION_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+/// No epoch begins above this, so that tokens cannot overflow.
+const MAX_FIRST_TOKEN: u64 = 1 << 62;
 
 /// The state that Raft replicates to all members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -59,6 +61,17 @@ pub struct Cluster {
     pub name: String,
     /// The current epoch.
     pub epoch: ClusterEpoch,
+    /// The log that this state belongs to.
+    pub log_origin: LogOrigin,
+    /// The token of a new grant minus its log index. Zero until the first [`Command::AdvanceEpoch`] of the log.
+    token_offset: u64,
+}
+
+impl Cluster {
+    /// A cluster whose log begins with `epoch`.
+    pub fn new(id: ClusterId, name: String, epoch: ClusterEpoch) -> Self {
+        Self { id, name, epoch, log_origin: epoch.log_origin(), token_offset: 0 }
+    }
 }
 
 /// One node of the cluster.
@@ -80,6 +93,14 @@ pub struct Member {
     attempt: u64,
     /// Whether an operator has taken the node out of service.
     pub drained: bool,
+    /// Whether the node has reported an unusable log with [`Command::Rejoin`], and has not registered since.
+    pub rejoining: bool,
+}
+
+impl From<NewMember> for Member {
+    fn from(NewMember { name, role, rack, address, key }: NewMember) -> Self {
+        Self { name, role, rack, address, key, incarnation: 0, attempt: 0, drained: false, rejoining: false }
+    }
 }
 
 /// Permission for one node to join.
@@ -166,6 +187,10 @@ impl State {
             Command::RevokeInvitation { id } => self.revoke_invitation(*id),
             Command::Join { invitation, member, at } => self.join(*invitation, member, *at),
             Command::Register { node, incarnation, rack, address } => self.register(*node, *incarnation, rack, address),
+            Command::Rejoin { node, incarnation, address } => {
+                self.rejoin(*node, *incarnation, address).map(|()| Outcome::Rejoining(index, leadership))
+            }
+            Command::AdvanceEpoch { epoch, foreign_token } => self.advance_epoch(*epoch, *foreign_token, index),
             Command::ReplaceKey { node, key } => self.replace_key(*node, *key),
             &Command::OpenSession { node, incarnation, attempt, ttl, promise, lengthened, gate, closed_gate } => {
                 let session = Session { node, incarnation, attempt, ttl, promise, lengthened, gate, fenced: None };
@@ -225,13 +250,41 @@ impl State {
         self.raised_level.max(FIRST_LEVEL)
     }
 
-    /// Like [`Self::continued`], with `survivor` as the only member. Returns `None` if it is not a member.
-    pub fn recovered(&self, survivor: NodeId, epoch: ClusterEpoch) -> Option<Self> {
-        let member = Member { incarnation: 0, attempt: 0, drained: false, ..self.members.get(&survivor)?.clone() };
-        Some(Self { members: [(survivor, member)].into(), ..self.continued(epoch)? })
+    /// The token of a grant at log index `index`, in the current epoch.
+    ///
+    /// At the last applied index, no earlier grant has a higher token, and every later grant does.
+    pub fn token_at(&self, index: u64) -> FencingToken {
+        FencingToken(index.saturating_add(self.cluster.as_ref().map_or(0, |cluster| cluster.token_offset)))
     }
 
-    /// Returns the state with which the members continue in `epoch`, or `None` if there is no cluster yet.
+    /// Whether `token` is from an earlier epoch. Another log may then have issued higher tokens for the same group.
+    pub fn is_superseded(&self, token: FencingToken) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| token.0 < cluster.epoch.first_token)
+    }
+
+    /// A state that has only the members, for a node that has lost its log.
+    pub fn from_members(cluster: Cluster, members: BTreeMap<NodeId, NewMember>) -> Self {
+        Self {
+            cluster: Some(cluster),
+            last_node: members.keys().last().map_or(0, |node| node.0),
+            members: members.into_iter().map(|(node, member)| (node, member.into())).collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Like [`Self::continued`], after a forced recovery on `survivor`. Returns `None` if that is not a member.
+    pub fn recovered(&self, survivor: NodeId, excluded: &BTreeSet<NodeId>, epoch: ClusterEpoch) -> Option<Self> {
+        let mut state = self.continued(epoch)?;
+        state.members.retain(|node, _| !excluded.contains(node));
+        state.members.get_mut(&survivor)?.drained = false;
+        // The members may return from backups or snapshots of any age.
+        for member in state.members.values_mut() {
+            member.incarnation = 0;
+        }
+        Some(state)
+    }
+
+    /// Returns the state with which a new log begins in `epoch`, or `None` if there is no cluster yet.
     ///
     /// All sessions end, so the caller must make sure that no other node still serves. Invitations are deleted, because
     /// this state may not show that they were used or revoked. A pending revision is rolled back.
@@ -240,9 +293,10 @@ impl State {
         if let Some((pending, _)) = self.revisions.pending() {
             revisions.end_trial(pending.number, Some("the cluster was recovered during its trial")).ok()?;
         }
+        let cluster = self.cluster.as_ref()?;
         Some(Self {
             revisions,
-            cluster: Some(Cluster { epoch, ..self.cluster.clone()? }),
+            cluster: Some(Cluster::new(cluster.id, cluster.name.clone(), epoch)),
             invitations: BTreeMap::new(),
             sessions: BTreeMap::new(),
             groups: BTreeMap::new(),
@@ -327,6 +381,11 @@ impl State {
             .filter(move |(_, invitation)| invitation.used_by.is_none() && now < invitation.expires_at)
     }
 
+    /// The highest node ID that has been assigned.
+    pub fn last_node(&self) -> NodeId {
+        NodeId(self.last_node)
+    }
+
     /// Whether `node` is a former member.
     pub fn was_removed(&self, node: NodeId) -> bool {
         node.0 <= self.last_node && !self.members.contains_key(&node)
@@ -400,7 +459,7 @@ impl State {
         if let Some(cluster) = &self.cluster {
             return Err(CommandError::ClusterExists(cluster.name.clone()));
         }
-        self.cluster = Some(Cluster { id, name: name.to_owned(), epoch });
+        self.cluster = Some(Cluster::new(id, name.to_owned(), epoch));
         Ok(Outcome::Joined(self.add_member(first_member)))
     }
 
@@ -444,9 +503,7 @@ impl State {
     fn add_member(&mut self, member: &NewMember) -> NodeId {
         self.last_node += 1;
         let node = NodeId(self.last_node);
-        let NewMember { name, role, rack, address, key } = member.clone();
-        self.members
-            .insert(node, Member { name, role, rack, address, key, incarnation: 0, attempt: 0, drained: false });
+        self.members.insert(node, member.clone().into());
         node
     }
 
@@ -460,6 +517,29 @@ impl State {
         member.attempt = 0;
         rack.clone_into(&mut member.rack);
         member.address.clone_from(address);
+        member.rejoining = false;
+        Ok(Outcome::Done)
+    }
+
+    /// The process repeats the command until it is demoted, so its own incarnation is accepted.
+    fn rejoin(&mut self, node: NodeId, incarnation: u64, address: &MeshAddress) -> Result<()> {
+        let member = self.members.get_mut(&node).ok_or(CommandError::UnknownMember)?;
+        if incarnation < member.incarnation {
+            let name = member.name.clone();
+            return Err(CommandError::StaleIncarnation { name, incarnation, registered: member.incarnation });
+        }
+        member.incarnation = incarnation;
+        member.address.clone_from(address);
+        member.rejoining = true;
+        Ok(())
+    }
+
+    fn advance_epoch(&mut self, epoch: ClusterEpoch, foreign_token: FencingToken, index: u64) -> Result {
+        let is_needed = !self.is_superseded(foreign_token);
+        let is_ahead = (self.token_at(index).0..=MAX_FIRST_TOKEN).contains(&epoch.first_token);
+        let cluster = self.cluster.as_mut().filter(|_| is_needed && is_ahead).ok_or(CommandError::StaleEpoch)?;
+        cluster.epoch = epoch;
+        cluster.token_offset = epoch.first_token - index;
         Ok(Outcome::Done)
     }
 
@@ -592,7 +672,7 @@ impl State {
 
     /// The caller must check that `sid` is eligible.
     fn set_holder(&mut self, name: &GroupName, sid: SessionId, index: u64) -> Result {
-        let token = FencingToken(index);
+        let token = self.token_at(index);
         let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
         if let Some(holder) = group.holder.as_ref().map(|holder| holder.sid) {
             return Err(CommandError::GroupHeld(name.clone(), self.session_owner(holder)));
@@ -622,7 +702,8 @@ impl State {
 
     /// An existing successor is never replaced, because it may already be serving the group.
     fn prepare_transfer(&mut self, sid: SessionId, successors: &[(GroupName, SessionId)], index: u64) -> Result {
-        let (token, mut prepared) = (FencingToken(index), false);
+        let token = self.token_at(index);
+        let mut prepared = false;
         for (name, to) in successors {
             // The successor takes over the holder's addresses, so they cannot conflict with another group.
             let eligible = *to != sid && self.ineligible_reason_with(name, *to, |_| None).is_none();

@@ -2,6 +2,7 @@
 
 use hamesh_raft::command::{RealServerOverride, Role};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -33,11 +34,14 @@ pub enum AdminCommand {
     /// Raises the cluster to the newest format level of this node, which every member must support. Older versions
     /// cannot run afterwards. Not permitted over TCP.
     FinalizeUpgrade,
-    /// Continues the cluster with this director alone, after a majority of the voters is permanently lost. The response
-    /// precedes the restart that does so. `force` ignores VRRP advertisements from members. Not permitted over TCP.
+    /// Continues the cluster with this director as its only voter, after the quorum is lost for good. The response
+    /// precedes the restart that does so. `force` ignores VRRP advertisements and FAULT. The other members can rejoin,
+    /// unless `exclude` names them. Not permitted over TCP.
     Recover {
         #[serde(default)]
         force: bool,
+        #[serde(default)]
+        exclude: BTreeSet<String>,
     },
     /// Returns the replicated state for a backup, in an internal format. Not permitted over TCP.
     ExportState,
@@ -123,7 +127,10 @@ impl fmt::Display for AdminCommand {
             Self::Reload => write!(f, "reload"),
             Self::Upgrade => write!(f, "upgrade"),
             Self::FinalizeUpgrade => write!(f, "upgrade --finalize"),
-            Self::Recover { force } => write!(f, "recover{}", flag(force)),
+            Self::Recover { force, exclude } => {
+                write!(f, "recover{}", flag(force))?;
+                exclude.iter().try_for_each(|name| write!(f, " --exclude {name}"))
+            }
             Self::ExportState => write!(f, "backup"),
             Self::MoveVip { vip, to } => write!(f, "vip move {vip} --to {to}"),
             Self::UnpinVip { vip } => write!(f, "vip unpin {vip}"),

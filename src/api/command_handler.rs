@@ -39,8 +39,8 @@ pub type ReloadRequest = oneshot::Sender<Result<String, Box<dyn Error + Send + S
 
 /// Requests a restart in place from the daemon, which replies once it has accepted or rejected it.
 pub struct RestartRequest {
-    /// Whether the new process continues the cluster without the other members.
-    pub recover: bool,
+    /// If set, the new process continues the cluster as its only voter, and excludes the members with these names.
+    pub recover_without: Option<BTreeSet<String>>,
     pub reply: oneshot::Sender<Result<(), String>>,
 }
 
@@ -129,11 +129,11 @@ impl CommandHandler {
             AdminCommand::RotateCertificate => self.rotate_certificate().await,
             AdminCommand::RotateCa => self.rotate_ca().await,
             AdminCommand::Reload => self.reload().await,
-            AdminCommand::Upgrade => self.restart(false).await.map(|()| "restarting in place".to_owned()),
+            AdminCommand::Upgrade => self.restart(None).await.map(|()| "restarting in place".to_owned()),
             AdminCommand::FinalizeUpgrade => self.finalize_upgrade().await,
-            AdminCommand::Recover { force } => {
+            AdminCommand::Recover { force, exclude } => {
                 recovery::check(&self.collector, force).await?;
-                self.restart(true).await.map(|()| "restarting as the only member".to_owned())
+                self.restart(Some(exclude)).await.map(|()| "restarting as the only voter".to_owned())
             }
             AdminCommand::ExportState => {
                 let view = self.raft.view().borrow().clone();
@@ -214,9 +214,9 @@ impl CommandHandler {
         Ok(format!("reloaded: {changes}"))
     }
 
-    async fn restart(&self, recover: bool) -> Result<(), AdminError> {
+    async fn restart(&self, recover_without: Option<BTreeSet<String>>) -> Result<(), AdminError> {
         let (reply, response) = oneshot::channel();
-        self.restarts.send(RestartRequest { recover, reply }).await.map_err(|_| AdminError::Stopping)?;
+        self.restarts.send(RestartRequest { recover_without, reply }).await.map_err(|_| AdminError::Stopping)?;
         response.await.map_err(|_| AdminError::Stopping)?.map_err(AdminError::RestartRejected)
     }
 

@@ -42,11 +42,14 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
         return warnings.add(Warning::NoMeshAddress);
     }
 
-    let unreachable = snapshot.node_names(voters.difference(reachable));
+    let unreachable = snapshot.node_names(voters.difference(&snapshot.participating));
     match (snapshot.quorum, unreachable.is_empty()) {
+        _ if let Some(fault) = snapshot.log_fault => warnings.add(Warning::Rejoining(fault)),
         _ if snapshot.power.is_waiting() => {}
         (false, true) => warnings.add(Warning::NoLeader),
-        (false, false) => warnings.add(Warning::NoQuorum { voters: voters.len(), unreachable }),
+        (false, false) => {
+            warnings.add(Warning::NoQuorum { voters: voters.len(), unreachable, dead_link: find_dead_link(snapshot) });
+        }
         (true, _) => {}
     }
     for (_, member) in state.members.iter().filter(|(node, _)| !reachable.contains(node)) {
@@ -74,6 +77,16 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
         let nodes = snapshot.node_names(connected.iter().filter(is_down));
         warnings.extend((!nodes.is_empty()).then_some(Warning::LinkDown { number: index + 1, address, nodes }));
     }
+}
+
+/// Returns a VIP's interface that is down, if the node reaches no member. The fault is then probably its own.
+fn find_dead_link(snapshot: &Snapshot) -> Option<String> {
+    if snapshot.reachable.len() > 1 {
+        return None;
+    }
+    let mut instances = snapshot.failover.director.instances.iter();
+    let (name, _) = instances.find(|(_, instance)| instance.interface != InterfaceStatus::Up)?;
+    Some(snapshot.config.instances.get(name)?.interface.clone())
 }
 
 /// With `ip_nonlocal_bind`, the mesh can listen on an address that the host lacks.
@@ -129,9 +142,6 @@ pub(super) fn check_identity(snapshot: &Snapshot, identity: &Identity, warnings:
     let member = snapshot.state.members.get(&snapshot.local);
     if let Some(member) = member.filter(|member| member.role != snapshot.config.node.role) {
         warnings.add(Warning::RoleMismatch(member.role));
-    }
-    if snapshot.state.cluster.as_ref().is_some_and(|cluster| cluster.epoch != identity.record.epoch) {
-        warnings.add(Warning::EpochMismatch);
     }
 }
 

@@ -3,7 +3,7 @@
 use super::snapshot::Snapshot;
 use super::status_collector::StatusCollector;
 use crate::config::VipMode;
-use crate::vrrp::router::State as RouterState;
+use crate::vrrp::router::{State as RouterState, StateKind};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hamesh_fencing::clock::LeaseInstant;
@@ -25,8 +25,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub enum Obstacle {
     #[error("a witness cannot serve VIPs. Run the command on a director")]
     Witness,
-    #[error("this node has not received the cluster's state. Run the command on another director")]
-    NoState,
     #[error("this node reaches a majority of the voters. To remove a failed node, use `hamesh node remove`")]
     HasQuorum,
     #[error(
@@ -34,6 +32,11 @@ pub enum Obstacle {
          all other members are off, add --force"
     )]
     StillAdvertised(String),
+    #[error(
+        "vip.{0} is in FAULT on this node, so it could not serve. `hamesh explain {0}` gives the reason. Correct that, \
+         run the command on another director, or add --force"
+    )]
+    Fault(String),
 }
 
 /// Waits briefly for any obstacle to end.
@@ -41,7 +44,9 @@ pub(super) async fn check(collector: &StatusCollector, force: bool) -> Result<()
     let start = Instant::now();
     loop {
         match find_obstacle(&collector.snapshot().await, force) {
-            Some(Obstacle::HasQuorum | Obstacle::StillAdvertised(_)) if start.elapsed() < SETTLING_TIME => {
+            Some(Obstacle::HasQuorum | Obstacle::StillAdvertised(_) | Obstacle::Fault(_))
+                if start.elapsed() < SETTLING_TIME =>
+            {
                 sleep(POLL_INTERVAL).await;
             }
             None if !force && start.elapsed() < LISTENING_TIME => sleep(POLL_INTERVAL).await,
@@ -53,13 +58,20 @@ pub(super) async fn check(collector: &StatusCollector, force: bool) -> Result<()
 fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
     if snapshot.config.node.role == Role::Witness {
         return Some(Obstacle::Witness);
-    } else if !snapshot.state.members.contains_key(&snapshot.local) {
-        return Some(Obstacle::NoState);
     } else if snapshot.reaches_quorum() {
         return Some(Obstacle::HasQuorum);
     }
+    if force {
+        return None;
+    }
+
+    let instances = &snapshot.failover.director.instances;
+    if let Some((name, _)) = instances.iter().find(|(_, instance)| instance.vrrp.state.kind() == StateKind::Fault) {
+        return Some(Obstacle::Fault(name.clone()));
+    }
+
     // In guard mode, keepalived runs the VRRP timers instead.
-    let instances = snapshot.failover.director.instances.iter().filter(|_| !force && !snapshot.config.node.guard);
+    let instances = instances.iter().filter(|_| !snapshot.config.node.guard);
     // The other modes send nothing that this node could receive.
     let mut instances = instances.filter(|(name, _)| snapshot.mode_of(name) == VipMode::Vrrp);
     // A node that has restarted without a quorum takes the other members for external routers, so any sender counts.

@@ -12,7 +12,7 @@ use hamesh_gossip::{NodeFacts, live_facts};
 use hamesh_raft::command::{GroupName, NodeId, SessionId, anycast_group};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::{CommandError, State};
-use hamesh_raft::{ClusterView, RaftStatus};
+use hamesh_raft::{ClusterView, LogFault, RaftStatus};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,6 +33,10 @@ pub(super) struct Snapshot {
     pub(super) reachable: BTreeSet<NodeId>,
     /// The reachable members that do not follow the Raft log, according to the leader or to themselves.
     pub(super) lagging: BTreeSet<NodeId>,
+    /// The reachable nodes that are not rejoining.
+    pub(super) participating: BTreeSet<NodeId>,
+    /// Set while the local node is rejoining.
+    pub(super) log_fault: Option<LogFault>,
     pub(super) connectivity: BTreeMap<NodeId, PeerConnectivity>,
     pub(super) levels: SupportedLevels,
     pub(super) links: BTreeMap<NodeId, Vec<LinkState>>,
@@ -61,6 +65,11 @@ impl Snapshot {
         let leader = raft.leader.filter(|leader| reachable.contains(leader));
         reachable.retain(|node| state.members.contains_key(node));
         let lagging = reachable.iter().filter_map(|node| facts.get(node)).flat_map(lagging_members).collect();
+        let log_fault = mesh.log().fault;
+        let mut participating = PeerConnectivity::participating_peers(&connectivity);
+        if log_fault.is_none() {
+            participating.insert(local);
+        }
         // A node that is cut off only from the leader still renews its lease with the other voters.
         let has_lease = failover.director.lease_remaining.is_some_and(|remaining| !remaining.is_zero());
         Self {
@@ -71,10 +80,12 @@ impl Snapshot {
             applied,
             term: raft.term,
             leader,
-            quorum: (leader.is_some() || has_lease) && effective.is_quorum(&reachable),
+            quorum: (leader.is_some() || has_lease) && effective.is_quorum(&participating) && log_fault.is_none(),
             voters: effective.voters(),
             lagging: reachable.intersection(&lagging).copied().collect(),
             reachable,
+            participating,
+            log_fault,
             connectivity,
             links: mesh.links(),
             facts,
@@ -99,7 +110,7 @@ impl Snapshot {
 
     /// Whether a majority of the voters is connected on the mesh port, even if they have no leader.
     pub(super) fn reaches_quorum(&self) -> bool {
-        self.membership.is_quorum(&self.reachable) && !(self.power.is_waiting() && self.reachable.len() == 1)
+        self.membership.is_quorum(&self.participating) && !(self.power.is_waiting() && self.reachable.len() == 1)
     }
 
     /// Whether a majority of the voters is connected on the lease port. Raft grants leases without it, but they never

@@ -77,7 +77,7 @@ impl StatusCollector {
             cluster: ClusterStatus {
                 name: record.cluster_name.clone(),
                 id: record.cluster.to_string(),
-                epoch: record.epoch.counter,
+                epoch: record.current_epoch(&snapshot.state).counter,
                 quorum: snapshot.quorum,
                 leader: snapshot.leader.map(|node| snapshot.state.node_name(node)),
                 term: snapshot.term,

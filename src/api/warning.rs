@@ -12,6 +12,7 @@ use crate::model::text::list_first;
 use crate::track::{TrackState, TrackStatus};
 use crate::vrrp::advert::Discard;
 use crate::vrrp::neighbour::format_mac;
+use hamesh_raft::LogFault;
 use hamesh_raft::codec::{FormatLevel, LevelRange};
 use hamesh_raft::command::{Family, GroupDefinition, GroupName, Role, WallTime};
 use hamesh_raft::disk::DiskFault;
@@ -80,8 +81,14 @@ pub enum Warning {
     // One node's connections and identity.
     #[error("has no quorum: no leader has been elected")]
     NoLeader,
-    #[error("has no quorum: it reaches {} of {voters} voters", voters - unreachable.len())]
-    NoQuorum { voters: usize, unreachable: Vec<String> },
+    #[error(
+        "has no quorum: {}it reaches {} of {voters} voters",
+        dead_link.as_ref().map(|name| format!("its own interface {name} is down, and ")).unwrap_or_default(),
+        voters - unreachable.len()
+    )]
+    NoQuorum { voters: usize, unreachable: Vec<String>, dead_link: Option<String> },
+    #[error("neither votes nor serves until it has rejoined, because {0}")]
+    Rejoining(LogFault),
     #[error("has no quorum, because it lacks the address of node.listen")]
     NoMeshAddress,
     #[error("no interface has the address {0} of node.listen")]
@@ -116,8 +123,6 @@ pub enum Warning {
     CaRotationIncomplete,
     #[error("node.role differs from the role that the node joined with ({0})")]
     RoleMismatch(Role),
-    #[error("its identity and its Raft state belong to different cluster epochs")]
-    EpochMismatch,
 
     // One node's disk.
     #[error("cannot write its Raft log, so it renews leases but does not vote: {0}")]
@@ -243,7 +248,8 @@ impl Warning {
             Self::CloneRefused { .. } => ("clone_refused", Warning),
             Self::CertificateExpiring(_) | Self::CertificateExpired(_) => ("certificate_expiring", Warning),
             Self::CaRotationIncomplete => ("ca_rotation_incomplete", Warning),
-            Self::RoleMismatch(_) | Self::EpochMismatch => ("identity_mismatch", Warning),
+            Self::RoleMismatch(_) => ("identity_mismatch", Warning),
+            Self::Rejoining(_) => ("rejoining", Warning),
             Self::WaitingForPeer { .. } => ("waiting_for_peer", Critical),
             Self::PoweringOff(_) => ("powering_off_peer", Critical),
             Self::PowerFencingFailed(_) => ("power_fencing_failed", Warning),
@@ -336,6 +342,13 @@ impl Warning {
                 &format!("`hamesh service show {service}` lists the failed checks")
             }
             Self::NoLeader => "If this lasts more than a few seconds, check the voters' logs",
+            Self::Rejoining(_) => {
+                "That takes seconds if the other voters have a quorum. If they cannot form one, run `hamesh recover` on \
+                 one director"
+            }
+            Self::NoQuorum { dead_link: Some(name), .. } => {
+                &format!("Reconnect {name}; the other nodes may be serving")
+            }
             Self::NoQuorum { unreachable, .. } => &format!(
                 "Start or reconnect {}. If a majority is lost for good, run `hamesh recover` on one director",
                 unreachable.join(", ")

@@ -5,6 +5,7 @@ use crate::api::command::{AdminCommand, CommandResponse};
 use crate::api::error::ErrorResponse;
 use crate::api::status::Status;
 use crate::config::MAX_LEASE_TTL;
+use crate::daemon::data_dir;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::handshake;
@@ -30,11 +31,17 @@ pub struct Client {
     socket: PathBuf,
     timeout: Duration,
     retry_connect_until: Instant,
+    data_dir: Option<PathBuf>,
 }
 
 impl Client {
     pub fn new(socket: PathBuf) -> Self {
-        Self { socket, timeout: RESPONSE_TIMEOUT, retry_connect_until: Instant::now() }
+        Self { socket, timeout: RESPONSE_TIMEOUT, retry_connect_until: Instant::now(), data_dir: None }
+    }
+
+    /// Names the node's data directory, which may contain the reason why the daemon does not run.
+    pub fn with_data_dir(self, data_dir: PathBuf) -> Self {
+        Self { data_dir: Some(data_dir), ..self }
     }
 
     /// Gives a daemon that has just been started time to create its socket.
@@ -167,6 +174,9 @@ impl Client {
                 Err(_) => sleep(CONNECT_RETRY_INTERVAL).await,
             }
         };
+        if let Some(refusal) = self.data_dir.as_deref().and_then(data_dir::read_refusal) {
+            return Err(Failure::new(ErrorCode::DaemonUnreachable, format!("the daemon cannot start: {refusal}")));
+        }
         let (code, hint) = if error.kind() == ErrorKind::PermissionDenied {
             (ErrorCode::NotPermitted, "Run this command as root. Members of the group hamesh have read-only access")
         } else {

@@ -8,6 +8,7 @@ use super::status::RESPONSE_TIMEOUT;
 use crate::api::status::Status;
 
 use crate::config::{self, Config, Diagnostic};
+use crate::daemon::data_dir;
 use crate::doctor::{self, Check, Finding, Findings, Outcome};
 use nix::unistd::Uid;
 use serde::Serialize;
@@ -93,7 +94,11 @@ fn load_config(file: &Path) -> (Option<Config>, Vec<Finding>) {
 }
 
 fn connect(file: &Path) -> Result<(Client, Status), Finding> {
-    let (_, admin) = config::load_node_settings(file).map_err(|_| Finding::skipped("needs the configuration"))?;
+    let (node, admin) = config::load_node_settings(file).map_err(|_| Finding::skipped("needs the configuration"))?;
+    if let Some(refusal) = data_dir::read_refusal(&node.data_dir) {
+        let finding = Finding::failed(refusal.to_string(), "Create a token on a member with `hamesh token`");
+        return Err(finding.with_command("hamesh join TOKEN"));
+    }
     let client = Client::new(admin.socket).with_timeout(RESPONSE_TIMEOUT);
     match client.summary() {
         Ok(status) => Ok((client, status)),

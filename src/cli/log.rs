@@ -110,6 +110,8 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
             ("join", format!("{} joined as a {} at {}", member.name, member.role, member.address))
         }
         Command::Register { node, address, .. } => ("register", format!("{} started at {address}", node_name(node))),
+        Command::Rejoin { node, .. } => ("rejoin", format!("{} reported an unusable log", node_name(node))),
+        Command::AdvanceEpoch { epoch, .. } => ("advance-epoch", format!("tokens continue from {}", epoch.first_token)),
         Command::ReplaceKey { node, .. } => ("replace-key", format!("{} registered its key", node_name(node))),
         Command::OpenSession { node, ttl, .. } => {
             ("open-session", format!("{} uses a lease of {}", node_name(node), humantime::format_duration(*ttl)))

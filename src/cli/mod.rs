@@ -107,17 +107,19 @@ enum Command {
   hamesh upgrade             # after replacing /usr/bin/hamesh
   hamesh upgrade --finalize  # once, after all nodes are upgraded")]
     Upgrade(upgrade::UpgradeOptions),
-    /// Restore service on this director after a majority of the voters is permanently lost.
+    /// Restore service on this director after the quorum is lost for good.
     ///
-    /// This node continues the cluster alone, with higher fencing tokens. All other nodes must join again.
-    #[command(after_help = "Examples:\n  hamesh recover\n  hamesh recover --yes")]
+    /// This node continues the cluster as its only voter, with higher fencing tokens. The other members rejoin by
+    /// themselves. The daemon need not be running.
+    #[command(after_help = "Examples:\n  hamesh recover\n  hamesh recover --yes --exclude lb2")]
     Recover(recovery::RecoverArgs),
     /// Save this director's keys, its configuration and the cluster's state to a file.
     #[command(after_help = "Examples:\n  hamesh backup /root/hamesh.backup")]
     Backup(recovery::BackupArgs),
     /// Recreate a director from its backup after all nodes are lost.
     ///
-    /// The node continues the cluster alone, with higher fencing tokens. All other nodes must join again.
+    /// The node continues the cluster as its only voter, with higher fencing tokens. Surviving members rejoin by
+    /// themselves.
     #[command(after_help = "Examples:\n  hamesh restore /root/hamesh.backup")]
     Restore(recovery::RestoreArgs),
     /// Inspect virtual services and manage their real servers.

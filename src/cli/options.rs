@@ -48,21 +48,27 @@ impl ConfigOption {
 
 impl DaemonOptions {
     pub fn client(&self) -> Result<Client, Failure> {
-        self.socket.clone().map_or_else(|| self.configured_socket(), Ok).map(Client::new)
+        match &self.socket {
+            Some(socket) => Ok(Client::new(socket.clone())),
+            None => self.configured_client(),
+        }
     }
 
-    fn configured_socket(&self) -> Result<PathBuf, Failure> {
+    fn configured_client(&self) -> Result<Client, Failure> {
         let path = self.config.existing_path()?;
         match File::open(path) {
             // A member of the group hamesh needs no access to the configuration.
             Err(error) if error.kind() == ErrorKind::PermissionDenied && path == Path::new(NODE_FILE) => {
-                Ok(AdminConfig::default().socket)
+                Ok(Client::new(AdminConfig::default().socket))
             }
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 let message = format!("cannot read {}: {error}. Use --socket PATH instead", path.display());
                 Err(Failure::new(ErrorCode::NotPermitted, message))
             }
-            _ => Ok(load_node_settings(path)?.1.socket),
+            _ => {
+                let (node, admin) = load_node_settings(path)?;
+                Ok(Client::new(admin.socket).with_data_dir(node.data_dir))
+            }
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::kernel::netns;
 use crate::mesh::join::{JoinError, JoinToken, Joined, Joiner};
 use crate::mesh::pki::identity::{Identity, IdentityError};
 use crate::mesh::wall_now;
-use crate::setup::migration::Record;
+use crate::setup::migration::{self, Record};
 use crate::setup::readiness::{self, Faults};
 use crate::setup::systemd::HAMESH;
 use anyhow::{Context, anyhow};
@@ -59,11 +59,18 @@ pub fn require_root() -> Result<(), Failure> {
 }
 
 /// Returns whether the node is a member of a cluster. Fails if that contradicts `node`, `token` or `cluster_name`.
+///
+/// With a `token`, an identity that its cluster has refused for good is set aside.
 pub fn check_membership(
     node: &NodeConfig,
     token: Option<&JoinToken>,
     cluster_name: Option<&str>,
 ) -> Result<bool, Failure> {
+    if token.is_some() && data_dir::read_refusal(&node.data_dir).is_some() {
+        let archive = data_dir::archive(&node.data_dir, "refused-identity", migration::RECORD_FILE)?;
+        println!("the cluster has refused this node; its former identity is now in {}", archive.display());
+        return Ok(false);
+    }
     let identity = match Identity::load(&node.data_dir) {
         Err(IdentityError::NotAMember(_)) => return Ok(false),
         identity => identity?,

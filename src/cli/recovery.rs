@@ -6,59 +6,181 @@ use super::options::ConfigOption;
 use super::provision::{print_ready, wait_until_ready};
 use super::upgrade::wait_for_restart;
 use crate::api::command::AdminCommand;
-use crate::api::recovery::export_state;
-use crate::config::{self, VipMode};
+use crate::api::recovery::{Obstacle, export_state};
+use crate::api::status::Status;
+use crate::config::{self, Config, VipMode};
+use crate::daemon::recovery;
 use crate::history::summarize_names;
-use crate::mesh::pki::identity::ensure_not_member;
+use crate::kernel::netns;
+use crate::mesh::pki::identity::{Identity, ensure_not_member, read_members};
 use crate::setup::backup::Backup;
-use crate::setup::files;
 use crate::setup::readiness::Faults;
+use crate::setup::systemd::HAMESH;
+use crate::setup::{files, lan};
 use anyhow::anyhow;
 use hamesh_raft::command::Role;
 use hamesh_raft::{Store, store};
+use std::collections::BTreeSet;
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread;
 
-const REJOIN_ADVICE: &str =
-    "To add another node, move its data directory away, run `hamesh token` here and `hamesh join TOKEN` there";
+/// The options of both commands that begin a new epoch.
+#[derive(clap::Args)]
+struct EpochOptions {
+    /// Refuse this member for good, instead of letting it rejoin. May be repeated.
+    #[arg(long, value_name = "NODE", value_delimiter = ',')]
+    exclude: Vec<String>,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+impl EpochOptions {
+    /// Returns the names to exclude, each of which must be one of the `members` other than `survivor`.
+    fn excluded(&self, survivor: &str, members: &BTreeSet<String>) -> Result<BTreeSet<String>, Failure> {
+        let others = Vec::from_iter(members.iter().map(String::as_str).filter(|name| *name != survivor));
+        match self.exclude.iter().find(|name| !others.contains(&name.as_str())) {
+            None => Ok(self.exclude.iter().cloned().collect()),
+            Some(name) => {
+                let message = format!("cannot exclude {name}: the other members are {}", list_or_none(&others));
+                Err(Failure::new(ErrorCode::NotFound, message))
+            }
+        }
+    }
+
+    /// States the effect and the risk of a new epoch, and reads the operator's answer unless `--yes` was given.
+    fn confirm(&self, survivor: &str, members: &BTreeSet<String>) -> Result<(), Failure> {
+        let others = members.iter().map(String::as_str).filter(|name| *name != survivor);
+        let (excluded, readmitted): (Vec<_>, Vec<_>) =
+            others.partition(|name| self.exclude.iter().any(|it| it == name));
+        println!("{survivor} will continue the cluster as its only voter.");
+        println!("readmitted: {} (they discard their logs and rejoin by themselves)", list_or_none(&readmitted));
+        println!("excluded:   {} (they stop when they reach {survivor}; see --exclude)", list_or_none(&excluded));
+        println!(
+            "RISK: if a majority still runs and cannot reach {survivor}, both sides serve the VIPs until they meet."
+        );
+        if self.yes {
+            return Ok(());
+        }
+
+        print!("Type yes to continue: ");
+        io::stdout().flush()?;
+        let mut answer = String::new();
+        io::stdin().read_line(&mut answer)?;
+        if answer.trim() == "yes" {
+            return Ok(());
+        }
+        Err(Failure::new(ErrorCode::Refused, "not confirmed, and nothing was changed. In a script, pass --yes"))
+    }
+}
+
+fn list_or_none(names: &[&str]) -> String {
+    if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+}
 
 #[derive(clap::Args)]
 pub struct RecoverArgs {
     #[command(flatten)]
     config: ConfigOption,
-    /// Do not ask for confirmation.
-    #[arg(long)]
-    yes: bool,
-    /// Proceed even if another router seems to send VRRP advertisements.
+    #[command(flatten)]
+    epoch: EpochOptions,
+    /// Proceed even if this node seems to be cut off or is in FAULT, or another host seems to serve a VIP.
     #[arg(long)]
     force: bool,
 }
 
 impl RecoverArgs {
     pub fn run(self) -> Result<(), Failure> {
-        let config = config::load(self.config.existing_path()?)?;
-        let client = Client::new(config.admin.socket.clone());
-        let before = client.summary()?;
-        if matches!(before.nodes.as_slice(), [only] if only.name == before.node) {
-            println!("{} is already the only member", before.node);
-        } else {
-            let routed = before.vips.iter().filter(|vip| vip.mode != VipMode::Vrrp).map(|vip| vip.name.clone());
-            let routed = summarize_names(&Vec::from_iter(routed));
-            if !routed.is_empty() {
-                println!(
-                    "hamesh cannot detect whether another node still announces vip.{routed}. Look for the host routes \
-                     on your routers."
-                );
-            }
-            let others = before.nodes.iter().map(|node| node.name.as_str()).filter(|name| *name != before.node);
-            confirm(&before.node, &Vec::from_iter(others).join(", "), self.yes)?;
-            client.call(&AdminCommand::Recover { force: self.force })?;
-            wait_for_restart(&client, &before, true)?;
+        let path = self.config.existing_path()?;
+        let config = config::load(path)?;
+        let name = &config.node.name;
+        if config.node.role == Role::Witness {
+            return Err(refused(Obstacle::Witness));
         }
-        print_ready(&wait_until_ready(&config, Faults::Allowed)?);
-        println!("{REJOIN_ADVICE}");
+
+        let client = Client::new(config.admin.socket.clone());
+        let running = match client.summary() {
+            Err(failure) if failure.code() == ErrorCode::DaemonUnreachable => None,
+            status => Some(status?),
+        };
+        if running.as_ref().is_some_and(is_only_voter) {
+            println!("{name} is already the only voter");
+            print_ready(&wait_until_ready(&config, Faults::Allowed)?);
+            return Ok(());
+        }
+
+        let members = known_members(&config, running.as_ref())?;
+        let exclude = self.epoch.excluded(name, &members)?;
+        if !self.force {
+            check_lan(&config, running.is_some())?;
+        }
+        warn_of_host_routes(&config);
+        self.epoch.confirm(name, &members)?;
+
+        match running {
+            Some(before) => {
+                client.call(&AdminCommand::Recover { force: self.force, exclude })?;
+                wait_for_restart(&client, &before, true)?;
+            }
+            None => {
+                recovery::request(&config.node.data_dir, &exclude)?;
+                if path != Path::new(files::NODE_FILE) || !HAMESH.is_installed() {
+                    println!("\nnext: hamesh run --config {}, which completes the recovery", path.display());
+                    return Ok(());
+                }
+                HAMESH.start()?;
+            }
+        }
+
+        // The recovery is complete, even if this node cannot serve yet.
+        match wait_until_ready(&config, Faults::Allowed) {
+            Ok(status) => print_ready(&status),
+            Err(error) => println!("the cluster is recovered, but {error:#}"),
+        }
+        println!("Run `hamesh node remove` for each readmitted member that will not return");
         Ok(())
+    }
+}
+
+fn refused(reason: impl std::fmt::Display) -> Failure {
+    Failure::new(ErrorCode::Refused, format!("recovery refused: {reason}"))
+}
+
+fn is_only_voter(status: &Status) -> bool {
+    status.cluster.quorum && status.nodes.iter().all(|node| node.voter == (node.name == status.node))
+}
+
+/// The names of the members according to the daemon, or to the data directory if it has no state or does not run.
+fn known_members(config: &Config, running: Option<&Status>) -> Result<BTreeSet<String>, Failure> {
+    if let Some(status) = running.filter(|status| !status.nodes.is_empty()) {
+        return Ok(status.nodes.iter().map(|node| node.name.clone()).collect());
+    }
+    // This fails with the next step if the node has no usable identity.
+    Identity::load(&config.node.data_dir)?;
+    Ok(read_members(&config.node.data_dir)?.into_values().map(|member| member.name).collect())
+}
+
+/// A node that is cut off cannot tell whether the others still serve.
+fn check_lan(config: &Config, is_running: bool) -> Result<(), Failure> {
+    netns::enter(config.net_namespace.as_deref())?;
+    let members = read_members(&config.node.data_dir)?;
+    let addresses = Vec::from_iter(members.values().flat_map(|member| member.address.listen()).map(|link| link.ip()));
+
+    let mut obstacle = lan::find_disconnection(config, &addresses)?;
+    if obstacle.is_none() && !is_running {
+        obstacle = lan::find_other_owner(config)?;
+    }
+    obstacle.map_or(Ok(()), |obstacle| Err(refused(obstacle).with_advice("If no other member serves, add --force.")))
+}
+
+fn warn_of_host_routes(config: &Config) {
+    let routed = config.instances.iter().filter(|(_, instance)| instance.mode != VipMode::Vrrp);
+    let routed = summarize_names(&Vec::from_iter(routed.map(|(name, _)| name.clone())));
+    if !routed.is_empty() {
+        println!(
+            "hamesh cannot detect whether another node still announces vip.{routed}. Look for the host routes on your routers."
+        );
     }
 }
 
@@ -97,9 +219,8 @@ pub struct RestoreArgs {
     file: PathBuf,
     #[command(flatten)]
     config: ConfigOption,
-    /// Do not ask for confirmation.
-    #[arg(long)]
-    yes: bool,
+    #[command(flatten)]
+    epoch: EpochOptions,
 }
 
 impl RestoreArgs {
@@ -115,7 +236,9 @@ impl RestoreArgs {
             return Err(anyhow!("the backup is of the director {name}. Set that name and role in {file}").into());
         }
         println!("the backup of {} is from {}", backup.node, backup.created);
-        confirm(&backup.node, "every other node", self.yes)?;
+        let members = backup.members()?;
+        let excluded = self.epoch.excluded(&backup.node, &members)?;
+        self.epoch.confirm(&backup.node, &members)?;
 
         // The gate of a node that has just been killed stays open until its lease ends.
         let wait = config.longest_promise(&backup.cluster_state()?);
@@ -130,29 +253,9 @@ impl RestoreArgs {
         {
             files::write(&file.path, text)?;
         }
-        let epoch = backup.restore(&node.data_dir)?;
-        println!("restored {} as the only member (epoch {})", node.name, epoch.counter);
-        println!("\nnext: systemctl enable --now hamesh, or hamesh run --config {}\n{REJOIN_ADVICE}", path.display());
+        let epoch = backup.restore(&node.data_dir, &excluded)?;
+        println!("restored {} as the only voter (epoch {})", node.name, epoch.counter);
+        println!("\nnext: systemctl enable --now hamesh, or hamesh run --config {}", path.display());
         Ok(())
     }
-}
-
-/// States the risk of a new epoch, and reads the operator's answer unless `is_confirmed`.
-fn confirm(survivor: &str, others: &str, is_confirmed: bool) -> Result<(), Failure> {
-    println!(
-        "{survivor} will continue the cluster alone, and permanently exclude {others}.\n\
-         RISK: nodes that still run and cannot reach {survivor} may serve the same VIPs at the same time.\n\
-         Make sure that they are powered off, or that hamesh is stopped and disabled on them."
-    );
-    if is_confirmed {
-        return Ok(());
-    }
-    print!("Type yes to continue: ");
-    io::stdout().flush()?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    if answer.trim() == "yes" {
-        return Ok(());
-    }
-    Err(Failure::new(ErrorCode::Refused, "not confirmed, and nothing was changed. In a script, pass --yes"))
 }

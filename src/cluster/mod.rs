@@ -11,6 +11,7 @@ pub(crate) mod log_observer;
 pub mod membership;
 pub(crate) mod power_fencing;
 pub(crate) mod proposer;
+pub(crate) mod refusals;
 pub(crate) mod registration;
 pub(crate) mod report;
 // Public for the end-to-end test of a hostile witness.

@@ -1,14 +1,16 @@
 //! Delivers commands to the Raft leader, and authorises them there.
 
 use super::formats::{check_raise, supported_levels};
+use super::membership::planner::is_demoted;
 use super::rpc::{Reply, Request, RpcClient, RpcError};
 use crate::config::MAX_LEASE_TTL;
 use crate::kernel::thread::lock;
+use crate::mesh::transport::PeerConnectivity;
 use hamesh_fencing::grantor::Grantor;
 use hamesh_raft::codec::{LEVELS, WIRE};
 use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, Outcome, Role, SessionId};
 use hamesh_raft::state::State;
-use hamesh_raft::{ProposeError, Raft};
+use hamesh_raft::{Applied, ProposeError, Raft};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -42,6 +44,8 @@ pub enum ProposalError {
     Unauthorised(String),
     #[error("{0} is still connected at its registered address")]
     StillConnected(String),
+    #[error("{0} is still in the Raft membership")]
+    NotDemoted(String),
     #[error(transparent)]
     Raft(#[from] ProposeError),
     #[error(transparent)]
@@ -68,7 +72,8 @@ impl Proposer {
         let mut last_error = ProposalError::NoLeader;
         let (mut redirect, mut cursor) = (None, 0);
         loop {
-            let leader = self.raft.status().borrow().leader;
+            // A rejoining node receives no heartbeats, so its last known leader may be long gone.
+            let leader = self.raft.status().borrow().leader.filter(|_| self.rpc.mesh.log().fault.is_none());
             if let Some(target) = redirect.take().or(leader).or_else(|| self.next_voter(&mut cursor)) {
                 match self.send(target, command.clone()).await {
                     Ok(Reply::Refused(reason) | Reply::Applied { outcome: Outcome::Refused(reason), .. }) => {
@@ -132,9 +137,12 @@ impl Proposer {
         }
     }
 
-    /// Selects the other voters in round-robin order.
+    /// Selects the other voters in round-robin order. A node with an empty or outdated log tries all members.
     fn next_voter(&self, cursor: &mut usize) -> Option<NodeId> {
         let mut voters = self.raft.view().borrow().effective.voters();
+        if voters.is_empty() || self.rpc.mesh.log().fault.is_some() {
+            voters = PeerConnectivity::connected_peers(&self.rpc.mesh.connectivity().borrow());
+        }
         voters.remove(&self.node);
         *cursor += 1;
         voters.iter().nth(cursor.checked_rem(voters.len())?).copied()
@@ -175,7 +183,8 @@ impl Proposer {
         let Some(leadership) = status.leading else {
             return Ok(Reply::NotLeader(status.leader.filter(|leader| *leader != self.node)));
         };
-        let state = self.raft.view().borrow().state.clone();
+        let view = self.raft.view().borrow().clone();
+        let state = view.state.clone();
         if !self.is_authorised(&state, origin, &command) {
             return Err(ProposalError::Unauthorised(state.node_name(origin)));
         }
@@ -199,6 +208,10 @@ impl Proposer {
         }
         let command = lock(&self.grantor).assign_successors(command);
         match timeout(self.attempt_timeout(), self.raft.propose_under(leadership, command)).await {
+            // Only an entry that follows the demotion allows the node to discard its log.
+            Ok(Ok(Applied { outcome: Outcome::Rejoining(..), .. })) if !is_demoted(&view, origin) => {
+                Err(ProposalError::NotDemoted(state.node_name(origin)))
+            }
             Ok(Ok(applied)) => Ok(Reply::Applied { index: applied.index, outcome: applied.outcome }),
             Ok(Err(ProposeError::NotLeader(leader))) => Ok(Reply::NotLeader(leader)),
             Ok(Err(error @ ProposeError::NeedsNewerFormat(_))) => Ok(Reply::Refused(error.to_string())),
@@ -211,7 +224,9 @@ impl Proposer {
     fn is_authorised(&self, state: &State, origin: NodeId, command: &Command) -> bool {
         let owns = |sid: &SessionId| state.sessions.get(sid).is_none_or(|session| session.node == origin);
         match command {
-            Command::Register { node, .. } | Command::ReplaceKey { node, .. } => *node == origin,
+            Command::Register { node, .. } | Command::Rejoin { node, .. } | Command::ReplaceKey { node, .. } => {
+                *node == origin
+            }
             // If the node fails, its VIPs are unreachable for the duration of the promise.
             Command::OpenSession { node, promise, .. } => *node == origin && *promise < MAX_LEASE_TTL * 2,
             Command::CloseSession { sid, .. }
@@ -235,6 +250,8 @@ impl Proposer {
             | Command::Remove { .. }
             | Command::RaiseFormatLevel(_)
             | Command::OverrideRealServer { .. } => true,
+            // Any member can meet another log, and a later epoch takes a VIP from nobody.
+            Command::AdvanceEpoch { .. } => true,
             Command::StartTrial(_) => state.members.get(&origin).is_some_and(|member| member.role == Role::Director),
             // The leader ends a trial, even if it is a witness.
             Command::EndTrial { .. } => {
@@ -250,7 +267,11 @@ impl Proposer {
     ///
     /// A voter that cannot reach the original may forward the registration of a clone to the leader.
     fn evicts_connected_member(&self, state: &State, command: &Command) -> bool {
-        let Command::Register { node, incarnation, address, .. } = command else { return false };
+        let (Command::Register { node, incarnation, address, .. } | Command::Rejoin { node, incarnation, address }) =
+            command
+        else {
+            return false;
+        };
         let running = if *node == self.node {
             Some(self.incarnation)
         } else {

@@ -1,24 +1,24 @@
-//! Records a starting node in the replicated state, removes a leaving one, and rejects clones of a running member.
+//! Records a starting or rejoining node in the replicated state, and removes a leaving one.
 
 use super::proposer::{ProposalError, Proposer};
+use super::rpc::MemberList;
 use crate::config::NodeConfig;
-use crate::mesh::peers;
 use crate::mesh::pki::identity::{Identity, Peer};
-use crate::mesh::transport::{HandshakeRefusal, Mesh};
+use crate::mesh::transport::Mesh;
+use crate::mesh::{peers, wall_now};
 use hamesh_raft::address::MeshAddress;
 use hamesh_raft::codec::LEVELS;
-use hamesh_raft::command::{Command, NewMember, NodeId};
+use hamesh_raft::command::{ClusterEpoch, Command, FencingToken, NewMember, NodeId, Outcome};
 use hamesh_raft::state::State;
-use hamesh_raft::{BootstrapError, ClusterView, LogEntry, ProposeError, Raft, Store};
+use hamesh_raft::{BootstrapError, ClusterView, LogEntry, LogStatus, ProposeError, Raft, Store};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a node with a new address probes its previous one.
-const PROBE_DURATION: Duration = Duration::from_secs(2);
-/// How long the start of Raft waits for a member that is down. A crashed holder can still resume the default lease.
-const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(250);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Each request adds a log entry.
+const DEMOTION_POLL_INTERVAL: Duration = Duration::from_millis(150);
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Writes the first log entries of a new cluster. It is safe to repeat this after a crash.
@@ -57,32 +57,46 @@ async fn propose_until(raft: &Raft, command: Command, is_applied: fn(&State) -> 
     Ok(())
 }
 
-/// Registers this start of the node. Retries until the cluster accepts or refuses it.
-pub async fn register(
-    raft: &Raft,
-    proposer: &Proposer,
-    node: NodeId,
-    incarnation: u64,
-    config: &NodeConfig,
-) -> Result<(), ProposalError> {
+/// Registers this start of the node. Retries until the cluster accepts it.
+///
+/// A refusal is not final, because the leader may be a witness. The handshakes detect a stale or removed node.
+pub async fn register(raft: &Raft, proposer: &Proposer, node: NodeId, incarnation: u64, config: &NodeConfig) {
     let command = Command::Register { node, incarnation, rack: config.rack.clone(), address: config.address.clone() };
     let is_registered =
         |view: &ClusterView| view.state.members.get(&node).is_some_and(|member| member.incarnation == incarnation);
     let mut view = raft.view();
     while !is_registered(&view.borrow()) {
-        match proposer.propose(command.clone(), Duration::from_secs(1)).await {
+        match proposer.propose(command.clone(), PROPOSAL_TIMEOUT).await {
             Ok(_) => break,
-            Err(refusal @ ProposalError::Refused(_)) => {
+            Err(error @ ProposalError::Refused(_)) => {
                 // A retry is also refused if an earlier attempt succeeded and its reply was lost.
                 if !matches!(timeout(APPLY_TIMEOUT, view.wait_for(is_registered)).await, Ok(Ok(_))) {
-                    return Err(refusal);
+                    tracing::warn!(%error, "registration refused; retrying");
                 }
             }
             Err(error) => tracing::debug!(%error, "registration failed; retrying"),
         }
     }
     tracing::info!("registered with the cluster");
-    Ok(())
+}
+
+/// Reports this node's log as unusable, until the other voters have demoted the node. Returns [`LogStatus::Demoted`].
+pub async fn request_demotion(proposer: &Proposer, node: NodeId, incarnation: u64, address: &MeshAddress) -> LogStatus {
+    let command = Command::Rejoin { node, incarnation, address: address.clone() };
+    loop {
+        match proposer.propose(command.clone(), Duration::ZERO).await {
+            Ok(Outcome::Rejoining(index, leadership)) => return LogStatus::Demoted { index, leadership },
+            result => tracing::debug!(?result, "not demoted yet; retrying"),
+        }
+        sleep(DEMOTION_POLL_INTERVAL).await;
+    }
+}
+
+/// Moves the cluster to an epoch that follows `current`, and begins above `last_token`.
+pub async fn advance_epoch(proposer: &Proposer, current: ClusterEpoch, last_token: u64) -> Result<(), ProposalError> {
+    let epoch = current.next(last_token, wall_now());
+    let command = Command::AdvanceEpoch { epoch, foreign_token: FencingToken(last_token) };
+    proposer.propose(command, PROPOSAL_TIMEOUT).await.map(drop)
 }
 
 /// Removes this node from the cluster. It must have closed its session and must not be the leader.
@@ -107,30 +121,35 @@ pub async fn deregister(raft: &Raft, proposer: &Proposer, mesh: &Mesh, node: Nod
     }
 }
 
-/// Checks that no member refuses this node, and that it is not still running at an address that it has vacated.
-///
-/// Must finish before Raft starts. A clone of the only voter could grant itself leases, and so could the nodes that a
-/// forced recovery has excluded.
-pub async fn check_start(
-    node: NodeId,
-    address: &MeshAddress,
-    members: &BTreeMap<NodeId, Peer>,
-    mesh: &Mesh,
-) -> Result<(), HandshakeRefusal> {
-    let registered = members.get(&node).into_iter().flat_map(|member| member.address.links());
-    let vacated = Vec::from_iter(registered.filter(|link| address.listen().all(|listen| listen != link.listen)));
-    for link in &vacated {
-        tracing::info!(previous = %link.advertise, %address, "address changed; probing the previous address");
+/// The members that a starting node contacts: those in the `state` of `store`, or else the `saved` list from `members.toml`.
+pub fn last_known_members(node: NodeId, store: &Store, state: &State, mut saved: BTreeMap<NodeId, Peer>) -> MemberList {
+    if store.is_catching_up() {
+        // The log is being replayed from its start, and passes through lists that are long out of date.
+        forget_incarnations(&mut saved);
+        return MemberList { applied: store.status().votes_from(), members: saved };
     }
-    mesh.check_accepted(&vacated, if vacated.is_empty() { FIRST_CONTACT_TIMEOUT } else { PROBE_DURATION }).await
+    if state.members.contains_key(&node) {
+        return MemberList { applied: 0, members: peers(state) };
+    }
+    if store.status().fault().is_some() {
+        forget_incarnations(&mut saved);
+    }
+    MemberList { applied: 0, members: saved }
 }
 
-/// The members as of the last committed entry in `store`, or `at_join` if that entry predates the join of `node`.
-pub fn last_known_members(node: NodeId, store: &Store, at_join: &BTreeMap<NodeId, Peer>) -> BTreeMap<NodeId, Peer> {
-    use Command::{Bootstrap, Invite, Join, Register, Remove, ReplaceKey, RevokeInvitation};
+/// The list may be from another log, and a member that was restored from a backup counts its starts anew.
+fn forget_incarnations(members: &mut BTreeMap<NodeId, Peer>) {
+    for peer in members.values_mut() {
+        peer.incarnation = 0;
+    }
+}
+
+/// The state as of the last committed entry in `store`. Only the members and the epoch are up to date.
+pub fn replay_membership(store: &Store) -> State {
+    use Command::{AdvanceEpoch, Bootstrap, Invite, Join, Register, Rejoin, Remove, ReplaceKey, RevokeInvitation};
     let (snapshot, entries) = store.history();
     // Skips the lease entries, which would delay a daemon that resumes its lease.
-    let state = snapshot.replayed(entries.iter().filter_map(LogEntry::command).filter(|(_, _, command)| {
+    snapshot.replayed(entries.iter().filter_map(LogEntry::command).filter(|(_, _, command)| {
         matches!(
             command,
             Bootstrap { .. }
@@ -138,9 +157,10 @@ pub fn last_known_members(node: NodeId, store: &Store, at_join: &BTreeMap<NodeId
                 | RevokeInvitation { .. }
                 | Join { .. }
                 | Register { .. }
+                | Rejoin { .. }
+                | AdvanceEpoch { .. }
                 | ReplaceKey { .. }
                 | Remove { .. }
         )
-    }));
-    if state.members.contains_key(&node) { peers(&state) } else { at_join.clone() }
+    }))
 }

@@ -1,5 +1,6 @@
 //! Starts the mesh, Raft and gossip, and the background tasks of [`crate::cluster`].
 
+use super::rejoin::RefusalHandler;
 use super::{data_dir, restart};
 use crate::cluster::admission::Admission;
 use crate::cluster::certificate::Certificates;
@@ -14,7 +15,8 @@ use crate::config::Config;
 use crate::failover::ClusterHandles;
 use crate::history::HistoryInputs;
 use crate::lvs::Lvs;
-use crate::mesh::pki::identity::{Identity, initial_members};
+use crate::mesh::pki::identity::{Identity, read_members};
+use crate::mesh::pki::incarnation;
 use crate::mesh::transport::{ConnectionTiming, Mesh};
 use anyhow::{Context, Result};
 use hamesh_fencing::clock::LeaseInstant;
@@ -39,6 +41,7 @@ pub struct Cluster {
     pub power: PowerHandle,
     pub delegates: Arc<Delegates>,
     pub rpc: RpcClient,
+    pub(super) refusals: RefusalHandler,
     voter: Arc<Mutex<Voter>>,
     grantor: Arc<Mutex<Grantor>>,
 }
@@ -53,18 +56,27 @@ impl Cluster {
     ) -> Result<Self> {
         let config = config_updates.borrow().clone();
         let (node, address, dir) = (identity.record.id, &config.node.address, &config.node.data_dir);
-        let store = data_dir::open_store(dir, node)?;
-        let incarnation = store.next_incarnation(fastrand::u16(..))?;
+        let store = data_dir::open_store(dir, &identity.record)?;
+        data_dir::check_log_origin(dir, &store, &identity.record)?;
+        let incarnation = incarnation::next(&identity.credentials().key, store.incarnation(), fastrand::u16(..));
+        store.save_incarnation(incarnation)?;
 
         let server = Arc::new(RpcServer::default());
-        let members_at_join = initial_members(dir)?;
-        let known_members = registration::last_known_members(node, &store, &members_at_join);
+        let stored_state = registration::replay_membership(&store);
+        let known = registration::last_known_members(node, &store, &stored_state, read_members(dir)?);
         let mesh = Mesh::bind(address, identity.clone(), incarnation, ConnectionTiming::MESH, server.clone())?;
-        mesh.set_members(known_members.clone());
+        let refusals = RefusalHandler {
+            identity: identity.clone(),
+            incarnation,
+            data_dir: dir.clone(),
+            store: store.clone(),
+            mesh: mesh.clone(),
+        };
+        refusals.publish_log(&stored_state, 0);
+        mesh.set_members(known.members.clone());
         // A restart in place has replaced the process at the previous address.
         if !restart::is_restarted_in_place() {
-            let check = registration::check_start(node, address, &known_members, &mesh);
-            check.await.map_err(|refusal| data_dir::record_refusal(dir, refusal))?;
+            refusals.check_start(&config.node, &known.members).await?;
         }
 
         let rpc = RpcClient { mesh: mesh.clone(), suspended: Arc::default() };
@@ -110,7 +122,7 @@ impl Cluster {
             data_dir::finish_bootstrap(dir)?;
         }
 
-        tokio::spawn(peer_list::maintain(node, raft.clone(), rpc.clone(), gossip.clone(), members_at_join));
+        tokio::spawn(peer_list::maintain(node, raft.clone(), rpc.clone(), gossip.clone(), dir.clone(), known));
         tokio::spawn(peer_list::reset_backoff_on_reconnect(mesh.clone(), raft.clone()));
         tokio::spawn(certificates.renew_when_due());
         Ok(Self {
@@ -125,6 +137,7 @@ impl Cluster {
             power,
             delegates,
             rpc,
+            refusals,
             voter,
             grantor,
         })

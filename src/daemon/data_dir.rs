@@ -4,21 +4,22 @@ use super::error::DaemonError;
 use crate::cluster::certificate;
 use crate::config::NodeConfig;
 use crate::kernel::files::{create_private_directory, write_atomically};
-use crate::mesh::pki::identity::Identity;
+use crate::mesh::pki::identity::{Identity, NodeRecord, RECORD_FILE, read_members};
 use anyhow::{Context, Result, anyhow, ensure};
-use hamesh_raft::Store;
 use hamesh_raft::command::NodeId;
+use hamesh_raft::{LogFault, LogStatus, Store, StoreError, store};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// Exists from `hamesh init` until the first log entries are written.
 const BOOTSTRAP_MARKER: &str = "bootstrap";
-/// Contains the reason why the cluster refused this directory as a clone or an old copy.
+/// Contains the reason why the cluster refused this directory for good, for example as a clone.
 const REFUSED_MARKER: &str = "refused";
 /// Makes a stopping daemon remove its node from the cluster. The daemon deletes it if that succeeds.
 const LEAVE_MARKER: &str = "leave";
-const ARCHIVE_DIRECTORY: &str = "rolled-back";
+/// A corrupt Raft log is kept under this name.
+const DAMAGED_LOG: &str = "raft.redb.damaged";
 const FIRST_MEMBER: NodeId = NodeId(1);
 
 /// Makes the next start create a new cluster.
@@ -54,9 +55,9 @@ pub(super) fn clear_leave_marker(data_dir: &Path) {
     fs::remove_file(data_dir.join(LEAVE_MARKER)).ok();
 }
 
-/// Moves all files except `kept` into a subdirectory, so that the host can become a new node. Returns that directory.
-pub fn archive(data_dir: &Path, kept: &str) -> Result<PathBuf> {
-    let archive = data_dir.join(ARCHIVE_DIRECTORY);
+/// Moves all files except `kept` into the subdirectory `name`, so that the host can become a new node. Returns its path.
+pub fn archive(data_dir: &Path, name: &str, kept: &str) -> Result<PathBuf> {
+    let archive = data_dir.join(name);
     let move_files = || -> io::Result<()> {
         fs::create_dir_all(&archive)?;
         let mut entries = fs::read_dir(data_dir)?.collect::<io::Result<Vec<_>>>()?;
@@ -82,32 +83,88 @@ pub(super) fn load_identity(node: &NodeConfig) -> Result<Identity> {
     Ok(identity)
 }
 
-pub(super) fn open_store(data_dir: &Path, node: NodeId) -> Result<Store> {
-    if let Ok(reason) = fs::read_to_string(data_dir.join(REFUSED_MARKER)) {
-        return Err(refusal_error(data_dir, reason));
+/// Opens the Raft store. Sets a corrupt file aside, and discards a log that the node has finished with.
+pub(super) fn open_store(data_dir: &Path, record: &NodeRecord) -> Result<Store> {
+    if let Some(refusal) = read_refusal(data_dir) {
+        return Err(refusal.into());
     }
-    let store = Store::open(data_dir)?;
-    // A node that has just joined also has an empty store, so only the first member can detect the loss locally.
+
+    let damaged = data_dir.join(DAMAGED_LOG);
+    let store = match Store::open(data_dir) {
+        Err(error @ StoreError::Corrupt { .. }) => {
+            tracing::error!(%error, "the Raft log is damaged; setting it aside");
+            fs::rename(data_dir.join(store::FILE), &damaged)
+                .with_context(|| format!("cannot create {}", damaged.display()))?;
+            Store::open(data_dir)?
+        }
+        opened => opened?,
+    };
+
+    // The store of a node that has just been created is empty too.
+    if store.incarnation() == 0 {
+        let last_start = read_members(data_dir)?.get(&record.id).map_or(0, |own| own.incarnation);
+        let is_former_founder = record.id == FIRST_MEMBER && !needs_bootstrap(data_dir, record.id);
+        if last_start > 0 || is_former_founder || damaged.exists() {
+            store.save_status(LogStatus::Unusable(LogFault::Lost))?;
+            store.save_incarnation(last_start)?;
+        }
+    }
+
+    let is_finished = match store.status() {
+        LogStatus::Demoted { .. } => true,
+        LogStatus::Unusable(LogFault::Superseded) => has_other_log(&store, record),
+        LogStatus::Unusable(_) | LogStatus::Usable { .. } => false,
+    };
+    if is_finished {
+        store.clear()?;
+    }
+    Ok(store)
+}
+
+/// Fails if the Raft log and `node.toml` come from different copies of the directory.
+pub(super) fn check_log_origin(data_dir: &Path, store: &Store, record: &NodeRecord) -> Result<()> {
     ensure!(
-        store.incarnation() > 0 || node != FIRST_MEMBER || needs_bootstrap(data_dir, node),
+        !has_other_log(store, record),
         DaemonError::Unusable(anyhow!(
-            "the Raft log is missing from {}. Erase the directory and run `hamesh join` again",
+            "{} and {RECORD_FILE} in {} belong to different cluster epochs. Move {0} away, and the node rejoins",
+            store::FILE,
             data_dir.display()
         ))
     );
-    Ok(store)
+    Ok(())
+}
+
+fn has_other_log(store: &Store, record: &NodeRecord) -> bool {
+    store.log_origin().is_some_and(|origin| origin != record.log_origin)
 }
 
 /// Disables this data directory and returns the error to exit with.
 ///
-/// Otherwise a later start could reach an unused incarnation, or replace the original while that restarts.
+/// Otherwise a clone could replace the original while that restarts, and an excluded node could serve while it is cut off.
 pub(super) fn record_refusal(data_dir: &Path, reason: impl Display) -> anyhow::Error {
     if let Err(error) = write_atomically(&data_dir.join(REFUSED_MARKER), reason.to_string().as_bytes(), 0o600) {
         tracing::error!(%error, "cannot record the refusal; do not start this node again");
     }
-    refusal_error(data_dir, reason)
+    refusal_error(reason).into()
 }
 
-fn refusal_error(data_dir: &Path, reason: impl Display) -> anyhow::Error {
-    DaemonError::Refused(format!("{reason}. Move {} away and run `hamesh join` again", data_dir.display())).into()
+/// Returns the error with which the daemon exits, if the cluster has refused this directory for good.
+pub fn read_refusal(data_dir: &Path) -> Option<DaemonError> {
+    fs::read_to_string(data_dir.join(REFUSED_MARKER)).ok().map(refusal_error)
+}
+
+/// Lets the daemon start again after a refusal.
+pub(super) fn clear_refusal(data_dir: &Path) -> Result<()> {
+    let marker = data_dir.join(REFUSED_MARKER);
+    if marker.exists() {
+        fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))?;
+    }
+    Ok(())
+}
+
+fn refusal_error(reason: impl Display) -> DaemonError {
+    DaemonError::Refused(format!(
+        "{reason}. To return as a new node, run `hamesh join` with a token from a member. If the cluster has lost its \
+         quorum for good, run `hamesh recover` on a director"
+    ))
 }

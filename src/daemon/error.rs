@@ -47,7 +47,7 @@ fn is_permanent(error: &anyhow::Error) -> bool {
     use IdentityError::{Corrupt, Exposed, NotAMember};
     error.is::<ConfigErrors>()
         || matches!(error.downcast_ref(), Some(NotAMember(_) | Exposed { .. } | Corrupt { .. }))
-        || matches!(error.downcast_ref(), Some(StoreError::Corrupt { .. } | StoreError::UnsupportedVersion { .. }))
+        || matches!(error.downcast_ref(), Some(StoreError::UnsupportedVersion { .. }))
         || matches!(error.downcast_ref(), Some(OtherMaster(_) | GuardUnsupported | Gate(GateError::NoNfTables)))
         || matches!(error.downcast_ref(), Some(Gate(GateError::Io { source, .. })) if source.kind() == PermissionDenied)
 }

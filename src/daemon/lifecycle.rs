@@ -3,6 +3,7 @@
 use super::candidate::{Candidate, parse_snapshot};
 use super::cluster_setup::Cluster;
 use super::error::DaemonError;
+use super::rejoin::RestartRequired;
 use super::reload::Reloader;
 use super::restart::{RESTART_EXIT_CODE, Restart};
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
@@ -15,7 +16,7 @@ use crate::bfd::Bfd;
 use crate::cluster::facts::RAFT_ERROR_KEY;
 use crate::cluster::membership::manager::MembershipManager;
 use crate::cluster::membership::planner::VoteHandover;
-use crate::cluster::registration::{deregister, register};
+use crate::cluster::registration::deregister;
 use crate::config::Config;
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::health::{HealthChecker, HealthHandles};
@@ -78,6 +79,10 @@ fn run_confined(config: Arc<Config>, confinement: Confinement, follows_crash: bo
     runtime.spawn(privsep::exchange_heartbeats());
     let reports = ReportWriter::connect()?;
     let result = runtime.block_on(run_node(config, follows_crash, ipvs, reports, &mut exit, hangup));
+    if result.as_ref().is_err_and(|error| error.is::<RestartRequired>()) {
+        drop(log);
+        std::process::exit(RESTART_EXIT_CODE.into());
+    }
     // The daemon is not dropped, so that it renews its lease until the process ends.
     if let Ok(Some((restart, _daemon))) = result {
         drop(log);
@@ -145,6 +150,12 @@ async fn run_node(
         daemon.prepare_restart(restart).await;
         return Ok(Some((restart, daemon)));
     }
+    if let Ok(ExitRequest::Rejoin) = request {
+        // Another log may have granted the same VIPs, so the gate must not stay open until the lease ends.
+        daemon.failover.stop().await;
+        daemon.prepare_restart(Restart::Daemon).await;
+        return Ok(Some((Restart::Daemon, daemon)));
+    }
     tracing::info!("stopping");
     if request.is_ok() {
         tokio::spawn(privsep::call::<()>(&Request::Stopping));
@@ -163,6 +174,17 @@ async fn run_node(
 enum ExitRequest {
     Stop,
     Restart(Restart),
+    /// Release the VIPs, and restart the daemon.
+    Rejoin,
+}
+
+impl From<RestartRequired> for ExitRequest {
+    fn from(restart: RestartRequired) -> Self {
+        match restart {
+            RestartRequired::KeepingLeases => Self::Restart(Restart::Daemon),
+            RestartRequired::EndingLeases => Self::Rejoin,
+        }
+    }
 }
 
 /// The components that take part in a shutdown.
@@ -334,32 +356,19 @@ impl Daemon {
 
     /// Registers the node and reports readiness, while waiting for a signal or a fatal error.
     async fn wait_for_exit(&mut self, signals: &mut ExitSignals) -> Result<ExitRequest> {
-        let Cluster { node, incarnation, ref raft, ref proposer, ref mesh, ref power, .. } = self.cluster;
+        let Cluster { node, incarnation, ref raft, ref power, ref refusals, .. } = self.cluster;
         let settings = self.config.borrow().node.clone();
         let readiness = tokio::spawn(readiness::report_ready(node, incarnation, raft.view(), self.failover.clone()));
         let restart_accepted =
             restart::wait_for_request(&mut signals.restart, &mut self.restart_requests, &self.reloader);
-        let superseded = async { mesh.superseded().wait_for(Option::is_some).await.ok()?.clone() };
-        let newer_epoch = async { *mesh.newer_epoch().wait_for(Option::is_some).await.ok()? };
-        let registration = async {
-            // A process opens no session before it is registered.
-            power.wait_until_cleared().await;
-            register(raft, proposer, node, incarnation, &settings).await
-        };
         let request = tokio::select! {
             () = signals.stop.recv() => Ok(ExitRequest::Stop),
             restart = restart_accepted => Ok(ExitRequest::Restart(restart)),
             () = power.wait_for_takeover() => Ok(ExitRequest::Restart(Restart::Daemon)),
-            Some((leader, epoch)) = newer_epoch => {
-                recovery::request_rejoin(&settings.data_dir, leader, epoch).map(|()| ExitRequest::Restart(Restart::Daemon))
-            }
+            restart = refusals.watch(&self.cluster) => restart.map(ExitRequest::from),
+            restart = refusals.enter(&self.cluster, &settings, self.history.history()) => restart.map(ExitRequest::from),
             cause = wait_for_raft_failure(&self.cluster, &self.failover) => Err(anyhow!("Raft has stopped: {cause}")),
             Ok(cause) = &mut self.lease_thread_exit => Err(anyhow!("lease thread exited: {cause}")),
-            Some(refusal) = superseded => Err(data_dir::record_refusal(&settings.data_dir, refusal)),
-            Err(refusal) = registration => Err(DaemonError::Refused(format!(
-                "{refusal}. If its disk was lost or restored from a backup, erase {} and run `hamesh join` again",
-                settings.data_dir.display()
-            )).into()),
         };
         readiness.abort();
         request

@@ -9,6 +9,7 @@ mod lifecycle;
 pub mod logging;
 mod readiness;
 pub mod recovery;
+mod rejoin;
 mod reload;
 pub mod restart;
 pub mod signals;

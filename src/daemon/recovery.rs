@@ -1,56 +1,74 @@
-//! Moves the node into a new epoch: by forced recovery, by taking over from a peer that is off, or by following a peer
-//! that has taken over.
+//! Begins a new log in a new epoch: by forced recovery, or by taking over from a peer that is off.
 //!
 //! The running daemon writes a marker and restarts in place. The next process rewrites the data directory before it
 //! starts Raft, and deletes the marker last. After a crash, it repeats the change instead of leaving it half done.
 
-use super::error::DaemonError;
+use super::data_dir;
 use crate::cluster::power_fencing::record as power_record;
 use crate::config::Config;
 use crate::history::{EventKind, NewEvent, Severity};
 use crate::kernel::files::write_atomically;
-use crate::mesh::pki::identity::{Identity, NodeRecord, write_record};
+use crate::mesh::pki::identity::{Identity, NodeRecord, Peer, peers, read_members, write_members, write_record};
 use crate::mesh::wall_now;
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use hamesh_fencing::power::{Record, Stage, takeover_epoch};
 use hamesh_raft::Store;
-use hamesh_raft::command::{ClusterEpoch, NodeId};
-use hamesh_raft::state::State;
+use hamesh_raft::command::{ClusterEpoch, NewMember};
+use hamesh_raft::state::{Cluster, State};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use tokio::time::sleep;
 
+/// Contains the names of the members to exclude, one per line.
 const RECOVER_MARKER: &str = "recover";
-/// Contains the peer that has taken over and its epoch, as JSON.
-const REJOIN_MARKER: &str = "rejoin";
 
-/// Makes the next start recover the cluster.
-pub(super) fn request(data_dir: &Path) -> io::Result<()> {
-    write_atomically(&data_dir.join(RECOVER_MARKER), b"", 0o600)
+/// The newest state of a log, from which a new one can begin.
+pub struct LastState {
+    /// The index of the last entry that `state` includes.
+    pub index: u64,
+    pub state: State,
 }
 
-/// Makes the next start discard the log and follow `leader` in `epoch`.
-pub(super) fn request_rejoin(data_dir: &Path, leader: NodeId, epoch: ClusterEpoch) -> Result<()> {
-    Ok(write_atomically(&data_dir.join(REJOIN_MARKER), &serde_json::to_vec(&(leader, epoch))?, 0o600)?)
+impl LastState {
+    fn last_token(&self) -> u64 {
+        self.state.token_at(self.index).0
+    }
+}
+
+/// Makes the next start recover the cluster without the `excluded` members.
+pub fn request(data_dir: &Path, excluded: &BTreeSet<String>) -> io::Result<()> {
+    let names = String::from_iter(excluded.iter().map(|name| format!("{name}\n")));
+    write_atomically(&data_dir.join(RECOVER_MARKER), names.as_bytes(), 0o600)
 }
 
 /// Performs the requested changes of epoch, and returns their events for the history.
 pub(super) async fn complete(config: &Config) -> Result<Vec<NewEvent>> {
-    let events = [take_over(config).await?, rejoin(config).await?, recover(config).await?];
+    let events = [take_over(config).await?, recover(config).await?];
     Ok(events.into_iter().flatten().collect())
 }
 
 async fn recover(config: &Config) -> Result<Option<NewEvent>> {
     let data_dir = &config.node.data_dir;
-    if !data_dir.join(RECOVER_MARKER).exists() {
+    let marker = data_dir.join(RECOVER_MARKER);
+    if !marker.exists() {
         return Ok(None);
     }
-    let (record, last_index, state) = outwait_leases(config).await?;
-    let epoch = begin_epoch(data_dir, &record, last_index, &state)?;
+    let names = fs::read_to_string(&marker).with_context(|| format!("cannot read {}", marker.display()))?;
+    let excluded = BTreeSet::from_iter(names.lines().map(str::to_owned));
+
+    data_dir::clear_refusal(data_dir)?;
+    let (record, last) = outwait_leases(config).await?;
+    let epoch = begin_epoch(data_dir, &record, &last, &excluded)?;
+    // The operator has confirmed what a fence agent otherwise would.
+    if let Some(stored) = power_record::load(data_dir)? {
+        power_record::store(data_dir, Some(Record { stage: Stage::Cleared, ..stored.record }))?;
+    }
     remove_marker(data_dir, RECOVER_MARKER)?;
-    tracing::warn!(epoch = epoch.counter, "cluster recovered; all other nodes must join again");
-    let message = format!("recovered the cluster as its only member (epoch {})", epoch.counter);
+
+    tracing::warn!(epoch = epoch.counter, ?excluded, "cluster recovered");
+    let message = format!("recovered the cluster as its only voter (epoch {})", epoch.counter);
     Ok(Some(NewEvent::new(EventKind::Node, "cluster_recovered", Severity::Warning, &record.name, message)))
 }
 
@@ -60,18 +78,21 @@ async fn take_over(config: &Config) -> Result<Option<NewEvent>> {
     let Some(stored) = power_record::load(data_dir)?.filter(|stored| stored.record.stage == Stage::PeerOff) else {
         return Ok(None);
     };
-    let (record, last_index, state) = outwait_leases(config).await?;
-    let current = state.cluster.as_ref().map_or(record.epoch, |cluster| cluster.epoch);
+    let (record, last) = outwait_leases(config).await?;
+    let state = &last.state;
     let power = stored.current()?;
     if power.stage != Stage::PeerOff {
         // The peer may have taken over while this machine was off. The log may already have been replaced.
-        write_record(data_dir, &NodeRecord { epoch: current, ..record })?;
+        if let Some(cluster) = &state.cluster {
+            write_record(data_dir, &NodeRecord { log_origin: cluster.log_origin, epoch: cluster.epoch, ..record })?;
+        }
         return power_record::store(data_dir, Some(power)).map(|()| None);
     }
     let peer = state.members.keys().copied().find(|node| *node != record.id).unwrap_or(record.id);
-    let epoch = takeover_epoch(current, last_index, wall_now(), record.id, peer);
-    Store::replace(data_dir, continue_state(&state, epoch)?, epoch.first_index, record.id)?;
-    write_record(data_dir, &NodeRecord { epoch, ..record.clone() })?;
+    let epoch = takeover_epoch(record.current_epoch(state), last.last_token(), wall_now(), record.id, peer);
+    let continued = state.continued(epoch).context("the state names no cluster")?;
+    Store::replace(data_dir, continued, epoch.first_token, record.id)?;
+    write_record(data_dir, &record.in_new_log(epoch))?;
     power_record::store(data_dir, Some(Record { stage: Stage::Cleared, ..power }))?;
     let peer = state.node_name(peer);
     tracing::warn!(peer, epoch = epoch.counter, "took over from the peer, which is off");
@@ -79,38 +100,39 @@ async fn take_over(config: &Config) -> Result<Option<NewEvent>> {
     Ok(Some(NewEvent::new(EventKind::Node, "peer_fenced", Severity::Warning, &record.name, message)))
 }
 
-async fn rejoin(config: &Config) -> Result<Option<NewEvent>> {
-    let data_dir = &config.node.data_dir;
-    let marker = data_dir.join(REJOIN_MARKER);
-    if !marker.exists() {
-        return Ok(None);
-    }
-    let read = || anyhow::Ok(serde_json::from_slice::<(NodeId, ClusterEpoch)>(&fs::read(&marker)?)?);
-    let (leader, epoch) = read().with_context(|| format!("cannot read {}", marker.display()))?;
-    let (record, _, state) = outwait_leases(config).await?;
-    Store::replace_as_learner(data_dir, continue_state(&state, epoch)?, epoch.first_index, leader, record.id)?;
-    write_record(data_dir, &NodeRecord { epoch, ..record.clone() })?;
-    remove_marker(data_dir, REJOIN_MARKER)?;
-    let peer = state.node_name(leader);
-    tracing::warn!(peer, epoch = epoch.counter, "discarded the log to follow the peer, which has taken over");
-    let message = format!("rejoined {peer}, which had taken over (epoch {})", epoch.counter);
-    Ok(Some(NewEvent::new(EventKind::Node, "node_rejoined", Severity::Info, &record.name, message)))
-}
-
-/// Waits until the leases of the old epoch have ended. Returns `node.toml`, the last log index and the state.
-async fn outwait_leases(config: &Config) -> Result<(NodeRecord, u64, State)> {
-    let record = Identity::load(&config.node.data_dir)?.record;
+/// Waits until the leases of the old epoch have ended. Returns `node.toml` and the last state.
+async fn outwait_leases(config: &Config) -> Result<(NodeRecord, LastState)> {
+    let identity = Identity::load(&config.node.data_dir)?;
     // The lock on the store shows that no other process of this node is running.
-    let store = Store::open(&config.node.data_dir)?;
-    let (last_index, state) = store.latest_state();
+    let store = data_dir::open_store(&config.node.data_dir, &identity.record)?;
+    let (index, mut state) = store.latest_state();
+    if store.is_catching_up() || !state.members.contains_key(&identity.record.id) {
+        state = rebuild_state(config, &identity)?;
+    }
+
     // A holder may have renewed its lease just before it lost its quorum.
     sleep(config.longest_promise(&state)).await;
-    Ok((record, last_index, state))
+    Ok((identity.record, LastState { index, state }))
 }
 
-fn continue_state(state: &State, epoch: ClusterEpoch) -> Result<State> {
-    let unusable = || anyhow!("the Raft log is empty. Erase the data directory and run `hamesh join` again");
-    Ok(state.continued(epoch).ok_or_else(|| DaemonError::Unusable(unusable()))?)
+/// The state of a node without a complete log. Only the members are known, from `members.toml`.
+fn rebuild_state(config: &Config, identity: &Identity) -> Result<State> {
+    let mut members = BTreeMap::new();
+    for (node, Peer { name, role, address, key, .. }) in read_members(&config.node.data_dir)? {
+        // Each member registers its rack when it starts.
+        members.insert(node, NewMember { name, role, rack: config.node.rack.clone(), address, key });
+    }
+
+    let record = &identity.record;
+    let own = NewMember {
+        name: record.name.clone(),
+        role: record.role,
+        rack: config.node.rack.clone(),
+        address: config.node.address.clone(),
+        key: identity.credentials().key.hash(),
+    };
+    members.insert(record.id, own);
+    Ok(State::from_members(Cluster::new(record.cluster, record.cluster_name.clone(), record.epoch), members))
 }
 
 /// A marker that reappeared after a power failure would undo everything that has happened since.
@@ -120,17 +142,22 @@ fn remove_marker(data_dir: &Path, name: &str) -> Result<()> {
     removed.with_context(|| format!("cannot remove {}", marker.display()))
 }
 
-/// Makes the node the only member in an epoch that follows `state`. Replaces the Raft log, and then writes `node.toml`.
-pub fn begin_epoch(data_dir: &Path, record: &NodeRecord, last_index: u64, state: &State) -> Result<ClusterEpoch> {
-    let epoch = state.cluster.as_ref().map_or(record.epoch, |cluster| cluster.epoch).next(last_index, wall_now());
-    let state = state.recovered(record.id, epoch).ok_or_else(|| {
-        DaemonError::Unusable(anyhow!(
-            "{} is not a member according to its own log. Move {} away, and recover another director",
-            record.name,
-            data_dir.display()
-        ))
-    })?;
-    Store::replace(data_dir, state, epoch.first_index, record.id)?;
-    write_record(data_dir, &NodeRecord { epoch, ..record.clone() })?;
+/// Makes the node the only voter in an epoch that follows `last`. The other members can rejoin, unless `excluded` names them.
+///
+/// Replaces the Raft log, and writes `node.toml` last.
+pub fn begin_epoch(
+    data_dir: &Path,
+    record: &NodeRecord,
+    last: &LastState,
+    excluded: &BTreeSet<String>,
+) -> Result<ClusterEpoch> {
+    let epoch = record.current_epoch(&last.state).next(last.last_token(), wall_now());
+    let excluded = excluded.iter().filter_map(|name| last.state.member_named(name)).collect();
+    let state = last.state.recovered(record.id, &excluded, epoch);
+    let state = state.with_context(|| format!("{} is not a member according to its own state", record.name))?;
+
+    write_members(data_dir, &peers(&state))?;
+    Store::replace(data_dir, state, epoch.first_token, record.id)?;
+    write_record(data_dir, &record.in_new_log(epoch))?;
     Ok(epoch)
 }

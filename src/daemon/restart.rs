@@ -83,8 +83,10 @@ pub(super) async fn wait_for_request(
             Some(request) = requests.recv() => Some(request),
             _ = signal.recv() => None,
         };
-        let result = if request.as_ref().is_some_and(|request| request.recover) {
-            recovery::request(&reloader.config.borrow().node.data_dir).map(|()| Restart::Daemon).map_err(Into::into)
+        let result = if let Some(excluded) = request.as_ref().and_then(|request| request.recover_without.as_ref()) {
+            recovery::request(&reloader.config.borrow().node.data_dir, excluded)
+                .map(|()| Restart::Daemon)
+                .map_err(Into::into)
         } else {
             validate(reloader).await.map(|()| Restart::InPlace)
         };

@@ -15,7 +15,7 @@ use hamesh_fencing::record::LeaseRecord;
 use hamesh_raft::codec::{FIRST_LEVEL, Format, HANDSHAKE, LEVELS, LOG, RECORD, WIRE};
 use hamesh_raft::command::{ClusterId, InvitationId, Role};
 use hamesh_raft::entry::{LogEntry, Snapshot, Vote};
-use hamesh_raft::{RaftRequest, RaftResponse};
+use hamesh_raft::{LogStatus, RaftRequest, RaftResponse};
 use sampler::samples;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -91,7 +91,15 @@ fn wire_format_matches_golden_files() {
 
 #[test]
 fn log_format_matches_golden_files() {
-    assert_format(LOG, &[("entry", section::<LogEntry>), ("vote", section::<Vote>), ("snapshot", section::<Snapshot>)]);
+    assert_format(
+        LOG,
+        &[
+            ("entry", section::<LogEntry>),
+            ("vote", section::<Vote>),
+            ("snapshot", section::<Snapshot>),
+            ("status", section::<LogStatus>),
+        ],
+    );
 }
 
 #[test]

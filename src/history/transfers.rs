@@ -195,7 +195,8 @@ impl HolderChange {
         }
         let successor = after.holder_node(group).filter(|successor| *successor != node);
         // A successor receives its token when the leader names it, before it becomes the holder.
-        let planned = successor.filter(|_| released.holder(group).is_some_and(|new| new.token.0 < new.since));
+        let planned =
+            successor.filter(|_| released.holder(group).is_some_and(|new| new.token < released.token_at(new.since)));
         let is_drained = released.members.get(&node).is_some_and(|member| member.drained);
         if is_drained && (planned.is_some() || mode == VipMode::Anycast) {
             return (Drained, format!("an operator drained {name}"));

@@ -87,7 +87,7 @@ impl Evictor {
         match sysctl::replace_ipvs_flag(TEMPLATE_SYSCTL, value) {
             Ok(previous) => self.host_value = required.map(|_| self.host_value.unwrap_or(previous)),
             Err(error) => {
-                tracing::warn!(%error, "persistent clients may stay on a failed server, or leave a drained one")
+                tracing::warn!(%error, "persistent clients may stay on a failed server, or leave a drained one");
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::api::recovery::import_state;
 use crate::config::Config;
-use crate::daemon::recovery::begin_epoch;
+use crate::daemon::recovery::{LastState, begin_epoch};
 use crate::kernel::files::write_atomically;
 use crate::mesh::pki::identity::{self, FILES, Identity, RECORD_FILE};
 use anyhow::{Context, Result, ensure};
@@ -10,7 +10,7 @@ use chrono::{DateTime, SubsecRound, Utc};
 use hamesh_raft::command::ClusterEpoch;
 use hamesh_raft::state::State;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -78,8 +78,13 @@ impl Backup {
         parse().with_context(|| format!("{} is not a usable file from `hamesh backup`", path.display()))
     }
 
-    /// Creates the node in `data_dir` as the only member of a new epoch. An interrupted call can be repeated.
-    pub fn restore(&self, data_dir: &Path) -> Result<ClusterEpoch> {
+    /// The names of the members at the time of the backup.
+    pub fn members(&self) -> Result<BTreeSet<String>> {
+        Ok(self.cluster_state()?.members.into_values().map(|member| member.name).collect())
+    }
+
+    /// Creates the node in `data_dir` as the only voter of a new epoch. An interrupted call can be repeated.
+    pub fn restore(&self, data_dir: &Path, excluded: &BTreeSet<String>) -> Result<ClusterEpoch> {
         identity::ensure_not_member(data_dir)?;
         ensure!(
             Utc::now() >= self.created,
@@ -95,8 +100,8 @@ impl Backup {
         let record = record.context("the backup is damaged")?;
 
         self.write_identity(data_dir, Some(RECORD_FILE))?;
-        let (last_index, state) = import_state(&self.state)?;
-        begin_epoch(data_dir, &record, last_index, &state)
+        let (index, state) = import_state(&self.state)?;
+        begin_epoch(data_dir, &record, &LastState { index, state }, excluded)
     }
 
     /// The replicated state at the time of the backup.

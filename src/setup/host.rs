@@ -4,6 +4,7 @@ use crate::config::{Disk, FileSource, InterfaceAddress, find_interface};
 use crate::kernel::socket::find_users;
 use crate::model::address::Mac;
 use anyhow::{Context, Result, ensure};
+use hamesh_raft::command::Family;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
@@ -74,6 +75,21 @@ impl Host {
     pub fn find_user_of(&self, vip: IpAddr) -> io::Result<Option<Mac>> {
         let Some(own) = self.addresses.iter().find(|own| own.address.contains(&vip)) else { return Ok(None) };
         Ok(find_users(&own.interface, own.address.addr(), &[vip].into())?.remove(&vip))
+    }
+
+    /// Probes the LAN of `interface`, and returns one of `targets` that another host uses. Needs `CAP_NET_RAW`.
+    ///
+    /// Only the address families that the interface has are probed.
+    pub fn find_any(&self, interface: &str, targets: &[IpAddr]) -> io::Result<Option<(IpAddr, Mac)>> {
+        for family in Family::ALL {
+            let mut own = self.addresses.iter().filter(|own| own.interface == interface).map(|own| own.address.addr());
+            let Some(source) = own.find(|own| Family::of(*own) == family) else { continue };
+            let targets = targets.iter().copied().filter(|target| Family::of(*target) == family).collect();
+            if let Some(user) = find_users(interface, source, &targets)?.pop_first() {
+                return Ok(Some(user));
+            }
+        }
+        Ok(None)
     }
 
     /// Completes `overrides`. The first node listens on the LAN of `vips`, and the others on their route to it.

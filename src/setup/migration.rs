@@ -21,7 +21,7 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::{fs, io, thread};
 
-const RECORD_FILE: &str = "migration.toml";
+pub const RECORD_FILE: &str = "migration.toml";
 
 /// The state that a rollback restores. It is kept in the data directory until the rollback is complete.
 #[derive(Serialize, Deserialize)]
@@ -133,7 +133,7 @@ pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Depart
     KEEPALIVED.set_enabled(record.keepalived_enabled)?;
     let was_removed = data_dir::leave_during(&node.data_dir, || HAMESH.stop())?;
     failover::remove_gate(Some(&node.data_dir)).context("cannot remove the gate, which would block keepalived")?;
-    let archive = data_dir::archive(&node.data_dir, RECORD_FILE)?;
+    let archive = data_dir::archive(&node.data_dir, "rolled-back", RECORD_FILE)?;
     KEEPALIVED.start()?;
 
     // A file that was edited belongs to the operator.

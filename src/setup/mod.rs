@@ -4,6 +4,7 @@ pub mod backup;
 pub mod files;
 pub mod host;
 pub mod keepalived;
+pub mod lan;
 pub mod migration;
 pub mod readiness;
 pub mod systemd;

@@ -29,8 +29,8 @@ pub(super) struct Claims {
     released: BTreeSet<FencingToken>,
     /// The sender and token of each `TransferReady` message received.
     ready_transfers: BTreeSet<(NodeId, FencingToken)>,
-    /// The previous process may have released grants up to this log index. `None` until the registration is applied.
-    registration_index: Option<u64>,
+    /// The previous process may have released grants up to this token. `None` until the registration is applied.
+    registration_token: Option<FencingToken>,
     /// The applied index in the record that the session was resumed from.
     resumed_index: u64,
     /// Until then, a resumed group is kept without a candidacy, because its VRRP instance may still be starting.
@@ -146,7 +146,7 @@ fn intersection(one: &GroupDefinition, other: &GroupDefinition) -> GroupDefiniti
 impl Claims {
     /// For a session that this process opened. No earlier process can have released any of its grants.
     pub(super) fn new(sid: SessionId) -> Self {
-        Self { registration_index: Some(sid.0), ..Self::default() }
+        Self { registration_token: Some(FencingToken(sid.0)), ..Self::default() }
     }
 
     /// For a session that the previous process opened.
@@ -166,7 +166,7 @@ impl Claims {
     /// grant that is missing from `state` can be neither extended nor considered lost.
     pub(super) fn may_arm(&self, sid: SessionId, state: &State) -> bool {
         let mut open = self.groups.iter().filter(|(_, claim)| claim.step != Step::Releasing);
-        self.registration_index.is_some() || open.all(|(group, claim)| claim.is_granted(group, sid, state))
+        self.registration_token.is_some() || open.all(|(group, claim)| claim.is_granted(group, sid, state))
     }
 
     /// Whether the applied state is at least as new as the resumed record.
@@ -175,8 +175,8 @@ impl Claims {
     }
 
     /// Notes that the state at `index` includes this process's registration. No earlier process has seen later grants.
-    pub(super) fn set_registered(&mut self, index: u64) {
-        self.registration_index.get_or_insert(index);
+    pub(super) fn set_registered(&mut self, index: u64, state: &State) {
+        self.registration_token.get_or_insert(state.token_at(index));
     }
 
     /// Returns false if the claim has been cancelled meanwhile.
@@ -211,7 +211,7 @@ impl Claims {
         let is_pending = |token| {
             state.groups.values().any(|group| group.successor.as_ref().is_some_and(|grant| grant.token == token))
         };
-        self.ready_transfers.retain(|(_, token)| token.0 > index || is_pending(*token));
+        self.ready_transfers.retain(|(_, token)| *token > state.token_at(index) || is_pending(*token));
     }
 
     pub(super) fn held(&self) -> BTreeMap<GroupName, FencingToken> {
@@ -229,7 +229,7 @@ impl Claims {
 
     /// Whether every group is held and no change is pending.
     pub(super) fn is_settled(&self) -> bool {
-        self.registration_index.is_some()
+        self.registration_token.is_some()
             && self.groups.values().all(|claim| claim.step == Step::Held && claim.amendment.is_none())
     }
 
@@ -344,9 +344,10 @@ impl Claims {
             match self.groups.get_mut(group) {
                 None => {
                     // If the registration is overdue, no grant counts as fresh, so the group is released.
-                    let overdue = self.resume_deadline.is_some_and(|until| now.reached(until)).then_some(u64::MAX);
-                    let Some(registration_index) = self.registration_index.or(overdue) else { continue };
-                    let fresh = token.0 > registration_index && !self.released.contains(&token);
+                    let overdue =
+                        self.resume_deadline.is_some_and(|until| now.reached(until)).then_some(FencingToken(u64::MAX));
+                    let Some(registration_token) = self.registration_token.or(overdue) else { continue };
+                    let fresh = token > registration_token && !self.released.contains(&token);
                     let step = if fresh && candidacy.is_some() { Step::Claiming } else { Step::Releasing };
                     // A token that may have been released is exchanged for a newer one, which preserves a pin.
                     let to = candidacy.filter(|_| !fresh).map(|_| sid);
@@ -373,6 +374,12 @@ impl Claims {
                     Step::Resumed if is_resuming && !has_successor && !candidacies.contains_key(group) => {}
                     // Only a transfer interrupts a claim, because the kernel may be slow or hang.
                     Step::Claiming if !has_successor => {}
+                    // A resource that has seen a token of the overruled epoch would reject this one.
+                    Step::Held if candidacy.is_some() && state.is_superseded(token) => {
+                        claim.step = Step::Unclaiming;
+                        claim.to = Some(sid);
+                        actions.push(Action::Unclaim(group.clone(), token));
+                    }
                     Step::Held if let (None, Some(delay)) = (candidacy, withdrawal_delay) => {
                         claim.step = Step::Withdrawing { until: now + delay };
                         actions.push(Action::Withdraw(group.clone()));

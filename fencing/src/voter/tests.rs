@@ -54,6 +54,20 @@ fn renew(voter: &mut Voter, now: LeaseInstant) -> Option<Ack> {
 }
 
 #[test]
+fn voter_that_lost_its_log_ignores_earlier_memberships() {
+    let mut voter = voter(&state());
+    voter.handle(at(1), Event::VotesFrom(8));
+    assert_eq!(renew(&mut voter, at(2)), None);
+    assert_eq!(voter.activity(at(2), SID), None);
+
+    voter.handle(at(3), Event::Applied(7, &state(), &voters(7, &[1, 2, 3])));
+    assert_eq!(renew(&mut voter, at(4)), None, "it is still replaying the log");
+    voter.handle(at(5), Event::Applied(9, &state(), &voters(9, &[1, 2, 3])));
+    assert_eq!(voter.activity(at(6), SID).unwrap().idle_time, Duration::from_millis(1));
+    assert!(renew(&mut voter, at(6)).is_some());
+}
+
+#[test]
 fn ack_echoes_renewal_and_carries_effective_membership() {
     let mut voter = voter(&state());
     let ack = renew(&mut voter, at(5)).unwrap();

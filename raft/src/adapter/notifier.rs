@@ -72,6 +72,11 @@ impl LogNotifier {
         self.observer.flushed(index);
     }
 
+    pub(crate) fn votes_from(&self, index: u64) {
+        let _guard = self.inner();
+        self.observer.votes_from(index);
+    }
+
     pub(crate) fn applied(&self, applied: ClusterView) {
         let mut inner = self.inner();
         // This also drops uncommitted memberships that a snapshot has replaced.
@@ -111,6 +116,7 @@ mod tests {
             self.0.lock().unwrap().push(index);
         }
         fn applied(&self, _: &ClusterView) {}
+        fn votes_from(&self, _: u64) {}
     }
 
     fn blank(index: u64) -> LogEntry {

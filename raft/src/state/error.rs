@@ -27,6 +27,8 @@ pub enum CommandError {
         "incarnation {incarnation} of {name} is not newer than the registered {registered}: its disk is an old copy"
     )]
     StaleIncarnation { name: String, incarnation: u64, registered: u64 },
+    #[error("the cluster's tokens are already higher")]
+    StaleEpoch,
     #[error("{0} has restarted or opened a newer session")]
     StaleSessionRequest(String),
     #[error("{0} is a witness and cannot hold leases")]

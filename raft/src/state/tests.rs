@@ -62,7 +62,7 @@ impl Log {
             closed_gate,
         }) {
             Outcome::Opened(sid) => Some(sid),
-            Outcome::Done | Outcome::Joined(_) | Outcome::Refused(_) => None,
+            Outcome::Done | Outcome::Joined(_) | Outcome::Rejoining(..) | Outcome::Refused(_) => None,
         }
     }
 
@@ -276,7 +276,7 @@ fn pin_to_ineligible_node_is_refused() {
     let (mut log, one, two) = holder_and_standby();
     let refused = |log: &mut Log, node: u64| match log.apply(&pin(Some(node))) {
         Outcome::Refused(reason) => reason,
-        Outcome::Done | Outcome::Joined(_) | Outcome::Opened(_) => panic!("not refused"),
+        Outcome::Done | Outcome::Joined(_) | Outcome::Rejoining(..) | Outcome::Opened(_) => panic!("not refused"),
     };
     assert!(refused(&mut log, 9).contains("not a member"));
     log.apply(&Command::Drain { node: NodeId(2), drained: true });
@@ -377,8 +377,10 @@ fn recovered_state_has_one_member_and_grants_higher_tokens() {
     let (_, old_token) = log.holder("web").unwrap();
 
     let epoch = ClusterEpoch::FIRST.next(log.index, Duration::ZERO);
-    assert_eq!(log.state.recovered(NodeId(3), epoch), None);
-    let mut log = Log { state: log.state.recovered(NodeId(2), epoch).unwrap(), index: epoch.first_index };
+    assert_eq!(log.state.recovered(NodeId(3), &[].into(), epoch), None);
+    assert_eq!(log.state.recovered(NodeId(2), &[].into(), epoch).unwrap().members.len(), 2);
+    let mut log =
+        Log { state: log.state.recovered(NodeId(2), &[NodeId(1)].into(), epoch).unwrap(), index: epoch.first_token };
     assert!(log.state.was_removed(NodeId(1)) && log.state.invitations.is_empty());
     assert_eq!(log.state.revisions.current(), None, "the trial cannot be completed without the other directors");
     assert_eq!(log.register(2, 1), Outcome::Done, "a restored node counts its starts from the beginning");
@@ -389,13 +391,51 @@ fn recovered_state_has_one_member_and_grants_higher_tokens() {
 }
 
 #[test]
+fn advanced_epoch_raises_later_tokens_once() {
+    let mut log = Log::new();
+    let one = log.open(1, 1, 1, true).unwrap();
+    log.declare(one, "web", 1);
+    assert!(log.grant("web", one));
+    let (_, old_token) = log.holder("web").unwrap();
+
+    let old_token = FencingToken(old_token);
+    let foreign_token = FencingToken(5000);
+    let advance =
+        |first_token| Command::AdvanceEpoch { epoch: ClusterEpoch { counter: 2, first_token }, foreign_token };
+    assert!(matches!(log.apply(&advance(1)), Outcome::Refused(_)), "tokens would go back");
+    assert!(matches!(log.apply(&advance(u64::MAX)), Outcome::Refused(_)), "tokens would overflow");
+    assert_eq!(log.apply(&advance(6000)), Outcome::Done);
+    assert!(matches!(log.apply(&advance(7000)), Outcome::Refused(_)), "a second member has met the same log");
+    assert!(log.state.is_superseded(old_token));
+    assert_eq!(log.state.cluster.as_ref().unwrap().log_origin, LogOrigin(0));
+
+    log.apply(&Command::Release { group: "web".to_owned(), token: old_token, to: Some(one) });
+    assert_eq!(log.holder("web"), Some((one, 6002)));
+}
+
+#[test]
+fn member_is_rejoining_until_it_registers() {
+    let mut log = Log::new();
+    let rejoin =
+        |incarnation| Command::Rejoin { node: NodeId(2), incarnation, address: (Ipv4Addr::LOCALHOST, 1).into() };
+    for _ in 0..2 {
+        assert_eq!(log.apply(&rejoin(5)), Outcome::Rejoining(log.index, LEADERSHIP));
+    }
+    assert!(log.state.members[&NodeId(2)].rejoining);
+
+    assert_eq!(log.register(2, 6), Outcome::Done);
+    assert!(matches!(log.apply(&rejoin(5)), Outcome::Refused(_)), "a delayed request must not demote it again");
+    assert!(!log.state.members[&NodeId(2)].rejoining);
+}
+
+#[test]
 fn epoch_from_an_old_backup_supersedes_a_later_recovery() {
     let (now, hour) = (Duration::from_secs(1_800_000_000), Duration::from_secs(3600));
     let recovered = ClusterEpoch::FIRST.next(500, now);
-    let last_index = recovered.first_index + 10_000 * hour.as_secs();
-    assert!(ClusterEpoch::FIRST.next(20, now + hour).first_index > last_index);
-    assert!(recovered.next(last_index, Duration::ZERO).first_index > last_index, "the clock was reset");
-    let second = recovered.next(recovered.first_index + 20, now + Duration::from_secs(10));
+    let last_index = recovered.first_token + 10_000 * hour.as_secs();
+    assert!(ClusterEpoch::FIRST.next(20, now + hour).first_token > last_index);
+    assert!(recovered.next(last_index, Duration::ZERO).first_token > last_index, "the clock was reset");
+    let second = recovered.next(recovered.first_token + 20, now + Duration::from_secs(10));
     assert!(ClusterEpoch::FIRST.next(20, now + Duration::from_secs(20)).supersedes(second));
     assert!(recovered.supersedes(ClusterEpoch::FIRST) && !recovered.supersedes(recovered));
 }

@@ -6,6 +6,7 @@
 use super::error::StoreError;
 use crate::codec::{self, DecodeError, FIRST_LEVEL, FormatLevel, LEVELS};
 use crate::entry::{LogEntry, LogId, Snapshot, Vote};
+use crate::log_status::LogStatus;
 use redb::backends::FileBackend;
 use redb::{
     Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend, StorageError, Table,
@@ -29,6 +30,7 @@ const PURGED: &str = "purged";
 const COMMITTED: &str = "committed";
 const SNAPSHOT: &str = "snapshot";
 const INCARNATION: &str = "incarnation";
+const STATUS: &str = "status";
 
 /// In bytes. Far above the size of any real snapshot.
 const MAX_RECORD_SIZE: usize = 256 << 20;
@@ -45,6 +47,7 @@ pub(super) struct Contents {
     pub committed: Option<LogId>,
     pub snapshot: Option<Arc<Snapshot>>,
     pub incarnation: u64,
+    pub status: LogStatus,
     pub level: FormatLevel,
 }
 
@@ -61,6 +64,9 @@ pub(super) enum Write {
     Committed(Option<LogId>),
     Snapshot(Arc<Snapshot>, FlushCallback),
     Incarnation(u64, FlushCallback),
+    Status(LogStatus, FlushCallback),
+    /// Removes the entries and the snapshot, and sets the vote and the status.
+    Clear(Option<Vote>, LogStatus, FlushCallback),
     Close(FlushCallback),
 }
 
@@ -76,6 +82,8 @@ impl Write {
             | Self::Elected(_)
             | Self::Committed(_)
             | Self::Incarnation(..)
+            | Self::Status(..)
+            | Self::Clear(..)
             | Self::Close(_) => None,
         }
     }
@@ -99,6 +107,8 @@ impl Write {
             | Self::Vote(_, done)
             | Self::Snapshot(_, done)
             | Self::Incarnation(_, done)
+            | Self::Status(_, done)
+            | Self::Clear(_, _, done)
             | Self::Close(done) => done(result),
             Self::Elected(_) | Self::Committed(_) => {}
         }
@@ -140,6 +150,17 @@ pub(super) fn commit(
                 Write::Vote(vote, _) | Write::Elected(vote) => drop(meta.insert(VOTE, encode(level, vote).as_slice())?),
                 Write::Snapshot(newest, _) => snapshot = Some(newest),
                 Write::Incarnation(count, _) => drop(meta.insert(INCARNATION, encode(level, count).as_slice())?),
+                Write::Status(status, _) => drop(meta.insert(STATUS, encode(level, status).as_slice())?),
+                Write::Clear(vote, status, _) => {
+                    log.retain(|_, _| false)?;
+                    for key in [VOTE, PURGED, COMMITTED, SNAPSHOT] {
+                        meta.remove(key)?;
+                    }
+                    if let Some(vote) = vote {
+                        meta.insert(VOTE, encode(level, vote).as_slice())?;
+                    }
+                    meta.insert(STATUS, encode(level, status).as_slice())?;
+                }
                 Write::Committed(_) | Write::Close(_) => {}
             }
         }
@@ -181,12 +202,13 @@ fn convert(
     for (index, record) in entries {
         log.insert(index, record.as_slice())?;
     }
-    let conversions: [(&str, Conversion); 5] = [
+    let conversions: [(&str, Conversion); 6] = [
         (VOTE, convert_record::<Vote>),
         (PURGED, convert_record::<LogId>),
         (COMMITTED, convert_record::<Option<LogId>>),
         (SNAPSHOT, convert_record::<Snapshot>),
         (INCARNATION, convert_record::<u64>),
+        (STATUS, convert_record::<LogStatus>),
     ];
     for (key, conversion) in conversions {
         let converted = meta.get(key)?.map(|record| conversion(record.value(), level)).transpose()?;
@@ -245,6 +267,7 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
         purged: read_meta(&meta, path, PURGED)?,
         committed: read_meta::<Option<LogId>>(&meta, path, COMMITTED)?.flatten(),
         incarnation: read_meta(&meta, path, INCARNATION)?.unwrap_or(0),
+        status: read_meta(&meta, path, STATUS)?.unwrap_or_default(),
         snapshot: read_meta::<Snapshot>(&meta, path, SNAPSHOT)?.map(Arc::new),
         ..Contents::default()
     };

@@ -15,10 +15,7 @@ pub enum StoreError {
     #[error("{} is in use by another process", path.display())]
     InUse { path: PathBuf },
     /// The record `key` is corrupt, so the node must not vote. The key `file` stands for the database structure.
-    #[error(
-    "{} is corrupt at `{key}`: {reason}; move the data directory away and run `hamesh join` to join as a new node",
-    path.display()
-)]
+    #[error("{} is corrupt at `{key}`: {reason}", path.display())]
     Corrupt { path: PathBuf, key: String, reason: String },
     /// The file is intact, but has an unsupported format. It is left unchanged.
     #[error(

@@ -12,9 +12,10 @@ pub use error::StoreError;
 pub(crate) use writer::wait_for_flush;
 
 use crate::codec::FormatLevel;
-use crate::command::{Leadership, NodeId};
+use crate::command::{ClusterEpoch, Leadership, LogOrigin, NodeId};
 use crate::disk::DiskHealth;
 use crate::entry::{LogEntry, LogId, Snapshot, Vote};
+use crate::log_status::{FollowerLog, LogFault, LogStatus};
 use crate::membership::Membership;
 use crate::state::State;
 use database::{Contents, FlushCallback, Write};
@@ -28,14 +29,6 @@ use writer::Writer;
 
 /// The name of the file in the data directory.
 pub const FILE: &str = "raft.redb";
-
-/// The low bits of an incarnation are a random nonce. The high bits count the starts of the node.
-const NONCE_BITS: u32 = 16;
-
-/// Whether two incarnations have the same nonzero start count but different nonces, which implies a cloned disk.
-pub fn are_from_cloned_disks(one: u64, other: u64) -> bool {
-    one != other && one >> NONCE_BITS == other >> NONCE_BITS && one >> NONCE_BITS > 0
-}
 
 /// A cloneable handle to the store.
 #[derive(Clone, Debug)]
@@ -67,44 +60,17 @@ impl Store {
     /// Atomically replaces the log in `dir` with `state` at log index `index`. `voter` becomes the only member of the
     /// Raft group. The store must not be open, and is created if it is missing.
     pub fn replace(dir: &Path, state: State, index: u64, voter: NodeId) -> Result<(), StoreError> {
-        Self::rewrite(dir, state, |old_term| {
-            let leadership = Leadership { term: old_term + 1, node: voter };
-            Membership { leadership, index, voter_sets: vec![[voter].into()], learners: BTreeSet::new() }
-        })
-    }
-
-    /// Like [`Self::replace`], for a `learner` that will follow the log which `voter` began at `first_index`.
-    ///
-    /// `state` is stored before that index and in term 0, so the leader's first snapshot replaces it.
-    pub fn replace_as_learner(
-        dir: &Path,
-        state: State,
-        first_index: u64,
-        voter: NodeId,
-        learner: NodeId,
-    ) -> Result<(), StoreError> {
-        Self::rewrite(dir, state, |_| Membership {
-            leadership: Leadership { term: 0, node: voter },
-            index: first_index.saturating_sub(1),
-            voter_sets: vec![[voter].into()],
-            learners: [learner].into(),
-        })
-    }
-
-    /// `membership` receives the current term. Its log ID becomes that of the snapshot.
-    fn rewrite(dir: &Path, state: State, membership: impl FnOnce(u64) -> Membership) -> Result<(), StoreError> {
         let path = dir.join(FILE);
         let file = StoreFile::lock(dir, &path)?;
         let database = file.open()?;
         let old = database::load(&database, &path)?;
-        let membership = membership(old.vote.map_or(0, |vote| vote.leadership.term));
-        let Membership { leadership, index, .. } = membership;
+        let leadership = Leadership { term: old.vote.map_or(0, |vote| vote.leadership.term) + 1, node: voter };
+        let membership = Membership { leadership, index, voter_sets: vec![[voter].into()], learners: BTreeSet::new() };
         let last = LogId { leadership, index };
         let writes = [
-            Write::Truncate(0, Box::new(drop)),
+            Write::Clear(Some(Vote { leadership, committed: false }), LogStatus::default(), Box::new(drop)),
             Write::Purge(last, Box::new(drop)),
             Write::Snapshot(Arc::new(Snapshot { last: Some(last), membership, state: state.into() }), Box::new(drop)),
-            Write::Vote(Vote { leadership, committed: false }, Box::new(drop)),
             // An incarnation of 0 would indicate a lost log.
             Write::Incarnation(old.incarnation.max(1), Box::new(drop)),
         ];
@@ -127,24 +93,80 @@ impl Store {
         self.contents().level
     }
 
-    /// Returns the last result of [`Self::next_incarnation`], or 0 before the first start.
+    /// Returns the last value of [`Self::save_incarnation`], or 0 before the first start.
     pub fn incarnation(&self) -> u64 {
         self.contents().incarnation
     }
 
-    /// Counts a start of this node, and blocks until the new incarnation is durable.
+    /// Stores the highest known incarnation of this node, and blocks until it is durable.
+    pub fn save_incarnation(&self, incarnation: u64) -> Result<(), StoreError> {
+        self.write_and_wait(|contents, done| {
+            contents.incarnation = incarnation;
+            Write::Incarnation(incarnation, done)
+        })
+    }
+
+    /// Returns the log that the entries belong to, or `None` if there are none.
+    pub fn log_origin(&self) -> Option<LogOrigin> {
+        let contents = self.contents();
+        match contents.snapshot.as_ref().and_then(|snapshot| snapshot.state.cluster.as_ref()) {
+            Some(cluster) => Some(cluster.log_origin),
+            // Every later log begins with a snapshot.
+            None => (!contents.log.is_empty()).then(|| ClusterEpoch::FIRST.log_origin()),
+        }
+    }
+
+    /// Returns whether the node may rely on the log, including queued writes.
+    pub fn status(&self) -> LogStatus {
+        self.contents().status
+    }
+
+    /// Stores the status, and blocks until it is durable. While Raft runs, call [`crate::Raft::abandon_log`] first.
+    pub fn save_status(&self, status: LogStatus) -> Result<(), StoreError> {
+        self.write_and_wait(|contents, done| {
+            contents.status = status;
+            Write::Status(status, done)
+        })
+    }
+
+    /// Whether the log has reached [`LogStatus::votes_from`].
+    pub(crate) fn may_vote(&self) -> bool {
+        self.log_bounds().1.map_or(0, |last| last.index) >= self.status().votes_from()
+    }
+
+    /// Whether the node has discarded its log, and has not yet received the entries that it lost.
+    pub fn is_catching_up(&self) -> bool {
+        matches!(self.status(), LogStatus::Usable { .. }) && !self.may_vote()
+    }
+
+    /// Discards the log, and blocks until that is durable. Raft must not be running.
     ///
-    /// `nonce` must be random, so that [`are_from_cloned_disks`] can detect clones.
-    pub fn next_incarnation(&self, nonce: u16) -> Result<u64, StoreError> {
+    /// A [demoted](LogStatus::Demoted) node can follow the leader again afterwards. Any other node must be demoted first.
+    pub fn clear(&self) -> Result<(), StoreError> {
+        self.write_and_wait(|contents, done| {
+            let (vote, status) = match contents.status {
+                // The vote keeps out earlier leaders, for which this node may still be a voter.
+                LogStatus::Demoted { index, leadership } => {
+                    (Some(Vote { leadership, committed: false }), LogStatus::Usable { votes_from: index })
+                }
+                LogStatus::Unusable(fault) => (None, LogStatus::Unusable(fault)),
+                LogStatus::Usable { .. } => (None, LogStatus::Unusable(LogFault::Lost)),
+            };
+            let Contents { incarnation, level, .. } = *contents;
+            *contents = Contents { vote, status, incarnation, level, ..Contents::default() };
+            Write::Clear(vote, status, done)
+        })
+    }
+
+    /// Queues the write that `change` returns, and blocks until it is durable.
+    fn write_and_wait(&self, change: impl FnOnce(&mut Contents, FlushCallback) -> Write) -> Result<(), StoreError> {
         let (sender, flushed) = std::sync::mpsc::sync_channel(1);
-        let next = {
+        {
             let mut contents = self.contents();
-            contents.incarnation = ((contents.incarnation >> NONCE_BITS) + 1) << NONCE_BITS | u64::from(nonce);
-            let write = Write::Incarnation(contents.incarnation, Box::new(move |result| drop(sender.send(result))));
+            let write = change(&mut contents, Box::new(move |result| drop(sender.send(result))));
             self.queue(&mut contents, write);
-            contents.incarnation
-        };
-        flushed.recv().map_err(|_| StoreError::Closed { path: self.inner.path.clone() })?.map(|()| next)
+        }
+        flushed.recv().map_err(|_| StoreError::Closed { path: self.inner.path.clone() })?
     }
 
     /// Returns the current state of the disk.
@@ -202,6 +224,18 @@ impl Store {
         let contents = self.contents();
         let last = contents.log.last_key_value().map(|(_, entry)| entry.log_id());
         (contents.purged, last.or(contents.purged))
+    }
+
+    pub(crate) fn follower_log(&self) -> FollowerLog {
+        FollowerLog { vote: self.vote(), last: self.log_bounds().1, committed: self.committed() }
+    }
+
+    /// Makes the log unusable with immediate effect. The write is only queued.
+    pub(crate) fn mark_unusable(&self, fault: LogFault) {
+        let mut contents = self.contents();
+        let status = LogStatus::Unusable(fault);
+        contents.status = status;
+        self.queue(&mut contents, Write::Status(status, Box::new(drop)));
     }
 
     /// Returns the entries in `range` that have not been purged.

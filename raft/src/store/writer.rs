@@ -220,6 +220,9 @@ impl Worker {
                 progress.flushed_vote = Some(vote.leadership);
                 progress.voted_at = Some(Instant::now());
             }
+            if let Write::Clear(vote, ..) = &write {
+                progress.flushed_vote = vote.map(|vote| vote.leadership);
+            }
             drop(progress);
             write.report(Ok(()));
         }

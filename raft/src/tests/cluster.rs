@@ -4,7 +4,7 @@ use super::*;
 use crate::MAX_COMMAND;
 use crate::codec;
 use crate::command::{Leadership, Outcome};
-use crate::{BootstrapError, MembershipChangeError, ProposeError, ServeError};
+use crate::{BootstrapError, LogFault, LogStatus, MembershipChangeError, ProposeError, ServeError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proposal_is_appended_then_applied_on_all_nodes() {
@@ -327,7 +327,13 @@ async fn follower_does_not_store_a_level_that_it_lacks() {
     let membership = members[0].raft.view().borrow().membership.clone();
     let snapshot = crate::entry::Snapshot { last: Some(entry.log_id()), membership, state: state.into() };
     for request in [
-        crate::RaftRequest::Append { leader, previous: None, entries: vec![entry], committed: None },
+        crate::RaftRequest::Append {
+            leader,
+            previous: None,
+            entries: vec![entry],
+            committed: None,
+            acknowledged: None,
+        },
         crate::RaftRequest::Snapshot { leader, snapshot },
     ] {
         let result = members[1].raft.serve(NodeId(1), codec::WIRE.encode(LEVELS.newest, &request)).await;
@@ -401,4 +407,45 @@ async fn isolated_follower_rejoins_without_election() {
     members[2].wait_for_view(|view| view.applied >= applied.index).await;
     assert_eq!(members[2].raft.status().borrow().term, leadership.term, "pre-vote keeps the term unchanged");
     members[0].raft.propose_under(leadership, invite(2)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reverted_follower_abstains_until_it_is_demoted_and_has_caught_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let (network, mut members) = cluster(3, dir.path()).await;
+    let file = dir.path().join("3").join(crate::store::FILE);
+    members.pop().unwrap().stop(&network).await;
+    let snapshot = std::fs::read(&file).unwrap();
+
+    let follower = start(&network, 3, dir.path()).await;
+    let leader = &members[0];
+    let lost = leader.raft.propose(invite(1)).await.unwrap();
+    leader.wait_for_replication(|replication| replication.matched[&NodeId(3)] >= lost.index).await;
+    follower.stop(&network).await;
+    std::fs::write(&file, snapshot).unwrap();
+
+    let reverted = start(&network, 3, dir.path()).await;
+    assert_eq!(wait_for(reverted.raft.new_log_fault(), Option::is_some).await, Some(LogFault::Reverted));
+    let candidate = crate::entry::Vote { leadership: Leadership { term: 99, node: NodeId(2) }, committed: false };
+    let last = Some(crate::entry::LogId { leadership: candidate.leadership, index: 99 });
+    let request = codec::WIRE.encode(LEVELS.newest, &crate::RaftRequest::Vote { candidate, last, transfer: true });
+    assert!(matches!(reverted.raft.serve(NodeId(2), request.clone()).await, Err(ServeError::Rejoining)));
+    reverted.stop(&network).await;
+
+    let effective = || leader.raft.view().borrow().effective.clone();
+    leader.raft.change_voters(ids(&[1, 2]), &effective()).await.unwrap();
+    leader.raft.remove_learner(NodeId(3), &effective()).await.unwrap();
+    let index = leader.raft.propose(invite(2)).await.unwrap().index;
+    let store = Store::open(&dir.path().join("3")).unwrap();
+    assert_eq!(store.status(), LogStatus::Unusable(LogFault::Reverted));
+    store.save_status(LogStatus::Demoted { index, leadership: leader.wait_until_leader().await }).unwrap();
+    store.clear().unwrap();
+    drop(store);
+
+    let returned = start(&network, 3, dir.path()).await;
+    assert!(matches!(returned.raft.serve(NodeId(2), request.clone()).await, Err(ServeError::Rejoining)));
+    let added = leader.raft.add_learner(NodeId(3)).await.unwrap();
+    let view = returned.wait_for_view(|view| view.applied >= added.index).await;
+    assert_eq!(view.state, leader.raft.view().borrow().state);
+    assert!(returned.raft.serve(NodeId(2), request).await.is_ok());
 }

@@ -21,7 +21,8 @@ const RUNS: u64 = 30;
 async fn child() {
     let Ok(dir) = std::env::var(DIR) else { return };
     let store = Store::open(Path::new(&dir)).unwrap();
-    println!("\nincarnation {} 0", store.next_incarnation(7).unwrap());
+    store.save_incarnation(store.incarnation() + 1).unwrap();
+    println!("\nincarnation {} 0", store.incarnation());
     let (me, first) = (NodeId(1), store.is_blank());
     let transport = Arc::new(TestTransport { me, network: Arc::default() });
     let raft = Raft::start(me, store, SINGLE_NODE_TIMING, transport, Arc::new(NoopObserver)).await.unwrap();

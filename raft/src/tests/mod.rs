@@ -177,6 +177,8 @@ impl LogObserver for Recorder {
         assert_eq!(&view.effective, effective);
         self.push(Event::Applied(view.clone()));
     }
+
+    fn votes_from(&self, _: u64) {}
 }
 
 struct NoopObserver;
@@ -186,6 +188,7 @@ impl LogObserver for NoopObserver {
     fn truncated(&self, _: u64) {}
     fn flushed(&self, _: u64) {}
     fn applied(&self, _: &ClusterView) {}
+    fn votes_from(&self, _: u64) {}
 }
 
 struct TestNode {

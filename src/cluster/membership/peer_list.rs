@@ -1,26 +1,39 @@
 //! Keeps the peer lists of the mesh and of gossip up to date.
 //!
 //! The list normally comes from the replicated state. A node that is new or was offline has an old state, which may not
-//! contain the current leader. It would refuse that leader and never catch up. A new node therefore starts with the
-//! list from its join response, and any node requests a newer list when an unknown peer connects.
+//! contain the current leader. It would refuse that leader and never catch up. A node without a state therefore
+//! starts with the list in `members.toml`, and any node requests a newer list when an unknown peer connects.
 
 use crate::cluster::rpc::{MemberList, Reply, Request, RpcClient};
 use crate::mesh::peers;
-use crate::mesh::pki::identity::Peer;
+use crate::mesh::pki::identity::{Peer, write_members};
 use crate::mesh::transport::{HandshakeRefusal, Mesh, PeerConnectivity};
 use hamesh_gossip::Gossip;
 use hamesh_raft::Raft;
 use hamesh_raft::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, sleep_until};
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-pub async fn maintain(node: NodeId, raft: Raft, rpc: RpcClient, gossip: Gossip, at_join: BTreeMap<NodeId, Peer>) {
+/// `received` is used until the local state is at least as new.
+pub async fn maintain(
+    node: NodeId,
+    raft: Raft,
+    rpc: RpcClient,
+    gossip: Gossip,
+    data_dir: PathBuf,
+    mut received: MemberList,
+) {
     let (mut views, mut refusals) = (raft.view(), rpc.mesh.refused());
-    let mut received = MemberList { applied: 0, members: at_join };
+    let (unsaved, lists) = watch::channel(BTreeMap::new());
+    tokio::spawn(save_lists(data_dir, lists));
     let mut installed = BTreeMap::new();
     let mut reported = BTreeSet::new();
     let mut next_request = Instant::now();
@@ -32,6 +45,7 @@ pub async fn maintain(node: NodeId, raft: Raft, rpc: RpcClient, gossip: Gossip, 
             rpc.mesh.set_members(members.clone());
             gossip.set_members(members.keys().copied().collect());
             installed.clone_from(members);
+            unsaved.send_replace(members.clone());
         }
         let mut has_unknown_peer = false;
         for (peer, (address, refusal)) in refusals.borrow_and_update().iter() {
@@ -55,6 +69,19 @@ pub async fn maintain(node: NodeId, raft: Raft, rpc: RpcClient, gossip: Gossip, 
                 }
             }
             else => return,
+        }
+    }
+}
+
+/// Keeps `members.toml` current, so that the node finds its peers after it has lost its log.
+async fn save_lists(data_dir: PathBuf, mut lists: watch::Receiver<BTreeMap<NodeId, Peer>>) {
+    while lists.changed().await.is_ok() {
+        let members = lists.borrow_and_update().clone();
+        let directory = data_dir.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || write_members(&directory, &members)).await {
+            tracing::debug!(%error, "cannot save the member list; retrying");
+            sleep(WRITE_RETRY_INTERVAL).await;
+            lists.mark_changed();
         }
     }
 }

@@ -12,6 +12,8 @@ pub const REACHABLE_WINDOW: Duration = Duration::from_secs(1);
 const MAX_LAG: u64 = 100;
 /// A voter that is unavailable for this long is replaced, if another node is ready.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
+/// After a demotion, the remaining voters keep their votes for this long, because the node is expected back.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// An action must stay necessary for this long. This lets elections and failovers finish first, and paces retries.
 const ACTION_DELAY: Duration = Duration::from_millis(250);
 /// The minimum time before a leader yields to a better placed voter.
@@ -51,12 +53,20 @@ pub struct ClusterSnapshot {
 pub enum Action {
     /// Start replicating to a new member.
     AddLearner(NodeId),
-    /// Stop replicating to a removed member.
+    /// Stop replicating to a removed or rejoining member.
     RemoveLearner(NodeId),
     /// Replace the set of voters.
     ChangeVoters(BTreeSet<NodeId>),
     /// Make this voter the leader.
     TransferLeadership(NodeId),
+}
+
+/// Whether the rejoining `node` is out of the Raft membership, according to the leader's `view`.
+///
+/// An entry that the leader appends from then on, and commits, allows the node to discard its log.
+pub fn is_demoted(view: &ClusterView, node: NodeId) -> bool {
+    let is_rejoining = view.state.members.get(&node).is_some_and(|member| member.rejoining);
+    is_rejoining && !view.membership.has_member(node) && !view.effective.has_member(node)
 }
 
 impl ClusterSnapshot {
@@ -84,9 +94,18 @@ impl ClusterSnapshot {
         self.reachable.get(&node).is_some_and(|matched| matched + MAX_LAG >= self.last_log_index)
     }
 
-    /// A voter also acknowledges renewals, so its lease port must be open.
+    fn rejoining(&self) -> BTreeSet<NodeId> {
+        self.other_members().filter(|node| self.view.state.members[node].rejoining).collect()
+    }
+
+    /// A voter also acknowledges renewals, so its lease port must be open. A node that has discarded its log votes only
+    /// once it has the current membership.
     fn ready_to_vote(&self) -> BTreeSet<NodeId> {
-        self.other_members().filter(|node| self.is_caught_up(*node) && self.lease_peers.contains(node)).collect()
+        let has_membership =
+            |node| self.reachable.get(&node).is_some_and(|matched| *matched >= self.view.effective.index);
+        let is_ready =
+            |node: &NodeId| self.is_caught_up(*node) && has_membership(*node) && self.lease_peers.contains(node);
+        &self.other_members().filter(is_ready).collect() - &self.rejoining()
     }
 
     /// Prefers a witness, and then the director with the fewest leases, so that a failover rarely needs an election.
@@ -118,6 +137,8 @@ pub struct Planner {
     /// The next action and the time at which it is due.
     pending: Option<(Action, LeaseInstant)>,
     recheck_at: Option<LeaseInstant>,
+    /// When the last voter that lost its log was still a voter.
+    demoted_at: Option<LeaseInstant>,
 }
 
 impl Planner {
@@ -133,11 +154,15 @@ impl Planner {
             .filter(|node| !cluster.reachable.contains_key(node) || !cluster.lease_peers.contains(node))
             .map(|node| (node, self.unavailable_since.get(&node).copied().unwrap_or(now)))
             .collect();
+        if cluster.rejoining().iter().any(|node| cluster.view.effective.is_voter(*node)) {
+            self.demoted_at = Some(now);
+        }
+        self.demoted_at.take_if(|demoted_at| now.since(*demoted_at) >= REJOIN_TIMEOUT);
         let min_leadership = if cluster.lease_peers.is_empty() { MIN_BLOCKED_LEADERSHIP } else { MIN_LEADERSHIP };
         let may_yield = now.since(leading_since) >= min_leadership;
         // No event announces that an unresponsive follower has left the reachable window.
         let all_responsive = cluster.other_members().all(|node| cluster.responsive.contains(&node));
-        let is_stable = may_yield && all_responsive && self.unavailable_since.is_empty();
+        let is_stable = may_yield && all_responsive && self.unavailable_since.is_empty() && self.demoted_at.is_none();
         self.recheck_at = (!is_stable).then(|| now + REACHABLE_WINDOW / 2);
 
         let previous = self.pending.take();
@@ -161,7 +186,8 @@ impl Planner {
     fn choose_action(&self, now: LeaseInstant, cluster: &ClusterSnapshot, may_yield: bool) -> Option<Action> {
         let ClusterView { state, effective, .. } = &cluster.view;
         let replicas = effective.members();
-        if let Some(joined) = state.members.keys().find(|node| !replicas.contains(node)) {
+        let rejoining = cluster.rejoining();
+        if let Some(joined) = state.members.keys().find(|node| !replicas.contains(node) && !rejoining.contains(node)) {
             return Some(Action::AddLearner(*joined));
         }
         if let [_, target] = effective.voter_sets.as_slice() {
@@ -169,14 +195,24 @@ impl Planner {
             return Some(Action::ChangeVoters(target.clone()));
         }
         let current = effective.voters();
+        if !current.is_disjoint(&rejoining) {
+            return state.may_change_voters().then(|| Action::ChangeVoters(&current - &rejoining));
+        }
+        // The removal also makes the leader forget which entries the node had.
+        if let Some(demoted) = effective.learners.intersection(&rejoining).next() {
+            return Some(Action::RemoveLearner(*demoted));
+        }
+
+        let awaits_return = self.demoted_at.is_some();
         let failed = self.unavailable_since.iter().filter(|(_, since)| now.since(**since) >= REPLACE_AFTER);
         let failed = failed.map(|(node, _)| *node).collect();
         if state.may_change_voters()
             && let Some(next) = voters::next(state, &current, &cluster.ready_to_vote(), &failed, cluster.node)
+            && (next.len() >= current.len() || !awaits_return)
         {
             return Some(Action::ChangeVoters(next));
         }
-        if let Some(director) = voters::required_leader(state, &current) {
+        if let Some(director) = voters::required_leader(state, &current).filter(|_| !awaits_return) {
             let can_transfer = director != cluster.node && cluster.is_caught_up(director);
             return can_transfer.then_some(Action::TransferLeadership(director));
         }
@@ -310,7 +346,7 @@ mod tests {
             let member = json!({
                 "name": node.to_string(), "role": "director", "rack": "a",
                 "address": [{ "listen": "10.0.0.1:7112", "advertise": "10.0.0.1:7112" }],
-                "key": vec![0; 32], "incarnation": 1, "attempt": 1, "drained": false,
+                "key": vec![0; 32], "incarnation": 1, "attempt": 1, "drained": false, "rejoining": false,
             });
             let (ttl, gate) = (Duration::from_secs(1), GateId(1));
             let session =
@@ -351,6 +387,65 @@ mod tests {
     fn ready_learners_are_promoted_and_a_stable_cluster_is_idle() {
         assert_eq!(first_action(&cluster(3, &[1])), Some((at(250), Action::ChangeVoters(nodes(&[1, 2, 3])))));
         assert_eq!(first_action(&cluster(3, &[1, 2, 3])), None);
+    }
+
+    fn set_rejoining(cluster: &mut ClusterSnapshot, node: u64, rejoining: bool) {
+        Arc::make_mut(&mut cluster.view.state).members.get_mut(&NodeId(node)).unwrap().rejoining = rejoining;
+    }
+
+    /// Commits the planner's next action.
+    fn follow(planner: &mut Planner, now: &mut LeaseInstant, cluster: &mut ClusterSnapshot) -> Action {
+        let action = loop {
+            match planner.poll_action(*now, cluster) {
+                Some(action) => break action,
+                None => *now = planner.next_deadline().unwrap(),
+            }
+        };
+        let membership = &mut cluster.view.effective;
+        match &action {
+            Action::AddLearner(node) => drop(membership.learners.insert(*node)),
+            Action::RemoveLearner(node) => drop(membership.learners.remove(node)),
+            Action::ChangeVoters(voters) => {
+                membership.learners = &membership.members() - voters;
+                membership.voter_sets = vec![voters.clone()];
+            }
+            Action::TransferLeadership(_) => {}
+        }
+        cluster.view.membership = membership.clone();
+        action
+    }
+
+    #[test]
+    fn rejoining_voter_leaves_the_membership_and_is_promoted_after_catching_up() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        let mut planner = Planner::default();
+        let mut now = at(0);
+        set_rejoining(&mut cluster, 3, true);
+
+        assert_eq!(follow(&mut planner, &mut now, &mut cluster), Action::ChangeVoters(nodes(&[1, 2])));
+        assert!(!is_demoted(&cluster.view, NodeId(3)));
+        assert_eq!(follow(&mut planner, &mut now, &mut cluster), Action::RemoveLearner(NodeId(3)));
+        assert!(is_demoted(&cluster.view, NodeId(3)));
+
+        set_rejoining(&mut cluster, 3, false);
+        assert_eq!(follow(&mut planner, &mut now, &mut cluster), Action::AddLearner(NodeId(3)));
+        cluster.view.effective.index = 9;
+        assert_eq!(cluster.ready_to_vote(), nodes(&[]));
+        cluster.reachable.insert(NodeId(3), 9);
+        assert_eq!(follow(&mut planner, &mut now, &mut cluster), Action::ChangeVoters(nodes(&[1, 2, 3])));
+    }
+
+    #[test]
+    fn voters_shrink_only_if_demoted_node_does_not_return() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        let mut planner = Planner::default();
+        let mut now = at(0);
+        set_rejoining(&mut cluster, 3, true);
+        follow(&mut planner, &mut now, &mut cluster);
+        follow(&mut planner, &mut now, &mut cluster);
+
+        assert_eq!(follow(&mut planner, &mut now, &mut cluster), Action::ChangeVoters(nodes(&[1])));
+        assert!(now.since(at(0)) >= REJOIN_TIMEOUT);
     }
 
     #[test]

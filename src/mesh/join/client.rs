@@ -325,6 +325,7 @@ fn verify_admission(
         cluster: admitted.cluster,
         // The name is printed to the operator's terminal.
         cluster_name: admitted.cluster_name.replace(char::is_control, ""),
+        log_origin: admitted.log_origin,
         epoch: admitted.epoch,
     };
     Ok((record, credentials))

@@ -5,7 +5,7 @@ use crate::mesh::pki::identity::Peer;
 use crate::mesh::transport::lease_address;
 use hamesh_raft::address::{DialAddress, MeshAddress};
 use hamesh_raft::codec::{FormatLevel, LevelRange};
-use hamesh_raft::command::{ClusterEpoch, ClusterId, InvitationId, NodeId, Role, WallTime};
+use hamesh_raft::command::{ClusterEpoch, ClusterId, InvitationId, LogOrigin, NodeId, Role, WallTime};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -83,6 +83,8 @@ pub struct Admitted {
     pub cluster: ClusterId,
     /// The display name of the cluster.
     pub cluster_name: String,
+    /// The cluster's Raft log.
+    pub log_origin: LogOrigin,
     /// The current epoch.
     pub epoch: ClusterEpoch,
     /// All members, including the new one.

@@ -157,6 +157,7 @@ async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
         ca_key: authority.export_key(request.role),
         cluster: cluster.id,
         cluster_name: cluster.name,
+        log_origin: cluster.log_origin,
         epoch: cluster.epoch,
         members: peers(&state),
     })

@@ -6,8 +6,8 @@
 //! | `node.pem` | the node's certificate, and the endorsements of its key by its earlier keys |
 //! | `ca.pem` | the certificates of the trusted CAs |
 //! | `ca.key` | the CA's private key, mode 0600, on directors only |
-//! | `members.toml` | the members to contact until the state has been replicated |
-//! | `node.toml` | node ID, name, role, cluster and epoch |
+//! | `members.toml` | the members to contact while the node has no usable state |
+//! | `node.toml` | node ID, name, role, cluster, log and epoch, with a checksum |
 //!
 //! Each file is replaced atomically. `node.toml` is written last, so its presence marks a completed join.
 //!
@@ -20,8 +20,9 @@ use super::authority::{
 use super::credentials::Credentials;
 use super::parsed::ParsedCredentials;
 use crate::kernel::files::{create_private_directory, write_atomically};
+use crate::model::digest::sha256;
 use hamesh_raft::address::MeshAddress;
-use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role, WallTime, to_hex};
+use hamesh_raft::command::{ClusterEpoch, ClusterId, LogOrigin, NodeId, Role, WallTime, to_hex};
 use hamesh_raft::state::{Member, State};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -87,8 +88,23 @@ pub struct NodeRecord {
     pub cluster: ClusterId,
     /// The display name of the cluster.
     pub cluster_name: String,
-    /// The epoch that this node's data belongs to.
+    /// The Raft log that this node follows.
+    pub log_origin: LogOrigin,
+    /// The epoch of that log when the node began to follow it. The replicated state may have a later one.
     pub epoch: ClusterEpoch,
+}
+
+impl NodeRecord {
+    /// The record of this node in the log that begins with `epoch`.
+    #[must_use]
+    pub fn in_new_log(&self, epoch: ClusterEpoch) -> Self {
+        Self { log_origin: epoch.log_origin(), epoch, ..self.clone() }
+    }
+
+    /// The latest epoch that the node knows, given its replicated `state`.
+    pub fn current_epoch(&self, state: &State) -> ClusterEpoch {
+        state.cluster.as_ref().map_or(self.epoch, |cluster| self.epoch.later(cluster.epoch))
+    }
 }
 
 /// The validated identity of this node.
@@ -138,7 +154,15 @@ impl Identity {
         ensure_not_member(data_dir)?;
         let cluster = ClusterId(u128::from_be_bytes(random()?));
         let (id, role, epoch) = (NodeId(1), Role::Director, ClusterEpoch::FIRST);
-        let record = NodeRecord { id, name: name.into(), role, cluster, cluster_name: cluster_name.into(), epoch };
+        let record = NodeRecord {
+            id,
+            name: name.into(),
+            role,
+            cluster,
+            cluster_name: cluster_name.into(),
+            log_origin: epoch.log_origin(),
+            epoch,
+        };
         let authority = Authority::create(cluster, now)?;
         let key = load_or_create_key(data_dir)?;
         let certificate = authority.sign_own(&key, id, role, now)?;
@@ -258,8 +282,7 @@ pub fn install(
     let ca_key = data_dir.join("ca.key");
     if_exists(fs::remove_file(&ca_key).map_err(file_error("remove", &ca_key)))?;
     write_credentials(data_dir, None, credentials)?;
-    let list = MembersFile { member: members.iter().map(|(id, peer)| MemberEntry::new(*id, peer)).collect() };
-    write_toml(&data_dir.join("members.toml"), &list)?;
+    write_members(data_dir, members)?;
     write_record(data_dir, record)
 }
 
@@ -268,8 +291,14 @@ pub fn write_record(data_dir: &Path, record: &NodeRecord) -> Result<(), Identity
     write_toml(&data_dir.join(RECORD_FILE), &RecordFile::new(record))
 }
 
-/// Reads the members at the time of the join. The list is empty on the node that created the cluster.
-pub fn initial_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, IdentityError> {
+/// Creates or replaces `members.toml`.
+pub fn write_members(data_dir: &Path, members: &BTreeMap<NodeId, Peer>) -> Result<(), IdentityError> {
+    let list = MembersFile { member: members.iter().map(|(id, peer)| MemberEntry::new(*id, peer)).collect() };
+    write_toml(&data_dir.join("members.toml"), &list)
+}
+
+/// Reads `members.toml`. The list is empty until the node that creates a cluster has started.
+pub fn read_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, IdentityError> {
     let path = data_dir.join("members.toml");
     let file: MembersFile = toml::from_str(&read(&path)?).map_err(corrupt(&path))?;
     let invalid = |id| corrupt(&path)(format!("the key of member {id} is not 64 hexadecimal digits"));
@@ -355,31 +384,50 @@ struct RecordFile {
     role: Role,
     cluster: String,
     cluster_name: String,
+    log_origin: u64,
     epoch: u32,
-    epoch_first_index: u64,
+    epoch_first_token: u64,
+    /// Covers the other values. The peers could not tell a damaged epoch from a forced recovery.
+    checksum: String,
 }
 
 impl RecordFile {
     fn new(record: &NodeRecord) -> Self {
-        Self {
+        let mut file = Self {
             id: record.id.0,
             name: record.name.clone(),
             role: record.role,
             cluster: record.cluster.to_string(),
             cluster_name: record.cluster_name.clone(),
+            log_origin: record.log_origin.0,
             epoch: record.epoch.counter,
-            epoch_first_index: record.epoch.first_index,
-        }
+            epoch_first_token: record.epoch.first_token,
+            checksum: String::new(),
+        };
+        file.checksum = file.expected_checksum();
+        file
     }
 
-    fn parse(self) -> Result<NodeRecord, std::num::ParseIntError> {
+    fn expected_checksum(&self) -> String {
+        let Self { id, name, role, cluster, cluster_name, log_origin, epoch, epoch_first_token, checksum: _ } = self;
+        let values =
+            format!("{id}\n{name}\n{role}\n{cluster}\n{cluster_name}\n{log_origin}\n{epoch}\n{epoch_first_token}");
+        to_hex(&sha256(values.as_bytes()))
+    }
+
+    fn parse(self) -> Result<NodeRecord, &'static str> {
+        if self.checksum != self.expected_checksum() {
+            return Err("the checksum does not match the contents");
+        }
+        let cluster = u128::from_str_radix(&self.cluster, 16).map_err(|_| "the cluster ID is not hexadecimal")?;
         Ok(NodeRecord {
             id: NodeId(self.id),
             name: self.name,
             role: self.role,
-            cluster: ClusterId(u128::from_str_radix(&self.cluster, 16)?),
+            cluster: ClusterId(cluster),
             cluster_name: self.cluster_name,
-            epoch: ClusterEpoch { counter: self.epoch, first_index: self.epoch_first_index },
+            log_origin: LogOrigin(self.log_origin),
+            epoch: ClusterEpoch { counter: self.epoch, first_token: self.epoch_first_token },
         })
     }
 }
@@ -448,9 +496,26 @@ mod tests {
         assert_eq!(read.credentials().key.hash(), created.credentials().key.hash());
         assert_eq!(read.credentials().trusted, created.credentials().trusted);
         assert!(read.credentials().authority.is_some());
-        assert!(initial_members(dir.path()).unwrap().is_empty());
+        assert!(read_members(dir.path()).unwrap().is_empty());
         for (name, mode) in [("node.key", 0o600), ("ca.key", 0o600), ("node.toml", 0o600)] {
             assert_eq!(fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777, mode, "{name}");
+        }
+    }
+
+    #[test]
+    fn flipped_bit_in_record_is_detected() {
+        let dir = tempfile::tempdir().unwrap();
+        let created = Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
+        let path = dir.path().join(RECORD_FILE);
+        let intact = fs::read(&path).unwrap();
+        for position in 0..intact.len() {
+            let mut damaged = intact.clone();
+            damaged[position] ^= 1;
+            fs::write(&path, damaged).unwrap();
+            match read_record(dir.path()) {
+                Ok(record) => assert_eq!(record.as_ref(), Some(&created.record), "byte {position}"),
+                Err(error) => assert!(matches!(error, IdentityError::Corrupt { .. }), "byte {position}: {error}"),
+            }
         }
     }
 

@@ -4,6 +4,7 @@ pub mod authority;
 pub mod ca_rotation;
 pub mod credentials;
 pub mod identity;
+pub mod incarnation;
 mod parsed;
 pub(super) mod succession;
 pub(super) mod tls;

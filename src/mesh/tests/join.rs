@@ -3,7 +3,7 @@
 use super::*;
 use crate::mesh::join::*;
 use crate::mesh::pki::authority::KeyHash;
-use crate::mesh::pki::identity::{IdentityError, initial_members, peers};
+use crate::mesh::pki::identity::{IdentityError, peers, read_members};
 use crate::model::digest::sha256;
 use hamesh_raft::codec::{LEVELS, LevelRange};
 use hamesh_raft::command::{Command, InvitationId, Leadership, NewMember, Outcome, WallTime};
@@ -202,7 +202,7 @@ async fn joined_node_connects_to_mesh() {
     let identity = Identity::load(&joiner.data_dir).unwrap();
     assert_eq!(identity.record, joined.record);
     assert!(identity.credentials().authority.is_some(), "a director receives the CA key");
-    assert_eq!(initial_members(&joiner.data_dir).unwrap(), joined.members);
+    assert_eq!(read_members(&joiner.data_dir).unwrap(), joined.members);
     assert_eq!(joined.members.len(), 2);
     let echo = Arc::new(Echo::default());
     let mesh = Mesh::bind(&joiner.address, Arc::new(identity), 1, TEST_TIMING, echo).unwrap();

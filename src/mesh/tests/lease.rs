@@ -70,7 +70,7 @@ async fn other_cluster_and_other_epoch_are_refused() {
     assert_eq!(outsider.send(NodeId(1), Bytes::from_static(b"x")), Err(SendError::NotConnected));
     outsider.close().await;
     let mut other_epoch = TestCluster::new(22, 0);
-    other_epoch.epoch.counter = 9;
+    other_epoch.epoch.first_token = 9;
     other_epoch.authority = cluster.authority;
     other_epoch.identities = [(NodeId(2), other_epoch.identity(NodeId(2)))].into();
     other_epoch.members = cluster.members.clone();

@@ -84,6 +84,7 @@ impl TestCluster {
             role: Role::Director,
             cluster: self.id,
             cluster_name: "edge".into(),
+            log_origin: self.epoch.log_origin(),
             epoch: self.epoch,
         };
         let ca = self.authority.certificate().clone();
@@ -93,6 +94,11 @@ impl TestCluster {
     pub fn address(&self, node: u64) -> SocketAddr {
         self.members[&NodeId(node)].address.first().listen
     }
+}
+
+/// The reason for which a member refuses `mesh` at the moment.
+pub(super) fn refusal_of(mesh: &Mesh) -> Option<HandshakeRefusal> {
+    mesh.refused_by().borrow().values().next().map(|refusal| refusal.reason.clone())
 }
 
 /// A handler that echoes calls and records everything it receives.

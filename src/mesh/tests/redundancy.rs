@@ -104,9 +104,9 @@ async fn member_behind_nat_is_admitted_and_its_clone_is_refused() {
     let ((one, _), (original, _)) = (start(&cluster, 1), start(&cluster, 2));
     wait_for_peers(one.connectivity(), "connected", all_connected).await;
     let (clone, _) = start_at(&cluster, 2, &behind_nat(address()), 2);
-    wait_until("the clone is refused", async || clone.superseded().borrow().is_some()).await;
-    assert!(matches!(*clone.superseded().borrow(), Some(HandshakeRefusal::Duplicate { .. })));
-    assert_eq!(*original.superseded().borrow(), None);
+    wait_until("the clone is refused", async || refusal_of(&clone).is_some()).await;
+    assert!(matches!(refusal_of(&clone), Some(HandshakeRefusal::Duplicate { .. })));
+    assert_eq!(refusal_of(&original), None);
     for mesh in [one, original, clone] {
         mesh.close().await;
     }

@@ -4,7 +4,7 @@ use super::*;
 use crate::mesh::pki::authority::LIFETIME;
 use crate::mesh::pki::identity::IdentityError;
 use crate::mesh::pki::succession::MAX_ENDORSEMENTS;
-use crate::mesh::transport::{frame, handshake};
+use crate::mesh::transport::{Listing, LocalLog, frame, handshake};
 use std::time::Instant;
 use tokio::runtime::Runtime;
 
@@ -162,15 +162,13 @@ async fn another_cluster_with_the_same_names_is_refused() {
 async fn epoch_mismatch_is_reported_on_both_sides() {
     let cluster = TestCluster::new(4, 2);
     let own = &cluster.identities[&NodeId(2)];
-    let mut record = own.record.clone();
-    record.epoch = ClusterEpoch { counter: 2, first_index: 3 };
+    let record = own.record.in_new_log(ClusterEpoch { counter: 2, first_token: 3 });
+    let found = LocalLog::new(&record).summary;
     let (reason, message) =
         refusal(&cluster, Arc::new(Identity::new(record, Credentials::clone(&own.credentials()))), 1, true).await;
-    let found = ClusterEpoch { counter: 2, first_index: 3 };
-    assert_eq!(reason, HandshakeRefusal::Epoch { expected: cluster.epoch, found });
-    assert!(message.contains("must join again"), "{message}");
-    assert!(!reason.is_final(), "an excluded node must not disable a recovered one");
-    assert!(HandshakeRefusal::Epoch { expected: found, found: cluster.epoch }.is_final());
+    let expected = LocalLog::new(&own.record).summary;
+    assert_eq!(reason, HandshakeRefusal::OtherLog { expected, found, listing: Listing::Member });
+    assert!(message.contains("epoch mismatch"), "{message}");
 }
 
 #[tokio::test]
@@ -326,7 +324,8 @@ async fn oversized_or_unknown_frame_is_rejected_by_header() {
     let hello = handshake::Hello {
         levels: hamesh_raft::codec::LEVELS,
         cluster: cluster.id,
-        epoch: cluster.epoch,
+        log: LocalLog::new(&cluster.identities[&NodeId(1)].record).summary,
+        log_fault: None,
         node: NodeId(2),
         incarnation: 1,
         wall: wall_now(),
@@ -570,9 +569,9 @@ async fn clone_of_running_member_is_refused_with_any_incarnation() {
     let before = wait_for_peers(one.connectivity(), "connected", all_connected).await;
     for incarnation in [0, 2, 100] {
         let (clone, listen) = start_clone(&cluster, incarnation);
-        wait_until("the clone is refused", async || clone.superseded().borrow().is_some()).await;
+        wait_until("the clone is refused", async || refusal_of(&clone).is_some()).await;
         let expected = HandshakeRefusal::Duplicate { node: "lb2".into(), original: cluster.address(2), clone: listen };
-        assert_eq!(*clone.superseded().borrow(), Some(expected));
+        assert_eq!(refusal_of(&clone), Some(expected));
         assert_eq!(one.recent_clones()[&NodeId(2)], listen);
         clone.close().await;
     }
@@ -587,9 +586,9 @@ async fn unregistered_clone_does_not_lock_out_returning_original() {
     let ((one, _), (clone, _)) = (node(&cluster, 1), start_clone(&cluster, 100));
     wait_for_peers(clone.connectivity(), "accepted", |peers| peers[&NodeId(1)].outgoing.is_some()).await;
     let (original, _) = node(&cluster, 2);
-    wait_until("the clone is refused", async || clone.superseded().borrow().is_some()).await;
+    wait_until("the clone is refused", async || refusal_of(&clone).is_some()).await;
     wait_for_peers(original.connectivity(), "connected", all_connected).await;
-    assert_eq!(*original.superseded().borrow(), None);
+    assert_eq!(refusal_of(&original), None);
     for mesh in [one, clone, original] {
         mesh.close().await;
     }

@@ -1,5 +1,6 @@
 //! Connection timeouts, and the connection status of each peer.
 
+use hamesh_raft::LogFault;
 use hamesh_raft::codec::LevelRange;
 use hamesh_raft::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +52,8 @@ pub struct ConnectionInfo {
     pub incarnation: u64,
     /// The format levels that the peer supports.
     pub levels: LevelRange,
+    /// Set if the peer is rejoining, and so takes no part in any quorum.
+    pub log_fault: Option<LogFault>,
 }
 
 /// The connections between this node and one member.
@@ -68,6 +71,16 @@ impl PeerConnectivity {
     /// Whether both connections are established.
     pub fn is_up(&self) -> bool {
         self.outgoing.is_some() && self.incoming.is_some()
+    }
+
+    /// Returns the [connected](Self::connected_peers) members that can be part of a quorum.
+    pub fn participating_peers(members: &BTreeMap<NodeId, Self>) -> BTreeSet<NodeId> {
+        members.iter().filter(|(_, peer)| peer.is_up() && !peer.is_rejoining()).map(|(node, _)| *node).collect()
+    }
+
+    /// Whether the member has connected with an unusable log.
+    fn is_rejoining(&self) -> bool {
+        self.outgoing.iter().chain(&self.incoming).any(|connection| connection.log_fault.is_some())
     }
 
     /// Returns the members for which [`Self::is_up`] holds.

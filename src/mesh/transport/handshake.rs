@@ -6,11 +6,12 @@
 use super::frame::{self, FrameError};
 use super::quic::describe;
 use crate::mesh::pki::authority::{AuthorityError, KeyHash, key_hash, node_of, role_of};
-use crate::mesh::pki::identity::Peer;
+use crate::mesh::pki::identity::{NodeRecord, Peer};
+use crate::mesh::pki::incarnation;
 use crate::mesh::pki::succession::KeyHistory;
+use hamesh_raft::LogFault;
 use hamesh_raft::codec::{DecodeError, FIRST_LEVEL, HANDSHAKE, LEVELS, LevelRange};
-use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role, WallTime};
-use hamesh_raft::store::are_from_cloned_disks;
+use hamesh_raft::command::{ClusterEpoch, ClusterId, LogOrigin, NodeId, Role, WallTime};
 use quinn::{Connection, RecvStream, VarInt};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -30,14 +31,69 @@ pub struct Hello {
     pub levels: LevelRange,
     /// The sender's cluster.
     pub cluster: ClusterId,
-    /// The epoch that the sender's data belongs to.
-    pub epoch: ClusterEpoch,
+    /// The sender's log.
+    pub log: LogSummary,
+    /// Set while the sender is rejoining, and so takes no part in any quorum.
+    pub log_fault: Option<LogFault>,
     /// The sender. Must match its certificate.
     pub node: NodeId,
     /// The sender's start counter.
     pub incarnation: u64,
     /// The sender's wall clock, for detecting clock skew.
     pub wall: WallTime,
+}
+
+/// A node's Raft log. When two logs of one cluster meet, these values decide which of them continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogSummary {
+    /// Identifies the log.
+    pub origin: LogOrigin,
+    /// The latest epoch of the log that the node knows.
+    pub epoch: ClusterEpoch,
+    /// The number of members that the node is connected to, including itself. Zero unless they are a quorum.
+    pub supporters: u16,
+}
+
+/// The local node's log, as far as the handshake needs it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LocalLog {
+    /// See [`Hello::log`].
+    pub summary: LogSummary,
+    /// See [`Hello::log_fault`].
+    pub fault: Option<LogFault>,
+    /// The highest node ID that the log has assigned.
+    pub last_node: NodeId,
+}
+
+impl LocalLog {
+    /// The log of a node that has not read its state yet.
+    pub fn new(record: &NodeRecord) -> Self {
+        let summary = LogSummary { origin: record.log_origin, epoch: record.epoch, supporters: 0 };
+        Self { summary, fault: None, last_node: NodeId(0) }
+    }
+}
+
+/// Whether a node is a member according to a log that it does not follow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+pub enum Listing {
+    /// It is a member.
+    #[display("one of them will rejoin the other")]
+    Member,
+    /// An operator has excluded or removed it.
+    #[display("an operator has excluded the refused node")]
+    Excluded,
+    /// The log has no record of the node, or of its key.
+    #[display("the refused node is not a member in the other epoch")]
+    Unlisted,
+}
+
+/// A member's refusal of this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerRefusal {
+    /// The role in the member's certificate.
+    pub role: Role,
+    /// The member's claim, which may be false.
+    pub reason: HandshakeRefusal,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -57,8 +113,8 @@ pub enum HandshakeRefusal {
     Formats { expected: LevelRange, found: LevelRange },
     #[error("cluster mismatch: expected {expected}, found {found}")]
     Cluster { expected: ClusterId, found: ClusterId },
-    #[error("cluster epoch mismatch: nodes that `hamesh recover` or `hamesh restore` has excluded must join again")]
-    Epoch { expected: ClusterEpoch, found: ClusterEpoch },
+    #[error("cluster epoch mismatch after a forced recovery or a takeover: {listing}")]
+    OtherLog { expected: LogSummary, found: LogSummary, listing: Listing },
     #[error("the node presents the certificate of another node")]
     WrongCertificate,
     /// The node was removed, or its join has not been replicated yet.
@@ -76,18 +132,8 @@ pub enum HandshakeRefusal {
     /// The member still responds at its registered address, `original`.
     #[error("{node} is already running at {original}, so the process at {clone} is a clone of it")]
     Duplicate { node: String, original: SocketAddr, clone: SocketAddr },
-    /// The refused node is a member of this newer epoch, and must discard its log.
-    #[error("cluster epoch mismatch: a director has taken over by power fencing, and its peer will rejoin in epoch {}", .0.counter)]
-    Rejoin(ClusterEpoch),
-}
-
-impl HandshakeRefusal {
-    /// Whether the refused node must never run with its data directory again: it is outdated, a clone, or was excluded
-    /// by a forced recovery.
-    pub fn is_final(&self) -> bool {
-        matches!(self, Self::Stale { .. } | Self::Duplicate { .. })
-            || matches!(self, Self::Epoch { expected, found } if expected.supersedes(*found))
-    }
+    #[error("{0} runs from an old copy of its disk, with a key that has been replaced")]
+    ReplacedKey(String),
 }
 
 /// The identity in a peer's certificate.
@@ -127,7 +173,7 @@ impl PeerCertificate {
 pub struct Admission {
     me: NodeId,
     cluster: ClusterId,
-    epoch: ClusterEpoch,
+    pub log: LocalLog,
     members: BTreeMap<NodeId, Peer>,
     /// The highest admitted incarnation of each member.
     seen: BTreeMap<NodeId, u64>,
@@ -136,8 +182,8 @@ pub struct Admission {
 }
 
 impl Admission {
-    pub fn new(me: NodeId, cluster: ClusterId, epoch: ClusterEpoch) -> Self {
-        Self { me, cluster, epoch, members: BTreeMap::new(), seen: BTreeMap::new(), certificates: BTreeMap::new() }
+    pub fn new(me: NodeId, cluster: ClusterId, log: LocalLog) -> Self {
+        Self { me, cluster, log, members: BTreeMap::new(), seen: BTreeMap::new(), certificates: BTreeMap::new() }
     }
 
     pub fn set_members(&mut self, members: BTreeMap<NodeId, Peer>) {
@@ -181,24 +227,22 @@ impl Admission {
         if hello.cluster != self.cluster {
             return Err(HandshakeRefusal::Cluster { expected: self.cluster, found: hello.cluster });
         }
-        if self.epoch.supersedes(hello.epoch) && certificate.node != self.me && self.is_registered(certificate) {
-            return Err(HandshakeRefusal::Rejoin(self.epoch));
-        }
-        if hello.epoch != self.epoch {
-            return Err(HandshakeRefusal::Epoch { expected: self.epoch, found: hello.epoch });
+        if hello.log.origin != self.log.summary.origin {
+            let listing = self.listing(certificate);
+            return Err(HandshakeRefusal::OtherLog { expected: self.log.summary, found: hello.log, listing });
         }
         if hello.node != certificate.node {
             return Err(HandshakeRefusal::WrongCertificate);
         }
         let node = hello.node;
         let member = self.members.get(&node).filter(|_| node != self.me).ok_or(HandshakeRefusal::Unknown)?;
-        // An old copy of a disk may also have an old key, but only this refusal stops it.
         let known = member.incarnation.max(self.seen.get(&node).copied().unwrap_or(0));
-        if hello.incarnation < known || are_from_cloned_disks(hello.incarnation, known) {
-            return Err(HandshakeRefusal::Stale { node: member.name.clone(), found: hello.incarnation, known });
-        }
-        if !certificate.has_key(member.key) {
-            return Err(HandshakeRefusal::Key(member.name.clone()));
+        let name = || member.name.clone();
+        match (certificate.has_key(member.key), incarnation::is_stale(hello.incarnation, known)) {
+            (true, false) => {}
+            (true, true) => return Err(HandshakeRefusal::Stale { node: name(), found: hello.incarnation, known }),
+            (false, false) => return Err(HandshakeRefusal::Key(name())),
+            (false, true) => return Err(HandshakeRefusal::ReplacedKey(name())),
         }
         // A witness that leads can put any role into the member list.
         if member.role != certificate.role || self.certificate(node).is_some_and(|last| last.role != certificate.role) {
@@ -206,6 +250,16 @@ impl Admission {
         }
         self.certificates.insert(node, certificate);
         Ok(())
+    }
+
+    fn listing(&self, certificate: PeerCertificate) -> Listing {
+        if self.is_registered(certificate) {
+            Listing::Member
+        } else if certificate.node <= self.log.last_node && !self.members.contains_key(&certificate.node) {
+            Listing::Excluded
+        } else {
+            Listing::Unlisted
+        }
     }
 }
 
@@ -287,7 +341,8 @@ mod tests {
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId(7);
-    const EPOCH: ClusterEpoch = ClusterEpoch { counter: 2, first_index: 9 };
+    const EPOCH: ClusterEpoch = ClusterEpoch { counter: 2, first_token: 9 };
+    const LOG: LogSummary = LogSummary { origin: LogOrigin(9), epoch: EPOCH, supporters: 0 };
 
     fn peer(incarnation: u64) -> Peer {
         Peer {
@@ -300,7 +355,8 @@ mod tests {
     }
 
     fn admission() -> Admission {
-        let mut admission = Admission::new(NodeId(1), CLUSTER, EPOCH);
+        let mut admission =
+            Admission::new(NodeId(1), CLUSTER, LocalLog { summary: LOG, fault: None, last_node: NodeId(3) });
         admission.set_members([(NodeId(1), peer(1)), (NodeId(2), peer(5))].into());
         admission
     }
@@ -309,7 +365,8 @@ mod tests {
         Hello {
             levels: LevelRange { newest: LEVELS.newest + 1, ..LEVELS },
             cluster: CLUSTER,
-            epoch: EPOCH,
+            log: LOG,
+            log_fault: None,
             node: NodeId(2),
             incarnation: 5,
             wall: Duration::ZERO,
@@ -343,9 +400,12 @@ mod tests {
             Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 7, known: 8 })
         );
         // The same start count with another nonce.
-        let cloned = Admission { seen: [(NodeId(2), 0x9_0007)].into(), ..self::admission() }
-            .admit(certificate(2, 2), &Hello { incarnation: 0x9_0008, ..hello() });
-        assert_eq!(cloned, Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 0x9_0008, known: 0x9_0007 }));
+        let cloned = Admission { seen: [(NodeId(2), 0x9_0000_0007)].into(), ..self::admission() }
+            .admit(certificate(2, 2), &Hello { incarnation: 0x9_0000_0008, ..hello() });
+        assert_eq!(
+            cloned,
+            Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 0x9_0000_0008, known: 0x9_0000_0007 })
+        );
         admission.set_members([(NodeId(2), peer(9))].into());
         let stale = Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 8, known: 9 });
         assert_eq!(admission.admit(certificate(2, 2), &Hello { incarnation: 8, ..hello() }), stale);
@@ -354,7 +414,6 @@ mod tests {
     #[test]
     fn each_mismatch_has_its_own_refusal() {
         let refusal = |certificate, hello| admission().admit(certificate, &hello).unwrap_err();
-        let other = ClusterEpoch { counter: 2, first_index: 8 };
         let levels = LevelRange { oldest: LEVELS.newest + 1, newest: LEVELS.newest + 2 };
         assert_eq!(
             refusal(certificate(2, 2), Hello { levels, ..hello() }),
@@ -363,11 +422,6 @@ mod tests {
         assert_eq!(
             refusal(certificate(2, 2), Hello { cluster: ClusterId(8), ..hello() }),
             HandshakeRefusal::Cluster { expected: CLUSTER, found: ClusterId(8) }
-        );
-        assert_eq!(refusal(certificate(2, 2), Hello { epoch: other, ..hello() }), HandshakeRefusal::Rejoin(EPOCH));
-        assert_eq!(
-            refusal(certificate(2, 3), Hello { epoch: other, ..hello() }),
-            HandshakeRefusal::Epoch { expected: EPOCH, found: other }
         );
         assert_eq!(
             refusal(certificate(2, 2), Hello { node: NodeId(3), ..hello() }),
@@ -380,5 +434,23 @@ mod tests {
         assert_eq!(refusal(first, own_id), HandshakeRefusal::Unknown, "a peer must not use this node's ID");
         let key = certificate(2, 3);
         assert_eq!(refusal(key, hello()), HandshakeRefusal::Key("lb2".into()));
+        assert_eq!(refusal(key, Hello { incarnation: 4, ..hello() }), HandshakeRefusal::ReplacedKey("lb2".into()));
+    }
+
+    #[test]
+    fn other_log_is_refused_and_later_epoch_of_same_log_is_not() {
+        let advanced = LogSummary { epoch: ClusterEpoch { counter: 3, first_token: 20 }, ..LOG };
+        assert_eq!(admission().admit(certificate(2, 2), &Hello { log: advanced, ..hello() }), Ok(()));
+
+        let found = LogSummary { origin: LogOrigin(0), ..LOG };
+        for (certificate, listing) in [
+            (certificate(2, 2), Listing::Member),
+            (certificate(2, 3), Listing::Unlisted),
+            (certificate(3, 3), Listing::Excluded),
+            (certificate(4, 4), Listing::Unlisted),
+        ] {
+            let result = admission().admit(certificate, &Hello { log: found, node: certificate.node, ..hello() });
+            assert_eq!(result, Err(HandshakeRefusal::OtherLog { expected: LOG, found, listing }));
+        }
     }
 }

@@ -4,7 +4,9 @@
 //! dialed, so simultaneous dials need no tie-break.
 
 use super::connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
-use super::handshake::{self, Admission, HandshakeError, HandshakeRefusal, Hello, PeerCertificate};
+use super::handshake::{
+    self, Admission, HandshakeError, HandshakeRefusal, Hello, LocalLog, PeerCertificate, PeerRefusal,
+};
 use super::paths::PathTable;
 use super::quic::{self, describe};
 use super::resolver::ResolvedNames;
@@ -17,7 +19,7 @@ use crate::mesh::pki::tls::{self, TlsError};
 use futures_util::future::BoxFuture;
 use hamesh_raft::address::{DialAddress, MeshAddress};
 use hamesh_raft::codec::{FormatLevel, LEVELS};
-use hamesh_raft::command::{ClusterEpoch, NodeId, Role};
+use hamesh_raft::command::NodeId;
 use quinn::{Connection, Endpoint, TransportConfig, VarInt};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -81,10 +83,8 @@ pub(super) struct ConnectionManager {
     pub runtime: tokio::runtime::Handle,
     state: Mutex<State>,
     pub connectivity: watch::Sender<BTreeMap<NodeId, PeerConnectivity>>,
-    /// Set when a member refuses this process [for good](HandshakeRefusal::is_final).
-    pub superseded: watch::Sender<Option<HandshakeRefusal>>,
-    /// Set when a director reports that this node is a member of its newer epoch.
-    pub newer_epoch: watch::Sender<Option<(NodeId, ClusterEpoch)>>,
+    /// The members whose latest response to this node was a refusal.
+    pub refused_by: watch::Sender<BTreeMap<NodeId, PeerRefusal>>,
     /// Notified when a member refuses this node as a non-member.
     pub refused_as_non_member: Notify,
     /// The address and last refusal of each node. An entry requires a valid certificate, which bounds the size.
@@ -163,7 +163,7 @@ impl ConnectionManager {
             .map_err(|source| BindError::Socket { address: listen[0], source })?;
         let record = &identity.record;
         let state = State {
-            admission: Admission::new(record.id, record.cluster, record.epoch),
+            admission: Admission::new(record.id, record.cluster, LocalLog::new(record)),
             dialers: BTreeMap::new(),
             outgoing: BTreeMap::new(),
             incoming: BTreeMap::new(),
@@ -179,8 +179,7 @@ impl ConnectionManager {
             runtime: tokio::runtime::Handle::current(),
             state: Mutex::new(state),
             connectivity: watch::Sender::new(BTreeMap::new()),
-            superseded: watch::Sender::new(None),
-            newer_epoch: watch::Sender::new(None),
+            refused_by: watch::Sender::new(BTreeMap::new()),
             refused_as_non_member: Notify::new(),
             refused: watch::Sender::new(BTreeMap::new()),
             identity,
@@ -204,6 +203,7 @@ impl ConnectionManager {
             if let Some(dialer) = state.dialers.remove(node) {
                 dialer.task.abort();
             }
+            self.set_refusal(*node, None);
             for connection in [state.outgoing.remove(node), state.incoming.remove(node)].into_iter().flatten() {
                 connection.close(handshake::REFUSED, b"no longer a member with this address and key");
             }
@@ -229,6 +229,24 @@ impl ConnectionManager {
             !removed.is_empty() || connectivity.len() != kept
         });
         state.admission.set_members(members);
+    }
+
+    /// The log that this node presents in handshakes.
+    pub fn log(&self) -> LocalLog {
+        self.state().admission.log
+    }
+
+    /// Sets the log for future handshakes. The members that follow another log learn of the change at once.
+    pub fn set_log(&self, log: LocalLog) {
+        let mut state = self.state();
+        if std::mem::replace(&mut state.admission.log, log) == log {
+            return;
+        }
+        for (node, refusal) in self.refused_by.borrow().iter() {
+            if let (HandshakeRefusal::OtherLog { .. }, Some(dialer)) = (&refusal.reason, state.dialers.get(node)) {
+                dialer.retry_now.notify_one();
+            }
+        }
     }
 
     /// Applies the results of name resolution until the resolver is dropped.
@@ -292,10 +310,12 @@ impl ConnectionManager {
 
     fn hello(&self) -> Hello {
         let record = &self.identity.record;
+        let log = self.log();
         Hello {
             levels: LEVELS,
             cluster: record.cluster,
-            epoch: record.epoch,
+            log: log.summary,
+            log_fault: log.fault,
             node: record.id,
             incarnation: self.incarnation,
             wall: wall_now(),
@@ -316,6 +336,9 @@ impl ConnectionManager {
                     continue;
                 }
             };
+            if !matches!(result, Ok(Err(ConnectError::Handshake(HandshakeError::RefusedByPeer(_))))) {
+                self.set_refusal(node, None);
+            }
             let error = match result {
                 Ok(Ok((connection, hello))) => {
                     {
@@ -374,21 +397,17 @@ impl ConnectionManager {
         .await;
         match result {
             Ok(hello) => Ok((connection, hello)),
-            // A removed node still has a valid certificate, and must not be able to disable this one.
-            Err(HandshakeError::RefusedByPeer(reason)) if reason.is_final() && self.has_registered_key(certificate) => {
-                self.superseded.send_replace(Some(reason.clone()));
-                Err(HandshakeError::RefusedByPeer(reason).into())
-            }
-            Err(error @ HandshakeError::RefusedByPeer(HandshakeRefusal::Rejoin(epoch))) => {
-                let is_trusted = certificate.role == Role::Director && self.has_registered_key(certificate);
-                if is_trusted && epoch.supersedes(self.identity.record.epoch) {
-                    self.newer_epoch.send_replace(Some((node, epoch)));
+            Err(HandshakeError::RefusedByPeer(reason)) => {
+                if reason == HandshakeRefusal::Unknown {
+                    self.refused_as_non_member.notify_waiters();
                 }
-                Err(error.into())
-            }
-            Err(error @ HandshakeError::RefusedByPeer(HandshakeRefusal::Unknown)) => {
-                self.refused_as_non_member.notify_waiters();
-                Err(error.into())
+                // A removed node still has a valid certificate, and must have no influence on this one.
+                let is_member = self.state().admission.is_registered(certificate);
+                self.set_refusal(
+                    node,
+                    is_member.then(|| PeerRefusal { role: certificate.role, reason: reason.clone() }),
+                );
+                Err(HandshakeError::RefusedByPeer(reason).into())
             }
             // The connection's close reason is more specific than the stream error.
             Err(error @ (HandshakeError::Connection(_) | HandshakeError::Frame(_))) => {
@@ -398,8 +417,14 @@ impl ConnectionManager {
         }
     }
 
-    fn has_registered_key(&self, certificate: PeerCertificate) -> bool {
-        self.state().admission.is_registered(certificate)
+    fn set_refusal(&self, node: NodeId, refusal: Option<PeerRefusal>) {
+        self.refused_by.send_if_modified(|refusals| {
+            let previous = match refusal.clone() {
+                Some(refusal) => refusals.insert(node, refusal),
+                None => refusals.remove(&node),
+            };
+            previous != refusal
+        });
     }
 
     async fn accept(self: Arc<Self>) {
@@ -508,7 +533,7 @@ impl ConnectionManager {
         recent.map(|(node, (address, _))| (*node, *address)).collect()
     }
 
-    /// Connects to this node's own identity at `address` until cancelled. A refusal appears in [`Self::superseded`].
+    /// Connects to this node's own identity at `address` until cancelled. A refusal appears in [`Self::refused_by`].
     pub async fn probe_own_identity(&self, address: SocketAddr) {
         for (limit, client) in self.attempts.iter().cycle() {
             drop(timeout(*limit, self.dial(self.identity.record.id, address, client)).await);
@@ -609,6 +634,13 @@ impl ConnectionManager {
             Ok(()) => refused.remove(&node).is_some(),
             Err(reason) => refused.insert(node, (address, reason.clone())).is_none_or(|(_, last)| last != *reason),
         });
+        // Only a response to its own dial shows this node how the peer's log lists it.
+        if changed
+            && matches!(result, Err(HandshakeRefusal::OtherLog { .. }))
+            && let Some(dialer) = self.state().dialers.get(&node)
+        {
+            dialer.retry_now.notify_one();
+        }
         // An unknown node is usually a new member, and the local member list is out of date.
         if changed
             && let Err(reason) = &result
@@ -661,5 +693,10 @@ enum Origin {
 }
 
 fn connection_info(hello: &Hello) -> ConnectionInfo {
-    ConnectionInfo { clock_skew: wall_now().abs_diff(hello.wall), incarnation: hello.incarnation, levels: hello.levels }
+    ConnectionInfo {
+        clock_skew: wall_now().abs_diff(hello.wall),
+        incarnation: hello.incarnation,
+        levels: hello.levels,
+        log_fault: hello.log_fault,
+    }
 }

@@ -2,7 +2,7 @@
 
 use super::connectivity::{ConnectionTiming, PeerConnectivity};
 use super::frame::{self, FrameError, JOIN_KIND, JOIN_REQUEST_LIMIT, JOIN_RESPONSE_LIMIT, MessageKind};
-use super::handshake::HandshakeRefusal;
+use super::handshake::{HandshakeRefusal, LocalLog, PeerRefusal};
 use super::lease::LeaseEndpoint;
 use super::manager::{ConnectError, ConnectionHandler, ConnectionManager, Direction, EndpointOptions};
 use super::paths::LinkState;
@@ -15,7 +15,7 @@ use crate::mesh::pki::tls;
 use futures_util::future::{BoxFuture, join_all};
 use hamesh_raft::address::{LinkAddress, MeshAddress};
 use hamesh_raft::codec::FormatLevel;
-use hamesh_raft::command::{ClusterEpoch, NodeId, Role};
+use hamesh_raft::command::{NodeId, Role};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -217,14 +217,19 @@ impl Mesh {
         self.manager.connectivity.subscribe()
     }
 
-    /// Watches for a member refusing this process because it is a clone or has an outdated data directory.
-    pub fn superseded(&self) -> watch::Receiver<Option<HandshakeRefusal>> {
-        self.manager.superseded.subscribe()
+    /// Watches the members whose latest response to this node was a refusal.
+    pub fn refused_by(&self) -> watch::Receiver<BTreeMap<NodeId, PeerRefusal>> {
+        self.manager.refused_by.subscribe()
     }
 
-    /// Watches for a director that has taken over in a newer epoch, in which this node is still a member.
-    pub fn newer_epoch(&self) -> watch::Receiver<Option<(NodeId, ClusterEpoch)>> {
-        self.manager.newer_epoch.subscribe()
+    /// The log that this node presents in handshakes.
+    pub fn log(&self) -> LocalLog {
+        self.manager.log()
+    }
+
+    /// Sets the log for future handshakes. Its fault must be set before the first connection.
+    pub fn set_log(&self, log: LocalLog) {
+        self.manager.set_log(log);
     }
 
     /// The address of each member's clone that this node refused in the last few minutes.
@@ -235,10 +240,9 @@ impl Mesh {
     /// Gives the members up to `limit` to refuse this process. Meanwhile it probes the `vacated` addresses, at which
     /// this node is registered but no longer listens. Without any, it returns once every member has accepted it.
     ///
-    /// # Errors
-    /// This node is refused [for good](HandshakeRefusal::is_final), for example as a clone of a running member.
-    pub async fn check_accepted(&self, vacated: &[&LinkAddress], limit: Duration) -> Result<(), HandshakeRefusal> {
-        let (mut connectivity, mut superseded) = (self.connectivity(), self.superseded());
+    /// The refusals appear in [`Self::refused_by`]. That of a process at a vacated address has this node's own ID.
+    pub async fn contact_members(&self, vacated: &[&LinkAddress], limit: Duration) {
+        let mut connectivity = self.connectivity();
         let probes = vacated.iter().map(|link| async move {
             if let Ok(address) = resolve(link).await {
                 self.manager.probe_own_identity(address).await;
@@ -252,10 +256,8 @@ impl Mesh {
         let may_end_early = vacated.is_empty();
         tokio::select! {
             _ = connectivity.wait_for(|peers| peers.values().all(|peer| peer.outgoing.is_some())), if may_end_early => {}
-            _ = superseded.wait_for(Option::is_some), if may_end_early => {}
             _ = timeout(limit, probe) => {}
         }
-        self.superseded().borrow().clone().map_or(Ok(()), Err)
     }
 
     /// Watches the address of each refused peer and the last reason. An entry is removed once the peer is admitted.

@@ -300,20 +300,25 @@ fn damaged_store(fixture: &mut Fixture) -> Result<()> {
         expect_start_fails(fixture, RAFT_STORE)?;
         disk.remount("rw")?;
 
-        fs::write(&store, &current[..current.len() / 4 * 3])?;
-        expect_start_fails(fixture, "is corrupt")?;
-
+        let truncated = current[..current.len() / 4 * 3].to_vec();
         let flip_name = |at: usize| current[at] ^ u8::from(current[at..].starts_with(GROUP.as_bytes()));
-        fs::write(&store, (0..current.len()).map(flip_name).collect::<Vec<u8>>())?;
-        expect_start_fails(fixture, "is corrupt")?;
-
-        fs::write(&store, outdated)?;
-        expect_start_fails(fixture, "the cluster refused this node")?;
-        // The refusal is recorded on disk. Otherwise repeated starts would reach an unused incarnation number.
-        expect_start_fails(fixture, "an old copy of its disk")?;
-        fs::remove_file(disk.mount_point.join("refused"))?;
-
-        fs::write(&store, &current)?;
+        let flipped = (0..current.len()).map(flip_name).collect();
+        for (contents, reason) in [
+            (Some(outdated), "was reverted"),
+            (Some(truncated), "damaged"),
+            (Some(flipped), "damaged"),
+            (None, "missing"),
+        ] {
+            match contents {
+                Some(contents) => fs::write(&store, contents)?,
+                None => fs::remove_file(&store)?,
+            }
+            let offset = fixture.log(LB3).len();
+            fixture.recover()?;
+            let log = fixture.log(LB3).split_off(offset);
+            ensure!(log.contains("rejoining the cluster") && log.contains(reason), "no rejoin for `{reason}`: {log}");
+            fixture.cluster.stop(LB3)?;
+        }
         fixture.recover()
     })
 }

@@ -1,9 +1,9 @@
 //! Flushes that are slow or fail on several nodes at once, and that later work again.
 
-use super::fixture::{Fixture, LB1, LB2, LB3, NODES, default_config, edit, scenario, scenario_with};
+use super::fixture::{Fixture, LB1, LB2, LB3, NODES, default_config, scenario, scenario_with};
 use crate::harness::TestCase;
 use anyhow::{Result, ensure};
-use hamesh_lab::cluster::WITNESS;
+use hamesh_lab::cluster::{WITNESS, edit};
 use hamesh_lab::host::local_output;
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use std::ffi::OsStr;

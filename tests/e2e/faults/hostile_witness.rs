@@ -12,6 +12,7 @@ use hamesh::mesh::join::{JoinError, JoinRefusal, JoinToken, Joiner, join};
 use hamesh::mesh::pki::authority::{Authority, role_of};
 use hamesh::mesh::pki::ca_rotation::RotationStep;
 use hamesh::mesh::pki::identity::{Identity, load_or_create_key};
+use hamesh::mesh::pki::incarnation;
 use hamesh::mesh::transport::{
     ConnectionTiming, Datagram, HandlerError, LeaseEndpoint, Mesh, MeshHandler, MessageKind,
 };
@@ -175,7 +176,9 @@ impl Attacker {
     fn start(config: Config, text: &str) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let (identity, store) = (Arc::new(Identity::load(&config.node.data_dir)?), Store::open(&config.node.data_dir)?);
-        let (incarnation, members) = (store.next_incarnation(0)?, peers(&store.latest_state().1));
+        let incarnation = incarnation::next(&identity.credentials().key, store.incarnation(), 0);
+        let members = peers(&store.latest_state().1);
+        store.save_incarnation(incarnation)?;
         let handler = Arc::new(Handler { raft: OnceLock::new(), text: text.to_owned() });
         let (rpc, raft) = runtime.block_on(async {
             let timing = ConnectionTiming::MESH;
@@ -264,4 +267,6 @@ impl LogObserver for Handler {
     fn flushed(&self, _: u64) {}
 
     fn applied(&self, _: &ClusterView) {}
+
+    fn votes_from(&self, _: u64) {}
 }

@@ -1,11 +1,11 @@
 //! Faults that delay the renewals of every holder.
 
 use super::fixture::{
-    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, default_config, edit, harmless_scenario, scenario, scenario_with,
+    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, default_config, harmless_scenario, scenario, scenario_with,
 };
 use crate::harness::TestCase;
 use anyhow::{Result, ensure};
-use hamesh_lab::cluster::{MESH_PORT, WITNESS};
+use hamesh_lab::cluster::{MESH_PORT, WITNESS, edit};
 use hamesh_lab::wait::{wait_for, wait_until};
 use std::fs;
 use std::time::Instant;

@@ -1,10 +1,11 @@
 //! Addresses and devices that hamesh did not create.
 
-use super::fixture::{Fixture, LB1, LB2, LB3, default_config, edit, extra_group, scenario};
+use super::fixture::{Fixture, LB1, LB2, LB3, default_config, extra_group, scenario};
 use super::rollout::{REFUSED, apply};
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
+use hamesh_lab::cluster::edit;
 use hamesh_lab::topology::router_addresses;
 use hamesh_lab::wait::wait_for;
 use hamesh_lab::{LAN_NIC, MESH_NIC};

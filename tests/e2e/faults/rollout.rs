@@ -1,8 +1,8 @@
 //! `hamesh config apply`, its automatic rollback, and the warnings about drift.
 
 use super::fixture::{
-    FAULT_DURATION, Fixture, LB1, LB2, LB3, NODES, default_config, extra_group, handover_scenario,
-    long_lease_config, scenario,
+    FAULT_DURATION, Fixture, LB1, LB2, LB3, NODES, default_config, extra_group, handover_scenario, long_lease_config,
+    scenario,
 };
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{DIRECTORS, ensure_contains};

@@ -3,6 +3,7 @@
 mod clones;
 mod power_fencing;
 mod recovery;
+mod rejoin;
 
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, Testbed, base_config, ensure_contains, ensure_fails, network};
@@ -37,7 +38,8 @@ pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
         TestCase::new("members::invalid_joins_are_refused", invalid_joins_are_refused),
         TestCase::new("members::join_succeeds_without_founder", join_succeeds_without_founder),
-        TestCase::new("members::node_with_lost_log_must_rejoin", node_with_lost_log_must_rejoin).full(),
+        TestCase::new("members::removed_node_joins_again_under_its_name", removed_node_joins_again_under_its_name)
+            .full(),
         TestCase::new("members::returning_node_finds_unknown_leader", returning_node_finds_unknown_leader).full(),
         TestCase::new("members::blocked_lease_port_prevents_voting", blocked_lease_port_prevents_voting).full(),
         TestCase::new("members::invalid_commands_are_refused", invalid_commands_are_refused).full(),
@@ -68,6 +70,7 @@ pub fn cases() -> Vec<TestCase> {
     cases.extend(clones::cases());
     cases.extend(power_fencing::cases());
     cases.extend(recovery::cases());
+    cases.extend(rejoin::cases());
     cases
 }
 
@@ -101,14 +104,11 @@ fn join_succeeds_without_founder(dir: &Path) -> Result<()> {
     bed.ensure_never_two_owners()
 }
 
-fn node_with_lost_log_must_rejoin(dir: &Path) -> Result<()> {
+fn removed_node_joins_again_under_its_name(dir: &Path) -> Result<()> {
     let mut bed = start_cluster(dir)?;
     kill_founder(&mut bed)?;
     let cluster = &mut bed.cluster;
     let data_dir = cluster.data_dir(LB1);
-    fs::remove_file(data_dir.join("raft.redb"))?;
-    ensure_fails(cluster.command(LB1, &["run"]), &["exit status", "join"])?;
-    ensure_fails(cluster.command(LB1, &["run"]), &["exit status", "join"]).context("restarted by a supervisor")?;
 
     // A reachable node cannot be removed.
     for node in [LB2, LB3, WITNESS] {
@@ -411,9 +411,11 @@ socket = "{dir}/hamesh.sock"
 }
 
 fn start_founder(dir: &Path) -> Result<Testbed> {
-    Testbed::new(network(dir)?, "lb1", |topology| {
-        Cluster::bootstrap(topology, hamesh(), &base_config(VrrpVariant::V3), &mut |_| {})
-    })
+    start_founder_with(dir, &base_config(VrrpVariant::V3))
+}
+
+fn start_founder_with(dir: &Path, config: &str) -> Result<Testbed> {
+    Testbed::new(network(dir)?, "lb1", |topology| Cluster::bootstrap(topology, hamesh(), config, &mut |_| {}))
 }
 
 /// lb1 and lb2, with lb1 as the only voter.
@@ -426,10 +428,17 @@ fn start_pair(dir: &Path) -> Result<Testbed> {
 
 /// lb1, lb2 and the witness, which leads.
 fn start_trio(dir: &Path) -> Result<Testbed> {
-    let mut bed = start_pair(dir)?;
+    let mut bed = start_founder(dir)?;
+    grow_to_trio(&mut bed)?;
+    Ok(bed)
+}
+
+fn grow_to_trio(bed: &mut Testbed) -> Result<()> {
+    bed.cluster.join(LB2, &mut |_| {})?;
+    wait_pair_ready(bed, LB1)?;
     bed.cluster.join(WITNESS, &mut |_| {})?;
     bed.cluster.wait(LB1, "the witness to lead", |status| status.cluster.leader.as_deref() == Some("witness"))?;
-    Ok(bed)
+    Ok(())
 }
 
 /// All four nodes. lb3 joins after the others have become voters, so it is a learner.

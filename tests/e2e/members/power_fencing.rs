@@ -207,7 +207,10 @@ fn pair_survives_crash_of_either_node(pair: &mut Pair) -> Result<()> {
         pair.boot(voter)?;
         pair.wait_protected(survivor)?;
     }
-    ensure_contains(&pair.bed.cluster.command(LB1, &["events"])?, &["took over from lb2", "rejoined lb2"])
+    ensure_contains(
+        &pair.bed.cluster.command(LB1, &["events"])?,
+        &["took over from lb2", "discarded its log to rejoin"],
+    )
 }
 
 fn partition_powers_off_one_node(pair: &mut Pair) -> Result<()> {
@@ -247,7 +250,8 @@ fn node_that_boots_alone_waits(pair: &mut Pair) -> Result<()> {
     pair.wait_warning(LB1, "`hamesh recover`")?;
     pair.bed.cluster.command(LB1, &["recover", "--yes"])?;
     pair.wait_serving(LB1)?;
-    pair.wait_warning(LB1, "power fencing is inactive")
+    pair.boot(LB2)?;
+    pair.wait_protected(LB1)
 }
 
 fn failing_agent_prevents_takeover(pair: &mut Pair) -> Result<()> {

@@ -1,9 +1,12 @@
 //! `hamesh recover`, `backup` and `restore`, judged by the owners on the wire and the tokens that scripts receive.
 
-use super::{ensure_fails, is_reachable, join_token, start_pair, voters, wait_candidates};
+use super::{
+    ensure_fails, grow_to_trio, is_reachable, join_token, start_founder_with, start_pair, voters, wait_candidates,
+};
 use crate::harness::{TestCase, hamesh, report_latency};
 use crate::testbed::{LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
 use anyhow::{Context, Result, ensure};
+use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::{Cluster, WITNESS};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::variant::VrrpVariant;
@@ -13,12 +16,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-const REFUSED: &str = "exit status: 7";
+pub(super) const REFUSED: &str = "exit status: 7";
 
 pub(super) fn cases() -> Vec<TestCase> {
     vec![
         TestCase::new("members::survivor_recovers_lost_majority", survivor_recovers_lost_majority).needs_root(),
         TestCase::new("members::pair_recovers_from_loss_of_voter", pair_recovers_from_loss_of_voter).full(),
+        TestCase::new("members::majority_overrules_mistaken_recovery", majority_overrules_mistaken_recovery)
+            .needs_root()
+            .full(),
+        TestCase::new("members::excluded_director_can_recover", excluded_director_can_recover).needs_root().full(),
         TestCase::new("members::killed_recovery_is_completed", killed_recovery_is_completed).needs_root().full(),
         TestCase::new("members::unsafe_recovery_is_refused", unsafe_recovery_is_refused).needs_root().full(),
         TestCase::new("members::old_backup_keeps_tokens_increasing", old_backup_keeps_tokens_increasing)
@@ -27,26 +34,43 @@ pub(super) fn cases() -> Vec<TestCase> {
     ]
 }
 
-/// A cluster of four whose MASTER scripts append their tokens to one file.
-struct TokenBed {
-    bed: Testbed,
+/// A cluster whose MASTER scripts append their tokens to one file.
+pub(super) struct TokenBed {
+    pub(super) bed: Testbed,
     tokens: PathBuf,
 }
 
 impl TokenBed {
+    /// Three directors and a witness.
     fn start(dir: &Path) -> Result<Self> {
+        let test = Self::start_with(dir, |config| Testbed::form(network(dir)?, config))?;
+        wait_candidates(&test.bed, LB3, &["lb1", "lb2", "lb3"])?;
+        Ok(test)
+    }
+
+    /// Only lb1.
+    pub(super) fn start_founder(dir: &Path) -> Result<Self> {
+        Self::start_with(dir, |config| start_founder_with(dir, config))
+    }
+
+    /// lb1, lb2 and the witness, which leads.
+    pub(super) fn start_trio(dir: &Path) -> Result<Self> {
+        let mut test = Self::start_founder(dir)?;
+        grow_to_trio(&mut test.bed)?;
+        Ok(test)
+    }
+
+    fn start_with(dir: &Path, start: impl FnOnce(&str) -> Result<Testbed>) -> Result<Self> {
         let tokens = dir.join("tokens");
         let script = format!("echo $HAMESH_TOKEN >>{}", tokens.display());
         let notify = format!("[vip.web.notify]\nmaster = {{ command = [\"/bin/sh\", \"-c\", \"{script}\"] }}\n");
-        let bed = Testbed::form(network(dir)?, &(base_config(VrrpVariant::V3) + &notify))?;
-        wait_candidates(&bed, LB3, &["lb1", "lb2", "lb3"])?;
-        let test = Self { bed, tokens };
+        let test = Self { bed: start(&(base_config(VrrpVariant::V3) + &notify))?, tokens };
         test.wait_serving(LB1)?;
         Ok(test)
     }
 
     /// Waits until `node` serves, and its script has received its token. All tokens so far must have increased.
-    fn wait_serving(&self, node: usize) -> Result<()> {
+    pub(super) fn wait_serving(&self, node: usize) -> Result<()> {
         let cluster = &self.bed.cluster;
         self.bed.topology.wait_owner(cluster.name(node))?;
         let tokens = wait_for("the MASTER script", || {
@@ -62,15 +86,22 @@ impl TokenBed {
         Ok(())
     }
 
-    fn kill(&mut self, nodes: &[usize]) -> Result<()> {
+    pub(super) fn kill(&mut self, nodes: &[usize]) -> Result<()> {
         nodes.iter().try_for_each(|node| self.bed.cluster.kill(*node))
     }
 }
 
-fn rejoin(cluster: &mut Cluster, node: usize, sponsor: usize) -> Result<()> {
-    fs::remove_dir_all(cluster.data_dir(node))?;
-    cluster.command(node, &["join", &join_token(cluster, sponsor, &[])?])?;
+/// Joins a refused node as a new one.
+fn join_again(cluster: &mut Cluster, node: usize, sponsor: usize) -> Result<()> {
+    let output = cluster.command(node, &["join", &join_token(cluster, sponsor, &[])?])?;
+    ensure_contains(&output, &["former identity", "joined cluster"])?;
     cluster.start(node, &[])
+}
+
+fn wait_refused(cluster: &mut Cluster, node: usize) -> Result<()> {
+    let exit = cluster.process_mut(node)?.wait(TIMEOUT)?;
+    ensure!(exit.and_then(|exit| exit.code()) == Some(7), "{} ended with {exit:?}", cluster.name(node));
+    Ok(())
 }
 
 fn survivor_recovers_lost_majority(dir: &Path) -> Result<()> {
@@ -79,25 +110,28 @@ fn survivor_recovers_lost_majority(dir: &Path) -> Result<()> {
     let cluster = &test.bed.cluster;
     cluster.wait(LB3, "the advice to recover", |status| status.warnings.concat().contains("`hamesh recover`"))?;
     ensure_fails(cluster.command(LB3, &["recover"]), &[REFUSED, "--yes"])?;
+    ensure_fails(cluster.command(LB3, &["recover", "--yes", "--exclude", "lb9"]), &["exit status: 6", "lb1, lb2"])?;
     let start = Instant::now();
-    ensure_contains(&cluster.command(LB3, &["recover", "--yes"])?, &["RISK", "lb1, lb2, witness", "web is on lb3"])?;
+    let output = cluster.command(LB3, &["recover", "--yes", "--exclude", "lb1"])?;
+    ensure_contains(&output, &["RISK", "readmitted: lb2, witness", "excluded:   lb1", "web is on lb3"])?;
     report_latency("hamesh recover", start.elapsed());
     test.wait_serving(LB3)?;
     ensure_contains(&cluster.command(LB3, &["events"])?, &["recovered the cluster"])?;
 
     // The returning nodes would be a majority of the old voters.
-    let (cluster, returned) = (&mut test.bed.cluster, Instant::now());
+    let cluster = &mut test.bed.cluster;
+    cluster.command(LB3, &["vip", "move", "web", "--to", "lb3"])?;
+    let returned = Instant::now();
     [LB1, LB2, WITNESS].into_iter().try_for_each(|node| cluster.start(node, &[]))?;
-    for node in [LB1, LB2, WITNESS] {
-        let exit = cluster.process_mut(node)?.wait(TIMEOUT)?;
-        ensure!(exit.and_then(|exit| exit.code()) == Some(7), "{} ended with {exit:?}", cluster.name(node));
-    }
-    ensure_fails(cluster.command(LB1, &["run"]), &[REFUSED, "epoch mismatch", "Move", "`hamesh join`"])?;
+    wait_refused(cluster, LB1)?;
+    ensure_fails(cluster.command(LB1, &["run"]), &[REFUSED, "excluded", "`hamesh join`"])?;
+    ensure_fails(cluster.command(LB1, &["status"]), &["exit status: 3", "excluded", "`hamesh join`"])?;
+    cluster.wait(LB3, "three voters", |status| voters(status).len() == 3)?;
     test.bed.ensure_keeps_vip("lb3", returned)?;
 
     let cluster = &mut test.bed.cluster;
-    [LB1, LB2].into_iter().try_for_each(|node| rejoin(cluster, node, LB3))?;
-    cluster.wait(LB3, "three voters", |status| voters(status).len() == 3)?;
+    join_again(cluster, LB1, LB3)?;
+    cluster.command(LB3, &["vip", "unpin", "web"])?;
     test.wait_serving(LB1)?;
     test.bed.ensure_never_two_owners()
 }
@@ -109,12 +143,64 @@ fn pair_recovers_from_loss_of_voter(dir: &Path) -> Result<()> {
     cluster.command(LB2, &["recover", "--yes"])?;
     bed.topology.wait_owner("lb2")?;
     // The old voter is a quorum by itself.
-    let returned = Instant::now();
-    ensure_fails(cluster.command(LB1, &["run"]), &[REFUSED, "epoch mismatch"])?;
-    bed.ensure_keeps_vip("lb2", returned)?;
-    rejoin(&mut bed.cluster, LB1, LB2)?;
+    cluster.start(LB1, &[])?;
     bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
+}
+
+/// The operator recovers a node that is merely unplugged, while the others serve.
+fn majority_overrules_mistaken_recovery(dir: &Path) -> Result<()> {
+    let mut test = TokenBed::start_trio(dir)?;
+    let (cluster, topology) = (&test.bed.cluster, &test.bed.topology);
+    let director = &topology.directors[LB2];
+    let mesh_cut = topology.mesh.cut(&[director.mesh], &topology.mesh_ports_except(LB2), FrameFilter::Any);
+    let lan_cut = topology.lan.cut(&[director.lan], &topology.lan_ports_except(LB2, &[]), FrameFilter::Any);
+    cluster.wait(LB2, "the loss of the quorum", |status| !status.cluster.quorum)?;
+    ensure_fails(cluster.command(LB2, &["recover", "--yes"]), &[REFUSED, "no other host responds", "--force"])?;
+
+    director.host.set_link_up(LAN_NIC, false)?;
+    cluster.wait(LB2, "its own link as the cause", |status| status.warnings[0].contains("its own interface"))?;
+    ensure_fails(cluster.command(LB2, &["recover", "--yes"]), &[REFUSED, "no carrier", "--force"])?;
+    let mut recover = cluster.client_command(LB2, &["recover", "--yes", "--force"]).spawn()?;
+    cluster.wait(LB2, "the only vote", |status| status.cluster.quorum && voters(status) == ["lb2"])?;
+    recover.kill()?;
+    recover.wait()?;
+    let recovered_index = cluster.status(LB2)?.cluster.applied;
+
+    let before = cluster.status(LB1)?;
+    drop(mesh_cut);
+    let after = cluster.wait(LB2, "three voters", |status| status.cluster.quorum && voters(status).len() == 3)?;
+    drop(lan_cut);
+    director.host.set_link_up(LAN_NIC, true)?;
+    test.wait_serving(LB1)?;
+    for name in ["lb1", "witness"] {
+        ensure!(after.incarnation(name)? == before.incarnation(name)?, "{name} has restarted");
+    }
+    ensure!(after.cluster.applied < recovered_index, "the majority has discarded its log");
+    let token = cluster.status(LB1)?.vip().and_then(|vip| vip.token).context("lb1 has no token")?;
+    ensure!(token > recovered_index, "the token {token} is below those of the recovered node");
+
+    wait_candidates(&test.bed, LB1, &["lb2"])?;
+    test.kill(&[LB1])?;
+    test.wait_serving(LB2)?;
+    test.bed.ensure_never_two_owners()
+}
+
+/// The daemon of an excluded node does not start, and the node that excluded it is then lost.
+fn excluded_director_can_recover(dir: &Path) -> Result<()> {
+    let mut test = TokenBed::start_trio(dir)?;
+    test.kill(&[LB1, WITNESS])?;
+    test.bed.cluster.command(LB2, &["recover", "--yes", "--exclude", "lb1"])?;
+    test.wait_serving(LB2)?;
+    let cluster = &mut test.bed.cluster;
+    ensure_fails(cluster.command(LB1, &["run"]), &[REFUSED, "`hamesh recover`"])?;
+    ensure_fails(cluster.command(LB1, &["recover", "--yes"]), &[REFUSED, "still serves"])?;
+
+    cluster.stop(LB2)?;
+    ensure_contains(&cluster.command(LB1, &["recover", "--yes"])?, &["next: hamesh run"])?;
+    cluster.start(LB1, &[])?;
+    test.wait_serving(LB1)?;
+    test.bed.ensure_never_two_owners()
 }
 
 fn killed_recovery_is_completed(dir: &Path) -> Result<()> {
@@ -133,8 +219,8 @@ fn killed_recovery_is_completed(dir: &Path) -> Result<()> {
     cluster.kill(LB3)?;
     drop(command);
     cluster.start(LB3, &[])?;
-    cluster.wait(LB3, "the daemon", |_| true)?;
-    ensure_contains(&cluster.command(LB3, &["recover", "--yes"])?, &["already the only member", "web is on lb3"])?;
+    cluster.wait(LB3, "the quorum", |status| status.cluster.quorum)?;
+    ensure_contains(&cluster.command(LB3, &["recover", "--yes"])?, &["already the only voter", "web is on lb3"])?;
     ensure!(!marker.exists(), "the next start would recover again");
     test.wait_serving(LB3)?;
     test.bed.ensure_never_two_owners()
@@ -187,13 +273,13 @@ fn old_backup_keeps_tokens_increasing(dir: &Path) -> Result<()> {
         cluster.command(LB2, &["restore", file, "--yes"])?;
         // This is the state after a crash just before the last step.
         fs::remove_file(cluster.data_dir(LB2).join("node.toml"))?;
-        cluster.command(LB2, &["restore", file, "--yes"])?;
+        cluster.command(LB2, &["restore", file, "--yes", "--exclude", "lb3"])?;
         cluster.start(LB2, &[])?;
         test.wait_serving(LB2)?;
         ensure_contains(&test.bed.cluster.command(LB2, &["config", "show"])?, &[&applied])?;
         ensure_contains(&test.bed.cluster.command(LB2, &["config", "history"])?, &["confirmed"])?;
         ensure_fails(test.bed.cluster.command(LB3, &["run"]), &[REFUSED, "epoch mismatch"])?;
-        rejoin(&mut test.bed.cluster, LB1, LB2)?;
+        test.bed.cluster.start(LB1, &[])?;
         test.wait_serving(LB1)?;
         [LB1, LB2].into_iter().try_for_each(|node| test.bed.cluster.stop(node))?;
     }

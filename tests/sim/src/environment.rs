@@ -319,7 +319,9 @@ impl Environment {
             // A proposal may also wait for an election or a retry.
             Message::Propose { .. } => 60,
             Message::Lease(_) => self.delay_rate,
-            Message::Raft(_) | Message::Handshake { .. } | Message::Forged(_) => NORMAL_DELAY_RATE,
+            Message::Raft(_) | Message::Demoted { .. } | Message::Handshake { .. } | Message::Forged(_) => {
+                NORMAL_DELAY_RATE
+            }
         };
         if self.fault_occurs(delay_rate) {
             let limit = self.pick(&[10, 50, 250]);

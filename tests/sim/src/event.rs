@@ -5,7 +5,7 @@ use hamesh::director::KnownRevision;
 use hamesh::director::VrrpPacket;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::Message as LeaseMessage;
-use hamesh_raft::command::{Command, NodeId};
+use hamesh_raft::command::{Command, Leadership, NodeId};
 
 /// An entry of the event queue.
 #[derive(Clone, Debug)]
@@ -72,6 +72,12 @@ pub enum Worker {
 /// A message in the mesh.
 #[derive(Clone, Debug)]
 pub enum Message {
+    /// The leader's reply to the `Rejoin` of the process with this incarnation.
+    Demoted {
+        incarnation: u64,
+        index: u64,
+        leadership: Leadership,
+    },
     Raft(Rpc),
     /// A connection attempt. It succeeds even while mesh traffic is suspended.
     Handshake {

@@ -22,6 +22,8 @@ pub struct Host {
     pub version: Version,
     pub clocks: Clocks,
     pub disk: Disk,
+    /// The beginning of the cluster's log, which a node replays after it has discarded its own.
+    pub first_disk: Disk,
     /// Counts the starts of hamesh.
     pub incarnation: u64,
     /// The lease record, which a reboot erases.
@@ -79,6 +81,7 @@ impl Host {
             id,
             version,
             clocks: Clocks::random(&mut env.rng, env.max_drift_ppm),
+            first_disk: disk.clone(),
             disk,
             incarnation: 0,
             record: None,

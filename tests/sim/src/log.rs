@@ -1,5 +1,6 @@
 //! The entries, snapshots and durable storage of the Raft model.
 
+use hamesh_raft::LogStatus;
 use hamesh_raft::command::{Command, Leadership, NodeId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
@@ -36,6 +37,21 @@ pub struct Disk {
     pub snapshot: Snapshot,
     /// The flushed entries after the snapshot.
     pub log: Vec<Arc<Entry>>,
+    pub status: LogStatus,
+}
+
+impl Disk {
+    /// False from the loss of the log until the node has caught up again.
+    pub fn may_vote(&self) -> bool {
+        self.snapshot.index + self.log.len() as u64 >= self.status.votes_from()
+    }
+
+    /// The membership of the snapshot, and those in the log.
+    pub fn memberships(&self) -> impl Iterator<Item = Membership> {
+        let changes =
+            (self.snapshot.index + 1..).zip(&self.log).filter_map(|(index, entry)| membership_of(index, entry));
+        std::iter::once(self.snapshot.membership.clone()).chain(changes)
+    }
 }
 
 /// The membership in `entry`, if it is a membership change.

@@ -5,11 +5,13 @@ use crate::environment::Environment;
 use crate::event::{Delivery, Event, ExecutorEvent, Message, ProcessEvent};
 use crate::executor::{Context, Executor};
 use crate::host::Host;
+use crate::log::Disk;
 use crate::persistent_fault::PersistentFault::{Killed, Stopped};
 use crate::raft::Raft;
 use crate::replica::Replica;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
+use hamesh_raft::LogStatus;
 use hamesh_raft::command::{Command, NodeId};
 use std::time::Duration;
 
@@ -126,7 +128,12 @@ impl Node {
         // A lease that is being shortened may still have its long deadline.
         host.gate.must_close_by = host.gate.must_close_by.max(env.now + process.max_open_time(env, host));
         process.handle(env, host, now, delivery.event);
-        if process.replica.has_stopped() {
+        if let LogStatus::Demoted { index, leadership } = process.replica.log_status {
+            let status = LogStatus::Usable { votes_from: index };
+            host.disk = Disk { vote: leadership, status, ..host.first_disk.clone() };
+            self.kill(env, "rejoin: log discarded");
+            self.start(env);
+        } else if process.replica.has_stopped() {
             self.kill(env, "process: stopped by SIGTERM");
             env.schedule(RESTART_DELAY, Event::Start(self.id()));
         }

@@ -179,7 +179,7 @@ impl Pair<'_> {
         let machine = &mut self.machines[node];
         let takes_over = machine.record.stage == Stage::PeerOff;
         if takes_over {
-            machine.epoch = takeover_epoch(machine.epoch, machine.epoch.first_index, now, NODES[node], NODES[1 - node]);
+            machine.epoch = takeover_epoch(machine.epoch, machine.epoch.first_token, now, NODES[node], NODES[1 - node]);
             (machine.membership, machine.record.stage) = (2 * node as u64, Stage::Cleared);
             if !machine.epoch.supersedes(std::mem::replace(&mut self.last_epoch, machine.epoch)) {
                 return Err("increasing tokens: a takeover begins below an earlier one".to_owned());

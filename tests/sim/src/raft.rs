@@ -251,6 +251,10 @@ impl Raft {
     }
 
     pub fn receive(&mut self, now: Time, from: NodeId, rpc: Rpc, timeout: Duration) {
+        // The leader has closed its connection to a removed learner.
+        if matches!(rpc, Rpc::Matched { .. } | Rpc::Mismatch { .. }) && !self.effective.has_member(from) {
+            return;
+        }
         match rpc {
             Rpc::RequestVote { leadership, last } => {
                 if leadership > self.vote && last >= self.last() {
@@ -388,6 +392,13 @@ impl Raft {
     fn append(&mut self, entry: Arc<Entry>) {
         self.log.push(entry.clone());
         if let Some(membership) = membership_of(self.last().1, &entry) {
+            if let Role::Leader { next, matched, last_response, .. } = &mut self.role {
+                for removed in &self.effective.members() - &membership.members() {
+                    next.remove(&removed);
+                    matched.remove(&removed);
+                    last_response.remove(&removed);
+                }
+            }
             self.effective = Arc::new(membership);
         }
         self.outputs.push(Output::Appended(self.last().1, entry));

@@ -10,7 +10,7 @@ use crate::log::{Payload, membership_of};
 use crate::raft::{Output, Raft, Rpc};
 use crate::version::Version;
 use hamesh::cluster::membership::planner::{
-    self, ClusterSnapshot, HandoverStep, Planner, REACHABLE_WINDOW, VoteHandover,
+    self, ClusterSnapshot, HandoverStep, Planner, REACHABLE_WINDOW, VoteHandover, is_demoted,
 };
 use hamesh::config::RaftTiming;
 use hamesh::director;
@@ -19,11 +19,11 @@ use hamesh_fencing::grantor::{self, Grantor, LanReachability, LogProgress};
 use hamesh_fencing::holder::STANDBY_ROUND;
 use hamesh_fencing::message::Message as LeaseMessage;
 use hamesh_fencing::voter::{self, Voter};
-use hamesh_raft::ClusterView;
 use hamesh_raft::command::{Command, Leadership, NodeId, SessionId};
 use hamesh_raft::disk::DiskHealth;
 use hamesh_raft::followers::Followers;
 use hamesh_raft::membership::Membership;
+use hamesh_raft::{ClusterView, LogStatus};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +42,12 @@ pub struct Replica {
     pub mesh_suspended: bool,
     /// Events that the caller must pass to the director.
     pub director_events: Vec<director::Event>,
+    /// The stored status, or `Demoted` once the process must restart.
+    pub log_status: LogStatus,
+    /// The `Rejoin` entries of demoted nodes that this leader has appended, but not yet applied.
+    demotions: Vec<Demotion>,
     id: NodeId,
+    incarnation: u64,
     pid: u64,
     version: Version,
     timing: RaftTiming,
@@ -72,6 +77,13 @@ struct GrantorInputs {
     lan_reports: LanReports,
 }
 
+struct Demotion {
+    node: NodeId,
+    incarnation: u64,
+    index: u64,
+    leadership: Leadership,
+}
+
 enum Lifecycle {
     Running(Planner),
     Stopping(VoteHandover),
@@ -81,12 +93,17 @@ enum Lifecycle {
 impl Replica {
     pub fn new(env: &mut Environment, host: &Host, pid: u64, now: LeaseInstant) -> Self {
         let timing = host.settings().profile.raft;
+        let mut voter = Voter::new(host.id, now);
+        voter.handle(now, voter::Event::VotesFrom(host.disk.status.votes_from()));
         Self {
             raft: Raft::start(host.id, &host.disk, timing.heartbeat, env.now + election_timeout(env, timing)),
-            voter: Voter::new(host.id, now),
+            voter,
             mesh_suspended: false,
             director_events: Vec::new(),
+            log_status: host.disk.status,
+            demotions: Vec::new(),
             id: host.id,
+            incarnation: host.incarnation,
             pid,
             version: host.version,
             timing,
@@ -150,10 +167,14 @@ impl Replica {
             // A campaign begins with a write.
             self.raft.election_at = env.now + self.timing.election_max;
         }
+        if !self.may_vote() {
+            self.raft.election_at = env.now + self.timing.election_max;
+        }
         self.raft.tick(env.now, election_timeout(env, self.timing));
         if env.now >= self.poll_at {
             self.poll_at = env.now + POLL_INTERVAL;
             self.register(env, host);
+            self.request_demotion(env);
             self.plan_membership(env, now);
             self.update_lan_reports(env, now);
             self.detect_isolation(env);
@@ -199,7 +220,13 @@ impl Replica {
             }
             _ if self.mesh_suspended => {}
             Message::Lease(message) | Message::Forged(message) => self.receive_lease_message(env, now, from, message),
+            Message::Raft(rpc) if !self.accepts(&rpc) => env.count("rejoin: Raft message refused"),
             Message::Raft(rpc) => self.receive_rpc(env, from, rpc),
+            Message::Demoted { incarnation, index, leadership } => {
+                if incarnation == self.incarnation {
+                    self.log_status = LogStatus::Demoted { index, leadership };
+                }
+            }
             Message::Propose { command, hops } => match (self.raft.leading(), self.raft.leader) {
                 (Some(leadership), _) => self.append(env, leadership, self.grantor.assign_successors(command)),
                 (None, Some(leader)) if leader != self.id && hops < MAX_PROPOSAL_HOPS => {
@@ -347,6 +374,7 @@ impl Replica {
         self.voter.handle(now, voter::Event::Applied(applied, &state, &membership));
         self.run_grantor(env, now, grantor::Event::Applied(state.clone(), membership));
         self.director_events.push(director::Event::Applied(applied, state, effective));
+        self.confirm_demotions(env);
     }
 
     fn view(&self) -> ClusterView {
@@ -469,6 +497,11 @@ impl Replica {
         ];
         kinds.into_iter().filter(|(_, matches)| *matches).for_each(|(kind, _)| env.count(kind));
         env.trace(self.id, || format!("appends entry {}: {command:?}", self.raft.last().1 + 1));
+        if let Command::Rejoin { node, incarnation, .. } = command
+            && is_demoted(&self.view(), node)
+        {
+            self.demotions.push(Demotion { node, incarnation, index: self.raft.last().1 + 1, leadership });
+        }
         self.raft.propose(env.now, leadership, Payload::Command(command));
     }
 }
@@ -514,7 +547,7 @@ impl Replica {
             Lifecycle::Stopped => None,
         };
         match action {
-            Some(planner::Action::ChangeVoters(voters)) if selects_voters => {
+            Some(planner::Action::ChangeVoters(voters)) if selects_voters || self.has_rejoining_voter() => {
                 env.count("membership: planner changed the voters");
                 self.change_voters(env, voters);
             }
@@ -522,8 +555,13 @@ impl Replica {
                 env.record(self.id, "membership: planner moved the leadership");
                 self.send(env, to, Message::Raft(Rpc::TimeoutNow(self.raft.vote())));
             }
-            // No node joins or leaves, so the planner never adds or removes a learner.
-            Some(_) | None => {}
+            Some(planner::Action::AddLearner(node)) => {
+                self.change_learners(env, &cluster.view.effective.learners | &[node].into());
+            }
+            Some(planner::Action::RemoveLearner(node)) => {
+                self.change_learners(env, &cluster.view.effective.learners - &[node].into());
+            }
+            Some(planner::Action::ChangeVoters(_)) | None => {}
         }
     }
 
@@ -548,6 +586,58 @@ impl Replica {
         env.trace(self.id, || format!("changes the voters from {:?} to {target:?}", current.voters()));
         let learners = &current.members() - &target;
         self.raft.propose(env.now, self.raft.vote(), Payload::Membership(vec![current.voters(), target], learners));
+    }
+}
+
+// Rejoining with an unusable log.
+impl Replica {
+    fn may_vote(&self) -> bool {
+        self.raft.last().1 >= self.log_status.votes_from()
+    }
+
+    fn accepts(&self, rpc: &Rpc) -> bool {
+        match rpc {
+            Rpc::Append { .. } | Rpc::Install { .. } => matches!(self.log_status, LogStatus::Usable { .. }),
+            Rpc::RequestVote { .. } | Rpc::TimeoutNow(_) => self.may_vote(),
+            Rpc::Voted(_) | Rpc::Rejected(_) | Rpc::Matched { .. } | Rpc::Mismatch { .. } => true,
+        }
+    }
+
+    /// The node knows no leader, so any member that receives the request forwards it.
+    fn request_demotion(&self, env: &mut Environment) {
+        if self.log_status.fault().is_none() {
+            return;
+        }
+        let members = &self.raft.state.members;
+        let peer = env.pick(&Vec::from_iter(members.keys().copied().filter(|node| *node != self.id)));
+        let address = members[&self.id].address.clone();
+        let command = Command::Rejoin { node: self.id, incarnation: self.incarnation, address };
+        self.send(env, peer, Message::Propose { command, hops: 0 });
+    }
+
+    fn confirm_demotions(&mut self, env: &mut Environment) {
+        let leading = self.raft.leading();
+        for demotion in std::mem::take(&mut self.demotions) {
+            let Demotion { node, incarnation, index, leadership } = demotion;
+            if leading != Some(leadership) {
+                continue;
+            }
+            if index <= self.raft.applied {
+                self.send(env, node, Message::Demoted { incarnation, index, leadership });
+            } else {
+                self.demotions.push(demotion);
+            }
+        }
+    }
+
+    fn has_rejoining_voter(&self) -> bool {
+        self.raft.effective().voters().iter().any(|node| self.raft.state.members[node].rejoining)
+    }
+
+    fn change_learners(&mut self, env: &mut Environment, learners: BTreeSet<NodeId>) {
+        env.trace(self.id, || format!("changes the learners to {learners:?}"));
+        let voter_sets = self.raft.effective().voter_sets.clone();
+        self.raft.propose(env.now, self.raft.vote(), Payload::Membership(voter_sets, learners));
     }
 }
 

@@ -238,6 +238,6 @@ fn initial_disk(env: &mut Environment, ids: &[NodeId], voters: usize) -> Disk {
     Disk {
         vote: leadership,
         snapshot: Snapshot { index, leadership, state: Arc::new(state), membership },
-        log: Vec::new(),
+        ..Disk::default()
     }
 }

@@ -47,11 +47,34 @@ fn populated_store(dir: &Path) -> Store {
 }
 
 #[test]
+fn cleared_store_keeps_incarnation_and_votes_only_after_demotion() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = populated_store(dir.path());
+    store.save_incarnation(7).unwrap();
+    store.save_status(LogStatus::Unusable(LogFault::Superseded)).unwrap();
+    store.clear().unwrap();
+    assert_eq!((store.status().fault(), store.vote()), (Some(LogFault::Superseded), None));
+
+    let leadership = Leadership { term: 9, node: NodeId(2) };
+    store.save_status(LogStatus::Demoted { index: 5, leadership }).unwrap();
+    store.clear().unwrap();
+    drop(store);
+
+    let store = Store::open(dir.path()).unwrap();
+    assert_eq!((store.incarnation(), store.log_bounds(), store.log_origin()), (7, (None, None), None));
+    assert_eq!(store.vote(), Some(Vote { leadership, committed: false }));
+    write_and_wait(|done| store.append((0..5).map(entry).collect(), done)).unwrap();
+    assert!(store.is_catching_up() && !store.may_vote());
+    write_and_wait(|done| store.append(vec![entry(5)], done)).unwrap();
+    assert!(!store.is_catching_up() && store.may_vote());
+}
+
+#[test]
 fn acknowledged_writes_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
     assert!(matches!(Store::open(dir.path()), Err(StoreError::InUse { .. })));
-    assert_eq!(store.next_incarnation(0xabcd).unwrap(), 0x1_abcd);
+    store.save_incarnation(7).unwrap();
     write_and_wait(|done| store.truncate(30, done)).unwrap();
     let snapshot = Snapshot { last: Some(log_id(10)), ..Snapshot::default() };
     write_and_wait(|done| store.save_snapshot(Arc::new(snapshot.clone()), done)).unwrap();
@@ -65,9 +88,7 @@ fn acknowledged_writes_survive_restart() {
     assert_eq!(store.entries(..), (10..30).map(entry).collect::<Vec<_>>());
     assert_eq!(store.snapshot().as_deref(), Some(&snapshot));
     assert_eq!(store.committed(), Some(log_id(20)), "closing saves the commit index");
-    assert_eq!((store.incarnation(), store.next_incarnation(3).unwrap()), (0x1_abcd, 0x2_0003));
-    assert!(are_from_cloned_disks(0x2_0003, 0x2_0004) && !are_from_cloned_disks(0x2_0003, 0x2_0003));
-    assert!(!are_from_cloned_disks(0x2_0003, 0x3_0003) && !are_from_cloned_disks(5, 6), "5 and 6 have no start count");
+    assert_eq!(store.incarnation(), 7);
     assert!(!store.is_blank());
 }
 
@@ -114,7 +135,7 @@ fn close_rejects_writes_and_releases_lock() {
     let store = populated_store(dir.path());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(store.close());
-    assert!(matches!(store.next_incarnation(0), Err(StoreError::Closed { .. })));
+    assert!(matches!(store.save_incarnation(1), Err(StoreError::Closed { .. })));
     runtime.block_on(store.close());
     assert_eq!(Store::open(dir.path()).unwrap().log_bounds().1, Some(log_id(39)));
 }
@@ -157,7 +178,7 @@ fn failed_disk_fails_a_start_and_does_not_block_a_stop() {
     let disk = FaultyDisk::new();
     let store = disk.store();
     disk.fail_after(0);
-    assert!(matches!(store.next_incarnation(0), Err(StoreError::WriteFailed { .. })));
+    assert!(matches!(store.save_incarnation(1), Err(StoreError::WriteFailed { .. })));
 
     let disk = FaultyDisk::new();
     let store = disk.store();
@@ -359,7 +380,7 @@ fn file_of_version_6_is_read_and_converted_by_the_first_write() {
         let store = Store::open(dir.path()).unwrap();
         assert_eq!((store.entries(..), store.vote()), (entries.clone(), vote));
         assert_eq!(store.snapshot().as_deref(), Some(&snapshot));
-        store.next_incarnation(0).unwrap();
+        store.save_incarnation(1).unwrap();
     }
     for_each_record(dir.path(), |record| assert_eq!(record[0], LOG.version_at(FIRST_LEVEL)));
 }

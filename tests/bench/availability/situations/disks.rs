@@ -198,9 +198,9 @@ fn damage_log(site: &mut Site) -> Result<()> {
 
 /// The standby then appears to belong to a later epoch than the others.
 fn flip_bit(site: &mut Site) -> Result<()> {
-    const KEY: &str = "epoch_first_index = ";
+    const KEY: &str = "log_origin = ";
     corrupt_standby(site, "node.toml", |bytes| {
-        let position = str::from_utf8(bytes)?.find(KEY).context("node.toml has no epoch_first_index")?;
+        let position = str::from_utf8(bytes)?.find(KEY).context("node.toml has no log_origin")?;
         bytes[position + KEY.len()] ^= 1;
         Ok(())
     })?;

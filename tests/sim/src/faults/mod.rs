@@ -6,6 +6,7 @@ mod forgery;
 mod host;
 mod network;
 mod process;
+mod rejoin;
 mod reload;
 
 pub use clock::step_wall_clock;
@@ -21,6 +22,7 @@ use hamesh_raft::command::NodeId;
 use host::*;
 use network::*;
 use process::*;
+use rejoin::*;
 use reload::*;
 use std::time::Duration;
 
@@ -38,7 +40,7 @@ const ALL: Mix = &[
     (change_link_quality, 1), (lose_link, 1), (partition_lan, 1), (distort_lan_reports, 1),
     (force_election, 1), (fence_healthy_holder, 1), (fence_and_kill_voters, 4), (transfer, 1), (pin, 1), (drain, 1),
     (force_voters, 2), (replace_and_restore_voter, 1), (partition_during_voter_change, 1),
-    (slow_disk, 1), (stall_disk, 1),
+    (slow_disk, 1), (stall_disk, 1), (revert_disk, 1), (overrule_recovery, 1),
     (slow_kernel, 1), (fail_call, 2), (disable_instance, 2), (recreate_link, 1), (flush_addresses, 1),
     (change_priority, 1), (move_addresses, 1), (restructure, 2),
     (advertise_as_legacy_peer, 2), (forge_packet, 1), (forge_lease_messages, 1),
@@ -59,6 +61,9 @@ const THEMES: &[Mix] = &[
     &[(force_voters, 3), (replace_and_restore_voter, 2), (partition_during_voter_change, 2), (force_election, 2),
       (fence_healthy_holder, 1), (fence_and_kill_voters, 1), (kill, 1), (isolate_with_late_acks, 1),
       (cut_off_leader, 1), (cut_one_way, 1)],
+    // Voters that have forgotten votes, entries and fences.
+    &[(revert_disk, 4), (fence_healthy_holder, 1), (force_election, 2), (cut_off_leader, 2), (partition, 1),
+      (isolate_with_late_acks, 1), (overrule_recovery, 1), (transfer, 1), (kill, 1)],
     // Pauses and clock changes.
     &[(pause, 2), (suspend, 1), (suspend_in_isolation, 3), (slew, 2), (set_wall_clock, 3), (fence_healthy_holder, 1),
       (isolate_with_late_acks, 1), (change_link_quality, 1)],

@@ -51,9 +51,9 @@ fn begin_epoch(disk: &mut Disk, survivor: NodeId, now: Duration) {
         if let Payload::Command(command) = &entry.payload { Some((index, entry.leadership, command)) } else { None }
     }));
     let epoch = state.cluster.as_ref().expect("the cluster exists").epoch;
-    let epoch = epoch.next(disk.snapshot.index + disk.log.len() as u64, now);
-    let state = Arc::new(state.recovered(survivor, epoch).expect("no node leaves the cluster"));
-    let (index, leadership) = (epoch.first_index, Leadership { term: disk.vote.term + 1, node: survivor });
+    let epoch = epoch.next(state.token_at(disk.snapshot.index + disk.log.len() as u64).0, now);
+    let state = Arc::new(state.recovered(survivor, &BTreeSet::new(), epoch).expect("no node leaves the cluster"));
+    let (index, leadership) = (epoch.first_token, Leadership { term: disk.vote.term + 1, node: survivor });
     let membership = Membership { leadership, index, voter_sets: vec![[survivor].into()], learners: BTreeSet::new() };
-    *disk = Disk { vote: leadership, snapshot: Snapshot { index, leadership, state, membership }, log: Vec::new() };
+    *disk = Disk { vote: leadership, snapshot: Snapshot { index, leadership, state, membership }, ..Disk::default() };
 }

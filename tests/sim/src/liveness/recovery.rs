@@ -100,6 +100,10 @@ fn find_problem(world: &World) -> Option<&'static str> {
         Some("there is no leader, or the voters are changing")
     } else if !world.nodes.iter().all(is_ready) {
         Some("a node is stopped, busy or has not reloaded")
+    } else if !world.nodes.iter().all(|node| node.host.disk.may_vote()) {
+        Some("a node has not rejoined")
+    } else if state.groups.values().flat_map(|group| &group.holder).any(|grant| state.is_superseded(grant.token)) {
+        Some("a holder has a token of an earlier epoch")
     } else if !undo_commands(world).is_empty() {
         Some("a pin or drain remains")
     } else if !state.sessions.keys().all(|sid| is_renewed(world, *sid)) {

@@ -1,0 +1,55 @@
+//! Enforces the [`LogStatus`] on a running node.
+
+use crate::adapter::LogNotifier;
+use crate::entry::{LogId, Vote};
+use crate::error::ServeError;
+use crate::log_status::{LogFault, LogStatus};
+use crate::store::Store;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// Keeps a node with an unusable log out of Raft, and a node that is still catching up out of elections.
+#[derive(Clone)]
+pub(crate) struct LogGuard {
+    store: Store,
+    notifier: Arc<LogNotifier>,
+    new_fault: watch::Sender<Option<LogFault>>,
+}
+
+impl LogGuard {
+    pub(crate) fn new(store: Store, notifier: Arc<LogNotifier>) -> Self {
+        Self { store, notifier, new_fault: watch::Sender::new(None) }
+    }
+
+    pub(crate) fn new_fault(&self) -> watch::Receiver<Option<LogFault>> {
+        self.new_fault.subscribe()
+    }
+
+    /// Fails if the node must not accept entries. For the arguments, see [`crate::log_status::FollowerLog::find_fault`].
+    pub(crate) fn check_replication(
+        &self,
+        leader: Vote,
+        acknowledged: Option<LogId>,
+        leader_entries: impl Iterator<Item = LogId>,
+    ) -> Result<(), ServeError> {
+        if !matches!(self.store.status(), LogStatus::Usable { .. }) {
+            return Err(ServeError::Rejoining);
+        }
+        if let Some(fault) = self.store.follower_log().find_fault(leader, acknowledged, leader_entries) {
+            self.abandon_log(fault);
+            return Err(ServeError::Rejoining);
+        }
+        Ok(())
+    }
+
+    /// Fails if the node must neither vote nor become the leader.
+    pub(crate) fn check_vote(&self) -> Result<(), ServeError> {
+        if self.store.may_vote() { Ok(()) } else { Err(ServeError::Rejoining) }
+    }
+
+    pub(crate) fn abandon_log(&self, fault: LogFault) {
+        self.store.mark_unusable(fault);
+        self.notifier.votes_from(self.store.status().votes_from());
+        self.new_fault.send_replace(Some(fault));
+    }
+}
