@@ -388,10 +388,15 @@ impl Replica {
 
     fn register(&mut self, env: &mut Environment, host: &Host) {
         let (member, incarnation) = (&self.raft.state.members[&self.id], host.incarnation);
-        if member.incarnation != incarnation && env.now >= self.register_at && self.raft.leader.is_some() {
+        let is_catching_up = self.log_status.fault().is_none() && !self.may_vote();
+        if member.incarnation != incarnation
+            && env.now >= self.register_at
+            && (self.raft.leader.is_some() || is_catching_up)
+        {
             self.register_at = env.now + REGISTER_RETRY_INTERVAL;
             let (rack, address) = (member.rack.clone(), member.address.clone());
-            self.propose(env, Command::Register { node: self.id, incarnation, rack, address });
+            let command = Command::Register { node: self.id, incarnation, rack, address };
+            if is_catching_up { self.propose_through_peer(env, command) } else { self.propose(env, command) }
         }
     }
 
@@ -603,15 +608,17 @@ impl Replica {
         }
     }
 
-    /// The node knows no leader, so any member that receives the request forwards it.
     fn request_demotion(&self, env: &mut Environment) {
-        if self.log_status.fault().is_none() {
-            return;
+        if self.log_status.fault().is_some() {
+            let address = self.raft.state.members[&self.id].address.clone();
+            self.propose_through_peer(env, Command::Rejoin { node: self.id, incarnation: self.incarnation, address });
         }
-        let members = &self.raft.state.members;
-        let peer = env.pick(&Vec::from_iter(members.keys().copied().filter(|node| *node != self.id)));
-        let address = members[&self.id].address.clone();
-        let command = Command::Rejoin { node: self.id, incarnation: self.incarnation, address };
+    }
+
+    /// A rejoining node knows no leader, so any member that receives the command forwards it.
+    fn propose_through_peer(&self, env: &mut Environment, command: Command) {
+        let peers = Vec::from_iter(self.raft.state.members.keys().copied().filter(|node| *node != self.id));
+        let peer = env.pick(&peers);
         self.send(env, peer, Message::Propose { command, hops: 0 });
     }
 
