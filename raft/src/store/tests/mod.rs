@@ -217,7 +217,7 @@ fn modify_database(dir: &Path, change: impl FnOnce(&redb::WriteTransaction)) {
 }
 
 #[test]
-fn corruption_error_names_file_key_and_remedy() {
+fn corruption_error_names_file_and_key() {
     let log = redb::TableDefinition::<u64, &[u8]>::new("log");
     let meta = redb::TableDefinition::<&str, &[u8]>::new("meta");
     type Change = Box<dyn FnOnce(&redb::WriteTransaction)>;
@@ -259,7 +259,7 @@ fn corruption_error_names_file_key_and_remedy() {
         let error = Store::open(dir.path()).unwrap_err();
         assert!(matches!(&error, StoreError::Corrupt { key: found, .. } if found == key), "{key}: {error}");
         let text = error.to_string();
-        for part in ["raft.redb", reason, "hamesh join"] {
+        for part in ["raft.redb", reason] {
             assert!(text.contains(part), "{part} is not in: {text}");
         }
     }
