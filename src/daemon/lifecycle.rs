@@ -356,7 +356,7 @@ impl Daemon {
 
     /// Registers the node and reports readiness, while waiting for a signal or a fatal error.
     async fn wait_for_exit(&mut self, signals: &mut ExitSignals) -> Result<ExitRequest> {
-        let Cluster { node, incarnation, ref raft, ref power, ref refusals, .. } = self.cluster;
+        let Cluster { node, incarnation, ref raft, ref proposer, ref power, ref refusals, .. } = self.cluster;
         let settings = self.config.borrow().node.clone();
         let readiness = tokio::spawn(readiness::report_ready(node, incarnation, raft.view(), self.failover.clone()));
         let restart_accepted =
@@ -365,8 +365,8 @@ impl Daemon {
             () = signals.stop.recv() => Ok(ExitRequest::Stop),
             restart = restart_accepted => Ok(ExitRequest::Restart(restart)),
             () = power.wait_for_takeover() => Ok(ExitRequest::Restart(Restart::Daemon)),
-            restart = refusals.watch(&self.cluster) => restart.map(ExitRequest::from),
-            restart = refusals.enter(&self.cluster, &settings, self.history.history()) => restart.map(ExitRequest::from),
+            restart = refusals.watch(raft, proposer) => restart.map(ExitRequest::from),
+            restart = refusals.enter(raft, proposer, power, &settings, self.history.history()) => restart.map(ExitRequest::from),
             cause = wait_for_raft_failure(&self.cluster, &self.failover) => Err(anyhow!("Raft has stopped: {cause}")),
             Ok(cause) = &mut self.lease_thread_exit => Err(anyhow!("lease thread exited: {cause}")),
         };

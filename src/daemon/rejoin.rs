@@ -2,9 +2,9 @@
 //!
 //! Each step is stored, and completed by the next process. [`crate::cluster::refusals`] makes the decisions.
 
-use super::cluster_setup::Cluster;
 use super::data_dir;
-use crate::cluster::proposer::ProposalError;
+use crate::cluster::power_fencing::task::PowerHandle;
+use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::cluster::refusals::{LocalNode, RefusalJudge, Verdict};
 use crate::cluster::registration::{advance_epoch, register, request_demotion};
 use crate::config::NodeConfig;
@@ -14,7 +14,7 @@ use crate::mesh::transport::{HandshakeRefusal, LocalLog, Mesh, PeerConnectivity}
 use anyhow::{Result, bail};
 use hamesh_raft::command::NodeId;
 use hamesh_raft::state::State;
-use hamesh_raft::{LogFault, LogStatus, Store};
+use hamesh_raft::{LogFault, LogStatus, Raft, Store};
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::path::PathBuf;
@@ -115,11 +115,11 @@ impl RefusalHandler {
     }
 
     /// Runs until a refusal or the leader's log ends this process.
-    pub(super) async fn watch(&self, cluster: &Cluster) -> Result<RestartRequired> {
-        let mut views = cluster.raft.view();
+    pub(super) async fn watch(&self, raft: &Raft, proposer: &Proposer) -> Result<RestartRequired> {
+        let mut views = raft.view();
         let mut connectivity = self.mesh.connectivity();
         let mut refusals = self.mesh.refused_by();
-        let mut log_faults = cluster.raft.new_log_fault();
+        let mut log_faults = raft.new_log_fault();
         let mut judge = RefusalJudge::default();
         let mut had_quorum = false;
         let mut grace_end = None;
@@ -131,7 +131,7 @@ impl RefusalHandler {
             }
 
             let state = views.borrow().state.clone();
-            let supporters = self.count_supporters(cluster);
+            let supporters = self.count_supporters(raft);
             self.publish_log(&state, supporters);
             if had_quorum && supporters == 0 {
                 grace_end = Some(Instant::now() + QUORUM_GRACE);
@@ -143,8 +143,7 @@ impl RefusalHandler {
                 Some(Verdict::Overrule(other)) => {
                     tracing::warn!(epoch = other.counter, "a director has begun another epoch; overruling it");
                     let current = self.mesh.log().summary.epoch;
-                    if let Err(error) = advance_epoch(&cluster.proposer, current.later(other), other.first_token).await
-                    {
+                    if let Err(error) = advance_epoch(proposer, current.later(other), other.first_token).await {
                         tracing::debug!(%error, "cannot advance the epoch");
                     }
                     sleep(RETRY_INTERVAL).await;
@@ -152,7 +151,7 @@ impl RefusalHandler {
                 }
                 Some(verdict) => {
                     if let Some(fault) = self.fault_of(&verdict) {
-                        cluster.raft.abandon_log(fault);
+                        raft.abandon_log(fault);
                     }
                     return self.store_verdict(verdict).await;
                 }
@@ -170,13 +169,13 @@ impl RefusalHandler {
     }
 
     /// See [`crate::mesh::transport::LogSummary::supporters`]. A process that no leader has registered has none.
-    fn count_supporters(&self, cluster: &Cluster) -> usize {
-        let view = cluster.raft.view().borrow().clone();
+    fn count_supporters(&self, raft: &Raft) -> usize {
+        let node = self.identity.record.id;
+        let view = raft.view().borrow().clone();
         let mut members = PeerConnectivity::participating_peers(&self.mesh.connectivity().borrow());
-        members.insert(cluster.node);
+        members.insert(node);
 
-        let is_registered =
-            view.state.members.get(&cluster.node).is_some_and(|own| own.incarnation == self.incarnation);
+        let is_registered = view.state.members.get(&node).is_some_and(|own| own.incarnation == self.incarnation);
         if is_registered && view.effective.is_quorum(&members) { members.len() } else { 0 }
     }
 
@@ -234,23 +233,26 @@ impl RefusalHandler {
     /// Registers this process, and then never returns. With an unusable log, returns once the node is demoted.
     pub(super) async fn enter(
         &self,
-        cluster: &Cluster,
+        raft: &Raft,
+        proposer: &Proposer,
+        power: &PowerHandle,
         node: &NodeConfig,
         history: &History,
     ) -> Result<RestartRequired> {
+        let id = self.identity.record.id;
         let Some(fault) = self.store.status().fault() else {
             // A process opens no session before it is registered.
-            cluster.power.wait_until_cleared().await;
-            register(&cluster.raft, &cluster.proposer, cluster.node, self.incarnation, node).await;
+            power.wait_until_cleared().await;
+            register(raft, proposer, id, self.incarnation, node).await;
             return pending().await;
         };
 
         tracing::warn!(reason = %fault, "rejoining the cluster; this node neither votes nor serves meanwhile");
         let demotion = async {
             if fault == LogFault::Diverged {
-                self.preserve_tokens(cluster).await;
+                self.preserve_tokens(proposer).await;
             }
-            request_demotion(&cluster.proposer, cluster.node, self.incarnation, &node.address).await
+            request_demotion(proposer, id, self.incarnation, &node.address).await
         };
         let warning = async {
             sleep(DEMOTION_WARNING_DELAY).await;
@@ -271,11 +273,11 @@ impl RefusalHandler {
     }
 
     /// Raises the cluster's tokens above those in this node's log, which the other voters have lost.
-    async fn preserve_tokens(&self, cluster: &Cluster) {
+    async fn preserve_tokens(&self, proposer: &Proposer) {
         let (last_index, state) = self.store.latest_state();
         let epoch = self.identity.record.current_epoch(&state);
         loop {
-            match advance_epoch(&cluster.proposer, epoch, state.token_at(last_index).0).await {
+            match advance_epoch(proposer, epoch, state.token_at(last_index).0).await {
                 // The cluster refuses if its epoch already begins above those tokens.
                 Ok(()) | Err(ProposalError::Refused(_)) => return,
                 Err(error) => tracing::debug!(%error, "cannot advance the epoch; retrying"),

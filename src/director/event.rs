@@ -1,7 +1,6 @@
 //! The inputs of the director.
 
 use super::action::{HostError, OperationId, SuspectedConflict};
-use super::outdated::KnownRevision;
 use super::peer_links::PeerLinks;
 use crate::config::Config;
 use crate::model::InstanceName;
@@ -15,12 +14,21 @@ use hamesh_fencing::message::Message;
 use hamesh_raft::command::{Family, NodeId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Identifies a LAN by interface name and address family.
 pub type LanId = (String, Family);
+
+/// The newest revision of `cluster.toml` whose text this node has seen, or has given up waiting for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KnownRevision {
+    /// Its number, or 0.
+    pub number: u64,
+    /// The running instances that its text lacks.
+    pub removed: BTreeSet<InstanceName>,
+}
 
 /// An input to the director.
 #[derive(Clone, Debug)]

@@ -41,11 +41,10 @@ pub use action::{
     Operation, OperationId, Placement, ReloadError, SuspectedConflict,
 };
 pub use activation::UNFENCED_TOKEN;
-pub use event::{Event, LanId, NeighbourPacket, VrrpPacket};
+pub use event::{Event, KnownRevision, LanId, NeighbourPacket, VrrpPacket};
 pub use groups::{lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services};
 pub use leases::ActionSequence;
 pub use links::link_specs;
-pub use outdated::KnownRevision;
 pub use peer_links::{PeerLinkState, PeerLinks};
 pub use reconfiguration::InstanceChange;
 pub use status::{

@@ -5,21 +5,13 @@
 //! even if it cannot install that text.
 
 use super::context::Context;
+use super::event::KnownRevision;
 use super::instances::Instances;
 use crate::model::InstanceName;
 use hamesh_fencing::holder::Holder;
 use hamesh_raft::command::GroupName;
 use hamesh_raft::state::State;
 use std::collections::BTreeSet;
-
-/// The newest revision of `cluster.toml` whose text this node has seen, or has given up waiting for.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KnownRevision {
-    /// Its number, or 0.
-    pub number: u64,
-    /// The running instances that its text lacks.
-    pub removed: BTreeSet<InstanceName>,
-}
 
 #[derive(Default)]
 pub(super) struct OutdatedGroups {

@@ -1,6 +1,6 @@
 //! Determines the effect of a new configuration on this director.
 
-use super::context::Checked;
+use super::inputs::Checked;
 use super::message::{NodeCheck, ServiceFailure, VipCheck};
 use super::rehearsal::{Outcome, find_address_users, running_position, test_services, test_trackers};
 use crate::config::{Config, InstanceConfig, TrackTarget, diff, missing_interfaces};

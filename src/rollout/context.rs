@@ -2,29 +2,20 @@
 
 use super::check::check_node;
 use super::harm::{Baseline, find_faults};
+use super::inputs::RolloutInputs;
 use super::message::{NodeCheck, NodeReport, Request, RunningText};
 use super::reconciler::Reconciler;
-use super::rehearsal::Outcome;
 use super::store::{Store, check_writable};
-use crate::cluster::proposer::Proposer;
-use crate::cluster::rpc::{self, MAX_MESSAGE_BYTES, Reply, RpcClient, RpcError};
+use crate::cluster::rpc::{self, MAX_MESSAGE_BYTES, Reply, RpcError};
 use crate::config::Config;
 use crate::director::KnownRevision;
-use crate::failover::Failover;
-use crate::health::HealthChecker;
-use crate::history::{EventKind, History, NewEvent, Severity};
+use crate::history::{EventKind, NewEvent, Severity};
 use crate::kernel::thread::lock;
 use crate::mesh::transport::HandlerError;
-use crate::track::TrackHandle;
-use futures_util::future::BoxFuture;
-use hamesh_gossip::Gossip;
-use hamesh_raft::Raft;
 use hamesh_raft::codec::WIRE;
 use hamesh_raft::command::{NodeId, Role};
 use hamesh_raft::state::State;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -32,48 +23,6 @@ use tokio::task::spawn_blocking;
 
 /// A node that has no quorum for this long undoes a pending revision by itself.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Loads this node's configuration with another text in place of its `cluster.toml`. Changes no file.
-pub trait Reload: Send + Sync {
-    /// Returns the configuration, or the reason why a reload would reject it. Runs its new tracking scripts once.
-    fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>>;
-    /// Puts the configuration into effect, and returns a summary of the changes.
-    fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>>;
-}
-
-/// A valid configuration that is not in effect.
-pub struct Checked {
-    pub config: Arc<Config>,
-    /// The outcomes of the tracking scripts that it adds or changes, by name.
-    pub scripts: BTreeMap<String, Outcome>,
-}
-
-/// The connections of [`Rollout`] to the rest of the daemon.
-pub struct RolloutInputs {
-    pub node: NodeId,
-    pub incarnation: u64,
-    pub config: watch::Receiver<Arc<Config>>,
-    pub raft: Raft,
-    pub rpc: RpcClient,
-    pub proposer: Proposer,
-    pub gossip: Gossip,
-    pub failover: Failover,
-    pub trackers: TrackHandle,
-    /// `None` on a witness.
-    pub health: Option<HealthChecker>,
-    pub history: History,
-    pub reload: Arc<dyn Reload>,
-    pub status: watch::Sender<LocalStatus>,
-}
-
-/// How this node's configuration differs from the intended one.
-#[derive(Clone, Debug, Default)]
-pub struct LocalStatus {
-    /// A configuration file that has changed since it was loaded.
-    pub edited_file: Option<PathBuf>,
-    /// The operation that the node keeps retrying, and the reason for its failure.
-    pub behind: Option<String>,
-}
 
 /// This node's part in the replicated configuration.
 pub struct Rollout {

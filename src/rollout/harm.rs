@@ -1,6 +1,6 @@
 //! Finds the problems of this director that end a trial at once, because waiting would not cure them.
 
-use super::context::RolloutInputs;
+use super::inputs::RolloutInputs;
 use crate::config::{Config, TrackTarget, missing_interfaces};
 use crate::director::{DirectorStatus, PeerLinks};
 use crate::health::{NodeNames, ServiceStatus};

@@ -14,6 +14,7 @@ mod context;
 mod coordinator;
 mod drift;
 mod harm;
+mod inputs;
 mod installer;
 pub(crate) mod message;
 mod plan;
@@ -24,8 +25,9 @@ mod store;
 mod trial;
 mod trial_runner;
 
-pub(crate) use context::{Checked, LocalStatus, Reload, Rollout, RolloutInputs};
+pub(crate) use context::Rollout;
 pub(crate) use coordinator::{Change, MAX_TEXT_BYTES, RolloutError};
+pub(crate) use inputs::{Checked, LocalStatus, Reload, RolloutInputs};
 pub use message::{Attempt, NodeReport, Request, RunningText};
 pub(crate) use plan::Plan;
 pub use progress::{Progress, Undo};
