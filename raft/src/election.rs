@@ -65,6 +65,18 @@ impl Election {
         }
     }
 
+    /// The last entry that `follower` has confirmed to `leadership`.
+    pub(crate) fn acknowledged(&self, leadership: Leadership, follower: NodeId) -> Option<LogId> {
+        let contacts = self.contacts();
+        contacts.followers.as_ref().filter(|followers| followers.leadership() == leadership)?.acknowledged(follower)
+    }
+
+    pub(crate) fn forget_acknowledged(&self, follower: NodeId) {
+        if let Some(followers) = &mut self.contacts().followers {
+            followers.forget_acknowledged(follower);
+        }
+    }
+
     /// Empty unless this node is the leader.
     pub(crate) fn lagging_followers(&self) -> BTreeSet<NodeId> {
         let lagging = self.read_followers(|followers| followers.lagging(Instant::now()));

@@ -1,6 +1,7 @@
 //! The leader's record of its followers' responses. Performs no I/O and reads no clock.
 
 use crate::command::{Leadership, NodeId};
+use crate::entry::LogId;
 use crate::membership::Membership;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,12 +18,20 @@ pub struct Followers {
     accepted: BTreeMap<NodeId, Instant>,
     /// The send time of the first request since each follower last had all committed entries on its disk.
     unconfirmed_since: BTreeMap<NodeId, Instant>,
+    /// The last entry that each follower has confirmed. Heartbeats carry it, so that an idle follower notices its loss.
+    acknowledged: BTreeMap<NodeId, LogId>,
 }
 
 impl Followers {
     /// Starts the record of a leadership that begins at `now`.
     pub fn new(leadership: Leadership, now: Instant) -> Self {
-        Self { leadership, elected_at: now, accepted: BTreeMap::new(), unconfirmed_since: BTreeMap::new() }
+        Self {
+            leadership,
+            elected_at: now,
+            accepted: BTreeMap::new(),
+            unconfirmed_since: BTreeMap::new(),
+            acknowledged: BTreeMap::new(),
+        }
     }
 
     /// The leadership that this record belongs to.
@@ -44,6 +53,22 @@ impl Followers {
         if is_current {
             self.unconfirmed_since.remove(&follower);
         }
+    }
+
+    /// Records that `follower` has stored the log up to `entry`.
+    pub(crate) fn acknowledge(&mut self, follower: NodeId, entry: LogId) {
+        let latest = self.acknowledged.entry(follower).or_insert(entry);
+        if entry.index > latest.index {
+            *latest = entry;
+        }
+    }
+
+    pub(crate) fn acknowledged(&self, follower: NodeId) -> Option<LogId> {
+        self.acknowledged.get(&follower).copied()
+    }
+
+    pub(crate) fn forget_acknowledged(&mut self, follower: NodeId) {
+        self.acknowledged.remove(&follower);
     }
 
     /// The followers that are persistently behind, whatever the cause. They cannot help to commit a failover.

@@ -314,13 +314,7 @@ pub(crate) struct ClientFactory {
 
 impl ClientFactory {
     fn client(&self, to: NodeId) -> Client {
-        Client {
-            to,
-            transport: self.transport.clone(),
-            election: self.election.clone(),
-            max_entries: usize::MAX,
-            acknowledged: None,
-        }
+        Client { to, transport: self.transport.clone(), election: self.election.clone(), max_entries: usize::MAX }
     }
 
     /// Yields those of `voters` that would elect this node, as their responses arrive.
@@ -348,14 +342,14 @@ pub(crate) struct Client {
     /// The batch size limit. It halves after a failure, doubles after a response within one heartbeat interval, and
     /// grows slowly otherwise. With a fixed size, a slow link could time out on every retry.
     max_entries: usize,
-    /// The last entry that the node has confirmed, and the leader that it confirmed it to.
-    acknowledged: Option<(Vote, LogId)>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for ClientFactory {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Client {
+        // The node may have been removed and added again, with an empty log.
+        self.election.forget_acknowledged(NodeId(target));
         self.client(NodeId(target))
     }
 }
@@ -409,7 +403,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let covers_commit = last.or(rpc.prev_log_id) >= rpc.leader_commit;
         let request = Request::Append {
             leader,
-            acknowledged: self.acknowledged.filter(|(vote, _)| *vote == leader).map(|(_, entry)| entry),
+            acknowledged: self.election.acknowledged(leader.leadership, self.to),
             previous: rpc.prev_log_id.as_ref().map(from_openraft::log_id),
             entries: rpc.entries.into_iter().map(from_openraft::entry).collect(),
             committed: rpc.leader_commit.as_ref().map(from_openraft::log_id),
@@ -428,8 +422,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let Response::Append(appended) = response? else {
             return Err(self.unexpected_response());
         };
-        if appended == AppendResult::Success {
-            self.acknowledged = last.or(rpc.prev_log_id).map(|entry| (leader, from_openraft::log_id(&entry)));
+        if appended == AppendResult::Success
+            && let Some(entry) = last.or(rpc.prev_log_id)
+        {
+            let entry = from_openraft::log_id(&entry);
+            self.election.update_followers(leader.leadership, |followers| followers.acknowledge(self.to, entry));
         }
         if !matches!(appended, AppendResult::HigherVote(_)) {
             let is_current = match appended {
