@@ -3,7 +3,7 @@
 use super::recovery::{REFUSED, TokenBed};
 use super::{ensure_fails, voters};
 use crate::harness::TestCase;
-use crate::testbed::{LB1, LB2, ensure_contains};
+use crate::testbed::{LB1, LB2};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 use hamesh::mesh::pki::identity::{Identity, read_members};
@@ -67,7 +67,10 @@ impl DiskSnapshot {
 fn wait_rejoined(cluster: &Cluster, node: usize, reason: &str) -> Result<()> {
     let event = format!("discarded its log to rejoin the cluster, because {reason}");
     wait_for("the rejoin", || {
-        ensure_contains(&cluster.command(node, &["events", "--node", cluster.name(node)])?, &[&event])
+        let events = cluster.command(node, &["events"])?;
+        let is_reported = events.lines().any(|line| line.contains(cluster.name(node)) && line.contains(&event));
+        ensure!(is_reported, "the history lacks `{event}`:\n{events}");
+        Ok(())
     })?;
     wait_healthy(cluster)
 }
