@@ -206,7 +206,12 @@ impl Raft {
             return false;
         }
         self.append(Arc::new(Entry { leadership: under, payload }));
+        let heartbeat_at = self.heartbeat_at;
         self.replicate(now);
+        // The heartbeat completes a change of voters, so a stream of proposals must not postpone it.
+        if self.effective.voter_sets.len() > 1 {
+            self.heartbeat_at = heartbeat_at;
+        }
         true
     }
 
