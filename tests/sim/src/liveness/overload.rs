@@ -52,6 +52,10 @@ fn stall_each_new_holder(world: &mut World) {
         if !has_lost(world) && !disruptions.outages.contains_key(&group) {
             return;
         }
+
+        // The gate closes a moment after the loss. Until then, the same takeover would be counted again.
+        let has_closed = |world: &World| !has_lost(world) || owner(world, &group) != Some(holder);
+        expect_within(world, RECOVERY_TIMEOUT, &format!("{holder} to close its gate"), has_closed);
     }
     world.env.fail(format!("settling: {group} still moves after each stall of {stall:?}"));
 }
