@@ -63,19 +63,22 @@ impl ClusterEpoch {
     /// Returns the epoch that follows this one on a node that knows no token above `last_token`.
     ///
     /// It must begin above every token that the cluster has used, including those that this node never saw. It
-    /// therefore begins at the Unix time in microseconds, because no log grows by a million entries per second. If the
-    /// clock is not at least 1 s ahead of `last_token`, it begins 10^9 tokens after that. Until the year 2255, a token
-    /// is exact as a JSON number (RFC 8259 section 6).
+    /// therefore begins at the Unix time in microseconds, because no log grows by a million entries per second, but at
+    /// least 10^6 tokens after `last_token`. If the clock is more than a minute behind `last_token`, it begins 10^9
+    /// tokens after that. Until the year 2255, a token is exact as a JSON number (RFC 8259 section 6).
     #[must_use]
     pub fn next(self, last_token: u64, now: WallTime) -> Self {
-        const MIN_CLOCK_LEAD: u64 = 1_000_000;
-        const FALLBACK_GAP: u64 = 1_000_000_000;
-        let microseconds = now.as_secs() * 1_000_000 + u64::from(now.subsec_micros());
+        const MAX_CLOCK_LAG: u64 = 60_000_000;
+        // An epoch that began far ahead of a correct clock would supersede later ones that do not know it.
+        const MIN_GAP: u64 = 1_000_000;
+        const WRONG_CLOCK_GAP: u64 = 1_000_000_000;
+
+        let clock = now.as_secs() * 1_000_000 + u64::from(now.subsec_micros());
         let last_token = last_token.max(self.first_token);
-        // An epoch that began ahead of a correct clock would supersede later ones that do not know it.
-        let is_clock_ahead = microseconds >= last_token.saturating_add(MIN_CLOCK_LEAD);
-        let first_token = if is_clock_ahead { microseconds } else { last_token.saturating_add(FALLBACK_GAP) };
-        Self { counter: self.counter.saturating_add(1), first_token }
+        let is_clock_wrong = last_token.saturating_sub(clock) > MAX_CLOCK_LAG;
+        let gap = if is_clock_wrong { WRONG_CLOCK_GAP } else { MIN_GAP };
+
+        Self { counter: self.counter.saturating_add(1), first_token: clock.max(last_token.saturating_add(gap)) }
     }
 
     /// Whether this epoch began after `other`.

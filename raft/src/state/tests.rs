@@ -441,6 +441,19 @@ fn epoch_from_an_old_backup_supersedes_a_later_recovery() {
 }
 
 #[test]
+fn recovery_supersedes_an_overruling_epoch_that_it_has_missed() {
+    let now = Duration::from_secs(1_800_000_000);
+    let mistaken = ClusterEpoch::FIRST.next(500, now);
+    let recovered = ClusterEpoch::FIRST.next(500, now + Duration::from_secs(2));
+
+    for clock_lag in [Duration::ZERO, Duration::from_secs(30)] {
+        let overruling = mistaken.next(mistaken.first_token, now - clock_lag);
+        assert!(overruling.supersedes(mistaken));
+        assert!(recovered.supersedes(overruling));
+    }
+}
+
+#[test]
 fn anycast_groups_share_an_address_only_with_each_other() {
     let mut log = Log::new();
     let (one, two) = (log.open(1, 1, 1, true).unwrap(), log.open(2, 1, 1, true).unwrap());

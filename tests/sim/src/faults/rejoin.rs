@@ -2,13 +2,9 @@
 
 use crate::log::Disk;
 use crate::world::World;
-use hamesh_raft::command::{Command, FencingToken, NodeId};
+use hamesh_raft::command::{ClusterEpoch, Command, FencingToken, NodeId};
 use hamesh_raft::{LogFault, LogStatus};
 use std::collections::BTreeSet;
-use std::time::Duration;
-
-/// The time between a mistaken recovery and its discovery.
-const RECOVERY_AGE: Duration = Duration::from_secs(1);
 
 /// Takes a snapshot of the victim's disk, and reverts the machine to it later. The next start detects that.
 pub fn revert_disk(world: &mut World, victim: NodeId) {
@@ -35,13 +31,14 @@ fn others_have_quorum(world: &World, victim: NodeId) -> bool {
 /// Raises the tokens, as a majority does when it meets a node that was recovered by mistake.
 pub fn overrule_recovery(world: &mut World, _: NodeId) {
     let Some(cluster) = &world.checks.committed.cluster else { return };
-    let foreign = cluster.epoch.next(0, world.env.now.saturating_sub(RECOVERY_AGE));
-    let foreign_token = FencingToken(foreign.first_token);
-    let epoch = foreign.next(0, world.env.now);
-    // Tokens increase across a later forced recovery only if no epoch begins ahead of the clock.
-    if u128::from(epoch.first_token) > world.env.now.as_micros() {
+    // The recovery has just happened, on a node that knows no later epoch than the first.
+    let foreign = ClusterEpoch::FIRST.next(0, world.env.now);
+    if !foreign.supersedes(cluster.epoch) {
         return;
     }
+
+    let foreign_token = FencingToken(foreign.first_token);
+    let epoch = foreign.next(foreign_token.0, world.env.now);
     world.env.count("rejoin: recovery overruled");
     world.submit(Command::AdvanceEpoch { epoch, foreign_token });
 }
