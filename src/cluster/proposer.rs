@@ -70,7 +70,9 @@ impl Proposer {
     pub async fn propose(&self, command: Command, retry_for: Duration) -> Result<Outcome, ProposalError> {
         let deadline = Instant::now() + retry_for;
         let mut last_error = ProposalError::NoLeader;
-        let (mut redirect, mut cursor) = (None, 0);
+        let mut redirect = None;
+        // Callers that make a single attempt at a time must not always try the same member.
+        let mut cursor = usize::from(fastrand::u8(..));
         loop {
             // A rejoining node receives no heartbeats, so its last known leader may be long gone.
             let leader = self.raft.status().borrow().leader.filter(|_| self.rpc.mesh.log().fault.is_none());
@@ -164,8 +166,11 @@ impl Proposer {
     /// Handles a proposal from another member, which may have no connection to the leader.
     pub(super) async fn propose_or_forward(&self, origin: NodeId, command: Command) -> Result<Reply, ProposalError> {
         let reply = self.propose_as_leader(origin, command.clone()).await?;
+        // The leader accepts forwarded proposals only from voters.
+        let is_voter = self.raft.view().borrow().membership.is_voter(self.node);
         if let Reply::NotLeader(Some(leader)) = reply
             && leader != origin
+            && is_voter
         {
             let request = Request::Forwarded { origin, command };
             return match self.rpc.request(leader, &request, self.attempt_timeout()).await {

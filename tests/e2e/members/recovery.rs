@@ -22,6 +22,7 @@ pub(super) fn cases() -> Vec<TestCase> {
     vec![
         TestCase::new("members::survivor_recovers_lost_majority", survivor_recovers_lost_majority).needs_root(),
         TestCase::new("members::pair_recovers_from_loss_of_voter", pair_recovers_from_loss_of_voter).full(),
+        TestCase::new("members::director_rejoins_after_witness", director_rejoins_after_witness).needs_root().full(),
         TestCase::new("members::majority_overrules_mistaken_recovery", majority_overrules_mistaken_recovery)
             .needs_root()
             .full(),
@@ -122,7 +123,9 @@ fn survivor_recovers_lost_majority(dir: &Path) -> Result<()> {
     let cluster = &mut test.bed.cluster;
     cluster.command(LB3, &["vip", "move", "web", "--to", "lb3"])?;
     let returned = Instant::now();
-    [LB1, LB2, WITNESS].into_iter().try_for_each(|node| cluster.start(node, &[]))?;
+    for node in [LB1, LB2, WITNESS] {
+        cluster.start(node, &[])?;
+    }
     wait_refused(cluster, LB1)?;
     ensure_fails(cluster.command(LB1, &["run"]), &[REFUSED, "excluded", "`hamesh join`"])?;
     ensure_fails(cluster.command(LB1, &["status"]), &["exit status: 3", "excluded", "`hamesh join`"])?;
@@ -146,6 +149,20 @@ fn pair_recovers_from_loss_of_voter(dir: &Path) -> Result<()> {
     cluster.start(LB1, &[])?;
     bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
+}
+
+/// The director also reaches the witness, which has rejoined as a learner and so cannot act for it.
+fn director_rejoins_after_witness(dir: &Path) -> Result<()> {
+    let mut test = TokenBed::start_trio(dir)?;
+    test.kill(&[LB2, WITNESS])?;
+    let cluster = &mut test.bed.cluster;
+    cluster.command(LB1, &["recover", "--yes"])?;
+
+    cluster.start(WITNESS, &[])?;
+    cluster.wait(WITNESS, "the new log", |status| status.cluster.quorum && voters(status) == ["lb1"])?;
+    cluster.start(LB2, &[])?;
+    cluster.wait(LB1, "three voters", |status| voters(status).len() == 3)?;
+    test.bed.ensure_never_two_owners()
 }
 
 /// The operator recovers a node that is merely unplugged, while the others serve.
