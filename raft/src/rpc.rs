@@ -11,7 +11,7 @@ use crate::membership::Membership;
 use crate::state::State;
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::{BoxStream, FuturesUnordered, StreamExt};
-use openraft::alias::{SnapshotOf, VoteOf};
+use openraft::alias::{LogIdOf, SnapshotOf, VoteOf};
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -68,7 +68,6 @@ pub enum Request {
     PreVote {
         candidate: Vote,
         last: Option<LogId>,
-        transfer: bool,
     },
     Snapshot {
         leader: Vote,
@@ -195,22 +194,21 @@ pub(crate) async fn serve(
     if let Some(level) = request.required_level().filter(|level| *level > LEVELS.newest) {
         return Err(ServeError::UnsupportedLevel(level));
     }
+
     match &request {
         Request::Append { leader, previous, entries, acknowledged, .. } => {
-            let leader_entries = previous.iter().copied().chain(entries.iter().map(LogEntry::log_id));
-            guard.check_replication(*leader, *acknowledged, leader_entries)?;
+            guard.check_replication(*leader, *acknowledged, log_ids(*previous, entries))?;
+            election.append_received(leader.leadership);
         }
         Request::Snapshot { leader, snapshot } => guard.check_replication(*leader, None, snapshot.last.into_iter())?,
         Request::Vote { .. } | Request::PreVote { .. } | Request::Transfer { .. } => guard.check_vote()?,
     }
 
-    if let Request::Append { leader, .. } = &request {
-        election.append_received(leader.leadership);
-    }
     // The leader then treats this node as unreachable, and requests do not pile up behind the disk.
     if let Some(fault) = election.store.disk_health().fault {
         return Err(ServeError::Disk(fault));
     }
+
     let response = match request {
         Request::Append { leader, previous, entries, committed, .. } => {
             Response::Append(serve_append(raft, election, leader, previous, entries, committed).await?)
@@ -220,7 +218,7 @@ pub(crate) async fn serve(
             let ignores_lease = transfer || !election.has_leader();
             vote_response(&raft.vote(vote_request(candidate, last, ignores_lease)).await?)
         }
-        Request::PreVote { candidate, last, .. } => Response::Vote {
+        Request::PreVote { candidate, last } => Response::Vote {
             vote: election.store.vote().unwrap_or(candidate),
             granted: election.grants_pre_vote(last),
             last: election.store.log_bounds().1,
@@ -248,6 +246,11 @@ pub(crate) async fn serve(
     Ok(WIRE.encode(level, &response))
 }
 
+/// The entries that an append shows to be in the leader's log.
+fn log_ids(previous: Option<LogId>, entries: &[LogEntry]) -> impl Iterator<Item = LogId> {
+    previous.into_iter().chain(entries.iter().map(LogEntry::log_id))
+}
+
 /// openraft responds only when all earlier writes are flushed, even to a heartbeat. If that takes too long, this confirms
 /// the part of the request that is already durable. The leader keeps its lease, and sends the rest again.
 async fn serve_append(
@@ -258,7 +261,7 @@ async fn serve_append(
     entries: Vec<LogEntry>,
     committed: Option<LogId>,
 ) -> Result<AppendResult, ServeError> {
-    let ids = Vec::from_iter(previous.into_iter().chain(entries.iter().map(LogEntry::log_id)));
+    let ids = Vec::from_iter(log_ids(previous, &entries));
     // A heartbeat times out after one interval.
     let flush_timeout = election.timing.heartbeat / if entries.is_empty() { 4 } else { 1 };
     let rpc = AppendEntriesRequest {
@@ -322,7 +325,7 @@ impl ClientFactory {
         let Election { me, store, timing, .. } = &*self.election;
         let term = store.vote().map_or(0, |vote| vote.leadership.term) + 1;
         let candidate = Vote { leadership: Leadership { term, node: *me }, committed: false };
-        let request = Request::PreVote { candidate, last: store.log_bounds().1, transfer: false };
+        let request = Request::PreVote { candidate, last: store.log_bounds().1 };
         let timeout = timing.election_min;
 
         let calls = voters.into_iter().map(|voter| {
@@ -377,6 +380,52 @@ impl Client {
         };
         Ok(VoteResponse::new(to_openraft::vote(vote), last.map(to_openraft::log_id), granted))
     }
+
+    /// Sends an append with `count` entries, and adapts the batch size to the result.
+    async fn send_append(&mut self, request: Request, count: usize, heartbeat: Duration) -> RpcResult<AppendResult> {
+        let started = Instant::now();
+        let timeout = heartbeat * if count > 0 { APPEND_TIMEOUT_HEARTBEATS } else { 1 };
+        let response = self.call(RPCTypes::AppendEntries, request, timeout).await;
+
+        if count > 0 {
+            self.max_entries = match &response {
+                // A partial batch is no evidence for a higher limit.
+                Ok(_) if count < self.max_entries => self.max_entries,
+                Ok(_) if started.elapsed() < heartbeat => self.max_entries.saturating_mul(2),
+                Ok(_) => self.max_entries.saturating_add(self.max_entries / 8 + 1),
+                Err(_) => (count / 2).max(1),
+            };
+        }
+
+        let Response::Append(result) = response? else { return Err(self.unexpected_response()) };
+        Ok(result)
+    }
+
+    /// Updates the leader's record of this follower.
+    fn record_response(&self, append: &SentAppend, result: &AppendResult) {
+        let is_current = match result {
+            AppendResult::Success => append.last >= append.committed,
+            AppendResult::Partial(matched) => matched.map(to_openraft::log_id) >= append.committed,
+            AppendResult::Conflict => false,
+            AppendResult::HigherVote(_) => return,
+        };
+
+        self.election.update_followers(append.leadership, |followers| {
+            followers.response_received(append.sent_at, self.to, is_current);
+            if let (AppendResult::Success, Some(last)) = (result, &append.last) {
+                followers.acknowledge(self.to, from_openraft::log_id(last));
+            }
+        });
+    }
+}
+
+/// The properties of an append that give its response a meaning.
+struct SentAppend {
+    leadership: Leadership,
+    sent_at: Instant,
+    /// The last entry, or the previous one in a heartbeat.
+    last: Option<LogIdOf<TypeConfig>>,
+    committed: Option<LogIdOf<TypeConfig>>,
 }
 
 impl RaftNetworkV2<TypeConfig> for Client {
@@ -390,17 +439,23 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let from_start = rpc.prev_log_id.is_none();
         let is_complete = rpc.entries.len() <= self.max_entries;
         rpc.entries.truncate(self.max_entries);
-        let (sent, last) = (rpc.entries.len(), rpc.entries.last().map(|entry| entry.log_id));
+        let count = rpc.entries.len();
+
         let leader = from_openraft::vote(&rpc.vote);
-        let started = Instant::now();
-        self.election.update_followers(leader.leadership, |followers| followers.request_sent(started, self.to));
+        let append = SentAppend {
+            leadership: leader.leadership,
+            sent_at: Instant::now(),
+            last: rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id),
+            committed: rpc.leader_commit,
+        };
+        self.election.update_followers(leader.leadership, |followers| followers.request_sent(append.sent_at, self.to));
+
         // Silence lets the followers elect a leader that works.
-        if !self.election.store.can_write() || (sent == 0 && self.election.pauses_heartbeats()) {
+        if !self.election.store.can_write() || (count == 0 && self.election.pauses_heartbeats()) {
             let cause = Unreachable("the leader has no quorum or no working disk".to_owned());
             return Err(openraft::error::Unreachable::new(&cause).into());
         }
 
-        let covers_commit = last.or(rpc.prev_log_id) >= rpc.leader_commit;
         let request = Request::Append {
             leader,
             acknowledged: self.election.acknowledged(leader.leadership, self.to),
@@ -408,38 +463,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
             entries: rpc.entries.into_iter().map(from_openraft::entry).collect(),
             committed: rpc.leader_commit.as_ref().map(from_openraft::log_id),
         };
-        let timeout = option.hard_ttl() * if sent > 0 { APPEND_TIMEOUT_HEARTBEATS } else { 1 };
-        let response = self.call(RPCTypes::AppendEntries, request, timeout).await;
-        if sent > 0 {
-            self.max_entries = match &response {
-                // A partial batch is no evidence for a higher limit.
-                Ok(_) if sent < self.max_entries => self.max_entries,
-                Ok(_) if started.elapsed() < option.hard_ttl() => self.max_entries.saturating_mul(2),
-                Ok(_) => self.max_entries.saturating_add(self.max_entries / 8 + 1),
-                Err(_) => (sent / 2).max(1),
-            };
-        }
-        let Response::Append(appended) = response? else {
-            return Err(self.unexpected_response());
-        };
-        if appended == AppendResult::Success
-            && let Some(entry) = last.or(rpc.prev_log_id)
-        {
-            let entry = from_openraft::log_id(&entry);
-            self.election.update_followers(leader.leadership, |followers| followers.acknowledge(self.to, entry));
-        }
-        if !matches!(appended, AppendResult::HigherVote(_)) {
-            let is_current = match appended {
-                AppendResult::Success => covers_commit,
-                AppendResult::Partial(matched) => matched.map(to_openraft::log_id) >= rpc.leader_commit,
-                AppendResult::Conflict | AppendResult::HigherVote(_) => false,
-            };
-            self.election.update_followers(leader.leadership, |followers| {
-                followers.response_received(started, self.to, is_current);
-            });
-        }
-        Ok(match appended {
-            AppendResult::Success if !is_complete => AppendEntriesResponse::PartialSuccess(last),
+        let result = self.send_append(request, count, option.hard_ttl()).await?;
+        self.record_response(&append, &result);
+
+        Ok(match result {
+            AppendResult::Success if !is_complete => AppendEntriesResponse::PartialSuccess(append.last),
             AppendResult::Success => AppendEntriesResponse::Success,
             AppendResult::Partial(matched) => AppendEntriesResponse::PartialSuccess(matched.map(to_openraft::log_id)),
             // A conflict at the start of the log is impossible, and would make openraft panic.
