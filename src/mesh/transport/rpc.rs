@@ -240,7 +240,8 @@ impl Mesh {
     /// Gives the members up to `limit` to refuse this process. Meanwhile it probes the `vacated` addresses, at which
     /// this node is registered but no longer listens. Without any, it returns once every member has accepted it.
     ///
-    /// The refusals appear in [`Self::refused_by`]. That of a process at a vacated address has this node's own ID.
+    /// The refusals appear in [`Self::refused_by`]. A refusal by a process at a vacated address is stored under this
+    /// node's own ID.
     pub async fn contact_members(&self, vacated: &[&LinkAddress], limit: Duration) {
         let mut connectivity = self.connectivity();
         let probes = vacated.iter().map(|link| async move {
