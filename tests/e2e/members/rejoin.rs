@@ -9,14 +9,14 @@ use futures_util::future::BoxFuture;
 use hamesh::mesh::pki::identity::{Identity, read_members};
 use hamesh::mesh::transport::{ConnectionTiming, HandlerError, LocalLog, Mesh, MeshHandler, MessageKind};
 use hamesh_lab::cluster::{Cluster, WITNESS};
+use hamesh_lab::disk::Snapshot;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use hamesh_raft::command::NodeId;
-use std::collections::BTreeMap;
 use std::fs;
 use std::future::pending;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -34,33 +34,19 @@ pub(super) fn cases() -> Vec<TestCase> {
     ]
 }
 
-/// The files of a node's data directory at one instant.
-struct DiskSnapshot {
-    node: usize,
-    files: BTreeMap<PathBuf, Vec<u8>>,
+/// Copies the data directory of a running node.
+fn take_snapshot(cluster: &mut Cluster, node: usize) -> Result<Snapshot> {
+    // The pause makes the copy consistent.
+    cluster.freeze(node)?;
+    let snapshot = Snapshot::take(&cluster.data_dir(node))?;
+    cluster.thaw(node)?;
+    Ok(snapshot)
 }
 
-impl DiskSnapshot {
-    fn take(cluster: &mut Cluster, node: usize) -> Result<Self> {
-        // The pause makes the copy consistent.
-        cluster.freeze(node)?;
-        let mut files = BTreeMap::new();
-        for entry in fs::read_dir(cluster.data_dir(node))? {
-            let path = entry?.path();
-            files.insert(path.clone(), fs::read(path)?);
-        }
-        cluster.thaw(node)?;
-        Ok(Self { node, files })
-    }
-
-    /// Kills the node, and puts the files back.
-    fn revert(&self, cluster: &mut Cluster) -> Result<()> {
-        cluster.kill(self.node)?;
-        for (path, contents) in &self.files {
-            fs::write(path, contents)?;
-        }
-        Ok(())
-    }
+/// Kills the node, and puts its files back.
+fn revert(cluster: &mut Cluster, node: usize, snapshot: Snapshot) -> Result<()> {
+    cluster.kill(node)?;
+    snapshot.revert()
 }
 
 /// Waits until `node` has discarded its log for `reason`, and all three nodes vote again.
@@ -90,12 +76,12 @@ fn reverted_standby_rejoins(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     let cluster = &mut test.bed.cluster;
     let start = Instant::now();
-    let snapshot = DiskSnapshot::take(cluster, LB2)?;
+    let snapshot = take_snapshot(cluster, LB2)?;
     for _ in 0..5 {
         cluster.command(LB2, &["token"])?;
     }
 
-    snapshot.revert(cluster)?;
+    revert(cluster, LB2, snapshot)?;
     cluster.start(LB2, &[])?;
     wait_rejoined(cluster, LB2, "its data directory was reverted")?;
     test.bed.ensure_keeps_vip("lb1", start)?;
@@ -108,15 +94,15 @@ fn reverted_standby_rejoins(dir: &Path) -> Result<()> {
 fn directors_reverted_in_turn_rejoin(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     let cluster = &mut test.bed.cluster;
-    let snapshots = [DiskSnapshot::take(cluster, LB2)?, DiskSnapshot::take(cluster, LB1)?];
+    let snapshots = [(LB2, take_snapshot(cluster, LB2)?), (LB1, take_snapshot(cluster, LB1)?)];
     for node in [LB2, LB1, LB2, LB1] {
         cluster.restart(node)?;
     }
 
-    for snapshot in &snapshots {
-        snapshot.revert(cluster)?;
-        cluster.start(snapshot.node, &[])?;
-        wait_rejoined(cluster, snapshot.node, "its data directory was reverted")?;
+    for (node, snapshot) in snapshots {
+        revert(cluster, node, snapshot)?;
+        cluster.start(node, &[])?;
+        wait_rejoined(cluster, node, "its data directory was reverted")?;
     }
     test.wait_serving(LB1)?;
     test.bed.ensure_never_two_owners()
@@ -125,15 +111,15 @@ fn directors_reverted_in_turn_rejoin(dir: &Path) -> Result<()> {
 fn directors_reverted_together(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     let cluster = &mut test.bed.cluster;
-    let snapshots = [DiskSnapshot::take(cluster, LB2)?, DiskSnapshot::take(cluster, LB1)?];
+    let snapshots = [(LB2, take_snapshot(cluster, LB2)?), (LB1, take_snapshot(cluster, LB1)?)];
     cluster.restart(LB2)?;
     cluster.restart(LB1)?;
     cluster.command(LB1, &["vip", "move", "web", "--to", "lb2"])?;
     test.wait_serving(LB2)?;
 
     let cluster = &mut test.bed.cluster;
-    for snapshot in &snapshots {
-        snapshot.revert(cluster)?;
+    for (node, snapshot) in snapshots {
+        revert(cluster, node, snapshot)?;
     }
     for node in [LB1, LB2] {
         cluster.start(node, &[])?;
@@ -154,7 +140,7 @@ fn directors_reverted_together(dir: &Path) -> Result<()> {
 fn reverted_majority_keeps_tokens_increasing(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     let cluster = &mut test.bed.cluster;
-    let snapshots = [DiskSnapshot::take(cluster, LB2)?, DiskSnapshot::take(cluster, WITNESS)?];
+    let snapshots = [(LB2, take_snapshot(cluster, LB2)?), (WITNESS, take_snapshot(cluster, WITNESS)?)];
     for holder in [LB2, LB1, LB2, LB1, LB2, LB1] {
         test.bed.cluster.command(LB1, &["vip", "move", "web", "--to", test.bed.cluster.name(holder)])?;
         test.wait_serving(holder)?;
@@ -165,8 +151,8 @@ fn reverted_majority_keeps_tokens_increasing(dir: &Path) -> Result<()> {
     let (cluster, topology) = (&mut test.bed.cluster, &test.bed.topology);
     let partition = topology.mesh.cut(&[topology.mesh_port(LB1)], &topology.mesh_ports_except(LB1), FrameFilter::Any);
     cluster.wait(LB1, "the end of its lease", |status| status.vip().is_some_and(|vip| vip.gate != "open"))?;
-    for snapshot in &snapshots {
-        snapshot.revert(cluster)?;
+    for (node, snapshot) in snapshots {
+        revert(cluster, node, snapshot)?;
     }
     for node in [LB2, WITNESS] {
         cluster.start(node, &[])?;
@@ -185,11 +171,11 @@ fn replaced_key_stays_refused(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     let cluster = &mut test.bed.cluster;
     let start = Instant::now();
-    let snapshot = DiskSnapshot::take(cluster, LB2)?;
+    let snapshot = take_snapshot(cluster, LB2)?;
     cluster.command(LB2, &["cert", "rotate"])?;
     cluster.restart(LB2)?;
 
-    snapshot.revert(cluster)?;
+    revert(cluster, LB2, snapshot)?;
     ensure_fails(cluster.command(LB2, &["run"]), &[REFUSED, "a key that has been replaced", "`hamesh join`"])?;
     test.bed.ensure_keeps_vip("lb1", start)
 }
