@@ -152,7 +152,7 @@ async fn run_node(
     }
     if let Ok(ExitRequest::Rejoin) = request {
         // Another log may have granted the same VIPs, so the gate must not stay open until the lease ends.
-        daemon.failover.stop().await;
+        daemon.failover.stop_for_restart().await;
         daemon.prepare_restart(Restart::Daemon).await;
         return Ok(Some((Restart::Daemon, daemon)));
     }

@@ -15,6 +15,7 @@ use crate::lvs::Lvs;
 use crate::model::InstanceName;
 use crate::model::track::TrackEffect;
 use crate::privsep::{self, ReportWriter};
+use hamesh_fencing::gate::Gate;
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_raft::command::{NodeId, Role};
 use std::collections::{BTreeMap, BTreeSet};
@@ -236,8 +237,19 @@ impl Failover {
 
     /// Hands over all groups, cleans up the host and removes the gate. Failures are logged.
     pub async fn stop(&self) {
+        self.stop_with(|gate| tokio::task::block_in_place(|| remove_own_gate(gate))).await;
+    }
+
+    /// Like [`Self::stop`], but leaves the closed gate in place.
+    ///
+    /// The next process finds its identifier, and so can end a session that this one could not close.
+    pub async fn stop_for_restart(&self) {
+        self.stop_with(|_| Ok(())).await;
+    }
+
+    async fn stop_with(&self, dispose: impl FnOnce(Gate) -> Result<(), FailoverError>) {
         let result = match timeout(STOP_TIMEOUT, self.request(Command::Stop)).await {
-            Ok(Ok(Some(gate))) => tokio::task::block_in_place(|| remove_own_gate(gate)),
+            Ok(Ok(Some(gate))) => dispose(gate),
             Ok(result) => result.map(drop),
             Err(elapsed) => Err(FailoverError::io("release the VIPs")(elapsed.into())),
         };
