@@ -35,7 +35,7 @@ pub(super) fn cases() -> Vec<TestCase> {
     ]
 }
 
-/// A cluster whose MASTER scripts append their tokens to one file.
+/// A cluster whose MASTER scripts append their tokens, each with its host's network namespace, to one file.
 pub(super) struct TokenBed {
     pub(super) bed: Testbed,
     tokens: PathBuf,
@@ -63,7 +63,7 @@ impl TokenBed {
 
     fn start_with(dir: &Path, start: impl FnOnce(&str) -> Result<Testbed>) -> Result<Self> {
         let tokens = dir.join("tokens");
-        let script = format!("echo $HAMESH_TOKEN >>{}", tokens.display());
+        let script = format!("echo $HAMESH_TOKEN $(readlink /proc/self/ns/net) >>{}", tokens.display());
         let notify = format!("[vip.web.notify]\nmaster = {{ command = [\"/bin/sh\", \"-c\", \"{script}\"] }}\n");
         let test = Self { bed: start(&(base_config(VrrpVariant::V3) + &notify))?, tokens };
         test.wait_serving(LB1)?;
@@ -75,8 +75,7 @@ impl TokenBed {
         let cluster = &self.bed.cluster;
         self.bed.topology.wait_owner(cluster.name(node))?;
         let tokens = wait_for("the MASTER script", || {
-            let tokens: Vec<u64> =
-                fs::read_to_string(&self.tokens)?.lines().map(str::parse).collect::<Result<_, _>>()?;
+            let tokens = self.received_tokens()?;
             let status = cluster.status(node)?;
             let vip = status.vip().filter(|vip| vip.holder.as_deref() == Some(cluster.name(node)));
             let current = vip.and_then(|vip| vip.token).context("the node has no grant")?;
@@ -85,6 +84,20 @@ impl TokenBed {
         })?;
         ensure!(tokens.is_sorted_by(|a, b| a < b), "the tokens do not increase: {tokens:?}");
         Ok(())
+    }
+
+    fn received_tokens(&self) -> Result<Vec<u64>> {
+        let text = fs::read_to_string(&self.tokens)?;
+        let mut lines = Vec::from_iter(text.lines());
+        // A daemon that resumes its lease runs the script again, with the same token.
+        lines.dedup();
+
+        let mut tokens = Vec::new();
+        for line in lines {
+            let (token, _host) = line.split_once(' ').context("the script has not named its host")?;
+            tokens.push(token.parse()?);
+        }
+        Ok(tokens)
     }
 
     pub(super) fn kill(&mut self, nodes: &[usize]) -> Result<()> {
