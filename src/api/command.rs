@@ -129,7 +129,10 @@ impl fmt::Display for AdminCommand {
             Self::FinalizeUpgrade => write!(f, "upgrade --finalize"),
             Self::Recover { force, exclude } => {
                 write!(f, "recover{}", flag(force))?;
-                exclude.iter().try_for_each(|name| write!(f, " --exclude {name}"))
+                for name in exclude {
+                    write!(f, " --exclude {name}")?;
+                }
+                Ok(())
             }
             Self::ExportState => write!(f, "backup"),
             Self::MoveVip { vip, to } => write!(f, "vip move {vip} --to {to}"),

@@ -616,9 +616,10 @@ impl HealthMonitor {
         if check.is_rising() {
             self.cross_checks.cancel(id);
         }
-        let has_advanced = match check.has_latest_failed() {
-            true => self.cross_checks.record_failure(id, measured_at),
-            false => self.cross_checks.record_success(id, measured_at),
+        let has_advanced = if check.has_latest_failed() {
+            self.cross_checks.record_failure(id, measured_at)
+        } else {
+            self.cross_checks.record_success(id, measured_at)
         };
         if has_advanced {
             self.mark_target(target);

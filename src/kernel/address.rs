@@ -117,10 +117,15 @@ impl Addresses {
 
     /// Removes those `vips` that belong to hamesh. A missing address or interface is not an error.
     pub async fn remove(&self, interface: &Interface, vips: &[Vip]) -> Result<(), KernelError> {
-        let (mut known, mut unknown) = (Vec::new(), Vec::new());
+        let mut known = Vec::new();
+        let mut unknown = Vec::new();
         for vip in vips {
             let is_own = lock(&self.own).remove(&(interface.index, vip.identity()));
-            if is_own { &mut known } else { &mut unknown }.push(*vip);
+            if is_own {
+                known.push(*vip);
+            } else {
+                unknown.push(*vip);
+            }
         }
 
         // An IPv6 address that was replaced keeps its original prefix length, and deleting it requires that length.

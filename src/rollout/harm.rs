@@ -92,7 +92,10 @@ pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<Instance
     }
 
     // A script with `init_fail` is down until it has run often enough.
-    let starts_down = |target: &TrackTarget| matches!(target, TrackTarget::Script(name) if config.scripts.get(name).is_some_and(|script| script.init_fail));
+    let starts_down = |target: &TrackTarget| {
+        let TrackTarget::Script(name) = target else { return false };
+        config.scripts.get(name).is_some_and(|script| script.init_fail)
+    };
     for (name, instance) in &config.instances {
         if instance.priority.is_none() {
             faults.insert(config.group_of(name), "it has no priority".to_owned());
@@ -103,6 +106,7 @@ pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<Instance
             }
         }
     }
+
     config
         .instances
         .keys()

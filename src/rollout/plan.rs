@@ -122,7 +122,12 @@ impl Plan {
                 ));
             }
         }
-        if is_return { &mut self.warnings } else { &mut self.risks }.extend(outages);
+
+        if is_return {
+            self.warnings.extend(outages);
+        } else {
+            self.risks.extend(outages);
+        }
     }
 
     fn forecast_services(&mut self, state: &State, checks: &Checks) {
