@@ -206,12 +206,7 @@ impl Raft {
             return false;
         }
         self.append(Arc::new(Entry { leadership: under, payload }));
-        let heartbeat_at = self.heartbeat_at;
         self.replicate(now);
-        // The heartbeat completes a change of voters, so a stream of proposals must not postpone it.
-        if self.effective.voter_sets.len() > 1 {
-            self.heartbeat_at = heartbeat_at;
-        }
         true
     }
 
@@ -226,6 +221,7 @@ impl Raft {
     pub fn tick(&mut self, now: Time, timeout: Duration) {
         match self.role {
             Role::Leader { .. } if now >= self.heartbeat_at => {
+                self.heartbeat_at = now + self.heartbeat;
                 self.replicate(now);
                 let effective = self.effective();
                 if effective.index <= self.applied && effective.voter_sets.len() == 2 {
@@ -557,7 +553,10 @@ impl Raft {
     }
 
     fn replicate(&mut self, now: Time) {
-        self.heartbeat_at = now + self.heartbeat;
+        // The heartbeat completes a change of voters, so a stream of entries must not postpone it.
+        if self.effective.voter_sets.len() == 1 {
+            self.heartbeat_at = now + self.heartbeat;
+        }
         for node in self.effective().members() {
             if node != self.me {
                 self.send_to(node);
