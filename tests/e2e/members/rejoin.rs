@@ -149,11 +149,11 @@ fn reverted_majority_keeps_tokens_increasing(dir: &Path) -> Result<()> {
     let lost_token = token_on(&test.bed.cluster, LB1)?;
 
     let (cluster, topology) = (&mut test.bed.cluster, &test.bed.topology);
-    let partition = topology.mesh.cut(&[topology.mesh_port(LB1)], &topology.mesh_ports_except(LB1), FrameFilter::Any);
-    cluster.wait(LB1, "the end of its lease", |status| status.vip().is_some_and(|vip| vip.gate != "open"))?;
     for (node, snapshot) in snapshots {
         revert(cluster, node, snapshot)?;
     }
+    let partition = topology.mesh.cut(&[topology.mesh_port(LB1)], &topology.mesh_ports_except(LB1), FrameFilter::Any);
+    cluster.wait(LB1, "the end of its lease", |status| status.vip().is_some_and(|vip| vip.gate != "open"))?;
     for node in [LB2, WITNESS] {
         cluster.start(node, &[])?;
     }
