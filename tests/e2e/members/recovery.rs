@@ -9,8 +9,10 @@ use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::{Cluster, WITNESS};
 use hamesh_lab::frame::FrameFilter;
+use hamesh_lab::host::Process;
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
+use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -112,6 +114,13 @@ fn join_again(cluster: &mut Cluster, node: usize, sponsor: usize) -> Result<()> 
     cluster.start(node, &[])
 }
 
+/// Runs `hamesh recover` on a director until the result is dropped.
+fn start_recover(bed: &Testbed, node: usize, options: &[&str]) -> Result<Process> {
+    let mut args = vec!["recover".into(), "--yes".into(), "--config".into(), bed.cluster.config_file(node).into()];
+    args.extend(options.iter().map(OsString::from));
+    bed.host(node).start("recover", hamesh(), &args, &[])
+}
+
 fn wait_refused(cluster: &mut Cluster, node: usize) -> Result<()> {
     let exit = cluster.process_mut(node)?.wait(TIMEOUT)?;
     ensure!(exit.and_then(|exit| exit.code()) == Some(7), "{} ended with {exit:?}", cluster.name(node));
@@ -191,10 +200,10 @@ fn majority_overrules_mistaken_recovery(dir: &Path) -> Result<()> {
     director.host.set_link_up(LAN_NIC, false)?;
     cluster.wait(LB2, "its own link as the cause", |status| status.warnings[0].contains("its own interface"))?;
     ensure_fails(cluster.command(LB2, &["recover", "--yes"]), &[REFUSED, "no carrier", "--force"])?;
-    let mut recover = cluster.client_command(LB2, &["recover", "--yes", "--force"]).spawn()?;
+    // The command waits for a VIP that the node cannot serve.
+    let recover = start_recover(&test.bed, LB2, &["--force"])?;
     cluster.wait(LB2, "the only vote", |status| status.cluster.quorum && voters(status) == ["lb2"])?;
-    recover.kill()?;
-    recover.wait()?;
+    drop(recover);
     let recovered_index = cluster.status(LB2)?.cluster.applied;
 
     let before = cluster.status(LB1)?;
@@ -236,15 +245,10 @@ fn excluded_director_can_recover(dir: &Path) -> Result<()> {
 fn killed_recovery_is_completed(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start(dir)?;
     test.kill(&[LB1, LB2, WITNESS])?;
+    let command = start_recover(&test.bed, LB3, &[])?;
     let cluster = &mut test.bed.cluster;
     // The daemon begins by writing this file, and may be killed at any time afterwards.
     let marker = cluster.data_dir(LB3).join("recover");
-    let command = test.bed.topology.directors[LB3].host.start(
-        "recover",
-        hamesh(),
-        &["recover".into(), "--yes".into(), "--config".into(), cluster.config_file(LB3).into()],
-        &[],
-    )?;
     wait_until("the recovery to begin", || marker.exists())?;
     cluster.kill(LB3)?;
     drop(command);
