@@ -52,8 +52,8 @@ fn permanent_error_fails_the_unit_once(lab: &Fixture) -> Result<()> {
     ensure_start_fails("78", "has not joined a cluster")?;
 
     init_cluster(&lb1)?;
-    lb1.bash("systemctl stop hamesh; cp -a /var/lib/hamesh /root/good; rm /var/lib/hamesh/raft.redb")?;
-    ensure_start_fails("78", "the Raft log is missing")?;
+    lb1.bash("systemctl stop hamesh; cp -a /var/lib/hamesh /root/good; echo damaged >/var/lib/hamesh/node.toml")?;
+    ensure_start_fails("78", "node.toml")?;
     lb1.bash("cp -a /root/good/. /var/lib/hamesh; echo -n 'it is a clone' >/var/lib/hamesh/refused")?;
     ensure_start_fails("7", "the cluster refused this node: it is a clone")?;
     lb1.bash("rm /var/lib/hamesh/refused")?;
