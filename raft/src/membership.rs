@@ -17,7 +17,35 @@ pub struct Membership {
     pub learners: BTreeSet<NodeId>,
 }
 
+/// The part of a [`Membership`] that nodes compare when they connect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VoterSummary {
+    /// The leadership that wrote the entry.
+    pub leadership: Leadership,
+    /// The log index of the entry.
+    pub index: u64,
+    /// The voter, if there is only one.
+    pub sole_voter: Option<NodeId>,
+}
+
+impl VoterSummary {
+    /// Whether this, the last membership in the log of `node`, makes it the only voter, although `other` has replaced it.
+    ///
+    /// The voters change through a joint membership, which a sole voter must flush. Its log has therefore lost that entry.
+    pub fn is_lost_vote(self, node: NodeId, other: Self) -> bool {
+        let is_replaced = (other.leadership, other.index) > (self.leadership, self.index);
+        self.sole_voter == Some(node) && other.sole_voter != Some(node) && is_replaced
+    }
+}
+
 impl Membership {
+    /// Returns `None` if the membership is joint or empty.
+    pub fn summary(&self) -> Option<VoterSummary> {
+        let [voters] = self.voter_sets.as_slice() else { return None };
+        let sole_voter = if voters.len() == 1 { voters.first().copied() } else { None };
+        Some(VoterSummary { leadership: self.leadership, index: self.index, sole_voter })
+    }
+
     /// Returns the union of the voter sets.
     pub fn voters(&self) -> BTreeSet<NodeId> {
         self.voter_sets.iter().flatten().copied().collect()
@@ -67,6 +95,25 @@ impl Membership {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn summary(term: u64, index: u64, voter_sets: &[&[u64]]) -> Option<VoterSummary> {
+        let leadership = Leadership { term, node: NodeId(1) };
+        let voter_sets = voter_sets.iter().map(|set| set.iter().copied().map(NodeId).collect()).collect();
+        Membership { leadership, index, voter_sets, learners: BTreeSet::new() }.summary()
+    }
+
+    #[test]
+    fn only_a_later_completed_change_shows_a_lost_vote() {
+        let own = summary(2, 10, &[&[1]]).unwrap();
+        let is_lost = |other: Option<VoterSummary>| other.is_some_and(|other| own.is_lost_vote(NodeId(1), other));
+
+        assert!(is_lost(summary(2, 12, &[&[1, 2, 3]])));
+        assert!(is_lost(summary(3, 12, &[&[2]])));
+        assert!(!is_lost(summary(2, 11, &[&[1]])), "the node only has to replace the entry");
+        assert!(!is_lost(summary(2, 11, &[&[1], &[1, 2, 3]])), "a leader sends an entry before it has flushed it");
+        assert!(!is_lost(summary(1, 12, &[&[1, 2, 3]])), "the entry of a deposed leader was never committed");
+        assert!(!own.is_lost_vote(NodeId(2), summary(2, 12, &[&[1, 2, 3]]).unwrap()));
+    }
 
     fn set(ids: &[u64]) -> BTreeSet<NodeId> {
         ids.iter().copied().map(NodeId).collect()

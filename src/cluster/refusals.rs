@@ -32,6 +32,8 @@ pub enum Verdict {
     Rejoin { known: u64 },
     /// The same, but a quorum has already accepted this node's log. Only restart with a later incarnation.
     Renumber { known: u64 },
+    /// The log makes this node the only voter, and lacks a later change of the voters. Rejoin.
+    GiveUpVote,
     /// Keep the log, and move it to an epoch that supersedes this one.
     Overrule(ClusterEpoch),
 }
@@ -41,7 +43,7 @@ impl Verdict {
         match self {
             Self::Stop(_) => 0,
             Self::Follow(_) => 1,
-            Self::Rejoin { .. } | Self::Renumber { .. } => 2,
+            Self::Rejoin { .. } | Self::Renumber { .. } | Self::GiveUpVote => 2,
             Self::Overrule(_) => 3,
         }
     }
@@ -81,6 +83,7 @@ impl RefusalJudge {
             | HandshakeRefusal::Unknown
             | HandshakeRefusal::Key(_)
             | HandshakeRefusal::Role { .. }
+            | HandshakeRefusal::FormerSoleVoter { .. }
             | HandshakeRefusal::Certificate(_) => None,
         }
     }

@@ -79,7 +79,7 @@ pub struct CaRotationRequest {
 }
 
 /// The members as of a log index.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberList {
     pub applied: u64,
     pub members: BTreeMap<NodeId, Peer>,

@@ -1,6 +1,6 @@
 //! Starts the mesh, Raft and gossip, and the background tasks of [`crate::cluster`].
 
-use super::rejoin::RefusalHandler;
+use super::rejoin::{DIAL_WAIT, RefusalHandler};
 use super::{data_dir, restart};
 use crate::cluster::admission::Admission;
 use crate::cluster::certificate::Certificates;
@@ -12,7 +12,7 @@ use crate::cluster::rpc::RpcClient;
 use crate::cluster::rpc_server::{Delegates, RpcHandlers, RpcServer};
 use crate::cluster::{facts, registration};
 use crate::config::Config;
-use crate::failover::ClusterHandles;
+use crate::failover::{ClusterHandles, has_lease_record};
 use crate::history::HistoryInputs;
 use crate::lvs::Lvs;
 use crate::mesh::pki::identity::{Identity, read_members};
@@ -26,7 +26,9 @@ use hamesh_gossip::Gossip;
 use hamesh_raft::Raft;
 use hamesh_raft::command::NodeId;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
 /// The components that make this node a member of the cluster.
 pub struct Cluster {
@@ -65,14 +67,19 @@ impl Cluster {
         let stored_state = registration::replay_membership(&store);
         let known = registration::last_known_members(node, &store, &stored_state, read_members(dir)?);
         let mesh = Mesh::bind(address, identity.clone(), incarnation, ConnectionTiming::MESH, server.clone())?;
+
+        // The only member may be a snapshot from before the others joined. It cannot contact them, so it waits for them.
+        let may_have_unknown_peers =
+            stored_state.members.len() == 1 && !restart::is_restarted_in_place() && !has_lease_record(&config);
         let refusals = RefusalHandler {
             identity: identity.clone(),
             incarnation,
             data_dir: dir.clone(),
             store: store.clone(),
             mesh: mesh.clone(),
+            registers_at: Instant::now() + if may_have_unknown_peers { DIAL_WAIT } else { Duration::ZERO },
         };
-        refusals.publish_log(&stored_state, 0);
+        refusals.publish_log(&stored_state, &store.latest_membership(), 0);
         mesh.set_members(known.members.clone());
         // A restart in place has replaced the process at the previous address.
         if !restart::is_restarted_in_place() {

@@ -13,6 +13,7 @@ use crate::mesh::pki::identity::{Identity, NodeRecord, Peer, write_record};
 use crate::mesh::transport::{HandshakeRefusal, LocalLog, Mesh, PeerConnectivity};
 use anyhow::{Result, bail};
 use hamesh_raft::command::NodeId;
+use hamesh_raft::membership::{Membership, VoterSummary};
 use hamesh_raft::state::State;
 use hamesh_raft::{LogFault, LogStatus, Raft, Store};
 use std::collections::BTreeMap;
@@ -27,6 +28,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 const PROBE_DURATION: Duration = Duration::from_secs(2);
 /// How long the start of Raft waits for a member that is down. A crashed holder can still resume the default lease.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(250);
+/// Members retry an unreachable node at least this often. VRRP's default master down interval is longer.
+pub(super) const DIAL_WAIT: Duration = Duration::from_secs(2);
 /// After losing its quorum, a node follows no other log for this long. A restart of a voter takes less time.
 const QUORUM_GRACE: Duration = Duration::from_secs(3);
 /// With a quorum, a demotion takes about a second.
@@ -51,18 +54,27 @@ pub(super) struct RefusalHandler {
     pub data_dir: PathBuf,
     pub store: Store,
     pub mesh: Mesh,
+    /// The process opens no session before this time.
+    pub registers_at: Instant,
 }
 
 impl RefusalHandler {
     /// Sets the log that the node presents in handshakes.
-    pub(super) fn publish_log(&self, state: &State, supporters: usize) {
+    pub(super) fn publish_log(&self, state: &State, membership: &Membership, supporters: usize) {
         let record = &self.identity.record;
         let mut log = LocalLog::new(record);
         log.summary.epoch = record.current_epoch(state);
         log.summary.supporters = supporters.try_into().unwrap_or(u16::MAX);
         log.last_node = state.last_node();
         log.fault = self.store.status().fault();
+        log.voters = self.summarize(membership);
         self.mesh.set_log(log);
+    }
+
+    /// See [`crate::mesh::transport::Hello::voters`].
+    fn summarize(&self, membership: &Membership) -> Option<VoterSummary> {
+        let is_current = membership.index >= self.store.status().votes_from();
+        if is_current { membership.summary() } else { None }
     }
 
     /// Gives the members time to refuse this process. After a change of address, also probes the previous one.
@@ -80,6 +92,7 @@ impl RefusalHandler {
         let limit = if vacated.is_empty() { FIRST_CONTACT_TIMEOUT } else { PROBE_DURATION };
         let mut contact = std::pin::pin!(self.mesh.contact_members(&vacated, limit));
         let mut refusals = self.mesh.refused_by();
+        let mut refused_peers = self.mesh.refused();
         let mut judge = RefusalJudge::default();
         let mut verdict = None;
         let mut is_finished = false;
@@ -87,6 +100,7 @@ impl RefusalHandler {
             tokio::select! {
                 () = &mut contact => is_finished = true,
                 Ok(()) = refusals.changed() => {}
+                Ok(()) = refused_peers.changed() => {}
             }
             verdict = self.judge(&mut judge, false).or(verdict);
         }
@@ -119,6 +133,7 @@ impl RefusalHandler {
         let mut views = raft.view();
         let mut connectivity = self.mesh.connectivity();
         let mut refusals = self.mesh.refused_by();
+        let mut refused_peers = self.mesh.refused();
         let mut log_faults = raft.new_log_fault();
         let mut judge = RefusalJudge::default();
         let mut had_quorum = false;
@@ -130,9 +145,9 @@ impl RefusalHandler {
                 return Ok(RestartRequired::EndingLeases);
             }
 
-            let state = views.borrow().state.clone();
+            let view = views.borrow().clone();
             let supporters = self.count_supporters(raft);
-            self.publish_log(&state, supporters);
+            self.publish_log(&view.state, &view.effective, supporters);
             if had_quorum && supporters == 0 {
                 grace_end = Some(Instant::now() + QUORUM_GRACE);
             }
@@ -162,6 +177,7 @@ impl RefusalHandler {
                 Ok(()) = views.changed() => {}
                 Ok(()) = connectivity.changed() => {}
                 Ok(()) = refusals.changed() => {}
+                Ok(()) = refused_peers.changed() => {}
                 Ok(()) = log_faults.changed() => {}
                 () = sleep_until(grace_end.unwrap_or_else(Instant::now)), if grace_end.is_some() => {}
             }
@@ -188,7 +204,19 @@ impl RefusalHandler {
             log: self.mesh.log().summary,
             had_quorum_recently,
         };
-        judge.judge(local, &self.mesh.refused_by().borrow())
+        let verdict = judge.judge(local, &self.mesh.refused_by().borrow());
+        verdict.or_else(|| self.has_lost_vote().then_some(Verdict::GiveUpVote))
+    }
+
+    /// Whether a director has shown that this node is no longer the only voter, although its log says so.
+    fn has_lost_vote(&self) -> bool {
+        let me = self.identity.record.id;
+        let refused = self.mesh.refused().borrow().clone();
+        refused.into_values().any(|peer| {
+            let HandshakeRefusal::FormerSoleVoter { node, later } = peer.reason else { return false };
+            // The handshake may have overlapped with a change that this node made itself.
+            node == me && self.summarize(&self.store.latest_membership()).is_some_and(|own| own.is_lost_vote(me, later))
+        })
     }
 
     /// The fault that `verdict` finds in the log.
@@ -196,6 +224,7 @@ impl RefusalHandler {
         match verdict {
             Verdict::Follow(_) => Some(LogFault::Superseded),
             Verdict::Rejoin { .. } => Some(self.store.status().fault().unwrap_or(LogFault::Reverted)),
+            Verdict::GiveUpVote => Some(LogFault::Reverted),
             Verdict::Stop(_) | Verdict::Renumber { .. } | Verdict::Overrule(_) => None,
         }
     }
@@ -218,6 +247,10 @@ impl RefusalHandler {
             Verdict::Rejoin { known } | Verdict::Renumber { known } => {
                 tracing::warn!(known, "a member has seen a start that the data directory lacks");
                 Ok(store.save_incarnation(known.max(store.incarnation()))?)
+            }
+            Verdict::GiveUpVote => {
+                tracing::warn!("a director has a change of the voters that the data directory lacks");
+                Ok(())
             }
             Verdict::Overrule(_) => Ok(()),
         };
@@ -242,6 +275,7 @@ impl RefusalHandler {
         let id = self.identity.record.id;
         let Some(fault) = self.store.status().fault() else {
             // A process opens no session before it is registered.
+            sleep_until(self.registers_at).await;
             power.wait_until_cleared().await;
             register(raft, proposer, id, self.incarnation, node).await;
             return pending().await;
@@ -249,7 +283,9 @@ impl RefusalHandler {
 
         tracing::warn!(reason = %fault, "rejoining the cluster; this node neither votes nor serves meanwhile");
         let demotion = async {
-            if fault == LogFault::Diverged {
+            // A sole voter may have issued tokens between the revert and its detection.
+            let was_sole_voter = fault == LogFault::Reverted && self.store.latest_membership().voters() == [id].into();
+            if fault == LogFault::Diverged || was_sole_voter {
                 self.preserve_tokens(proposer).await;
             }
             request_demotion(proposer, id, self.incarnation, &node.address).await
@@ -272,7 +308,7 @@ impl RefusalHandler {
         Ok(RestartRequired::EndingLeases)
     }
 
-    /// Raises the cluster's tokens above those in this node's log, which the other voters have lost.
+    /// Raises the cluster's tokens above those in this node's log, which the other voters lack.
     async fn preserve_tokens(&self, proposer: &Proposer) {
         let (last_index, state) = self.store.latest_state();
         let epoch = self.identity.record.current_epoch(&state);

@@ -14,7 +14,7 @@ pub(crate) use writer::wait_for_flush;
 use crate::codec::FormatLevel;
 use crate::command::{ClusterEpoch, Leadership, LogOrigin, NodeId};
 use crate::disk::DiskHealth;
-use crate::entry::{LogEntry, LogId, Snapshot, Vote};
+use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
 use crate::log_status::{FollowerLog, LogFault, LogStatus};
 use crate::membership::Membership;
 use crate::state::State;
@@ -86,6 +86,17 @@ impl Store {
         let entries = self.entries(snapshot.last.map_or(0, |last| last.index + 1)..);
         let state = snapshot.state.replayed(entries.iter().filter_map(LogEntry::command));
         (self.log_bounds().1.into_iter().chain(snapshot.last).map(|last| last.index).max().unwrap_or(0), state)
+    }
+
+    /// Returns the last membership in the log, committed or not.
+    pub fn latest_membership(&self) -> Membership {
+        let contents = self.contents();
+        let in_snapshot = contents.snapshot.as_ref().map(|snapshot| &snapshot.membership);
+        let in_log = contents.log.values().rev().find_map(|entry| match &entry.payload {
+            EntryPayload::Membership(membership) => Some(membership),
+            EntryPayload::Blank | EntryPayload::Command(_) => None,
+        });
+        in_snapshot.into_iter().chain(in_log).max_by_key(|membership| membership.index).cloned().unwrap_or_default()
     }
 
     /// Returns the format level of the file, including queued writes. Only a build that supports it can open the file.

@@ -3,14 +3,16 @@
 //! The list normally comes from the replicated state. A node that is new or was offline has an old state, which may not
 //! contain the current leader. It would refuse that leader and never catch up. A node without a state therefore
 //! starts with the list in `members.toml`, and any node requests a newer list when an unknown peer connects.
+//!
+//! A reverted node may know none of the current members. It requests the list from a director that has joined later.
 
 use crate::cluster::rpc::{MemberList, Reply, Request, RpcClient};
 use crate::mesh::peers;
 use crate::mesh::pki::identity::{Peer, write_members};
-use crate::mesh::transport::{HandshakeRefusal, Mesh, PeerConnectivity};
+use crate::mesh::transport::{HandshakeRefusal, Mesh, PeerConnectivity, RefusedPeer};
 use hamesh_gossip::Gossip;
-use hamesh_raft::Raft;
-use hamesh_raft::command::NodeId;
+use hamesh_raft::command::{NodeId, Role};
+use hamesh_raft::{LogFault, Raft};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -39,7 +41,15 @@ pub async fn maintain(
     let mut next_request = Instant::now();
     loop {
         let view = views.borrow_and_update().clone();
-        let local = MemberList { applied: view.applied, members: peers(&view.state) };
+        let refused = refusals.borrow_and_update().clone();
+        let log = rpc.mesh.log();
+        let local = if log.fault == Some(LogFault::Reverted) {
+            add_later_directors(&mut received, &refused, log.last_node);
+            received.clone()
+        } else {
+            MemberList { applied: view.applied, members: peers(&view.state) }
+        };
+
         let members = &newer_list(node, &local, &received).members;
         if *members != installed && !members.is_empty() {
             rpc.mesh.set_members(members.clone());
@@ -47,9 +57,10 @@ pub async fn maintain(
             installed.clone_from(members);
             unsaved.send_replace(members.clone());
         }
+
         let mut has_unknown_peer = false;
-        for (peer, (address, refusal)) in refusals.borrow_and_update().iter() {
-            if *refusal != HandshakeRefusal::Unknown || installed.contains_key(peer) {
+        for (peer, RefusedPeer { address, reason, .. }) in &refused {
+            if *reason != HandshakeRefusal::Unknown || installed.contains_key(peer) {
                 continue;
             }
             if !view.state.was_removed(*peer) {
@@ -58,6 +69,7 @@ pub async fn maintain(
                 tracing::warn!(%address, "refused a connection from a removed node; stop hamesh there");
             }
         }
+
         tokio::select! {
             Ok(()) = views.changed() => {}
             Ok(()) = refusals.changed() => {}
@@ -69,6 +81,19 @@ pub async fn maintain(
                 }
             }
             else => return,
+        }
+    }
+}
+
+/// Adds the refused directors that have joined after `last_node`, unless a member has already sent its list.
+fn add_later_directors(list: &mut MemberList, refused: &BTreeMap<NodeId, RefusedPeer>, last_node: NodeId) {
+    if list.applied > 0 {
+        return;
+    }
+    for (&node, &RefusedPeer { address, role, key, ref reason }) in refused {
+        if node > last_node && role == Role::Director && *reason == HandshakeRefusal::Unknown {
+            let peer = Peer { name: format!("node {node}"), role, address: address.into(), key, incarnation: 0 };
+            list.members.entry(node).or_insert(peer);
         }
     }
 }
@@ -120,7 +145,6 @@ async fn request_list(rpc: &RpcClient, newer_than: u64) -> Option<MemberList> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_raft::command::Role;
 
     fn list(applied: u64, nodes: &[u64]) -> MemberList {
         let peer = Peer {
@@ -141,6 +165,19 @@ mod tests {
         }
         let local = list(21, &[1, 2, 4]);
         assert_eq!(newer_list(NodeId(4), &local, &at_join), &local);
+    }
+
+    #[test]
+    fn only_later_directors_are_added_and_only_to_the_own_list() {
+        let address = ([10, 0, 0, 2], 7112).into();
+        let unknown = |role| RefusedPeer { address, role, key: [0; 32], reason: HandshakeRefusal::Unknown };
+        let removed = (NodeId(2), unknown(Role::Director));
+        let refused = [removed, (NodeId(3), unknown(Role::Witness)), (NodeId(4), unknown(Role::Director))].into();
+
+        for (mut members, expected) in [(list(0, &[1]), vec![1, 4]), (list(50, &[1, 5]), vec![1, 5])] {
+            add_later_directors(&mut members, &refused, NodeId(2));
+            assert_eq!(Vec::from_iter(members.members.keys().map(|node| node.0)), expected);
+        }
     }
 
     #[test]

@@ -64,7 +64,7 @@ async fn refusal(
     let failed = other.call(NodeId(1), MessageKind::Raft, vec![1], TIMEOUT).await;
     assert!(matches!(failed, Err(CallError::NotConnected { .. })), "{failed:?}");
     other.send_message(NodeId(1), MessageKind::Gossip, vec![1]);
-    let (_, refused) = mesh.refused().borrow()[&id].clone();
+    let refused = mesh.refused().borrow()[&id].reason.clone();
     assert!(message.contains(&refused.to_string()), "both sides report the same reason: {message} / {refused}");
     assert!(echo.received_nothing() && other_echo.received_nothing(), "no handler was called");
     if is_member {
@@ -326,6 +326,7 @@ async fn oversized_or_unknown_frame_is_rejected_by_header() {
         cluster: cluster.id,
         log: LocalLog::new(&cluster.identities[&NodeId(1)].record).summary,
         log_fault: None,
+        voters: None,
         node: NodeId(2),
         incarnation: 1,
         wall: wall_now(),

@@ -12,6 +12,7 @@ use crate::mesh::pki::succession::KeyHistory;
 use hamesh_raft::LogFault;
 use hamesh_raft::codec::{DecodeError, FIRST_LEVEL, HANDSHAKE, LEVELS, LevelRange};
 use hamesh_raft::command::{ClusterEpoch, ClusterId, LogOrigin, NodeId, Role, WallTime};
+use hamesh_raft::membership::VoterSummary;
 use quinn::{Connection, RecvStream, VarInt};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,8 @@ pub struct Hello {
     pub log: LogSummary,
     /// Set while the sender is rejoining, and so takes no part in any quorum.
     pub log_fault: Option<LogFault>,
+    /// The last membership in the sender's log. `None` while that is joint, or the log is unusable or being replaced.
+    pub voters: Option<VoterSummary>,
     /// The sender. Must match its certificate.
     pub node: NodeId,
     /// The sender's start counter.
@@ -61,6 +64,8 @@ pub struct LocalLog {
     pub summary: LogSummary,
     /// See [`Hello::log_fault`].
     pub fault: Option<LogFault>,
+    /// See [`Hello::voters`].
+    pub voters: Option<VoterSummary>,
     /// The highest node ID that the log has assigned.
     pub last_node: NodeId,
 }
@@ -69,7 +74,7 @@ impl LocalLog {
     /// The log of a node that has not read its state yet.
     pub fn new(record: &NodeRecord) -> Self {
         let summary = LogSummary { origin: record.log_origin, epoch: record.epoch, supporters: 0 };
-        Self { summary, fault: None, last_node: NodeId(0) }
+        Self { summary, fault: None, voters: None, last_node: NodeId(0) }
     }
 }
 
@@ -93,6 +98,19 @@ pub struct PeerRefusal {
     /// The role in the member's certificate.
     pub role: Role,
     /// The member's claim, which may be false.
+    pub reason: HandshakeRefusal,
+}
+
+/// A node with a valid certificate that this node has refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RefusedPeer {
+    /// The address of its endpoint.
+    pub address: SocketAddr,
+    /// The role in its certificate.
+    pub role: Role,
+    /// The key in its certificate.
+    pub key: KeyHash,
+    /// The last reason.
     pub reason: HandshakeRefusal,
 }
 
@@ -134,6 +152,9 @@ pub enum HandshakeRefusal {
     Duplicate { node: String, original: SocketAddr, clone: SocketAddr },
     #[error("{0} runs from an old copy of its disk, with a key that has been replaced")]
     ReplacedKey(String),
+    /// `node` is either side of the connection, and `later` is the membership of the other side.
+    #[error("node {node} runs from an old copy of its disk, in which it is the only voter")]
+    FormerSoleVoter { node: NodeId, later: VoterSummary },
 }
 
 /// The identity in a peer's certificate.
@@ -234,6 +255,8 @@ impl Admission {
         if hello.node != certificate.node {
             return Err(HandshakeRefusal::WrongCertificate);
         }
+        self.check_voters(certificate, hello)?;
+
         let node = hello.node;
         let member = self.members.get(&node).filter(|_| node != self.me).ok_or(HandshakeRefusal::Unknown)?;
         let known = member.incarnation.max(self.seen.get(&node).copied().unwrap_or(0));
@@ -249,6 +272,21 @@ impl Admission {
             return Err(HandshakeRefusal::Role { node: member.name.clone(), certified: certificate.role });
         }
         self.certificates.insert(node, certificate);
+        Ok(())
+    }
+
+    /// A former sole voter is a quorum by its own log, and would replace the entries of the real one.
+    fn check_voters(&self, certificate: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
+        let (Some(own), Some(other)) = (self.log.voters, hello.voters) else { return Ok(()) };
+        if other.is_lost_vote(hello.node, own) {
+            return Err(HandshakeRefusal::FormerSoleVoter { node: hello.node, later: own });
+        }
+
+        // This refusal stops the local node. A reverted log also lacks the members that joined later.
+        let is_member = self.is_registered(certificate) || certificate.node > self.log.last_node;
+        if is_member && certificate.role == Role::Director && own.is_lost_vote(self.me, other) {
+            return Err(HandshakeRefusal::FormerSoleVoter { node: self.me, later: other });
+        }
         Ok(())
     }
 
@@ -339,6 +377,7 @@ async fn read<T: serde::de::DeserializeOwned>(recv: &mut RecvStream, kind: u8) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hamesh_raft::command::Leadership;
 
     const CLUSTER: ClusterId = ClusterId(7);
     const EPOCH: ClusterEpoch = ClusterEpoch { counter: 2, first_token: 9 };
@@ -355,8 +394,11 @@ mod tests {
     }
 
     fn admission() -> Admission {
-        let mut admission =
-            Admission::new(NodeId(1), CLUSTER, LocalLog { summary: LOG, fault: None, last_node: NodeId(3) });
+        let mut admission = Admission::new(
+            NodeId(1),
+            CLUSTER,
+            LocalLog { summary: LOG, fault: None, voters: None, last_node: NodeId(3) },
+        );
         admission.set_members([(NodeId(1), peer(1)), (NodeId(2), peer(5))].into());
         admission
     }
@@ -367,6 +409,7 @@ mod tests {
             cluster: CLUSTER,
             log: LOG,
             log_fault: None,
+            voters: None,
             node: NodeId(2),
             incarnation: 5,
             wall: Duration::ZERO,
@@ -435,6 +478,39 @@ mod tests {
         let key = certificate(2, 3);
         assert_eq!(refusal(key, hello()), HandshakeRefusal::Key("lb2".into()));
         assert_eq!(refusal(key, Hello { incarnation: 4, ..hello() }), HandshakeRefusal::ReplacedKey("lb2".into()));
+    }
+
+    fn voters(index: u64, sole_voter: Option<u64>) -> VoterSummary {
+        VoterSummary { leadership: Leadership::default(), index, sole_voter: sole_voter.map(NodeId) }
+    }
+
+    #[test]
+    fn former_sole_voter_is_refused() {
+        let later = voters(9, None);
+        let mut admission = admission();
+        admission.log.voters = Some(later);
+
+        let reverted = Hello { voters: Some(voters(5, Some(2))), ..hello() };
+        let refusal = HandshakeRefusal::FormerSoleVoter { node: NodeId(2), later };
+        assert_eq!(admission.admit(certificate(2, 2), &reverted), Err(refusal));
+    }
+
+    #[test]
+    fn sole_voter_learns_of_later_voters_only_from_a_director_that_may_be_a_member() {
+        let later = voters(9, None);
+        let is_believed = |certificate: PeerCertificate| {
+            let mut admission = admission();
+            admission.log.voters = Some(voters(5, Some(1)));
+            let result =
+                admission.admit(certificate, &Hello { node: certificate.node, voters: Some(later), ..hello() });
+            result == Err(HandshakeRefusal::FormerSoleVoter { node: NodeId(1), later })
+        };
+
+        assert!(is_believed(certificate(2, 2)));
+        assert!(is_believed(certificate(4, 4)), "it has joined after the snapshot");
+        assert!(!is_believed(certificate(3, 3)), "it was removed");
+        assert!(!is_believed(certificate(2, 3)), "its key is not the registered one");
+        assert!(!is_believed(PeerCertificate { role: Role::Witness, ..certificate(4, 4) }));
     }
 
     #[test]

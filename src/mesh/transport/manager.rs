@@ -5,7 +5,7 @@
 
 use super::connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
 use super::handshake::{
-    self, Admission, HandshakeError, HandshakeRefusal, Hello, LocalLog, PeerCertificate, PeerRefusal,
+    self, Admission, HandshakeError, HandshakeRefusal, Hello, LocalLog, PeerCertificate, PeerRefusal, RefusedPeer,
 };
 use super::paths::PathTable;
 use super::quic::{self, describe};
@@ -87,8 +87,8 @@ pub(super) struct ConnectionManager {
     pub refused_by: watch::Sender<BTreeMap<NodeId, PeerRefusal>>,
     /// Notified when a member refuses this node as a non-member.
     pub refused_as_non_member: Notify,
-    /// The address and last refusal of each node. An entry requires a valid certificate, which bounds the size.
-    pub refused: watch::Sender<BTreeMap<NodeId, (SocketAddr, HandshakeRefusal)>>,
+    /// The nodes that this one has refused. An entry requires a valid certificate, which bounds the size.
+    pub refused: watch::Sender<BTreeMap<NodeId, RefusedPeer>>,
 }
 
 struct State {
@@ -316,6 +316,7 @@ impl ConnectionManager {
             cluster: record.cluster,
             log: log.summary,
             log_fault: log.fault,
+            voters: log.voters,
             node: record.id,
             incarnation: self.incarnation,
             wall: wall_now(),
@@ -559,7 +560,7 @@ impl ConnectionManager {
                 Err(HandshakeRefusal::Duplicate { node: self.node_name(certificate.node), original, clone: source })
             }
         };
-        self.record_result(certificate.node, source, result)
+        self.record_result(certificate, source, result)
     }
 
     /// Distinguishes a member that changed its address from a clone of a running member.
@@ -621,22 +622,28 @@ impl ConnectionManager {
 
     fn admit(&self, certificate: PeerCertificate, address: SocketAddr, hello: &Hello) -> Result<(), HandshakeRefusal> {
         let result = self.state().admission.admit(certificate, hello);
-        self.record_result(certificate.node, address, result)
+        self.record_result(certificate, address, result)
     }
 
     fn record_result(
         &self,
-        node: NodeId,
+        certificate: PeerCertificate,
         address: SocketAddr,
         result: Result<(), HandshakeRefusal>,
     ) -> Result<(), HandshakeRefusal> {
+        let PeerCertificate { node, role, keys } = certificate;
         let changed = self.refused.send_if_modified(|refused| match &result {
             Ok(()) => refused.remove(&node).is_some(),
-            Err(reason) => refused.insert(node, (address, reason.clone())).is_none_or(|(_, last)| last != *reason),
+            Err(reason) => {
+                let peer = RefusedPeer { address, role, key: keys.current, reason: reason.clone() };
+                refused.insert(node, peer).is_none_or(|last| last.reason != *reason)
+            }
         });
-        // Only a response to its own dial shows this node how the peer's log lists it.
+
+        // Only a response to its own dial shows this node how the peer's log lists it. A former sole voter, in turn,
+        // reacts only to a dial.
         if changed
-            && matches!(result, Err(HandshakeRefusal::OtherLog { .. }))
+            && matches!(result, Err(HandshakeRefusal::OtherLog { .. } | HandshakeRefusal::FormerSoleVoter { .. }))
             && let Some(dialer) = self.state().dialers.get(&node)
         {
             dialer.retry_now.notify_one();

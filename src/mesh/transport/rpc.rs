@@ -2,7 +2,7 @@
 
 use super::connectivity::{ConnectionTiming, PeerConnectivity};
 use super::frame::{self, FrameError, JOIN_KIND, JOIN_REQUEST_LIMIT, JOIN_RESPONSE_LIMIT, MessageKind};
-use super::handshake::{HandshakeRefusal, LocalLog, PeerRefusal};
+use super::handshake::{LocalLog, PeerRefusal, RefusedPeer};
 use super::lease::LeaseEndpoint;
 use super::manager::{ConnectError, ConnectionHandler, ConnectionManager, Direction, EndpointOptions};
 use super::paths::LinkState;
@@ -261,8 +261,8 @@ impl Mesh {
         }
     }
 
-    /// Watches the address of each refused peer and the last reason. An entry is removed once the peer is admitted.
-    pub fn refused(&self) -> watch::Receiver<BTreeMap<NodeId, (SocketAddr, HandshakeRefusal)>> {
+    /// Watches the peers that this node has refused. An entry is removed once the peer is admitted.
+    pub fn refused(&self) -> watch::Receiver<BTreeMap<NodeId, RefusedPeer>> {
         self.manager.refused.subscribe()
     }
 

@@ -1,7 +1,7 @@
 //! Members that return from a snapshot of their machine, or with a damaged data directory.
 
 use super::recovery::{REFUSED, TokenBed};
-use super::{ensure_fails, voters};
+use super::{ensure_fails, voters, wait_pair_ready};
 use crate::harness::TestCase;
 use crate::testbed::{LB1, LB2};
 use anyhow::{Context, Result, ensure};
@@ -27,6 +27,8 @@ pub(super) fn cases() -> Vec<TestCase> {
         slow("members::directors_reverted_in_turn_rejoin", directors_reverted_in_turn_rejoin),
         slow("members::directors_reverted_together_need_one_command", directors_reverted_together),
         slow("members::reverted_majority_keeps_tokens_increasing", reverted_majority_keeps_tokens_increasing),
+        slow("members::founder_reverted_to_before_all_joins_rejoins", |dir| former_sole_voter_rejoins(dir, LB2)),
+        slow("members::founder_reverted_to_a_pair_rejoins", |dir| former_sole_voter_rejoins(dir, WITNESS)),
         slow("members::reverted_node_with_replaced_key_stays_refused", replaced_key_stays_refused),
         slow("members::only_node_recovers_from_damaged_log", only_node_recovers_from_damaged_log),
         slow("members::damaged_node_record_stops_only_its_node", damaged_node_record_stops_only_its_node),
@@ -164,6 +166,36 @@ fn reverted_majority_keeps_tokens_increasing(dir: &Path) -> Result<()> {
     topology.wait_owner("lb1")?;
     let token = token_on(cluster, LB1)?;
     ensure!(token > lost_token, "the token is {token}, and was {lost_token} before the revert");
+    test.bed.ensure_never_two_owners()
+}
+
+/// lb1 returns to the time before `first_unknown` joined, when it had the only vote.
+fn former_sole_voter_rejoins(dir: &Path, first_unknown: usize) -> Result<()> {
+    let mut test = TokenBed::start_founder(dir)?;
+    let mut snapshot = None;
+    for node in [LB2, WITNESS] {
+        if node == first_unknown {
+            snapshot = Some(take_snapshot(&mut test.bed.cluster, LB1)?);
+        }
+        test.bed.cluster.join(node, &mut |_| {})?;
+        if node == LB2 {
+            wait_pair_ready(&test.bed, LB1)?;
+        }
+    }
+    wait_healthy(&test.bed.cluster)?;
+
+    revert(&mut test.bed.cluster, LB1, snapshot.context("no snapshot was taken")?)?;
+    test.wait_serving(LB2)?;
+    let cluster = &mut test.bed.cluster;
+    let before = cluster.status(LB2)?;
+    cluster.start(LB1, &[])?;
+    wait_rejoined(cluster, LB1, "its data directory was reverted")?;
+
+    let after = cluster.status(LB2)?;
+    for name in ["lb2", "witness"] {
+        ensure!(after.incarnation(name)? == before.incarnation(name)?, "{name} has restarted");
+    }
+    test.wait_serving(LB1)?;
     test.bed.ensure_never_two_owners()
 }
 
