@@ -328,6 +328,12 @@ pub(super) fn check_vips(
         let is_anycast = snapshot.mode_of(vip) == VipMode::Anycast;
         if holders.is_empty() && !has_external_master.contains(vip) {
             add(if is_anycast { Warning::NotAnnounced } else { Warning::NoHolder });
+        } else if snapshot.failure_margin().is_none()
+            && let [holder] = holders[..]
+            && snapshot.is_absent(holder)
+        {
+            let unusable = snapshot.node_names(&snapshot.unusable_voters());
+            add(Warning::FailoverBlocked { holder: snapshot.state.node_name(holder), unusable });
         } else if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
             add(if is_anycast { Warning::SingleAnnouncer } else { Warning::NoStandby });
         }

@@ -108,9 +108,10 @@ impl Snapshot {
         self.peer_links.get_or_init(parse)
     }
 
-    /// Whether a majority of the voters is connected on the mesh port, even if they have no leader.
+    /// Whether a majority of the voters is connected on the mesh port and follows the log, even if they have no leader.
     pub(super) fn reaches_quorum(&self) -> bool {
-        self.membership.is_quorum(&self.participating) && !(self.power.is_waiting() && self.reachable.len() == 1)
+        let waits_for_peer = self.power.is_waiting() && self.reachable.len() == 1;
+        self.membership.is_quorum(&(&self.participating - &self.lagging)) && !waits_for_peer
     }
 
     /// Whether a majority of the voters is connected on the lease port. Raft grants leases without it, but they never
@@ -131,6 +132,11 @@ impl Snapshot {
     /// How many more voters can fail without ending the quorum. `None` if the usable ones are no quorum.
     pub(super) fn failure_margin(&self) -> Option<usize> {
         self.membership.failure_margin(&(&self.voters - &self.unusable_voters()))
+    }
+
+    /// Whether `node` is connected on neither port.
+    pub(super) fn is_absent(&self, node: NodeId) -> bool {
+        !self.reachable.contains(&node) && !self.failover.lease_peers.contains(&node)
     }
 
     pub(super) fn node_names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<String> {

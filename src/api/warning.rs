@@ -54,6 +54,8 @@ pub enum Warning {
     // VIPs and services.
     #[error("no holder")]
     NoHolder,
+    #[error("its holder {holder} is unreachable, and too few voters are in service for a failover")]
+    FailoverBlocked { holder: String, unusable: Vec<String> },
     #[error("no standby can take over")]
     NoStandby,
     #[error("no director announces it")]
@@ -231,7 +233,7 @@ impl Warning {
             Self::SupervisorUnresponsive => ("supervisor_unresponsive", Warning),
             Self::NotReloaded(_) => ("config_not_reloaded", Warning),
             Self::RevisionBehind(_) => ("config_behind", Warning),
-            Self::NoHolder | Self::NotAnnounced => (NO_HOLDER, Critical),
+            Self::NoHolder | Self::FailoverBlocked { .. } | Self::NotAnnounced => (NO_HOLDER, Critical),
             Self::NoStandby | Self::SingleAnnouncer => ("no_standby", Warning),
             Self::NameMismatch { .. } | Self::DefinitionMismatch { .. } => ("vip_mismatch", Warning),
             Self::HolderUnreachable { .. } => ("holder_unreachable", Warning),
@@ -293,6 +295,10 @@ impl Warning {
             Self::NoFailureMargin { unusable } | Self::NoFailover { unusable } => {
                 &format!("Do not stop or reboot another node until {} is back in service", unusable.join(", "))
             }
+            Self::FailoverBlocked { unusable, .. } => &format!(
+                "Start or repair one of {}. If that is not possible, run `hamesh recover` on one director",
+                unusable.join(", ")
+            ),
             Self::NodeLagging(_) => "Check its disk and its log. It catches up by itself once the cause is corrected",
             Self::DiskFailed(_) => {
                 "Check `dmesg` and `df` there. The node resumes when the file system works; after a new mount, restart \

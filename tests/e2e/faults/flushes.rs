@@ -9,7 +9,10 @@ use hamesh_lab::wait::wait_for;
 use std::time::Duration;
 
 pub fn cases() -> Vec<TestCase> {
-    let mut cases = vec![scenario("failed_disks_on_a_majority_move_no_vip_and_resume", failed_majority)];
+    let mut cases = vec![
+        scenario("failed_disks_on_a_majority_move_no_vip_and_resume", failed_majority),
+        scenario("failed_voter_disk_and_dead_holder_need_one_command", failed_disk_and_dead_holder),
+    ];
     for profile in ["fast", "default"] {
         let config = edit(&default_config(), "profile = \"default\"", &format!("profile = \"{profile}\""));
         let name = format!("slow_disks_on_all_nodes_elect_and_fail_over_with_profile_{profile}");
@@ -56,14 +59,19 @@ fn all_slow(fixture: &mut Fixture) -> Result<()> {
     set_flushes(fixture, Flush::Normal)
 }
 
-fn failed_majority(fixture: &mut Fixture) -> Result<()> {
+/// Makes [`set_flushes`] affect all nodes but the holder.
+fn restart_others_with_flush_library(fixture: &mut Fixture) -> Result<()> {
     preload_flush_library(fixture)?;
     for node in [LB2, LB3, WITNESS] {
         fixture.cluster.stop(node)?;
         fixture.cluster.start(node, &[])?;
         fixture.wait_healthy()?;
     }
-    wait_until_ok(fixture)?;
+    wait_until_ok(fixture)
+}
+
+fn failed_majority(fixture: &mut Fixture) -> Result<()> {
+    restart_others_with_flush_library(fixture)?;
 
     let incarnations = |fixture: &Fixture| NODES.map(|node| fixture.cluster.incarnation(node).ok());
     let before = incarnations(fixture);
@@ -79,6 +87,20 @@ fn failed_majority(fixture: &mut Fixture) -> Result<()> {
     })?;
     ensure!(incarnations(fixture) == before, "a daemon has restarted");
     fixture.expect_failover(|fixture| fixture.cluster.kill(LB1))
+}
+
+fn failed_disk_and_dead_holder(fixture: &mut Fixture) -> Result<()> {
+    restart_others_with_flush_library(fixture)?;
+    for node in [LB3, WITNESS] {
+        set_flush(fixture.cluster.host(node), Flush::Failing)?;
+        fixture.wait_warning(LB2, &[fixture.cluster.name(node), "does not follow the Raft log"])?;
+    }
+
+    fixture.cluster.kill(LB1)?;
+    fixture.wait_warning(LB2, &["`hamesh recover`"])?;
+    fixture.cluster.command(LB2, &["recover", "--yes"])?;
+    fixture.wait_owner(LB2)?;
+    set_flushes(fixture, Flush::Normal)
 }
 
 fn wait_until_ok(fixture: &Fixture) -> Result<()> {
