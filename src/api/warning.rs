@@ -301,8 +301,8 @@ impl Warning {
             ),
             Self::NodeLagging(_) => "Check its disk and its log. It catches up by itself once the cause is corrected",
             Self::DiskFailed(_) => {
-                "Check `dmesg` and `df` there. The node resumes when the file system works; after a new mount, restart \
-                 hamesh"
+                "Check `dmesg` and `df` there. The node resumes when the file system works, and cannot start before. \
+                 Restart hamesh only after a new mount"
             }
             Self::DiskSlow(_) => "Reduce the load on that disk, or move node.data_dir to a faster one",
             Self::DiskNearlyFull => "Free some space. Until then, events and configuration changes may not be saved",

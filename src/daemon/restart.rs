@@ -25,6 +25,8 @@ use tokio::sync::mpsc;
 pub const RESTARTED_VARIABLE: &str = "HAMESH_RESTARTED_IN_PLACE";
 /// Makes the supervisor start the daemon again. `EX_TEMPFAIL` of sysexits.h.
 pub const RESTART_EXIT_CODE: u8 = 75;
+/// The writes between the last renewal of the old process and the first of the new one.
+const WRITES_PER_RESTART: u32 = 4;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RestartError {
@@ -50,6 +52,10 @@ pub enum RestartError {
     HeldInstanceChanged(GroupName),
     #[error("vip.{0} is waiting for an address that another group still holds; retry later")]
     AddressPending(GroupName),
+    #[error("this node cannot write its Raft log, so it might not start again. Repair the disk first")]
+    DiskFailed,
+    #[error("the disk is too slow to restart before the leases end. Run `hamesh node drain` first")]
+    DiskSlow,
 }
 
 impl RestartError {
@@ -133,11 +139,20 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     reloader.bfd.prepare(&new.bfd)?;
     reloader.check_nothing_is_taken(&old, &new).await?;
 
+    let disk = reloader.raft.disk_health();
+    if disk.fault.is_some() {
+        return Err(RestartError::DiskFailed);
+    }
+    let is_too_slow = disk.is_slow() && disk.write_time * WRITES_PER_RESTART >= old.lease.ttl / 2;
+
     // A session is resumed as a whole, so one changed instance would end all of its leases.
     let state = reloader.raft.view().borrow().state.clone();
     for name in reloader.held_instances(&old).await {
         if old.lease.ttl != new.lease.ttl {
             return Err(RestartError::LeaseTtlChanged);
+        }
+        if is_too_slow {
+            return Err(RestartError::DiskSlow);
         }
         let change = new.local_instance(&name).map(|instance| InstanceChange::between(&old.instances[&name], instance));
         if !matches!(change, Some(InstanceChange::Unchanged | InstanceChange::InPlace))

@@ -2,7 +2,8 @@
 
 use super::fixture::{Fixture, LB1, LB2, LB3, NODES, default_config, scenario, scenario_with};
 use crate::harness::TestCase;
-use anyhow::{Result, ensure};
+use crate::testbed::ensure_contains;
+use anyhow::{Result, bail, ensure};
 use hamesh_lab::cluster::{WITNESS, edit};
 use hamesh_lab::disk::{Flush, build_flush_library, set_flush};
 use hamesh_lab::wait::wait_for;
@@ -48,6 +49,7 @@ fn all_slow(fixture: &mut Fixture) -> Result<()> {
     fixture.wait_healthy()?;
     fixture.wait_warning(LB2, &["lb1", "disk is slow"])?;
     fixture.cluster.command(LB2, &["token"])?;
+    ensure_upgrade_is_refused(fixture, LB1, "too slow")?;
 
     fixture.cluster.kill(LB1)?;
     fixture.wait_owner(LB2)?;
@@ -81,6 +83,7 @@ fn failed_majority(fixture: &mut Fixture) -> Result<()> {
         for name in ["lb2", "lb3", fixture.cluster.name(WITNESS)] {
             fixture.wait_warning(LB1, &[name, "cannot write its Raft log"])?;
         }
+        ensure_upgrade_is_refused(fixture, LB2, "Repair the disk")?;
         fixture.expect_owner_stays(LB1)?;
         set_flushes(fixture, Flush::Normal)?;
         wait_until_ok(fixture)
@@ -101,6 +104,11 @@ fn failed_disk_and_dead_holder(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.command(LB2, &["recover", "--yes"])?;
     fixture.wait_owner(LB2)?;
     set_flushes(fixture, Flush::Normal)
+}
+
+fn ensure_upgrade_is_refused(fixture: &Fixture, node: usize, reason: &str) -> Result<()> {
+    let Err(error) = fixture.cluster.command(node, &["upgrade"]) else { bail!("the upgrade was not refused") };
+    ensure_contains(&format!("{error:#}"), &[reason])
 }
 
 fn wait_until_ok(fixture: &Fixture) -> Result<()> {
