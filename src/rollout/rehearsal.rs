@@ -1,6 +1,9 @@
 //! Runs the checks that a new configuration adds, once, and probes the LAN for its new addresses.
 
-use crate::config::{Check, Config, InstanceConfig, Probe, RealServerConfig, ServiceConfig, Track, TrackTarget};
+use crate::config::{
+    Check, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, Probe, RealServerConfig, ServiceConfig, Track,
+    TrackTarget, find_interface,
+};
 use crate::health::probe::{self, local::count_processes};
 use crate::health::{CheckResult, Target};
 use crate::kernel::link;
@@ -125,26 +128,40 @@ async fn test_server(server: &RealServerConfig) -> Option<String> {
 
 /// Finds the hosts on this director's LANs that use an address which `new` adds and the cluster does not hold.
 pub async fn find_address_users(old: &Config, new: &Config, state: &State) -> BTreeMap<IpAddr, Mac> {
-    let mut lans = BTreeMap::<(String, Family), BTreeSet<IpAddr>>::new();
-    let known = old.vips();
-    let held = state.held_addresses();
-    for instance in new.instances.values().filter(|instance| instance.uses_vrrp() && instance.priority.is_some()) {
+    let mut known = old.vips();
+    known.extend(static_addresses(old).map(|(_, address)| address));
+    known.extend(state.held_addresses().into_keys());
+
+    let own_addresses = Disk.interface_addresses();
+    let mut added = Vec::from_iter(static_addresses(new));
+    for instance in new.instances.values().filter(|instance| instance.priority.is_some()) {
         for address in instance.definition().addresses {
-            if !known.contains(&address) && !held.contains_key(&address) {
-                let lan = (lan_interface(instance, address).to_owned(), Family::of(address));
-                lans.entry(lan).or_default().insert(address);
-            }
+            added.extend(lan_interface(instance, address, &own_addresses).map(|interface| (interface, address)));
         }
     }
 
+    let mut lans = BTreeMap::<(String, Family), BTreeSet<IpAddr>>::new();
+    for (interface, address) in added.into_iter().filter(|(_, address)| !known.contains(address)) {
+        lans.entry((interface.to_owned(), Family::of(address))).or_default().insert(address);
+    }
     let users = join_all(lans.into_iter().map(|((interface, _), addresses)| probe_lan(interface, addresses))).await;
     users.into_iter().flatten().flatten().collect()
 }
 
-/// A macvlan does not exist yet, so its parent stands in for it.
-fn lan_interface(instance: &InstanceConfig, address: IpAddr) -> &str {
+/// The static addresses, each with its interface.
+fn static_addresses(config: &Config) -> impl Iterator<Item = (&str, IpAddr)> {
+    let interfaces = config.statics.addresses.iter();
+    interfaces.flat_map(|(interface, vips)| vips.iter().map(|vip| (interface.as_str(), vip.address)))
+}
+
+/// The interface on whose LAN another host could use `address`.
+fn lan_interface<'a>(instance: &'a InstanceConfig, address: IpAddr, own: &'a [InterfaceAddress]) -> Option<&'a str> {
+    if !instance.uses_vrrp() {
+        return find_interface(own, &[address]);
+    }
+    // A macvlan does not exist yet, so its parent stands in for it.
     let parent = instance.address_options.get(&address).and_then(|options| options.parent.as_deref());
-    parent.unwrap_or(instance.interface_of(address))
+    Some(parent.unwrap_or(instance.interface_of(address)))
 }
 
 /// `addresses` are of one family. Returns `None` if the interface is unusable, which the plan reports separately.

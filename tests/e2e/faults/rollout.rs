@@ -121,7 +121,11 @@ fn used_address(fixture: &mut Fixture) -> Result<()> {
     let new = with_second_address(&default_config());
     fixture.topology.peer.add_address(LAN_NIC, [10, 77, 0, 101], 24)?;
     fixture.expect_undisturbed(|fixture| {
-        apply(fixture, LB2, &new, &[], REFUSED, &["risk: 10.77.0.101 is in use by the host with the MAC"])?;
+        let routed = default_config() + "[vip.api]\nmode = \"routed\"\naddresses = [\"10.77.0.101\"]\n";
+        let fixed = default_config() + &format!("[static.lb2]\naddresses = [\"10.77.0.101/24 dev {LAN_NIC}\"]\n");
+        for text in [&new, &routed, &fixed] {
+            apply(fixture, LB2, text, &[], REFUSED, &["risk: 10.77.0.101 is in use by the host with the MAC"])?;
+        }
         apply(fixture, LB2, &new, &["--force"], FAILED, &["rolled back: lb1 reported that", "also uses 10.77.0.101"])?;
         fixture.wait_address(LB1, SECOND, false)?;
 
