@@ -93,8 +93,7 @@ pub(super) fn open_store(data_dir: &Path, record: &NodeRecord) -> Result<Store> 
     let store = match Store::open(data_dir) {
         Err(error @ StoreError::Corrupt { .. }) => {
             tracing::error!(%error, "the Raft log is damaged; setting it aside");
-            fs::rename(data_dir.join(store::FILE), &damaged)
-                .with_context(|| format!("cannot create {}", damaged.display()))?;
+            Store::set_aside(data_dir, &damaged)?;
             Store::open(data_dir)?
         }
         opened => opened?,

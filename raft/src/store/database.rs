@@ -247,7 +247,7 @@ fn open_error(path: &Path, error: DatabaseError) -> StoreError {
     if let DatabaseError::Storage(StorageError::Io(io)) = &error
         && !matches!(io.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
     {
-        return StoreError::Io { path: path.to_owned(), source: Arc::new(std::io::Error::new(io.kind(), error)) };
+        return StoreError::io(path, std::io::Error::new(io.kind(), error));
     }
     StoreError::corrupt(path, "file", error)
 }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 #[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum StoreError {
     /// A system call failed.
-    #[error("{}: {source}", path.display())]
-    Io { path: PathBuf, source: Arc<std::io::Error> },
+    #[error("{}: {error}", path.display())]
+    Io { path: PathBuf, error: Arc<std::io::Error> },
     /// Another process holds the file lock.
     #[error("{} is in use by another process", path.display())]
     InUse { path: PathBuf },
@@ -38,6 +38,6 @@ impl StoreError {
     }
 
     pub(super) fn io(path: &Path, error: std::io::Error) -> Self {
-        Self::Io { path: path.to_owned(), source: Arc::new(error) }
+        Self::Io { path: path.to_owned(), error: Arc::new(error) }
     }
 }

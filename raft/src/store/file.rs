@@ -58,6 +58,16 @@ impl Drop for StoreFile {
     }
 }
 
+/// Renames the file at `path` to `new_path`, and frees its reserved space for the file that replaces it.
+pub(super) fn set_aside(path: &Path, new_path: &Path) -> Result<(), StoreError> {
+    let io = |error| StoreError::io(new_path, error);
+    std::fs::rename(path, new_path).map_err(io)?;
+
+    // Truncation also frees the blocks beyond the end.
+    let file = File::options().write(true).open(new_path).map_err(io)?;
+    file.set_len(file.metadata().map_err(io)?.len()).map_err(io)
+}
+
 /// The file is created atomically, so that an empty or partial one always indicates corruption.
 fn create(dir: &Path, path: &Path) -> Result<(), StoreError> {
     let temporary = path.with_extension("new");

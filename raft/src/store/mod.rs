@@ -50,6 +50,11 @@ impl Store {
         Self::load(StoreFile::lock(dir, &path)?, path)
     }
 
+    /// Moves the file in `dir` to `new_path`, so that [`Self::open`] creates an empty one. The store must not be open.
+    pub fn set_aside(dir: &Path, new_path: &Path) -> Result<(), StoreError> {
+        file::set_aside(&dir.join(FILE), new_path)
+    }
+
     fn load(medium: impl Medium, path: PathBuf) -> Result<Self, StoreError> {
         let database = medium.open()?;
         let contents = database::load(&database, &path)?;

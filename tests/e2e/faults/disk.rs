@@ -181,6 +181,8 @@ fn full_disks(fixture: &mut Fixture) -> Result<()> {
     // Like a runaway log, take any space that a stop frees.
     [LB2, LB3, WITNESS].into_iter().try_for_each(|node| fixture.cluster.stop(node))?;
     disks.iter().try_for_each(Disk::fill)?;
+    // The new log of this node needs the space that the damaged one has reserved.
+    File::options().write(true).open(disks[LB3].mount_point.join(RAFT_STORE))?.write_all(&[0xa5; 4096])?;
     fixture.recover()?;
     // This replaces small files in the data directory.
     fixture.cluster.command(LB2, &["cert", "rotate"])?;
