@@ -5,6 +5,7 @@ use crate::harness::{TestCase, hamesh};
 use crate::testbed::{DIRECTORS, LB1, LB2, LB3, Testbed, base_config, network};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS};
+use hamesh_lab::disk::SmallDisk;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::metrics::{METRICS_ADDRESS, metrics_page};
@@ -93,11 +94,13 @@ fn prometheus_observes_faults(dir: &Path) -> Result<()> {
         director.host.bash("echo 1 >/proc/sys/net/ipv4/ip_forward")?;
     }
     let config = base_config(VrrpVariant::V3) + TRACKER + ANYCAST_VIP + &two_server_service("http");
+    let disk = SmallDisk::mount(&topology.directors[LB3].host.dir().join("data"), 32)?;
     let mut bed = Testbed::new(topology, "lb1", |topology| form_with_public_metrics(topology, &config))?;
     let prometheus = Prometheus::start(&bed)?;
     prometheus.wait_query(r#"count(hamesh_vip_standbys{vip="web"} == 2) == 4"#)?;
     prometheus.wait_query("absent(ALERTS) and max(hamesh_health) == 0")?;
 
+    disk.fill()?;
     drop(second_server);
     ensure!(bed.reload(LB3, "[vip.web]\nvird = 1\n").is_err(), "the reload succeeded");
     set_trackers(&bed, &[LB2, LB3], "-254")?;
@@ -126,6 +129,7 @@ fn prometheus_observes_faults(dir: &Path) -> Result<()> {
     prometheus.wait_alert("HameshVipFlapping", r#"vip="web", alertstate="firing""#)?;
     prometheus
         .wait_query(r#"hamesh_failover_duration_seconds_count{instance="lb2", previous_holder="resigned"} == 2"#)?;
+    prometheus.wait_alert("HameshDiskProblem", r#"node="lb3", code="disk_nearly_full""#)?;
     bed.cluster.kill(LB1)?;
     prometheus.wait_alert("HameshNodeDown", r#"instance="lb1""#)?;
     prometheus.wait_alert("HameshNodeUnreachable", r#"node="lb1""#)?;
