@@ -21,7 +21,7 @@ const MAX_NEIGHBOURS: usize = 64;
 pub enum LanObstacle {
     #[error("{0} has no carrier, so the other nodes may be serving. Reconnect it")]
     NoCarrier(String),
-    #[error("no other host responds on {0}, so the other nodes may be serving. Check its switch port and VLAN")]
+    #[error("no known host responds on {0}, so the other nodes may be serving. Check its switch port and VLAN")]
     NoNeighbour(String),
     #[error("the host with the MAC address {} still serves {address}", format_mac(*mac))]
     StillServed { address: IpAddr, mac: Mac },

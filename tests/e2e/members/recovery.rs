@@ -195,7 +195,7 @@ fn majority_overrules_mistaken_recovery(dir: &Path) -> Result<()> {
     let mesh_cut = topology.mesh.cut(&[director.mesh], &topology.mesh_ports_except(LB2), FrameFilter::Any);
     let lan_cut = topology.lan.cut(&[director.lan], &topology.lan_ports_except(LB2, &[]), FrameFilter::Any);
     cluster.wait(LB2, "the loss of the quorum", |status| !status.cluster.quorum)?;
-    ensure_fails(cluster.command(LB2, &["recover", "--yes"]), &[REFUSED, "no other host responds", "--force"])?;
+    ensure_fails(cluster.command(LB2, &["recover", "--yes"]), &[REFUSED, "no known host responds", "--force"])?;
 
     director.host.set_link_up(LAN_NIC, false)?;
     cluster.wait(LB2, "its own link as the cause", |status| status.warnings[0].contains("its own interface"))?;
