@@ -34,7 +34,10 @@ pub const SITUATIONS: &[Situation] = &[
         .config(Config { mesh_on_lan: true, ..Config::DEFAULT })
         .cpu_bound(),
     Situation::new("firewall-reload", "each new holder's notify script blocks all traffic for 1.5 s", reload_firewall)
-        .config(WITH_FIREWALL_SCRIPT),
+        .config(WITH_FIREWALL_SCRIPT)
+        .cause_of_miss(
+            "Each director must lose its lease twice before it has a longer one, and each loss runs the script again.",
+        ),
     Situation::new("route-updates", "another program adds up to 100,000 routes on the holder", add_routes)
         .config(WITH_ROUTE)
         .cpu_bound(),
