@@ -383,6 +383,7 @@ impl Grantor {
             | Command::Join { .. }
             | Command::Register { .. }
             | Command::Rejoin { .. }
+            | Command::AnnounceStop { .. }
             | Command::AdvanceEpoch { .. }
             | Command::ReplaceKey { .. }
             | Command::OpenSession { .. }

@@ -154,6 +154,7 @@ impl Voter {
             | Command::Join { .. }
             | Command::Register { .. }
             | Command::Rejoin { .. }
+            | Command::AnnounceStop { .. }
             | Command::AdvanceEpoch { .. }
             | Command::ReplaceKey { .. }
             | Command::ShortenLease { .. }

@@ -247,6 +247,13 @@ pub enum Command {
         /// The current addresses of the mesh endpoint.
         address: MeshAddress,
     },
+    /// Records that a process is stopping on request. Until its next [`Command::Register`], the leader does not count on
+    /// the node for a quorum.
+    AnnounceStop {
+        node: NodeId,
+        /// Must be the registered value.
+        incarnation: u64,
+    },
     /// Continues the log in a later epoch, because another log may have issued higher tokens than this one.
     AdvanceEpoch {
         /// Must begin above the tokens of this log.

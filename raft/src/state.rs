@@ -95,11 +95,24 @@ pub struct Member {
     pub drained: bool,
     /// Whether the node has reported an unusable log with [`Command::Rejoin`], and has not registered since.
     pub rejoining: bool,
+    /// Whether the node has sent [`Command::AnnounceStop`], and has not registered since.
+    pub stopping: bool,
 }
 
 impl From<NewMember> for Member {
     fn from(NewMember { name, role, rack, address, key }: NewMember) -> Self {
-        Self { name, role, rack, address, key, incarnation: 0, attempt: 0, drained: false, rejoining: false }
+        Self {
+            name,
+            role,
+            rack,
+            address,
+            key,
+            incarnation: 0,
+            attempt: 0,
+            drained: false,
+            rejoining: false,
+            stopping: false,
+        }
     }
 }
 
@@ -190,6 +203,7 @@ impl State {
             Command::Rejoin { node, incarnation, address } => {
                 self.rejoin(*node, *incarnation, address).map(|()| Outcome::Rejoining(index, leadership))
             }
+            Command::AnnounceStop { node, incarnation } => self.announce_stop(*node, *incarnation),
             Command::AdvanceEpoch { epoch, foreign_token } => self.advance_epoch(*epoch, *foreign_token, index),
             Command::ReplaceKey { node, key } => self.replace_key(*node, *key),
             &Command::OpenSession { node, incarnation, attempt, ttl, promise, lengthened, gate, closed_gate } => {
@@ -322,6 +336,16 @@ impl State {
     /// Returns the current grant of `group`.
     pub fn holder(&self, group: &str) -> Option<&Grant> {
         self.groups.get(group)?.holder.as_ref()
+    }
+
+    /// Whether `node` has a session that is not fenced.
+    pub fn has_live_session(&self, node: NodeId) -> bool {
+        self.sessions.values().any(|session| session.node == node && session.fenced.is_none())
+    }
+
+    /// Returns how many groups `node` holds.
+    pub fn count_held_groups(&self, node: NodeId) -> usize {
+        self.groups.keys().filter(|group| self.holder_node(group) == Some(node)).count()
     }
 
     /// Whether a voter change may be proposed. It must wait until every fenced session has expired.
@@ -518,6 +542,7 @@ impl State {
         rack.clone_into(&mut member.rack);
         member.address.clone_from(address);
         member.rejoining = false;
+        member.stopping = false;
         Ok(Outcome::Done)
     }
 
@@ -532,6 +557,16 @@ impl State {
         member.address.clone_from(address);
         member.rejoining = true;
         Ok(())
+    }
+
+    fn announce_stop(&mut self, node: NodeId, incarnation: u64) -> Result {
+        let member = self.members.get_mut(&node).ok_or(CommandError::UnknownMember)?;
+        if incarnation != member.incarnation {
+            let name = member.name.clone();
+            return Err(CommandError::StaleIncarnation { name, incarnation, registered: member.incarnation });
+        }
+        member.stopping = true;
+        Ok(Outcome::Done)
     }
 
     fn advance_epoch(&mut self, epoch: ClusterEpoch, foreign_token: FencingToken, index: u64) -> Result {

@@ -1,7 +1,8 @@
-//! Voter selection: the largest odd number of members up to five, spread across racks.
+//! Voter selection: the largest odd number of running members up to five, spread across racks.
 //!
-//! A failed voter stays until a replacement is ready. A removed member always loses its vote. An even number of voters
-//! needs a larger quorum without tolerating more failures, so it occurs only while a sole voter transfers its vote.
+//! The quorum is dynamic, as with corosync's `last_man_standing`. The voters shrink when a stop would otherwise end the
+//! quorum, or when a node stays away, and grow when nodes return. An even number of voters needs a larger quorum without
+//! tolerating more failures, so it occurs only during a change.
 
 use crate::command::{NodeId, Role};
 use crate::state::{Member, State};
@@ -10,95 +11,132 @@ use std::collections::BTreeSet;
 /// Further members are learners.
 pub const MAX_VOTERS: usize = 5;
 
-/// Returns the voters after the next change, or `None` if no change is due.
-///
-/// `ready` nodes have caught up and are reachable on both ports. `failed` nodes have been unreachable for a long time.
-/// The `leader` remains a voter.
+/// The leader's knowledge of the members.
+#[derive(Clone, Debug, Default)]
+pub struct Availability {
+    /// The nodes that have caught up, are reachable on both ports and are not stopping. It can include the leader.
+    pub ready: BTreeSet<NodeId>,
+    /// The nodes that have been unavailable for long enough to be replaced.
+    pub failed: BTreeSet<NodeId>,
+    /// The failed nodes that have been unavailable for long enough to lose their vote without a replacement.
+    pub absent: BTreeSet<NodeId>,
+}
+
+/// Returns the voters that should follow `voters`, or `None` if no change is due. They need not include the `leader`.
 pub fn next(
     state: &State,
     voters: &BTreeSet<NodeId>,
-    ready: &BTreeSet<NodeId>,
-    failed: &BTreeSet<NodeId>,
+    nodes: &Availability,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
-    let is_drained = state.members.get(&leader).is_some_and(|member| member.drained);
-    let next_leader =
-        sole_voter_successor(state, ready, failed, leader).filter(|_| is_drained || is_witness(state, leader));
-    let mut kept: BTreeSet<NodeId> = voters.iter().copied().filter(|node| state.members.contains_key(node)).collect();
-    if kept.len().is_multiple_of(2) {
-        if let Some(successor) = best_learner(state, &kept, ready, failed) {
-            kept.insert(successor);
-        } else if required_leader(state, voters).is_some_and(|director| director != leader)
-            || (kept == *voters && next_leader.is_some_and(|next_leader| kept.contains(&next_leader)))
-        {
-            // Wait for the leadership transfer. The next leader then demotes this one.
+    let members: BTreeSet<NodeId> = voters.iter().copied().filter(|node| state.members.contains_key(node)).collect();
+    let kept = &members - &nodes.failed;
+    let filled = fill(state, kept, voters.len() | 1, nodes, leader);
+
+    let next = if filled.len() < 3 {
+        // Three voters survive a failure again as soon as the missing one is back.
+        let awaits_voter = members.len() >= 3 && !(&members - &filled).is_subset(&nodes.absent);
+        if awaits_voter {
             return None;
-        } else if let Some(demoted) =
-            kept.iter().copied().filter(|node| *node != leader).max_by_key(|node| (!ready.contains(node), *node))
-        {
-            kept.remove(&demoted);
         }
+        improve_sole_voter(state, voters, nodes, leader)?
+    } else if filled == *voters {
+        grow(state, voters, nodes).or_else(|| rebalance(state, voters, nodes, leader))?
+    } else {
+        filled
+    };
+    (next != *voters).then_some(next)
+}
+
+/// Returns voters that keep a quorum after the stopping nodes have gone, or `None` if no running director remains.
+pub fn without_stopping(
+    state: &State,
+    voters: &BTreeSet<NodeId>,
+    nodes: &Availability,
+    leader: NodeId,
+) -> Option<BTreeSet<NodeId>> {
+    let filled = fill(state, voters & &nodes.ready, voters.len().max(3) | 1, nodes, leader);
+    if filled.len() >= 3 { Some(filled) } else { select_sole_voter(state, voters, nodes, leader) }
+}
+
+/// Whether the director `node` may receive the only vote from `previous`. A drained director is about to be stopped, so
+/// it is better than a witness only.
+pub fn may_succeed(state: &State, node: NodeId, previous: NodeId) -> bool {
+    let Some(member) = state.members.get(&node) else { return false };
+    member.role == Role::Director && (!member.drained || !is_director(state, previous))
+}
+
+/// Adds learners to `voters` until there are `count`. Three or more voters are then reduced to an odd number.
+fn fill(
+    state: &State,
+    mut voters: BTreeSet<NodeId>,
+    count: usize,
+    nodes: &Availability,
+    leader: NodeId,
+) -> BTreeSet<NodeId> {
+    while voters.len() < count
+        && let Some(learner) = best_learner(state, &voters, nodes)
+    {
+        voters.insert(learner);
     }
-    if kept != *voters {
-        return Some(kept);
+
+    if voters.len() > 3 && voters.len().is_multiple_of(2) {
+        let followers = voters.iter().copied().filter(|node| *node != leader);
+        let demoted = followers.max_by_key(|node| (!nodes.ready.contains(node), *node));
+        voters.retain(|node| Some(*node) != demoted);
     }
-    if let Some(lost) = voters.intersection(failed).next() {
-        let mut kept = voters.clone();
-        kept.remove(lost);
-        if let Some(successor) = best_learner(state, &kept, ready, failed) {
-            kept.insert(successor);
-            return Some(kept);
-        }
+    voters
+}
+
+/// Adds two voters. An unavailable voter would then be part of a larger set, in which further losses go unnoticed.
+fn grow(state: &State, voters: &BTreeSet<NodeId>, nodes: &Availability) -> Option<BTreeSet<NodeId>> {
+    if !voters.is_subset(&nodes.ready) || voters.len() + 2 > MAX_VOTERS {
+        return None;
     }
     let mut grown = voters.clone();
-    while grown.len() < voters.len() + 2
-        && let Some(learner) = best_learner(state, &grown, ready, failed)
-    {
-        grown.insert(learner);
+    for _ in 0..2 {
+        grown.insert(best_learner(state, &grown, nodes)?);
     }
-    if grown.len() == voters.len() + 2 && grown.len() <= MAX_VOTERS {
-        return Some(grown);
-    }
-    if voters.len() == 1
-        && let Some(next_leader) = next_leader
-    {
-        return Some(BTreeSet::from([leader, next_leader]));
-    }
-    rebalance(state, voters, ready, failed, leader)
+    Some(grown)
 }
 
-/// The director that must lead because only it and a witness remain of `voters`.
-///
-/// Two voters are reduced to the leader. If that were the witness, losing either machine would take the VIPs down.
-pub fn required_leader(state: &State, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
-    let remaining = voters.iter().copied().filter(|node| state.members.contains_key(node));
-    let (witnesses, directors): (Vec<_>, Vec<_>) = remaining.partition(|node| is_witness(state, *node));
-    match (witnesses.as_slice(), directors.as_slice()) {
-        ([_], [director]) => Some(*director),
-        _ => None,
-    }
-}
-
-fn is_witness(state: &State, node: NodeId) -> bool {
-    state.members.get(&node).is_some_and(|member| member.role == Role::Witness)
-}
-
-/// Chooses the node that takes over from `leader` as the only voter: a ready director with an unfenced session.
-///
-/// A drained director qualifies only if the leader is a witness.
-pub fn sole_voter_successor(
+/// Returns three voters if the only one can grow to that, and otherwise the best single voter.
+fn improve_sole_voter(
     state: &State,
-    ready: &BTreeSet<NodeId>,
-    failed: &BTreeSet<NodeId>,
+    voters: &BTreeSet<NodeId>,
+    nodes: &Availability,
     leader: NodeId,
-) -> Option<NodeId> {
+) -> Option<BTreeSet<NodeId>> {
+    let grown = if voters.len() == 1 { grow(state, voters, nodes) } else { None };
+    grown.or_else(|| select_sole_voter(state, voters, nodes, leader))
+}
+
+/// Selects the director that holds most groups, so that losing any other machine costs no request.
+fn select_sole_voter(
+    state: &State,
+    voters: &BTreeSet<NodeId>,
+    nodes: &Availability,
+    leader: NodeId,
+) -> Option<BTreeSet<NodeId>> {
     let is_eligible = |node: &NodeId| {
-        let has_session = state.sessions.values().any(|session| session.node == *node && session.fenced.is_none());
-        let may_lead =
-            |member: &Member| member.role == Role::Director && (!member.drained || is_witness(state, leader));
-        has_session && state.members.get(node).is_some_and(may_lead)
+        if *node == leader {
+            return is_director(state, leader);
+        }
+        state.has_live_session(*node) && may_succeed(state, *node, leader)
     };
-    ready.difference(failed).copied().find(|node| *node != leader && is_eligible(node))
+    let rank = |node: &NodeId| (!state.members[node].drained, state.count_held_groups(*node), *node == leader);
+    if let Some(best) = nodes.ready.iter().copied().filter(is_eligible).max_by_key(rank) {
+        return Some([best].into());
+    }
+
+    // If both of two voters stop, the leader can at least start again alone. A witness waits for a director.
+    let has_director = state.members.keys().any(|node| is_director(state, *node));
+    let keeps_vote = (voters.len() == 2 && is_director(state, leader)) || !has_director;
+    keeps_vote.then(|| [leader].into())
+}
+
+fn is_director(state: &State, node: NodeId) -> bool {
+    state.members.get(&node).is_some_and(|member| member.role == Role::Director)
 }
 
 /// Swaps a voter in the fullest rack for a learner, if that evens out the racks, or replaces a director with a witness
@@ -106,12 +144,11 @@ pub fn sole_voter_successor(
 fn rebalance(
     state: &State,
     voters: &BTreeSet<NodeId>,
-    ready: &BTreeSet<NodeId>,
-    failed: &BTreeSet<NodeId>,
+    nodes: &Availability,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
     let count = |member: &Member| voters_in_rack(state, voters, &member.rack);
-    let promoted = best_learner(state, voters, ready, failed)?;
+    let promoted = best_learner(state, voters, nodes)?;
     let new = state.members.get(&promoted)?;
     let (demoted, old) = voters
         .iter()
@@ -130,7 +167,7 @@ pub fn learner_reason(state: &State, voters: &BTreeSet<NodeId>) -> String {
     match voters.len() {
         MAX_VOTERS.. => format!("the cluster has the maximum of {MAX_VOTERS} voters"),
         voting if voting + 2 <= state.members.len() => {
-            "learners are promoted in pairs, once both have caught up and their lease ports are reachable".to_owned()
+            "learners are promoted in pairs, once they and all voters have caught up and are reachable".to_owned()
         }
         voting => format!("the number of voters must be odd: {voting} of {}", state.members.len()),
     }
@@ -141,13 +178,8 @@ fn voters_in_rack(state: &State, voters: &BTreeSet<NodeId>, rack: &str) -> usize
 }
 
 /// Returns the ready learner whose rack has the fewest voters. Ties go to a witness, then to the lowest ID.
-fn best_learner(
-    state: &State,
-    voters: &BTreeSet<NodeId>,
-    ready: &BTreeSet<NodeId>,
-    failed: &BTreeSet<NodeId>,
-) -> Option<NodeId> {
-    let learners = ready.iter().filter(|node| !voters.contains(node) && !failed.contains(node));
+fn best_learner(state: &State, voters: &BTreeSet<NodeId>, nodes: &Availability) -> Option<NodeId> {
+    let learners = nodes.ready.difference(voters);
     let members = learners.filter_map(|node| Some((*node, state.members.get(node)?)));
     members
         .min_by_key(|(node, member)| (voters_in_rack(state, voters, &member.rack), member.role != Role::Witness, *node))
@@ -157,7 +189,11 @@ fn best_learner(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{ClusterEpoch, ClusterId, Command, GateId, InvitationId, Leadership, NewMember, SessionId};
+    use crate::command::Role::{Director, Witness};
+    use crate::command::{
+        ClusterEpoch, ClusterId, Command, Family, GateId, GroupDefinition, InvitationId, Leadership, NewMember,
+        Outcome, SessionId,
+    };
     use crate::state::Session;
     use std::time::Duration;
 
@@ -207,67 +243,97 @@ mod tests {
         state.sessions.insert(SessionId(node), session);
     }
 
-    #[test]
-    fn removal_leaves_the_only_vote_with_the_director() {
-        let mut state = state(&[("a", Role::Director), ("b", Role::Director), ("c", Role::Witness)]);
-        let voters = set(&[1, 2, 3]);
-        assert_eq!(required_leader(&state, &voters), None);
-        state.apply(99, Leadership::default(), &Command::Remove { node: NodeId(2) });
-        assert_eq!(required_leader(&state, &voters), Some(NodeId(1)));
-        let next = |voters, ready, leader| next(&state, &set(voters), &set(ready), &set(&[]), NodeId(leader));
-        assert_eq!(next(&[1, 2, 3], &[1, 3], 3), None);
-        assert_eq!(next(&[1, 2, 3], &[3], 3), None);
-        assert_eq!(next(&[1, 2, 3], &[1, 3], 1), Some(set(&[1])));
-        assert_eq!(next(&[1], &[1, 3], 1), None);
+    fn hold(state: &mut State, group: &str, node: u64) {
+        let sid = SessionId(node);
+        let addresses = vec![[10, 0, 1, group.as_bytes()[0]].into()];
+        let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses };
+        let declare = Command::DeclareCandidacy { sid, group: group.into(), definition, priority: 100, preempt: true };
+        for command in [declare, Command::Grant { grants: vec![(group.into(), sid)] }] {
+            assert_eq!(state.apply(50, Leadership::default(), &command), Outcome::Done);
+        }
+    }
+
+    /// A cluster in one rack, whose directors all have a session.
+    fn running(roles: &[Role]) -> State {
+        let mut state = state(&Vec::from_iter(roles.iter().map(|role| ("a", *role))));
+        for (node, role) in (1..).zip(roles) {
+            if *role == Director {
+                open_session(&mut state, node);
+            }
+        }
+        state
+    }
+
+    fn apply(state: &mut State, command: &Command) {
+        assert_eq!(state.apply(99, Leadership::default(), command), Outcome::Done);
+    }
+
+    fn remove(state: &mut State, node: u64) {
+        state.sessions.remove(&SessionId(node));
+        apply(state, &Command::Remove { node: NodeId(node) });
+    }
+
+    fn ready(ids: &[u64]) -> Availability {
+        Availability { ready: set(ids), ..Availability::default() }
+    }
+
+    fn next(state: &State, voters: &[u64], nodes: &Availability, leader: u64) -> Option<BTreeSet<NodeId>> {
+        super::next(state, &set(voters), nodes, NodeId(leader))
     }
 
     #[test]
-    fn bootstrap_witness_transfers_vote_to_director() {
+    fn removal_leaves_the_only_vote_with_the_director() {
+        let mut state = running(&[Director, Director, Witness]);
+        remove(&mut state, 2);
+        assert_eq!(next(&state, &[1, 2, 3], &ready(&[1, 3]), 3), Some(set(&[1])));
+        assert_eq!(next(&state, &[1, 2, 3], &ready(&[3]), 3), None);
+        assert_eq!(next(&state, &[1], &ready(&[1, 3]), 1), None);
+    }
+
+    #[test]
+    fn witness_passes_the_only_vote_even_to_a_drained_director() {
         for drained in [false, true] {
-            let mut state = state(&[("a", Role::Witness), ("b", Role::Director)]);
-            state.apply(99, Leadership::default(), &Command::Drain { node: NodeId(2), drained });
-            open_session(&mut state, 2);
-            let next = |voters, leader| next(&state, &set(voters), &set(&[1, 2]), &set(&[]), NodeId(leader));
-            assert_eq!(next(&[1], 1), Some(set(&[1, 2])));
-            assert_eq!(next(&[1, 2], 1), None);
-            assert_eq!(next(&[1, 2], 2), Some(set(&[2])));
-            assert_eq!(next(&[2], 2), None);
+            let mut state = running(&[Witness, Director]);
+            apply(&mut state, &Command::Drain { node: NodeId(2), drained });
+            assert_eq!(next(&state, &[1], &ready(&[1, 2]), 1), Some(set(&[2])));
+            assert_eq!(next(&state, &[1, 2], &ready(&[1, 2]), 2), Some(set(&[2])));
+            assert_eq!(next(&state, &[2], &ready(&[1, 2]), 2), None);
         }
     }
 
     #[test]
     fn two_nodes_have_one_voter_and_three_have_three() {
-        let state = state(&[("a", Role::Director); 4]);
-        assert_eq!(next(&state, &set(&[1]), &set(&[1, 2]), &set(&[]), NodeId(1)), None);
-        assert_eq!(next(&state, &set(&[1]), &set(&[1, 2, 3]), &set(&[]), NodeId(1)), Some(set(&[1, 2, 3])));
-        assert_eq!(next(&state, &set(&[1, 2, 3]), &set(&[1, 2, 3, 4]), &set(&[]), NodeId(1)), None);
+        let state = running(&[Director; 5]);
+        assert_eq!(next(&state, &[1], &ready(&[1, 2]), 1), None);
+        assert_eq!(next(&state, &[1], &ready(&[1, 2, 3]), 1), Some(set(&[1, 2, 3])));
+        assert_eq!(next(&state, &[1, 2, 3], &ready(&[1, 2, 3, 4]), 1), None);
+        assert_eq!(next(&state, &[1, 2, 3], &ready(&[1, 2, 3, 4, 5]), 1), Some(set(&[1, 2, 3, 4, 5])));
+    }
+
+    #[test]
+    fn voters_do_not_grow_while_one_is_unavailable() {
+        assert_eq!(next(&running(&[Director; 5]), &[1, 2, 3], &ready(&[2, 3, 4, 5]), 2), None);
     }
 
     #[test]
     fn learners_are_ranked_by_rack_then_role_then_id() {
-        use Role::{Director, Witness};
         let state = state(&[("a", Director), ("a", Director), ("b", Director), ("b", Witness), ("a", Witness)]);
-        assert_eq!(next(&state, &set(&[1]), &set(&[1, 2, 3, 4, 5]), &set(&[]), NodeId(1)), Some(set(&[1, 4, 5])));
+        assert_eq!(next(&state, &[1], &ready(&[1, 2, 3, 4, 5]), 1), Some(set(&[1, 4, 5])));
     }
 
     #[test]
     fn new_rack_takes_vote_from_fullest_rack() {
-        use Role::{Director, Witness};
         let state = state(&[("a", Director), ("a", Director), ("b", Director), ("c", Witness)]);
-        let next = |voters, ready, leader| next(&state, &set(voters), &set(ready), &set(&[]), NodeId(leader));
-        assert_eq!(next(&[1, 2, 3], &[1, 2, 3, 4], 1), Some(set(&[1, 3, 4])));
-        assert_eq!(next(&[1, 2, 3], &[1, 2, 3, 4], 2), Some(set(&[2, 3, 4])), "the leader remains a voter");
-        assert_eq!(next(&[1, 2, 3], &[1, 2, 3], 1), None, "node 4 is not ready");
-        assert_eq!(next(&[1, 3, 4], &[1, 2, 3, 4], 1), None, "the result is stable");
+        let all = ready(&[1, 2, 3, 4]);
+        assert_eq!(next(&state, &[1, 2, 3], &all, 1), Some(set(&[1, 3, 4])));
+        assert_eq!(next(&state, &[1, 2, 3], &all, 2), Some(set(&[2, 3, 4])), "the leader remains a voter");
+        assert_eq!(next(&state, &[1, 2, 3], &ready(&[1, 2, 3]), 1), None, "node 4 is not ready");
+        assert_eq!(next(&state, &[1, 3, 4], &all, 1), None, "the result is stable");
     }
 
     #[test]
     fn new_witness_replaces_voting_director() {
-        use Role::{Director, Witness};
-        let next = |nodes: &[_], voters, leader| {
-            let all: BTreeSet<NodeId> = state(nodes).members.into_keys().collect();
-            next(&state(nodes), &set(voters), &all, &set(&[]), NodeId(leader))
-        };
+        let next = |nodes: &[_], voters, leader| next(&state(nodes), voters, &ready(&[1, 2, 3, 4]), leader);
         let separate_racks = [("a", Director), ("b", Director), ("c", Director), ("d", Witness)];
         assert_eq!(next(&separate_racks, &[1, 2, 3], 3), Some(set(&[1, 3, 4])), "the leader remains a voter");
         assert_eq!(next(&separate_racks, &[1, 3, 4], 4), None, "the result is stable");
@@ -281,46 +347,73 @@ mod tests {
 
     #[test]
     fn voter_count_stays_odd_after_removal() {
-        let mut state = state(&[("a", Role::Director); 4]);
-        state.apply(99, Leadership::default(), &Command::Remove { node: NodeId(2) });
-        let next = |ready| next(&state, &set(&[1, 2, 3]), &ready, &set(&[]), NodeId(3));
-        assert_eq!(next(set(&[1, 3, 4])), Some(set(&[1, 3, 4])));
-        assert_eq!(next(set(&[1, 3])), Some(set(&[3])), "two voters are no better than one; the leader stays");
+        let mut state = running(&[Director; 4]);
+        remove(&mut state, 2);
+        assert_eq!(next(&state, &[1, 2, 3], &ready(&[1, 3, 4]), 3), Some(set(&[1, 3, 4])));
+        assert_eq!(next(&state, &[1, 2, 3], &ready(&[1, 3]), 3), Some(set(&[3])), "two voters are no better than one");
     }
 
     #[test]
     fn unready_voter_is_demoted_first() {
-        let mut state = state(&[("a", Role::Director); 5]);
-        state.apply(99, Leadership::default(), &Command::Remove { node: NodeId(5) });
-        let next = next(&state, &set(&[1, 2, 3, 4, 5]), &set(&[2, 3, 4]), &set(&[]), NodeId(3));
-        assert_eq!(next, Some(set(&[2, 3, 4])));
+        let mut state = running(&[Director; 5]);
+        remove(&mut state, 5);
+        assert_eq!(next(&state, &[1, 2, 3, 4, 5], &ready(&[2, 3, 4]), 3), Some(set(&[2, 3, 4])));
     }
 
     #[test]
-    fn drained_sole_voter_transfers_vote() {
-        let mut state = state(&[("a", Role::Director); 2]);
-        let next = |state: &State, voters, leader| next(state, &set(voters), &set(&[1, 2]), &set(&[]), NodeId(leader));
-        let drain = |state: &mut State, index, drained| {
-            state.apply(index, Leadership::default(), &Command::Drain { node: NodeId(1), drained });
-        };
-        drain(&mut state, 98, true);
-        assert_eq!(next(&state, &[1], 1), None, "node 2 has no session");
-        open_session(&mut state, 1);
-        open_session(&mut state, 2);
-        assert_eq!(next(&state, &[1], 1), Some(set(&[1, 2])));
-        assert_eq!(next(&state, &[1, 2], 1), None, "node 2 must become the leader first");
-        assert_eq!(next(&state, &[1, 2], 2), Some(set(&[2])));
-        assert_eq!(next(&state, &[2], 2), None, "the result is stable");
-        state.apply(99, Leadership::default(), &Command::Drain { node: NodeId(2), drained: true });
-        assert_eq!(next(&state, &[1, 2], 1), Some(set(&[1])), "both are drained");
-        drain(&mut state, 100, false);
-        assert_eq!(next(&state, &[1, 2], 1), Some(set(&[1])), "undraining cancels the transfer");
+    fn only_vote_follows_the_director_with_most_groups() {
+        let mut state = running(&[Director; 2]);
+        hold(&mut state, "api", 2);
+        assert_eq!(next(&state, &[1], &ready(&[1, 2]), 1), Some(set(&[2])));
+        assert_eq!(next(&state, &[1], &ready(&[1]), 1), None);
+
+        hold(&mut state, "web", 1);
+        for voter in [1, 2] {
+            assert_eq!(next(&state, &[voter], &ready(&[1, 2]), voter), None, "a tie moves nothing");
+        }
     }
 
     #[test]
-    fn failed_voter_stays_until_replaced() {
-        let state = state(&[("a", Role::Director); 4]);
-        assert_eq!(next(&state, &set(&[1, 2, 3]), &set(&[2, 3]), &set(&[1]), NodeId(1)), None);
-        assert_eq!(next(&state, &set(&[1, 2, 3]), &set(&[2, 3, 4]), &set(&[1]), NodeId(1)), Some(set(&[2, 3, 4])));
+    fn drained_sole_voter_passes_its_vote_on() {
+        let mut state = running(&[Director; 2]);
+        hold(&mut state, "web", 1);
+        apply(&mut state, &Command::Drain { node: NodeId(1), drained: true });
+        assert_eq!(next(&state, &[1], &ready(&[1, 2]), 1), Some(set(&[2])));
+
+        let mut without_session = state.clone();
+        without_session.sessions.remove(&SessionId(2));
+        assert_eq!(next(&without_session, &[1], &ready(&[1, 2]), 1), None);
+
+        apply(&mut state, &Command::Drain { node: NodeId(2), drained: true });
+        assert_eq!(next(&state, &[1, 2], &ready(&[1, 2]), 1), Some(set(&[1])), "both are drained");
+    }
+
+    #[test]
+    fn failed_voter_of_three_stays_until_it_is_replaced_or_absent() {
+        let mut state = running(&[Director; 4]);
+        hold(&mut state, "web", 3);
+        let failed = |ids| Availability { failed: set(&[1]), ..ready(ids) };
+        assert_eq!(next(&state, &[1, 2, 3], &failed(&[2, 3]), 2), None);
+        assert_eq!(next(&state, &[1, 2, 3], &failed(&[2, 3, 4]), 2), Some(set(&[2, 3, 4])));
+
+        let absent = Availability { absent: set(&[1]), ..failed(&[2, 3]) };
+        assert_eq!(next(&state, &[1, 2, 3], &absent, 2), Some(set(&[3])));
+    }
+
+    #[test]
+    fn five_voters_with_a_failed_one_become_three() {
+        let nodes = Availability { failed: set(&[1]), ..ready(&[2, 3, 4, 5]) };
+        assert_eq!(next(&running(&[Director; 5]), &[1, 2, 3, 4, 5], &nodes, 5), Some(set(&[2, 3, 5])));
+    }
+
+    #[test]
+    fn stop_leaves_three_voters_or_one_director() {
+        let state = running(&[Director, Director, Witness, Director, Director]);
+        let remaining = |voters, ids, leader| without_stopping(&state, &set(voters), &ready(ids), NodeId(leader));
+        assert_eq!(remaining(&[1, 2, 3], &[3, 4, 5], 3), Some(set(&[3, 4, 5])));
+        assert_eq!(remaining(&[1, 2, 3], &[3, 4], 3), Some(set(&[4])));
+        assert_eq!(remaining(&[1, 2, 3], &[1], 2), Some(set(&[1])));
+        assert_eq!(remaining(&[1, 2, 3], &[3], 3), None, "any director that returns has a quorum with the witness");
+        assert_eq!(remaining(&[1, 2], &[], 2), Some(set(&[2])), "the leader can start again alone");
     }
 }

@@ -46,6 +46,12 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
     match (snapshot.quorum, unreachable.is_empty()) {
         _ if let Some(fault) = snapshot.log_fault => warnings.add(Warning::Rejoining(fault)),
         _ if snapshot.power.is_waiting() => {}
+        (false, _)
+            if let Some(voter) = snapshot.absent_sole_voter
+                && find_dead_link(snapshot).is_none() =>
+        {
+            warnings.add(Warning::SoleVoterAbsent(state.node_name(voter)));
+        }
         (false, true) => warnings.add(Warning::NoLeader),
         (false, false) => {
             warnings.add(Warning::NoQuorum { voters: voters.len(), unreachable, dead_link: find_dead_link(snapshot) });

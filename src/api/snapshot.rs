@@ -10,7 +10,7 @@ use crate::failover::FailoverStatus;
 use crate::mesh::transport::{LinkState, Mesh, PeerConnectivity};
 use hamesh_gossip::{NodeFacts, live_facts};
 use hamesh_raft::command::{GroupName, NodeId, SessionId, anycast_group};
-use hamesh_raft::membership::Membership;
+use hamesh_raft::membership::{Membership, VoterSummary};
 use hamesh_raft::state::{CommandError, State};
 use hamesh_raft::{ClusterView, LogFault, RaftStatus};
 use std::borrow::Cow;
@@ -35,6 +35,8 @@ pub(super) struct Snapshot {
     pub(super) lagging: BTreeSet<NodeId>,
     /// The reachable nodes that are not rejoining.
     pub(super) participating: BTreeSet<NodeId>,
+    /// The only voter, if it is not participating.
+    pub(super) absent_sole_voter: Option<NodeId>,
     /// Set while the local node is rejoining.
     pub(super) log_fault: Option<LogFault>,
     pub(super) connectivity: BTreeMap<NodeId, PeerConnectivity>,
@@ -70,6 +72,9 @@ impl Snapshot {
         if log_fault.is_none() {
             participating.insert(local);
         }
+        let absent_sole_voter = find_sole_voter(&effective, &connectivity)
+            .filter(|voter| *voter != local && !participating.contains(voter));
+        let has_majority = effective.is_quorum(&participating) && absent_sole_voter.is_none();
         // A node that is cut off only from the leader still renews its lease with the other voters.
         let has_lease = failover.director.lease_remaining.is_some_and(|remaining| !remaining.is_zero());
         Self {
@@ -80,11 +85,12 @@ impl Snapshot {
             applied,
             term: raft.term,
             leader,
-            quorum: (leader.is_some() || has_lease) && effective.is_quorum(&participating) && log_fault.is_none(),
+            quorum: (leader.is_some() || has_lease) && has_majority && log_fault.is_none(),
             voters: effective.voters(),
             lagging: reachable.intersection(&lagging).copied().collect(),
             reachable,
             participating,
+            absent_sole_voter,
             log_fault,
             connectivity,
             links: mesh.links(),
@@ -111,7 +117,8 @@ impl Snapshot {
     /// Whether a majority of the voters is connected on the mesh port and follows the log, even if they have no leader.
     pub(super) fn reaches_quorum(&self) -> bool {
         let waits_for_peer = self.power.is_waiting() && self.reachable.len() == 1;
-        self.membership.is_quorum(&(&self.participating - &self.lagging)) && !waits_for_peer
+        let is_majority = self.membership.is_quorum(&(&self.participating - &self.lagging));
+        is_majority && !waits_for_peer && self.absent_sole_voter.is_none()
     }
 
     /// Whether a majority of the voters is connected on the lease port. Raft grants leases without it, but they never
@@ -203,4 +210,12 @@ impl Snapshot {
     pub(super) fn ineligible_reason(&self, group: &str, sid: SessionId) -> Option<CommandError> {
         self.state.ineligible_reason_with(group, sid, |address| self.group_holding(address))
     }
+}
+
+/// Returns the voter, if there is only one. A peer that has stopped later than this node may know a later membership.
+fn find_sole_voter(own: &Membership, peers: &BTreeMap<NodeId, PeerConnectivity>) -> Option<NodeId> {
+    let position = |voters: &VoterSummary| (voters.leadership, voters.index);
+    let known = peers.values().filter_map(|peer| peer.outgoing?.voters);
+    let later = known.filter(|voters| position(voters) > (own.leadership, own.index)).max_by_key(position);
+    later.or(own.summary())?.sole_voter
 }

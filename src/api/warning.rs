@@ -32,7 +32,7 @@ pub enum Warning {
     RaftStopped { node: String, cause: String },
     #[error("fewer than 3 voters: the failure of one voter takes all VIPs down")]
     TooFewVoters { has_enough_members: bool },
-    #[error("one more stop or failure of a voter takes all VIPs down")]
+    #[error("one more failure of a voter takes all VIPs down")]
     NoFailureMargin { unusable: Vec<String> },
     #[error("no VIP can fail over, because too few voters follow the Raft log")]
     NoFailover { unusable: Vec<String> },
@@ -89,6 +89,8 @@ pub enum Warning {
         voters - unreachable.len()
     )]
     NoQuorum { voters: usize, unreachable: Vec<String>, dead_link: Option<String> },
+    #[error("has no quorum: {0} has the only vote, and must come back")]
+    SoleVoterAbsent(String),
     #[error("neither votes nor serves until it has rejoined, because {0}")]
     Rejoining(LogFault),
     #[error("has no quorum, because it lacks the address of node.listen")]
@@ -239,7 +241,9 @@ impl Warning {
             Self::HolderUnreachable { .. } => ("holder_unreachable", Warning),
             Self::ServiceDown { .. } => ("service_down", Critical),
             Self::ServersDown { .. } => ("servers_down", Warning),
-            Self::NoLeader | Self::NoQuorum { .. } | Self::NoMeshAddress => (NO_QUORUM, Critical),
+            Self::NoLeader | Self::NoQuorum { .. } | Self::SoleVoterAbsent(_) | Self::NoMeshAddress => {
+                (NO_QUORUM, Critical)
+            }
             Self::NodeUnreachable(_) => (Problem::NODE_UNREACHABLE, Warning),
             Self::LeasePortBlocked { .. } => (Problem::LEASE_PORT_BLOCKED, Warning),
             Self::LinkDown { .. } => ("link_down", Warning),
@@ -293,7 +297,7 @@ impl Warning {
                 "The other members get a vote once they are reachable and have caught up"
             }
             Self::NoFailureMargin { unusable } | Self::NoFailover { unusable } => {
-                &format!("Do not stop or reboot another node until {} is back in service", unusable.join(", "))
+                &format!("Bring {} back into service", unusable.join(", "))
             }
             Self::FailoverBlocked { unusable, .. } => &format!(
                 "Start or repair one of {}. If that is not possible, run `hamesh recover` on one director",
@@ -359,6 +363,9 @@ impl Warning {
                 "Start or reconnect {}. If a majority is lost for good, run `hamesh recover` on one director",
                 unreachable.join(", ")
             ),
+            Self::SoleVoterAbsent(voter) => {
+                &format!("Start or reconnect {voter}. If it is lost for good, run `hamesh recover` on one director")
+            }
             Self::NodeUnreachable(_) => "Start hamesh there if it is stopped, or check that UDP is not blocked",
             Self::LeasePortBlocked { port, .. } => &format!("Open UDP {port} in both directions"),
             Self::LinkDown { address, .. } => &format!(
@@ -413,7 +420,9 @@ impl Warning {
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other problems are rare")]
     fn resolution(&self) -> String {
         match self {
-            Self::NoLeader | Self::NoQuorum { .. } | Self::NoMeshAddress => "has a quorum again".to_owned(),
+            Self::NoLeader | Self::NoQuorum { .. } | Self::SoleVoterAbsent(_) | Self::NoMeshAddress => {
+                "has a quorum again".to_owned()
+            }
             Self::NodeUnreachable(node) => format!("reaches {node} again"),
             Self::LeasePortBlocked { nodes, .. } => {
                 format!("no longer lacks a connection to the lease port of {}", nodes.join(", "))
@@ -439,7 +448,9 @@ impl Warning {
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other messages do not change")]
     pub(super) fn summary(&self) -> String {
         match self {
-            Self::NoLeader | Self::NoQuorum { .. } | Self::NoMeshAddress => "no quorum".to_owned(),
+            Self::NoLeader | Self::NoQuorum { .. } | Self::SoleVoterAbsent(_) | Self::NoMeshAddress => {
+                "no quorum".to_owned()
+            }
             Self::DiskFailed(_) => "cannot write its Raft log".to_owned(),
             Self::DiskSlow(_) => "its disk is slow".to_owned(),
             Self::Tracker(TrackStatus { object, state: TrackState::Value(_), .. }) => {

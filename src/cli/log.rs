@@ -111,6 +111,7 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
         }
         Command::Register { node, address, .. } => ("register", format!("{} started at {address}", node_name(node))),
         Command::Rejoin { node, .. } => ("rejoin", format!("{} reported an unusable log", node_name(node))),
+        Command::AnnounceStop { node, .. } => ("announce-stop", format!("{} is stopping", node_name(node))),
         Command::AdvanceEpoch { epoch, .. } => ("advance-epoch", format!("tokens continue from {}", epoch.first_token)),
         Command::ReplaceKey { node, .. } => ("replace-key", format!("{} registered its key", node_name(node))),
         Command::OpenSession { node, ttl, .. } => {

@@ -229,9 +229,10 @@ impl Proposer {
     fn is_authorised(&self, state: &State, origin: NodeId, command: &Command) -> bool {
         let owns = |sid: &SessionId| state.sessions.get(sid).is_none_or(|session| session.node == origin);
         match command {
-            Command::Register { node, .. } | Command::Rejoin { node, .. } | Command::ReplaceKey { node, .. } => {
-                *node == origin
-            }
+            Command::Register { node, .. }
+            | Command::Rejoin { node, .. }
+            | Command::AnnounceStop { node, .. }
+            | Command::ReplaceKey { node, .. } => *node == origin,
             // If the node fails, its VIPs are unreachable for the duration of the promise.
             Command::OpenSession { node, promise, .. } => *node == origin && *promise < MAX_LEASE_TTL * 2,
             Command::CloseSession { sid, .. }

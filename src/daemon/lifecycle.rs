@@ -15,7 +15,6 @@ use crate::api::{host_check, monitor, survey};
 use crate::bfd::Bfd;
 use crate::cluster::facts::RAFT_ERROR_KEY;
 use crate::cluster::membership::manager::MembershipManager;
-use crate::cluster::membership::planner::VoteHandover;
 use crate::cluster::registration::deregister;
 use crate::config::Config;
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
@@ -162,12 +161,11 @@ async fn run_node(
     }
     daemon.monitor_task.abort();
     daemon.history.history().record_stop(request.as_ref().err().map(ToString::to_string));
-    let handover = VoteHandover::new(LeaseInstant::now());
     if request.is_ok() {
         // The VIPs stay up here while the successor starts.
-        daemon.membership.wait_for_successor(&handover).await;
+        daemon.membership.wait_for_successor().await;
     }
-    daemon.stop(handover, request.is_ok()).await;
+    daemon.stop(request.is_ok()).await;
     request.map(|_| None)
 }
 
@@ -396,7 +394,7 @@ impl Daemon {
         self.leave_mesh().await;
     }
 
-    async fn stop(mut self, handover: VoteHandover, is_requested: bool) {
+    async fn stop(mut self, is_requested: bool) {
         self.failover.stop().await;
         let static_network = self.stop_reloads().await;
         if let Some(health) = &self.health {
@@ -406,8 +404,8 @@ impl Daemon {
         if let Some(mut static_network) = static_network {
             static_network.remove().await;
         }
+        self.membership.depart(&self.cluster.proposer).await;
         self.membership_task.abort();
-        self.membership.hand_over_vote(handover).await;
         self.leave_cluster_if_requested().await;
         if is_requested {
             self.cluster.power.announce_stop().await;

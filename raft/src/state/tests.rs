@@ -526,3 +526,15 @@ fn lease_of_a_session_can_only_become_shorter() {
         assert_eq!((session.ttl, session.promise), (short, TTL));
     }
 }
+
+#[test]
+fn stop_lasts_until_the_next_start_and_cannot_be_replayed() {
+    let mut log = Log::new();
+    let stop = Command::AnnounceStop { node: NodeId(2), incarnation: 1 };
+    assert_eq!(log.apply(&stop), Outcome::Done);
+    assert!(log.state.members[&NodeId(2)].stopping);
+
+    log.register(2, 2);
+    log.apply(&stop);
+    assert!(!log.state.members[&NodeId(2)].stopping);
+}

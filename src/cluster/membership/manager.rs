@@ -1,9 +1,11 @@
 //! Runs the membership planner against Raft.
 
-use super::planner::{Action, ClusterSnapshot, HandoverStep, Planner, REACHABLE_WINDOW, VoteHandover};
+use super::departure::{Departure, DepartureStep, successor_deadline};
+use super::planner::{Action, ClusterSnapshot, Planner, REACHABLE_WINDOW};
+use crate::cluster::proposer::Proposer;
 use crate::mesh::transport::{Mesh, PeerConnectivity};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_raft::command::NodeId;
+use hamesh_raft::command::{Command, NodeId};
 use hamesh_raft::{ClusterView, Raft, RaftStatus, ReplicationStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -48,31 +50,32 @@ impl MembershipManager {
     }
 
     /// If this node is the only voter, waits briefly for another director to become ready.
-    pub async fn wait_for_successor(&mut self, handover: &VoteHandover) {
-        while let Some(deadline) = handover.successor_deadline(LeaseInstant::now(), &self.snapshot()) {
+    pub async fn wait_for_successor(&mut self) {
+        let stop_requested = LeaseInstant::now();
+        while let Some(deadline) = successor_deadline(stop_requested, LeaseInstant::now(), &self.snapshot()) {
             self.wait_for_change(Some(deadline)).await;
         }
     }
 
-    /// Runs `handover` to its end, and logs an error if the other members are left without a quorum.
-    pub async fn hand_over_vote(&mut self, mut handover: VoteHandover) {
+    /// Announces the stop of this node, and waits until the quorum no longer depends on it. [`Self::run`] must continue.
+    pub async fn depart(&mut self, proposer: &Proposer) {
+        let mut departure = Departure::new(LeaseInstant::now());
         loop {
             let cluster = self.snapshot();
-            match handover.next_step(LeaseInstant::now(), &cluster) {
-                HandoverStep::Execute(action) => self.execute(&action, &cluster).await,
-                HandoverStep::Wait(deadline) => self.wait_for_change(Some(deadline)).await,
-                HandoverStep::Done => break,
+            match departure.next_step(LeaseInstant::now(), &cluster) {
+                DepartureStep::Announce => self.announce_stop(proposer, &cluster),
+                DepartureStep::Wait(deadline) => self.wait_for_change(Some(deadline)).await,
+                DepartureStep::Done => return warn_if_quorum_ends(&cluster),
             }
-            sleep(MIN_STEP_INTERVAL).await;
         }
-        let ClusterView { state, effective, .. } = self.view.borrow().clone();
-        let others: BTreeSet<NodeId> = state.members.keys().copied().filter(|node| *node != self.node).collect();
-        if effective.is_voter(self.node) && !others.is_empty() && !effective.is_quorum(&others) {
-            tracing::error!(
-                "cannot transfer the only vote: no other director is ready. The cluster has no quorum until this node \
-                 is started again"
-            );
-        }
+    }
+
+    /// Uses the registered incarnation, so that it also works for a process that stops before its own registration.
+    fn announce_stop(&self, proposer: &Proposer, cluster: &ClusterSnapshot) {
+        let Some(member) = cluster.view.state.members.get(&self.node) else { return };
+        let command = Command::AnnounceStop { node: self.node, incarnation: member.incarnation };
+        let proposer = proposer.clone();
+        tokio::spawn(async move { proposer.propose(command, Duration::ZERO).await.is_ok() });
     }
 
     /// Transfers leadership to another voter, if this node is the leader.
@@ -153,5 +156,13 @@ impl MembershipManager {
             }
         }
         Ok(())
+    }
+}
+
+fn warn_if_quorum_ends(cluster: &ClusterSnapshot) {
+    let ClusterView { state, effective, .. } = &cluster.view;
+    let others: BTreeSet<NodeId> = state.members.keys().copied().filter(|node| *node != cluster.node).collect();
+    if effective.is_voter(cluster.node) && !others.is_empty() && !effective.is_quorum(&others) {
+        tracing::warn!("cannot transfer the only vote: no other director is ready. Start this node first next time");
     }
 }

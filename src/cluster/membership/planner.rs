@@ -1,8 +1,9 @@
 //! Decides which members vote and which of them leads. Performs no I/O and reads no clock.
 
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::ClusterView;
 use hamesh_raft::command::{NodeId, Role};
-use hamesh_raft::{ClusterView, voters};
+use hamesh_raft::voters::{self, Availability};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -12,20 +13,18 @@ pub const REACHABLE_WINDOW: Duration = Duration::from_secs(1);
 const MAX_LAG: u64 = 100;
 /// A voter that is unavailable for this long is replaced, if another node is ready.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
+/// One of three voters loses its vote after this long, even without a replacement. A reboot takes less time.
+const ABSENCE_TIMEOUT: Duration = Duration::from_mins(10);
 /// After a demotion, the remaining voters keep their votes for this long, because the node is expected back.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// An action must stay necessary for this long. This lets elections and failovers finish first, and paces retries.
 const ACTION_DELAY: Duration = Duration::from_millis(250);
+/// The delay instead while a node waits to stop, or while the failure of either of two voters would end the quorum.
+const URGENT_ACTION_DELAY: Duration = Duration::from_millis(20);
 /// The minimum time before a leader yields to a better placed voter.
 const MIN_LEADERSHIP: Duration = Duration::from_secs(5);
 /// The minimum time before a leader yields because its lease port is blocked. No VIP can fail over meanwhile.
 const MIN_BLOCKED_LEADERSHIP: Duration = Duration::from_secs(1);
-/// The time limit of each stage of a [`VoteHandover`].
-const STAGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a stopping sole voter waits for another director to connect. This delays the last stop of a cluster.
-const SUCCESSOR_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a successor may take to replace its session before it is assumed to be stopping too.
-const SUCCESSOR_SESSION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The cluster as seen from one node. The replication fields are empty unless that node is the leader.
 #[derive(Clone, Debug)]
@@ -77,13 +76,35 @@ impl ClusterSnapshot {
         self.is_leader.then_some(Action::TransferLeadership(*successor))
     }
 
-    /// Whether `node` is a running director that could be the only voter in place of the local node.
-    fn is_eligible_successor(&self, node: NodeId) -> bool {
-        self.successor_among(&[node].into()).is_some()
+    /// The members that can take part in a quorum with the local node now, including that node.
+    pub(super) fn connected(&self) -> BTreeSet<NodeId> {
+        let mut connected = &(&self.mesh_peers & &self.lease_peers) - &self.rejoining();
+        connected.insert(self.node);
+        connected
     }
 
-    fn successor_among(&self, nodes: &BTreeSet<NodeId>) -> Option<NodeId> {
-        voters::sole_voter_successor(&self.view.state, nodes, &BTreeSet::new(), self.node)
+    /// The [connected](Self::connected) members that are not stopping.
+    pub(super) fn staying(&self) -> BTreeSet<NodeId> {
+        let is_staying = |node: &NodeId| self.view.state.members.get(node).is_some_and(|member| !member.stopping);
+        self.connected().into_iter().filter(is_staying).collect()
+    }
+
+    /// Whether the quorum depends on a node that is stopping.
+    fn is_stop_blocked(&self) -> bool {
+        self.view.effective.is_quorum(&self.connected()) && !self.view.effective.is_quorum(&self.staying())
+    }
+
+    /// The next step towards the `target` voters. A leader never demotes itself, but makes one of them the leader first.
+    fn approach(&self, target: BTreeSet<NodeId>) -> Option<Action> {
+        let ClusterView { state, effective, .. } = &self.view;
+        let voters = if target.contains(&self.node) {
+            target
+        } else if let Some(voter) = target.iter().find(|node| effective.is_voter(**node)) {
+            return Some(Action::TransferLeadership(*voter));
+        } else {
+            [self.node, *target.first()?].into()
+        };
+        (state.may_change_voters() && voters != effective.voters()).then_some(Action::ChangeVoters(voters))
     }
 
     fn other_members(&self) -> impl Iterator<Item = NodeId> {
@@ -100,12 +121,11 @@ impl ClusterSnapshot {
 
     /// A voter also acknowledges renewals, so its lease port must be open. A node that has discarded its log votes only
     /// once it has the current membership.
-    fn ready_to_vote(&self) -> BTreeSet<NodeId> {
+    pub(super) fn ready_to_vote(&self) -> BTreeSet<NodeId> {
         let has_membership =
             |node| self.reachable.get(&node).is_some_and(|matched| *matched >= self.view.effective.index);
-        let is_ready =
-            |node: &NodeId| self.is_caught_up(*node) && has_membership(*node) && self.lease_peers.contains(node);
-        &self.other_members().filter(is_ready).collect() - &self.rejoining()
+        let is_ready = |node: &NodeId| *node == self.node || (self.is_caught_up(*node) && has_membership(*node));
+        self.staying().into_iter().filter(is_ready).collect()
     }
 
     /// Prefers a witness, and then the director with the fewest leases, so that a failover rarely needs an election.
@@ -117,8 +137,8 @@ impl ClusterSnapshot {
             let member = state.members.get(&node);
             let is_drained = member.is_some_and(|member| member.drained);
             let is_witness = member.is_some_and(|member| member.role == Role::Witness);
-            let leases = state.groups.keys().filter(|group| state.holder_node(group) == Some(node)).count();
-            (node == self.node && own_port_blocked, is_drained, !is_witness, leases)
+            let is_stopping = member.is_some_and(|member| member.stopping);
+            (node == self.node && own_port_blocked, is_stopping, is_drained, !is_witness, state.count_held_groups(node))
         };
         self.other_members()
             .filter(|node| self.view.membership.is_voter(*node) && self.is_caught_up(*node))
@@ -167,7 +187,9 @@ impl Planner {
 
         let previous = self.pending.take();
         let action = self.choose_action(now, cluster, may_yield)?;
-        let due = previous.filter(|(pending, _)| *pending == action).map_or(now + ACTION_DELAY, |(_, due)| due);
+        let is_urgent = cluster.is_stop_blocked() || cluster.view.effective.voters().len() == 2;
+        let delay = if is_urgent { URGENT_ACTION_DELAY } else { ACTION_DELAY };
+        let due = previous.filter(|(pending, _)| *pending == action).map_or(now + delay, |(_, due)| due);
         if !now.reached(due) {
             self.pending = Some((action, due));
             return None;
@@ -203,150 +225,61 @@ impl Planner {
             return Some(Action::RemoveLearner(*demoted));
         }
 
-        let awaits_return = self.demoted_at.is_some();
-        let failed = self.unavailable_since.iter().filter(|(_, since)| now.since(**since) >= REPLACE_AFTER);
-        let failed = failed.map(|(node, _)| *node).collect();
-        if state.may_change_voters()
-            && let Some(next) = voters::next(state, &current, &cluster.ready_to_vote(), &failed, cluster.node)
-            && (next.len() >= current.len() || !awaits_return)
-        {
-            return Some(Action::ChangeVoters(next));
-        }
-        if let Some(director) = voters::required_leader(state, &current).filter(|_| !awaits_return) {
-            let can_transfer = director != cluster.node && cluster.is_caught_up(director);
-            return can_transfer.then_some(Action::TransferLeadership(director));
+        if let Some(target) = self.choose_voters(now, cluster) {
+            return cluster.approach(target);
         }
         if let Some(removed) = effective.learners.iter().find(|node| !state.members.contains_key(node)) {
             return Some(Action::RemoveLearner(*removed));
         }
         cluster.better_leader().filter(|_| may_yield).map(Action::TransferLeadership)
     }
-}
 
-/// Moves the only vote away from a stopping node, because all leases would otherwise end with it.
-///
-/// The successor first becomes a second voter and then the leader. Its [`Planner`] then removes the first voter.
-/// If both nodes stop together, the last leader keeps the vote, so that it can start again alone.
-#[derive(Clone, Debug)]
-pub struct VoteHandover {
-    stop_requested: LeaseInstant,
-    stage: Stage,
-    stage_deadline: Option<LeaseInstant>,
-    successor_lost_at: Option<LeaseInstant>,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Stage {
-    AddVoter,
-    AwaitVoter,
-    Resign { successor: NodeId },
-}
-
-/// The next step of a [`VoteHandover`]. The caller finishes it before requesting another.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum HandoverStep {
-    /// Run a Raft operation.
-    Execute(Action),
-    /// Wait until this time, or until the snapshot changes.
-    Wait(LeaseInstant),
-    /// The handover has finished, has timed out or is unnecessary.
-    Done,
-}
-
-impl VoteHandover {
-    /// The wait for a successor counts from `stop_requested`.
-    pub fn new(stop_requested: LeaseInstant) -> Self {
-        Self { stop_requested, stage: Stage::AddVoter, stage_deadline: None, successor_lost_at: None }
-    }
-
-    /// Returns a deadline while the local node is the only voter and a successor may still become ready.
-    pub fn successor_deadline(&self, now: LeaseInstant, cluster: &ClusterSnapshot) -> Option<LeaseInstant> {
-        let is_sole_voter = cluster.view.effective.voters() == [cluster.node].into();
-        if !is_sole_voter || cluster.successor_among(&cluster.ready_to_vote()).is_some() {
-            return None;
-        }
-        let members = cluster.view.state.members.iter();
-        let timeout = members
-            .filter(|(node, member)| **node != cluster.node && member.role == Role::Director && !member.drained)
-            .map(|(node, _)| if cluster.mesh_peers.contains(node) { STAGE_TIMEOUT } else { SUCCESSOR_CONNECT_TIMEOUT })
-            .max()?;
-        Some(self.stop_requested + timeout).filter(|deadline| !now.reached(*deadline))
-    }
-
-    /// Advances the handover. The local [`Planner`] must have stopped, because it would undo the first step.
-    pub fn next_step(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) -> HandoverStep {
-        let voters = cluster.view.effective.voters();
-        let other_voter = voters.iter().copied().find(|node| *node != cluster.node);
-        match (self.stage, other_voter) {
-            (Stage::Resign { successor }, _) => self.resign(now, cluster, successor),
-            _ if !voters.contains(&cluster.node) || voters.len() > 2 => HandoverStep::Done,
-            (Stage::AddVoter, None) => self.add_voter(now, cluster),
-            (Stage::AwaitVoter, None) => HandoverStep::Done,
-            (Stage::AddVoter | Stage::AwaitVoter, Some(successor)) => {
-                self.stage = Stage::Resign { successor };
-                self.stage_deadline = None;
-                self.resign(now, cluster, successor)
-            }
-        }
-    }
-
-    fn add_voter(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) -> HandoverStep {
-        let Some(successor) = cluster.successor_among(&cluster.ready_to_vote()) else {
-            return self.successor_deadline(now, cluster).map_or(HandoverStep::Done, HandoverStep::Wait);
+    fn choose_voters(&self, now: LeaseInstant, cluster: &ClusterSnapshot) -> Option<BTreeSet<NodeId>> {
+        let unavailable_for = |time| {
+            let nodes = self.unavailable_since.iter().filter(|(_, since)| now.since(**since) >= time);
+            nodes.map(|(node, _)| *node).collect()
         };
-        let deadline = *self.stage_deadline.get_or_insert(now + STAGE_TIMEOUT);
-        if !cluster.view.state.may_change_voters() && !now.reached(deadline) {
-            return HandoverStep::Wait(deadline);
-        }
-        self.stage = Stage::AwaitVoter;
-        HandoverStep::Execute(Action::ChangeVoters([cluster.node, successor].into()))
-    }
-
-    fn resign(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot, successor: NodeId) -> HandoverStep {
-        let deadline = *self.stage_deadline.get_or_insert(now + STAGE_TIMEOUT);
-        let voters = cluster.view.effective.voters();
-        let is_committed = cluster.view.membership.voters() == voters;
-        if (is_committed && voters.len() == 1) || now.reached(deadline) {
-            return HandoverStep::Done;
-        }
-        let action = if cluster.is_eligible_successor(successor) {
-            self.successor_lost_at = None;
-            cluster.resignation()
-        } else {
-            let give_up_at = *self.successor_lost_at.get_or_insert(now) + SUCCESSOR_SESSION_TIMEOUT;
-            if !now.reached(give_up_at) {
-                return HandoverStep::Wait(give_up_at);
-            }
-            Some(Action::ChangeVoters([cluster.node].into()))
+        let nodes = Availability {
+            ready: cluster.ready_to_vote(),
+            failed: unavailable_for(REPLACE_AFTER),
+            absent: unavailable_for(ABSENCE_TIMEOUT),
         };
-        action.filter(|_| cluster.is_leader && is_committed).map_or(HandoverStep::Wait(deadline), HandoverStep::Execute)
+
+        let current = cluster.view.effective.voters();
+        if cluster.is_stop_blocked() {
+            return voters::without_stopping(&cluster.view.state, &current, &nodes, cluster.node);
+        }
+        let next = voters::next(&cluster.view.state, &current, &nodes, cluster.node)?;
+        let awaits_return = self.demoted_at.is_some();
+        (next.len() >= current.len() || !awaits_return).then_some(next)
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use hamesh_raft::command::{GateId, SessionId};
     use hamesh_raft::state::{Session, State};
     use serde_json::json;
     use std::sync::Arc;
 
-    fn at(millis: u64) -> LeaseInstant {
+    pub fn at(millis: u64) -> LeaseInstant {
         LeaseInstant::default() + Duration::from_millis(millis)
     }
 
-    fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
+    pub fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
         ids.iter().copied().map(NodeId).collect()
     }
 
     /// A healthy cluster of directors, as seen from its leader, node 1.
-    fn cluster(size: u64, voters: &[u64]) -> ClusterSnapshot {
+    pub fn cluster(size: u64, voters: &[u64]) -> ClusterSnapshot {
         let mut state = State::default();
         for node in (1..=size).map(NodeId) {
             let member = json!({
                 "name": node.to_string(), "role": "director", "rack": "a",
                 "address": [{ "listen": "10.0.0.1:7112", "advertise": "10.0.0.1:7112" }],
                 "key": vec![0; 32], "incarnation": 1, "attempt": 1, "drained": false, "rejoining": false,
+                "stopping": false,
             });
             let (ttl, gate) = (Duration::from_secs(1), GateId(1));
             let session =
@@ -379,7 +312,7 @@ mod tests {
                 return Some((now, action));
             }
             now = planner.next_deadline()?;
-            assert!(!now.reached(at(60_000)), "the planner neither acts nor becomes idle");
+            assert!(!now.reached(at(0) + ABSENCE_TIMEOUT * 2), "the planner neither acts nor becomes idle");
         }
     }
 
@@ -391,6 +324,19 @@ mod tests {
 
     fn set_rejoining(cluster: &mut ClusterSnapshot, node: u64, rejoining: bool) {
         Arc::make_mut(&mut cluster.view.state).members.get_mut(&NodeId(node)).unwrap().rejoining = rejoining;
+    }
+
+    pub fn announce_stop(cluster: &mut ClusterSnapshot, node: u64) {
+        let state = Arc::make_mut(&mut cluster.view.state);
+        state.members.get_mut(&NodeId(node)).unwrap().stopping = true;
+        state.sessions.remove(&SessionId(node));
+    }
+
+    pub fn disconnect(cluster: &mut ClusterSnapshot, node: u64) {
+        cluster.reachable.remove(&NodeId(node));
+        for peers in [&mut cluster.responsive, &mut cluster.mesh_peers, &mut cluster.lease_peers] {
+            peers.remove(&NodeId(node));
+        }
     }
 
     /// Commits the planner's next action.
@@ -430,7 +376,7 @@ mod tests {
         set_rejoining(&mut cluster, 3, false);
         assert_eq!(follow(&mut planner, &mut now, &mut cluster), Action::AddLearner(NodeId(3)));
         cluster.view.effective.index = 9;
-        assert_eq!(cluster.ready_to_vote(), nodes(&[]));
+        assert_eq!(cluster.ready_to_vote(), nodes(&[1]));
         cluster.reachable.insert(NodeId(3), 9);
         assert_eq!(follow(&mut planner, &mut now, &mut cluster), Action::ChangeVoters(nodes(&[1, 2, 3])));
     }
@@ -461,15 +407,34 @@ mod tests {
     }
 
     #[test]
-    fn sole_voter_hands_over_unless_its_successor_also_stops() {
-        use HandoverStep::{Done, Execute, Wait};
-        let (mut handover, mut pair) = (VoteHandover::new(at(0)), cluster(2, &[1, 2]));
-        assert_eq!(handover.next_step(at(0), &cluster(2, &[1])), Execute(Action::ChangeVoters(nodes(&[1, 2]))));
-        assert_eq!(handover.next_step(at(0), &pair), Execute(Action::TransferLeadership(NodeId(2))));
-        assert_eq!(handover.clone().next_step(at(0), &cluster(2, &[2])), Done);
+    fn stopped_voter_keeps_its_vote_for_ten_minutes() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        announce_stop(&mut cluster, 3);
+        assert_eq!(first_action(&cluster), None);
+        disconnect(&mut cluster, 3);
+        assert_eq!(first_action(&cluster), Some((at(600_250), Action::ChangeVoters(nodes(&[1])))));
+    }
 
-        Arc::make_mut(&mut pair.view.state).sessions.clear();
-        assert_eq!(handover.next_step(at(0), &pair), Wait(at(500)));
-        assert_eq!(handover.next_step(at(500), &pair), Execute(Action::ChangeVoters(nodes(&[1]))));
+    #[test]
+    fn voters_shrink_at_once_if_a_stop_would_end_the_quorum() {
+        for (stopping, action) in [(2, Action::ChangeVoters(nodes(&[1]))), (1, Action::TransferLeadership(NodeId(2)))] {
+            let mut cluster = cluster(3, &[1, 2, 3]);
+            disconnect(&mut cluster, 3);
+            announce_stop(&mut cluster, stopping);
+            assert_eq!(first_action(&cluster), Some((at(20), action)));
+        }
+    }
+
+    #[test]
+    fn sole_voter_hands_over_unless_its_successor_also_stops() {
+        let mut pair = cluster(2, &[1]);
+        let mut planner = Planner::default();
+        let mut now = at(0);
+        announce_stop(&mut pair, 1);
+        assert_eq!(follow(&mut planner, &mut now, &mut pair), Action::ChangeVoters(nodes(&[1, 2])));
+        assert_eq!(follow(&mut planner, &mut now, &mut pair), Action::TransferLeadership(NodeId(2)));
+
+        announce_stop(&mut pair, 2);
+        assert_eq!(follow(&mut planner, &mut now, &mut pair), Action::ChangeVoters(nodes(&[1])));
     }
 }

@@ -3,6 +3,7 @@
 use hamesh_raft::LogFault;
 use hamesh_raft::codec::LevelRange;
 use hamesh_raft::command::NodeId;
+use hamesh_raft::membership::VoterSummary;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -54,6 +55,8 @@ pub struct ConnectionInfo {
     pub levels: LevelRange,
     /// Set if the peer is rejoining, and so takes no part in any quorum.
     pub log_fault: Option<LogFault>,
+    /// The last membership in the peer's log at the handshake.
+    pub voters: Option<VoterSummary>,
 }
 
 /// The connections between this node and one member.

@@ -705,5 +705,6 @@ fn connection_info(hello: &Hello) -> ConnectionInfo {
         incarnation: hello.incarnation,
         levels: hello.levels,
         log_fault: hello.log_fault,
+        voters: hello.voters,
     }
 }

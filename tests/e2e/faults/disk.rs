@@ -199,7 +199,7 @@ fn hung_voter_disk(fixture: &mut Fixture) -> Result<()> {
         let frozen = disk.freeze()?;
         fixture.wait_warning(LB1, &[&name, "cannot write its Raft log"])?;
         fixture.wait_warning(LB1, &[&name, "does not follow the Raft log"])?;
-        fixture.wait_warning(LB2, &["one more stop", &name])?;
+        fixture.wait_warning(LB2, &["one more failure", &name])?;
         drop(frozen);
         wait_for("the status to be OK", || fixture.cluster.command(LB1, &["status", "--check"]).map(drop))
     })

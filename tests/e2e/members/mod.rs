@@ -1,6 +1,7 @@
 //! Cluster membership through the command line: joins, removals, voters and certificates.
 
 mod clones;
+mod dynamic_quorum;
 mod power_fencing;
 mod recovery;
 mod rejoin;
@@ -68,6 +69,7 @@ pub fn cases() -> Vec<TestCase> {
         .full(),
     ];
     cases.extend(clones::cases());
+    cases.extend(dynamic_quorum::cases());
     cases.extend(power_fencing::cases());
     cases.extend(recovery::cases());
     cases.extend(rejoin::cases());
@@ -193,7 +195,7 @@ fn stopped_sole_voter_hands_over(dir: &Path) -> Result<()> {
     stop_voter(&mut bed, LB1, LB2)?;
 
     bed.cluster.start(LB1, &[])?;
-    wait_pair_ready(&bed, LB2)?;
+    wait_pair_ready(&bed)?;
     bed.cluster.command(LB1, &["node", "drain", "lb2", "--force"])?;
     stop_voter(&mut bed, LB2, LB1)?;
     bed.ensure_never_two_owners()?;
@@ -211,29 +213,27 @@ fn pair_stopped_together_keeps_one_voter(dir: &Path) -> Result<()> {
     /// Each round may interrupt the transfer at a different step. All must pass.
     const ROUNDS: usize = 3;
     let mut bed = start_pair(dir)?;
-    let mut voter = LB1;
     for _ in 0..ROUNDS {
         let cluster = &mut bed.cluster;
-        let successor = if voter == LB1 { LB2 } else { LB1 };
-        cluster.process(voter)?.signal(Signal::SIGTERM)?;
+        cluster.process(LB1)?.signal(Signal::SIGTERM)?;
         // Both nodes vote only briefly, and the backoff of `wait_for` would often miss that phase.
         let deadline = Instant::now() + TIMEOUT;
-        while !voters(&cluster.status(successor)?).contains(&cluster.name(successor)) {
+        while !voters(&cluster.status(LB2)?).contains(&"lb2") {
             ensure!(Instant::now() < deadline, "timed out waiting for the transfer of the vote");
         }
-        cluster.stop(successor)?;
-        cluster.stop(voter)?;
+        cluster.stop(LB2)?;
+        cluster.stop(LB1)?;
 
         let partition =
             bed.topology.mesh.cut(&[bed.topology.mesh_port(LB1)], &[bed.topology.mesh_port(LB2)], FrameFilter::Any);
         cluster.start(LB1, &[])?;
         cluster.start(LB2, &[])?;
-        voter = wait_for("one node to reach a quorum alone", || {
+        wait_for("one node to reach a quorum alone", || {
             let has_quorum = |node: &usize| cluster.status(*node).is_ok_and(|status| status.cluster.quorum);
             [LB1, LB2].into_iter().find(has_quorum).context("neither node has a quorum")
         })?;
         drop(partition);
-        wait_pair_ready(&bed, voter)?;
+        wait_pair_ready(&bed)?;
     }
     bed.ensure_never_two_owners()
 }
@@ -422,7 +422,7 @@ fn start_founder_with(dir: &Path, config: &str) -> Result<Testbed> {
 fn start_pair(dir: &Path) -> Result<Testbed> {
     let mut bed = start_founder(dir)?;
     bed.cluster.join(LB2, &mut |_| {})?;
-    wait_pair_ready(&bed, LB1)?;
+    wait_pair_ready(&bed)?;
     Ok(bed)
 }
 
@@ -435,7 +435,7 @@ fn start_trio(dir: &Path) -> Result<Testbed> {
 
 fn grow_to_trio(bed: &mut Testbed) -> Result<()> {
     bed.cluster.join(LB2, &mut |_| {})?;
-    wait_pair_ready(bed, LB1)?;
+    wait_pair_ready(bed)?;
     bed.cluster.join(WITNESS, &mut |_| {})?;
     bed.cluster.wait(LB1, "the witness to lead", |status| status.cluster.leader.as_deref() == Some("witness"))?;
     Ok(())
@@ -453,14 +453,14 @@ fn start_cluster(dir: &Path) -> Result<Testbed> {
     Ok(bed)
 }
 
-/// Waits until `voter` is the only voter and the other node could take over from it.
-fn wait_pair_ready(bed: &Testbed, voter: usize) -> Result<()> {
+/// Waits until lb1 has the VIP and the only vote, and lb2 could take over from it.
+fn wait_pair_ready(bed: &Testbed) -> Result<()> {
     for node in [LB1, LB2] {
         bed.cluster.wait(node, "two healthy nodes with one voter", |status| {
             status.nodes.len() == 2
                 && status.nodes.iter().all(|node| node.reachable)
                 && !warns_about_lease_port(status)
-                && voters(status) == [bed.cluster.name(voter)]
+                && voters(status) == ["lb1"]
         })?;
         wait_candidates(bed, node, &["lb1", "lb2"])?;
     }

@@ -150,7 +150,7 @@ impl Pair {
 
     /// Waits until both nodes are connected and ready to take over, and lb1 serves.
     fn wait_protected(&self, voter: usize) -> Result<()> {
-        wait_pair_ready(&self.bed, voter)?;
+        wait_pair_ready(&self.bed)?;
         for node in [LB1, LB2] {
             self.bed.cluster.wait(node, "power fencing to be ready", |status| {
                 !["fewer than 3", "cannot take over", "power fencing"]

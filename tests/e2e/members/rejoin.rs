@@ -179,7 +179,7 @@ fn former_sole_voter_rejoins(dir: &Path, first_unknown: usize) -> Result<()> {
         }
         test.bed.cluster.join(node, &mut |_| {})?;
         if node == LB2 {
-            wait_pair_ready(&test.bed, LB1)?;
+            wait_pair_ready(&test.bed)?;
         }
     }
     wait_healthy(&test.bed.cluster)?;

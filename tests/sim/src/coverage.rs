@@ -134,6 +134,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "rollout: revision undone",
     "rollout: text fetched",
     "trial: addresses flushed",
+    "trial: all nodes but one stopped",
     "trial: bad revision applied",
     "trial: claims fail",
     "trial: each network lost",

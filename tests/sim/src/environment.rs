@@ -4,7 +4,7 @@ use crate::clocks::Time;
 use crate::coverage::Counters;
 use crate::event::{Delivery, Event, ExecutorEvent, Message, ProcessEvent};
 use crate::networks::{LinkLoss, Networks};
-use crate::persistent_fault::PersistentFaults;
+use crate::persistent_fault::{PersistentFault, PersistentFaults};
 use crate::queue::EventQueue;
 use crate::settings::{INSTANCES, Settings};
 use hamesh::config::{LEASE_PROFILES, LeaseProfile};
@@ -43,6 +43,9 @@ pub struct Environment {
     /// How long after its deadline a gate may close. The voters' promises include this.
     pub close_delay: Duration,
     pub max_drift_ppm: u32,
+
+    /// The nodes that have a process.
+    pub running: BTreeSet<NodeId>,
 
     pub faults_enabled: bool,
     pub persistent_faults: PersistentFaults,
@@ -120,6 +123,7 @@ impl Environment {
             // The larger value exposes a promise that omits this delay. Message delays can hide the real 12 ms.
             close_delay: if rng.bool() { MAX_CLOSE_DELAY } else { MAX_CLOSE_DELAY * 20 },
             max_drift_ppm,
+            running: BTreeSet::new(),
             faults_enabled: true,
             persistent_faults: PersistentFaults::default(),
             mesh_cuts: BTreeMap::new(),
@@ -292,6 +296,21 @@ impl Environment {
 
     pub fn is_mesh_cut(&self, from: NodeId, to: NodeId) -> bool {
         self.mesh_cuts.values().any(|cut| cut.contains(&(from, to))) || !self.networks.connects(from, to)
+    }
+
+    /// The running nodes with which `node` can exchange messages.
+    pub fn connected_peers(&self, node: NodeId) -> BTreeSet<NodeId> {
+        let is_connected = |peer: &NodeId| {
+            let is_cut = self.is_mesh_cut(node, *peer) || self.is_mesh_cut(*peer, node);
+            let faults = &self.persistent_faults;
+            *peer != node && !is_cut && (faults.can_vote(*peer) || faults.has(*peer, &[PersistentFault::Stopped]))
+        };
+        self.running.iter().copied().filter(is_connected).collect()
+    }
+
+    /// Whether the planner's voter changes take effect.
+    pub fn selects_voters(&self) -> bool {
+        self.planner_selects_voters && self.forced_voters.is_none()
     }
 
     pub fn is_lan_cut(&self, from: NodeId, to: NodeId) -> bool {

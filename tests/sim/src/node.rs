@@ -83,12 +83,14 @@ impl Node {
         let mut process = Process { pid, started_at: env.now, replica: Replica::new(env, host, pid, now), executor };
         process.finish_replica_event(env, host, now);
         self.process = Some(process);
+        env.running.insert(self.id());
     }
 
     /// Ends the process without any cleanup. `cause` is counted for the coverage report.
     pub fn kill(&mut self, env: &mut Environment, cause: &'static str) {
         if let Some(process) = self.process.take() {
             env.record(self.id(), cause);
+            env.running.remove(&self.id());
             if process.replica.raft.has_unflushed() {
                 env.count("raft: unflushed entries lost");
             }
@@ -153,6 +155,8 @@ impl Process {
 
     fn handle(&mut self, env: &mut Environment, host: &mut Host, now: LeaseInstant, event: ProcessEvent) {
         match event {
+            // A witness has no VIPs to release.
+            ProcessEvent::Executor(ExecutorEvent::Stop) if self.executor.is_none() => self.replica.stop(now),
             ProcessEvent::Executor(event) => {
                 let Some(executor) = &mut self.executor else { return };
                 return executor.handle(&mut Context { env, host, replica: &mut self.replica }, now, event);

@@ -9,9 +9,8 @@ use crate::host::Host;
 use crate::log::{Payload, membership_of};
 use crate::raft::{Output, Raft, Rpc};
 use crate::version::Version;
-use hamesh::cluster::membership::planner::{
-    self, ClusterSnapshot, HandoverStep, Planner, REACHABLE_WINDOW, VoteHandover, is_demoted,
-};
+use hamesh::cluster::membership::departure::{Departure, DepartureStep};
+use hamesh::cluster::membership::planner::{self, ClusterSnapshot, Planner, REACHABLE_WINDOW, is_demoted};
 use hamesh::config::RaftTiming;
 use hamesh::director;
 use hamesh_fencing::clock::LeaseInstant;
@@ -65,6 +64,7 @@ pub struct Replica {
     isolated: bool,
     grantor: Grantor,
     grantor_inputs: GrantorInputs,
+    planner: Planner,
     lifecycle: Lifecycle,
 }
 
@@ -85,8 +85,8 @@ struct Demotion {
 }
 
 enum Lifecycle {
-    Running(Planner),
-    Stopping(VoteHandover),
+    Running,
+    Stopping(Departure),
     Stopped,
 }
 
@@ -119,13 +119,18 @@ impl Replica {
             isolated: false,
             grantor: Grantor::new(now, MAX_HOLD_DOWN),
             grantor_inputs: GrantorInputs::default(),
-            lifecycle: Lifecycle::Running(Planner::default()),
+            planner: Planner::default(),
+            lifecycle: Lifecycle::Running,
         }
     }
 
     /// Starts handing over the vote and the leadership, once the director has stopped.
     pub fn stop(&mut self, now: LeaseInstant) {
-        (self.lifecycle, self.poll_at) = (Lifecycle::Stopping(VoteHandover::new(now)), Time::ZERO);
+        (self.lifecycle, self.poll_at) = (Lifecycle::Stopping(Departure::new(now)), Time::ZERO);
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        !matches!(self.lifecycle, Lifecycle::Running)
     }
 
     pub fn has_stopped(&self) -> bool {
@@ -515,7 +520,8 @@ impl Replica {
 impl Replica {
     fn snapshot(&self, env: &Environment) -> ClusterSnapshot {
         let without_self = |nodes: BTreeSet<NodeId>| &nodes - &[self.id].into();
-        let mesh_peers = without_self(self.raft.responsive(env.now.saturating_sub(REACHABLE_WINDOW)));
+        let responded = without_self(self.raft.responsive(env.now.saturating_sub(REACHABLE_WINDOW)));
+        let mesh_peers = &responded | &env.connected_peers(self.id);
         let is_blocked = |node| env.persistent_faults.blocked_lease_port(node, env.now.saturating_sub(IDLE_TIMEOUT));
         let LogProgress { appended, matched, .. } = self.raft.progress();
         ClusterSnapshot {
@@ -523,37 +529,50 @@ impl Replica {
             view: self.view(),
             is_leader: self.raft.leading().is_some(),
             last_log_index: appended,
-            reachable: matched.into_iter().filter(|(node, _)| mesh_peers.contains(node)).collect(),
+            reachable: matched.into_iter().filter(|(node, _)| responded.contains(node)).collect(),
             responsive: without_self(self.responsive_nodes(env)),
             lease_peers: mesh_peers.iter().copied().filter(|peer| !is_blocked(*peer) && !is_blocked(self.id)).collect(),
             mesh_peers,
         }
     }
 
-    fn plan_membership(&mut self, env: &mut Environment, now: LeaseInstant) {
-        if self.raft.is_leader() && self.raft.is_changing_voters() {
-            return;
+    /// Returns the resignation of a leader that has finished its departure.
+    fn depart(
+        &mut self,
+        env: &mut Environment,
+        now: LeaseInstant,
+        cluster: &ClusterSnapshot,
+    ) -> Option<planner::Action> {
+        let Lifecycle::Stopping(departure) = &mut self.lifecycle else { return None };
+        match departure.next_step(now, cluster) {
+            DepartureStep::Announce => {
+                let incarnation = self.raft.state.members[&self.id].incarnation;
+                self.propose(env, Command::AnnounceStop { node: self.id, incarnation });
+                None
+            }
+            DepartureStep::Wait(_) if env.selects_voters() => None,
+            DepartureStep::Wait(_) | DepartureStep::Done => {
+                self.lifecycle = Lifecycle::Stopped;
+                cluster.resignation()
+            }
         }
+    }
+
+    fn plan_membership(&mut self, env: &mut Environment, now: LeaseInstant) {
         let cluster = self.snapshot(env);
-        let selects_voters = env.planner_selects_voters && env.forced_voters.is_none();
-        let action = match &mut self.lifecycle {
-            Lifecycle::Running(planner) => planner.poll_action(now, &cluster),
-            Lifecycle::Stopping(handover) => match handover.next_step(now, &cluster) {
-                HandoverStep::Execute(action) if selects_voters => {
-                    env.record(self.id, "membership: vote handover at a stop");
-                    Some(action)
-                }
-                HandoverStep::Wait(_) if selects_voters => None,
-                HandoverStep::Execute(_) | HandoverStep::Wait(_) | HandoverStep::Done => {
-                    self.lifecycle = Lifecycle::Stopped;
-                    cluster.resignation()
-                }
-            },
-            Lifecycle::Stopped => None,
-        };
+        let selects_voters = env.selects_voters();
+        let mut action = self.depart(env, now, &cluster);
+        let is_busy = self.raft.is_leader() && self.raft.is_changing_voters();
+        if !self.has_stopped() && !is_busy {
+            action = self.planner.poll_action(now, &cluster);
+        }
+
         match action {
             Some(planner::Action::ChangeVoters(voters)) if selects_voters || self.has_rejoining_voter() => {
                 env.count("membership: planner changed the voters");
+                if cluster.view.effective.voters().iter().any(|node| self.raft.state.members[node].stopping) {
+                    env.record(self.id, "membership: vote handover at a stop");
+                }
                 self.change_voters(env, voters);
             }
             Some(planner::Action::TransferLeadership(to)) => {

@@ -25,8 +25,7 @@ pub const SITUATIONS: &[Situation] = &[
     Situation::new("power-cut", "all nodes lose power", power_cut),
     Situation::new("two-crashes", "the holder and the witness lose power", |site| crash(site, &[LB1, WITNESS]))
         .majority_unreachable(FAULT_DURATION),
-    Situation::new("stop-without-witness", "the standby is stopped while the witness is off", stop_without_witness)
-        .majority_unreachable(FAULT_DURATION),
+    Situation::new("stop-without-witness", "the standby is stopped while the witness is off", stop_without_witness),
 ];
 
 fn stop(site: &mut Site, node: usize) -> Result<()> {

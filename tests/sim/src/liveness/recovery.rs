@@ -90,7 +90,9 @@ fn undo_commands(world: &World) -> Vec<Command> {
 fn find_problem(world: &World) -> Option<&'static str> {
     let state = &world.checks.committed;
     let is_ready = |node: &Node| {
-        node.raft().is_some_and(|raft| !raft.has_unflushed())
+        node.process
+            .as_ref()
+            .is_some_and(|process| !process.replica.raft.has_unflushed() && !process.replica.is_stopping())
             && node.executor().is_none_or(|executor| {
                 !executor.is_stopping() && executor.is_settled() && executor.has_loaded(node.host.config())
             })
@@ -112,8 +114,20 @@ fn find_problem(world: &World) -> Option<&'static str> {
         Some("a group is not served by its holder")
     } else if !world.groups.iter().all(|group| has_configured_addresses(world, group)) {
         Some("a group is served with outdated addresses")
+    } else if world.env.selects_voters() && !has_vote_followed_groups(world) {
+        Some("the only vote is not on the director that holds most groups")
     } else {
         None
+    }
+}
+
+fn has_vote_followed_groups(world: &World) -> bool {
+    let state = &world.checks.committed;
+    let Some(voters) = world.membership().map(|membership| Vec::from_iter(membership.voters())) else { return false };
+    match voters[..] {
+        [voter] => state.members.keys().all(|node| state.count_held_groups(*node) <= state.count_held_groups(voter)),
+        [_, _] => false,
+        _ => true,
     }
 }
 

@@ -3,9 +3,11 @@
 use super::observe::*;
 use super::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};
 use crate::environment::{NO_NODE, links_between};
+use crate::event::ExecutorEvent;
 use crate::faults::step_wall_clock;
 use crate::kernel::Kernel;
 use crate::networks::{LinkLoss, NETWORK_COUNT};
+use crate::persistent_fault::PersistentFault;
 use crate::world::World;
 use hamesh_raft::command::{Command, NodeId};
 use std::time::Duration;
@@ -49,7 +51,7 @@ pub fn run(world: &mut World) {
             wait_until_stable(world, RECOVERY_TIMEOUT);
         }
     }
-    if !world.has_failed() {
+    if !world.has_failed() && stop_all_but_one(world).is_none() {
         crash_holder(world);
     }
 }
@@ -318,6 +320,33 @@ fn recreate_holder_link(world: &mut World) -> Option<()> {
     world.change_links(holder, |kernel| kernel.create_device(interface, None));
     let (bound, goal) = (TAKEOVER_TIME + world.env.baseline.legacy_wait(), format!("{holder} to leave FAULT"));
     expect_within(world, bound, &goal, |world| requests_lease(world, world.node(holder), &group));
+    Some(())
+}
+
+/// Checks the dynamic quorum. Each stop begins at a random time before or after the previous one has finished.
+fn stop_all_but_one(world: &mut World) -> Option<()> {
+    if !world.env.selects_voters() || world.env.baseline.unfenced_after.is_some() || world.env.rng.bool() {
+        return None;
+    }
+    let Target { group, standby: survivor, .. } = random_target(world)?;
+    world.env.record(survivor, "trial: all nodes but one stopped");
+    let mut victims = world.peers_of(survivor);
+    world.env.rng.shuffle(&mut victims);
+
+    for victim in victims {
+        world.env.persistent_faults.add(PersistentFault::Stopped, victim, world.env.now);
+        world.env.notify(victim, ExecutorEvent::Stop);
+        let pause = world.env.millis(0..1000);
+        world.run_for(pause);
+    }
+    expect_within(world, RECOVERY_TIMEOUT, "the stops to finish", |world| world.env.running.len() == 1);
+
+    // A lease that nobody renews ends during this time.
+    let settling_time = failover_bound(longest_ttl(world));
+    world.run_for(settling_time);
+    if owner(world, &group) != Some(survivor) {
+        world.env.fail(format!("dynamic quorum: {survivor} does not serve {group} after the others have stopped"));
+    }
     Some(())
 }
 
