@@ -13,7 +13,7 @@ use hamesh_raft::membership::Membership;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The minimum time between two heartbeats.
+/// The minimum time between two heartbeats, and the time limit for an answer.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// The agent is tested once per this many answered heartbeats: every minute.
 const TEST_PERIOD: u32 = 240;
@@ -69,8 +69,6 @@ pub enum Answer {
     Active,
     /// The sender does not use power fencing.
     Inactive,
-    /// As `Active`, but the sender is stopping on request and must not be powered off.
-    Stopping,
 }
 
 /// The purpose of a run of the fence agent.
@@ -97,7 +95,7 @@ pub enum Power {
 pub struct PowerFencing {
     node: NodeId,
     record: Record,
-    /// The index of the membership under which the last answered heartbeat was sent, unless the peer is stopping.
+    /// The index of the membership under which the last answered heartbeat was sent.
     armed_under: Option<u64>,
     agent_task: Option<AgentTask>,
     missed: u32,
@@ -172,12 +170,17 @@ impl PowerFencing {
 
     /// Handles a heartbeat without an answer. The peer counts as failed once it has not answered for `failure_timeout`.
     ///
-    /// `membership` is the effective one. A drained node could not serve, so it does not power off its peer.
-    pub fn on_missed(&mut self, failure_timeout: Duration, membership: &Membership, is_drained: bool) {
+    /// `membership` is the effective one. Unless a takeover would restore a VIP (`is_useful`), the agent only reads the
+    /// power state.
+    pub fn on_missed(&mut self, failure_timeout: Duration, membership: &Membership, is_useful: bool) {
         self.answers_until_refuted = None;
         if self.agent_task.take_if(|task| *task == AgentTask::Test).is_some() {
             self.request_test();
         }
+        if !is_useful {
+            self.agent_task.take_if(|task| *task == AgentTask::PowerOff);
+        }
+
         self.missed = self.missed.saturating_add(1);
         let needs_peer = match self.record.stage {
             Stage::Booted => true,
@@ -188,8 +191,9 @@ impl PowerFencing {
         if !has_failed || !needs_peer || !self.record.is_ready() || self.agent_task.is_some() {
             return;
         }
+
         let is_armed = self.armed_under == Some(membership.index);
-        if is_armed && !membership.is_voter(self.node) && !is_drained {
+        if is_armed && !membership.is_voter(self.node) && is_useful {
             self.record.stage = Stage::PoweringOff { membership: membership.index };
             self.agent_task = Some(AgentTask::PowerOff);
         } else {

@@ -6,7 +6,7 @@ use crate::cluster::admission::Admission;
 use crate::cluster::certificate::Certificates;
 use crate::cluster::log_observer::VoterObserver;
 use crate::cluster::membership::peer_list;
-use crate::cluster::power_fencing::task::PowerHandle;
+use crate::cluster::power_fencing::task::{PowerHandle, VipCheck};
 use crate::cluster::proposer::Proposer;
 use crate::cluster::rpc::RpcClient;
 use crate::cluster::rpc_server::{Delegates, RpcHandlers, RpcServer};
@@ -55,6 +55,7 @@ impl Cluster {
         identity: Arc<Identity>,
         config_updates: watch::Receiver<Arc<Config>>,
         lvs: Lvs,
+        could_restore_vip: VipCheck,
     ) -> Result<Self> {
         let config = config_updates.borrow().clone();
         let (node, address, dir) = (identity.record.id, &config.node.address, &config.node.data_dir);
@@ -108,7 +109,7 @@ impl Cluster {
             proposer: proposer.clone(),
             certificates: certificates.clone(),
         };
-        let power = PowerHandle::start(node, config_updates.clone(), raft.view(), rpc.clone())?;
+        let power = PowerHandle::start(node, config_updates.clone(), raft.clone(), rpc.clone(), could_restore_vip)?;
         let delegates = Arc::new(Delegates::default());
         server.enable(RpcHandlers {
             raft: raft.clone(),

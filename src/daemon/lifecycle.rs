@@ -15,8 +15,10 @@ use crate::api::{host_check, monitor, survey};
 use crate::bfd::Bfd;
 use crate::cluster::facts::RAFT_ERROR_KEY;
 use crate::cluster::membership::manager::MembershipManager;
+use crate::cluster::power_fencing::task::VipCheck;
 use crate::cluster::registration::deregister;
 use crate::config::Config;
+use crate::director::StartMode;
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::health::{HealthChecker, HealthHandles};
 use crate::history::HistoryTask;
@@ -128,7 +130,8 @@ async fn run_node(
     signals: &mut ExitSignals,
     hangup: Signal,
 ) -> Result<Option<(Restart, Daemon)>> {
-    let recovery = recovery::complete(&config).await?;
+    let takeover = recovery::take_over(&config).await?;
+    let recovery = recovery::recover(&config).await?;
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
     let is_director = config.node.role == Role::Director;
     if is_director && !config.node.guard {
@@ -142,8 +145,15 @@ async fn run_node(
         }
     }
 
-    let mut daemon = Daemon::start(config, identity, ipvs, reports, hangup).await?;
-    recovery.into_iter().for_each(|event| daemon.history.history().record(event));
+    let mode = match takeover {
+        Some(_) => StartMode::Takeover,
+        None if restart::is_restarted_in_place() => StartMode::InPlace,
+        None => StartMode::Cold,
+    };
+    let mut daemon = Daemon::start(config, identity, mode, ipvs, reports, hangup).await?;
+    for event in takeover.into_iter().chain(recovery) {
+        daemon.history.history().record(event);
+    }
     let request = daemon.wait_for_exit(signals).await;
     if let Ok(ExitRequest::Restart(restart)) = request {
         daemon.prepare_restart(restart).await;
@@ -165,7 +175,7 @@ async fn run_node(
         // The VIPs stay up here while the successor starts.
         daemon.membership.wait_for_successor().await;
     }
-    daemon.stop(request.is_ok()).await;
+    daemon.stop().await;
     request.map(|_| None)
 }
 
@@ -208,6 +218,7 @@ impl Daemon {
     async fn start(
         initial: Arc<Config>,
         identity: Arc<Identity>,
+        mode: StartMode,
         ipvs: IpvsMode,
         reports: ReportWriter,
         hangup: Signal,
@@ -221,9 +232,9 @@ impl Daemon {
         }
 
         // Recovery comes before any slow step, because a killed process may have left addresses and an open gate.
-        let in_place = restart::is_restarted_in_place();
-        let recovered = failover::recover(initial.clone(), lvs.clone(), reports, in_place).await?;
-        let cluster = Cluster::start(started, identity, config.clone(), lvs.clone()).await?;
+        let recovered = failover::recover(initial.clone(), lvs.clone(), reports, mode).await?;
+        let could_restore_vip = vip_check(recovered.handle(), config.clone());
+        let cluster = Cluster::start(started, identity, config.clone(), lvs.clone(), could_restore_vip).await?;
         let notify = NotifyClient::connect(&initial.node.name).await?;
         let bfd = Bfd::start(&initial.bfd)?;
         let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone()));
@@ -394,7 +405,7 @@ impl Daemon {
         self.leave_mesh().await;
     }
 
-    async fn stop(mut self, is_requested: bool) {
+    async fn stop(mut self) {
         self.failover.stop().await;
         let static_network = self.stop_reloads().await;
         if let Some(health) = &self.health {
@@ -407,9 +418,6 @@ impl Daemon {
         self.membership.depart(&self.cluster.proposer).await;
         self.membership_task.abort();
         self.leave_cluster_if_requested().await;
-        if is_requested {
-            self.cluster.power.announce_stop().await;
-        }
         self.leave_mesh().await;
         self.cluster.raft.stop().await;
         let config = self.config.borrow().clone();
@@ -449,6 +457,17 @@ impl Daemon {
         self.api.shut_down().await;
         self.cluster.mesh.close().await;
     }
+}
+
+fn vip_check(failover: Failover, config: watch::Receiver<Arc<Config>>) -> VipCheck {
+    Arc::new(move || {
+        let failover = failover.clone();
+        let config = config.borrow().clone();
+        Box::pin(async move {
+            let status = failover.current_status().await;
+            status.is_some_and(|status| status.director.could_restore_vip(LeaseInstant::now(), &config))
+        })
+    })
 }
 
 /// Returns Raft's fatal error once this node serves no VIP. A failed disk is not fatal, because the store retries.

@@ -6,6 +6,7 @@
 use super::data_dir;
 use crate::cluster::power_fencing::record as power_record;
 use crate::config::Config;
+use crate::failover::has_lease_record;
 use crate::history::{EventKind, NewEvent, Severity};
 use crate::kernel::files::write_atomically;
 use crate::mesh::pki::identity::{Identity, NodeRecord, Peer, peers, read_members, write_members, write_record};
@@ -43,13 +44,8 @@ pub fn request(data_dir: &Path, excluded: &BTreeSet<String>) -> io::Result<()> {
     write_atomically(&data_dir.join(RECOVER_MARKER), names.as_bytes(), 0o600)
 }
 
-/// Performs the requested changes of epoch, and returns their events for the history.
-pub(super) async fn complete(config: &Config) -> Result<Vec<NewEvent>> {
-    let events = [take_over(config).await?, recover(config).await?];
-    Ok(events.into_iter().flatten().collect())
-}
-
-async fn recover(config: &Config) -> Result<Option<NewEvent>> {
+/// Performs a requested forced recovery, and returns its event for the history.
+pub(super) async fn recover(config: &Config) -> Result<Option<NewEvent>> {
     let data_dir = &config.node.data_dir;
     let marker = data_dir.join(RECOVER_MARKER);
     if !marker.exists() {
@@ -59,7 +55,9 @@ async fn recover(config: &Config) -> Result<Option<NewEvent>> {
     let excluded = BTreeSet::from_iter(names.lines().map(str::to_owned));
 
     data_dir::clear_refusal(data_dir)?;
-    let (record, last) = outwait_leases(config).await?;
+    let (record, last) = read_last_state(config)?;
+    // A holder may have renewed its lease just before it lost its quorum.
+    sleep(config.longest_promise(&last.state)).await;
     let epoch = begin_epoch(data_dir, &record, &last, &excluded)?;
     // The operator has confirmed what a fence agent otherwise would.
     if let Some(stored) = power_record::load(data_dir)? {
@@ -72,14 +70,19 @@ async fn recover(config: &Config) -> Result<Option<NewEvent>> {
     Ok(Some(NewEvent::new(EventKind::Node, "cluster_recovered", Severity::Warning, &record.name, message)))
 }
 
-/// The marker is the record of power fencing.
-async fn take_over(config: &Config) -> Result<Option<NewEvent>> {
+/// Takes over from a peer that is off, and returns the event for the history. The marker is the record of power fencing.
+pub(super) async fn take_over(config: &Config) -> Result<Option<NewEvent>> {
     let data_dir = &config.node.data_dir;
     let Some(stored) = power_record::load(data_dir)?.filter(|stored| stored.record.stage == Stage::PeerOff) else {
         return Ok(None);
     };
-    let (record, last) = outwait_leases(config).await?;
+    let (record, last) = read_last_state(config)?;
     let state = &last.state;
+    // The peer's gate has ended with its power. Without a lease record, this process closes the local one.
+    if has_lease_record(config) {
+        sleep(config.longest_promise(state)).await;
+    }
+
     let power = stored.current()?;
     if power.stage != Stage::PeerOff {
         // The peer may have taken over while this machine was off. The log may already have been replaced.
@@ -100,8 +103,8 @@ async fn take_over(config: &Config) -> Result<Option<NewEvent>> {
     Ok(Some(NewEvent::new(EventKind::Node, "peer_fenced", Severity::Warning, &record.name, message)))
 }
 
-/// Waits until the leases of the old epoch have ended. Returns `node.toml` and the last state.
-async fn outwait_leases(config: &Config) -> Result<(NodeRecord, LastState)> {
+/// Returns `node.toml` and the last state.
+fn read_last_state(config: &Config) -> Result<(NodeRecord, LastState)> {
     let identity = Identity::load(&config.node.data_dir)?;
     // The lock on the store shows that no other process of this node is running.
     let store = data_dir::open_store(&config.node.data_dir, &identity.record)?;
@@ -109,9 +112,6 @@ async fn outwait_leases(config: &Config) -> Result<(NodeRecord, LastState)> {
     if store.is_catching_up() || !state.members.contains_key(&identity.record.id) {
         state = rebuild_state(config, &identity)?;
     }
-
-    // A holder may have renewed its lease just before it lost its quorum.
-    sleep(config.longest_promise(&state)).await;
     Ok((identity.record, LastState { index, state }))
 }
 

@@ -94,10 +94,22 @@ struct ReceiveHistory {
 pub(super) struct Inherited {
     /// The previous process held the lease, and the gate is still open.
     pub(super) resumed: bool,
-    pub(super) skip_startup_delay: bool,
+    pub(super) mode: StartMode,
     pub(super) address_lists: Option<AddressLists>,
     /// The instance of the same name before a reload.
     pub(super) replaced: Option<Instance>,
+}
+
+/// The reason for the start of a VRRP instance, which decides how long it waits before it requests a lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StartMode {
+    /// It waits for `startup_delay`, and then listens for other routers.
+    #[default]
+    Cold,
+    /// After a restart in place or a reload, it only listens.
+    InPlace,
+    /// The previous process has already listened, and has then taken over from its peer.
+    Takeover,
 }
 
 /// The consequences of a router event beyond the instance itself.
@@ -149,8 +161,11 @@ impl Instance {
             transitions: TransitionCounts::default(),
             failover_timer: FailoverTimer::Idle,
         };
-        if inherited.skip_startup_delay {
+        if inherited.mode != StartMode::Cold {
             instance.router.skip_startup_delay();
+        }
+        if inherited.mode == StartMode::Takeover {
+            instance.router.skip_listening(cx.now());
         }
         if let Some(replaced) = inherited.replaced {
             instance.tracking.path_degraded = replaced.tracking.path_degraded;

@@ -6,7 +6,7 @@ use super::action::{Action, HostError};
 use super::context::Context;
 use super::event::VrrpPacket;
 use super::groups::{lease_definition, local_instances};
-use super::instance::{Inherited, Instance, RouteStage, RouterEffects};
+use super::instance::{Inherited, Instance, RouteStage, RouterEffects, StartMode};
 use super::instance_index::{InstanceIndex, Key};
 use super::links::Links;
 use super::peer_links::PeerLinks;
@@ -64,12 +64,12 @@ impl Instances {
         config: Arc<Config>,
         links: &Links,
         is_resumed: impl Fn(&str) -> bool,
-        skip_startup_delay: bool,
+        mode: StartMode,
         mut saved_lists: BTreeMap<InstanceName, AddressLists>,
     ) -> Self {
         let instances = config.instances.keys().filter_map(|name| {
             let (resumed, address_lists) = (is_resumed(config.group_of(name)), saved_lists.remove(name));
-            let inherited = Inherited { resumed, skip_startup_delay, address_lists, replaced: None };
+            let inherited = Inherited { resumed, mode, address_lists, replaced: None };
             Some((name.clone(), Instance::new(cx, name, &config, links, inherited)?))
         });
         let instances = instances.collect();
@@ -455,7 +455,7 @@ impl Instances {
             let same_router = self.config.local_instance(name)?.definition() == *old.definition();
             same_router.then(|| old.address_lists().clone())
         });
-        let inherited = Inherited { resumed: false, skip_startup_delay: true, address_lists, replaced };
+        let inherited = Inherited { resumed: false, mode: StartMode::InPlace, address_lists, replaced };
         if let Some(instance) = Instance::new(cx, name, &self.config, links, inherited) {
             self.index.insert(&instance);
             self.instances.insert(name.to_owned(), instance);

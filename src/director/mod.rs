@@ -43,6 +43,7 @@ pub use action::{
 pub use activation::UNFENCED_TOKEN;
 pub use event::{Event, KnownRevision, LanId, NeighbourPacket, VrrpPacket};
 pub use groups::{lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services};
+pub use instance::StartMode;
 pub use leases::ActionSequence;
 pub use links::link_specs;
 pub use peer_links::{PeerLinkState, PeerLinks};
@@ -107,8 +108,8 @@ pub struct Setup {
     pub address_lists: BTreeMap<InstanceName, AddressLists>,
     /// The last [`Action::SaveOffLan`] of any earlier process.
     pub off_lan: OffLanVerdicts,
-    /// True after a restart in place.
-    pub skip_startup_delay: bool,
+    /// The reason for the start.
+    pub mode: StartMode,
 }
 
 /// The state machine of one director.
@@ -168,8 +169,7 @@ impl Director {
         };
         let links = Links::new(&mut cx, &config, setup.links);
         let is_resumed = |group: &str| grants.contains_key(group);
-        let instances =
-            Instances::start(&mut cx, config, &links, is_resumed, setup.skip_startup_delay, setup.address_lists);
+        let instances = Instances::start(&mut cx, config, &links, is_resumed, setup.mode, setup.address_lists);
         let mut addresses = Addresses::new(timing.ttl, setup.persistent_gate);
         let mut activations = Activations::default();
         for (group, token) in &grants {

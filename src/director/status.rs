@@ -1,12 +1,14 @@
 //! A snapshot of the director for `hamesh status` and the metrics.
 
 use super::action::HostError;
+use crate::config::Config;
 use crate::model::InstanceName;
 use crate::model::histogram::Histogram;
 use crate::vrrp::advert::Discard;
 use crate::vrrp::conflict::Conflict;
 use crate::vrrp::log_limiter::RecentSenders;
-use crate::vrrp::router::{self, ExternalMaster};
+use crate::vrrp::router::{self, ExternalMaster, StateKind};
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::{GroupName, NodeId, SessionId};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,6 +27,17 @@ pub struct DirectorStatus {
     pub failovers: FailoverDurations,
     /// Problems that need an operator's attention.
     pub warnings: Vec<DirectorWarning>,
+}
+
+impl DirectorStatus {
+    /// Whether this director could serve an instance that no other router has advertised for two intervals.
+    pub fn could_restore_vip(&self, now: LeaseInstant, config: &Config) -> bool {
+        self.instances.iter().any(|(name, InstanceStatus { vrrp, .. })| {
+            let interval = config.instances.get(name).map(|instance| instance.interval).unwrap_or_default();
+            let is_served = vrrp.advertised_at.is_some_and(|time| now.since(time) < interval * 2);
+            matches!(vrrp.state.kind(), StateKind::Backup | StateKind::Claiming) && !is_served
+        })
+    }
 }
 
 /// The time from the previous holder's last packet until this node was MASTER.

@@ -92,7 +92,7 @@ impl Fixture {
             links: vec![link("lo", 1), link("eth0", 2)],
             address_lists: BTreeMap::new(),
             off_lan,
-            skip_startup_delay: false,
+            mode: StartMode::Cold,
         };
         let (now, address) = (LeaseInstant::default() + SECOND, setup.config.node.address.clone());
         let (state, index, actions, assigned, failing, hanging) = Default::default();

@@ -15,6 +15,7 @@ use super::tx::Transmitter;
 use crate::config::Config;
 use crate::director::{
     Action, Director, Event, FenceOp, OffLanVerdicts, Operation, OperationId, PeerLinkState, ReloadError, Setup,
+    StartMode,
 };
 use crate::lvs::Lvs;
 use crate::mesh::wall_now;
@@ -69,7 +70,7 @@ impl Executor {
     pub(super) fn new(
         host: PreparedHost,
         config: Arc<Config>,
-        restarted_in_place: bool,
+        mode: StartMode,
         handles: &ClusterHandles,
         outputs: Outputs,
     ) -> Result<Self, FailoverError> {
@@ -96,7 +97,7 @@ impl Executor {
             links: host.links.iter().map(|(link, _)| link.clone()).collect(),
             address_lists: host.address_list_file.read(),
             off_lan: off_lan.borrow().clone(),
-            skip_startup_delay: restarted_in_place,
+            mode,
         };
         let mut executor = Self {
             director: Director::new(LeaseInstant::now(), wall_now(), setup),

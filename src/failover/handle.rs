@@ -8,7 +8,7 @@ use super::lease_service::ClusterHandles;
 use super::probe_targets::Scanner;
 use super::recovery::prepare_host;
 use crate::config::Config;
-use crate::director::{Event, KnownRevision, PeerLinkState, PeerLinks};
+use crate::director::{Event, KnownRevision, PeerLinkState, PeerLinks, StartMode};
 use crate::kernel::realtime;
 use crate::kernel::watchdog::Watchdog;
 use crate::lvs::Lvs;
@@ -43,7 +43,7 @@ pub async fn recover(
     config: Arc<Config>,
     lvs: Lvs,
     reports: ReportWriter,
-    restarted_in_place: bool,
+    mode: StartMode,
 ) -> Result<Recovered, FailoverError> {
     let (commands, command_receiver) = mpsc::unbounded_channel();
     let (link_state_sender, link_states) = mpsc::unbounded_channel();
@@ -71,8 +71,7 @@ pub async fn recover(
         let (handles_sender, handles) = oneshot::channel();
         prepared_sender.send(handles_sender).ok();
         let Ok(handles) = handles.await else { return Ok(()) };
-        let executor =
-            host.map(|host| Executor::new(host, config, restarted_in_place, &handles, outputs)).transpose()?;
+        let executor = host.map(|host| Executor::new(host, config, mode, &handles, outputs)).transpose()?;
         EventLoop::new(handles, executor, reports, command_receiver, lease_peers)?.run().await;
         Ok(())
     };
@@ -104,6 +103,11 @@ pub struct Recovered {
 }
 
 impl Recovered {
+    /// Returns a handle, whose requests are answered after [`Self::start`].
+    pub fn handle(&self) -> Failover {
+        self.failover.clone()
+    }
+
     /// Starts the event loop, and its gossip tasks on the current runtime. The future resolves if the thread exits.
     pub fn start(self, handles: ClusterHandles) -> (Failover, impl Future<Output = FailoverError>) {
         let failover = self.failover.clone();

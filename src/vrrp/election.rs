@@ -196,6 +196,8 @@ pub struct Status {
     pub received: u64,
     /// Valid advertisements that were ignored because of their source address.
     pub ignored: u64,
+    /// When another router last advertised as MASTER, unless it has resigned since.
+    pub advertised_at: Option<LeaseInstant>,
     /// The most recent external MASTER.
     pub external_master: Option<ExternalMaster>,
 }

@@ -32,6 +32,10 @@ pub struct Router {
     /// See [`Self::set_unfenced`].
     unfenced: bool,
     startup_deadline: LeaseInstant,
+    /// See [`Self::skip_listening`].
+    skips_listening_until: LeaseInstant,
+    /// See [`Status::advertised_at`].
+    advertised_at: Option<LeaseInstant>,
     /// Since when no advertisement has been missed or ignored.
     listening_since: LeaseInstant,
     /// The latest advertisement from any router, or the time from which one could have been received.
@@ -89,6 +93,8 @@ impl Router {
             guard: None,
             unfenced: false,
             startup_deadline: LeaseInstant::default(),
+            skips_listening_until: LeaseInstant::default(),
+            advertised_at: None,
             listening_since: LeaseInstant::default(),
             silent_since: LeaseInstant::default(),
             preempt_delay: PreemptDelay::NotStarted,
@@ -136,6 +142,13 @@ impl Router {
         self.parameters.timing.startup_delay = Duration::ZERO;
     }
 
+    /// Lets the router enter the election without listening first, because the previous process has found no MASTER.
+    /// That knowledge lasts for a master down interval, during which the router may still be in FAULT.
+    pub fn skip_listening(&mut self, now: LeaseInstant) {
+        let Parameters { interval, timing, .. } = &self.parameters;
+        self.skips_listening_until = now + *interval * u32::from(timing.down_timer_adverts);
+    }
+
     /// Enters or leaves unfenced mode (`quorum_loss = "vrrp"`), in which VRRP alone elects the MASTER.
     ///
     /// Any other MASTER may hold a lease, so an unfenced router yields to it regardless of priority. To detect such a
@@ -158,6 +171,9 @@ impl Router {
 
     /// Processes an event and returns the actions to perform, in order.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
+        if let Event::AdvertisementReceived { advert, .. } = &event {
+            self.advertised_at = (advert.priority > 0).then_some(now);
+        }
         if let Some(guard) = &mut self.guard {
             self.received += u64::from(matches!(event, Event::AdvertisementReceived { .. }));
             self.external_master = Guard::external_master(now, &self.parameters, &event).or(self.external_master);
@@ -232,11 +248,21 @@ impl Router {
 
     /// The current state and counters.
     pub fn status(&self) -> Status {
-        let Self { state, sent, received, ignored, external_master, .. } = *self;
+        let Self { state, sent, received, ignored, advertised_at, external_master, .. } = *self;
         let (candidate, preempts) = (self.is_candidate(), self.preempts());
         let preempt_delay_pending =
             !preempts && self.parameters.preempt && self.preempt_delay == PreemptDelay::NotStarted;
-        Status { state, candidate, preempts, preempt_delay_pending, sent, received, ignored, external_master }
+        Status {
+            state,
+            candidate,
+            preempts,
+            preempt_delay_pending,
+            sent,
+            received,
+            ignored,
+            advertised_at,
+            external_master,
+        }
     }
 
     fn is_candidate(&self) -> bool {
@@ -444,7 +470,8 @@ impl Router {
         if !self.parameters.advertises {
             return (self.backup(now, self.parameters.interval, BackupState::Candidate), vec![Action::RequestLease]);
         }
-        if self.parameters.priority == OWNER_PRIORITY || self.parameters.legacy_peers.is_empty() {
+        let has_listened = !now.reached(self.skips_listening_until);
+        if self.parameters.priority == OWNER_PRIORITY || self.parameters.legacy_peers.is_empty() || has_listened {
             let delayed = self.parameters.priority != OWNER_PRIORITY && !self.parameters.timing.preempt_delay.is_zero();
             // With a preempt delay, stay in BACKUP: that takes a free lease but does not displace its holder.
             let candidate = self.backup(now, self.parameters.interval, BackupState::Candidate);

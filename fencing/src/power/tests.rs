@@ -18,9 +18,9 @@ fn ready() -> PowerFencing {
 }
 
 fn lose_peer(fencing: &mut PowerFencing, membership: &Membership) -> Option<AgentTask> {
-    (0..4).for_each(|_| fencing.on_missed(FAILURE_TIMEOUT, membership, false));
+    (0..4).for_each(|_| fencing.on_missed(FAILURE_TIMEOUT, membership, true));
     assert_eq!(fencing.agent_task(), None);
-    fencing.on_missed(FAILURE_TIMEOUT, membership, false);
+    fencing.on_missed(FAILURE_TIMEOUT, membership, true);
     fencing.agent_task()
 }
 
@@ -33,13 +33,15 @@ fn only_a_node_without_a_vote_powers_off_its_peer() {
 }
 
 #[test]
-fn stopped_peer_and_peer_of_a_drained_node_are_not_powered_off() {
+fn useless_takeover_powers_nothing_off() {
     let mut fencing = ready();
-    fencing.on_answer(Answer::Stopping, 1);
-    assert_eq!(lose_peer(&mut fencing, &membership(1, &[PEER])), Some(AgentTask::Query));
-    let mut fencing = ready();
-    fencing.on_missed(Duration::ZERO, &membership(1, &[PEER]), true);
+    fencing.on_missed(Duration::ZERO, &membership(1, &[PEER]), false);
     assert_eq!(fencing.agent_task(), Some(AgentTask::Query));
+
+    let mut fencing = ready();
+    lose_peer(&mut fencing, &membership(1, &[PEER]));
+    fencing.on_missed(FAILURE_TIMEOUT, &membership(1, &[PEER]), false);
+    assert_eq!(fencing.agent_task(), Some(AgentTask::Query), "the node has become unable to serve meanwhile");
 }
 
 #[test]

@@ -8,18 +8,18 @@ use anyhow::Result;
 use futures_util::future::BoxFuture;
 use hamesh_fencing::power::{AgentTask, Answer, HEARTBEAT_INTERVAL, Power, PowerFencing, Record, Stage};
 use hamesh_raft::ClusterView;
+use hamesh_raft::Raft;
 use hamesh_raft::command::{NodeId, Role};
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep_until};
 
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a stopping node waits for its peer to learn of the stop.
-const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_QUEUED_REQUESTS: usize = 8;
+
+/// Returns whether this node could serve a VIP that no other host advertises.
+pub type VipCheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// The state of power fencing on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,15 +37,10 @@ impl PowerStatus {
     }
 }
 
-enum TaskRequest {
-    Heartbeat(oneshot::Sender<Answer>),
-    AnnounceStop(oneshot::Sender<()>),
-}
-
 /// A cloneable handle to the task.
 #[derive(Clone)]
 pub struct PowerHandle {
-    requests: mpsc::Sender<TaskRequest>,
+    heartbeats: mpsc::Sender<oneshot::Sender<Answer>>,
     status: watch::Receiver<PowerStatus>,
 }
 
@@ -54,27 +49,29 @@ impl PowerHandle {
     pub fn start(
         node: NodeId,
         config: watch::Receiver<Arc<Config>>,
-        view: watch::Receiver<ClusterView>,
+        raft: Raft,
         rpc: RpcClient,
+        could_restore_vip: VipCheck,
     ) -> Result<Self> {
         let data_dir = config.borrow().node.data_dir.clone();
         let stored = record::load(&data_dir)?.map(|stored| stored.current()).transpose()?;
         let (status_sender, status) = watch::channel(PowerStatus { record: stored, error: None });
-        let (requests, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let (heartbeats, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let task = PowerTask {
             node,
             config,
-            view,
+            view: raft.view(),
+            raft,
             rpc,
+            could_restore_vip,
             status: status_sender,
             fencing: stored.map(|record| PowerFencing::new(node, record)),
             stored,
             agent: None,
             agent_error: None,
-            stop: None,
         };
         tokio::spawn(task.run(queue));
-        Ok(Self { requests, status })
+        Ok(Self { heartbeats, status })
     }
 
     pub fn status(&self) -> PowerStatus {
@@ -84,7 +81,7 @@ impl PowerHandle {
     /// Returns `None` if the peer must not receive an answer.
     pub async fn answer_heartbeat(&self) -> Option<Answer> {
         let (reply, answer) = oneshot::channel();
-        self.requests.try_send(TaskRequest::Heartbeat(reply)).ok()?;
+        self.heartbeats.try_send(reply).ok()?;
         answer.await.ok()
     }
 
@@ -99,14 +96,6 @@ impl PowerHandle {
             .await;
     }
 
-    /// Keeps the peer from powering off this node when it stops, and this node from powering off the peer.
-    pub async fn announce_stop(&self) {
-        let (reply, announced) = oneshot::channel();
-        if self.requests.try_send(TaskRequest::AnnounceStop(reply)).is_ok() {
-            timeout(ANNOUNCEMENT_TIMEOUT, announced).await.ok();
-        }
-    }
-
     async fn wait_for(&self, condition: impl FnMut(&PowerStatus) -> bool) {
         if self.status.clone().wait_for(condition).await.is_err() {
             pending::<()>().await;
@@ -118,7 +107,9 @@ struct PowerTask {
     node: NodeId,
     config: watch::Receiver<Arc<Config>>,
     view: watch::Receiver<ClusterView>,
+    raft: Raft,
     rpc: RpcClient,
+    could_restore_vip: VipCheck,
     status: watch::Sender<PowerStatus>,
     /// `None` while power fencing is inactive.
     fencing: Option<PowerFencing>,
@@ -126,7 +117,6 @@ struct PowerTask {
     stored: Option<Record>,
     agent: Option<AgentRun>,
     agent_error: Option<String>,
-    stop: Option<StopAnnouncement>,
 }
 
 /// Dropping it kills the agent.
@@ -135,40 +125,46 @@ struct AgentRun {
     result: BoxFuture<'static, Result<Power, AgentError>>,
 }
 
-struct StopAnnouncement {
-    /// The peer has handled one [`Answer::Stopping`] when it sends the next heartbeat.
-    has_answered: bool,
-    /// Dropped to let the stop continue.
-    waiter: Option<oneshot::Sender<()>>,
+enum HeartbeatResult {
+    /// `membership` is the index of the membership under which the heartbeat was sent.
+    Answered {
+        answer: Answer,
+        membership: u64,
+    },
+    Missed {
+        peer: NodeId,
+        could_restore_vip: bool,
+    },
 }
 
-/// The answer, if any, and the index of the membership under which the heartbeat was sent.
-type HeartbeatResult = (Option<Answer>, u64);
-
 impl PowerTask {
-    async fn run(mut self, mut requests: mpsc::Receiver<TaskRequest>) {
+    async fn run(mut self, mut received: mpsc::Receiver<oneshot::Sender<Answer>>) {
         let mut heartbeat: Option<BoxFuture<'static, HeartbeatResult>> = None;
-        let mut delay = Duration::ZERO;
+        let mut next_heartbeat = Instant::now();
         loop {
             let config = self.config.borrow_and_update().clone();
             let active = config.power_fencing.as_ref().and_then(|settings| Some((settings, self.find_peer(settings)?)));
             if let Some((_, peer)) = active {
                 self.fencing.get_or_insert_with(|| PowerFencing::new(self.node, Record::NEW));
-                heartbeat.get_or_insert_with(|| self.send_heartbeat(peer, delay));
+                if heartbeat.is_none() {
+                    let send_at = next_heartbeat.max(Instant::now());
+                    heartbeat = Some(self.send_heartbeat(peer, send_at));
+                    next_heartbeat = send_at + HEARTBEAT_INTERVAL;
+                }
             } else {
                 (self.fencing, self.agent_error, heartbeat) = (None, None, None);
             }
             self.store_and_publish(&config).await;
             self.update_agent(active.map(|(settings, _)| settings));
+
             tokio::select! {
                 Some(result) = async { Some(heartbeat.as_mut()?.await) } => {
-                    (heartbeat, delay) = (None, HEARTBEAT_INTERVAL);
-                    self.on_heartbeat_result(result, &config);
+                    heartbeat = None;
+                    self.on_heartbeat_result(&result, &config);
                 }
                 Some(result) = async { Some(self.agent.as_mut()?.result.as_mut().await) } => self.on_agent_exit(result),
-                request = requests.recv() => match request {
-                    Some(TaskRequest::Heartbeat(reply)) => self.answer(reply),
-                    Some(TaskRequest::AnnounceStop(waiter)) => self.begin_stop(waiter),
+                reply = received.recv() => match reply {
+                    Some(reply) => self.answer(reply),
                     None => return,
                 },
                 Ok(()) = self.config.changed() => {
@@ -188,25 +184,32 @@ impl PowerTask {
         state.member_named(&settings.peer).filter(|_| is_pair && state.members.contains_key(&self.node))
     }
 
-    fn send_heartbeat(&self, peer: NodeId, delay: Duration) -> BoxFuture<'static, HeartbeatResult> {
-        let (rpc, view) = (self.rpc.clone(), self.view.clone());
+    fn send_heartbeat(&self, peer: NodeId, send_at: Instant) -> BoxFuture<'static, HeartbeatResult> {
+        let rpc = self.rpc.clone();
+        let view = self.view.clone();
+        let could_restore_vip = self.could_restore_vip.clone();
         Box::pin(async move {
-            sleep(delay).await;
+            sleep_until(send_at).await;
             let membership = view.borrow().effective.index;
-            let reply = rpc.request(peer, &Request::Heartbeat, HEARTBEAT_TIMEOUT).await;
-            (if let Ok(Reply::Heartbeat(answer)) = reply { Some(answer) } else { None }, membership)
+            match rpc.request(peer, &Request::Heartbeat, HEARTBEAT_INTERVAL).await {
+                Ok(Reply::Heartbeat(answer)) => HeartbeatResult::Answered { answer, membership },
+                Ok(_) | Err(_) => HeartbeatResult::Missed { peer, could_restore_vip: could_restore_vip().await },
+            }
         })
     }
 
-    fn on_heartbeat_result(&mut self, (answer, membership): HeartbeatResult, config: &Config) {
+    fn on_heartbeat_result(&mut self, result: &HeartbeatResult, config: &Config) {
         let (Some(fencing), Some(settings)) = (&mut self.fencing, &config.power_fencing) else { return };
-        match (answer, &mut self.stop) {
-            (Some(answer), _) => fencing.on_answer(answer, membership),
-            (None, Some(stop)) => stop.waiter = None,
-            (None, None) => {
-                let view = self.view.borrow().clone();
-                let is_drained = view.state.members.get(&self.node).is_some_and(|member| member.drained);
-                fencing.on_missed(config.lease.ttl + settings.delay, &view.effective, is_drained);
+        match *result {
+            HeartbeatResult::Answered { answer, membership } => fencing.on_answer(answer, membership),
+            HeartbeatResult::Missed { peer, could_restore_vip } => {
+                let ClusterView { state, effective, .. } = self.view.borrow().clone();
+                let is_in_service = state.members.get(&self.node).is_some_and(|own| !own.drained && !own.stopping);
+                let has_peer_stopped = state.members.get(&peer).is_some_and(|peer| peer.stopping);
+                let can_begin_epoch = self.raft.disk_health().fault.is_none();
+
+                let is_useful = could_restore_vip && is_in_service && can_begin_epoch && !has_peer_stopped;
+                fencing.on_missed(config.lease.ttl + settings.delay, &effective, is_useful);
             }
         }
     }
@@ -217,27 +220,15 @@ impl PowerTask {
         }
         let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
         self.agent.take_if(|run| Some(run.task) != task);
-        let answer = match &mut self.stop {
-            _ if self.fencing.is_none() || self.stored.is_none() => Answer::Inactive,
-            Some(stop) => {
-                if std::mem::replace(&mut stop.has_answered, true) {
-                    stop.waiter = None;
-                }
-                Answer::Stopping
-            }
-            None => Answer::Active,
-        };
-        reply.send(answer).ok();
-    }
-
-    fn begin_stop(&mut self, waiter: oneshot::Sender<()>) {
-        // A peer that has the only vote powers nothing off.
-        let must_wait = self.fencing.is_some() && self.view.borrow().effective.is_voter(self.node);
-        self.stop = Some(StopAnnouncement { has_answered: false, waiter: must_wait.then_some(waiter) });
+        let is_active = self.fencing.is_some() && self.stored.is_some();
+        reply.send(if is_active { Answer::Active } else { Answer::Inactive }).ok();
     }
 
     fn update_agent(&mut self, settings: Option<&PowerFencingConfig>) {
-        let task = self.fencing.as_ref().and_then(PowerFencing::agent_task).filter(|_| self.stop.is_none());
+        // A node that cannot store its decision could not take over either.
+        let is_stored = self.stored == self.fencing.as_ref().map(PowerFencing::record);
+        let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
+        let task = task.filter(|task| is_stored || *task != AgentTask::PowerOff);
         self.agent.take_if(|run| Some(run.task) != task);
         let (None, Some(task), Some(settings)) = (&self.agent, task, settings) else { return };
         let settings = settings.clone();

@@ -9,7 +9,7 @@ use crate::config::schema::{PowerFencingConfig, ScriptCommand, TrackScript};
 use crate::config::syntax::read_secret;
 use std::time::Duration;
 
-const DEFAULT_DELAY: Duration = Duration::from_secs(2);
+const DEFAULT_DELAY: Duration = Duration::from_secs(1);
 /// The agents wait up to 20 s for the power state to change, after they have logged in.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_DURATION: Duration = Duration::from_secs(600);

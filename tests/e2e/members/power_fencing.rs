@@ -1,23 +1,29 @@
 //! Power fencing in a pair, with Debian's `fence_dummy`.
 //!
 //! The agent keeps each machine's power state in a file. When the file says `off`, the test kills the machine's
-//! processes and ends its boot.
+//! processes and ends its boot. A wrapper holds back the agent's result until then.
 
 use super::{start_pair, voters, wait_candidates, wait_pair_ready};
 use crate::harness::{TestCase, hamesh, report_latency};
 use crate::testbed::{LB1, LB2, Testbed, base_config, ensure_contains, ensure_fails};
 use anyhow::{Context, Result, ensure};
+use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::switch::Fault;
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{holds_for, wait_for, wait_until};
-use std::fs;
+use serde_json::Value;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// Longer than a lease, the default delay and a run of the agent.
 const FENCING_WINDOW: Duration = Duration::from_secs(10);
+/// The longest time for which the kernel serves the VIP of a killed daemon.
+const LEASE: Duration = Duration::from_secs(3);
 const SECRET: &str = "correct-horse";
 
 pub(super) fn cases() -> Vec<TestCase> {
@@ -32,6 +38,7 @@ pub(super) fn cases() -> Vec<TestCase> {
     vec![
         case("pair_survives_crash_of_either_node", pair_survives_crash_of_either_node),
         case("partition_powers_off_one_node", partition_powers_off_one_node),
+        case("useless_takeover_powers_off_nothing", useless_takeover_powers_off_nothing),
         case("node_that_boots_alone_waits", node_that_boots_alone_waits),
         case("failing_agent_prevents_takeover", failing_agent_prevents_takeover),
         case("killed_takeover_is_completed_unless_stale", killed_takeover_is_completed_unless_stale),
@@ -60,15 +67,27 @@ impl Pair {
         let notify = format!("[vip.web.notify]\nmaster = {{ command = [\"/bin/sh\", \"-c\", \"{script}\"] }}\n");
         fs::write(&pair.tokens, format!("{}\n", pair.token(LB1)?))?;
         for node in [LB1, LB2] {
-            fs::write(pair.power_file(node), "on")?;
+            pair.switch_on(node)?;
+            pair.write_agent(node)?;
             fs::write(pair.bed.host(node).dir().join("bmc.pass"), SECRET)?;
             fs::write(pair.bed.cluster.cluster_file(node), base_config(VrrpVariant::V3) + &notify)?;
         }
         pair.configure(LB1, &pair.power_file(LB2), Device::Working)?;
         pair.wait_warning(LB1, "has not confirmed that it uses power fencing")?;
         pair.configure(LB2, &pair.power_file(LB1), Device::Working)?;
-        pair.wait_protected(LB1)?;
+        pair.wait_protected()?;
         Ok(pair)
+    }
+
+    fn write_agent(&self, node: usize) -> Result<()> {
+        let script = format!(
+            "#!/bin/sh\n/usr/sbin/fence_dummy\nresult=$?\n\
+             while grep -q off '{}' && [ -e '{}' ]; do sleep 0.02; done\nexit $result\n",
+            self.power_file(1 - node).display(),
+            self.running_marker(1 - node).display(),
+        );
+        fs::write(self.agent(node), script)?;
+        Ok(fs::set_permissions(self.agent(node), Permissions::from_mode(0o755))?)
     }
 
     /// Replaces `[power_fencing]` and reloads. The agent does not know `token`, and prints it with a warning.
@@ -81,9 +100,10 @@ impl Pair {
         let text = fs::read_to_string(cluster.config_file(node))?;
         let others = text.split("[power_fencing]").next().unwrap_or_default();
         let section = format!(
-            "[power_fencing]\npeer = '{}'\nagent = '/usr/sbin/fence_dummy'\nsecret_files = {{ token = 'bmc.pass' }}\n\
+            "[power_fencing]\npeer = '{}'\nagent = '{}'\nsecret_files = {{ token = 'bmc.pass' }}\n\
              options = {{ status_file = '{status_file}', type = '{kind}' }}\ntimeout = '{timeout}'\n",
-            cluster.name(1 - node)
+            cluster.name(1 - node),
+            self.agent(node).display(),
         );
         fs::write(cluster.config_file(node), format!("{others}{section}"))?;
         cluster.command(node, &["reload"]).map(drop)
@@ -91,6 +111,20 @@ impl Pair {
 
     fn power_file(&self, node: usize) -> PathBuf {
         self.bed.host(node).dir().join("power")
+    }
+
+    fn agent(&self, node: usize) -> PathBuf {
+        self.bed.host(node).dir().join("agent")
+    }
+
+    /// Exists until the test has cut the power.
+    fn running_marker(&self, node: usize) -> PathBuf {
+        self.bed.host(node).dir().join("running")
+    }
+
+    fn switch_on(&self, node: usize) -> Result<()> {
+        fs::write(self.running_marker(node), "")?;
+        Ok(fs::write(self.power_file(node), "on")?)
     }
 
     fn record_file(&self, node: usize) -> PathBuf {
@@ -111,7 +145,9 @@ impl Pair {
     fn cut_power(&mut self, node: usize) -> Result<()> {
         if self.bed.cluster.is_running(node) {
             self.bed.cluster.kill(node)?;
+            sleep(LEASE);
         }
+        fs::remove_file(self.running_marker(node)).ok();
         fs::remove_file(self.bed.host(node).dir().join("hamesh.state/lease-record")).ok();
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
         let record = fs::read_to_string(self.record_file(node))?;
@@ -120,13 +156,29 @@ impl Pair {
     }
 
     fn boot(&mut self, node: usize) -> Result<()> {
-        fs::write(self.power_file(node), "on")?;
+        self.switch_on(node)?;
         self.bed.cluster.start(node, &[])
     }
 
     fn partition(&self) -> Fault {
         let topology = &self.bed.topology;
         topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Any)
+    }
+
+    fn block_adverts(&self) -> Fault {
+        let topology = &self.bed.topology;
+        topology.lan.cut(&[topology.directors[LB1].lan], &[topology.directors[LB2].lan], FrameFilter::Vrrp)
+    }
+
+    /// Moves the VIP, and with it the vote, to lb2.
+    fn move_to_lb2(&self) -> Result<()> {
+        self.bed.cluster.command(LB1, &["vip", "move", "web", "--to", "lb2"])?;
+        for node in [LB1, LB2] {
+            self.bed.cluster.wait(node, "the vote to follow", |status| voters(status) == ["lb2"])?;
+        }
+        // lb1 powers off its peer only after a heartbeat under the new membership.
+        sleep(LEASE);
+        self.wait_serving(LB2)
     }
 
     fn token(&self, node: usize) -> Result<u64> {
@@ -149,7 +201,7 @@ impl Pair {
     }
 
     /// Waits until both nodes are connected and ready to take over, and lb1 serves.
-    fn wait_protected(&self, voter: usize) -> Result<()> {
+    fn wait_protected(&self) -> Result<()> {
         wait_pair_ready(&self.bed)?;
         for node in [LB1, LB2] {
             self.bed.cluster.wait(node, "power fencing to be ready", |status| {
@@ -194,9 +246,12 @@ fn pair_survives_crash_of_either_node(pair: &mut Pair) -> Result<()> {
     pair.ensure_stay_on(&[LB1, LB2])?;
     pair.bed.ensure_keeps_vip("lb1", start)?;
     pair.bed.cluster.start(LB2, &[])?;
-    pair.wait_protected(LB1)?;
+    pair.wait_protected()?;
 
     for (voter, survivor) in [(LB1, LB2), (LB2, LB1)] {
+        if voter == LB2 {
+            pair.move_to_lb2()?;
+        }
         let start = Instant::now();
         pair.bed.cluster.kill(voter)?;
         pair.wait_powered_off(voter)?;
@@ -205,7 +260,7 @@ fn pair_survives_crash_of_either_node(pair: &mut Pair) -> Result<()> {
         pair.wait_serving(survivor)?;
         report_latency("takeover", start.elapsed());
         pair.boot(voter)?;
-        pair.wait_protected(survivor)?;
+        pair.wait_protected()?;
     }
     ensure_contains(
         &pair.bed.cluster.command(LB1, &["events"])?,
@@ -214,7 +269,7 @@ fn pair_survives_crash_of_either_node(pair: &mut Pair) -> Result<()> {
 }
 
 fn partition_powers_off_one_node(pair: &mut Pair) -> Result<()> {
-    let partition = pair.partition();
+    let partition = [pair.partition(), pair.block_adverts()];
     pair.wait_powered_off(LB1)?;
     pair.wait_serving(LB2)?;
     // lb1 has the only vote according to its own log.
@@ -224,7 +279,25 @@ fn partition_powers_off_one_node(pair: &mut Pair) -> Result<()> {
     pair.ensure_stay_on(&[LB1, LB2])?;
     pair.bed.ensure_keeps_vip("lb2", returned)?;
     drop(partition);
-    pair.wait_protected(LB2)
+    pair.wait_protected()
+}
+
+fn useless_takeover_powers_off_nothing(pair: &mut Pair) -> Result<()> {
+    let start = Instant::now();
+    let _partition = pair.partition();
+    pair.ensure_stay_on(&[LB1, LB2]).context("while lb1 advertises the VIP")?;
+
+    pair.bed.host(LB2).set_link_up(LAN_NIC, false)?;
+    pair.ensure_stay_on(&[LB1, LB2]).context("while lb2 is in FAULT")?;
+
+    // The record is replaced by a rename, which fails for a directory.
+    fs::remove_file(pair.record_file(LB2))?;
+    fs::create_dir(pair.record_file(LB2))?;
+    let _blocked = pair.block_adverts();
+    pair.bed.host(LB2).set_link_up(LAN_NIC, true)?;
+    pair.wait_warning(LB2, "power fencing has failed")?;
+    pair.ensure_stay_on(&[LB1, LB2]).context("while lb2 cannot store its decision")?;
+    pair.bed.ensure_keeps_vip("lb1", start)
 }
 
 fn node_that_boots_alone_waits(pair: &mut Pair) -> Result<()> {
@@ -241,7 +314,7 @@ fn node_that_boots_alone_waits(pair: &mut Pair) -> Result<()> {
     pair.boot(LB1)?;
     pair.wait_serving(LB1)?;
     pair.boot(LB2)?;
-    pair.wait_protected(LB1)?;
+    pair.wait_protected()?;
 
     // The operator overrides the wait.
     [LB2, LB1].into_iter().try_for_each(|node| pair.cut_power(node))?;
@@ -251,7 +324,7 @@ fn node_that_boots_alone_waits(pair: &mut Pair) -> Result<()> {
     pair.bed.cluster.command(LB1, &["recover", "--yes"])?;
     pair.wait_serving(LB1)?;
     pair.boot(LB2)?;
-    pair.wait_protected(LB1)
+    pair.wait_protected()
 }
 
 fn failing_agent_prevents_takeover(pair: &mut Pair) -> Result<()> {
@@ -260,19 +333,21 @@ fn failing_agent_prevents_takeover(pair: &mut Pair) -> Result<()> {
     pair.wait_warning(LB2, "cannot take over from lb1 until")?;
     ensure_contains(&pair.doctor(LB2)?, &["reports lb1 as off, but it is running"])?;
     pair.configure(LB2, &pair.power_file(LB1), Device::Working)?;
-    pair.wait_protected(LB1)?;
+    pair.wait_protected()?;
 
     let broken = pair.power_file(LB1).with_extension("broken");
     fs::write(&broken, "unknown")?;
     pair.configure(LB2, &broken, Device::Working)?;
     pair.wait_warning(LB2, "failed for action=status")?;
     let partition = pair.partition();
+    pair.wait_warning(LB2, "has no quorum")?;
+    ensure_fails(pair.bed.cluster.command(LB2, &["recover", "--yes"]), &["advertise vip.web"])?;
+    let _blocked = pair.block_adverts();
     pair.wait_warning(LB2, "failed for action=off")?;
     let (cluster, doctor) = (&pair.bed.cluster, pair.doctor(LB2)?);
     ensure_contains(&doctor, &["Ignoring unknown option ***"])?;
     let texts = [doctor, cluster.status_text(LB2, &["--json"])?, fs::read_to_string(cluster.log(LB2))?];
     ensure!(!texts.concat().contains(SECRET), "the secret was disclosed");
-    ensure_fails(cluster.command(LB2, &["recover", "--yes"]), &["advertise vip.web"])?;
     pair.configure(LB2, &pair.power_file(LB1), Device::Hanging)?;
     pair.wait_warning(LB2, "killed after a timeout")?;
     pair.ensure_waits(LB2, &[LB1, LB2])?;
@@ -289,32 +364,42 @@ fn killed_takeover_is_completed_unless_stale(pair: &mut Pair) -> Result<()> {
         wait_until(stage, || fs::read_to_string(&file).is_ok_and(|record| record.contains(stage)))?;
         pair.bed.cluster.kill(node)
     };
+    // The stage is too short to catch, so the test stores it.
+    let confirm_and_kill = |pair: &mut Pair, node: usize| -> Result<()> {
+        pair.bed.cluster.kill(node)?;
+        pair.cut_power(1 - node)?;
+        let mut stored: Value = serde_json::from_slice(&fs::read(pair.record_file(node))?)?;
+        stored["record"]["stage"] = "peer_off".into();
+        Ok(fs::write(pair.record_file(node), stored.to_string())?)
+    };
     pair.bed.cluster.kill(LB1)?;
-    for stage in ["powering_off", "peer_off"] {
-        kill_at(pair, LB2, stage)?;
-        pair.bed.cluster.start(LB2, &[])?;
-    }
-    pair.wait_powered_off(LB1)?;
+    kill_at(pair, LB2, "powering_off")?;
+    pair.bed.cluster.start(LB2, &[])?;
+    wait_until("the agent to power off the node", || !pair.is_on(LB1))?;
+    confirm_and_kill(pair, LB2)?;
+    pair.bed.cluster.start(LB2, &[])?;
     pair.wait_serving(LB2)?;
     pair.boot(LB1)?;
-    pair.wait_protected(LB2)?;
+    pair.wait_protected()?;
 
     // lb1 loses its power just after the confirmation, and lb2 takes over meanwhile.
+    pair.move_to_lb2()?;
     pair.bed.cluster.kill(LB2)?;
-    kill_at(pair, LB1, "peer_off")?;
-    [LB1, LB2].into_iter().try_for_each(|node| pair.cut_power(node))?;
+    wait_until("the agent to power off the node", || !pair.is_on(LB2))?;
+    confirm_and_kill(pair, LB1)?;
+    pair.cut_power(LB1)?;
     let partition = pair.partition();
     pair.boot(LB2)?;
     pair.wait_serving(LB2)?;
     pair.boot(LB1)?;
     pair.ensure_waits(LB1, &[LB1, LB2])?;
     drop(partition);
-    pair.wait_protected(LB2)
+    pair.wait_protected()
 }
 
 fn maintenance_powers_off_nothing(pair: &mut Pair) -> Result<()> {
     [LB2, LB1].into_iter().try_for_each(|node| pair.bed.cluster.restart(node).map(drop))?;
-    pair.wait_protected(LB1)?;
+    pair.wait_protected()?;
     pair.bed.cluster.stop(LB1)?;
     pair.wait_serving(LB2)?;
     let stopped = Instant::now();
@@ -325,9 +410,10 @@ fn maintenance_powers_off_nothing(pair: &mut Pair) -> Result<()> {
     pair.bed.cluster.start(LB2, &[])?;
     pair.wait_serving(LB2)?;
     pair.bed.cluster.start(LB1, &[])?;
-    pair.wait_protected(LB2)?;
+    pair.wait_protected()?;
 
     // Without its lease port, lb1 cannot take the vote.
+    pair.move_to_lb2()?;
     let topology = &pair.bed.topology;
     let blocked = topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Udp(7113));
     pair.wait_warning(LB2, "Open UDP 7113")?;
@@ -337,6 +423,7 @@ fn maintenance_powers_off_nothing(pair: &mut Pair) -> Result<()> {
     drop(blocked);
     pair.bed.cluster.start(LB2, &[])?;
     wait_candidates(&pair.bed, LB2, &["lb1", "lb2"])?;
+    pair.bed.cluster.command(LB2, &["vip", "unpin", "web"])?;
 
     pair.bed.cluster.join(WITNESS, &mut |_| {})?;
     pair.bed.cluster.wait(LB1, "three voters", |status| voters(status).len() == 3)?;

@@ -13,7 +13,7 @@ use crate::{host_checks, lan};
 use hamesh::config::Config;
 use hamesh::director::{
     Action, Advertisement, Announcement, Director, Event, FenceOp, Hold, HostError, InstanceChange, Operation,
-    OperationId, PeerLinkState, ReloadError, Setup, UNFENCED_TOKEN, VrrpPacket,
+    OperationId, PeerLinkState, ReloadError, Setup, StartMode, UNFENCED_TOKEN, VrrpPacket,
 };
 use hamesh::model::ipvs::ServiceGroup;
 use hamesh::model::track::TrackEffect;
@@ -124,7 +124,7 @@ impl Executor {
             links,
             address_lists: Default::default(),
             off_lan: Default::default(),
-            skip_startup_delay: false,
+            mode: StartMode::Cold,
         };
         env.notify(host.id, ExecutorEvent::TrackersChanged);
         env.notify(host.id, ExecutorEvent::GossipChanged);

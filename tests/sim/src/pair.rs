@@ -263,7 +263,8 @@ impl Pair<'_> {
                 next
             }
             Heartbeat::Sent { .. } | Heartbeat::Answered { .. } => {
-                self.process(node).fencing.on_missed(FAILURE_TIMEOUT, &membership(index), false);
+                let is_useful = !(self.has_faults && self.one_in(20));
+                self.process(node).fencing.on_missed(FAILURE_TIMEOUT, &membership(index), is_useful);
                 next
             }
         };
