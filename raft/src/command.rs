@@ -210,7 +210,7 @@ pub enum Command {
         /// Receives node ID 1.
         first_member: NewMember,
     },
-    /// Creates a single-use invitation.
+    /// Creates an invitation.
     Invite {
         id: InvitationId,
         /// SHA-256 of the secret.
@@ -218,10 +218,12 @@ pub enum Command {
         /// The role of the invited node.
         role: Role,
         expires_at: WallTime,
+        /// How many nodes it admits.
+        count: u32,
     },
-    /// Deletes an unused invitation. Succeeds if it does not exist.
+    /// Deletes an invitation that can still admit a node. Succeeds if it does not exist.
     RevokeInvitation { id: InvitationId },
-    /// Consumes an invitation and assigns a node ID.
+    /// Uses an invitation and assigns a node ID. The node replaces a member with the same name and role.
     Join {
         /// The proposer has already verified the secret of this invitation.
         invitation: InvitationId,

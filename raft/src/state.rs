@@ -116,7 +116,7 @@ impl From<NewMember> for Member {
     }
 }
 
-/// Permission for one node to join.
+/// Permission for a number of nodes to join.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Invitation {
     /// SHA-256 of the secret.
@@ -125,8 +125,17 @@ pub struct Invitation {
     pub role: Role,
     /// The expiry time.
     pub expires_at: WallTime,
-    /// The node that joined with this invitation.
-    pub used_by: Option<NodeId>,
+    /// How many nodes it admits in total.
+    pub count: u32,
+    /// The nodes that have joined with this invitation, in order.
+    pub used_by: Vec<NodeId>,
+}
+
+impl Invitation {
+    /// How many more nodes it admits.
+    pub fn remaining(&self) -> u32 {
+        self.count.saturating_sub(self.used_by.len().try_into().unwrap_or(u32::MAX))
+    }
 }
 
 /// A director's lease session. One renewal extends the leases of all its groups.
@@ -194,8 +203,8 @@ impl State {
             Command::Bootstrap { cluster, name, epoch, first_member } => {
                 self.bootstrap(*cluster, name, *epoch, first_member)
             }
-            &Command::Invite { id, secret_hash, role, expires_at } => {
-                self.invite(id, Invitation { secret_hash, role, expires_at, used_by: None })
+            &Command::Invite { id, secret_hash, role, expires_at, count } => {
+                self.invite(id, Invitation { secret_hash, role, expires_at, count, used_by: Vec::new() })
             }
             Command::RevokeInvitation { id } => self.revoke_invitation(*id),
             Command::Join { invitation, member, at } => self.join(*invitation, member, *at),
@@ -398,11 +407,22 @@ impl State {
         self.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
-    /// Returns the invitations that are unused and have not expired at `now`.
+    /// Returns the invitations that can admit a node at `now`.
     pub fn open_invitations(&self, now: WallTime) -> impl Iterator<Item = (&InvitationId, &Invitation)> {
-        self.invitations
-            .iter()
-            .filter(move |(_, invitation)| invitation.used_by.is_none() && now < invitation.expires_at)
+        self.invitations.iter().filter(move |(_, invitation)| invitation.remaining() > 0 && now < invitation.expires_at)
+    }
+
+    /// Returns the member with `key` that has joined with `invitation`.
+    pub fn admitted_with(&self, invitation: &Invitation, key: [u8; 32]) -> Option<NodeId> {
+        invitation.used_by.iter().copied().find(|node| self.members.get(node).is_some_and(|member| member.key == key))
+    }
+
+    /// Returns the member that a reinstalled machine with `name` and `role` may replace. A member with a session may still
+    /// be serving VIPs.
+    pub fn replaceable_member(&self, name: &str, role: Role) -> Option<NodeId> {
+        let node = self.member_named(name)?;
+        let has_session = self.sessions.values().any(|session| session.node == node);
+        (self.members[&node].role == role && !has_session).then_some(node)
     }
 
     /// The highest node ID that has been assigned.
@@ -494,7 +514,7 @@ impl State {
     }
 
     fn revoke_invitation(&mut self, id: InvitationId) -> Result {
-        if self.invitations.get(&id).is_some_and(|invitation| invitation.used_by.is_some()) {
+        if self.invitations.get(&id).is_some_and(|invitation| invitation.remaining() == 0) {
             return Err(CommandError::InvitationUsed);
         }
         self.invitations.remove(&id);
@@ -503,9 +523,12 @@ impl State {
 
     fn join(&mut self, id: InvitationId, member: &NewMember, at: WallTime) -> Result {
         let invitation = self.invitations.get(&id).ok_or(CommandError::UnknownInvitation)?;
-        if let Some(node) = invitation.used_by {
-            let is_retry = self.members.get(&node).is_some_and(|m| m.key == member.key && m.name == member.name);
+        if let Some(node) = self.admitted_with(invitation, member.key) {
+            let is_retry = self.members[&node].name == member.name;
             return if is_retry { Ok(Outcome::Joined(node)) } else { Err(CommandError::InvitationUsed) };
+        }
+        if invitation.remaining() == 0 {
+            return Err(CommandError::InvitationUsed);
         }
         if at >= invitation.expires_at {
             return Err(CommandError::InvitationExpired);
@@ -513,12 +536,15 @@ impl State {
         if member.role != invitation.role {
             return Err(CommandError::WrongRole { invited: invitation.role, requested: member.role });
         }
+
         if self.member_named(&member.name).is_some() {
-            return Err(CommandError::NameInUse(member.name.clone()));
+            let previous = self.replaceable_member(&member.name, member.role);
+            let previous = previous.ok_or_else(|| CommandError::NameInUse(member.name.clone()))?;
+            self.members.remove(&previous);
         }
         let node = self.add_member(member);
         if let Some(invitation) = self.invitations.get_mut(&id) {
-            invitation.used_by = Some(node);
+            invitation.used_by.push(node);
         }
         self.invitations.retain(|_, i| i.expires_at.saturating_add(INVITATION_RETENTION) > at);
         Ok(Outcome::Joined(node))
@@ -820,7 +846,7 @@ impl State {
         // A director keeps the CA key, from which it can derive the secret of any director's token. It also receives the
         // secret of any token that lists it.
         if self.members.remove(&node).is_some_and(|member| member.role == Role::Director) {
-            self.invitations.retain(|_, invitation| invitation.used_by.is_some());
+            self.invitations.retain(|_, invitation| invitation.remaining() == 0);
         }
         Ok(Outcome::Done)
     }

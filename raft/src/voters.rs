@@ -222,7 +222,7 @@ mod tests {
                 continue;
             }
             let (id, expires_at) = (InvitationId(n as u64), Duration::from_secs(9));
-            apply(Command::Invite { id, secret_hash: [0; 32], role: *role, expires_at });
+            apply(Command::Invite { id, secret_hash: [0; 32], role: *role, expires_at, count: 1 });
             apply(Command::Join { invitation: id, member, at: Duration::ZERO });
         }
         state

@@ -89,7 +89,7 @@ impl Log {
 
     fn invite(&mut self, id: u64) -> Outcome {
         let (id, role) = (InvitationId(id), Role::Director);
-        self.apply(&Command::Invite { id, secret_hash: [0; 32], role, expires_at: HOUR })
+        self.apply(&Command::Invite { id, secret_hash: [0; 32], role, expires_at: HOUR, count: 1 })
     }
 
     fn join(&mut self, invitation: u64, name: &str, key: u8, at: Duration) -> Outcome {
@@ -116,13 +116,35 @@ fn invitation_admits_one_node_and_allows_retries() {
     log.invite(9);
     assert_eq!(log.invite(9), Outcome::Done, "a retry succeeds");
     let role = Role::Witness;
-    let other = Command::Invite { id: InvitationId(9), secret_hash: [0; 32], role, expires_at: HOUR };
+    let other = Command::Invite { id: InvitationId(9), secret_hash: [0; 32], role, expires_at: HOUR, count: 1 };
     assert!(refused(&log.apply(&other)), "an id is used once");
     assert_eq!(log.join(9, "lb4", 4, TTL), Outcome::Joined(NodeId(4)));
     assert_eq!(log.join(9, "lb4", 4, TTL), Outcome::Joined(NodeId(4)), "a retry succeeds");
     assert!(refused(&log.join(9, "lb4", 5, TTL)), "another key");
     assert!(refused(&log.join(9, "lb5", 4, TTL)), "another name");
     assert_eq!(log.state.members.len(), 4);
+}
+
+#[test]
+fn invitation_admits_as_many_nodes_as_its_count() {
+    let mut log = Log::new();
+    let role = Role::Director;
+    log.apply(&Command::Invite { id: InvitationId(9), secret_hash: [0; 32], role, expires_at: HOUR, count: 2 });
+    assert_eq!(log.join(9, "lb4", 4, TTL), Outcome::Joined(NodeId(4)));
+    assert_eq!(log.join(9, "lb5", 5, TTL), Outcome::Joined(NodeId(5)));
+    assert_eq!(log.join(9, "lb4", 4, TTL), Outcome::Joined(NodeId(4)), "a retry does not count");
+    assert!(refused(&log.join(9, "lb6", 6, TTL)));
+}
+
+#[test]
+fn reinstalled_machine_replaces_a_member_of_its_role_without_a_session() {
+    let mut log = Log::new();
+    log.invite(8);
+    log.join(8, "lb4", 4, TTL);
+    log.invite(9);
+    assert_eq!(log.state.replaceable_member("lb4", Role::Witness), None);
+    assert_eq!(log.join(9, "lb4", 5, TTL), Outcome::Joined(NodeId(5)));
+    assert!(log.state.was_removed(NodeId(4)));
 }
 
 #[test]
@@ -144,7 +166,6 @@ fn invalid_join_does_not_consume_invitation() {
     let mut log = Log::new();
     log.invite(9);
     assert!(refused(&log.join(9, "lb4", 4, HOUR)));
-    assert!(refused(&log.join(9, "lb1", 4, TTL)));
     let witness = NewMember { role: Role::Witness, ..new_member("w1", 4) };
     assert!(refused(&log.apply(&Command::Join { invitation: InvitationId(9), member: witness, at: TTL })));
     assert!(refused(&log.join(8, "lb4", 4, TTL)), "no such invitation");

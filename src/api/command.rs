@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::time::Duration;
 use utoipa::ToSchema;
 
@@ -13,14 +14,16 @@ use utoipa::ToSchema;
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum AdminCommand {
-    /// Creates a join token for one node. `ttl` must be more than zero and at most a year. Not permitted over TCP.
+    /// Creates a join token for `count` nodes, by default one. `ttl` must be more than zero and at most a year. Not permitted over TCP.
     CreateToken {
         #[schema(value_type = String, pattern = "^(director|witness)$")]
         role: Role,
         #[schema(value_type = DurationSchema)]
         ttl: Duration,
+        #[schema(value_type = Option<u16>, minimum = 1, maximum = 65535)]
+        count: Option<NonZeroU16>,
     },
-    /// Revokes an unused join token, by its ID in `GET /v1/tokens`. Not permitted over TCP.
+    /// Revokes a join token that can still admit a node, by its ID in `GET /v1/tokens`. Not permitted over TCP.
     RevokeToken { id: String },
     /// Replaces this node's key and certificate. Not permitted over TCP.
     RotateCertificate,
@@ -118,8 +121,9 @@ impl fmt::Display for AdminCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let flag = |force: &bool| if *force { " --force" } else { "" };
         match self {
-            Self::CreateToken { role, ttl } => {
-                write!(f, "token --role {role} --ttl {}", humantime::format_duration(*ttl))
+            Self::CreateToken { role, ttl, count } => {
+                write!(f, "token --role {role} --ttl {}", humantime::format_duration(*ttl))?;
+                count.map_or(Ok(()), |count| write!(f, " --count {count}"))
             }
             Self::RevokeToken { id } => write!(f, "token revoke {id}"),
             Self::RotateCertificate => write!(f, "cert rotate"),

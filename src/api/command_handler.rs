@@ -124,7 +124,9 @@ impl CommandHandler {
     /// Returns the text for the CLI to print.
     pub async fn execute(&self, command: AdminCommand) -> Result<String, AdminError> {
         match command {
-            AdminCommand::CreateToken { role, ttl } => self.create_token(role, ttl).await,
+            AdminCommand::CreateToken { role, ttl, count } => {
+                self.create_token(role, ttl, count.map_or(1, |count| count.get().into())).await
+            }
             AdminCommand::RevokeToken { id } => self.revoke_token(&id).await,
             AdminCommand::RotateCertificate => self.rotate_certificate().await,
             AdminCommand::RotateCa => self.rotate_ca().await,
@@ -156,14 +158,14 @@ impl CommandHandler {
         }
     }
 
-    async fn create_token(&self, role: Role, ttl: Duration) -> Result<String, AdminError> {
+    async fn create_token(&self, role: Role, ttl: Duration, count: u32) -> Result<String, AdminError> {
         if ttl.is_zero() || ttl > Duration::from_hours(MAX_TOKEN_TTL_HOURS) {
             return Err(AdminError::TtlOutOfRange(ttl));
         }
         let expires_at = wall_now() + ttl;
         let token = self.admission.generate_token(role, expires_at).map_err(AdminError::Token)?;
         let (id, secret_hash) = (token.invitation, token.secret_hash());
-        self.propose(Command::Invite { id, secret_hash, role, expires_at }).await?;
+        self.propose(Command::Invite { id, secret_hash, role, expires_at, count }).await?;
         // The joining node contacts this node first.
         self.wait_until(|view, _| view.state.invitations.contains_key(&id)).await;
         Ok(token.encode())
@@ -174,7 +176,7 @@ impl CommandHandler {
         let Some((&id, invitation)) = state.invitations.iter().find(|(id, _)| id.to_string() == text) else {
             return Err(NotFound::new("join token", text, state.open_invitations(wall_now()).map(|(id, _)| id)).into());
         };
-        if let Some(node) = invitation.used_by {
+        if let (0, Some(&node)) = (invitation.remaining(), invitation.used_by.last()) {
             return Err(AdminError::TokenUsed { id, node: state.node_name(node) });
         }
         self.revoke_invitation(id).await?;

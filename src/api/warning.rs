@@ -375,7 +375,9 @@ impl Warning {
             ),
             Self::CloneRefused { .. } => "Stop hamesh on that machine and erase its data directory",
             Self::CertificateExpiring(_) => "See its log for renewal errors",
-            Self::CertificateExpired(_) => "Run `hamesh node remove` and join it again",
+            Self::CertificateExpired(_) => {
+                "Stop it, move its data directory aside, and run `hamesh join` with a new token"
+            }
             Self::RoleMismatch(_) => "Rejoin the node to change its role",
             Self::WaitingForPeer { peer, is_ready } => &format!(
                 "Start or reconnect {peer}{}. If it is certainly not serving, run `hamesh recover`",

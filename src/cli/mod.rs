@@ -43,7 +43,7 @@ use std::process::ExitCode;
 enum Command {
     /// Create a cluster with this node as its first member, and start the service.
     Init(setup::InitArgs),
-    /// Print a single-use token that lets one node join the cluster, or list and revoke tokens.
+    /// Print a token that lets a node join the cluster, or list and revoke tokens.
     Token(token::TokenArgs),
     /// Add this node to an existing cluster, and start the service.
     Join(setup::JoinArgs),

@@ -191,5 +191,9 @@ pub fn print_ready(status: &Status) {
 
 /// Creates a token for the next director.
 pub fn create_token(config: &Config) -> Result<String, Failure> {
-    Client::new(config.admin.socket.clone()).call(&AdminCommand::CreateToken { role: Role::Director, ttl: TOKEN_TTL })
+    Client::new(config.admin.socket.clone()).call(&AdminCommand::CreateToken {
+        role: Role::Director,
+        ttl: TOKEN_TTL,
+        count: None,
+    })
 }

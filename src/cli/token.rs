@@ -11,6 +11,7 @@ use crate::mesh::join::{JoinToken, JoinTokenError};
 use chrono::Local;
 use clap::{Args, Subcommand, ValueEnum};
 use hamesh_raft::command::Role;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 #[derive(Args)]
@@ -18,6 +19,7 @@ use std::time::Duration;
 #[command(after_help = "Examples:
   hamesh token
   hamesh token --role witness --ttl 10m
+  hamesh token --count 10 --ttl 1d
   hamesh token list")]
 pub struct TokenArgs {
     #[command(subcommand)]
@@ -30,6 +32,9 @@ pub struct TokenArgs {
     /// How long the token is valid, such as 30m or 2h.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = config::parse_duration)]
     ttl: Duration,
+    /// How many nodes the token admits [default: 1].
+    #[arg(long, value_name = "NUMBER")]
+    count: Option<NonZeroU16>,
 }
 
 #[derive(Subcommand)]
@@ -37,7 +42,7 @@ enum TokenCommand {
     /// List the tokens that can still admit a node.
     #[command(after_help = "Examples:\n  hamesh token list")]
     List(QueryOptions),
-    /// Make an unused token invalid.
+    /// Make a token invalid.
     #[command(after_help = "Examples:\n  hamesh token revoke 5f0c2a9d41e7b386")]
     Revoke {
         /// An ID from `hamesh token list`, or the token itself.
@@ -61,7 +66,8 @@ impl TokenArgs {
         };
         match self.command {
             None => {
-                self.daemon.client()?.wait_for_startup().execute(&AdminCommand::CreateToken { role, ttl: self.ttl })
+                let command = AdminCommand::CreateToken { role, ttl: self.ttl, count: self.count };
+                self.daemon.client()?.wait_for_startup().execute(&command)
             }
             Some(TokenCommand::List(options)) => list(&options),
             Some(TokenCommand::Revoke { id, daemon }) => {
@@ -83,9 +89,9 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
     } else {
         let rows = list.tokens.into_iter().map(|token| {
             let expiry = token.expires_at.with_timezone(&Local).format("%Y-%m-%d %H:%M:%S");
-            (PLAIN, [token.id, token.role.to_string(), expiry.to_string()])
+            (PLAIN, [token.id, token.role.to_string(), expiry.to_string(), token.remaining.to_string()])
         });
-        styled_table(["ID", "ROLE", "EXPIRES"], rows)
+        styled_table(["ID", "ROLE", "EXPIRES", "REMAINING"], rows)
     };
     print(&text)?;
     Ok(())

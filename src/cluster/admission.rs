@@ -71,6 +71,10 @@ impl Registrar for Admission {
         self.raft.view().borrow().state.clone()
     }
 
+    fn is_running(&self, node: NodeId) -> bool {
+        self.proposer.is_running(node)
+    }
+
     fn now(&self) -> WallTime {
         wall_now()
     }

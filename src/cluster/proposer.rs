@@ -205,6 +205,13 @@ impl Proposer {
         {
             return Ok(Reply::Refused(format!("{} is running; drain and stop it before removing it", member.name)));
         }
+        if let Command::Join { member, .. } = &command
+            && let Some(previous) = state.member_named(&member.name)
+            && state.members[&previous].key != member.key
+            && self.is_running(previous)
+        {
+            return Ok(Reply::Refused(format!("{} is still running", member.name)));
+        }
         if let Command::RaiseFormatLevel(level) = command {
             let supported = supported_levels(self.node, &self.rpc.mesh.connectivity().borrow());
             if let Err(error) = check_raise(&state, &supported, level) {

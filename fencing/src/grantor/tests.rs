@@ -75,7 +75,7 @@ impl Fixture {
             });
         } else {
             let (id, expires_at) = (InvitationId(node), Duration::from_secs(9));
-            self.append(Command::Invite { id, secret_hash: [0; 32], role, expires_at });
+            self.append(Command::Invite { id, secret_hash: [0; 32], role, expires_at, count: 1 });
             self.append(Command::Join { invitation: id, member, at: Duration::ZERO });
         }
         let (priority, node) = (100 + u8::try_from(node).unwrap(), NodeId(node));

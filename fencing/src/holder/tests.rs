@@ -410,7 +410,7 @@ impl Fixture {
         let member =
             NewMember { name: "lb2".to_owned(), role, rack: String::new(), address: address.clone(), key: [1; 32] };
         let (id, expires_at) = (InvitationId(1), TTL);
-        self.append(&Command::Invite { id, secret_hash: [0; 32], role, expires_at });
+        self.append(&Command::Invite { id, secret_hash: [0; 32], role, expires_at, count: 1 });
         self.append(&Command::Join { invitation: id, member, at: Duration::ZERO });
         self.append(&Command::Register { node, incarnation: 1, rack: String::new(), address });
         let (ttl, promise, gate) = (TTL, TIMING.promise, GateId(8));

@@ -30,7 +30,7 @@ impl Log {
             first_member: member("lb1"),
         });
         let (id, role, expires_at) = (InvitationId(1), Role::Director, Duration::from_secs(9));
-        log.apply(&Command::Invite { id, secret_hash: [0; 32], role, expires_at });
+        log.apply(&Command::Invite { id, secret_hash: [0; 32], role, expires_at, count: 1 });
         let joined = log.apply(&Command::Join { invitation: id, member: member("lb2"), at: Duration::ZERO });
         assert_eq!(joined, Outcome::Joined(NodeId(2)));
         log.register(1, 1);
@@ -315,7 +315,7 @@ fn removal_frees_name_but_not_id() {
     assert!(log.state.was_removed(NodeId(2)) && !log.state.was_removed(NodeId(3)), "ID 3 is not assigned yet");
     assert!(matches!(log.register(2, 2), Outcome::Refused(_)));
     let (id, role, expires_at) = (InvitationId(2), Role::Director, Duration::from_secs(9));
-    log.apply(&Command::Invite { id, secret_hash: [0; 32], role, expires_at });
+    log.apply(&Command::Invite { id, secret_hash: [0; 32], role, expires_at, count: 1 });
     let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
     let member = NewMember { name: "lb2".to_owned(), role, rack: String::new(), address, key: [1; 32] };
     assert_eq!(log.apply(&Command::Join { invitation: id, member, at: Duration::ZERO }), Outcome::Joined(NodeId(3)));
@@ -327,7 +327,13 @@ fn removal_frees_name_but_not_id() {
 #[test]
 fn removal_of_a_director_revokes_only_unused_invitations() {
     let mut log = Log::new();
-    log.apply(&Command::Invite { id: InvitationId(2), secret_hash: [0; 32], role: Role::Witness, expires_at: TTL });
+    log.apply(&Command::Invite {
+        id: InvitationId(2),
+        secret_hash: [0; 32],
+        role: Role::Witness,
+        expires_at: TTL,
+        count: 1,
+    });
     assert_eq!(log.apply(&Command::Remove { node: NodeId(2) }), Outcome::Done);
     assert_eq!(Vec::from_iter(log.state.invitations.keys().copied()), [InvitationId(1)]);
 }
@@ -537,4 +543,12 @@ fn stop_lasts_until_the_next_start_and_cannot_be_replayed() {
     log.register(2, 2);
     log.apply(&stop);
     assert!(!log.state.members[&NodeId(2)].stopping);
+}
+
+#[test]
+fn member_with_a_session_cannot_be_replaced() {
+    let mut log = Log::new();
+    assert_eq!(log.state.replaceable_member("lb2", Role::Director), Some(NodeId(2)));
+    log.open(2, 1, 1, true).unwrap();
+    assert_eq!(log.state.replaceable_member("lb2", Role::Director), None);
 }

@@ -41,6 +41,7 @@ pub(crate) fn invite(id: u64) -> Command {
         secret_hash: [7; 32],
         role: Role::Witness,
         expires_at: Duration::from_secs(id),
+        count: 1,
     }
 }
 

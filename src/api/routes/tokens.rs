@@ -29,9 +29,11 @@ pub struct TokenStatus {
     pub role: Role,
     /// The expiry time.
     pub expires_at: DateTime<Utc>,
+    /// How many more nodes it admits.
+    pub remaining: u32,
 }
 
-/// Returns the join tokens that are unused and have not expired. Not permitted over TCP.
+/// Returns the join tokens that can still admit a node. Not permitted over TCP.
 #[utoipa::path(get, path = "/v1/tokens", responses((status = OK, description = "The tokens", body = TokenList)))]
 pub(super) async fn list_tokens(
     State(api): State<Api>,
@@ -44,6 +46,7 @@ pub(super) async fn list_tokens(
         id: id.to_string(),
         role: invitation.role,
         expires_at: (UNIX_EPOCH + invitation.expires_at).into(),
+        remaining: invitation.remaining(),
     }));
     tokens.sort_by_key(|token| token.expires_at);
     Ok(Json(TokenList { tokens }))

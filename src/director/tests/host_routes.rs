@@ -17,7 +17,7 @@ impl Fixture {
         let (id, role, rack) = (InvitationId(1), Role::Director, "b".to_owned());
         let mesh = self.state.members[&NODE].address.clone();
         let member = NewMember { name: "lb2".into(), role, rack: rack.clone(), address: mesh.clone(), key: [1; 32] };
-        self.commit(&Command::Invite { id, secret_hash: [0; 32], role, expires_at: SECOND });
+        self.commit(&Command::Invite { id, secret_hash: [0; 32], role, expires_at: SECOND, count: 1 });
         self.commit(&Command::Join { invitation: id, member, at: Duration::ZERO });
         self.commit(&Command::Register { node: PEER, incarnation: 1, rack, address: mesh });
         let (ttl, promise, gate) = (SECOND, SECOND * 2, GateId(2));

@@ -57,7 +57,7 @@ impl Cluster {
         let first_member = member("lb1");
         cluster.apply(Command::Bootstrap { cluster: ClusterId(1), name: String::new(), epoch, first_member });
         let (role, expires_at) = (Role::Director, Duration::MAX);
-        cluster.apply(Command::Invite { id: invitation, secret_hash: [0; 32], role, expires_at });
+        cluster.apply(Command::Invite { id: invitation, secret_hash: [0; 32], role, expires_at, count: 1 });
         cluster.apply(Command::Join { invitation, member: member("lb2"), at: Duration::ZERO });
         cluster.start(LB1, 1);
         cluster.start(LB2, 1);

@@ -186,6 +186,8 @@ async fn fetch_config(
             Ok(JoinResponse::Refused(refusal)) => failure = failure.or(Some(JoinError::Refused(refusal))),
             Ok(_) => failure = Some(JoinError::ConfigUnavailable(file.to_owned())),
             Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
+            // That director may have been reinstalled since the token was created.
+            Err(error @ JoinError::WrongKey { .. }) => failure = failure.or(Some(error)),
             Err(error) => return Err(error),
         }
     }
@@ -238,6 +240,7 @@ async fn request_admission(token: &JoinToken, request: &JoinRequest) -> Result<(
             }
             Ok(JoinResponse::Refused(refusal)) => return Err(JoinError::Refused(refusal)),
             Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
+            Err(error @ JoinError::WrongKey { .. }) => last_refusal = last_refusal.or(Some(error)),
             Err(error) => return Err(error),
         }
     }

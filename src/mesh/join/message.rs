@@ -101,7 +101,7 @@ pub enum JoinRefusal {
     UnknownInvitation,
     #[error("the token expired {} ago: create a new one with `hamesh token` on a director", format_seconds(*ago))]
     Expired { ago: Duration },
-    #[error("the token was already used by {by}: create one for each node with `hamesh token`")]
+    #[error("the token was already used by {by}: create another with `hamesh token`")]
     Used { by: String },
     #[error(
         "the token is for a {invited}, but this node is a {requested}: change `role` in [node], or use \
@@ -109,8 +109,8 @@ pub enum JoinRefusal {
     )]
     WrongRole { invited: Role, requested: Role },
     #[error(
-        "the name {name} belongs to the member at {address}: choose another with --node-name or `name` in [node], or first run \
-         `hamesh node remove {name}` and create a new token"
+        "the name {name} belongs to the member at {address}, which is running or has another role: stop it to replace it, \
+         or choose another name with --node-name or `name` in [node]"
     )]
     NameInUse { name: String, address: MeshAddress },
     #[error(

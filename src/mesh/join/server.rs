@@ -1,7 +1,7 @@
 //! The director's side of the join protocol.
 //!
-//! A request is validated before it is proposed. The replicated state checks it again, so only one of two concurrent
-//! requests with the same invitation succeeds. A request with the same invitation and key is treated as a retry.
+//! A request is validated before it is proposed. The replicated state checks it again, so concurrent requests cannot
+//! exceed the count of an invitation. A request with the same invitation and key is treated as a retry.
 //!
 //! A witness that leads can forge invitations. A director is therefore admitted only with a secret that is derived from
 //! the CA key.
@@ -25,6 +25,8 @@ use subtle::ConstantTimeEq;
 pub trait Registrar: Send + Sync {
     /// Returns the applied state.
     fn state(&self) -> Arc<State>;
+    /// Whether the member `node` is this node, or is connected to it.
+    fn is_running(&self, node: NodeId) -> bool;
     /// Reads the wall clock.
     fn now(&self) -> WallTime;
     /// See [`crate::mesh::transport::Mesh::probe_joiner`].
@@ -94,12 +96,10 @@ fn check_invitation(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
         .ok_or(JoinRefusal::UnknownInvitation)?;
     let key = request_key_hash(&request.csr).map_err(|error| JoinRefusal::BadRequest { reason: error.to_string() })?;
     let now = registrar.now();
-    if let Some(node) = invitation.used_by {
-        match state.members.get(&node) {
-            Some(member) if member.key == key => {}
-            Some(member) => return Err(JoinRefusal::Used { by: member.name.clone() }),
-            None => return Err(JoinRefusal::Used { by: "a node that was removed".into() }),
-        }
+    let is_retry = state.admitted_with(invitation, key).is_some();
+    if !is_retry && invitation.remaining() == 0 {
+        let name = |node| state.members.get(node).map_or("a node that was removed", |member| member.name.as_str());
+        return Err(JoinRefusal::Used { by: Vec::from_iter(invitation.used_by.iter().map(name)).join(", ") });
     }
     // This includes retries, because a forged state could present any request as a retry.
     if now >= invitation.expires_at {
@@ -115,8 +115,9 @@ fn check_invitation(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
     if !request.levels.contains(state.format_level()) {
         return Err(JoinRefusal::UnsupportedLevel { level: state.format_level(), supported: request.levels });
     }
-    if invitation.used_by.is_none() {
-        check_name_and_address(request, &state)?;
+    if !is_retry {
+        let previous = state.replaceable_member(&request.name, request.role);
+        check_name_and_address(request, &state, previous.filter(|node| !registrar.is_running(*node)))?;
     }
     Ok(key)
 }
@@ -193,14 +194,17 @@ async fn probe_link(
     Ok(())
 }
 
-fn check_name_and_address(request: &JoinRequest, state: &State) -> Result<(), JoinRefusal> {
+/// `replaced` is the stopped member whose name and addresses a reinstalled machine may take.
+fn check_name_and_address(request: &JoinRequest, state: &State, replaced: Option<NodeId>) -> Result<(), JoinRefusal> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if request.name.is_empty() || request.name.len() > 63 || !request.name.chars().all(is_allowed) {
         return Err(JoinRefusal::BadRequest {
             reason: "a node name has 1 to 63 letters, digits, `-`, `_` or `.`".into(),
         });
     }
-    if let Some(member) = state.members.values().find(|member| member.name == request.name) {
+
+    let others = || state.members.iter().filter(|(node, _)| Some(**node) != replaced).map(|(_, member)| member);
+    if let Some(member) = others().find(|member| member.name == request.name) {
         return Err(JoinRefusal::NameInUse { name: request.name.clone(), address: member.address.clone() });
     }
     for address in request.address.advertised() {
@@ -210,9 +214,7 @@ fn check_name_and_address(request: &JoinRequest, state: &State) -> Result<(), Jo
             let reason = format!("{address} is not a specific address with a port from 1 to 65534");
             return Err(JoinRefusal::BadRequest { reason });
         }
-        if let Some(member) =
-            state.members.values().find(|member| member.address.advertised().any(|used| used == address))
-        {
+        if let Some(member) = others().find(|member| member.address.advertised().any(|used| used == address)) {
             return Err(JoinRefusal::AddressInUse { address: address.clone(), name: member.name.clone() });
         }
     }

@@ -52,6 +52,10 @@ impl Registrar for FakeRegistrar {
         Arc::new(self.state.lock().unwrap().replicated.clone())
     }
 
+    fn is_running(&self, node: NodeId) -> bool {
+        node == NodeId(1)
+    }
+
     fn now(&self) -> WallTime {
         wall_now() + self.state.lock().unwrap().clock_ahead
     }
@@ -151,7 +155,7 @@ impl Fixture {
 
     fn commit(&self, token: JoinToken, expires_at: WallTime) -> JoinToken {
         let (id, secret_hash, role) = (token.invitation, token.secret_hash(), token.role);
-        self.registrar.apply(&Command::Invite { id, secret_hash, role, expires_at });
+        self.registrar.apply(&Command::Invite { id, secret_hash, role, expires_at, count: 1 });
         JoinToken { config_hash: Some(sha256(CLUSTER_TOML.as_bytes())), ..token }
     }
 

@@ -135,7 +135,13 @@ fn forge_director(fixture: &Fixture, attacker: &Attacker) -> Result<()> {
         Ok(())
     };
     let invitation = token.invitation;
-    attacker.commit(Command::Invite { id: invitation, secret_hash: token.secret_hash(), role, expires_at })?;
+    attacker.commit(Command::Invite {
+        id: invitation,
+        secret_hash: token.secret_hash(),
+        role,
+        expires_at,
+        count: 1,
+    })?;
     wait_for("lb1 to apply the invitation", || {
         ensure_contains(&fixture.cluster.command(LB1, &["token", "list"])?, &[&invitation.to_string()])
     })?;

@@ -1,11 +1,12 @@
 //! The voters follow the nodes that run.
 
-use super::{is_reachable, start_pair, start_trio, voters, wait_candidates};
+use super::{is_reachable, join_token, start_cluster, start_pair, start_trio, voters, wait_candidates};
 use crate::harness::TestCase;
-use crate::testbed::{LB1, LB2, Testbed, ensure_fails};
+use crate::testbed::{LB1, LB2, LB3, Testbed, ensure_fails};
 use anyhow::{Result, ensure};
-use hamesh_lab::cluster::{Cluster, WITNESS};
+use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS};
 use nix::sys::signal::Signal;
+use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
@@ -15,6 +16,8 @@ pub(super) fn cases() -> Vec<TestCase> {
         TestCase::new("members::voters_that_stop_together_leave_a_quorum", voters_stop_together).full(),
         TestCase::new("members::standby_stops_while_the_witness_is_off", standby_stops_without_witness).full(),
         TestCase::new("members::status_names_the_node_that_stopped_last", status_names_last_node).full(),
+        TestCase::new("members::reinstalled_machine_takes_its_old_name", reinstalled_machine_takes_old_name).full(),
+        TestCase::new("members::ten_replacements_cause_no_outage", ten_replacements).full(),
     ];
     for (name, order) in [
         ("standby_and_witness", [LB2, WITNESS]),
@@ -29,7 +32,12 @@ pub(super) fn cases() -> Vec<TestCase> {
 
 fn wait_voters(cluster: &Cluster, node: usize, expected: &[&str]) -> Result<()> {
     let goal = format!("the voters to be {expected:?}");
-    cluster.wait(node, &goal, |status| status.cluster.quorum && voters(status) == expected).map(drop)
+    cluster.wait(node, &goal, |status| {
+        let mut voters = voters(status);
+        voters.sort_unstable();
+        status.cluster.quorum && voters == expected
+    })?;
+    Ok(())
 }
 
 /// Starts the `stopped` nodes of a trio, which must get their votes back.
@@ -114,5 +122,55 @@ fn status_names_last_node(dir: &Path) -> Result<()> {
     bed.cluster.start(LB1, &[])?;
     wait_voters(&bed.cluster, LB2, &["lb1", "lb2", "witness"])?;
     wait_candidates(&bed, LB1, &["lb1", "lb2"])?;
+    bed.ensure_never_two_owners()
+}
+
+fn reinstalled_machine_takes_old_name(dir: &Path) -> Result<()> {
+    let mut bed = start_trio(dir)?;
+    let start = Instant::now();
+    let token = join_token(&bed.cluster, LB1, &["--count", "2"])?;
+    for _ in 0..2 {
+        let cluster = &mut bed.cluster;
+        cluster.stop(LB2)?;
+        fs::remove_dir_all(cluster.data_dir(LB2))?;
+        cluster.command(LB2, &["join", &token])?;
+        cluster.start(LB2, &[])?;
+        wait_candidates(&bed, LB1, &["lb2"])?;
+        wait_voters(&bed.cluster, LB1, &["lb1", "lb2", "witness"])?;
+    }
+    ensure_fails(bed.cluster.command(LB3, &["join", &token]), &["already used"])?;
+    bed.ensure_keeps_vip("lb1", start)?;
+
+    bed.cluster.kill(LB1)?;
+    bed.topology.wait_owner("lb2")?;
+    bed.ensure_never_two_owners()
+}
+
+/// Each round stops a director, and joins its host as a new member. No member is ever removed.
+fn ten_replacements(dir: &Path) -> Result<()> {
+    let mut bed = start_cluster(dir)?;
+    let start = Instant::now();
+    let token = join_token(&bed.cluster, LB1, &["--count", "10"])?;
+    for (round, node) in (1..=10).zip([LB2, LB3].into_iter().cycle()) {
+        let cluster = &mut bed.cluster;
+        cluster.stop(node)?;
+        fs::remove_dir_all(cluster.data_dir(node))?;
+
+        let name = format!("new{round}");
+        let mut config: toml::Table = fs::read_to_string(cluster.config_file(node))?.parse()?;
+        config["node"]["name"] = name.as_str().into();
+        config["node"]["listen"] = format!("{}:{}", bed.topology.mesh_address(node), MESH_PORT + 2 * round).into();
+        fs::write(cluster.config_file(node), config.to_string())?;
+        cluster.command(node, &["join", &token])?;
+        cluster.start(node, &[])?;
+        cluster.wait(LB1, "the new member", |status| status.cluster.quorum && is_reachable(status, &name))?;
+    }
+
+    // The stops alone must have kept the quorum, however many voters are gone.
+    for node in [WITNESS, LB2, LB3] {
+        bed.cluster.stop(node)?;
+    }
+    wait_voters(&bed.cluster, LB1, &["lb1"])?;
+    bed.ensure_keeps_vip("lb1", start)?;
     bed.ensure_never_two_owners()
 }

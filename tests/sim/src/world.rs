@@ -224,7 +224,7 @@ fn initial_disk(env: &mut Environment, ids: &[NodeId], voters: usize) -> Disk {
             commands.push(Command::Bootstrap { cluster, name: "sim".to_owned(), epoch, first_member: member });
         } else {
             let (invitation, expires_at) = (InvitationId(id.0), Duration::from_secs(1));
-            commands.push(Command::Invite { id: invitation, secret_hash: [0; 32], role, expires_at });
+            commands.push(Command::Invite { id: invitation, secret_hash: [0; 32], role, expires_at, count: 1 });
             commands.push(Command::Join { invitation, member, at: Duration::ZERO });
         }
     }

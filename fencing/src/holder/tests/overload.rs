@@ -23,7 +23,7 @@ impl Cluster {
             let role = Role::Director;
             let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
             let member = NewMember { name: format!("lb{node}"), role, rack: String::new(), address, key: [0; 32] };
-            fixture.append(&Command::Invite { id, secret_hash: [0; 32], role, expires_at: TTL });
+            fixture.append(&Command::Invite { id, secret_hash: [0; 32], role, expires_at: TTL, count: 1 });
             fixture.append(&Command::Join { invitation: id, member, at: Duration::ZERO });
         }
         fixture.handle(at(0), Event::Campaign(web(), candidate()));

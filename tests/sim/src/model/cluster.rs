@@ -898,7 +898,7 @@ fn registrations(long_lease: bool) -> Vec<Command> {
     }];
     for node in 2..=2 + u64::from(long_lease) {
         let id = InvitationId(node);
-        commands.push(Command::Invite { id, secret_hash: [0; 32], role: Role::Director, expires_at: LEASE });
+        commands.push(Command::Invite { id, secret_hash: [0; 32], role: Role::Director, expires_at: LEASE, count: 1 });
         commands.push(Command::Join { invitation: id, member: new_member(node), at: Duration::ZERO });
     }
     commands.extend([register(1), register(2)]);
