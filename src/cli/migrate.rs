@@ -71,7 +71,7 @@ impl MigrateArgs {
                 return Ok(());
             }
             HAMESH.start()?;
-            return print_next_steps(config, &provision::wait_until_ready(config, Faults::Allowed)?);
+            return print_next_steps(config, &provision::wait_until_ready(config, HAMESH, Faults::Allowed)?);
         }
 
         print_plan(&keepalived, config, token.is_none() && !is_member);
@@ -167,7 +167,7 @@ fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Resul
     println!("stopping keepalived and starting hamesh");
     defer_interruptions()?;
     let attempt = migration::switch_to_hamesh(keepalived, config)
-        .and_then(|()| provision::wait_until_ready(config, Faults::Forbidden))
+        .and_then(|()| provision::wait_until_ready(config, HAMESH, Faults::Forbidden))
         .and_then(|status| migration::commit().map(|()| status));
     attempt.or_else(|cause| {
         let departure = migration::switch_to_keepalived(&config.node, record).map_err(|error| {

@@ -12,7 +12,7 @@ use crate::mesh::pki::identity::{Identity, IdentityError};
 use crate::mesh::wall_now;
 use crate::setup::migration::{self, Record};
 use crate::setup::readiness::{self, Faults};
-use crate::setup::systemd::HAMESH;
+use crate::setup::systemd::Unit;
 use anyhow::{Context, anyhow};
 use hamesh_raft::command::Role;
 use std::path::{Path, PathBuf};
@@ -100,7 +100,7 @@ fn reset_advice(node: &NodeConfig) -> anyhow::Result<String> {
     }
     let (name, directory) = (&node.name, node.data_dir.display());
     Ok(format!(
-        "To start again, run `systemctl stop hamesh` and move {directory} away. If other nodes still list this one, run \
+        "To start again, stop its service and move {directory} away. If other nodes still list this one, run \
          `hamesh node remove {name}` on one of them"
     ))
 }
@@ -152,7 +152,7 @@ pub fn print_node(node: &NodeConfig) {
 }
 
 /// Polls the daemon until [`readiness::obstacle`] finds nothing. The error describes the last obstacle.
-pub fn wait_until_ready(config: &Config, faults: Faults) -> anyhow::Result<Status> {
+pub fn wait_until_ready(config: &Config, unit: Unit<'_>, faults: Faults) -> anyhow::Result<Status> {
     let client = Client::new(config.admin.socket.clone());
     let deadline = Instant::now() + READY_TIMEOUT + readiness::election_time(config);
     loop {
@@ -162,7 +162,7 @@ pub fn wait_until_ready(config: &Config, faults: Faults) -> anyhow::Result<Statu
             (Some(status), None) => return Ok(status),
             _ if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
             (None, _) => {
-                return Err(anyhow!("the daemon does not respond. Its log ends with:\n{}", HAMESH.recent_log()));
+                return Err(anyhow!("the daemon does not respond. Its log ends with:\n{}", unit.recent_log()));
             }
             (Some(status), _) if readiness::is_removed(&status) => {
                 return Err(anyhow!("this node has been removed from its cluster. {}", reset_advice(&config.node)?));

@@ -106,7 +106,7 @@ impl RecoverArgs {
         };
         if running.as_ref().is_some_and(is_only_voter) {
             println!("{name} is already the only voter");
-            print_ready(&wait_until_ready(&config, Faults::Allowed)?);
+            print_ready(&wait_until_ready(&config, HAMESH, Faults::Allowed)?);
             return Ok(());
         }
 
@@ -134,7 +134,7 @@ impl RecoverArgs {
         }
 
         // The recovery is complete, even if this node cannot serve yet.
-        match wait_until_ready(&config, Faults::Allowed) {
+        match wait_until_ready(&config, HAMESH, Faults::Allowed) {
             Ok(status) => print_ready(&status),
             Err(error) => println!("the cluster is recovered, but {error:#}"),
         }

@@ -10,7 +10,8 @@ use crate::mesh::join::JoinToken;
 use crate::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
 use crate::setup::host::{Host, Overrides};
 use crate::setup::readiness::Faults;
-use crate::setup::systemd::{self, HAMESH};
+use crate::setup::systemd::{self, HAMESH, Unit};
+use crate::setup::witness::WitnessInstance;
 use crate::vrrp::neighbour::format_mac;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
@@ -102,7 +103,7 @@ impl InitArgs {
         if !is_member {
             provision::create_cluster(&file.config.node, name)?;
         }
-        if !start_service()? {
+        if !start_service(file.config.node.role)? {
             println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
             return Ok(());
         }
@@ -136,11 +137,15 @@ impl InitArgs {
     after_help = "Examples:
   hamesh join TOKEN
   hamesh join --token-file /root/token --node-name lb2
+  hamesh join TOKEN --instance shop    # one of several witnesses on this host
   ssh lb1 hamesh token | hamesh join -"
 )]
 pub struct JoinArgs {
     #[command(flatten)]
     token: TokenOption,
+    /// Run a witness as hamesh-witness@NAME. That is the default if this host is already in another cluster.
+    #[arg(long, value_name = "NAME", conflicts_with = "config")]
+    instance: Option<WitnessInstance>,
     #[command(flatten)]
     node: NodeOptions,
 }
@@ -154,6 +159,13 @@ impl JoinArgs {
 
         provision::require_root()?;
         let (host, overrides) = (Host::inspect(&token.addresses), &self.node.overrides);
+        let is_witness = token.role == Role::Witness;
+        if let Some(instance) =
+            self.instance.or_else(|| WitnessInstance::for_cluster(token.cluster).filter(|_| is_witness))
+        {
+            return join_as_instance(&instance, &host, overrides, &token);
+        }
+
         let load = || match NodeFile::load(overrides)? {
             Some(file) => Ok(file),
             None => draft_node_file(&host, overrides, token.role, &[]),
@@ -169,8 +181,39 @@ impl JoinArgs {
         provision::print_node(&file.config.node);
         // The file is written only now, so that the values of a failed attempt do not affect the next one.
         file.save()?;
-        start_service().map(drop)
+        start_service(file.config.node.role).map(drop)
     }
+}
+
+fn join_as_instance(
+    instance: &WitnessInstance,
+    host: &Host,
+    overrides: &Overrides,
+    token: &JoinToken,
+) -> Result<(), Failure> {
+    if token.role != Role::Witness {
+        return Err("--instance is for witnesses. Create the token with `hamesh token --role witness`"
+            .to_owned()
+            .into());
+    }
+    let file = match NodeFile::load_from(instance.file(), overrides)? {
+        Some(file) => file,
+        None => instance.draft(&host.detect(overrides, &[])?)?,
+    };
+    if !check_membership(&file.config.node, Some(token), None)? {
+        provision::join_cluster(&file.config, token, true)?;
+    }
+    provision::print_node(&file.config.node);
+    file.save()?;
+
+    let unit = instance.unit();
+    if start_unit(Unit(&unit), &instance.file())? {
+        println!(
+            "\nThis witness runs as {unit}. To reach it, add `--config {}` to a command.",
+            instance.file().display()
+        );
+    }
+    Ok(())
 }
 
 fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
@@ -215,19 +258,26 @@ fn draft_node_file(host: &Host, overrides: &Overrides, role: Role, new_vips: &[I
     NodeFile::draft(&host.detect(overrides, &vips)?, source)
 }
 
-/// Enables and starts the service, and waits until the node is ready. Returns false if systemd cannot do that.
-fn start_service() -> Result<bool, Failure> {
+/// Starts the main node, as [`start_unit`] does.
+fn start_service(role: Role) -> Result<bool, Failure> {
+    if HAMESH.is_installed() {
+        systemd::apply_role(role)?;
+    }
+    start_unit(HAMESH, Path::new(NODE_FILE))
+}
+
+/// Enables and starts `unit`, and waits until its node is ready. Returns false if systemd cannot do that.
+fn start_unit(unit: Unit<'_>, file: &Path) -> Result<bool, Failure> {
     let start = || {
-        let config = config::load(Path::new(NODE_FILE))?;
-        if !HAMESH.is_installed() {
-            println!("\nthis host has no systemd unit {HAMESH}. Start the daemon with your service manager:");
-            println!("\n  hamesh run --config {NODE_FILE}\n");
+        let config = config::load(file)?;
+        if !unit.is_installed() {
+            println!("\nthis host has no systemd unit {unit}. Start the daemon with your service manager:");
+            println!("\n  hamesh run --config {}\n", file.display());
             return Ok(false);
         }
-        systemd::apply_role(config.node.role)?;
-        HAMESH.set_enabled(true)?;
-        HAMESH.start()?;
-        provision::print_ready(&provision::wait_until_ready(&config, Faults::Allowed)?);
+        unit.set_enabled(true)?;
+        unit.start()?;
+        provision::print_ready(&provision::wait_until_ready(&config, unit, Faults::Allowed)?);
         anyhow::Ok(true)
     };
     Ok(start().map_err(|error| format!("{error:#}\nFix the cause and run the command again"))?)

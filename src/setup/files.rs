@@ -28,33 +28,43 @@ pub enum VipSource<'a> {
     Keepalived(&'a Path, Option<&'a str>),
 }
 
-/// The configuration in [`NODE_FILE`], which may not have been written yet. Its `cluster.toml` may be missing.
+/// A node's configuration file, which may not have been written yet. Its `cluster.toml` may be missing.
 pub struct NodeFile {
+    path: PathBuf,
     pub config: Config,
     /// The text to write, unless the file exists.
     pub draft: Option<String>,
 }
 
 impl NodeFile {
-    /// Loads the file if it exists. Fails if it contradicts `overrides`.
+    /// Loads [`NODE_FILE`] if it exists. Fails if it contradicts `overrides`.
     pub fn load(overrides: &Overrides) -> Result<Option<Self>> {
-        if !Path::new(NODE_FILE).exists() {
-            return Ok(None);
-        }
-        let config = config::load_for_join(Path::new(NODE_FILE))?;
-        check_overrides(&config, overrides)?;
-        Ok(Some(Self { config, draft: None }))
+        Self::load_from(NODE_FILE.into(), overrides)
     }
 
-    /// Generates and validates the file, without writing it.
+    /// As [`Self::load`], for another file.
+    pub fn load_from(path: PathBuf, overrides: &Overrides) -> Result<Option<Self>> {
+        if !path.exists() {
+            return Ok(None);
+        }
+        let config = config::load_for_join(&path)?;
+        check_overrides(&path, &config, overrides)?;
+        Ok(Some(Self { path, config, draft: None }))
+    }
+
+    /// Generates and validates [`NODE_FILE`], without writing it.
     pub fn draft(node: &Detected, source: VipSource<'_>) -> Result<Self> {
-        let text = node_toml(node, source);
-        Ok(Self { config: config::load_draft(Path::new(NODE_FILE), &text)?, draft: Some(text) })
+        Self::from_text(NODE_FILE.into(), node_toml(node, source))
+    }
+
+    /// Validates `text` as a draft of the file at `path`.
+    pub(super) fn from_text(path: PathBuf, text: String) -> Result<Self> {
+        Ok(Self { config: config::load_draft(&path, &text)?, path, draft: Some(text) })
     }
 
     /// Writes a draft.
     pub fn save(&self) -> Result<()> {
-        self.draft.as_ref().map_or(Ok(()), |text| write(Path::new(NODE_FILE), text))
+        self.draft.as_ref().map_or(Ok(()), |text| write(&self.path, text))
     }
 }
 
@@ -118,7 +128,7 @@ fn default_vrid(vip: IpAddr) -> u8 {
     if last == 0 { u8::MAX } else { last }
 }
 
-fn check_overrides(config: &Config, overrides: &Overrides) -> Result<()> {
+fn check_overrides(path: &Path, config: &Config, overrides: &Overrides) -> Result<()> {
     let node = &config.node;
     let uses = |name: &String| {
         node.interface.as_ref() == Some(name) || config.instances.values().any(|group| group.interface == *name)
@@ -132,7 +142,7 @@ fn check_overrides(config: &Config, overrides: &Overrides) -> Result<()> {
     } else {
         return Ok(());
     };
-    bail!("{NODE_FILE} {conflict}. Omit the option, or edit the file. Nothing was changed")
+    bail!("{} {conflict}. Omit the option, or edit the file. Nothing was changed", path.display())
 }
 
 /// Fails unless `config` has each of `vips`, in a group with `vrid` if that is given.
@@ -197,13 +207,16 @@ mod tests {
             address: Some(config.node.address.first().listen),
             interface: Some("ens5".into()),
         };
-        check_overrides(&config, &same).unwrap();
+        check_overrides(Path::new(NODE_FILE), &config, &same).unwrap();
         for (overrides, message) in [
             (Overrides { node_name: Some("lb2".into()), ..same.clone() }, "lb1, not lb2"),
             (Overrides { address: "10.0.0.11:8000".parse().ok(), ..same.clone() }, "not 10.0.0.11:8000"),
             (Overrides { interface: Some("eth0".into()), ..same }, "interface eth0"),
         ] {
-            assert!(check_overrides(&config, &overrides).unwrap_err().to_string().contains(message), "{message}");
+            assert!(
+                check_overrides(Path::new(NODE_FILE), &config, &overrides).unwrap_err().to_string().contains(message),
+                "{message}"
+            );
         }
         check_vips(&config, &nets(&["10.0.0.100/24"]), Some(7)).unwrap();
         for (vip, vrid) in [("10.0.0.101/24", None), ("10.0.0.100/32", None), ("10.0.0.100/24", Some(8))] {

@@ -8,3 +8,4 @@ pub mod lan;
 pub mod migration;
 pub mod readiness;
 pub mod systemd;
+pub mod witness;

@@ -16,12 +16,12 @@ const LOG_LINES: &str = "10";
 
 /// A systemd service.
 #[derive(Clone, Copy, derive_more::Display)]
-pub struct Unit(&'static str);
+pub struct Unit<'a>(pub &'a str);
 
-pub const HAMESH: Unit = Unit("hamesh.service");
-pub const KEEPALIVED: Unit = Unit("keepalived.service");
+pub const HAMESH: Unit<'static> = Unit("hamesh.service");
+pub const KEEPALIVED: Unit<'static> = Unit("keepalived.service");
 
-impl Unit {
+impl Unit<'_> {
     /// Whether systemd runs on this host and could start the unit.
     pub fn is_installed(self) -> bool {
         Path::new(BOOTED_MARKER).exists() && self.property("LoadState").is_ok_and(|state| state == "loaded")

@@ -5,11 +5,13 @@ use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
+use hamesh_lab::wait::wait_for;
 use hamesh_lab::{PREFIX, VIP};
 
 pub fn cases() -> Vec<TestCase> {
     vec![
         case("four_commands_let_three_nodes_serve_a_vip", four_commands_let_three_nodes_serve_a_vip),
+        case("one_host_is_the_witness_of_three_clusters", one_host_is_the_witness_of_three_clusters),
         case("repeated_setup_changes_nothing", repeated_setup_changes_nothing),
         case("failed_join_names_its_cause_and_can_be_retried", failed_join_names_its_cause_and_can_be_retried)
             .needs(&["nft"]),
@@ -57,6 +59,37 @@ fn four_commands_let_three_nodes_serve_a_vip(lab: &Fixture) -> Result<()> {
     lab.wait_owner("lb2")?;
     lb1.power_on()?;
     lb1.bash("until systemctl is-active hamesh; do sleep 0.2; done").map(drop)
+}
+
+fn one_host_is_the_witness_of_three_clusters(lab: &Fixture) -> Result<()> {
+    let [first, second, third, witness] = lab.install(["first", "second", "third", "witness"])?;
+    let clusters = [(&first, ""), (&second, ""), (&third, "--instance shop")];
+    for (number, (director, options)) in (200..).zip(clusters) {
+        director.bash(&format!("hamesh init --vip 10.77.0.{number}/24"))?;
+        let join = format!("hamesh join {} {options}", director.bash("hamesh token --role witness")?.trim());
+        ensure_exit(&witness, &join, 0, &["witness is ready"])?;
+        ensure_exit(&witness, &join, 0, &["already a member"])?;
+    }
+    let for_director = format!("hamesh join {} --instance web", first.bash("hamesh token")?.trim());
+    ensure_exit(&witness, &for_director, 1, &["--instance is for witnesses"])?;
+    ensure_contains(&witness.read("/etc/hamesh/witness-shop.toml")?, &[":7116"])?;
+    let user =
+        witness.bash("stat --format %U /proc/$(systemctl show --value --property MainPID hamesh-witness@shop)")?;
+    ensure!(user.trim() == "hamesh", "the witness runs as {user}");
+
+    lab.install_package(&witness)?;
+    ensure_contains(&witness.journal("hamesh-witness@shop")?, &["restarting in place"])?;
+    for (director, _) in clusters {
+        wait_for("the witness to be reachable", || {
+            let nodes = director.status()?.nodes;
+            ensure!(nodes.len() == 2 && nodes.iter().all(|node| node.reachable), "{nodes:?}");
+            Ok(())
+        })?;
+    }
+    witness.bash(
+        "dpkg --purge hamesh; ! systemctl is-active hamesh-witness@shop && test ! -e /var/lib/hamesh-witness-shop",
+    )?;
+    Ok(())
 }
 
 fn repeated_setup_changes_nothing(lab: &Fixture) -> Result<()> {
