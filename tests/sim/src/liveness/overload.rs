@@ -49,7 +49,8 @@ fn stall_each_new_holder(world: &mut World) {
 
         let has_lost = |world: &World| world.node(holder).lease_status(world.env.now).is_none_or(|it| it.sid.is_none());
         let disruptions = watch(world, stall * 2, has_lost);
-        if !has_lost(world) && !disruptions.outages.contains_key(&group) {
+        // The gate closes slightly before the lease ends. That pause is no takeover, and starts no script.
+        if !has_lost(world) && !disruptions.moved.contains(&group) {
             return;
         }
 
