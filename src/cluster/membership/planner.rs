@@ -97,14 +97,20 @@ impl ClusterSnapshot {
     /// The next step towards the `target` voters. A leader never demotes itself, but makes one of them the leader first.
     fn approach(&self, target: BTreeSet<NodeId>) -> Option<Action> {
         let ClusterView { state, effective, .. } = &self.view;
-        let voters = if target.contains(&self.node) {
-            target
-        } else if let Some(voter) = target.iter().find(|node| effective.is_voter(**node)) {
-            return Some(Action::TransferLeadership(*voter));
-        } else {
-            [self.node, *target.first()?].into()
-        };
-        (state.may_change_voters() && voters != effective.voters()).then_some(Action::ChangeVoters(voters))
+        let current = effective.voters();
+        let change_to =
+            |voters| (state.may_change_voters() && voters != current).then_some(Action::ChangeVoters(voters));
+        if target.contains(&self.node) {
+            return change_to(target);
+        }
+
+        // A new leader does not know how long a node has been away, so the other voters go before the transfer.
+        let successor = *target.iter().max_by_key(|node| current.contains(node))?;
+        let interim = BTreeSet::from([self.node, successor]);
+        if current == interim || (target.len() > 1 && current.contains(&successor)) {
+            return Some(Action::TransferLeadership(successor));
+        }
+        change_to(interim)
     }
 
     fn other_members(&self) -> impl Iterator<Item = NodeId> {
@@ -416,12 +422,26 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn absent_voter_is_demoted_before_the_leadership_moves() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        disconnect(&mut cluster, 3);
+        let state = Arc::make_mut(&mut cluster.view.state);
+        state.members.get_mut(&NodeId(1)).unwrap().drained = true;
+        let nodes_away = Availability { ready: nodes(&[1, 2]), failed: nodes(&[3]), absent: nodes(&[3]) };
+        let target = voters::next(state, &nodes(&[1, 2, 3]), &nodes_away, NodeId(1)).unwrap();
+        assert_eq!(cluster.approach(target.clone()), Some(Action::ChangeVoters(nodes(&[1, 2]))));
+
+        cluster.view.effective.voter_sets = vec![nodes(&[1, 2])];
+        assert_eq!(cluster.approach(target), Some(Action::TransferLeadership(NodeId(2))));
+    }
+
+    #[test]
     fn voters_shrink_at_once_if_a_stop_would_end_the_quorum() {
-        for (stopping, action) in [(2, Action::ChangeVoters(nodes(&[1]))), (1, Action::TransferLeadership(NodeId(2)))] {
+        for (stopping, voters) in [(2, nodes(&[1])), (1, nodes(&[1, 2]))] {
             let mut cluster = cluster(3, &[1, 2, 3]);
             disconnect(&mut cluster, 3);
             announce_stop(&mut cluster, stopping);
-            assert_eq!(first_action(&cluster), Some((at(20), action)));
+            assert_eq!(first_action(&cluster), Some((at(20), Action::ChangeVoters(voters))));
         }
     }
 
