@@ -298,9 +298,12 @@ async fn token_is_not_sent_to_impostor_with_the_ca_key() {
         Mesh::bind(&listen.into(), Arc::new(Identity::new(record, credentials)), 1, TEST_TIMING, echo.clone()).unwrap();
     let joiner = fixture.joiner("lb2");
     let token = fixture.invite(Role::Director);
-    let misled = JoinToken { addresses: vec![listen, fixture.listen], ..token };
+    let misled = JoinToken { addresses: vec![listen], ..token.clone() };
     let message = fixture.assert_join_fails(&misled, &joiner).await;
     assert!(message.contains("does not match the token") && message.contains("was not sent"), "{message}");
+
+    let with_alternative = JoinToken { addresses: vec![listen, fixture.listen], ..token };
+    join(&with_alternative, &joiner).await.expect("the next director has a key from the token");
     assert!(echo.received_nothing());
     impostor.close().await;
     fixture.close().await;
