@@ -173,8 +173,10 @@ impl PowerFencing {
     /// `membership` is the effective one. Unless a takeover would restore a VIP (`is_useful`), the agent only reads the
     /// power state.
     pub fn on_missed(&mut self, failure_timeout: Duration, membership: &Membership, is_useful: bool) {
-        self.answers_until_refuted = None;
-        if self.agent_task.take_if(|task| *task == AgentTask::Test).is_some() {
+        // The peer may really be off, so a test proves nothing. It is repeated once the peer answers.
+        let doubted_result = self.answers_until_refuted.take();
+        let running_test = self.agent_task.take_if(|task| *task == AgentTask::Test);
+        if doubted_result.is_some() || running_test.is_some() {
             self.request_test();
         }
         if !is_useful {

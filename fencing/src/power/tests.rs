@@ -101,6 +101,17 @@ fn agent_that_reports_a_running_peer_as_off_is_not_used() {
 }
 
 #[test]
+fn late_answer_does_not_postpone_the_refutation_of_an_agent() {
+    let mut fencing = ready();
+    fencing.request_test();
+    fencing.on_answer(Answer::Active, 1);
+    fencing.on_agent_exit(Some(Power::Off));
+    fencing.on_missed(FAILURE_TIMEOUT, &membership(1, &[PEER]), true);
+    fencing.on_answer(Answer::Active, 1);
+    assert_eq!(fencing.agent_task(), Some(AgentTask::Test));
+}
+
+#[test]
 fn nodes_with_equal_logs_and_clocks_choose_different_epochs() {
     let epoch = |node, peer| takeover_epoch(ClusterEpoch::FIRST, 7, Duration::ZERO, node, peer);
     assert!(epoch(PEER, LOCAL).supersedes(epoch(LOCAL, PEER)));
