@@ -111,7 +111,7 @@ impl<'a> Standings<'a> {
 
     fn standing(&self, vip: &str, mode: VipMode, group: &str, id: NodeId, member: &Member) -> Standing<'a> {
         let (snapshot, state) = (self.snapshot, &self.snapshot.state);
-        let has_session = state.sessions.values().any(|session| session.node == id && session.fenced.is_none());
+        let has_session = state.has_live_session(id);
         if state.holder_node(group) == Some(id) {
             return Standing::Holder;
         } else if member.role == Role::Witness {
