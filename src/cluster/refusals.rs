@@ -32,7 +32,7 @@ pub enum Verdict {
     Rejoin { known: u64 },
     /// The same, but a quorum has already accepted this node's log. Only restart with a later incarnation.
     Renumber { known: u64 },
-    /// The log makes this node the only voter, and lacks a later change of the voters. Rejoin.
+    /// The disk was reverted to a time when this node was the only voter. Discard the log, and rejoin.
     GiveUpVote,
     /// Keep the log, and move it to an epoch that supersedes this one.
     Overrule(ClusterEpoch),

@@ -71,7 +71,7 @@ impl RefusalHandler {
         self.mesh.set_log(log);
     }
 
-    /// See [`crate::mesh::transport::Hello::voters`].
+    /// Returns the voters for the handshake. `None` while the log is unusable or being replaced, or the voters are changing.
     fn summarize(&self, membership: &Membership) -> Option<VoterSummary> {
         let is_current = membership.index >= self.store.status().votes_from();
         if is_current { membership.summary() } else { None }

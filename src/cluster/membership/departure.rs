@@ -36,7 +36,7 @@ pub enum DepartureStep {
 }
 
 impl Departure {
-    /// The time limits count from `now`.
+    /// Begins a departure at `now`. It ends within 10 s.
     pub fn new(now: LeaseInstant) -> Self {
         Self { started_at: now, announce_at: now }
     }
