@@ -36,21 +36,9 @@ tests:
   - name: split brain alerts at once
     interval: 1m
     input_series:
-      - series: 'hamesh_vip_unfenced{job="hamesh", instance="lb1", vip="web"}'
-        values: 0 0 1
       - series: 'hamesh_vip_conflicts_total{job="hamesh", instance="lb1", vip="web"}'
         values: 3 3 4
     alert_rule_test:
-      - alertname: HameshVipUnfenced
-        eval_time: 1m
-        exp_alerts: []
-      - alertname: HameshVipUnfenced
-        eval_time: 2m
-        exp_alerts:
-          - exp_labels: { job: hamesh, instance: lb1, vip: web, severity: critical }
-            exp_annotations:
-              summary: "lb1 serves the VIP web without a lease."
-              description: "Two nodes may serve it. Restore the quorum."
       - alertname: HameshAddressConflict
         eval_time: 1m
         exp_alerts: []

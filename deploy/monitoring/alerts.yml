@@ -12,14 +12,6 @@ groups:
           summary: No node serves the VIP {{ $labels.vip }}.
           description: Run `hamesh explain {{ $labels.vip }}`.
 
-      - alert: HameshVipUnfenced
-        expr: hamesh_vip_unfenced == 1
-        labels:
-          severity: critical
-        annotations:
-          summary: "{{ $labels.instance }} serves the VIP {{ $labels.vip }} without a lease."
-          description: Two nodes may serve it. Restore the quorum.
-
       - alert: HameshAddressConflict
         expr: increase(hamesh_vip_conflicts_total[5m]) > 0
         labels:

@@ -75,8 +75,6 @@ pub enum Event {
     SetWithdrawalDelay(GroupName, Duration),
     /// The work that [`Action::Withdraw`] started is complete, so the rest of the withdrawal delay is skipped.
     Withdrawn(GroupName),
-    /// This node has served the group without a lease, so it does not wait for the previous holder to return.
-    ServedWithoutLease(GroupName),
     /// Withdraw the candidacy, and release the group if it is held.
     Resign(GroupName),
     /// [`Action::Claim`] succeeded.
@@ -292,7 +290,6 @@ impl Holder {
                 }
             }
             Event::Withdrawn(group) => self.claims.end_withdrawal(now, &group),
-            Event::ServedWithoutLease(group) => self.deferral.on_served_without_lease(&group),
             Event::Resign(group) => {
                 if let Some(candidacy) = self.candidacies.get_mut(&group) {
                     candidacy.wanted = false;
@@ -413,11 +410,6 @@ impl Holder {
     /// Whether a session has ended and [`Event::GateClosed`] is still outstanding.
     pub fn is_closing_gate(&self) -> bool {
         matches!(self.phase, Phase::ClosingGate { .. })
-    }
-
-    /// Whether the gate is closed and the next session has not started yet.
-    pub fn is_between_sessions(&self) -> bool {
-        matches!(self.phase, Phase::Opening { .. })
     }
 
     /// One query for each session of another node that holds any of `groups`, with the voters to send it to.

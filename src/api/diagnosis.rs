@@ -201,7 +201,7 @@ fn instance_warnings(
     instance: &InstanceStatus,
 ) -> Vec<Warning> {
     let now = LeaseInstant::now();
-    let mut warnings = Vec::from_iter(instance.unfenced.then_some(Warning::Unfenced));
+    let mut warnings = Vec::new();
     // Without a quorum nobody can commit the end of the lease, so no transfer shows when service stopped.
     if !snapshot.quorum
         && !instance.gate_open

@@ -104,9 +104,6 @@ struct Explainer<'a> {
 
 impl Explainer<'_> {
     fn placement(&self, history: &History) -> String {
-        if self.vip.unfenced {
-            return "this node has no quorum and serves the VIP without a lease (quorum_loss = \"vrrp\")".to_owned();
-        }
         if !self.snapshot.quorum {
             return "this node has no quorum, so this is the last state that it received".to_owned();
         }

@@ -178,8 +178,6 @@ pub struct VipStatus {
     /// Known only on the holder.
     pub lease_remaining_ms: Option<u128>,
     pub gate: GateState,
-    /// Whether the local node serves it without a lease (`quorum_loss = "vrrp"`).
-    pub unfenced: bool,
     #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
     /// Null unless the mode is `vrrp`.
@@ -279,7 +277,7 @@ pub(crate) mod fixtures {
         });
         let vip = json!({
             "name": "web", "state": VipState::Running(StateKind::Backup), "holder": "lb2", "gate": "closed",
-            "unfenced": false, "addresses": [], "track": [], "health": "ok", "standbys": ["lb1", "lb3"], "faults": [],
+            "addresses": [], "track": [], "health": "ok", "standbys": ["lb1", "lb3"], "faults": [],
             "candidates": [{ "node": "lb1", "priority": 100, "losses": 0, "hold_down_ms": 0 }],
         });
         let status = json!({

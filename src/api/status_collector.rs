@@ -321,7 +321,6 @@ impl<'a> StatusBuilder<'a> {
                 Some((_, local)) if local.gate_open => GateState::Open,
                 Some(_) => GateState::Closed,
             },
-            unfenced: local.is_some_and(|local| local.unfenced),
             addresses: definition.iter().flat_map(|definition| definition.addresses.iter().copied()).collect(),
             vrid: definition.filter(|_| mode == VipMode::Vrrp).map(|definition| definition.vrid),
             track: self.sources.trackers.status(name),

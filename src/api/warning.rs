@@ -151,8 +151,6 @@ pub enum Warning {
     AgentUnverified(String),
 
     // One node's VRRP instances.
-    #[error("SERVED WITHOUT A LEASE (quorum_loss = \"vrrp\"), so split brain is possible")]
-    Unfenced,
     #[error("has stopped serving, because it cannot renew its lease without a quorum")]
     LeaseExpired,
     #[error("interface {name} is down or has no {} address", if *family == Family::V6 { "link-local IPv6" } else { "IPv4" })]
@@ -262,7 +260,6 @@ impl Warning {
             Self::PowerFencingInactive(_) => ("power_fencing_inactive", Info),
             Self::PeerWithoutPowerFencing(_) | Self::AgentUnverified(_) => ("power_fencing_not_ready", Warning),
             Self::LeaseExpired => (LEASE_EXPIRED, Critical),
-            Self::Unfenced => ("unfenced", Critical),
             Self::InterfaceDown { .. } | Self::InterfaceMissing(_) | Self::SecondaryInterfaceDown(_) => {
                 ("interface_down", Warning)
             }
@@ -390,7 +387,6 @@ impl Warning {
                 "Run `hamesh doctor` there as root, correct the cause, and reload"
             }
             Self::PeerWithoutPowerFencing(peer) => &format!("Add [power_fencing] to hamesh.toml on {peer}, and reload"),
-            Self::Unfenced => "Restore the quorum",
             Self::PathDegraded => "Check its network path to the real servers",
             Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
             Self::AddressConflict { .. } => "Remove the address from that host; this problem ends 10 s later",

@@ -12,8 +12,6 @@ use hamesh_raft::command::{Command, NodeId, Outcome};
 use hamesh_raft::{RaftTransport, Unreachable};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 pub const MAX_MESSAGE_BYTES: usize = 1 << 20;
@@ -87,8 +85,6 @@ pub struct MemberList {
 
 #[derive(Debug, thiserror::Error)]
 pub enum RpcError {
-    #[error("mesh traffic is suspended while this node serves VIPs without a lease")]
-    Suspended,
     #[error("the node is still starting")]
     Starting,
     #[error(transparent)]
@@ -104,34 +100,15 @@ pub enum RpcError {
 #[derive(Clone)]
 pub struct RpcClient {
     pub mesh: Mesh,
-    /// Set while this node serves VIPs without a lease. It must not contribute to a quorum during that time.
-    pub suspended: Arc<AtomicBool>,
 }
 
 impl RpcClient {
     /// Returns [`Reply::Failed`] as [`RpcError::Remote`].
     pub async fn request(&self, to: NodeId, request: &Request, timeout: Duration) -> Result<Reply, RpcError> {
         let body = WIRE.encode(self.mesh.format_level(to), request);
-        let bytes = self.exchange(to, MessageKind::Request, body, timeout).await?;
+        let bytes = self.mesh.call(to, MessageKind::Request, body, timeout).await?;
         let reply = WIRE.decode(&bytes, MAX_MESSAGE_BYTES)?;
         if let Reply::Failed(reason) = reply { Err(RpcError::Remote(reason)) } else { Ok(reply) }
-    }
-
-    pub fn ensure_not_suspended(&self) -> Result<(), RpcError> {
-        if self.suspended.load(Ordering::SeqCst) { Err(RpcError::Suspended) } else { Ok(()) }
-    }
-
-    async fn exchange(
-        &self,
-        to: NodeId,
-        kind: MessageKind,
-        body: Vec<u8>,
-        timeout: Duration,
-    ) -> Result<Vec<u8>, RpcError> {
-        self.ensure_not_suspended()?;
-        let reply = self.mesh.call(to, kind, body, timeout).await;
-        self.ensure_not_suspended()?;
-        Ok(reply?)
     }
 }
 
@@ -144,7 +121,7 @@ impl RaftTransport for RpcClient {
     ) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
         let client = self.clone();
         Box::pin(async move {
-            let reply = client.exchange(to, MessageKind::Raft, request, timeout).await;
+            let reply = client.mesh.call(to, MessageKind::Raft, request, timeout).await;
             reply.map_err(|error| Unreachable(error.to_string()))
         })
     }

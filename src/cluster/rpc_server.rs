@@ -65,14 +65,8 @@ impl MeshHandler for RpcServer {
         let handlers = self.0.get().cloned();
         Box::pin(async move {
             let handlers = handlers.ok_or(RpcError::Starting)?;
-            handlers.rpc.ensure_not_suspended()?;
             match kind {
-                MessageKind::Raft => {
-                    let reply = handlers.raft.serve(from, body).await;
-                    // The suspension may have started while a vote was being written to disk.
-                    handlers.rpc.ensure_not_suspended()?;
-                    Ok(reply?)
-                }
+                MessageKind::Raft => Ok(handlers.raft.serve(from, body).await?),
                 MessageKind::Request => {
                     let (request, level) = WIRE.decode_request(&body, MAX_MESSAGE_BYTES)?;
                     let reply = handlers.handle_request(from, request).await;

@@ -223,7 +223,7 @@ fn load_node(
             Err(error) => report_unreadable(path, error),
         }
     }
-    validate_power_fencing(&node, &cluster.raw, &cx);
+    validate_power_fencing(&node, &cx);
     let power_fencing = node.power_fencing.map(|raw| toml::load_power_fencing(raw, &cx));
     let admin = toml::load_credentials(node.admin, &cx);
     let uses_keepalived_conf = node.keepalived_config.is_some();

@@ -160,7 +160,6 @@ pub struct RawInstance {
     pub notify: InstanceNotify,
     pub routing: Routing,
     pub sync_group: Option<GroupName>,
-    pub unfenced_after: Option<Spanned<Duration>>,
     pub serves_without_quorum: bool,
     pub overrides: NodeOverrides,
 }
@@ -266,7 +265,6 @@ impl RawInstance {
             notify: self.notify,
             routing: self.routing,
             sync_group: self.sync_group,
-            unfenced_after: self.unfenced_after.map(|after| after.value),
             serves_without_quorum: self.serves_without_quorum,
         };
         Some((self.name.value, instance))

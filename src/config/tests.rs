@@ -116,7 +116,6 @@ fn deploy_examples_are_valid() {
         notify: InstanceNotify::default(),
         routing: crate::model::route::Routing::default(),
         sync_group: None,
-        unfenced_after: None,
         serves_without_quorum: false,
     };
     assert_eq!(config.instances, BTreeMap::from([("web".to_owned(), web)]));

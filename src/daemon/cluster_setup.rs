@@ -87,7 +87,7 @@ impl Cluster {
             refusals.check_start(&config.node, &known.members).await?;
         }
 
-        let rpc = RpcClient { mesh: mesh.clone(), suspended: Arc::default() };
+        let rpc = RpcClient { mesh: mesh.clone() };
         let voter = Arc::new(Mutex::new(Voter::new(node, started)));
         let grantor = Arc::new(Mutex::new(Grantor::new(started, config.lease.damping)));
         let observer = Arc::new(VoterObserver(voter.clone()));
@@ -179,7 +179,6 @@ impl Cluster {
             mesh: self.mesh.clone(),
             gossip: self.gossip.clone(),
             config,
-            mesh_suspended: self.rpc.suspended.clone(),
             proposals,
         }
     }

@@ -62,8 +62,6 @@ pub enum Action {
     Propose(Command),
     /// Gossip the link state of an instance, or retract it.
     Publish(InstanceName, Option<PeerLinkState>),
-    /// Stop (`true`) or resume voting, replying and proposing in the mesh.
-    SuspendMesh(bool),
     /// Refresh and restore addresses until this time, as after a [`FenceOp::Arm`]. The gate does not change.
     AllowRefresh(LeaseInstant),
 

@@ -21,11 +21,11 @@ use crate::model::ipvs::ServiceGroup;
 use crate::vrrp::router;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
-use hamesh_raft::command::{FencingToken, GroupDefinition, GroupName, split_anycast_group};
+use hamesh_raft::command::{FencingToken, GroupDefinition, GroupName};
 use std::collections::BTreeMap;
 
-/// The token of a group that is served without a lease. It is lower than any granted token.
-pub const UNFENCED_TOKEN: FencingToken = FencingToken(0);
+/// The token of an anycast group that is served without a lease. It is lower than any granted token.
+pub(super) const UNFENCED_TOKEN: FencingToken = FencingToken(0);
 
 #[derive(Default)]
 pub(super) struct Activations {
@@ -330,7 +330,7 @@ impl Activations {
 /// Whether `hold` is an anycast group without a lease. The gate must not hold it, because a reload may make its addresses
 /// exclusive.
 pub(super) fn bypasses_gate(hold: &Hold) -> bool {
-    hold.token == UNFENCED_TOKEN && split_anycast_group(&hold.group).is_some()
+    hold.token == UNFENCED_TOKEN
 }
 
 fn hold(instances: &Instances, group: &str, token: FencingToken) -> Hold {

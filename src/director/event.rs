@@ -42,10 +42,8 @@ pub enum Event {
 
     /// The last applied log index, the replicated state at that index, and the effective membership.
     Applied(u64, Arc<State>, Membership),
-    /// A lease message for the holder. While the mesh is suspended, all lease messages are delivered here.
+    /// A lease message for the holder.
     Message(NodeId, Message),
-    /// True if this node is not the leader and has no connection to any member.
-    Isolated(bool),
     /// The gossiped link states of all live directors.
     Peers(PeerLinks),
 

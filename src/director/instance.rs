@@ -276,11 +276,6 @@ impl Instance {
         (self.token, self.stage, self.received.last_member_advert) = (Some(token), RouteStage::Serving, None);
     }
 
-    pub(super) fn set_unfenced(&mut self, cx: &mut Context, unfenced: bool) {
-        self.router.set_unfenced(cx.now(), unfenced);
-        cx.push_router_event(&self.name, router::Event::Tick);
-    }
-
     /// Returns true if the attachment has changed.
     pub(super) fn update_links(&mut self, cx: &mut Context, links: &Links) -> bool {
         let attachment = Attachment::new(&self.config, self.is_guard(), links, &self.attachment.link);
@@ -582,7 +577,6 @@ impl Instance {
             recent_discards: self.received.recent_discards.clone(),
             external_masters: self.received.external_masters.clone(),
             gate_open: false,
-            unfenced: false,
             conflict: None,
             failed_removals: 0,
         }

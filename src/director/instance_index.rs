@@ -6,13 +6,11 @@ use crate::model::InstanceName;
 use hamesh_raft::command::{Family, GroupName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Duration;
 
 #[derive(Default)]
 pub(super) struct InstanceIndex {
     groups: BTreeMap<GroupName, Vec<InstanceName>>,
     interfaces: BTreeMap<String, InterfaceIndex>,
-    unfenced_after: BTreeMap<InstanceName, Duration>,
     served_without_quorum: BTreeSet<GroupName>,
 }
 
@@ -48,7 +46,6 @@ impl InstanceIndex {
             .or_default()
             .owners
             .extend(keys(config).map(|key| (key, name.clone())));
-        self.unfenced_after.extend(config.unfenced_after.map(|delay| (name.clone(), delay)));
         if config.serves_without_quorum {
             self.served_without_quorum.insert(instance.group().to_owned());
         }
@@ -70,7 +67,6 @@ impl InstanceIndex {
             }
             self.interfaces.extend((!index.users.is_empty()).then_some((interface, index)));
         }
-        self.unfenced_after.remove(name);
         self.served_without_quorum.remove(instance.group());
     }
 
@@ -85,10 +81,6 @@ impl InstanceIndex {
 
     pub(super) fn find(&self, interface: &str, key: Key) -> Option<&InstanceName> {
         self.interfaces.get(interface)?.owners.get(&key)
-    }
-
-    pub(super) fn unfenced_after(&self) -> &BTreeMap<InstanceName, Duration> {
-        &self.unfenced_after
     }
 
     pub(super) fn served_without_quorum(&self) -> &BTreeSet<GroupName> {

@@ -119,11 +119,6 @@ impl Instances {
         self.get(self.index.find(interface, Key::Vip(address))?)
     }
 
-    /// The instances with `quorum_loss = "vrrp"`, and their delays.
-    pub(super) fn unfenced_after(&self) -> &BTreeMap<InstanceName, Duration> {
-        self.index.unfenced_after()
-    }
-
     /// The anycast groups with `quorum_loss = "serve"`.
     pub(super) fn groups_served_without_quorum(&self) -> &BTreeSet<GroupName> {
         self.index.served_without_quorum()
@@ -368,12 +363,6 @@ impl Instances {
         let instance = self.instances.get_mut(name).filter(|instance| !instance.config().uses_vrrp())?;
         instance.set_route_stage(stage);
         Some(instance)
-    }
-
-    pub(super) fn set_unfenced(&mut self, cx: &mut Context, name: &str, unfenced: bool) {
-        if let Some(instance) = self.instances.get_mut(name) {
-            instance.set_unfenced(cx, unfenced);
-        }
     }
 
     /// Suppresses state notifications. During a shutdown, scripts receive only STOP.

@@ -150,16 +150,14 @@ impl Leases {
     }
 
     /// Queries the voters about the holders of groups whose routers are waiting for an advertisement.
-    pub(super) fn poll_holder_query(&mut self, cx: &mut Context, instances: &Instances, mesh_suspended: bool) {
+    pub(super) fn poll_holder_query(&mut self, cx: &mut Context, instances: &Instances) {
         if !cx.take_expired(&mut self.query_at) {
             return;
         }
         let waiting = instances.iter().filter(|instance| instance.router().state().awaits_member());
         for (voters, query) in self.holder.holder_queries(waiting.map(|instance| instance.group())) {
             self.query_at = Some(cx.now() + HOLDER_QUERY_INTERVAL);
-            if !mesh_suspended {
-                cx.emit(Action::Send(voters, Message::SessionQuery(query)));
-            }
+            cx.emit(Action::Send(voters, Message::SessionQuery(query)));
         }
     }
 

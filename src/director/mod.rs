@@ -34,13 +34,11 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod timer_queue;
-mod unfenced;
 
 pub use action::{
     Action, AddressSet, Advertisement, Announcement, FenceOp, Hold, HostError, LinkSpec, LinkWatchSet, OffLanVerdicts,
     Operation, OperationId, Placement, ReloadError, SuspectedConflict,
 };
-pub use activation::UNFENCED_TOKEN;
 pub use event::{Event, KnownRevision, LanId, NeighbourPacket, VrrpPacket};
 pub use groups::{lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services};
 pub use instance::StartMode;
@@ -82,7 +80,6 @@ use standalone::StandaloneServices;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use unfenced::UnfencedMode;
 
 /// The number of router events per round. This bounds how long VRRP traffic can delay a renewal.
 const ROUTER_BATCH: usize = 256;
@@ -119,7 +116,6 @@ pub struct Setup {
 pub struct Director {
     node: NodeId,
     cluster: Arc<State>,
-    isolated: bool,
     inputs: VecDeque<Event>,
     phase: Phase,
     cx: Context,
@@ -139,7 +135,6 @@ pub struct Director {
     gate_options: GateOptions,
     reconfiguration: Reconfiguration,
     outdated: OutdatedGroups,
-    unfenced: UnfencedMode,
     anycast_fallback: AnycastFallback,
     shutdown: Option<Shutdown>,
 }
@@ -178,7 +173,6 @@ impl Director {
         Self {
             node: identity.node,
             cluster: Arc::default(),
-            isolated: false,
             inputs: VecDeque::new(),
             phase: Phase::Inputs,
             poll_keepalived_at: instances.config().node.guard.then_some(now),
@@ -197,7 +191,6 @@ impl Director {
             gate_options: GateOptions::default(),
             reconfiguration: Reconfiguration::default(),
             outdated: OutdatedGroups::default(),
-            unfenced: UnfencedMode::default(),
             shutdown: None,
         }
     }
@@ -226,7 +219,7 @@ impl Director {
         result: Result<(), HostError>,
     ) {
         self.cx.set_time(now, unix_time);
-        let Self { cx, instances, leases, activations, addresses, unfenced, .. } = self;
+        let Self { cx, instances, leases, activations, addresses, .. } = self;
         match op {
             FenceOp::WriteRecord(_) => leases.on_record_written(cx, result),
             FenceOp::Arm(deadline) => activations.on_armed(cx, instances, addresses, deadline, result),
@@ -234,7 +227,6 @@ impl Director {
                 holds.into_iter().for_each(|hold| activations.on_opened(cx, instances, hold, &result));
             }
             FenceOp::Close(holds) => holds.into_iter().for_each(|hold| self.on_closed(hold, &result)),
-            FenceOp::CloseAll if unfenced.is_active() => unfenced.on_gate_closed(cx, instances, result),
             FenceOp::CloseAll => leases.on_gate_closed(cx, result),
             FenceOp::Amend { after, .. } => {
                 if result.is_err() {
@@ -252,10 +244,9 @@ impl Director {
     }
 
     fn on_closed(&mut self, hold: Hold, result: &Result<(), HostError>) {
-        let Self { cx, instances, leases, activations, addresses, unfenced, .. } = self;
+        let Self { cx, instances, leases, activations, addresses, .. } = self;
         match activations.on_closed(cx, instances, addresses, &hold, result) {
             outcome if bypasses_gate(&hold) => self.anycast_fallback.on_released(cx, &hold.group, outcome),
-            outcome if hold.token == UNFENCED_TOKEN => unfenced.on_released(cx, instances, activations, outcome),
             ReleaseOutcome::Released => cx.push_holder_event(holder::Event::Unclaimed(hold.group, hold.token)),
             ReleaseOutcome::ClaimFailed => cx.push_holder_event(holder::Event::ClaimFailed(hold.group, hold.token)),
             ReleaseOutcome::CloseFailed => leases.on_close_failed(cx),
@@ -272,7 +263,6 @@ impl Director {
             self.peers.next_deadline(),
             self.gate_options.next_deadline(),
             self.reconfiguration.next_deadline(),
-            self.unfenced.next_deadline(),
             self.anycast_fallback.next_deadline(),
             self.poll_keepalived_at,
         ];
@@ -298,10 +288,8 @@ impl Director {
         let lease_valid = lease.remaining.is_some_and(|remaining| !remaining.is_zero());
         let instances = self.instances.iter().map(|instance| {
             let (name, open) = (instance.name(), self.activations.is_open(instance.group()));
-            let unfenced = open && self.unfenced.instances().contains(name);
             let status = InstanceStatus {
-                gate_open: unfenced || (open && (lease_valid || instance.config().serves_without_quorum)),
-                unfenced,
+                gate_open: open && (lease_valid || instance.config().serves_without_quorum),
                 conflict: self.conflicts.last_conflict(name),
                 failed_removals: self.addresses.failed_removals(name),
                 ..instance.status()
@@ -360,9 +348,7 @@ impl Director {
             }
             Phase::Maintenance => {
                 // Each task can create work for the others, so they repeat until none has an action.
-                for task in
-                    [Self::poll_host, Self::poll_reload, Self::poll_unfenced, Self::poll_anycast, Self::poll_lan]
-                {
+                for task in [Self::poll_host, Self::poll_reload, Self::poll_anycast, Self::poll_lan] {
                     task(self);
                     if self.cx.has_actions() {
                         return Phase::Maintenance;
@@ -374,7 +360,7 @@ impl Director {
     }
 
     fn dispatch(&mut self, event: Event) {
-        let Self { cx, instances, activations, addresses, peers, unfenced, .. } = self;
+        let Self { cx, instances, activations, addresses, peers, .. } = self;
         match event {
             Event::Tick => {}
             Event::Completed(id, result) => {
@@ -391,7 +377,6 @@ impl Director {
             }
             Event::Rejections(changes) => instances.record_rejections(&changes),
             Event::Applied(index, state, membership) => {
-                unfenced.on_contact(cx, instances, activations);
                 if !self.cluster.members.keys().eq(state.members.keys()) {
                     peers.forget_removed_nodes(&state);
                     self.gate_options.invalidate(cx);
@@ -405,12 +390,6 @@ impl Director {
                 cx.push_holder_event(holder::Event::Applied(index, state, membership));
             }
             Event::Message(from, message) => self.on_message(from, message),
-            Event::Isolated(isolated) => {
-                self.isolated = isolated;
-                if !isolated {
-                    unfenced.on_contact(cx, instances, activations);
-                }
-            }
             Event::Peers(links) => {
                 peers.update(cx, links, &self.cluster);
                 self.gate_options.invalidate(cx);
@@ -438,7 +417,6 @@ impl Director {
             Event::Stop => {
                 self.shutdown.get_or_insert(Shutdown::HandingOver);
                 instances.mute_notifications();
-                unfenced.on_contact(cx, instances, activations);
                 cx.push_holder_event(holder::Event::Stop);
                 self.with_anycast(|fallback, parts| fallback.release_unwanted(parts));
             }
@@ -447,13 +425,6 @@ impl Director {
 
     fn on_message(&mut self, from: NodeId, message: Message) {
         let Self { cx, instances, .. } = self;
-        if self.unfenced.is_active() {
-            // The message is dropped. Its sender retries after the gate has been closed.
-            if from != self.node {
-                self.unfenced.on_contact(cx, instances, &mut self.activations);
-            }
-            return;
-        }
         match message {
             Message::Ack(ack) => cx.push_holder_event(holder::Event::AckReceived(from, ack)),
             Message::TransferReady(token) => {
@@ -535,9 +506,6 @@ impl Director {
             self.conflicts.start_probing(cx);
         }
         let effects = instances.handle(cx, name, event);
-        if effects.release_lease {
-            self.unfenced.release(cx, instances, &mut self.activations, name);
-        }
         if effects.started_listening {
             self.leases.schedule_holder_query(cx);
         }
@@ -568,20 +536,6 @@ impl Director {
         }
     }
 
-    fn poll_unfenced(&mut self) {
-        let Self { cx, instances, activations, unfenced, .. } = self;
-        let in_service =
-            self.shutdown.is_none() && self.cluster.members.get(&self.node).is_some_and(|member| !member.drained);
-        if self.isolated && in_service && self.leases.holder().is_between_sessions() {
-            let reloading = self.reconfiguration.has_requests() || !instances.retiring().is_empty();
-            let min_delay = unfenced::min_delay(&self.cluster, self.node);
-            unfenced.on_isolated(cx, instances, min_delay, reloading);
-        } else {
-            unfenced.on_contact(cx, instances, activations);
-        }
-        unfenced.poll(cx, instances, activations, &mut self.addresses);
-    }
-
     fn poll_anycast(&mut self) {
         self.with_anycast(AnycastFallback::poll);
     }
@@ -594,7 +548,7 @@ impl Director {
             self.leases.schedule_holder_query(cx);
         }
         self.gate_options.poll(cx, instances, peers);
-        self.leases.poll_holder_query(cx, instances, self.unfenced.is_active());
+        self.leases.poll_holder_query(cx, instances);
         peers.poll(cx, instances, &self.cluster);
         self.conflicts.poll(cx, instances);
         if cx.take_expired(&mut self.poll_keepalived_at) {
@@ -618,8 +572,8 @@ impl Director {
     }
 
     fn reconfigure(&mut self, step: impl FnOnce(&mut Reconfiguration, &mut Parts<'_>)) {
-        let Self { cx, instances, links, addresses, activations, unfenced, .. } = self;
+        let Self { cx, instances, links, addresses, activations, .. } = self;
         let holder = self.leases.holder();
-        step(&mut self.reconfiguration, &mut Parts { cx, holder, instances, links, addresses, activations, unfenced });
+        step(&mut self.reconfiguration, &mut Parts { cx, holder, instances, links, addresses, activations });
     }
 }

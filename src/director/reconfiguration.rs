@@ -14,7 +14,6 @@ use super::instance::Instance;
 use super::instances::Instances;
 use super::links::Links;
 use super::status::DirectorWarning;
-use super::unfenced::UnfencedMode;
 use crate::config::{Config, InstanceConfig};
 use crate::model::InstanceName;
 use crate::model::address::format_addresses;
@@ -94,7 +93,6 @@ pub(super) struct Parts<'a> {
     pub(super) links: &'a mut Links,
     pub(super) addresses: &'a mut Addresses,
     pub(super) activations: &'a mut Activations,
-    pub(super) unfenced: &'a mut UnfencedMode,
 }
 
 #[derive(Default)]
@@ -125,10 +123,6 @@ enum Stage {
 impl Reconfiguration {
     pub(super) fn request(&mut self, cx: &Context, config: Arc<Config>) {
         self.requests.push_back(Request { config, deadline: cx.now() + PREPARE_TIMEOUT });
-    }
-
-    pub(super) fn has_requests(&self) -> bool {
-        !self.requests.is_empty()
     }
 
     /// Rejects all requests and abandons the reload in progress.
@@ -181,14 +175,7 @@ impl Reconfiguration {
         }
         let Some(opened) = parts.links.open_result(&config) else { return Ok(()) };
         opened.map_err(ReloadError::Host)?;
-        let changes =
-            |name: &InstanceName| InstanceChange::of(parts.instances, name, &config) != InstanceChange::Unchanged;
-        if parts.unfenced.instances().iter().any(changes) {
-            // Step 2 releases groups through the holder, which does not know about these.
-            parts.unfenced.leave(parts.cx, parts.instances, parts.activations);
-        } else {
-            parts.cx.fence(FenceOp::Configure(vec![parts.instances.config().clone(), config]));
-        }
+        parts.cx.fence(FenceOp::Configure(vec![parts.instances.config().clone(), config]));
         Ok(())
     }
 

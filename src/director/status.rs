@@ -67,8 +67,6 @@ pub struct InstanceStatus {
     pub transitions: TransitionCounts,
     /// True if the gate passes the instance's traffic.
     pub gate_open: bool,
-    /// True if the instance is served without a lease.
-    pub unfenced: bool,
     /// True if this director fails to reach real servers that other directors reach.
     pub path_degraded: bool,
     /// True while an anycast instance is in FAULT because its real servers have no check results yet.

@@ -59,7 +59,6 @@ pub(super) struct EventLoop {
     view: watch::Receiver<ClusterView>,
     raft_status: watch::Receiver<RaftStatus>,
     replication: watch::Receiver<ReplicationStatus>,
-    mesh_connectivity: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
     lease_connectivity: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
     lease_peers: watch::Sender<BTreeSet<NodeId>>,
     /// Each new view costs a pass over all groups. During a burst of log entries, views get half of the thread's time.
@@ -89,7 +88,6 @@ impl EventLoop {
             view: handles.raft.view(),
             raft_status: handles.raft.status(),
             replication: handles.raft.replication(),
-            mesh_connectivity: handles.mesh.connectivity(),
             leases: LeaseService::new(endpoint, handles),
             lease_peers,
             next_view_at: LeaseInstant::default(),
@@ -100,6 +98,7 @@ impl EventLoop {
     pub(super) async fn run(mut self) {
         self.on_view();
         self.on_raft_status();
+        self.on_connectivity();
         loop {
             self.do_work();
             if self.timeout(LeaseInstant::now()).is_zero() {
@@ -114,7 +113,6 @@ impl EventLoop {
                 Ok(()) = self.raft_status.changed() => self.on_raft_status(),
                 Ok(()) = self.view.changed(), if now.reached(self.next_view_at) => self.on_view(),
                 Ok(()) = self.replication.changed() => self.on_replication(),
-                Ok(()) = self.mesh_connectivity.changed() => self.on_connectivity(),
                 Ok(()) = self.lease_connectivity.changed() => self.on_connectivity(),
                 command = self.commands.recv() => match command {
                     Some(command) => self.on_command(command),
@@ -193,7 +191,6 @@ impl EventLoop {
         }
         self.leases.run_grantor(grantor::Event::LeadershipChanged(leadership));
         self.on_replication();
-        self.on_connectivity();
     }
 
     fn on_replication(&mut self) {
@@ -207,11 +204,6 @@ impl EventLoop {
     fn on_connectivity(&mut self) {
         let connected = PeerConnectivity::connected_peers(&self.lease_connectivity.borrow());
         self.lease_peers.send_if_modified(|peers| std::mem::replace(peers, connected) != *peers);
-        let has_connection = [&self.mesh_connectivity, &self.lease_connectivity]
-            .iter()
-            .any(|port| port.borrow().values().any(|peer| peer.outgoing.is_some() || peer.incoming.is_some()));
-        let is_leader = self.raft_status.borrow().leading.is_some();
-        self.send_to_director(Event::Isolated(!has_connection && !is_leader));
     }
 
     fn on_command(&mut self, command: Command) {

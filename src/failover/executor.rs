@@ -264,7 +264,6 @@ impl Executor {
             }
             Action::Propose(command) => leases.propose(None, command),
             Action::Publish(instance, state) => drop(self.outputs.link_states.send((instance, state))),
-            Action::SuspendMesh(suspended) => leases.suspend_mesh(suspended),
             Action::AllowRefresh(deadline) => self.netlink.set_lease_deadline(deadline),
             Action::Notify(event) => reports.send(&Report::Event(event)),
             Action::LeaseChanged(event) => reports.send(&Report::Lease(event)),

@@ -14,7 +14,6 @@ use hamesh_raft::codec::WIRE;
 use hamesh_raft::command::{Command, GroupName, Leadership, NodeId};
 use hamesh_raft::{ClusterView, Raft};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -32,8 +31,6 @@ pub struct ClusterHandles {
     pub mesh: Mesh,
     pub gossip: Gossip,
     pub config: watch::Receiver<Arc<Config>>,
-    /// Set while the node serves without a lease and must not communicate with the cluster.
-    pub mesh_suspended: Arc<AtomicBool>,
     /// Commands for the leader. A command with a leadership may only be proposed under that leadership.
     pub proposals: mpsc::UnboundedSender<(Option<Leadership>, Command)>,
 }
@@ -53,10 +50,6 @@ impl LeaseService {
         self.cluster.node
     }
 
-    pub(super) fn suspend_mesh(&self, suspended: bool) {
-        self.cluster.mesh_suspended.store(suspended, Ordering::SeqCst);
-    }
-
     pub(super) fn propose(&self, leadership: Option<Leadership>, command: Command) {
         // The proposer stops only when the node does.
         self.cluster.proposals.send((leadership, command)).ok();
@@ -69,7 +62,6 @@ impl LeaseService {
             .inspect_err(|error| tracing::debug!(%from, %error, "invalid lease message"))
             .ok()?;
         match message {
-            _ if self.cluster.mesh_suspended.load(Ordering::SeqCst) => return Some(message),
             Message::Renew(_) | Message::SessionQuery(_) => {
                 let reply = self.run_voter(*from, &message)?;
                 log_send_error(self.endpoint.reply(via, WIRE.encode(level, &reply).into()));

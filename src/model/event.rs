@@ -57,7 +57,7 @@ impl EventKind {
     }
 }
 
-/// A change to this node's leases. A fallback of `quorum_loss` counts as a lease with token 0.
+/// A change to this node's leases. An anycast group that is served without a quorum has token 0.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum LeaseEvent {
     /// The subject is held under this token.

@@ -29,8 +29,6 @@ pub struct Router {
     state: State,
     /// Replaces the election in [guard mode](super::guard).
     guard: Option<Guard>,
-    /// See [`Self::set_unfenced`].
-    unfenced: bool,
     startup_deadline: LeaseInstant,
     /// See [`Self::skip_listening`].
     skips_listening_until: LeaseInstant,
@@ -38,8 +36,6 @@ pub struct Router {
     advertised_at: Option<LeaseInstant>,
     /// Since when no advertisement has been missed or ignored.
     listening_since: LeaseInstant,
-    /// The latest advertisement from any router, or the time from which one could have been received.
-    silent_since: LeaseInstant,
     preempt_delay: PreemptDelay,
     sent: u64,
     received: u64,
@@ -91,12 +87,10 @@ impl Router {
             parameters,
             state: State::Init,
             guard: None,
-            unfenced: false,
             startup_deadline: LeaseInstant::default(),
             skips_listening_until: LeaseInstant::default(),
             advertised_at: None,
             listening_since: LeaseInstant::default(),
-            silent_since: LeaseInstant::default(),
             preempt_delay: PreemptDelay::NotStarted,
             sent: 0,
             received: 0,
@@ -149,26 +143,6 @@ impl Router {
         self.skips_listening_until = now + *interval * u32::from(timing.down_timer_adverts);
     }
 
-    /// Enters or leaves unfenced mode (`quorum_loss = "vrrp"`), in which VRRP alone elects the MASTER.
-    ///
-    /// Any other MASTER may hold a lease, so an unfenced router yields to it regardless of priority. To detect such a
-    /// MASTER, it first needs a master down interval without any advertisement, of which at least the skew time lies in
-    /// this mode. Has no effect in guard mode.
-    pub fn set_unfenced(&mut self, now: LeaseInstant, unfenced: bool) {
-        use BackupState::{Candidate, Following, Listening};
-        self.unfenced = unfenced && !self.is_guard();
-        let is_electing = matches!(
-            self.state,
-            State::Claiming | State::Backup { substate: Listening | Following(_) | Candidate, .. }
-        );
-        if self.unfenced && is_electing {
-            let Parameters { interval, timing, .. } = &self.parameters;
-            let missed_adverts = *interval * u32::from(timing.down_timer_adverts);
-            let remaining = missed_adverts.saturating_sub(now.since(self.silent_since));
-            self.state = self.backup_after_resign(now + remaining, *interval, Candidate);
-        }
-    }
-
     /// Processes an event and returns the actions to perform, in order.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         if let Event::AdvertisementReceived { advert, .. } = &event {
@@ -180,9 +154,6 @@ impl Router {
             let (next, actions) = guard.transition(now, &self.parameters, self.state, &event);
             self.state = next;
             return actions;
-        }
-        if matches!(event, Event::Start { .. } | Event::LinkUp | Event::Revoked | Event::AdvertisementReceived { .. }) {
-            self.silent_since = now;
         }
         let before = self.requested_preemption();
         let input = self.classify(now, event);
@@ -320,7 +291,6 @@ impl Router {
                 self.received += 1;
                 let lower = self.is_lower(&advert, source);
                 match (member, advert.priority) {
-                    _ if self.unfenced => self.classify_unfenced(now, &advert, source, member),
                     (true, 0) => Input::MemberResigned(advert.interval, source),
                     (true, 1..) => {
                         self.update_preempt_delay(now, lower);
@@ -334,7 +304,7 @@ impl Router {
 
     /// Whether no other router can have become MASTER after `holder`.
     fn is_last_master(&self, now: LeaseInstant, holder: ConfirmedHolder, source: Option<IpAddr>) -> bool {
-        if self.unfenced || holder.age > now.since(self.listening_since) {
+        if holder.age > now.since(self.listening_since) {
             return false;
         }
         let State::Backup { substate: BackupState::Following(master), .. } = self.state else { return true };
@@ -355,19 +325,6 @@ impl Router {
         let Parameters { priority, source: local, .. } = self.parameters;
         advert.priority < priority
             || advert.priority == priority && source < local && matches!(self.state, State::Master(_))
-    }
-
-    fn classify_unfenced(&mut self, now: LeaseInstant, advert: &Advert, source: IpAddr, member: bool) -> Input {
-        match advert.priority {
-            _ if source == self.parameters.source => Input::Ignored,
-            0 => Input::Resigned(advert.interval),
-            priority => {
-                if !member {
-                    self.external_master = Some(ExternalMaster { source, priority, accepted: true, received_at: now });
-                }
-                Input::Higher(advert.interval, source)
-            }
-        }
     }
 
     fn classify_external(&mut self, now: LeaseInstant, advert: &Advert, source: IpAddr) -> Input {

@@ -75,13 +75,6 @@ impl Deferral {
         is_waiting
     }
 
-    /// Ends the deferral of all groups if `group` is among them, because this director has served in their place.
-    pub(super) fn on_served_without_lease(&mut self, group: &str) {
-        if self.groups.contains(group) {
-            *self = Self::default();
-        }
-    }
-
     pub(super) fn is_deferred(&self, now: LeaseInstant, group: &str) -> bool {
         self.until.is_some_and(|until| !now.reached(until)) && self.groups.contains(group)
     }

@@ -110,7 +110,6 @@ fn add_vips(page: &mut Page, status: &Status) {
         flag(vip.state == VipState::Running(StateKind::Master))
     });
     per_vip("hamesh_vip_gate_open", "1 if this node serves the VIP.", &|vip| flag(vip.gate == GateState::Open));
-    per_vip("hamesh_vip_unfenced", "1 if this node serves the VIP without a lease.", &|vip| flag(vip.unfenced));
     per_vip("hamesh_vip_external_master", "1 if this node follows a MASTER outside the cluster.", &|vip| {
         flag(vip.external_master.is_some())
     });

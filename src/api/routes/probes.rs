@@ -76,7 +76,6 @@ pub(super) async fn check_master(
     api.find_vip(&name)?;
     let failure = match query_lease_thread(&api).await?.director.instances.get(&name) {
         None => Some(format!("this node is not a candidate for {name}")),
-        Some(vip) if vip.unfenced => Some(format!("this node serves {name} without a lease")),
         Some(vip) if vip.vrrp.state.kind() != StateKind::Master => {
             Some(format!("{name} is in the state {} on this node", vip.vrrp.state.kind()))
         }

@@ -154,7 +154,7 @@ fn vip_cells(vip: &VipStatus, quorum: bool) -> [String; 8] {
         shorten(&standbys, MAX_STANDBYS).unwrap_or_else(|| no_standby.to_owned()),
         or_dash(vip.token),
         vip.state.to_string(),
-        format!("{}{}", vip.gate, if vip.unfenced { ", NO LEASE" } else { "" }),
+        vip.gate.to_string(),
     ]
 }
 

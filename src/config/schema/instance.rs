@@ -109,9 +109,6 @@ pub struct InstanceConfig {
     pub routing: Routing,
     /// The sync group whose lease covers this instance.
     pub sync_group: Option<GroupName>,
-    /// After this long without contact to any member, the node falls back to plain VRRP, which allows split brain.
-    /// With `None`, the VIPs are unreachable while there is no quorum.
-    pub unfenced_after: Option<Duration>,
     /// Whether a healthy director serves this anycast instance even without a lease. The gate ignores its addresses.
     pub serves_without_quorum: bool,
 }

@@ -301,33 +301,6 @@ fn rack_weight_is_added_to_priority() {
 }
 
 #[test]
-fn vrrp_fallback_is_opt_in_with_bounded_delay() {
-    let after = |lines: &str| {
-        let config = load_cluster(&format!("{WEB}{lines}\n"));
-        config.instances["web"].unfenced_after
-    };
-    assert_eq!(after(""), None);
-    assert_eq!(after("quorum_loss = \"release\""), None);
-    assert_eq!(after("quorum_loss = \"vrrp\""), Some(Duration::from_secs(3)));
-    assert_eq!(after("quorum_loss = \"vrrp\"\nquorum_loss_after = \"9s\""), Some(Duration::from_secs(9)));
-    let cases = [
-        (
-            "quorum_loss = \"vrrp\"\nquorum_loss_after = \"2.9s\"",
-            "another node may still hold the lease / use quorum_loss_after = \"3s\"",
-        ),
-        ("quorum_loss = \"vrrp\"\nquorum_loss_after = \"17m\"", "`quorum_loss_after` is longer than 1000s"),
-        ("quorum_loss_after = \"5s\"", "has no effect without a `quorum_loss` / set quorum_loss = \"vrrp\""),
-        ("quorum_loss = \"vrrq\"", "`vip.web.quorum_loss` cannot be \"vrrq\""),
-    ];
-    for (lines, expected) in cases {
-        let output = check_web_with(lines);
-        assert!(output.contains(expected), "{lines}: {output}");
-    }
-    let synced = check_cluster(&format!("{WEB}quorum_loss = \"vrrp\"\n[sync.edge]\nvips = [\"web\"]\n"));
-    assert!(synced.contains("a member of a sync group cannot fall back to plain VRRP"), "{synced}");
-}
-
-#[test]
 fn absent_and_empty_legacy_peers_differ() {
     let load = |peers: &str| {
         let cluster = format!("{WEB}{peers}\n");

@@ -107,7 +107,6 @@ vrrp_instance VI_2 {
         notify: InstanceNotify::default(),
         routing: crate::model::route::Routing::default(),
         sync_group: None,
-        unfenced_after: None,
         serves_without_quorum: false,
     };
     let second = InstanceConfig {

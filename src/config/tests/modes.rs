@@ -28,7 +28,7 @@ fn settings_of_another_mode_are_rejected() {
         (group("routed", "vrid = 51"), "`vrid` does not apply with mode = \"routed\""),
         (group("anycast", "quorum_loss = 'vrrp'"), "`vip.web.quorum_loss` cannot be \"vrrp\""),
         (group("routed", "quorum_loss = 'serve'"), "`quorum_loss` does not apply"),
-        (format!("{WEB}quorum_loss = 'serve'"), "`vip.web.quorum_loss` cannot be \"serve\""),
+        (format!("{WEB}quorum_loss = 'serve'"), "`quorum_loss` does not apply"),
         (group("anycast", "nopreempt = true"), "`nopreempt` does not apply"),
         (format!("{WEB}withdrawal_delay = '1s'"), "`withdrawal_delay` does not apply with mode = \"vrrp\""),
         (group("routed", "withdrawal_delay = '3s'"), "longer than 2s"),

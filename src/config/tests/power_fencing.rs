@@ -18,19 +18,17 @@ fn options_and_secrets_become_the_input_of_the_agent() {
 
 #[test]
 fn unsafe_and_contradictory_settings_are_rejected() {
-    let fallback = format!("{WEB}quorum_loss = 'vrrp'");
-    for (node, cluster, error) in [
-        (node("options = { action = 'reboot' }"), WEB, "hamesh chooses the action"),
-        (node("options = { '--ip' = 'bmc' }"), WEB, "invalid agent option `--ip`"),
-        (node("options = { ip = \"bmc\\naction=on\" }"), WEB, "single line"),
-        (node("options = { password = 'hunter2' }"), WEB, "use secret_files"),
-        (node("secret_files = { password = 'missing' }"), WEB, "cannot read missing"),
-        (node("timeout = '0s'"), WEB, "zero"),
-        (node("").replace("lb2", "lb1"), WEB, "must name the other director"),
-        (node("").replace("[node]", "[node]\nrole = 'witness'"), WEB, "a witness"),
-        (node(""), &fallback, "cannot be combined with power fencing"),
+    for (node, error) in [
+        (node("options = { action = 'reboot' }"), "hamesh chooses the action"),
+        (node("options = { '--ip' = 'bmc' }"), "invalid agent option `--ip`"),
+        (node("options = { ip = \"bmc\\naction=on\" }"), "single line"),
+        (node("options = { password = 'hunter2' }"), "use secret_files"),
+        (node("secret_files = { password = 'missing' }"), "cannot read missing"),
+        (node("timeout = '0s'"), "zero"),
+        (node("").replace("lb2", "lb1"), "must name the other director"),
+        (node("").replace("[node]", "[node]\nrole = 'witness'"), "a witness"),
     ] {
-        let found = diagnostics(&[("hamesh.toml", &node), ("cluster.toml", cluster)]);
+        let found = diagnostics(&[("hamesh.toml", &node), ("cluster.toml", WEB)]);
         assert!(found.contains(error), "{error}: {found}");
     }
 }

@@ -24,7 +24,7 @@ const MODES: [(&str, VipMode); 3] =
 /// Whether an anycast group is served without a quorum.
 const ANYCAST_QUORUM_LOSS: [(&str, bool); 2] = [("release", false), ("serve", true)];
 /// The keys that only `mode = "vrrp"` accepts.
-const VRRP_KEYS: [&str; 22] = [
+const VRRP_KEYS: [&str; 21] = [
     "accept",
     "advertisement_interval",
     "authentication",
@@ -38,7 +38,6 @@ const VRRP_KEYS: [&str; 22] = [
     "localnode",
     "lower_prio_no_advert",
     "multicast",
-    "quorum_loss_after",
     "source",
     "track_primary",
     "track_src_ip",
@@ -127,7 +126,6 @@ pub fn read_instance(name: Spanned<String>, section: &Section<'_>, globals: &Raw
             rules: section.list("rules").filter_map(|rule| syntax::parse_rule(&rule.words()?, None, cx)).collect(),
         },
         sync_group: None,
-        unfenced_after: if mode == VipMode::Vrrp { read_quorum_loss(section, globals.lease.ttl) } else { None },
         serves_without_quorum: mode == VipMode::Anycast
             && section.choice("quorum_loss", &ANYCAST_QUORUM_LOSS) == Some(true),
         overrides: NodeOverrides { priority: node_priorities, source: node_sources, rack_weight },
@@ -147,7 +145,7 @@ pub fn read_sync_group(name: Spanned<String>, section: &Section<'_>, globals: &R
 
 fn reject_other_modes_keys(section: &Section<'_>, mode: VipMode) {
     let keys = match mode {
-        VipMode::Vrrp => vec!["withdrawal_delay"],
+        VipMode::Vrrp => vec!["quorum_loss", "withdrawal_delay"],
         VipMode::Routed => [&VRRP_KEYS[..], &["quorum_loss"]].concat(),
         VipMode::Anycast => [&VRRP_KEYS[..], &ELECTION_KEYS].concat(),
     };
@@ -243,25 +241,6 @@ fn read_unicast_peer(value: Value<'_>) -> Option<Peer> {
         let max_ttl = peer.integer("max_ttl", 0..=255).unwrap_or(255);
         Some(Peer { address: read_address(peer.required("address")?)?, min_ttl, max_ttl })
     })
-}
-
-/// Returns the delay before the fallback to plain VRRP, if the fallback is enabled.
-fn read_quorum_loss(section: &Section<'_>, lease_ttl: Duration) -> Option<Spanned<Duration>> {
-    let fallback = section.get("quorum_loss").and_then(|value| value.choice(&[("release", false), ("vrrp", true)]));
-    let delay = section.get("quorum_loss_after").and_then(Value::duration);
-    let Some(fallback) = fallback.filter(|fallback| fallback.value) else {
-        let error = Diagnostic::error(&delay?.span, "`quorum_loss_after` has no effect without a `quorum_loss`");
-        return section.cx.reject(error.help("set quorum_loss = \"vrrp\", or remove it"));
-    };
-    // Fencing takes up to two lease durations. The third leaves time for an election.
-    let min = lease_ttl * 3;
-    let delay = delay.unwrap_or(Spanned { value: min, span: fallback.span });
-    if delay.value < min {
-        let message = format!("after {:?} of isolation another node may still hold the lease", delay.value);
-        let help = format!("use quorum_loss_after = \"{min:?}\" (three lease durations) or more");
-        section.cx.report(Diagnostic::error(&delay.span, message).help(help));
-    }
-    syntax::limit_duration(MAX_DELAY, delay.clone(), "quorum_loss_after", section.cx).and(Some(delay))
 }
 
 /// Reads `{ pass_file = "..." }` or `{ ah_file = "..." }`. Passwords cannot be written inline.

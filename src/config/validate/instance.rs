@@ -40,10 +40,6 @@ pub fn validate(instances: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &
         if let (None, Some(span)) = (&instance.virtual_mac, &instance.vmac_xmit_base) {
             cx.warn(span, "`vmac_xmit_base` has no effect without a virtual MAC");
         }
-        if let (Some(delay), Some(sync_group)) = (&instance.unfenced_after, &instance.sync_group) {
-            let error = Diagnostic::error(&delay.span, "a member of a sync group cannot fall back to plain VRRP");
-            cx.report(error.help(format!("remove `quorum_loss`, or remove `{name}` from `{sync_group}`")));
-        }
     }
     check_macvlans(instances, cx);
     check_advert_rate(instances, cx);

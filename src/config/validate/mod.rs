@@ -57,20 +57,13 @@ pub fn validate_node(node: &RawNode, cx: &ParseContext) {
     }
 }
 
-/// Checks `[power_fencing]` against the node and the VIP groups.
-pub fn validate_power_fencing(node: &RawNode, cluster: &RawConfig, cx: &ParseContext) {
+/// Checks `[power_fencing]` against the node.
+pub fn validate_power_fencing(node: &RawNode, cx: &ParseContext) {
     let Some(peer) = node.power_fencing.as_ref().map(|fencing| &fencing.peer) else { return };
     if node.role == Role::Witness {
         cx.report(Diagnostic::error(&peer.span, "a witness cannot use power fencing").help("remove [power_fencing]"));
     } else if node.config.as_ref().is_some_and(|config| config.name == peer.value) {
         cx.error(&peer.span, "`power_fencing.peer` must name the other director");
-    }
-    for instance in cluster.instances.iter().filter(|instance| instance.unfenced_after.is_some()) {
-        let message =
-            format!("quorum_loss = \"vrrp\" in `{}` cannot be combined with power fencing", instance.name.value);
-        let error =
-            Diagnostic::error(&instance.name.span, message).related(&peer.span, "power fencing is enabled here");
-        cx.report(error.help("remove `quorum_loss`, which would serve before the peer is off"));
     }
 }
 

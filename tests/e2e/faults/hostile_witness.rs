@@ -190,7 +190,7 @@ impl Attacker {
             let timing = ConnectionTiming::MESH;
             let mesh = Mesh::bind(&config.node.address, identity.clone(), incarnation, timing, handler.clone())?;
             mesh.set_members(members);
-            let rpc = RpcClient { mesh, suspended: Arc::default() };
+            let rpc = RpcClient { mesh };
             let (node, transport) = (identity.record.id, Arc::new(rpc.clone()));
             anyhow::Ok((rpc, Raft::start(node, store, config.lease.raft, transport, handler.clone()).await?))
         })?;

@@ -17,7 +17,6 @@ mod overload;
 mod ownership;
 mod placement;
 mod process;
-mod quorum_loss;
 mod random;
 mod reload;
 mod requests;
@@ -46,7 +45,6 @@ pub fn cases() -> Vec<TestCase> {
         ownership::cases(),
         placement::cases(),
         process::cases(),
-        quorum_loss::cases(),
         random::cases(),
         reload::cases(),
         requests::cases(),

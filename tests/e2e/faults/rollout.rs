@@ -294,11 +294,14 @@ fn isolated_director(fixture: &mut Fixture) -> Result<()> {
 
 fn drift(fixture: &mut Fixture) -> Result<()> {
     let shared = default_config();
-    let (edited, reloaded) = (format!("{shared}# not reloaded\n"), format!("{shared}quorum_loss = \"vrrp\"\n"));
+    let (edited, reloaded) = (format!("{shared}# not reloaded\n"), format!("{shared}down_timer_adverts = 4\n"));
     fixture.write_config(LB2, &edited)?;
     fixture.reload(LB3, &reloaded)?;
     fixture.wait_warning(LB1, &["lb2", "edited but not reloaded"])?;
-    fixture.wait_warning(WITNESS, &["differs in vip.web.quorum_loss: one version is on lb1, lb2; another on lb3"])?;
+    fixture.wait_warning(
+        WITNESS,
+        &["differs in vip.web.down_timer_adverts: one version is on lb1, lb2; another on lb3"],
+    )?;
 
     // A rollback restores each director's own text.
     let new = with_second_address(&shared);

@@ -1,9 +1,8 @@
 //! MASTER scripts start only while their lease is valid.
 
-use super::fixture::{Fixture, LB1, LB2, LB3, default_config, extra_group, long_lease_config, scenario_with};
+use super::fixture::{Fixture, LB1, LB2, default_config, extra_group, long_lease_config, scenario_with};
 use crate::harness::TestCase;
 use anyhow::{Result, ensure};
-use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::wait::wait_for;
 use std::fs;
 
@@ -13,7 +12,7 @@ const SECTIONS: [&str; 2] = ["vip.web", "sync.edge"];
 pub fn cases() -> Vec<TestCase> {
     let second = extra_group(2, &["198.51.100.2/32"], "lb1 = 200, lb2 = 150, lb3 = 100");
     let synced = second + "[sync.edge]\nvips = [\"web\", \"extra2\"]\n" + &SECTIONS.map(scripts).concat();
-    let fallback = default_config() + "quorum_loss = \"vrrp\"\nquorum_loss_after = \"3s\"\n" + &scripts("vip.web");
+    let single = default_config() + &scripts("vip.web");
     vec![
         scenario_with("queued_master_script_is_skipped_after_move", long_lease_config() + &synced, |fixture| {
             expect_skipped(fixture, |fixture| {
@@ -33,9 +32,7 @@ pub fn cases() -> Vec<TestCase> {
         })
         .needs_root()
         .full(),
-        scenario_with("master_script_runs_after_resume_and_in_vrrp_fallback", fallback, resume_and_fall_back)
-            .needs_root()
-            .full(),
+        scenario_with("master_script_runs_after_resume", single, resume).needs_root().full(),
     ]
 }
 
@@ -90,12 +87,10 @@ fn expect_skipped(fixture: &mut Fixture, end_lease: fn(&mut Fixture) -> Result<(
     Ok(())
 }
 
-fn resume_and_fall_back(fixture: &mut Fixture) -> Result<()> {
+fn resume(fixture: &mut Fixture) -> Result<()> {
     wait_calls(fixture, "vip.web", &master_calls(fixture.grant(LB1)?.token))?;
     fs::remove_file(fixture.host(LB1).dir().join("run/vip.web"))?;
     fixture.cluster.restart(LB1)?;
     fixture.wait_healthy()?;
-    wait_calls(fixture, "vip.web", &master_calls(fixture.grant(LB1)?.token))?;
-    [LB2, LB3, WITNESS].into_iter().try_for_each(|node| fixture.cluster.kill(node))?;
-    wait_calls(fixture, "vip.web", &master_calls(0)).map(drop)
+    wait_calls(fixture, "vip.web", &master_calls(fixture.grant(LB1)?.token)).map(drop)
 }

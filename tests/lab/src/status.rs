@@ -70,7 +70,6 @@ pub struct VipStatus {
     /// The state of the reporting node's gate, such as `open`.
     pub gate: String,
     /// Whether the reporting node serves the group without a lease.
-    pub unfenced: bool,
     /// The addresses in the lease, or the configured addresses if there is no lease.
     pub addresses: Vec<String>,
     /// The directors that could hold the group.

@@ -5,7 +5,6 @@ use crate::environment::Environment;
 use crate::gate::Held;
 use crate::node::Node;
 use hamesh::config::LEASE_PROFILES;
-use hamesh::director::UNFENCED_TOKEN;
 use hamesh_raft::command::{FencingToken, GateId, GroupName, NodeId, SessionId, split_anycast_group};
 use hamesh_raft::state::State;
 use std::collections::BTreeMap;
@@ -73,13 +72,11 @@ impl Checks {
                 all.extend(gate.open(&node.host.clocks, env.now).iter().map(|held| Open { node, gate: gate.id, held }));
             }
         }
-        let (unfenced, leased): (Vec<_>, Vec<_>) = all.into_iter().partition(|open| open.held.token == UNFENCED_TOKEN);
-        for (position, first) in leased.iter().enumerate() {
-            leased[position + 1..].iter().for_each(|second| check_single_owner(env, first, second));
+        for (position, first) in all.iter().enumerate() {
+            all[position + 1..].iter().for_each(|second| check_single_owner(env, first, second));
         }
-        leased.iter().for_each(|open| self.check_lease(env, open));
-        leased.iter().for_each(|open| self.check_deadline(env, open));
-        unfenced.iter().for_each(|open| self.check_unfenced(env, open));
+        all.iter().for_each(|open| self.check_lease(env, open));
+        all.iter().for_each(|open| self.check_deadline(env, open));
     }
 
     /// An open gate matches a committed grant. This finds a stale holder even if no other node has taken over yet.
@@ -108,19 +105,6 @@ impl Checks {
         if remaining > session.ttl {
             let id = node.id();
             env.fail(format!("kernel expiry: {id} is armed for {remaining:?}, but its lease is {:?}", session.ttl));
-        }
-    }
-
-    /// With `quorum_loss = "vrrp"` two nodes may serve a group, but not while one has a promise running to the other.
-    fn check_unfenced(&self, env: &mut Environment, Open { node, held, .. }: &Open<'_>) {
-        if let Some(process) = &node.process
-            && let Some(grant) = self.committed.holder(&held.group)
-            && let Some(session) = self.committed.sessions.get(&grant.sid)
-            && let Some(activity) = process.replica.voter.activity(node.host.clocks.read(env.now), grant.sid)
-            && activity.renewal_age.is_some_and(|age| age < session.promise)
-        {
-            let (id, group, sid) = (node.id(), &held.group, grant.sid);
-            env.fail(format!("single owner: {id} serves {group} without a lease, despite its promise to {sid}"));
         }
     }
 

@@ -89,8 +89,6 @@ pub struct Observations {
     pub any_gate_open: bool,
     /// Whether a gate may have opened since the last check.
     pub gate_opened: bool,
-    /// The nodes whose gate may be open without a lease.
-    pub unfenced: BTreeSet<NodeId>,
     /// The states applied since the last check, each after its node and log index.
     pub applied: Vec<(NodeId, u64, Arc<State>)>,
     /// The sessions expired since the last check.
@@ -323,10 +321,6 @@ impl Environment {
             let delay = self.micros(5..50);
             return self.transmit(delay, from, to, message);
         }
-        if self.observed.unfenced.contains(&from) && !matches!(message, Message::Forged(_) | Message::Handshake { .. })
-        {
-            self.fail(format!("mesh suspension: {from} sent {message:?} to {to} while serving without a lease"));
-        }
         if self.is_mesh_cut(from, to) || self.persistent_faults.drops(from, to, &message) {
             return self.count("network: message blocked");
         }
@@ -338,9 +332,7 @@ impl Environment {
             // A proposal may also wait for an election or a retry.
             Message::Propose { .. } => 60,
             Message::Lease(_) => self.delay_rate,
-            Message::Raft(_) | Message::Demoted { .. } | Message::Handshake { .. } | Message::Forged(_) => {
-                NORMAL_DELAY_RATE
-            }
+            Message::Raft(_) | Message::Demoted { .. } | Message::Forged(_) => NORMAL_DELAY_RATE,
         };
         if self.fault_occurs(delay_rate) {
             let limit = self.pick(&[10, 50, 250]);

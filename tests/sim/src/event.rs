@@ -79,10 +79,6 @@ pub enum Message {
         leadership: Leadership,
     },
     Raft(Rpc),
-    /// A connection attempt. It succeeds even while mesh traffic is suspended.
-    Handshake {
-        is_reply: bool,
-    },
     Lease(LeaseMessage),
     /// A command on its way to the leader.
     Propose {

@@ -13,7 +13,7 @@ use crate::{host_checks, lan};
 use hamesh::config::Config;
 use hamesh::director::{
     Action, Advertisement, Announcement, Director, Event, FenceOp, Hold, HostError, InstanceChange, Operation,
-    OperationId, PeerLinkState, ReloadError, Setup, StartMode, UNFENCED_TOKEN, VrrpPacket,
+    OperationId, PeerLinkState, ReloadError, Setup, StartMode, VrrpPacket,
 };
 use hamesh::model::ipvs::ServiceGroup;
 use hamesh::model::track::TrackEffect;
@@ -266,8 +266,6 @@ impl Executor {
         if is_discarded {
             cx.env.count("lan: packet discarded");
         }
-        // Without a lease, a router yields to any valid advertisement.
-        let must_be_ignored = must_be_ignored && (is_discarded || !cx.replica.mesh_suspended);
         // The state includes the router's timers.
         let (before, after) = (before.vrrp.state, after.vrrp.state);
         if must_be_ignored && before != after {
@@ -401,7 +399,6 @@ impl Executor {
             }
             Action::Propose(command) => cx.replica.propose(cx.env, command),
             Action::Publish(instance, state) => publish(cx, instance, state),
-            Action::SuspendMesh(suspended) => cx.replica.mesh_suspended = suspended,
             Action::ReloadFinished(result) => self.finish_reload(cx, &result),
             Action::Stopped { remove_gate } => {
                 if remove_gate {
@@ -451,7 +448,6 @@ impl Executor {
             FenceOp::CloseAll => {
                 cx.try_call(Call::CloseGate)?;
                 cx.host.gate.close();
-                cx.env.observed.unfenced.remove(&cx.host.id);
             }
             FenceOp::Amend { before, after } => {
                 cx.try_call(Call::CloseGroup)?;
@@ -484,15 +480,6 @@ impl Executor {
         }
         if hold.definitions.len() > 1 {
             env.count("director: sync group claimed");
-        }
-        if hold.token == UNFENCED_TOKEN {
-            env.count("unfenced: group served without a lease");
-            env.observed.unfenced.insert(host.id);
-            // Leaving this mode is rare, so make it likely to fail.
-            if env.fault_occurs(400) {
-                host.faults.failing_calls.push(Call::CloseGroup);
-                host.faults.failing_calls.extend(vec![Call::CloseGate; env.rng.usize(0..5)]);
-            }
         }
     }
 

@@ -174,7 +174,6 @@ impl Host {
         self.abandoned_gates.clear();
         self.clocks = Clocks::random(&mut env.rng, env.max_drift_ppm);
         (self.record, self.paused_until) = (None, Time::ZERO);
-        env.observed.unfenced.remove(&self.id);
     }
 
     /// Models the system calls of a start. Afterwards `record` is the session to resume, and the kernel has nothing
@@ -216,7 +215,6 @@ impl Host {
     fn discard_session(&mut self, env: &mut Environment) {
         self.record = None;
         self.gate.close();
-        env.observed.unfenced.remove(&self.id);
         if env.fault_occurs(200) {
             env.trace(self.id, || "the gate was deleted while hamesh was stopped".to_owned());
             self.gate = Gate::new(&mut env.rng, self.gate.kind);

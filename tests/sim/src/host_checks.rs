@@ -3,7 +3,7 @@
 use crate::host::Host;
 use crate::settings::{INSTANCES, SYNC_GROUP, instance_name};
 use hamesh::config::Config;
-use hamesh::director::{Director, Hold, UNFENCED_TOKEN, link_specs};
+use hamesh::director::{Director, Hold, link_specs};
 use hamesh::model::ipvs::ServiceGroup;
 use hamesh::vrrp::router::State;
 use hamesh_fencing::clock::LeaseInstant;
@@ -14,7 +14,7 @@ use hamesh_raft::state::State as ClusterState;
 pub fn before_open(host: &Host, config: Option<&Config>, Hold { group, token, definitions }: &Hold) -> Option<String> {
     let Host { id, kernel, .. } = host;
     let is_recorded = host.record.as_ref().is_some_and(|record| record.grants.contains(&(group.clone(), *token)));
-    if !is_recorded && *token != UNFENCED_TOKEN {
+    if !is_recorded {
         return Some(format!("claim order: {id} opens {group} without a lease record for {token}"));
     }
     let mut addresses = definitions.iter().flat_map(|definition| &definition.addresses);

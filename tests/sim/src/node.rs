@@ -143,13 +143,11 @@ impl Node {
 }
 
 impl Process {
-    /// How long the gate may stay open after this process last ran: one lease, or one master-down interval without one.
+    /// How long the gate may stay open after this process last ran: one lease.
     fn max_open_time(&self, env: &Environment, host: &Host) -> Duration {
-        let master_down =
-            if self.replica.mesh_suspended { host.settings().advert_interval * 3 } else { Duration::ZERO };
         let current = self.executor.as_ref().map(|executor| executor.director().holder().ttl());
         let ttl = host.settings().profile.ttl.max(current.unwrap_or_default());
-        let nominal = ttl.max(master_down) + host.gate.close_delay();
+        let nominal = ttl + host.gate.close_delay();
         nominal * (MILLION + 2 * env.max_drift_ppm) / MILLION
     }
 

@@ -37,8 +37,6 @@ const MAX_PROPOSAL_HOPS: u8 = 2;
 pub struct Replica {
     pub raft: Raft,
     pub voter: Voter,
-    /// Set by the director while it serves without a lease.
-    pub mesh_suspended: bool,
     /// Events that the caller must pass to the director.
     pub director_events: Vec<director::Event>,
     /// The stored status, or `Demoted` once the process must restart.
@@ -60,8 +58,6 @@ pub struct Replica {
     followers: Followers,
     log_generation: u64,
     applied_membership: Arc<Membership>,
-    last_contact: Option<Time>,
-    isolated: bool,
     grantor: Grantor,
     grantor_inputs: GrantorInputs,
     planner: Planner,
@@ -98,7 +94,6 @@ impl Replica {
         Self {
             raft: Raft::start(host.id, &host.disk, timing.heartbeat, env.now + election_timeout(env, timing)),
             voter,
-            mesh_suspended: false,
             director_events: Vec::new(),
             log_status: host.disk.status,
             demotions: Vec::new(),
@@ -115,8 +110,6 @@ impl Replica {
             followers: Followers::new(Leadership::default(), disk::instant(env.now)),
             log_generation: 0,
             applied_membership: Arc::new(host.disk.snapshot.membership.clone()),
-            last_contact: None,
-            isolated: false,
             grantor: Grantor::new(now, MAX_HOLD_DOWN),
             grantor_inputs: GrantorInputs::default(),
             planner: Planner::default(),
@@ -140,13 +133,7 @@ impl Replica {
     /// Sends a command to the leader, if one is known.
     pub fn propose(&self, env: &mut Environment, command: Command) {
         if let Some(leader) = self.raft.leader {
-            self.send(env, leader, Message::Propose { command, hops: 0 });
-        }
-    }
-
-    fn send(&self, env: &mut Environment, to: NodeId, message: Message) {
-        if to == self.id || !self.mesh_suspended {
-            env.send(self.id, to, message);
+            env.send(self.id, leader, Message::Propose { command, hops: 0 });
         }
     }
 
@@ -182,7 +169,6 @@ impl Replica {
             self.request_demotion(env);
             self.plan_membership(env, now);
             self.update_lan_reports(env, now);
-            self.detect_isolation(env);
         }
         self.force_voters(env);
         if self.is_grantor_due(now) {
@@ -209,21 +195,7 @@ impl Replica {
         if !self.version.can_decode(&message) {
             return env.count("upgrade: message not decodable");
         }
-        if from != self.id {
-            self.last_contact = Some(env.now);
-            if self.mesh_suspended {
-                env.count("unfenced: message received while suspended");
-            } else {
-                self.set_isolated(false);
-            }
-        }
         match message {
-            Message::Handshake { is_reply: false } => env.send(self.id, from, Message::Handshake { is_reply: true }),
-            Message::Handshake { is_reply: true } => {}
-            Message::Lease(message) if self.mesh_suspended => {
-                self.director_events.push(director::Event::Message(from, message));
-            }
-            _ if self.mesh_suspended => {}
             Message::Lease(message) | Message::Forged(message) => self.receive_lease_message(env, now, from, message),
             Message::Raft(rpc) if !self.accepts(&rpc) => env.count("rejoin: Raft message refused"),
             Message::Raft(rpc) => self.receive_rpc(env, from, rpc),
@@ -235,7 +207,7 @@ impl Replica {
             Message::Propose { command, hops } => match (self.raft.leading(), self.raft.leader) {
                 (Some(leadership), _) => self.append(env, leadership, self.grantor.assign_successors(command)),
                 (None, Some(leader)) if leader != self.id && hops < MAX_PROPOSAL_HOPS => {
-                    self.send(env, leader, Message::Propose { command, hops: hops + 1 });
+                    env.send(self.id, leader, Message::Propose { command, hops: hops + 1 });
                 }
                 (None, _) => {}
             },
@@ -279,7 +251,7 @@ impl Replica {
                     env.count("lease: voter queried before flushing the fence");
                 }
                 for voter::Action::Reply(reply) in self.voter.handle(now, voter::Event::Received(from, &message)) {
-                    self.send(env, from, Message::Lease(reply));
+                    env.send(self.id, from, Message::Lease(reply));
                 }
             }
         }
@@ -357,7 +329,7 @@ impl Replica {
             self.followers.request_sent(disk::instant(env.now), to);
         }
         if !self.has_left_raft(env) {
-            self.send(env, to, Message::Raft(rpc));
+            env.send(self.id, to, Message::Raft(rpc));
         }
     }
 
@@ -402,21 +374,6 @@ impl Replica {
             let (rack, address) = (member.rack.clone(), member.address.clone());
             let command = Command::Register { node: self.id, incarnation, rack, address };
             if is_catching_up { self.propose_through_peer(env, command) } else { self.propose(env, command) }
-        }
-    }
-
-    /// Only `quorum_loss = "vrrp"` depends on isolation, so other schedules omit the handshakes.
-    fn detect_isolation(&mut self, env: &mut Environment) {
-        let is_connected = self.last_contact.is_some_and(|at| env.now < at + IDLE_TIMEOUT);
-        self.set_isolated(env.baseline.unfenced_after.is_some() && self.raft.leading().is_none() && !is_connected);
-        for peer in self.raft.state.members.keys().filter(|peer| self.isolated && **peer != self.id) {
-            env.send(self.id, *peer, Message::Handshake { is_reply: false });
-        }
-    }
-
-    fn set_isolated(&mut self, isolated: bool) {
-        if std::mem::replace(&mut self.isolated, isolated) != isolated {
-            self.director_events.push(director::Event::Isolated(isolated));
         }
     }
 }
@@ -476,7 +433,7 @@ impl Replica {
                 }
                 grantor::Action::SendQuery(voters, query) => {
                     for voter in voters {
-                        self.send(env, voter, Message::Lease(LeaseMessage::SessionQuery(query.clone())));
+                        env.send(self.id, voter, Message::Lease(LeaseMessage::SessionQuery(query.clone())));
                     }
                 }
             }
@@ -577,7 +534,7 @@ impl Replica {
             }
             Some(planner::Action::TransferLeadership(to)) => {
                 env.record(self.id, "membership: planner moved the leadership");
-                self.send(env, to, Message::Raft(Rpc::TimeoutNow(self.raft.vote())));
+                env.send(self.id, to, Message::Raft(Rpc::TimeoutNow(self.raft.vote())));
             }
             Some(planner::Action::AddLearner(node)) => {
                 self.change_learners(env, &cluster.view.effective.learners | &[node].into());
@@ -638,7 +595,7 @@ impl Replica {
     fn propose_through_peer(&self, env: &mut Environment, command: Command) {
         let peers = Vec::from_iter(self.raft.state.members.keys().copied().filter(|node| *node != self.id));
         let peer = env.pick(&peers);
-        self.send(env, peer, Message::Propose { command, hops: 0 });
+        env.send(self.id, peer, Message::Propose { command, hops: 0 });
     }
 
     fn confirm_demotions(&mut self, env: &mut Environment) {
@@ -649,7 +606,7 @@ impl Replica {
                 continue;
             }
             if index <= self.raft.applied {
-                self.send(env, node, Message::Demoted { incarnation, index, leadership });
+                env.send(self.id, node, Message::Demoted { incarnation, index, leadership });
             } else {
                 self.demotions.push(demotion);
             }

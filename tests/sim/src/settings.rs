@@ -50,8 +50,6 @@ pub struct Settings {
     pub profile: LeaseProfile,
     pub advert_interval: Duration,
     pub legacy_peers: LegacyPeers,
-    /// The delay of `quorum_loss = "vrrp"`. The option excludes sync groups.
-    pub unfenced_after: Option<Duration>,
     /// Anycast instances have `quorum_loss = "serve"`.
     pub serves_without_quorum: bool,
     pub has_sync_group: bool,
@@ -97,7 +95,6 @@ impl Settings {
             profile,
             advert_interval: Duration::from_millis(intervals[rng.usize(..intervals.len())]),
             legacy_peers: LegacyPeers::Only(legacy_peers),
-            unfenced_after: None,
             serves_without_quorum: false,
             has_sync_group: rng.u8(0..3) == 0,
             has_standalone_service: rng.u8(0..3) == 0,
@@ -115,7 +112,7 @@ impl Settings {
     }
 
     pub fn group_of(&self, instance: usize) -> &'static str {
-        let is_possible = self.instances.len() >= 2 && self.unfenced_after.is_none();
+        let is_possible = self.instances.len() >= 2;
         if self.has_sync_group && is_possible && instance < 2 { SYNC_GROUP } else { INSTANCES[instance] }
     }
 
@@ -162,7 +159,6 @@ impl Settings {
             instance.interface = if settings.has_mistyped_interface { "eht0" } else { self.interface_of(index) }.into();
             instance.interval = self.advert_interval;
             instance.legacy_peers = self.legacy_peers.clone();
-            instance.unfenced_after = self.unfenced_after;
             instance.sync_group.take_if(|_| !is_synced);
             (instance.priority, instance.nopreempt) = (Some(settings.priority), !settings.preempt);
             instance.mode =

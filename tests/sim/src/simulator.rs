@@ -101,15 +101,12 @@ pub fn is_deterministic(seed: u64, drift_ppm: u32) -> bool {
 fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
     let mut env = Environment::new(seed, traced, drift_ppm);
     let has_persistent_faults = env.one_in(6);
-    if !has_persistent_faults && env.one_in(16) {
-        env.baseline.unfenced_after = Some(env.longest_ttl() * 3);
-    }
-    let has_host_routes = seed % 10 == 3 && !has_persistent_faults && env.baseline.unfenced_after.is_none();
+    let has_host_routes = seed % 10 == 3 && !has_persistent_faults;
     for index in (0..env.baseline.instances.len()).filter(|_| has_host_routes) {
         env.baseline.instances[index].mode = env.pick(&faults::MODES[1..]);
     }
     env.baseline.serves_without_quorum = has_host_routes && seed % 20 == 3;
-    let has_overload = seed % 50 == 7 && !has_persistent_faults && env.baseline.unfenced_after.is_none();
+    let has_overload = seed % 50 == 7 && !has_persistent_faults;
     if has_overload {
         env.set_damping(liveness::overload::damping(&env));
     }
@@ -122,13 +119,13 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
         liveness::overload::run(&mut world);
     } else if has_host_routes {
         faults::run_with_mode_changes(&mut world);
-    } else if world.env.baseline.unfenced_after.is_none() && world.env.one_in(16) {
+    } else if world.env.one_in(16) {
         rollout::run(&mut world);
     } else {
         faults::run(&mut world);
         if !world.has_failed() && world.env.one_in(12) {
             liveness::trials::run(&mut world);
-        } else if !world.has_failed() && world.env.baseline.unfenced_after.is_none() && world.env.one_in(20) {
+        } else if !world.has_failed() && world.env.one_in(20) {
             liveness::forced_recovery::run(&mut world);
         }
     }

@@ -151,7 +151,6 @@ function holder(vip, status) {
     names ? h("strong", names) : (external ?? h("span.bad", "none")),
     names && !status.cluster.quorum && tag("last known"),
     vip.pinned && tag(vip.pinned === vip.holder ? "pinned" : `pinned to ${vip.pinned}`),
-    vip.unfenced && tag(`${status.node} serves without a lease`),
   ];
 }
 

@@ -254,7 +254,6 @@ impl InstanceOptions {
             notify: self.notify,
             routing: self.routing,
             sync_group: None,
-            unfenced_after: None,
             serves_without_quorum: false,
             overrides: NodeOverrides::default(),
         }

@@ -36,7 +36,7 @@ const ALL: Mix = &[
     (kill, 1), (kill_between_steps, 1), (kill_after_failed_record, 1), (cut_power, 1), (stop, 1),
     (replace_namespace, 1), (switch_version, 1), (propose_new_command, 1),
     (pause, 1), (suspend, 1), (suspend_in_isolation, 1), (slew, 1), (set_wall_clock, 1),
-    (partition, 2), (cut_one_way, 2), (cut_off_leader, 1), (isolate_with_late_acks, 3), (isolate_until_unfenced, 1),
+    (partition, 2), (cut_one_way, 2), (cut_off_leader, 1), (isolate_with_late_acks, 3), (isolate, 1),
     (change_link_quality, 1), (lose_link, 1), (partition_lan, 1), (distort_lan_reports, 1),
     (force_election, 1), (fence_healthy_holder, 1), (fence_and_kill_voters, 4), (transfer, 1), (pin, 1), (drain, 1),
     (force_voters, 2), (replace_and_restore_voter, 1), (partition_during_voter_change, 1),
@@ -78,13 +78,6 @@ const THEMES: &[Mix] = &[
       (slow_kernel, 2), (fail_call, 1), (disable_instance, 1), (transfer, 1), (kill_between_steps, 1), (stop, 1)],
 ];
 
-/// The theme of schedules with `quorum_loss = "vrrp"`.
-#[rustfmt::skip]
-const UNFENCED: Mix = &[
-    (isolate_until_unfenced, 3), (partition_lan, 1), (advertise_as_legacy_peer, 1), (cut_power, 1), (pause, 1),
-    (change_priority, 1), (restructure, 1), (fail_call, 1), (disable_instance, 1),
-];
-
 /// The theme of schedules that apply revisions: nodes that miss a part of a rollout.
 #[rustfmt::skip]
 const ROLLOUTS: Mix = &[
@@ -124,10 +117,8 @@ pub fn start_for_rollouts(world: &mut World) -> Time {
 /// Runs the cluster under random faults for a few lease durations.
 pub fn run(world: &mut World) {
     let env = &mut world.env;
-    let (theme, duration) = match env.baseline.unfenced_after {
-        Some(_) => (UNFENCED, env.lease_percent(700..1200)),
-        None => (env.pick(THEMES), env.lease_percent(150..500)),
-    };
+    let theme = env.pick(THEMES);
+    let duration = env.lease_percent(150..500);
     // Some bugs need a burst of faults, and others need time between two.
     let (start, max_gap) = (env.millis(250..600), env.pick(&[15, 40, 100, 250]));
     // Preemption requires a reachable holder, and real probes take a large part of a schedule to show that.

@@ -1,6 +1,6 @@
 //! Partitions of the mesh and the LAN.
 
-use crate::environment::{IDLE_TIMEOUT, Links, NORMAL_DELAY_RATE, links_between};
+use crate::environment::{Links, NORMAL_DELAY_RATE, links_between};
 use crate::networks::{LinkLoss, NETWORK_COUNT};
 use crate::world::World;
 use hamesh_fencing::grantor::LanReachability::{self, Holder, Isolated, Majority};
@@ -73,18 +73,6 @@ pub fn isolate_with_late_acks(world: &mut World, victim: NodeId) {
     world.env.delay_rate = 700;
     let delay = world.env.lease_percent(2..40);
     world.defer(delay, move |world| isolate(world, victim));
-}
-
-/// Isolates the victim for long enough to trigger `quorum_loss = "vrrp"`, sometimes on the LAN too.
-pub fn isolate_until_unfenced(world: &mut World, victim: NodeId) {
-    let Some(unfenced_after) = world.env.baseline.unfenced_after else { return isolate(world, victim) };
-    world.env.count("unfenced: long isolation");
-    let duration = unfenced_after + IDLE_TIMEOUT + world.env.lease_percent(30..250);
-    let links = links_between(victim, world.peers_of(victim));
-    if world.env.rng.bool() {
-        world.env.cut_lan(links.clone(), duration);
-    }
-    world.env.cut_mesh(links, duration);
 }
 
 pub fn change_link_quality(World { env, .. }: &mut World, _: NodeId) {

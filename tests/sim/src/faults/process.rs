@@ -54,10 +54,6 @@ pub fn stop(world: &mut World, victim: NodeId) {
 
 /// Restarts a container. Its old network namespace survives, and sometimes its lease record too.
 pub fn replace_namespace(world: &mut World, victim: NodeId) {
-    // This combination is a documented limit of `quorum_loss = "vrrp"`.
-    if world.env.observed.unfenced.contains(&victim) {
-        return;
-    }
     kill(world, victim);
     let (node, env) = world.node_and_env(victim);
     env.record(victim, "process: namespace replaced");

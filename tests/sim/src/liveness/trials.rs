@@ -70,7 +70,6 @@ fn expect_local_repair(world: &mut World, cause: &str) {
     }
 }
 
-/// Ignores `from`, whose gate may also be open with `quorum_loss = "vrrp"`.
 fn expect_failover(world: &mut World, group: &str, from: NodeId, bound: Duration) {
     expect_within(world, bound, &format!("{group} to fail over from {from}"), |world| {
         world.nodes.iter().any(|node| node.id() != from && node.host.serves(world.env.now, group))
@@ -125,10 +124,6 @@ fn lose_each_network(world: &mut World) -> Option<()> {
 /// Checks the rule "previous holder first". A single voter would keep its lease.
 fn lose_quorum(world: &mut World) -> Option<()> {
     let Target { group, holder, .. } = random_target(world).filter(|_| tolerates_voter_loss(world))?;
-    // A director without a lease could serve, or could keep the mesh suspended.
-    if world.env.baseline.unfenced_after.is_some() {
-        return None;
-    }
     // A director that is still reconnecting after an earlier trial may not know the holder.
     let has_lease = |id: &NodeId| world.node(*id).lease_status(world.env.now).is_some_and(|it| it.remaining.is_some());
     if !world.env.directors.iter().all(has_lease) {
@@ -325,7 +320,7 @@ fn recreate_holder_link(world: &mut World) -> Option<()> {
 
 /// Checks the dynamic quorum. Each stop begins at a random time before or after the previous one has finished.
 fn stop_all_but_one(world: &mut World) -> Option<()> {
-    if !world.env.selects_voters() || world.env.baseline.unfenced_after.is_some() || world.env.rng.bool() {
+    if !world.env.selects_voters() || world.env.rng.bool() {
         return None;
     }
     let Target { group, standby: survivor, .. } = random_target(world)?;
