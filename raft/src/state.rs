@@ -347,6 +347,11 @@ impl State {
         self.groups.get(group)?.holder.as_ref()
     }
 
+    /// Whether `node` has a session, and so may still be serving VIPs.
+    pub fn has_session(&self, node: NodeId) -> bool {
+        self.sessions.values().any(|session| session.node == node)
+    }
+
     /// Whether `node` has a session that is not fenced.
     pub fn has_live_session(&self, node: NodeId) -> bool {
         self.sessions.values().any(|session| session.node == node && session.fenced.is_none())
@@ -421,8 +426,7 @@ impl State {
     /// be serving VIPs.
     pub fn replaceable_member(&self, name: &str, role: Role) -> Option<NodeId> {
         let node = self.member_named(name)?;
-        let has_session = self.sessions.values().any(|session| session.node == node);
-        (self.members[&node].role == role && !has_session).then_some(node)
+        (self.members[&node].role == role && !self.has_session(node)).then_some(node)
     }
 
     /// The highest node ID that has been assigned.
@@ -836,8 +840,7 @@ impl State {
 
     fn remove(&mut self, node: NodeId) -> Result {
         let name = self.members.get(&node).ok_or(CommandError::UnknownMember)?.name.clone();
-        // A node with a session may still be serving VIPs.
-        if self.sessions.values().any(|session| session.node == node) {
+        if self.has_session(node) {
             return Err(CommandError::SessionOpen(name));
         }
         if self.members.len() == 1 {

@@ -290,7 +290,7 @@ impl CommandHandler {
         }
         if !self.proposer.is_running(node) {
             // A node that has just failed keeps its session until its lease expires.
-            self.wait_until(|view, _| view.state.sessions.values().all(|session| session.node != node)).await;
+            self.wait_until(|view, _| !view.state.has_session(node)).await;
             if !force {
                 self.ensure_safe(&name, check_removal).await?;
             }

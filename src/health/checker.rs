@@ -202,7 +202,7 @@ impl Driver {
         self.dispatch(Event::Overrides(state.server_overrides.clone())).await;
         self.dispatch(Event::HeldInstances(held)).await;
         // A state without this node's session can be too old to list the announcing directors and the overrides.
-        if state.sessions.values().any(|session| session.node == self.handles.node) {
+        if state.has_session(self.handles.node) {
             let local = config.instances.iter().filter(|(_, instance)| instance.priority.is_some());
             let anycast = local.filter(|(_, instance)| instance.mode == VipMode::Anycast);
             let anycast =
