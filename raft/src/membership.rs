@@ -29,11 +29,17 @@ pub struct VoterSummary {
 }
 
 impl VoterSummary {
-    /// Whether this, the last membership in the log of `node`, makes it the only voter, although `other` has replaced it.
+    /// Orders memberships as Raft orders log entries.
+    pub fn position(&self) -> (Leadership, u64) {
+        (self.leadership, self.index)
+    }
+
+    /// Whether `node` believes that it is the only voter, although `other` shows that it has given up that role.
     ///
-    /// The voters change through a joint membership, which a sole voter must flush. Its log has therefore lost that entry.
+    /// `self` is the last membership in the log of `node`. A sole voter flushes the joint membership that ends its role,
+    /// so its log must have lost that entry.
     pub fn is_lost_vote(self, node: NodeId, other: Self) -> bool {
-        let is_replaced = (other.leadership, other.index) > (self.leadership, self.index);
+        let is_replaced = other.position() > self.position();
         self.sole_voter == Some(node) && other.sole_voter != Some(node) && is_replaced
     }
 }

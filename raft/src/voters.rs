@@ -60,7 +60,7 @@ pub fn without_stopping(
 }
 
 /// Whether the director `node` may receive the only vote from `previous`. A drained director is about to be stopped, so
-/// it is better than a witness only.
+/// it receives the vote only from a witness.
 pub fn may_succeed(state: &State, node: NodeId, previous: NodeId) -> bool {
     let Some(member) = state.members.get(&node) else { return false };
     member.role == Role::Director && (!member.drained || !is_director(state, previous))
@@ -88,7 +88,7 @@ fn fill(
     voters
 }
 
-/// Adds two voters. An unavailable voter would then be part of a larger set, in which further losses go unnoticed.
+/// Adds two voters, unless a voter is unavailable. That voter would otherwise count towards the larger set.
 fn grow(state: &State, voters: &BTreeSet<NodeId>, nodes: &Availability) -> Option<BTreeSet<NodeId>> {
     if !voters.is_subset(&nodes.ready) || voters.len() + 2 > MAX_VOTERS {
         return None;

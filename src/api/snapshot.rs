@@ -214,8 +214,8 @@ impl Snapshot {
 
 /// Returns the voter, if there is only one. A peer that has stopped later than this node may know a later membership.
 fn find_sole_voter(own: &Membership, peers: &BTreeMap<NodeId, PeerConnectivity>) -> Option<NodeId> {
-    let position = |voters: &VoterSummary| (voters.leadership, voters.index);
     let known = peers.values().filter_map(|peer| peer.outgoing?.voters);
-    let later = known.filter(|voters| position(voters) > (own.leadership, own.index)).max_by_key(position);
+    let later =
+        known.filter(|voters| voters.position() > (own.leadership, own.index)).max_by_key(VoterSummary::position);
     later.or(own.summary())?.sole_voter
 }
