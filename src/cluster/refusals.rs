@@ -5,18 +5,22 @@
 
 use crate::mesh::pki::authority::PrivateKey;
 use crate::mesh::pki::incarnation;
-use crate::mesh::transport::{HandshakeRefusal, Listing, LogSummary, PeerRefusal};
+use crate::mesh::transport::{HandshakeRefusal, Listing, LogSummary, PeerRefusal, RefusedPeer};
 use hamesh_raft::command::{ClusterEpoch, NodeId, Role};
+use hamesh_raft::membership::VoterSummary;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The local node, as far as it affects a [`Verdict`].
 #[derive(Clone, Copy)]
 pub struct LocalNode<'a> {
+    pub id: NodeId,
     pub role: Role,
     pub key: &'a PrivateKey,
     pub incarnation: u64,
     pub log: LogSummary,
+    /// The last membership in the node's store. It may be newer than the one in a handshake.
+    pub voters: Option<VoterSummary>,
     /// The node has no quorum, but had one a moment ago. It may be part of a majority that is merely reconnecting.
     pub had_quorum_recently: bool,
 }
@@ -99,6 +103,17 @@ impl RefusalJudge {
     }
 }
 
+/// Returns the reaction to the peers that this node has `refused`. A director may have shown that the node is no longer the
+/// only voter.
+pub fn judge_refused(local: LocalNode<'_>, refused: &BTreeMap<NodeId, RefusedPeer>) -> Option<Verdict> {
+    let own = local.voters?;
+    let has_lost_vote = refused.values().any(|peer| {
+        let HandshakeRefusal::FormerSoleVoter { node, later } = peer.reason else { return false };
+        node == local.id && own.is_lost_vote(node, later)
+    });
+    has_lost_vote.then_some(Verdict::GiveUpVote)
+}
+
 fn judge_other_log(
     local: LocalNode<'_>,
     other: LogSummary,
@@ -135,7 +150,7 @@ fn rank(log: LogSummary) -> impl Ord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_raft::command::LogOrigin;
+    use hamesh_raft::command::{Leadership, LogOrigin};
     use std::sync::LazyLock;
 
     const PEER: NodeId = NodeId(2);
@@ -147,7 +162,15 @@ mod tests {
 
     fn director(log: LogSummary) -> LocalNode<'static> {
         let incarnation = incarnation::next(&KEY, 0, 0);
-        LocalNode { role: Role::Director, key: &KEY, incarnation, log, had_quorum_recently: false }
+        LocalNode {
+            id: NodeId(1),
+            role: Role::Director,
+            key: &KEY,
+            incarnation,
+            log,
+            voters: None,
+            had_quorum_recently: false,
+        }
     }
 
     fn refusal(role: Role, reason: HandshakeRefusal) -> BTreeMap<NodeId, PeerRefusal> {
@@ -262,6 +285,18 @@ mod tests {
         assert_eq!(judge(starting, Role::Witness, stale(known)), Some(Verdict::Rejoin { known }));
         assert_eq!(judge(director(log(0, 0, 2)), Role::Witness, stale(known)), Some(Verdict::Renumber { known }));
         assert_eq!(judge(starting, Role::Witness, stale(starting.incarnation)), None, "a replay proves nothing");
+    }
+
+    #[test]
+    fn sole_voter_gives_up_its_vote_only_for_a_membership_that_it_lacks() {
+        let voters = |index, sole_voter| VoterSummary { leadership: Leadership::default(), index, sole_voter };
+        let reason = HandshakeRefusal::FormerSoleVoter { node: NodeId(1), later: voters(12, Some(PEER)) };
+        let peer = RefusedPeer { address: ([10, 0, 0, 2], 7112).into(), role: Role::Director, key: [0; 32], reason };
+        let refused = [(PEER, peer)].into();
+        let verdict = |own| judge_refused(LocalNode { voters: Some(own), ..director(log(0, 0, 1)) }, &refused);
+
+        assert_eq!(verdict(voters(10, Some(NodeId(1)))), Some(Verdict::GiveUpVote));
+        assert_eq!(verdict(voters(12, Some(PEER))), None, "the handshake overlapped with the node's own change");
     }
 
     #[test]

@@ -5,7 +5,7 @@
 use super::data_dir;
 use crate::cluster::power_fencing::task::PowerHandle;
 use crate::cluster::proposer::{ProposalError, Proposer};
-use crate::cluster::refusals::{LocalNode, RefusalJudge, Verdict};
+use crate::cluster::refusals::{LocalNode, RefusalJudge, Verdict, judge_refused};
 use crate::cluster::registration::{advance_epoch, register, request_demotion};
 use crate::config::NodeConfig;
 use crate::history::{EventKind, History, NewEvent, Severity};
@@ -198,25 +198,16 @@ impl RefusalHandler {
     fn judge(&self, judge: &mut RefusalJudge, had_quorum_recently: bool) -> Option<Verdict> {
         let credentials = self.identity.credentials();
         let local = LocalNode {
+            id: self.identity.record.id,
             role: self.identity.record.role,
             key: &credentials.key,
             incarnation: self.incarnation,
             log: self.mesh.log().summary,
+            voters: self.summarize(&self.store.latest_membership()),
             had_quorum_recently,
         };
         let verdict = judge.judge(local, &self.mesh.refused_by().borrow());
-        verdict.or_else(|| self.has_lost_vote().then_some(Verdict::GiveUpVote))
-    }
-
-    /// Whether a director has shown that this node is no longer the only voter, although its log says so.
-    fn has_lost_vote(&self) -> bool {
-        let me = self.identity.record.id;
-        let refused = self.mesh.refused().borrow().clone();
-        refused.into_values().any(|peer| {
-            let HandshakeRefusal::FormerSoleVoter { node, later } = peer.reason else { return false };
-            // The handshake may have overlapped with a change that this node made itself.
-            node == me && self.summarize(&self.store.latest_membership()).is_some_and(|own| own.is_lost_vote(me, later))
-        })
+        verdict.or_else(|| judge_refused(local, &self.mesh.refused().borrow()))
     }
 
     /// The fault that `verdict` finds in the log.
