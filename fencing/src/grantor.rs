@@ -399,6 +399,7 @@ impl Grantor {
             | Command::Remove { .. }
             | Command::StartTrial(_)
             | Command::EndTrial { .. }
+            | Command::SetTieBreaker { .. }
             | Command::RaiseFormatLevel(_)
             | Command::OverrideRealServer { .. } => command,
         }

@@ -1,5 +1,6 @@
 //! The datagrams that holders, voters and the leader exchange on the lease port.
 
+use crate::clock::LeaseInstant;
 use hamesh_raft::command::{FencingToken, GroupName, SessionId};
 use hamesh_raft::membership::Membership;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,19 @@ pub enum Message {
     TransferReady(FencingToken),
     /// Holder to voters: proposals that have stayed unapplied. The leader proposes them for the holder.
     Relay(Vec<RelayedProposal>),
+    /// Director to its peer, in a pair with a tie-breaker: requests confirmation that the peer is not taking over.
+    Ping(Ping),
+    /// Reply to [`Self::Ping`], with the same contents.
+    Pong(Ping),
+}
+
+/// Identifies one transmission of a [`Message::Ping`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Ping {
+    /// The sender's start counter.
+    pub incarnation: u64,
+    /// The sender's clock.
+    pub sent_at: LeaseInstant,
 }
 
 /// A proposal about one grant, in a form that fits a datagram.

@@ -25,6 +25,9 @@ pub enum Event<'a> {
     Applied(u64, &'a State, &'a Membership),
     /// Memberships before this log index give the node no vote, because it has lost entries since then.
     VotesFrom(u64),
+    /// While the state has an active tie-breaker, renewals are acknowledged only before this time; see
+    /// [`crate::tie_breaker::TieBreaker::promises_until`].
+    PromisesUntil(LeaseInstant),
     /// A member sent a message.
     Received(NodeId, &'a Message),
 }
@@ -44,6 +47,9 @@ pub struct Voter {
     voting_since: Option<LeaseInstant>,
     /// See [`Event::VotesFrom`].
     votes_from: u64,
+    has_tie_breaker: bool,
+    /// See [`Event::PromisesUntil`].
+    promises_until: LeaseInstant,
     /// The last applied membership, followed by those that are only appended.
     memberships: Vec<Membership>,
     sessions: BTreeMap<SessionId, TrackedSession>,
@@ -86,6 +92,8 @@ impl Voter {
             started_at,
             voting_since: None,
             votes_from: 0,
+            has_tie_breaker: false,
+            promises_until: LeaseInstant::default(),
             memberships: Vec::new(),
             sessions: BTreeMap::new(),
             pending_ends: BTreeMap::new(),
@@ -109,6 +117,7 @@ impl Voter {
                 self.votes_from = index;
                 self.voting_since = None;
             }
+            Event::PromisesUntil(deadline) => self.promises_until = deadline,
             Event::Received(from, message) => {
                 return self.reply(now, from, message).map(Action::Reply).into_iter().collect();
             }
@@ -166,6 +175,7 @@ impl Voter {
             | Command::Grant { .. }
             | Command::StartTrial(_)
             | Command::EndTrial { .. }
+            | Command::SetTieBreaker { .. }
             | Command::RaiseFormatLevel(_)
             | Command::OverrideRealServer { .. }
             | Command::Pin { .. }
@@ -176,6 +186,7 @@ impl Voter {
     }
 
     fn apply(&mut self, now: LeaseInstant, index: u64, state: &State, membership: &Membership) {
+        self.has_tie_breaker = state.active_tie_breaker().is_some();
         self.sessions.retain(|sid, _| state.sessions.contains_key(sid));
         for (sid, session) in &state.sessions {
             let tracked = self.sessions.entry(*sid).or_insert_with(|| TrackedSession {
@@ -210,11 +221,19 @@ impl Voter {
                 let activity = self.activity(now, *sid)?;
                 Some(Message::SessionReport(SessionReport { sid: *sid, round: *round, activity }))
             }
-            Message::Ack(_) | Message::SessionReport(_) | Message::TransferReady(_) | Message::Relay(_) => None,
+            Message::Ack(_)
+            | Message::SessionReport(_)
+            | Message::TransferReady(_)
+            | Message::Relay(_)
+            | Message::Ping(_)
+            | Message::Pong(_) => None,
         }
     }
 
     fn promise(&mut self, now: LeaseInstant, from: NodeId, renew: &Renew) -> Option<Ack> {
+        if self.has_tie_breaker && now.reached(self.promises_until) {
+            return None;
+        }
         let membership = self.memberships.last().filter(|membership| self.votes_in(membership))?;
         let tracked = self.sessions.get_mut(&renew.sid)?;
         let is_ending = self.pending_ends.values().any(|end| end.ends(renew.sid, tracked));

@@ -378,6 +378,8 @@ pub enum Command {
         /// The reason for a rollback, or `None` to confirm.
         failure: Option<String>,
     },
+    /// Sets or clears the tie-breaker; see [`crate::state::State::active_tie_breaker`].
+    SetTieBreaker { address: Option<IpAddr> },
     /// Makes all nodes write their files at this level, which ends the possibility of a downgrade. Never lowers it.
     RaiseFormatLevel(#[serde(deserialize_with = "Since::<7>::require")] FormatLevel),
 }

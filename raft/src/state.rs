@@ -46,6 +46,8 @@ pub struct State {
     pub server_overrides: BTreeMap<(String, SocketAddr), RealServerOverride>,
     /// The recent versions of the replicated `cluster.toml`.
     pub revisions: Revisions,
+    /// The tie-breaker that the operator has chosen. It has an effect only in a pair.
+    pub tie_breaker: Option<IpAddr>,
     last_node: u64,
     /// Zero until the first [`Command::RaiseFormatLevel`].
     #[serde(with = "Since::<7>")]
@@ -251,6 +253,10 @@ impl State {
             Command::EndTrial { revision, failure } => {
                 self.revisions.end_trial(*revision, failure.as_deref()).map(|()| Outcome::Done)
             }
+            Command::SetTieBreaker { address } => {
+                self.tie_breaker = *address;
+                Ok(Outcome::Done)
+            }
             Command::RaiseFormatLevel(level) => {
                 self.raised_level = self.raised_level.max(*level);
                 Ok(Outcome::Done)
@@ -300,6 +306,8 @@ impl State {
         let mut state = self.continued(epoch)?;
         state.members.retain(|node, _| !excluded.contains(node));
         state.members.get_mut(&survivor)?.drained = false;
+        // The survivor must serve even if the tie-breaker is lost too.
+        state.tie_breaker = None;
         // The members may return from backups or snapshots of any age.
         for member in state.members.values_mut() {
             member.incarnation = 0;
@@ -395,6 +403,24 @@ impl State {
     /// Whether `group` is pinned to `node`.
     pub fn is_pinned(&self, group: &str, node: NodeId) -> bool {
         self.groups.get(group).is_some_and(|group| group.pinned == Some(node))
+    }
+
+    /// Whether the cluster consists of two directors.
+    pub fn is_pair(&self) -> bool {
+        self.members.len() == 2 && self.members.values().all(|member| member.role == Role::Director)
+    }
+
+    /// Returns the other director, if `node` is one of a pair.
+    pub fn peer_of(&self, node: NodeId) -> Option<NodeId> {
+        if !self.is_pair() || !self.members.contains_key(&node) {
+            return None;
+        }
+        self.members.keys().copied().find(|member| *member != node)
+    }
+
+    /// Returns the address that a director of a pair must reach in order to serve without its peer.
+    pub fn active_tie_breaker(&self) -> Option<IpAddr> {
+        self.tie_breaker.filter(|_| self.is_pair())
     }
 
     /// Looks up a member by name.

@@ -4,7 +4,7 @@ use hamesh_raft::command::{RealServerOverride, Role};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::time::Duration;
 use utoipa::ToSchema;
@@ -66,6 +66,24 @@ pub enum AdminCommand {
         #[serde(default)]
         force: bool,
     },
+    /// Connects to the member at a new `address`, and gives it this node's address. Needs no quorum. Not permitted over TCP.
+    ConnectNode {
+        #[schema(value_type = String, example = "10.0.0.12:7112")]
+        address: SocketAddr,
+    },
+    /// Chooses the tie-breaker of a pair, by default the gateway. Without `force`, both directors must be connected. Not
+    /// permitted over TCP.
+    SetTieBreaker {
+        #[schema(value_type = Option<String>, example = "10.0.0.1")]
+        address: Option<IpAddr>,
+        #[serde(default)]
+        force: bool,
+    },
+    /// Removes the tie-breaker. Without `force`, both directors must be connected. Not permitted over TCP.
+    RemoveTieBreaker {
+        #[serde(default)]
+        force: bool,
+    },
     /// Overrides the configuration of a real server. A null `setting` clears the override.
     OverrideServer {
         service: String,
@@ -79,7 +97,8 @@ pub enum AdminCommand {
 }
 
 impl AdminCommand {
-    /// Whether the command needs the admin socket, because it manages credentials, restarts the daemon or is final.
+    /// Whether the command needs the admin socket, because it manages credentials, restarts the daemon, changes the guarantee
+    /// or is final.
     ///
     /// The holder of an API token must not become a member: replacing that token would not undo it.
     pub(super) fn is_local(&self) -> bool {
@@ -93,6 +112,9 @@ impl AdminCommand {
                 | Self::FinalizeUpgrade
                 | Self::Recover { .. }
                 | Self::ExportState
+                | Self::ConnectNode { .. }
+                | Self::SetTieBreaker { .. }
+                | Self::RemoveTieBreaker { .. }
         )
     }
 }
@@ -144,6 +166,12 @@ impl fmt::Display for AdminCommand {
             Self::DrainNode { node, force } => write!(f, "node drain {node}{}", flag(force)),
             Self::UndrainNode { node } => write!(f, "node undrain {node}"),
             Self::RemoveNode { node, force } => write!(f, "node remove {node}{}", flag(force)),
+            Self::ConnectNode { address } => write!(f, "node connect {address}"),
+            Self::SetTieBreaker { address: Some(address), force } => {
+                write!(f, "pair tie-breaker {address}{}", flag(force))
+            }
+            Self::SetTieBreaker { address: None, force } => write!(f, "pair tie-breaker{}", flag(force)),
+            Self::RemoveTieBreaker { force } => write!(f, "pair none{}", flag(force)),
             Self::OverrideServer { service, server, setting } => match setting {
                 Some(RealServerOverride::Weight(weight)) => write!(f, "service weight {service} {server} {weight}"),
                 Some(RealServerOverride::Drain) => write!(f, "service drain {service} {server}"),

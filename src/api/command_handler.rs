@@ -10,8 +10,10 @@ use crate::cluster::admission::Admission;
 use crate::cluster::ca_rotation::{self, CaRotationError};
 use crate::cluster::certificate::{CertificateError, KeyRotationError};
 use crate::cluster::leases::public_name;
+use crate::cluster::membership::relocation::{RelocationError, Relocations};
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::config::{Config, VipMode};
+use crate::failover::{TieBreakerError, choose_tie_breaker};
 use crate::history::summarize_names;
 use crate::mesh::wall_now;
 use crate::model::ipvs::MAX_WEIGHT;
@@ -23,7 +25,7 @@ use hamesh_raft::state::State;
 use hamesh_raft::{ClusterView, Raft, RaftStatus};
 use std::collections::BTreeSet;
 use std::error::Error;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -77,6 +79,15 @@ pub enum AdminError {
     NotMovable(String),
     #[error("recovery refused: {0}")]
     Recovery(#[from] Obstacle),
+    #[error(transparent)]
+    TieBreaker(#[from] TieBreakerError),
+    #[error(
+        "{0} is unreachable, and would keep following the previous choice. Reconnect it. If it is off and will be \
+         connected when it starts, add --force"
+    )]
+    PeerUnreachable(String),
+    #[error(transparent)]
+    Relocation(#[from] RelocationError),
     #[error("timed out moving {vip}: {reason}. See `hamesh status`")]
     MoveTimedOut { vip: GroupName, reason: String },
     #[error("{node} is marked as drained, but {reason}. See `hamesh status`")]
@@ -97,12 +108,14 @@ impl AdminError {
             | Self::Unsafe { .. }
             | Self::NotMovable(_)
             | Self::Recovery(_)
+            | Self::TieBreaker(_)
+            | Self::PeerUnreachable(_)
             | Self::Token(_)
             | Self::KeyRotation(KeyRotationError::Certificate(_))
             | Self::CaRotation(_) => StatusCode::CONFLICT,
             Self::Proposal(_) | Self::KeyRotation(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Stopping => StatusCode::INTERNAL_SERVER_ERROR,
-            Self::MoveTimedOut { .. } | Self::DrainTimedOut { .. } | Self::RemovalTimedOut(_) => {
+            Self::Relocation(_) | Self::MoveTimedOut { .. } | Self::DrainTimedOut { .. } | Self::RemovalTimedOut(_) => {
                 StatusCode::GATEWAY_TIMEOUT
             }
         }
@@ -114,6 +127,7 @@ pub struct CommandHandler {
     pub raft: Raft,
     pub proposer: Proposer,
     pub admission: Admission,
+    pub relocations: Relocations,
     pub collector: Arc<StatusCollector>,
     pub reloads: mpsc::Sender<ReloadRequest>,
     pub restarts: mpsc::Sender<RestartRequest>,
@@ -152,6 +166,16 @@ impl CommandHandler {
                 Ok(format!("{node} is back in service"))
             }
             AdminCommand::RemoveNode { node, force } => self.remove_node(node, force).await,
+            AdminCommand::ConnectNode { address } => {
+                let own = self.config.borrow().node.address.clone();
+                let name = self.relocations.connect(&self.collector.rpc, address, &own).await?;
+                Ok(format!("connected to {name} at {address}"))
+            }
+            AdminCommand::SetTieBreaker { address, force } => self.set_tie_breaker(address, force).await,
+            AdminCommand::RemoveTieBreaker { force } => {
+                self.replace_tie_breaker(None, force).await?;
+                Ok("the cluster has no tie-breaker".to_owned())
+            }
             AdminCommand::OverrideServer { service, server, setting } => {
                 self.override_server(service, server, setting).await
             }
@@ -310,6 +334,36 @@ impl CommandHandler {
             ""
         };
         Ok(format!("{name} was removed; its name and address can be reused{advice}"))
+    }
+
+    async fn set_tie_breaker(&self, requested: Option<IpAddr>, force: bool) -> Result<String, AdminError> {
+        let snapshot = self.collector.snapshot().await;
+        let mesh = snapshot.state.members.values().flat_map(|member| member.address.listen()).map(|own| own.ip());
+        let links = snapshot.peer_links().groups.values().flat_map(|peers| peers.values());
+        let lan = links.flat_map(|link| [link.address, link.probe_address]).flatten();
+        let members = Vec::from_iter(mesh.chain(lan));
+
+        let address = choose_tie_breaker(&snapshot.config, requested, &members).await?;
+        self.replace_tie_breaker(Some(address), force).await?;
+        let condition = if self.state().is_pair() { "" } else { " whenever the cluster consists of two directors" };
+        Ok(format!("{address} is the tie-breaker{condition}"))
+    }
+
+    async fn replace_tie_breaker(&self, address: Option<IpAddr>, force: bool) -> Result<(), AdminError> {
+        let snapshot = self.collector.snapshot().await;
+        if snapshot.state.tie_breaker == address {
+            return Ok(());
+        }
+        if let Some(peer) = snapshot.state.peer_of(snapshot.local)
+            && !snapshot.participating.contains(&peer)
+            && !force
+        {
+            return Err(AdminError::PeerUnreachable(snapshot.state.node_name(peer)));
+        }
+
+        self.propose(Command::SetTieBreaker { address }).await?;
+        self.wait_until(|view, _| view.state.tie_breaker == address).await;
+        Ok(())
     }
 
     async fn override_server(

@@ -2,7 +2,8 @@
 
 use super::snapshot::Snapshot;
 use super::standing::{Standing, Standings};
-use super::warning::{Warning, WarningSet};
+use super::status::Guarantee;
+use super::warning::{NoTakeover, Warning, WarningSet};
 use crate::cluster::facts::{RAFT_ERROR_KEY, config_drift, file_drift};
 use crate::cluster::leases::public_name;
 use crate::config::{NotifyTrigger, VipMode};
@@ -45,7 +46,7 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
     let unreachable = snapshot.node_names(voters.difference(&snapshot.participating));
     match (snapshot.quorum, unreachable.is_empty()) {
         _ if let Some(fault) = snapshot.log_fault => warnings.add(Warning::Rejoining(fault)),
-        _ if snapshot.power.is_waiting() => {}
+        _ if snapshot.waits_for_peer() => {}
         (false, _)
             if let Some(voter) = snapshot.absent_sole_voter
                 && find_dead_link(snapshot).is_none() =>
@@ -131,6 +132,29 @@ pub(super) fn check_power_fencing(snapshot: &Snapshot, warnings: &mut WarningSet
         Stage::Cleared if !record.peer_waits => warnings.add(Warning::PeerWithoutPowerFencing(peer())),
         Stage::Cleared if !record.agent_verified => warnings.add(Warning::AgentUnverified(peer())),
         Stage::Cleared => {}
+    }
+}
+
+/// Adds the reasons why the tie-breaker does not, or would not, let the local node serve alone.
+pub(super) fn check_tie_breaker(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let Snapshot { state, local, failover, .. } = snapshot;
+    let (Some(status), Some(address), Some(peer)) = (failover.tie_breaker, state.tie_breaker, state.peer_of(*local))
+    else {
+        return;
+    };
+
+    if !status.is_answering {
+        warnings.add(Warning::TieBreakerSilent(address));
+    }
+    if snapshot.waits_for_peer() && snapshot.log_fault.is_none() {
+        let cause = if !status.is_answering {
+            NoTakeover::TieBreakerSilent
+        } else if status.is_peer_active {
+            NoTakeover::PeerActive
+        } else {
+            NoTakeover::NotReady
+        };
+        warnings.add(Warning::NoTakeover { peer: state.node_name(peer), cause });
     }
 }
 
@@ -300,8 +324,9 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
 fn check_voters(snapshot: &Snapshot, warnings: &mut WarningSet) {
     warnings.extend(snapshot.node_names(&snapshot.lagging).into_iter().map(Warning::NodeLagging));
     if snapshot.voters.len() < 3 {
-        if !snapshot.power.record.is_some_and(|record| record.is_ready()) {
-            warnings.add(Warning::TooFewVoters { has_enough_members: snapshot.state.members.len() >= 3 });
+        if snapshot.guarantee() == Guarantee::Quorum {
+            let state = &snapshot.state;
+            warnings.add(Warning::TooFewVoters { members: state.members.len(), is_pair: state.is_pair() });
         }
         return;
     }

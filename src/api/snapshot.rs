@@ -1,5 +1,6 @@
 //! One consistent copy of the inputs of the status, the problems and the explanations.
 
+use super::status::Guarantee;
 use crate::cluster::facts::{lagging_members, published_mode};
 use crate::cluster::formats::{SupportedLevels, supported_levels};
 use crate::cluster::leases::{anycast_holders, lease_mode, public_name};
@@ -8,6 +9,7 @@ use crate::config::{Config, VipMode};
 use crate::director::PeerLinks;
 use crate::failover::FailoverStatus;
 use crate::mesh::transport::{LinkState, Mesh, PeerConnectivity};
+use hamesh_fencing::tie_breaker::{self, Stage};
 use hamesh_gossip::{NodeFacts, live_facts};
 use hamesh_raft::command::{GroupName, NodeId, SessionId, anycast_group};
 use hamesh_raft::membership::{Membership, VoterSummary};
@@ -105,7 +107,25 @@ impl Snapshot {
 
     /// A node that waits for its peer has no quorum, even if it has the only vote.
     pub(super) fn with_power(self, power: PowerStatus) -> Self {
-        Self { quorum: self.quorum && !power.is_waiting(), power, ..self }
+        let snapshot = Self { power, ..self };
+        Self { quorum: snapshot.quorum && !snapshot.waits_for_peer(), ..snapshot }
+    }
+
+    /// Whether this node of a pair must not serve, because its peer may have taken over.
+    pub(super) fn waits_for_peer(&self) -> bool {
+        let lacks_mandate = |status: tie_breaker::Status| matches!(status.stage, Stage::Waiting | Stage::TakingOver(_));
+        self.power.is_waiting() || self.failover.tie_breaker.is_some_and(lacks_mandate)
+    }
+
+    /// The mechanism that keeps two nodes from serving one VIP.
+    pub(super) fn guarantee(&self) -> Guarantee {
+        if self.state.active_tie_breaker().is_some() {
+            Guarantee::TieBreaker
+        } else if self.power.record.is_some_and(|record| record.is_ready()) {
+            Guarantee::PowerFencing
+        } else {
+            Guarantee::Quorum
+        }
     }
 
     /// The link states of the live directors. The first call parses one gossip fact per director and VIP.
@@ -116,7 +136,7 @@ impl Snapshot {
 
     /// Whether a majority of the voters is connected on the mesh port and follows the log, even if they have no leader.
     pub(super) fn reaches_quorum(&self) -> bool {
-        let waits_for_peer = self.power.is_waiting() && self.reachable.len() == 1;
+        let waits_for_peer = self.waits_for_peer() && self.reachable.len() == 1;
         let is_majority = self.membership.is_quorum(&(&self.participating - &self.lagging));
         is_majority && !waits_for_peer && self.absent_sole_voter.is_none()
     }

@@ -71,12 +71,31 @@ pub struct ClusterStatus {
     pub epoch: u32,
     /// Whether the local node reaches a quorum.
     pub quorum: bool,
+    #[serde(default)]
+    pub guarantee: Guarantee,
+    /// The chosen tie-breaker. It is in force only in a pair.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub tie_breaker: Option<IpAddr>,
     pub leader: Option<String>,
     pub term: u64,
     /// The index of the last log entry that the local node has applied.
     pub applied: u64,
     #[serde(default)]
     pub formats: ClusterFormats,
+}
+
+/// The mechanism that keeps two nodes from serving one VIP.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Guarantee {
+    /// A node serves only with a majority of the voters.
+    #[default]
+    Quorum,
+    /// A director of a pair takes over once the other one is off.
+    PowerFencing,
+    /// A director of a pair serves alone while the tie-breaker answers. Both do if it answers in both halves of a split LAN.
+    TieBreaker,
 }
 
 /// The formats of the files that all nodes write.

@@ -79,6 +79,8 @@ impl StatusCollector {
                 id: record.cluster.to_string(),
                 epoch: record.current_epoch(&snapshot.state).counter,
                 quorum: snapshot.quorum,
+                guarantee: snapshot.guarantee(),
+                tie_breaker: snapshot.state.tie_breaker,
                 leader: snapshot.leader.map(|node| snapshot.state.node_name(node)),
                 term: snapshot.term,
                 applied: snapshot.applied,
@@ -169,6 +171,7 @@ impl StatusCollector {
         diagnosis::check_connections(snapshot, &mut warnings);
         diagnosis::check_disk(self.raft.disk_health(), &mut warnings);
         diagnosis::check_power_fencing(snapshot, &mut warnings);
+        diagnosis::check_tie_breaker(snapshot, &mut warnings);
         diagnosis::check_identity(snapshot, &self.identity, &mut warnings);
         diagnosis::check_director(snapshot, &self.trackers, &mut warnings);
         for (node, address) in self.mesh.recent_clones() {

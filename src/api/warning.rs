@@ -31,7 +31,7 @@ pub enum Warning {
     #[error("Raft has stopped on {node}, so it cannot vote: {cause}")]
     RaftStopped { node: String, cause: String },
     #[error("fewer than 3 voters: the failure of one voter takes all VIPs down")]
-    TooFewVoters { has_enough_members: bool },
+    TooFewVoters { members: usize, is_pair: bool },
     #[error("one more failure of a voter takes all VIPs down")]
     NoFailureMargin { unusable: Vec<String> },
     #[error("no VIP can fail over, because too few voters follow the Raft log")]
@@ -143,12 +143,20 @@ pub enum Warning {
     PoweringOff(String),
     #[error("power fencing has failed: {0}")]
     PowerFencingFailed(String),
-    #[error("power fencing is inactive: it needs a cluster of exactly two directors, this node and {0}")]
+    #[error(
+        "power fencing is inactive: it needs a cluster of exactly two directors, this node and {0}, and no tie-breaker"
+    )]
     PowerFencingInactive(String),
     #[error("cannot take over from {0}, which has not confirmed that it uses power fencing too")]
     PeerWithoutPowerFencing(String),
     #[error("cannot take over from {0} until the fence agent has reported it as on")]
     AgentUnverified(String),
+
+    // One node's tie-breaker.
+    #[error("the tie-breaker {0} does not answer, so this node cannot serve without its peer")]
+    TieBreakerSilent(IpAddr),
+    #[error("does not serve, because it does not reach {peer} on the mesh and {cause}")]
+    NoTakeover { peer: String, cause: NoTakeover },
 
     // One node's VRRP instances.
     #[error("has stopped serving, because it cannot renew its lease without a quorum")]
@@ -211,13 +219,24 @@ pub enum Warning {
     Host(Finding),
 }
 
+/// Why a director with a tie-breaker does not take over from its peer.
+#[derive(Clone, Copy, Debug, derive_more::Display)]
+pub enum NoTakeover {
+    #[display("the tie-breaker does not answer")]
+    TieBreakerSilent,
+    #[display("that node is active on the LAN")]
+    PeerActive,
+    #[display("has not taken over yet")]
+    NotReady,
+}
+
 impl Warning {
     /// The codes are a stable interface, and are listed in the manual.
     fn code_and_severity(&self) -> (&'static str, Severity) {
         use Severity::{Critical, Info, Warning};
         match self {
             Self::RaftStopped { .. } => ("raft_stopped", Warning),
-            Self::TooFewVoters { .. } => (TOO_FEW_VOTERS, Warning),
+            Self::TooFewVoters { .. } => ("too_few_voters", Warning),
             Self::NoFailureMargin { .. } | Self::NoFailover { .. } => ("no_failure_margin", Warning),
             Self::NodeLagging(_) => ("node_lagging", Warning),
             Self::DiskFailed(_) => (DISK_FAILED, Warning),
@@ -254,7 +273,9 @@ impl Warning {
             Self::CaRotationIncomplete => ("ca_rotation_incomplete", Warning),
             Self::RoleMismatch(_) => ("identity_mismatch", Warning),
             Self::Rejoining(_) => ("rejoining", Warning),
-            Self::WaitingForPeer { .. } => ("waiting_for_peer", Critical),
+            Self::NoTakeover { cause: NoTakeover::PeerActive, .. } => ("waiting_for_peer", Warning),
+            Self::WaitingForPeer { .. } | Self::NoTakeover { .. } => ("waiting_for_peer", Critical),
+            Self::TieBreakerSilent(_) => ("tie_breaker_silent", Warning),
             Self::PoweringOff(_) => ("powering_off_peer", Critical),
             Self::PowerFencingFailed(_) => ("power_fencing_failed", Warning),
             Self::PowerFencingInactive(_) => ("power_fencing_inactive", Info),
@@ -287,10 +308,13 @@ impl Warning {
     fn advice(&self, vip: &str) -> Option<String> {
         let advice = match self {
             Self::RaftStopped { .. } => "Restart hamesh there. If the error persists, rejoin the node",
-            Self::TooFewVoters { has_enough_members: false } => {
+            Self::TooFewVoters { is_pair: true, .. } => {
+                "Choose a witness, a tie-breaker or power fencing with `hamesh pair`"
+            }
+            Self::TooFewVoters { members: ..3, .. } => {
                 "Add a director or a witness with `hamesh token` and `hamesh join`"
             }
-            Self::TooFewVoters { has_enough_members: true } => {
+            Self::TooFewVoters { members: 3.., .. } => {
                 "The other members get a vote once they are reachable and have caught up"
             }
             Self::NoFailureMargin { unusable } | Self::NoFailover { unusable } => {
@@ -380,6 +404,18 @@ impl Warning {
                 "Start or reconnect {peer}{}. If it is certainly not serving, run `hamesh recover`",
                 if *is_ready { ", or power it off" } else { "" }
             ),
+            Self::TieBreakerSilent(_) => {
+                "Check that host and this node's switch port, or choose another with `hamesh pair tie-breaker ADDRESS`"
+            }
+            Self::NoTakeover { peer, cause: NoTakeover::TieBreakerSilent } => &format!(
+                "Reconnect this node, the tie-breaker or {peer}. If {peer} is certainly not serving, run `hamesh recover`"
+            ),
+            Self::NoTakeover { peer, cause: NoTakeover::PeerActive } => {
+                &format!("{peer} serves the VIPs. Check that UDP is not blocked between the two")
+            }
+            Self::NoTakeover { cause: NoTakeover::NotReady, .. } => {
+                "That takes a few seconds, unless it is drained, its disk has failed, or all its VIPs are in FAULT"
+            }
             Self::PoweringOff(peer) => {
                 &format!("If the agent keeps failing, make sure that {peer} is off and run `hamesh recover`")
             }
@@ -435,7 +471,8 @@ impl Warning {
                 format!("{object} no longer has a failing value")
             }
             Self::Tracker(tracker) => format!("{} is no longer {}", tracker.object, tracker.state),
-            Self::WaitingForPeer { peer, .. } => format!("no longer waits for {peer}"),
+            Self::WaitingForPeer { peer, .. } | Self::NoTakeover { peer, .. } => format!("no longer waits for {peer}"),
+            Self::TieBreakerSilent(address) => format!("the tie-breaker {address} answers again"),
             Self::PoweringOff(peer) => format!("no longer tries to power off {peer}"),
             Self::PathDegraded => "reaches the real servers again".to_owned(),
             _ => format!("no longer has this problem: {}", self.summary()),
@@ -451,6 +488,7 @@ impl Warning {
             }
             Self::DiskFailed(_) => "cannot write its Raft log".to_owned(),
             Self::DiskSlow(_) => "its disk is slow".to_owned(),
+            Self::NoTakeover { peer, .. } => format!("waits for {peer}"),
             Self::Tracker(TrackStatus { object, state: TrackState::Value(_), .. }) => {
                 format!("{object} has a failing value")
             }
@@ -465,8 +503,6 @@ impl Warning {
     }
 }
 
-/// The code of a cluster that does not survive the loss of a voter.
-pub const TOO_FEW_VOTERS: &str = "too_few_voters";
 /// The code of a node that cannot write its Raft log.
 pub const DISK_FAILED: &str = "disk_failed";
 /// The code of a node whose disk delays failovers.

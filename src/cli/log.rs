@@ -152,6 +152,8 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
         Command::StartTrial(new) => {
             ("apply", format!("{} applied the configuration {}", new.author, new.digest.abbreviated()))
         }
+        Command::SetTieBreaker { address: Some(address) } => ("tie-breaker", format!("the tie-breaker is {address}")),
+        Command::SetTieBreaker { address: None } => ("tie-breaker", "the tie-breaker was removed".to_owned()),
         Command::RaiseFormatLevel(level) => ("finalize", format!("the format level was raised to {level}")),
         Command::EndTrial { revision, failure: None } => ("confirm", format!("revision {revision} is confirmed")),
         Command::EndTrial { revision, failure: Some(reason) } => {

@@ -2,10 +2,12 @@
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
+use super::pair::{self, CHOICES, Choice};
 use super::provision::{self, TokenOption};
 use crate::api::command::AdminCommand;
 use crate::api::status::{NodeStatus, Status};
 use crate::config::{self, Config, NodeConfig};
+use crate::failover::choose_tie_breaker;
 use crate::kernel::netns;
 use crate::mesh::join::JoinToken;
 use crate::mesh::pki::identity::ensure_not_member;
@@ -21,6 +23,7 @@ use nix::sys::signal::{SigSet, Signal};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::thread;
+use tokio::runtime::Builder;
 
 /// Stands in for the node's address in a configuration that is loaded for its other values.
 const PLACEHOLDER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), DEFAULT_PORT);
@@ -29,7 +32,8 @@ const PLACEHOLDER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOC
 #[command(after_help = "Examples:
   hamesh migrate --dry-run    # on every host first
   hamesh migrate              # on the first host; prints the command for the next
-  hamesh migrate TOKEN        # on each other host
+  hamesh migrate TOKEN --pair tie-breaker  # on the second of two hosts
+  hamesh migrate TOKEN        # on any further host
   hamesh migrate --rollback")]
 pub struct MigrateArgs {
     #[command(flatten)]
@@ -38,11 +42,14 @@ pub struct MigrateArgs {
     #[arg(long)]
     dry_run: bool,
     /// Leave the cluster and return this host to keepalived.
-    #[arg(long, conflicts_with_all = ["join_token", "dry_run", "name", "Overrides"])]
+    #[arg(long, conflicts_with_all = ["join_token", "dry_run", "name", "pair", "Overrides"])]
     rollback: bool,
     /// The display name of the cluster that the first host creates. Defaults to `hamesh`.
     #[arg(long, value_name = "CLUSTER", conflicts_with = "join_token")]
     name: Option<String>,
+    /// How two directors survive a failure: witness, tie-breaker, tie-breaker=ADDRESS, power-fencing or none.
+    #[arg(long, value_name = "CHOICE")]
+    pair: Option<Choice>,
     #[command(flatten)]
     overrides: Overrides,
 }
@@ -71,7 +78,7 @@ impl MigrateArgs {
                 return Ok(());
             }
             HAMESH.start()?;
-            return print_next_steps(config, &provision::wait_until_ready(config, HAMESH, Faults::Allowed)?);
+            return self.finish(config, &provision::wait_until_ready(config, HAMESH, Faults::Allowed)?);
         }
 
         print_plan(&keepalived, config, token.is_none() && !is_member);
@@ -86,6 +93,7 @@ impl MigrateArgs {
             return Ok(());
         }
 
+        self.check_pair_choice(config, token.as_ref().filter(|_| !is_member))?;
         match &token {
             _ if is_member => {}
             Some(token) => drop(provision::join_cluster(config, token, true)?),
@@ -96,7 +104,46 @@ impl MigrateArgs {
         record.write(&config.node.data_dir)?;
         file.save()?;
         systemd::apply_role(Role::Director)?;
-        print_next_steps(config, &take_over(&keepalived, config, &record)?)
+        self.finish(config, &take_over(&keepalived, config, &record)?)
+    }
+
+    /// Without a choice, a pair is less available than under keepalived. `token` is given unless the node is a member.
+    fn check_pair_choice(&self, config: &Config, token: Option<&JoinToken>) -> Result<(), Failure> {
+        let reason = match (self.pair, token) {
+            (Some(Choice::TieBreaker(address)), _) => {
+                let members = Vec::from_iter(token.iter().flat_map(|token| &token.addresses).map(SocketAddr::ip));
+                let runtime = Builder::new_current_thread().enable_all().build()?;
+                let Err(error) = runtime.block_on(choose_tie_breaker(config, address, &members)) else { return Ok(()) };
+                format!("{error}, with --pair tie-breaker=ADDRESS")
+            }
+            (None, Some(token))
+                if config.power_fencing.is_none() && provision::would_form_bare_pair(config, token)? =>
+            {
+                format!(
+                    "this host would be the second director. Only one of two votes, and its failure takes all VIPs \
+                     down, unless you choose:\n\n{CHOICES}\n\nRun the command again with --pair CHOICE. To do without, \
+                     or if a third director follows, use --pair none"
+                )
+            }
+            _ => return Ok(()),
+        };
+        Err(Failure::new(ErrorCode::Refused, reason).with_advice("keepalived is untouched, and nothing was changed"))
+    }
+
+    fn finish(&self, config: &Config, status: &Status) -> Result<(), Failure> {
+        provision::print_ready(status);
+        println!("`hamesh migrate --rollback` returns this host to keepalived");
+        match self.pair {
+            Some(choice) => choice.apply(&Client::new(config.admin.socket.clone()))?,
+            None => pair::offer_choices(status),
+        }
+
+        if status.nodes.iter().filter(|node| node.role == Role::Director).count() == 1 {
+            println!("\nOn the next keepalived host, run:\n\n  hamesh migrate {}", provision::create_token(config)?);
+        } else {
+            println!("\nFor any further keepalived host, run `hamesh token` here and `hamesh migrate TOKEN` there.");
+        }
+        Ok(())
     }
 
     fn load_node_file(&self, keepalived: &Keepalived, token: Option<&JoinToken>) -> anyhow::Result<NodeFile> {
@@ -111,7 +158,8 @@ impl MigrateArgs {
         }
         ensure!(path.exists(), "{} does not exist. On a host without keepalived, use `hamesh init`", path.display());
         let source = VipSource::Keepalived(path, keepalived.config_id.as_deref());
-        let placeholder = Detected { name: "node".into(), listen: PLACEHOLDER_ADDRESS, interface: String::new() };
+        let placeholder =
+            Detected { name: "node".into(), listen: PLACEHOLDER_ADDRESS, second_link: None, interface: String::new() };
         let config = NodeFile::draft(&placeholder, source)?.config;
         netns::enter(config.net_namespace.as_deref())?;
         // Static addresses also disappear while neither daemon runs.
@@ -120,7 +168,10 @@ impl MigrateArgs {
         let first_interface = || config.instances.values().next().map(|instance| instance.interface.clone());
         let interface = self.overrides.interface.clone().or_else(first_interface);
         let host = Host::inspect(token.map_or(&[], |token| &token.addresses));
-        NodeFile::draft(&host.detect(&Overrides { interface, ..self.overrides.clone() }, &transient)?, source)
+        NodeFile::draft(
+            &host.detect_links(&Overrides { interface, ..self.overrides.clone() }, &transient, token)?,
+            source,
+        )
     }
 }
 
@@ -145,10 +196,7 @@ fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
     if creates_cluster {
         println!("- This host creates a new cluster. If another host has been migrated, pass a token from that host.");
     }
-    println!(
-        "- VIPs are served only with a quorum. In a pair only one node votes, and its failure takes all VIPs down."
-    );
-    println!("  A pair therefore needs a third machine as a witness.");
+    println!("- VIPs are served only with a quorum. A pair needs a witness, a tie-breaker or power fencing.");
     println!("- Each instance must have the same name on all hosts.");
     println!("- Split brain remains possible until keepalived is replaced on all hosts.");
     println!("- Scripts run with the umask 0022 instead of keepalived's, which is 0177 by default.");
@@ -182,21 +230,6 @@ fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Resul
 /// Keeps Ctrl-C, or the loss of an SSH session to a VIP, from leaving the host without either daemon.
 fn defer_interruptions() -> nix::Result<()> {
     SigSet::from_iter([Signal::SIGINT, Signal::SIGHUP, Signal::SIGTERM]).thread_block()
-}
-
-fn print_next_steps(config: &Config, status: &Status) -> Result<(), Failure> {
-    provision::print_ready(status);
-    println!("`hamesh migrate --rollback` returns this host to keepalived");
-    if status.nodes.len() < 3 {
-        println!("\nThree nodes are needed to tolerate a failure. To add a witness to a pair, run");
-        println!("`hamesh token --role witness` here and `hamesh join TOKEN` on a third machine.");
-    }
-    if status.nodes.iter().filter(|node| node.role == Role::Director).count() == 1 {
-        println!("\nOn the next keepalived host, run:\n\n  hamesh migrate {}", provision::create_token(config)?);
-    } else {
-        println!("\nFor any further keepalived host, run `hamesh token` here and `hamesh migrate TOKEN` there.");
-    }
-    Ok(())
 }
 
 fn roll_back() -> Result<(), Failure> {

@@ -13,6 +13,7 @@ mod migrate;
 mod node;
 mod options;
 mod output;
+mod pair;
 mod provision;
 mod recovery;
 mod revisions;
@@ -52,6 +53,8 @@ enum Command {
     /// Migrate one host at a time, in any order. The first host creates the cluster, and the others join it with a
     /// token. If hamesh does not become ready, the host returns to keepalived.
     Migrate(migrate::MigrateArgs),
+    /// Choose how two directors survive the failure of either: a witness, a tie-breaker or power fencing.
+    Pair(pair::PairArgs),
     /// Run the daemon and its supervisor in the foreground.
     #[command(after_help = "Examples:
   hamesh run
@@ -134,7 +137,7 @@ enum Command {
   hamesh vip move web --to lb2
   hamesh vip unpin web")]
     Vip(vip::VipCommand),
-    /// Drain or remove nodes.
+    /// Drain, remove or reconnect nodes.
     #[command(subcommand)]
     #[command(after_help = "Examples:
   hamesh node drain lb1    # before maintenance
@@ -201,6 +204,7 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Token(args) => args.run()?,
         Command::Join(args) => args.run()?,
         Command::Migrate(args) => args.run()?,
+        Command::Pair(args) => args.run()?,
         Command::Run(args) => {
             return supervisor::run(&args.config.path, args.ipvs()).map_err(exit::Failure::from_daemon);
         }

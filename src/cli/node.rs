@@ -1,8 +1,10 @@
 //! `hamesh node`.
 
-use super::exit::Failure;
+use super::exit::{ErrorCode, Failure};
 use super::options::DaemonOptions;
 use crate::api::command::AdminCommand;
+use crate::setup::host::parse_address;
+use std::net::SocketAddr;
 
 #[derive(clap::Subcommand)]
 pub enum NodeCommand {
@@ -15,6 +17,17 @@ pub enum NodeCommand {
     /// Permanently remove a stopped node, and free its name and address.
     #[command(after_help = "Examples:\n  hamesh node remove lb3  # on another node, after stopping lb3")]
     Remove(CheckedNodeArgs),
+    /// Connect to a member at its new address, after most or all nodes have changed theirs.
+    ///
+    /// Run it on each node that reaches no other. The members identify each other by their keys.
+    #[command(after_help = "Examples:\n  hamesh node connect 10.1.0.11")]
+    Connect {
+        /// The new address of any other member. The default port is 7112.
+        #[arg(value_name = "IP[:PORT]", value_parser = parse_address)]
+        address: SocketAddr,
+        #[command(flatten)]
+        daemon: DaemonOptions,
+    },
 }
 
 #[derive(clap::Args)]
@@ -40,10 +53,20 @@ impl NodeCommand {
             Self::Drain(CheckedNodeArgs { target: NodeArgs { node, daemon }, force }) => {
                 daemon.client()?.execute(&AdminCommand::DrainNode { node, force })
             }
+            Self::Connect { address, daemon } => connect(&daemon, address),
             Self::Undrain(NodeArgs { node, daemon }) => daemon.client()?.execute(&AdminCommand::UndrainNode { node }),
             Self::Remove(CheckedNodeArgs { target: NodeArgs { node, daemon }, force }) => {
                 daemon.client()?.execute(&AdminCommand::RemoveNode { node, force })
             }
         }
+    }
+}
+
+fn connect(daemon: &DaemonOptions, address: SocketAddr) -> Result<(), Failure> {
+    let send = || daemon.client()?.wait_for_startup().execute(&AdminCommand::ConnectNode { address });
+    match send() {
+        // The daemon restarts if the member has a newer epoch.
+        Err(failure) if failure.code() == ErrorCode::DaemonUnreachable => send(),
+        result => result,
     }
 }

@@ -7,7 +7,7 @@ use crate::api::status::Status;
 use crate::config::{Config, NodeConfig};
 use crate::daemon::data_dir;
 use crate::kernel::netns;
-use crate::mesh::join::{JoinError, JoinToken, Joined, Joiner};
+use crate::mesh::join::{self, JoinError, JoinToken, Joined, Joiner};
 use crate::mesh::pki::identity::{Identity, IdentityError};
 use crate::mesh::wall_now;
 use crate::setup::migration::{self, Record};
@@ -21,7 +21,7 @@ use std::{fs, io, thread};
 use tokio::runtime::Builder;
 
 const DEFAULT_CLUSTER_NAME: &str = "hamesh";
-const TOKEN_TTL: Duration = Duration::from_hours(1);
+pub const TOKEN_TTL: Duration = Duration::from_hours(1);
 /// The time that a node may need to become ready, in addition to its VRRP elections.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -123,23 +123,35 @@ pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failu
 /// Exchanges `token` for an identity, and copies a missing `cluster.toml`.
 pub fn join_cluster(config: &Config, token: &JoinToken, probe_lease_port: bool) -> Result<Joined, Failure> {
     netns::enter(config.net_namespace.as_deref())?;
-    let NodeConfig { data_dir, name, role, rack, address, .. } = config.node.clone();
-    let cluster_file = config.cluster_file.as_ref().map(|file| file.path.clone());
-    if let Some(directory) = cluster_file.as_deref().and_then(Path::parent) {
+    let joiner = joiner(config, probe_lease_port);
+    if let Some(directory) = joiner.cluster_file.as_deref().and_then(Path::parent) {
         fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
-    let joiner = Joiner { data_dir, cluster_file, name, role, rack, address, probe_lease_port };
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let joined = match runtime.block_on(crate::mesh::join::join(token, &joiner)) {
-        Err(error @ JoinError::Refused(_)) => return Err(Failure::new(ErrorCode::Refused, error)),
-        result => result?,
-    };
+    let joined = runtime.block_on(join::join(token, &joiner)).map_err(join_failure)?;
     let record = &joined.record;
     println!("joined cluster {} as {} ({}, {})", record.cluster_name, record.name, record.id, record.role);
     if let Some(path) = joiner.cluster_file.filter(|_| joined.copied_cluster_file) {
         println!("copied the cluster's configuration to {}", path.display());
     }
     Ok(joined)
+}
+
+/// Whether this node would be the second director of a cluster without a tie-breaker. Does not use up `token`.
+pub fn would_form_bare_pair(config: &Config, token: &JoinToken) -> Result<bool, Failure> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(join::would_form_bare_pair(token, &joiner(config, false))).map_err(join_failure)
+}
+
+fn joiner(config: &Config, probe_lease_port: bool) -> Joiner {
+    let NodeConfig { data_dir, name, role, rack, address, .. } = config.node.clone();
+    let cluster_file = config.cluster_file.as_ref().map(|file| file.path.clone());
+    Joiner { data_dir, cluster_file, name, role, rack, address, probe_lease_port }
+}
+
+fn join_failure(error: JoinError) -> Failure {
+    let code = if matches!(error, JoinError::Refused(_)) { ErrorCode::Refused } else { ErrorCode::Failed };
+    Failure::new(code, error)
 }
 
 /// Prints the values that were detected, or read from an existing file.

@@ -3,8 +3,11 @@
 //! Without `--config`, `init` and `join` also write the configuration and start the service. Each step is skipped if
 //! its result exists, so running a command again completes it.
 
+use super::client::Client;
 use super::exit::Failure;
+use super::pair::{self, Choice};
 use super::provision::{self, TokenOption, check_membership};
+use crate::api::status::Status;
 use crate::config::{self, ClusterConfig, Config, Disk, NodeConfig};
 use crate::mesh::join::JoinToken;
 use crate::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
@@ -91,7 +94,7 @@ impl InitArgs {
         }
         let file = match NodeFile::load(&self.node.overrides)? {
             Some(file) => file,
-            None => draft_node_file(&host, &self.node.overrides, Role::Director, &vips)?,
+            None => draft_node_file(&host, &self.node.overrides, None, &vips)?,
         };
         let cluster_file = self.draft_cluster_file(&host, &file.config)?;
         provision::print_node(&file.config.node);
@@ -103,12 +106,12 @@ impl InitArgs {
         if !is_member {
             provision::create_cluster(&file.config.node, name)?;
         }
-        if !start_service(file.config.node.role)? {
+        if start_service(file.config.node.role)?.is_none() {
             println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
             return Ok(());
         }
         let token = provision::create_token(&file.config)?;
-        println!("\nThree nodes are needed to tolerate a failure. A token admits one node and expires after an hour;");
+        println!("\nFailover needs a second director. A token admits one node and expires after an hour;");
         println!("`hamesh token` creates another. On the next node, run:\n\n  hamesh join {token}");
         Ok(())
     }
@@ -136,6 +139,7 @@ impl InitArgs {
     mut_group("join_token", |group| group.required(true)),
     after_help = "Examples:
   hamesh join TOKEN
+  hamesh join TOKEN --pair tie-breaker
   hamesh join --token-file /root/token --node-name lb2
   hamesh join TOKEN --instance shop    # one of several witnesses on this host
   ssh lb1 hamesh token | hamesh join -"
@@ -146,6 +150,9 @@ pub struct JoinArgs {
     /// Run a witness as hamesh-witness@NAME. That is the default if this host is already in another cluster.
     #[arg(long, value_name = "NAME", conflicts_with = "config")]
     instance: Option<WitnessInstance>,
+    /// How two directors survive a failure: witness, tie-breaker, tie-breaker=ADDRESS, power-fencing or none.
+    #[arg(long, value_name = "CHOICE", conflicts_with_all = ["config", "instance"])]
+    pair: Option<Choice>,
     #[command(flatten)]
     node: NodeOptions,
 }
@@ -168,7 +175,7 @@ impl JoinArgs {
 
         let load = || match NodeFile::load(overrides)? {
             Some(file) => Ok(file),
-            None => draft_node_file(&host, overrides, token.role, &[]),
+            None => draft_node_file(&host, overrides, Some(&token), &[]),
         };
         let mut file = load()?;
         if !check_membership(&file.config.node, Some(&token), None)? {
@@ -181,7 +188,12 @@ impl JoinArgs {
         provision::print_node(&file.config.node);
         // The file is written only now, so that the values of a failed attempt do not affect the next one.
         file.save()?;
-        start_service(file.config.node.role).map(drop)
+        match (start_service(file.config.node.role)?, self.pair) {
+            (Some(_), Some(choice)) => choice.apply(&Client::new(file.config.admin.socket))?,
+            (Some(status), None) => pair::offer_choices(&status),
+            (None, _) => println!("if the cluster has only two directors, then run `hamesh pair`"),
+        }
+        Ok(())
     }
 }
 
@@ -207,7 +219,7 @@ fn join_as_instance(
     file.save()?;
 
     let unit = instance.unit();
-    if start_unit(Unit(&unit), &instance.file())? {
+    if start_unit(Unit(&unit), &instance.file())?.is_some() {
         println!(
             "\nThis witness runs as {unit}. To reach it, add `--config {}` to a command.",
             instance.file().display()
@@ -218,12 +230,15 @@ fn join_as_instance(
 
 fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
     let config = config::load_for_join(path)?;
-    if !check_membership(&config.node, Some(token), None)?
-        && !provision::join_cluster(&config, token, false)?.copied_cluster_file
-        && let Some(file) = config.cluster_file.filter(|file| file.text.is_none())
-    {
-        println!("no configuration was copied: the token is from a witness or a node without a cluster.toml");
-        println!("copy cluster.toml from a director to {}", file.path.display());
+    if !check_membership(&config.node, Some(token), None)? {
+        let joined = provision::join_cluster(&config, token, false)?;
+        if let Some(file) = config.cluster_file.filter(|file| file.text.is_none() && !joined.copied_cluster_file) {
+            println!("no configuration was copied: the token is from a witness or a node without a cluster.toml");
+            println!("copy cluster.toml from a director to {}", file.path.display());
+        }
+        if joined.members.values().map(|member| member.role).eq([Role::Director; 2]) {
+            pair::print_offer();
+        }
     }
     // The copied file can refer to files that are missing on this node.
     match config::load(path) {
@@ -246,7 +261,12 @@ fn check_cluster_file_available(config: &Config, token: &JoinToken) -> anyhow::R
 }
 
 /// Generates `hamesh.toml` for the VIPs in an existing `cluster.toml`, or else for `new_vips`.
-fn draft_node_file(host: &Host, overrides: &Overrides, role: Role, new_vips: &[IpAddr]) -> anyhow::Result<NodeFile> {
+fn draft_node_file(
+    host: &Host,
+    overrides: &Overrides,
+    token: Option<&JoinToken>,
+    new_vips: &[IpAddr],
+) -> anyhow::Result<NodeFile> {
     if let Some(name) = &overrides.interface {
         nix::net::if_::if_nametoindex(name.as_str()).with_context(|| format!("cannot use the interface {name}"))?;
     }
@@ -254,31 +274,33 @@ fn draft_node_file(host: &Host, overrides: &Overrides, role: Role, new_vips: &[I
     let observer = NodeConfig { role: Role::Witness, ..NodeConfig::new("witness", SocketAddr::from(([0; 4], 1))) };
     let existing = ClusterConfig::parse(Disk, Path::new(CLUSTER_FILE)).and_then(|cluster| cluster.resolve(&observer));
     let vips = existing.map_or_else(|_| new_vips.to_vec(), |config| Vec::from_iter(config.vips()));
-    let source = if role == Role::Witness { VipSource::None } else { VipSource::ClusterFile };
-    NodeFile::draft(&host.detect(overrides, &vips)?, source)
+    let source =
+        if token.is_some_and(|token| token.role == Role::Witness) { VipSource::None } else { VipSource::ClusterFile };
+    NodeFile::draft(&host.detect_links(overrides, &vips, token)?, source)
 }
 
 /// Starts the main node, as [`start_unit`] does.
-fn start_service(role: Role) -> Result<bool, Failure> {
+fn start_service(role: Role) -> Result<Option<Status>, Failure> {
     if HAMESH.is_installed() {
         systemd::apply_role(role)?;
     }
     start_unit(HAMESH, Path::new(NODE_FILE))
 }
 
-/// Enables and starts `unit`, and waits until its node is ready. Returns false if systemd cannot do that.
-fn start_unit(unit: Unit<'_>, file: &Path) -> Result<bool, Failure> {
+/// Enables and starts `unit`, and waits until its node is ready. Returns `None` if systemd cannot do that.
+fn start_unit(unit: Unit<'_>, file: &Path) -> Result<Option<Status>, Failure> {
     let start = || {
         let config = config::load(file)?;
         if !unit.is_installed() {
             println!("\nthis host has no systemd unit {unit}. Start the daemon with your service manager:");
             println!("\n  hamesh run --config {}\n", file.display());
-            return Ok(false);
+            return Ok(None);
         }
         unit.set_enabled(true)?;
         unit.start()?;
-        provision::print_ready(&provision::wait_until_ready(&config, unit, Faults::Allowed)?);
-        anyhow::Ok(true)
+        let status = provision::wait_until_ready(&config, unit, Faults::Allowed)?;
+        provision::print_ready(&status);
+        anyhow::Ok(Some(status))
     };
     Ok(start().map_err(|error| format!("{error:#}\nFix the cause and run the command again"))?)
 }

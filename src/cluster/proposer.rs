@@ -265,7 +265,9 @@ impl Proposer {
             | Command::OverrideRealServer { .. } => true,
             // Any member can meet another log, and a later epoch takes a VIP from nobody.
             Command::AdvanceEpoch { .. } => true,
-            Command::StartTrial(_) => state.members.get(&origin).is_some_and(|member| member.role == Role::Director),
+            Command::StartTrial(_) | Command::SetTieBreaker { .. } => {
+                state.members.get(&origin).is_some_and(|member| member.role == Role::Director)
+            }
             // The leader ends a trial, even if it is a witness.
             Command::EndTrial { .. } => {
                 origin == self.node || state.members.get(&origin).is_some_and(|member| member.role == Role::Director)

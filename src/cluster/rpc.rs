@@ -7,6 +7,7 @@ use crate::mesh::transport::{CallError, Mesh, MessageKind};
 use crate::model::ipvs::ServiceCounters;
 use futures_util::future::BoxFuture;
 use hamesh_fencing::power::Answer;
+use hamesh_raft::address::MeshAddress;
 use hamesh_raft::codec::{DecodeError, FormatLevel, WIRE};
 use hamesh_raft::command::{Command, NodeId, Outcome};
 use hamesh_raft::{RaftTransport, Unreachable};
@@ -40,6 +41,10 @@ pub enum Request {
     Rollout(Vec<u8>),
     /// From a director that uses power fencing, to its peer.
     Heartbeat,
+    /// The sender's address, which it cannot register yet.
+    Relocate(MeshAddress),
+    /// Requests the addresses that the recipient has received in that way.
+    Relocations,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -65,6 +70,7 @@ pub enum Reply {
     Report(NodeReport),
     Rollout(Vec<u8>),
     Heartbeat(Answer),
+    Relocations(BTreeMap<NodeId, MeshAddress>),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -4,6 +4,7 @@ use super::admission::Admission;
 use super::ca_rotation;
 use super::certificate::Certificates;
 use super::delegate::Delegate;
+use super::membership::relocation::Relocations;
 use super::power_fencing::task::PowerHandle;
 use super::proposer::Proposer;
 use super::report::NodeReport;
@@ -31,6 +32,7 @@ pub struct RpcHandlers {
     pub certificates: Certificates,
     pub admission: Admission,
     pub power: PowerHandle,
+    pub relocations: Relocations,
     pub read_counters: CounterReader,
     pub delegates: Arc<Delegates>,
 }
@@ -118,6 +120,11 @@ impl RpcHandlers {
             Request::Heartbeat => {
                 Reply::Heartbeat(self.power.answer_heartbeat().await.ok_or("the node is taking over")?)
             }
+            Request::Relocate(address) => {
+                self.relocations.insert(from, address);
+                Reply::Relocations(self.relocations.list())
+            }
+            Request::Relocations => Reply::Relocations(self.relocations.list()),
             Request::Counters(service) => {
                 let read = self.read_counters.clone();
                 Reply::Counters(tokio::task::spawn_blocking(move || read(&service)).await?)

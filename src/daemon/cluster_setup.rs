@@ -6,6 +6,7 @@ use crate::cluster::admission::Admission;
 use crate::cluster::certificate::Certificates;
 use crate::cluster::log_observer::VoterObserver;
 use crate::cluster::membership::peer_list;
+use crate::cluster::membership::relocation::Relocations;
 use crate::cluster::power_fencing::task::{PowerHandle, VipCheck};
 use crate::cluster::proposer::Proposer;
 use crate::cluster::rpc::RpcClient;
@@ -41,6 +42,7 @@ pub struct Cluster {
     pub proposer: Proposer,
     pub admission: Admission,
     pub power: PowerHandle,
+    pub relocations: Relocations,
     pub delegates: Arc<Delegates>,
     pub rpc: RpcClient,
     pub(super) refusals: RefusalHandler,
@@ -110,6 +112,7 @@ impl Cluster {
             certificates: certificates.clone(),
         };
         let power = PowerHandle::start(node, config_updates.clone(), raft.clone(), rpc.clone(), could_restore_vip)?;
+        let relocations = Relocations::default();
         let delegates = Arc::new(Delegates::default());
         server.enable(RpcHandlers {
             raft: raft.clone(),
@@ -119,6 +122,7 @@ impl Cluster {
             certificates: certificates.clone(),
             admission: admission.clone(),
             power: power.clone(),
+            relocations: relocations.clone(),
             read_counters: Arc::new(move |service| {
                 let config = config_updates.borrow().clone();
                 lvs.counters(config.services.get(service)?)
@@ -130,7 +134,15 @@ impl Cluster {
             data_dir::finish_bootstrap(dir)?;
         }
 
-        tokio::spawn(peer_list::maintain(node, raft.clone(), rpc.clone(), gossip.clone(), dir.clone(), known));
+        tokio::spawn(peer_list::maintain(
+            node,
+            raft.clone(),
+            rpc.clone(),
+            gossip.clone(),
+            dir.clone(),
+            relocations.clone(),
+            known,
+        ));
         tokio::spawn(peer_list::reset_backoff_on_reconnect(mesh.clone(), raft.clone()));
         tokio::spawn(certificates.renew_when_due());
         Ok(Self {
@@ -143,6 +155,7 @@ impl Cluster {
             proposer,
             admission,
             power,
+            relocations,
             delegates,
             rpc,
             refusals,

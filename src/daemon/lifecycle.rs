@@ -330,6 +330,7 @@ impl Daemon {
             raft: cluster.raft.clone(),
             proposer: cluster.proposer.clone(),
             admission: cluster.admission.clone(),
+            relocations: cluster.relocations.clone(),
             collector: collector.clone(),
             reloads,
             restarts,
@@ -374,6 +375,9 @@ impl Daemon {
             () = signals.stop.recv() => Ok(ExitRequest::Stop),
             restart = restart_accepted => Ok(ExitRequest::Restart(restart)),
             () = power.wait_for_takeover() => Ok(ExitRequest::Restart(Restart::Daemon)),
+            () = recovery::wait_for_takeover(&self.cluster, &self.failover, &settings.data_dir, self.history.history()) => {
+                Ok(ExitRequest::Restart(Restart::Daemon))
+            }
             restart = refusals.watch(raft, proposer) => restart.map(ExitRequest::from),
             restart = refusals.enter(raft, proposer, power, &settings, self.history.history()) => restart.map(ExitRequest::from),
             cause = wait_for_raft_failure(&self.cluster, &self.failover) => Err(anyhow!("Raft has stopped: {cause}")),

@@ -190,6 +190,10 @@ impl RefusalHandler {
         let view = raft.view().borrow().clone();
         let mut members = PeerConnectivity::participating_peers(&self.mesh.connectivity().borrow());
         members.insert(node);
+        // Its mandate may have lapsed a moment ago, so only the epochs decide.
+        if members.len() == 1 && view.state.active_tie_breaker().is_some() {
+            return 0;
+        }
 
         let is_registered = view.state.members.get(&node).is_some_and(|own| own.incarnation == self.incarnation);
         if is_registered && view.effective.is_quorum(&members) { members.len() } else { 0 }

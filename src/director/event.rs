@@ -8,7 +8,9 @@ use crate::model::address::Mac;
 use crate::model::link::Link;
 use crate::model::track::TrackEffect;
 use crate::vrrp::advert::IpHeader;
+use crate::vrrp::neighbour::Tag;
 use crate::vrrp::reachability::ProbeTargets;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::gate::ObservedAdvertisement;
 use hamesh_fencing::message::Message;
 use hamesh_raft::command::{Family, NodeId};
@@ -99,4 +101,8 @@ pub struct NeighbourPacket {
     pub mac: Mac,
     /// The destination, if the packet is a reply.
     pub reply_to: Option<IpAddr>,
+    /// The tag, if the packet is a request that has one.
+    pub tag: Option<Tag>,
+    /// The packet may have waited in a queue, but did not arrive before this time.
+    pub arrived_after: LeaseInstant,
 }

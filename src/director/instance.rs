@@ -82,6 +82,8 @@ struct Tracking {
 #[derive(Default)]
 struct ReceiveHistory {
     last_member_advert: Option<LeaseInstant>,
+    /// The last advertisement that another host has sent as MASTER.
+    last_remote_advert: Option<LeaseInstant>,
     last_lower_priority_notification: Option<LeaseInstant>,
     discard_counts: BTreeMap<&'static str, u64>,
     recent_discards: RecentSenders<Discard>,
@@ -234,6 +236,10 @@ impl Instance {
 
     pub(super) fn last_member_advert(&self) -> Option<LeaseInstant> {
         self.received.last_member_advert
+    }
+
+    pub(super) fn last_remote_advert(&self) -> Option<LeaseInstant> {
+        self.received.last_remote_advert
     }
 
     pub(super) fn is_master(&self) -> bool {
@@ -452,6 +458,9 @@ impl Instance {
             self.received.last_member_advert = Some(now);
         }
         // A guard also receives the advertisements of its own keepalived.
+        if Some(source) != self.last_source && advert.priority > 0 {
+            self.received.last_remote_advert = Some(now);
+        }
         if !self.is_master() && Some(source) != self.last_source {
             match (from_member, advert.priority) {
                 (true, 0) => self.failover_timer.on_resigned(now),

@@ -22,6 +22,7 @@ mod host_routes;
 mod instance;
 mod instance_index;
 mod instances;
+mod lan_view;
 mod leases;
 mod links;
 mod outdated;
@@ -42,6 +43,7 @@ pub use action::{
 pub use event::{Event, KnownRevision, LanId, NeighbourPacket, VrrpPacket};
 pub use groups::{lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services};
 pub use instance::StartMode;
+pub use lan_view::{LanPort, LanView};
 pub use leases::ActionSequence;
 pub use links::link_specs;
 pub use peer_links::{PeerLinkState, PeerLinks};
@@ -282,6 +284,11 @@ impl Director {
         self.leases.holder()
     }
 
+    /// The director's knowledge of its LANs, for the tie-breaker.
+    pub fn lan_view(&self) -> LanView<'_> {
+        LanView { instances: &self.instances, peers: &self.peers }
+    }
+
     /// Takes a snapshot. The cost is linear in the number of instances.
     pub fn status(&self, now: LeaseInstant) -> DirectorStatus {
         let lease = self.holder().status(now);
@@ -432,7 +439,7 @@ impl Director {
                 cx.push_holder_event(holder::Event::TransferReady(from, token));
             }
             Message::SessionReport(report) => self.leases.confirm_holders(cx, instances, self.peers.links(), &report),
-            Message::Renew(_) | Message::SessionQuery(_) | Message::Relay(_) => {}
+            Message::Renew(_) | Message::SessionQuery(_) | Message::Relay(_) | Message::Ping(_) | Message::Pong(_) => {}
         }
     }
 

@@ -50,7 +50,7 @@ impl Peers {
         &self.links
     }
 
-    fn others(&self, instance: &Instance) -> impl Iterator<Item = (NodeId, &PeerLinkState)> + use<'_> {
+    pub(super) fn others(&self, instance: &Instance) -> impl Iterator<Item = (NodeId, &PeerLinkState)> + use<'_> {
         self.links.of_instance(instance.name()).filter(|(node, _)| *node != self.node)
     }
 
@@ -90,7 +90,7 @@ impl Peers {
         }
     }
 
-    pub(super) fn receive(&mut self, NeighbourPacket { interface, address, mac, reply_to }: NeighbourPacket) {
+    pub(super) fn receive(&mut self, NeighbourPacket { interface, address, mac, reply_to, .. }: NeighbourPacket) {
         if !self.vips.contains(&address)
             && let Some(lan) = self.lans.get_mut(&(interface, Family::of(address)))
         {

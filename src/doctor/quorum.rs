@@ -1,17 +1,23 @@
 //! How many further failures the quorum survives.
 
 use super::finding::{Finding, or_ok};
-use crate::api::status::{NodeStatus, Status};
-use crate::api::warning::TOO_FEW_VOTERS;
+use crate::api::status::{Guarantee, NodeStatus, Status};
 use std::collections::BTreeSet;
 
 const ADD_NODE: &str = "with `hamesh token` and `hamesh join`";
 
-pub fn check(Status { nodes, problems, .. }: &Status) -> Vec<Finding> {
-    let has_enough_voters = problems.iter().all(|problem| problem.code != TOO_FEW_VOTERS);
-    if nodes.len() == 2 && has_enough_voters && nodes.iter().all(|node| node.lease_port_reachable) {
-        return vec![Finding::ok("both directors are reachable, and power fencing lets either continue alone")];
+pub fn check(Status { cluster, nodes, .. }: &Status) -> Vec<Finding> {
+    let mechanism = match cluster.guarantee {
+        Guarantee::Quorum => None,
+        Guarantee::PowerFencing => Some("power fencing"),
+        Guarantee::TieBreaker => Some("the tie-breaker"),
+    };
+    if let Some(mechanism) = mechanism
+        && nodes.iter().all(|node| node.lease_port_reachable)
+    {
+        return vec![Finding::ok(format!("both directors are reachable, and {mechanism} lets either continue alone"))];
     }
+
     let voters = Vec::from_iter(nodes.iter().filter(|node| node.voter));
     let (usable, lost): (Vec<&NodeStatus>, Vec<_>) =
         voters.iter().partition(|node| node.lease_port_reachable && !node.lagging);
@@ -31,7 +37,11 @@ pub fn check(Status { nodes, problems, .. }: &Status) -> Vec<Finding> {
         return vec![Finding::failed(format!("{summary}, but a quorum needs {majority}"), reconnect)];
     };
     if margin == 0 {
-        let fix = if lost.is_empty() { format!("Add nodes {ADD_NODE}, until there are three") } else { reconnect };
+        let fix = match nodes.len() {
+            _ if !lost.is_empty() => reconnect,
+            2 => "Choose a witness, a tie-breaker or power fencing with `hamesh pair`".to_owned(),
+            _ => format!("Add nodes {ADD_NODE}, until there are three"),
+        };
         return vec![Finding::warning(format!("{summary}: the loss of one more takes all VIPs down"), fix)];
     }
     // A cluster in one rack is not meant to survive the loss of that rack.

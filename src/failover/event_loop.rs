@@ -13,6 +13,7 @@ use futures_util::future::OptionFuture;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::gate::Gate;
 use hamesh_fencing::grantor::{self, LogProgress};
+use hamesh_fencing::tie_breaker;
 use hamesh_raft::command::{GroupName, NodeId};
 use hamesh_raft::{ClusterView, RaftStatus, ReplicationStatus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +39,8 @@ pub struct FailoverStatus {
     pub director: DirectorStatus,
     /// `None` on a witness.
     pub gate: Option<GateStatus>,
+    /// `None` unless the cluster is a pair with a tie-breaker.
+    pub tie_breaker: Option<tie_breaker::Status>,
     /// The members that are connected on the lease port.
     pub lease_peers: BTreeSet<NodeId>,
     /// For each group and node: the number of recent lease losses, and the remaining hold-down time.
@@ -166,8 +169,9 @@ impl EventLoop {
     }
 
     fn on_datagram(&mut self, datagram: &Datagram) {
-        if let Some(message) = self.leases.receive(datagram) {
-            self.send_to_director(Event::Message(datagram.from, message));
+        let message = self.leases.receive(datagram);
+        if let Some(executor) = &mut self.executor {
+            executor.on_datagram(&self.leases, datagram.from, message);
         }
     }
 
@@ -176,9 +180,8 @@ impl EventLoop {
         let view = self.view.borrow_and_update().clone();
         self.leases.apply(&view);
         if let Some(executor) = &mut self.executor {
-            executor.set_format_level(view.state.format_level());
+            executor.on_view(&self.leases, view);
         }
-        self.send_to_director(Event::Applied(view.applied, view.state, view.effective));
         self.do_work();
         self.next_view_at = started + LeaseInstant::now().since(started) * 2;
     }
@@ -239,6 +242,7 @@ impl EventLoop {
         FailoverStatus {
             director: executor.map(|executor| executor.director().status(now)).unwrap_or_default(),
             gate: executor.map(Executor::gate_status),
+            tie_breaker: executor.and_then(|executor| executor.tie_breaker_status(now)),
             lease_peers: self.lease_peers.borrow().clone(),
             losses: self.leases.losses(now),
             dropped_adverts: executor.map_or(0, |executor| executor.packets().dropped_adverts()),

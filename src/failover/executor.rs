@@ -11,6 +11,7 @@ use super::off_lan_file;
 use super::recovery::{self, AddressListFile, PreparedHost};
 use super::rx::PacketQueues;
 use super::sockets::LinkSockets;
+use super::tie_breaker::{Parts, TieBreakerDriver};
 use super::tx::Transmitter;
 use crate::config::Config;
 use crate::director::{
@@ -24,7 +25,10 @@ use crate::privsep::{Report, ReportWriter};
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::gate::Gate;
 use hamesh_fencing::holder::{Identity, LeaseTiming};
-use hamesh_raft::codec::FormatLevel;
+use hamesh_fencing::message::Message;
+use hamesh_fencing::tie_breaker;
+use hamesh_raft::ClusterView;
+use hamesh_raft::command::{ClusterEpoch, NodeId};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,10 +46,12 @@ pub(super) struct Outputs {
     pub(super) link_states: mpsc::UnboundedSender<(InstanceName, Option<PeerLinkState>)>,
     pub(super) interface_states: watch::Sender<BTreeMap<String, bool>>,
     pub(super) scan_requests: Arc<Notify>,
+    pub(super) takeover: watch::Sender<Option<ClusterEpoch>>,
 }
 
 pub(super) struct Executor {
     director: Director,
+    tie_breaker: TieBreakerDriver,
     /// True if the last time slice ended before the director was idle.
     preempted: bool,
     budget: CpuBudget,
@@ -78,6 +84,7 @@ impl Executor {
         let netlink = Netlink::start(config.node.guard, response_sender.clone(), outputs.interface_states.clone());
         let (ttl, gate) = (config.lease.ttl, host.gate.as_ref());
         let off_lan = off_lan_file::open(&config.node.data_dir);
+        let tie_breaker = TieBreakerDriver::new(handles, config.clone(), outputs.takeover.clone());
         let setup = Setup {
             identity: Identity {
                 node: handles.node,
@@ -101,6 +108,7 @@ impl Executor {
         };
         let mut executor = Self {
             director: Director::new(LeaseInstant::now(), wall_now(), setup),
+            tie_breaker,
             preempted: true,
             budget: CpuBudget::default(),
             gate_driver: GateDriver::new(host.gate, host.record_file).map_err(FailoverError::io("monitor the gate"))?,
@@ -136,8 +144,26 @@ impl Executor {
         &self.packets
     }
 
-    pub(super) fn set_format_level(&mut self, level: FormatLevel) {
-        self.gate_driver.set_format_level(level);
+    pub(super) fn tie_breaker_status(&self, now: LeaseInstant) -> Option<tie_breaker::Status> {
+        self.tie_breaker.status(now)
+    }
+
+    pub(super) fn on_view(&mut self, leases: &LeaseService, view: ClusterView) {
+        self.gate_driver.set_format_level(view.state.format_level());
+        self.with_tie_breaker(leases, |driver, parts| driver.on_view(parts, &view));
+        self.handle_event(Event::Applied(view.applied, view.state, view.effective));
+    }
+
+    /// Handles a datagram from a member. `message` is `None` if the voter or the grantor has consumed it.
+    pub(super) fn on_datagram(&mut self, leases: &LeaseService, from: NodeId, message: Option<Message>) {
+        self.with_tie_breaker(leases, |driver, parts| driver.on_datagram(parts, from, message.as_ref()));
+        if let Some(message) = message {
+            self.handle_event(Event::Message(from, message));
+        }
+    }
+
+    fn with_tie_breaker(&mut self, leases: &LeaseService, step: impl FnOnce(&mut TieBreakerDriver, Parts<'_>)) {
+        step(&mut self.tie_breaker, Parts { leases, lan: self.director.lan_view(), transmitter: &self.transmitter });
     }
 
     pub(super) fn handle_event(&mut self, event: Event) {
@@ -162,7 +188,8 @@ impl Executor {
         let pause = self.budget.required_pause(now);
         // Packets may arrive during a pause, so its end is a deadline too.
         let work = if pause.is_zero() { work } else { Some(pause) };
-        work.into_iter().chain(self.director.lease_deadline().map(|deadline| now.until(deadline))).min()
+        let lease_work = self.director.lease_deadline().into_iter().chain(self.tie_breaker.next_deadline());
+        work.into_iter().chain(lease_work.map(|deadline| now.until(deadline))).min()
     }
 
     /// Waits for one input from the kernel or the LAN. Cancel safe.
@@ -172,7 +199,7 @@ impl Executor {
             biased;
             () = self.gate_driver.maintain() => {}
             Some(response) = self.responses.recv() => self.handle_response(response),
-            Some(packet) = self.packets.recv(), if !throttled => self.director.handle_event(packet),
+            Some(packet) = self.packets.recv(), if !throttled => deliver(&mut self.director, &mut self.tie_breaker, packet),
         }
     }
 
@@ -186,8 +213,13 @@ impl Executor {
         }
     }
 
-    /// Runs the director for at most one time slice.
+    /// Runs the director for at most one time slice, and then the tie-breaker.
     pub(super) fn run_slice(&mut self, leases: &LeaseService, reports: &mut ReportWriter) {
+        self.run_director(leases, reports);
+        self.with_tie_breaker(leases, TieBreakerDriver::poll);
+    }
+
+    fn run_director(&mut self, leases: &LeaseService, reports: &mut ReportWriter) {
         while let Ok(response) = self.responses.try_recv() {
             self.handle_response(response);
         }
@@ -198,7 +230,7 @@ impl Executor {
             return;
         }
         for packet in self.packets.take_batch() {
-            self.director.handle_event(packet);
+            deliver(&mut self.director, &mut self.tie_breaker, packet);
         }
         if is_due(started, self.director.next_deadline()) {
             self.director.handle_event(Event::Tick);
@@ -319,4 +351,11 @@ impl Executor {
             });
         }
     }
+}
+
+fn deliver(director: &mut Director, tie_breaker: &mut TieBreakerDriver, packet: Event) {
+    if let Event::Neighbour(packet) = &packet {
+        tie_breaker.on_neighbour(director.lan_view(), packet);
+    }
+    director.handle_event(packet);
 }

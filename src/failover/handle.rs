@@ -17,7 +17,7 @@ use crate::model::track::TrackEffect;
 use crate::privsep::{self, ReportWriter};
 use hamesh_fencing::gate::Gate;
 use hamesh_gossip::{Gossip, live_facts};
-use hamesh_raft::command::{NodeId, Role};
+use hamesh_raft::command::{ClusterEpoch, NodeId, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +49,9 @@ pub async fn recover(
     let (link_state_sender, link_states) = mpsc::unbounded_channel();
     let (interface_states, lease_peers, scan_requests) =
         (watch::Sender::default(), watch::Sender::default(), Arc::default());
+    let takeover = watch::Sender::default();
     let failover = Failover {
+        takeover: takeover.subscribe(),
         commands,
         interface_states: interface_states.subscribe(),
         lease_peers: lease_peers.subscribe(),
@@ -60,8 +62,13 @@ pub async fn recover(
             status: Arc::default(),
         })),
     };
-    let outputs =
-        Outputs { lvs, link_states: link_state_sender, interface_states, scan_requests: Arc::clone(&scan_requests) };
+    let outputs = Outputs {
+        lvs,
+        link_states: link_state_sender,
+        interface_states,
+        scan_requests: Arc::clone(&scan_requests),
+        takeover,
+    };
     let ((prepared_sender, prepared), (exit_sender, exit)) = (oneshot::channel(), oneshot::channel());
     let run = async move || {
         let host = match config.node.role {
@@ -158,6 +165,7 @@ pub struct Failover {
     commands: mpsc::UnboundedSender<Command>,
     interface_states: watch::Receiver<BTreeMap<String, bool>>,
     lease_peers: watch::Receiver<BTreeSet<NodeId>>,
+    takeover: watch::Receiver<Option<ClusterEpoch>>,
     status_cache: Arc<Mutex<StatusCache>>,
 }
 
@@ -232,6 +240,11 @@ impl Failover {
     /// The members that are connected on the lease port.
     pub fn lease_peers(&self) -> watch::Receiver<BTreeSet<NodeId>> {
         self.lease_peers.clone()
+    }
+
+    /// The epoch that this node must begin, while the tie-breaker lets it take over from its peer.
+    pub fn takeover(&self) -> watch::Receiver<Option<ClusterEpoch>> {
+        self.takeover.clone()
     }
 
     /// Makes the lease thread feed `watchdog` for as long as the thread runs and can close the gate.

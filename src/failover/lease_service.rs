@@ -70,7 +70,11 @@ impl LeaseService {
                 self.run_grantor(grantor::Event::ReportReceived(*from, report));
             }
             Message::Relay(proposals) => self.run_grantor(grantor::Event::Relayed(*from, proposals)),
-            Message::SessionReport(_) | Message::Ack(_) | Message::TransferReady(_) => return Some(message),
+            Message::SessionReport(_)
+            | Message::Ack(_)
+            | Message::TransferReady(_)
+            | Message::Ping(_)
+            | Message::Pong(_) => return Some(message),
         }
         None
     }
@@ -89,6 +93,16 @@ impl LeaseService {
         // The clock is read under the lock, after the message was received (rule "atomic promise").
         let actions = voter.handle(LeaseInstant::now(), voter::Event::Received(from, message));
         actions.into_iter().map(|voter::Action::Reply(reply)| reply).next()
+    }
+
+    /// See [`voter::Event::PromisesUntil`].
+    pub(super) fn limit_promises(&self, deadline: LeaseInstant) {
+        lock(&self.cluster.voter).handle(LeaseInstant::now(), voter::Event::PromisesUntil(deadline));
+    }
+
+    /// Whether the node could store a new epoch.
+    pub(super) fn has_working_disk(&self) -> bool {
+        self.cluster.raft.disk_health().fault.is_none()
     }
 
     pub(super) fn apply(&mut self, view: &ClusterView) {

@@ -23,6 +23,8 @@ mod recovery;
 mod rx;
 mod sockets;
 mod static_network;
+mod tie_breaker;
+mod tie_breaker_choice;
 mod tx;
 
 pub use cleanup::{remove_claims, remove_gate};
@@ -34,3 +36,4 @@ pub use handle::{Failover, recover};
 pub use lease_service::ClusterHandles;
 pub use recovery::{check_no_other_master, close_gate, has_lease_record};
 pub use static_network::StaticNetwork;
+pub use tie_breaker_choice::{TieBreakerError, choose_tie_breaker};

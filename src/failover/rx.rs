@@ -7,6 +7,7 @@ use super::sockets::LinkSockets;
 use crate::director::{Event, NeighbourPacket, VrrpPacket};
 use crate::kernel::socket::{NeighbourSocket, VrrpSocket};
 use crate::vrrp::advert::IpHeader;
+use hamesh_fencing::clock::LeaseInstant;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -147,9 +148,12 @@ impl Reader {
     }
 
     async fn read_neighbours(mut self, socket: Arc<NeighbourSocket>) {
+        let mut empty_at = LeaseInstant::default();
         loop {
+            let read_at = LeaseInstant::now();
             let received = match socket.try_receive() {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    empty_at = read_at;
                     self.pause_if_busy(NEIGHBOUR_BATCH_WINDOW).await;
                     socket.receive().await
                 }
@@ -160,6 +164,8 @@ impl Reader {
                 address: message.claimed,
                 mac: message.mac,
                 reply_to: message.reply_to,
+                tag: message.tag,
+                arrived_after: empty_at,
             });
             self.enqueue(packet.map(Event::Neighbour)).await;
         }

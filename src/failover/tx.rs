@@ -1,10 +1,11 @@
 //! Sends advertisements, announcements and probes.
 
 use super::sockets::LinkSockets;
-use crate::director::{Advertisement, Announcement};
+use crate::director::{Advertisement, Announcement, LanPort};
 use crate::kernel::socket::NeighbourSocket;
 use crate::model::address::Mac;
 use crate::vrrp::advert::IpHeader;
+use crate::vrrp::neighbour::Tag;
 use crate::vrrp::reachability::Probe;
 use hamesh_raft::command::Family;
 use std::collections::BTreeMap;
@@ -84,6 +85,13 @@ impl Transmitter {
         let Some(socket) = self.neighbour_socket(interface, source) else { return };
         if let Err(error) = socket.probe(mac, source, target.mac, target.address) {
             tracing::debug!(interface, address = %target.address, %error, "probe not sent");
+        }
+    }
+
+    pub(super) fn tagged_probe(&self, LanPort { interface, mac, source }: &LanPort, address: IpAddr, tag: Tag) {
+        let Some(socket) = self.neighbour_socket(interface, *source) else { return };
+        if let Err(error) = socket.tagged_probe(*mac, *source, address, tag) {
+            tracing::debug!(interface, %address, %error, "probe not sent");
         }
     }
 

@@ -90,18 +90,22 @@ pub fn write(path: &Path, text: &str) -> Result<()> {
 
 /// Generates a `hamesh.toml`.
 pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
-    let mut keys = vec![("name", node.name.clone()), ("listen", node.listen.to_string())];
+    let listen = match node.second_link {
+        Some(second) => Value::from(vec![node.listen.to_string(), second.to_string()]),
+        None => Value::from(node.listen.to_string()),
+    };
+    let mut keys = vec![("name", Value::from(node.name.as_str())), ("listen", listen)];
     match source {
         VipSource::None => keys.push(("role", "witness".into())),
         VipSource::ClusterFile => {
-            keys.extend([("interface", node.interface.clone()), ("cluster", "cluster.toml".into())]);
+            keys.extend([("interface", node.interface.as_str().into()), ("cluster", "cluster.toml".into())]);
         }
         VipSource::Keepalived(path, id) => {
-            keys.push(("keepalived_config", path.display().to_string()));
-            keys.extend(id.map(|id| ("keepalived_id", id.to_owned())));
+            keys.push(("keepalived_config", path.display().to_string().into()));
+            keys.extend(id.map(|id| ("keepalived_id", id.into())));
         }
     }
-    let lines = keys.into_iter().map(|(key, value)| format!("{key} = {}\n", Value::from(value)));
+    let lines = keys.into_iter().map(|(key, value)| format!("{key} = {value}\n"));
     format!("# The settings of this node.\n[node]\n{}", String::from_iter(lines))
 }
 
@@ -169,7 +173,12 @@ mod tests {
     }
 
     fn generate(vips: &[&str], vrid: Option<u8>) -> Config {
-        let node = Detected { name: "lb1".into(), listen: "10.0.0.11:7112".parse().unwrap(), interface: "ens5".into() };
+        let node = Detected {
+            name: "lb1".into(),
+            listen: "10.0.0.11:7112".parse().unwrap(),
+            second_link: None,
+            interface: "ens5".into(),
+        };
         let files =
             [(NODE_FILE, node_toml(&node, VipSource::ClusterFile)), (CLUSTER_FILE, cluster_toml(&nets(vips), vrid))];
         config::load_from(MemoryFiles::from_iter(files), Path::new(NODE_FILE)).unwrap()

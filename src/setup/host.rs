@@ -2,11 +2,15 @@
 
 use crate::config::{Disk, FileSource, InterfaceAddress, find_interface};
 use crate::kernel::socket::find_users;
+use crate::mesh::join::JoinToken;
 use crate::model::address::Mac;
 use anyhow::{Context, Result, ensure};
 use hamesh_raft::command::Family;
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::Path;
 
 /// The mesh port of a node whose address is detected, or given without a port.
 pub const DEFAULT_PORT: u16 = 7112;
@@ -27,7 +31,8 @@ pub struct Overrides {
     pub interface: Option<String>,
 }
 
-fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
+/// Parses `IP[:PORT]`.
+pub fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
     let address = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)));
     address.map_err(|_| "expected an address such as 192.0.2.11, 192.0.2.11:7112 or [2001:db8::11]:7112")
 }
@@ -46,6 +51,8 @@ pub struct Host {
 pub struct Detected {
     pub name: String,
     pub listen: SocketAddr,
+    /// The address of a second mesh link.
+    pub second_link: Option<SocketAddr>,
     pub interface: String,
 }
 
@@ -105,7 +112,40 @@ impl Host {
             format!("{} is not on an interface of this host. Pass one of its addresses with --address", listen.ip())
         })?;
         let name = overrides.node_name.clone().map_or_else(|| node_name(&self.name), Ok)?;
-        Ok(Detected { name, listen, interface: lan.unwrap_or(own_interface).to_owned() })
+        Ok(Detected { name, listen, second_link: None, interface: lan.unwrap_or(own_interface).to_owned() })
+    }
+
+    /// As [`Self::detect`], with a second mesh link if the host has one and the address was not given.
+    ///
+    /// A joining node uses the second link of the director that has issued `token`, if that answers a probe.
+    pub fn detect_links(&self, overrides: &Overrides, vips: &[IpAddr], token: Option<&JoinToken>) -> Result<Detected> {
+        let detected = self.detect(overrides, vips)?;
+        if overrides.address.is_some() {
+            return Ok(detected);
+        }
+
+        let mut candidates = self.other_networks(detected.listen.ip(), vips);
+        let second = match token {
+            None => candidates.find(|own| is_private(own.address.addr()) && is_wired(&own.interface)),
+            Some(token) => token.second_link().and_then(|director| {
+                let answers = |own: &InterfaceAddress| {
+                    self.find_any(&own.interface, &[director]).is_ok_and(|user| user.is_some())
+                };
+                candidates.find(|own| own.address.contains(&director) && answers(own))
+            }),
+        };
+        Ok(Detected { second_link: second.map(|own| SocketAddr::new(own.address.addr(), DEFAULT_PORT)), ..detected })
+    }
+
+    /// The fixed addresses that share neither an interface nor a subnet with `first`.
+    fn other_networks(&self, first: IpAddr, vips: &[IpAddr]) -> impl Iterator<Item = &InterfaceAddress> {
+        let interface = self.interface_with(first);
+        self.addresses.iter().filter(move |own| {
+            let is_separate = Some(own.interface.as_str()) != interface && !own.address.contains(&first);
+            is_separate
+                && own.address.prefix_len() < own.address.max_prefix_len()
+                && !vips.contains(&own.address.addr())
+        })
     }
 
     fn select_address(&self, lan: Option<&str>, vips: &[IpAddr]) -> Result<IpAddr> {
@@ -123,6 +163,24 @@ impl Host {
         let selected = on_lan.map(|own| own.address.addr()).or(routed).or(only.map(|own| own.address.addr()));
         selected.context("cannot detect this node's address. Pass it with --address")
     }
+}
+
+/// The mesh does not listen on a further public address unless the operator lists it.
+fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_private() || address.is_link_local(),
+        IpAddr::V6(address) => address.is_unique_local(),
+    }
+}
+
+/// Excludes tunnels, interfaces without a carrier, and bridges, which usually lead only to containers.
+fn is_wired(interface: &str) -> bool {
+    let mut entries = getifaddrs().into_iter().flatten().filter(|entry| entry.interface_name == interface);
+    let is_connected = entries.any(|entry| {
+        entry.flags.contains(InterfaceFlags::IFF_RUNNING)
+            && !entry.flags.intersects(InterfaceFlags::IFF_NOARP | InterfaceFlags::IFF_POINTOPOINT)
+    });
+    is_connected && !Path::new("/sys/class/net").join(interface).join("bridge").exists()
 }
 
 /// Connecting a UDP socket selects its source address.
@@ -162,7 +220,7 @@ mod tests {
 
     fn detect(host: &Host, overrides: &Overrides, vip: &str) -> String {
         match host.detect(overrides, &[vip.parse().unwrap()]) {
-            Ok(Detected { name, listen, interface }) => format!("{name} {listen} {interface}"),
+            Ok(Detected { name, listen, interface, .. }) => format!("{name} {listen} {interface}"),
             Err(error) => error.to_string(),
         }
     }
@@ -185,6 +243,17 @@ mod tests {
         let overrides = Overrides::default();
         assert_eq!(detect(&host(Some("172.16.0.11"), true), &overrides, "10.0.0.100"), "lb-1 172.16.0.11:7112 eth1");
         assert!(detect(&host(None, true), &overrides, "10.0.0.100").contains("no route to the cluster"));
+    }
+
+    #[test]
+    fn second_link_has_an_interface_and_a_subnet_of_its_own() {
+        let host = host(None, false);
+        let others = |first: &str| {
+            let vips = ["10.0.0.100".parse().unwrap()];
+            Vec::from_iter(host.other_networks(first.parse().unwrap(), &vips).map(|own| own.address.to_string()))
+        };
+        assert_eq!(others("10.0.0.11"), ["172.16.0.11/24"]);
+        assert_eq!(others("172.16.0.11"), ["2001:db8::11/64", "10.9.0.11/24", "10.0.0.11/24"]);
     }
 
     #[test]

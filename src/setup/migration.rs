@@ -165,7 +165,12 @@ mod tests {
         }";
 
     fn config() -> Config {
-        let node = Detected { name: "a".into(), listen: "10.0.0.11:7112".parse().unwrap(), interface: "eth0".into() };
+        let node = Detected {
+            name: "a".into(),
+            listen: "10.0.0.11:7112".parse().unwrap(),
+            second_link: None,
+            interface: "eth0".into(),
+        };
         let path = "/etc/my \"keepalived\".conf";
         let node_file = files::node_toml(&node, VipSource::Keepalived(Path::new(path), Some("lb1")));
         let files = MemoryFiles::from_iter([(NODE_FILE, node_file.as_str()), (path, KEEPALIVED_CONF)]);

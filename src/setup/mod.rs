@@ -6,6 +6,7 @@ pub mod host;
 pub mod keepalived;
 pub mod lan;
 pub mod migration;
+pub mod power_fencing;
 pub mod readiness;
 pub mod systemd;
 pub mod witness;

@@ -1,6 +1,6 @@
 //! ARP over Ethernet (RFC 826): gratuitous ARP, reachability probes and parsing.
 
-use super::neighbour::NeighbourMessage;
+use super::neighbour::{NeighbourMessage, Tag};
 use crate::model::address::Mac;
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -31,6 +31,11 @@ pub fn unicast_probe(mac: Mac, source: Ipv4Addr, destination: Mac, target: Ipv4A
     frame
 }
 
+/// As [`probe`], with `tag` as the target's hardware address. That field has no meaning in a request (RFC 826).
+pub fn tagged_probe(mac: Mac, source: Ipv4Addr, target: Ipv4Addr, tag: Tag) -> [u8; FRAME_LEN] {
+    request(mac, source, tag, target)
+}
+
 fn request(mac: Mac, sender: Ipv4Addr, target_mac: Mac, target: Ipv4Addr) -> [u8; FRAME_LEN] {
     let mut frame = [0; FRAME_LEN];
     frame[..14].copy_from_slice(&[&BROADCAST[..], &mac, &ETHERTYPE.to_be_bytes()].concat());
@@ -47,6 +52,8 @@ pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     let target = <[u8; 4]>::try_from(&frame[38..42]).ok()?;
     // A reply whose target is its own sender is gratuitous.
     let reply_to = (frame[20..22] == REPLY && target != sender).then(|| IpAddr::V4(target.into()));
+    let tag =
+        Tag::try_from(&frame[32..38]).ok().filter(|tag| frame[20..22] == REQUEST && ![[0; 6], BROADCAST].contains(tag));
     let sender = IpAddr::V4(sender.into());
-    is_arp.then_some(NeighbourMessage { sender, claimed: sender, mac: frame[22..28].try_into().ok()?, reply_to })
+    is_arp.then_some(NeighbourMessage { sender, claimed: sender, mac: frame[22..28].try_into().ok()?, reply_to, tag })
 }

@@ -1,6 +1,6 @@
 //! IPv6 neighbour discovery over Ethernet (RFC 4861): unsolicited advertisements, reachability probes and parsing.
 
-use super::neighbour::NeighbourMessage;
+use super::neighbour::{NeighbourMessage, Tag};
 use crate::model::address::Mac;
 use crate::vrrp::checksum;
 use std::net::{IpAddr, Ipv6Addr};
@@ -22,6 +22,10 @@ const OVERRIDE_FLAG: u8 = 0x20;
 const ROUTER_FLAG: u8 = 0x80;
 const SOURCE_MAC_OPTION: u8 = 1;
 const TARGET_MAC_OPTION: u8 = 2;
+/// The type and length of a nonce option with six bytes (RFC 3971 section 5.3.2).
+const NONCE_HEADER: [u8; 2] = [14, 1];
+/// With a nonce option after the link-layer address.
+const TAGGED_FRAME_LEN: usize = FRAME_LEN + 8;
 
 /// Builds an unsolicited neighbour advertisement for `vip`, identical to keepalived's.
 ///
@@ -43,6 +47,21 @@ pub fn probe(mac: Mac, source: Ipv6Addr, target: Ipv6Addr) -> [u8; FRAME_LEN] {
 pub fn unicast_probe(mac: Mac, source: Ipv6Addr, destination: Mac, target: Ipv6Addr) -> [u8; FRAME_LEN] {
     let mut frame = frame(mac, source, target, [SOLICITATION, 0], target, SOURCE_MAC_OPTION);
     frame[..6].copy_from_slice(&destination);
+    frame
+}
+
+/// As [`probe`], with `tag` as a nonce. It is sent to all nodes, because few hosts receive the target's own group.
+pub fn tagged_probe(mac: Mac, source: Ipv6Addr, target: Ipv6Addr, tag: Tag) -> [u8; TAGGED_FRAME_LEN] {
+    let untagged = frame(mac, source, ALL_NODES, [SOLICITATION, 0], target, SOURCE_MAC_OPTION);
+    let mut frame = [0; TAGGED_FRAME_LEN];
+    frame.copy_from_slice(&[&untagged[..], &NONCE_HEADER, &tag].concat());
+
+    // The payload length and the checksum include the option.
+    frame[19] += 8;
+    let message = &mut frame[ICMP_OFFSET..];
+    message[2..4].fill(0);
+    let sum = checksum::with_pseudo_header(PROTOCOL, message, source.into(), ALL_NODES.into());
+    message[2..4].copy_from_slice(&sum.to_be_bytes());
     frame
 }
 
@@ -77,6 +96,7 @@ fn frame(
 /// Parses an Ethernet frame that holds a neighbour solicitation or advertisement. Returns `None` for other frames, for
 /// forwarded packets and for duplicate address detection, which has no source address.
 pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
+    let nonce = frame.get(FRAME_LEN..TAGGED_FRAME_LEN).and_then(|option| option.strip_prefix(&NONCE_HEADER));
     let frame = frame.get(..ICMP_OFFSET + 24)?;
     let is_ndp = frame[12..14] == ETHERTYPE.to_be_bytes()
         && frame[14] >> 4 == 6
@@ -88,5 +108,6 @@ pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     let claimed = if is_advertisement { target } else { sender };
     let mac = frame[6..12].try_into().ok()?;
     let reply_to = (is_advertisement && !destination.is_multicast()).then_some(destination);
-    (is_ndp && !sender.is_unspecified()).then_some(NeighbourMessage { sender, claimed, mac, reply_to })
+    let tag = nonce.filter(|_| !is_advertisement).and_then(|nonce| nonce.try_into().ok());
+    (is_ndp && !sender.is_unspecified()).then_some(NeighbourMessage { sender, claimed, mac, reply_to, tag })
 }

@@ -3,6 +3,9 @@
 use crate::model::address::Mac;
 use std::net::IpAddr;
 
+/// Six bytes in a request, which its target ignores and all other hosts on the LAN can read.
+pub type Tag = [u8; 6];
+
 /// A received ARP packet, neighbour solicitation or neighbour advertisement. No field is authenticated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NeighbourMessage {
@@ -14,6 +17,8 @@ pub struct NeighbourMessage {
     pub mac: Mac,
     /// The address of the requester, if the message is a reply.
     pub reply_to: Option<IpAddr>,
+    /// The tag of a request. In an ARP request from another program, it is arbitrary.
+    pub tag: Option<Tag>,
 }
 
 /// Formats a MAC address as `00:00:5e:00:01:33`.

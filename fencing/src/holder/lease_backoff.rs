@@ -24,8 +24,8 @@ pub fn longest_promise(
     has_power_fencing: bool,
     close_delay: Duration,
 ) -> Duration {
-    // Only power fencing requires that no third member has joined without this node's knowledge.
-    let is_fixed = has_power_fencing && has_fixed_lease(state);
+    // Only a pair that takes over by itself requires that no third member has joined without this node's knowledge.
+    let is_fixed = (has_power_fencing || state.tie_breaker.is_some()) && has_fixed_lease(state);
     let unseen_ttl = if is_fixed { configured_ttl } else { configured_ttl.max(MAX_LENGTHENED_TTL) };
     let known = state.sessions.values().map(|session| session.promise);
     known.fold(promise_duration(unseen_ttl, close_delay), Ord::max)

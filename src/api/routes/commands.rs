@@ -130,6 +130,9 @@ fn describe(command: &AdminCommand, sender: &str, result: &Result<String, AdminE
         | AdminCommand::Upgrade
         | AdminCommand::FinalizeUpgrade
         | AdminCommand::Recover { .. }
+        | AdminCommand::ConnectNode { .. }
+        | AdminCommand::SetTieBreaker { .. }
+        | AdminCommand::RemoveTieBreaker { .. }
         | AdminCommand::ExportState => (local, Vec::new()),
     };
     let message = format!("command `{command}` from {sender} on {local}: {outcome}");

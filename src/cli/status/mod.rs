@@ -2,7 +2,7 @@
 
 mod render;
 
-pub use render::problem_list;
+pub use render::{guarantee_line, problem_list};
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};

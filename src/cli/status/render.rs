@@ -1,6 +1,6 @@
 //! The text of `hamesh status`. Long reasons go below the tables, so that the tables fit a terminal.
 
-use crate::api::status::{ClusterFormats, Health, NodeStatus, Status, VipStatus};
+use crate::api::status::{ClusterFormats, ClusterStatus, Guarantee, Health, NodeStatus, Status, VipStatus};
 use crate::api::warning::NO_LEASE_QUORUM;
 use crate::bfd::SessionStatus;
 use crate::cli::output::{BAD, HEADING, PLAIN, WARNING, health_style, paint, severity_style};
@@ -23,7 +23,9 @@ pub fn render(status: &Status, all: bool) -> String {
     let sections = [
         Some(headline(status)),
         (!status.problems.is_empty()).then(|| problem_list(&status.problems, limit)),
-        Some(format!("{}\n{}", node_table(&status.nodes, &status.node), format_line(status))),
+        Some(
+            [node_table(&status.nodes, &status.node), guarantee_line(&status.cluster), format_line(status)].join("\n"),
+        ),
         status.nodes.iter().any(|node| node.links.len() > 1).then(|| link_table(&status.nodes)),
         (!status.vips.is_empty()).then(|| vip_tables(&status.vips, status.cluster.quorum, limit)),
         (!status.services.is_empty()).then(|| service_table(&status.services, limit)),
@@ -94,6 +96,17 @@ fn node_table(nodes: &[NodeStatus], local: &str) -> String {
         }
     }
     text
+}
+
+pub fn guarantee_line(cluster: &ClusterStatus) -> String {
+    match cluster.guarantee {
+        Guarantee::Quorum => "guarantee: quorum (never two owners)".to_owned(),
+        Guarantee::PowerFencing => "guarantee: power fencing (never two owners)".to_owned(),
+        Guarantee::TieBreaker => format!(
+            "guarantee: tie-breaker {} (one owner, unless it answers in both halves of a split LAN)",
+            or_dash(cluster.tie_breaker)
+        ),
+    }
 }
 
 fn format_line(status: &Status) -> String {

@@ -4,3 +4,4 @@ pub mod departure;
 pub(crate) mod manager;
 pub(crate) mod peer_list;
 pub mod planner;
+pub(crate) mod relocation;

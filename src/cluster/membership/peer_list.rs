@@ -6,6 +6,7 @@
 //!
 //! A reverted node may know none of the current members. It requests the list from a director that has joined later.
 
+use super::relocation::Relocations;
 use crate::cluster::rpc::{MemberList, Reply, Request, RpcClient};
 use crate::mesh::peers;
 use crate::mesh::pki::identity::{Peer, write_members};
@@ -31,11 +32,14 @@ pub async fn maintain(
     rpc: RpcClient,
     gossip: Gossip,
     data_dir: PathBuf,
+    relocations: Relocations,
     mut received: MemberList,
 ) {
     let (mut views, mut refusals) = (raft.view(), rpc.mesh.refused());
     let (unsaved, lists) = watch::channel(BTreeMap::new());
     tokio::spawn(save_lists(data_dir, lists));
+    let mut relocated = relocations.subscribe();
+    let mut registered = BTreeMap::new();
     let mut installed = BTreeMap::new();
     let mut reported = BTreeSet::new();
     let mut next_request = Instant::now();
@@ -50,7 +54,8 @@ pub async fn maintain(
             MemberList { applied: view.applied, members: peers(&view.state) }
         };
 
-        let members = &newer_list(node, &local, &received).members;
+        let previous = std::mem::replace(&mut registered, newer_list(node, &local, &received).members.clone());
+        let members = &relocations.apply(&previous, &registered);
         if *members != installed && !members.is_empty() {
             rpc.mesh.set_members(members.clone());
             gossip.set_members(members.keys().copied().collect());
@@ -73,6 +78,7 @@ pub async fn maintain(
         tokio::select! {
             Ok(()) = views.changed() => {}
             Ok(()) = refusals.changed() => {}
+            Ok(()) = relocated.changed() => {}
             () = sleep_until(next_request), if has_unknown_peer => {
                 next_request = Instant::now() + REQUEST_INTERVAL;
                 if let Some(list) = request_list(&rpc, local.applied.max(received.applied)).await {

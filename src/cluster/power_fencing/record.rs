@@ -1,6 +1,6 @@
 //! Stores the [`Record`] in the data directory, with the boot that it belongs to.
 
-use crate::kernel::files::write_atomically;
+use crate::kernel::files::{boot_id, write_atomically};
 use anyhow::{Context, Result};
 use hamesh_fencing::power::Record;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,6 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 const FILE: &str = "power-fencing.json";
-const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
 #[derive(Serialize, Deserialize)]
 pub struct StoredRecord {
@@ -44,8 +43,4 @@ pub fn store(data_dir: &Path, record: Option<Record>) -> Result<()> {
         return removed.with_context(|| format!("cannot remove {}", path.display()));
     };
     Ok(write_atomically(&path, &serde_json::to_vec(&StoredRecord { boot_id: boot_id()?, record })?, 0o600)?)
-}
-
-fn boot_id() -> Result<String> {
-    Ok(fs::read_to_string(BOOT_ID_FILE).with_context(|| format!("cannot read {BOOT_ID_FILE}"))?.trim().to_owned())
 }

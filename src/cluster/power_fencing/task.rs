@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use hamesh_fencing::power::{AgentTask, Answer, HEARTBEAT_INTERVAL, Power, PowerFencing, Record, Stage};
 use hamesh_raft::ClusterView;
 use hamesh_raft::Raft;
-use hamesh_raft::command::{NodeId, Role};
+use hamesh_raft::command::NodeId;
 use std::future::pending;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -177,11 +177,11 @@ impl PowerTask {
         }
     }
 
-    /// Returns the configured peer, if it and this node are directors and the only members.
+    /// Returns the configured peer, if it and this node are a pair. A tie-breaker replaces power fencing on both.
     fn find_peer(&self, settings: &PowerFencingConfig) -> Option<NodeId> {
         let state = self.view.borrow().state.clone();
-        let is_pair = state.members.len() == 2 && state.members.values().all(|member| member.role == Role::Director);
-        state.member_named(&settings.peer).filter(|_| is_pair && state.members.contains_key(&self.node))
+        let peer = state.peer_of(self.node).filter(|_| state.tie_breaker.is_none())?;
+        (state.member_named(&settings.peer) == Some(peer)).then_some(peer)
     }
 
     fn send_heartbeat(&self, peer: NodeId, send_at: Instant) -> BoxFuture<'static, HeartbeatResult> {

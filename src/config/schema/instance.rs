@@ -114,6 +114,12 @@ pub struct InstanceConfig {
 }
 
 impl InstanceConfig {
+    /// Whether `host` is link-local, or in the subnet of a VIP on the primary interface.
+    pub fn is_beside_vips(&self, host: IpAddr) -> bool {
+        let is_link_local = matches!(host, IpAddr::V6(host) if host.is_unicast_link_local());
+        is_link_local || self.addresses_on(&self.interface).any(|vip| vip.network().contains(&host))
+    }
+
     /// Returns the name of the lease: that of the sync group or anycast group, or else the instance's own `name`.
     pub fn group_name<'a>(&'a self, name: &'a str) -> &'a str {
         self.sync_group.as_deref().or(self.anycast_group.as_deref()).unwrap_or(name)

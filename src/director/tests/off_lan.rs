@@ -54,8 +54,14 @@ fn any_sign_of_a_shared_lan_allows_the_vip() {
     assert!(serves(&test), "the peer also has an address in this director's subnet");
 
     test.send(gossip(IN_VIP_SUBNET, Some(true)));
-    let request =
-        NeighbourPacket { interface: "eth0".into(), address: IN_VIP_SUBNET.into(), mac: PEER_MAC, reply_to: None };
+    let request = NeighbourPacket {
+        interface: "eth0".into(),
+        address: IN_VIP_SUBNET.into(),
+        mac: PEER_MAC,
+        reply_to: None,
+        tag: None,
+        arrived_after: Default::default(),
+    };
     test.send(Event::Neighbour(request));
     assert!(serves(&test), "an ARP request of the peer has arrived");
 

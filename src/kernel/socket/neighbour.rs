@@ -2,7 +2,7 @@
 
 use super::sys;
 use crate::model::address::Mac;
-use crate::vrrp::neighbour::NeighbourMessage;
+use crate::vrrp::neighbour::{NeighbourMessage, Tag};
 use crate::vrrp::{arp, ndp};
 use hamesh_raft::command::Family;
 use nix::ifaddrs::getifaddrs;
@@ -70,6 +70,16 @@ impl NeighbourSocket {
             (Family::V6, V6(source), V6(target), None) => self.send(&ndp::probe(mac, source, target)),
             (Family::V4, V4(source), V4(target), Some(to)) => self.send(&arp::unicast_probe(mac, source, to, target)),
             (Family::V6, V6(source), V6(target), Some(to)) => self.send(&ndp::unicast_probe(mac, source, to, target)),
+            (Family::V4 | Family::V6, ..) => Err(io::ErrorKind::InvalidInput.into()),
+        }
+    }
+
+    /// As [`Self::probe`], with a `tag` that every host on the LAN receives.
+    pub fn tagged_probe(&self, mac: Mac, source: IpAddr, target: IpAddr, tag: Tag) -> io::Result<()> {
+        use IpAddr::{V4, V6};
+        match (self.family, source, target) {
+            (Family::V4, V4(source), V4(target)) => self.send(&arp::tagged_probe(mac, source, target, tag)),
+            (Family::V6, V6(source), V6(target)) => self.send(&ndp::tagged_probe(mac, source, target, tag)),
             (Family::V4 | Family::V6, ..) => Err(io::ErrorKind::InvalidInput.into()),
         }
     }

@@ -49,10 +49,22 @@ fn announcements_match_keepalived_captures() {
 }
 
 #[test]
+fn tag_of_a_probe_is_parsed() {
+    let tag = [1, 2, 3, 4, 5, 6];
+    assert_eq!(arp::parse(&arp::tagged_probe(MAC, LOCAL, VIP, tag)).unwrap().tag, Some(tag));
+    assert_eq!(ndp::parse(&ndp::tagged_probe(MAC, VIP6, VIP6, tag)).unwrap().tag, Some(tag));
+}
+
+#[test]
 fn arp_parser_accepts_only_complete_ipv4_frames() {
     let frame = arp::gratuitous(MAC, VIP);
-    let message =
-        Some(NeighbourMessage { sender: IpAddr::V4(VIP), claimed: IpAddr::V4(VIP), mac: MAC, reply_to: None });
+    let message = Some(NeighbourMessage {
+        sender: IpAddr::V4(VIP),
+        claimed: IpAddr::V4(VIP),
+        mac: MAC,
+        reply_to: None,
+        tag: None,
+    });
     assert_eq!(arp::parse(&frame), message);
     assert_eq!(arp::parse(&[&frame[..], &[0; 18]].concat()), message, "padded");
     let mut reply = frame;
@@ -76,7 +88,7 @@ fn ndp_parser_accepts_only_complete_on_link_frames() {
     for (frame, ip) in [(ndp::announcement(MAC, VIP6, true), VIP6), (ndp::probe(MAC, source, VIP6), source)] {
         assert_eq!(
             ndp::parse(&frame),
-            Some(NeighbourMessage { sender: ip.into(), claimed: ip.into(), mac: MAC, reply_to: None })
+            Some(NeighbourMessage { sender: ip.into(), claimed: ip.into(), mac: MAC, reply_to: None, tag: None })
         );
         for length in 0..78 {
             assert_eq!(ndp::parse(&frame[..length]), None);
@@ -90,7 +102,7 @@ fn ndp_parser_accepts_only_complete_on_link_frames() {
     assert_eq!(ndp::parse(&ndp::probe(MAC, Ipv6Addr::UNSPECIFIED, VIP6)), None, "the sender has no address yet");
     let mut proxied = ndp::announcement(MAC, VIP6, false);
     proxied[22..38].copy_from_slice(&source.octets());
-    let message = NeighbourMessage { sender: source.into(), claimed: VIP6.into(), mac: MAC, reply_to: None };
+    let message = NeighbourMessage { sender: source.into(), claimed: VIP6.into(), mac: MAC, reply_to: None, tag: None };
     assert_eq!(ndp::parse(&proxied), Some(message), "the target differs from the source");
     proxied[38..54].copy_from_slice(&source.octets());
     assert_eq!(ndp::parse(&proxied).and_then(|message| message.reply_to), Some(source.into()));
@@ -107,11 +119,11 @@ fn arp_reaches_peer_and_is_not_looped_back() {
         local.probe(MAC, LOCAL.into(), None, PEER.into()).unwrap();
         assert_eq!(
             peer.receive().await.unwrap(),
-            NeighbourMessage { sender: VIP.into(), claimed: VIP.into(), mac: MAC, reply_to: None }
+            NeighbourMessage { sender: VIP.into(), claimed: VIP.into(), mac: MAC, reply_to: None, tag: None }
         );
         assert_eq!(
             peer.receive().await.unwrap(),
-            NeighbourMessage { sender: LOCAL.into(), claimed: LOCAL.into(), mac: MAC, reply_to: None }
+            NeighbourMessage { sender: LOCAL.into(), claimed: LOCAL.into(), mac: MAC, reply_to: None, tag: None }
         );
         assert_eq!(local.receive().await.unwrap().sender, PEER, "the first message must be the reply");
         let error = NeighbourSocket::open("eth9", Family::V4).unwrap_err();
@@ -135,11 +147,11 @@ fn ndp_socket_receives_only_ndp() {
         local.probe(mac, source.into(), None, neighbour.into()).unwrap();
         assert_eq!(
             peer.receive().await.unwrap(),
-            NeighbourMessage { sender: VIP6.into(), claimed: VIP6.into(), mac, reply_to: None }
+            NeighbourMessage { sender: VIP6.into(), claimed: VIP6.into(), mac, reply_to: None, tag: None }
         );
         assert_eq!(
             peer.receive().await.unwrap(),
-            NeighbourMessage { sender: source.into(), claimed: source.into(), mac, reply_to: None }
+            NeighbourMessage { sender: source.into(), claimed: source.into(), mac, reply_to: None, tag: None }
         );
         assert_eq!(local.receive().await.unwrap().sender, neighbour, "the first message must be the reply");
         let error = local.announce(mac, VIP.into(), false).unwrap_err();

@@ -118,19 +118,7 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
     }
     let key = load_or_create_key(&joiner.data_dir)?;
     let missing_file = joiner.cluster_file.as_deref().filter(|file| !file.exists());
-    let request = JoinRequest {
-        invitation: token.invitation,
-        secret: token.secret,
-        csr: key.signing_request()?,
-        name: joiner.name.clone(),
-        role: joiner.role,
-        rack: joiner.rack.clone(),
-        address: joiner.address.clone(),
-        probe_lease_port: joiner.probe_lease_port,
-        wall: wall_now(),
-        step: JoinStep::FetchConfig,
-        levels: LEVELS,
-    };
+    let request = new_request(token, joiner, &key, JoinStep::FetchConfig)?;
     let mut probe_listeners = Vec::new();
     let mesh = Vec::from_iter(joiner.address.listen());
     let lease = joiner.probe_lease_port.then(|| mesh.iter().copied().map(lease_address).collect());
@@ -161,6 +149,30 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
     }
     install(&joiner.data_dir, &record, &credentials, &admitted.members)?;
     Ok(Joined { record, members: admitted.members, copied_cluster_file })
+}
+
+/// Asks a director whether this node would form a pair without a tie-breaker. Stores nothing, and the token stays valid.
+pub async fn would_form_bare_pair(token: &JoinToken, joiner: &Joiner) -> Result<bool, JoinError> {
+    let request = new_request(token, joiner, &PrivateKey::generate()?, JoinStep::Preview)?;
+    let accept =
+        |response| if let JoinResponse::Preview { is_bare_pair } = response { Some(is_bare_pair) } else { None };
+    Ok(ask_directors(token, &request, accept).await?.1)
+}
+
+fn new_request(token: &JoinToken, joiner: &Joiner, key: &PrivateKey, step: JoinStep) -> Result<JoinRequest, JoinError> {
+    Ok(JoinRequest {
+        invitation: token.invitation,
+        secret: token.secret,
+        csr: key.signing_request()?,
+        name: joiner.name.clone(),
+        role: joiner.role,
+        rack: joiner.rack.clone(),
+        address: joiner.address.clone(),
+        probe_lease_port: joiner.probe_lease_port,
+        wall: wall_now(),
+        step,
+        levels: LEVELS,
+    })
 }
 
 /// Fetches the configuration with the given hash. The files of the directors may differ.
@@ -226,19 +238,31 @@ async fn close_listener(probe_listener: Endpoint, listen: SocketAddr) {
     }
 }
 
-/// Tries the token's addresses in order.
 async fn request_admission(token: &JoinToken, request: &JoinRequest) -> Result<(SocketAddr, Admitted), JoinError> {
-    let (mut last_refusal, mut unreachable) = (None, Vec::new());
+    let accept = |response| if let JoinResponse::Admitted(admitted) = response { Some(*admitted) } else { None };
+    ask_directors(token, &JoinRequest { step: JoinStep::Admit, ..request.clone() }, accept).await
+}
+
+/// Tries the token's addresses in order, until `accept` takes a response.
+async fn ask_directors<T>(
+    token: &JoinToken,
+    request: &JoinRequest,
+    accept: impl Fn(JoinResponse) -> Option<T>,
+) -> Result<(SocketAddr, T), JoinError> {
+    let mut last_refusal = None;
+    let mut unreachable = Vec::new();
     for &address in &token.addresses {
-        let request = JoinRequest { wall: wall_now(), step: JoinStep::Admit, ..request.clone() };
+        let request = JoinRequest { wall: wall_now(), ..request.clone() };
         match send_request(token, address, &request).await {
-            Ok(JoinResponse::Admitted(admitted)) => return Ok((address, *admitted)),
-            Ok(JoinResponse::Config(_)) => unreachable.push((address, "unexpected response".into())),
             // Another member may be ready. All other refusals are final.
             Ok(JoinResponse::Refused(refusal @ JoinRefusal::NotReady { .. })) => {
                 last_refusal = Some(JoinError::Refused(refusal));
             }
             Ok(JoinResponse::Refused(refusal)) => return Err(JoinError::Refused(refusal)),
+            Ok(response) => match accept(response) {
+                Some(result) => return Ok((address, result)),
+                None => unreachable.push((address, "unexpected response".into())),
+            },
             Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
             Err(error @ JoinError::WrongKey { .. }) => last_refusal = last_refusal.or(Some(error)),
             Err(error) => return Err(error),

@@ -21,6 +21,8 @@ pub enum JoinStep {
     FetchConfig,
     /// Become a member.
     Admit,
+    /// Find out whether the node would form a pair without a tie-breaker, without using up the invitation.
+    Preview,
 }
 
 /// A request from a joining node.
@@ -66,6 +68,11 @@ pub enum JoinResponse {
     Refused(JoinRefusal),
     /// The member's cluster.toml. Untrusted unless it matches [`super::JoinToken::config_hash`].
     Config(String),
+    /// The answer to [`JoinStep::Preview`].
+    Preview {
+        /// Whether the cluster would consist of two directors, and have no tie-breaker.
+        is_bare_pair: bool,
+    },
 }
 
 /// The identity and cluster details for a new member.

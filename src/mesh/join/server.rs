@@ -60,8 +60,11 @@ pub fn not_ready(reason: &str) -> Vec<u8> {
 
 /// Handles a decoded request.
 pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResponse {
-    if request.step == JoinStep::FetchConfig {
+    if request.step != JoinStep::Admit {
         return match check_invitation(request, registrar) {
+            Ok(_) if request.step == JoinStep::Preview => {
+                JoinResponse::Preview { is_bare_pair: would_form_bare_pair(request, &registrar.state()) }
+            }
             Ok(_) => JoinResponse::Config(registrar.cluster_toml()),
             Err(refusal) => JoinResponse::Refused(refusal),
         };
@@ -82,6 +85,13 @@ pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResp
             JoinResponse::Refused(refusal)
         }
     }
+}
+
+fn would_form_bare_pair(request: &JoinRequest, state: &State) -> bool {
+    // A member with the same name is replaced.
+    let others = state.members.values().filter(|member| member.name != request.name);
+    let roles = Vec::from_iter(others.map(|member| member.role).chain([request.role]));
+    roles == [Role::Director; 2] && state.tie_breaker.is_none()
 }
 
 /// Checks that the invitation admits the requesting node, and returns the hash of that node's key.

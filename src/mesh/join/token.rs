@@ -10,7 +10,7 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use hamesh_raft::codec::{FIRST_LEVEL, HANDSHAKE};
 use hamesh_raft::command::{ClusterId, InvitationId, Role};
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// A decoded join token. It is a secret: it lets any one machine join until the invitation expires.
 #[derive(Clone, PartialEq, Eq)]
@@ -72,6 +72,13 @@ impl JoinToken {
     ) -> Result<Self, AuthorityError> {
         let invitation = InvitationId(u64::from_be_bytes(random()?));
         Ok(Self { role, addresses, director_keys, cluster, invitation, secret: random()?, config_hash: None })
+    }
+
+    /// The second address in the token, if any director has several. It is then the issuer's second link, or the first
+    /// link of another director.
+    pub fn second_link(&self) -> Option<IpAddr> {
+        let has_second_link = self.addresses.len() > self.director_keys.len();
+        self.addresses.get(1).filter(|_| has_second_link).map(SocketAddr::ip)
     }
 
     /// Returns the SHA-256 of the secret.

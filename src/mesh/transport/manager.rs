@@ -16,7 +16,7 @@ use crate::mesh::clock::wall_now;
 use crate::mesh::pki::authority::{KeyHash, node_name};
 use crate::mesh::pki::identity::{Identity, Peer};
 use crate::mesh::pki::tls::{self, TlsError};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use hamesh_raft::address::{DialAddress, MeshAddress};
 use hamesh_raft::codec::{FormatLevel, LEVELS};
 use hamesh_raft::command::NodeId;
@@ -540,6 +540,20 @@ impl ConnectionManager {
             drop(timeout(*limit, self.dial(self.identity.record.id, address, client)).await);
             sleep(self.options.timing.backoff_min).await;
         }
+    }
+
+    /// Returns the other member whose certificate is presented at `address`.
+    pub async fn identify(&self, address: SocketAddr) -> Option<NodeId> {
+        let (limit, client) = self.attempts.last()?;
+        let alias = self.paths.read().to_alias(address);
+        let members = Vec::from_iter(self.state().dialers.keys().copied());
+        let attempts = members.into_iter().map(|node| async move {
+            let name = node_name(node, self.identity.record.cluster);
+            let connecting = self.endpoint.connect_with(client.clone(), alias, &name).ok()?;
+            timeout(*limit, connecting).await.ok()?.ok()?.close(SHUTDOWN, b"identified");
+            Some(node)
+        });
+        join_all(attempts).await.into_iter().flatten().next()
     }
 
     /// Admits or refuses an incoming connection. The caller must apply a timeout.

@@ -261,6 +261,16 @@ impl Mesh {
         }
     }
 
+    /// Returns the other member that listens at `address`, whichever address it has registered.
+    pub async fn identify(&self, address: SocketAddr) -> Option<NodeId> {
+        self.manager.identify(address).await
+    }
+
+    /// The name of a member, for messages.
+    pub fn node_name(&self, node: NodeId) -> String {
+        self.manager.node_name(node)
+    }
+
     /// Watches the peers that this node has refused. An entry is removed once the peer is admitted.
     pub fn refused(&self) -> watch::Receiver<BTreeMap<NodeId, RefusedPeer>> {
         self.manager.refused.subscribe()

@@ -1,12 +1,15 @@
 //! One configuration, written as `cluster.toml` and as `keepalived.conf`.
 
 use hamesh_lab::{ADVERT_SECONDS, GROUP, LAN_NIC, VRID};
+use std::net::Ipv4Addr;
 
 /// The priorities of lb1 and lb2. They minimise VRRP's skew time, which is keepalived's best case.
 const PRIORITIES: [u8; 2] = [254, 253];
 
 /// The VIP with its prefix length.
 pub const ADDRESS: &str = "10.77.0.100/24";
+/// The LAN address of the witness's host.
+pub const TIE_BREAKER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 14);
 /// The path of [`Config::script`] on each host.
 pub const SCRIPT: &str = "/run/script";
 
@@ -27,8 +30,19 @@ global_defs {
 }
 ";
 
+/// How hamesh's two directors survive the failure of either.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Arbiter {
+    Witness,
+    /// The witness's host runs no daemon, and is the tie-breaker.
+    TieBreaker,
+    /// With `fence_dummy`, which is instant.
+    PowerFencing,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
+    pub arbiter: Arbiter,
     pub group: &'static str,
     pub interface: &'static str,
     pub vrid: u8,
@@ -49,6 +63,7 @@ pub struct Config {
 
 impl Config {
     pub const DEFAULT: Self = Self {
+        arbiter: Arbiter::Witness,
         group: GROUP,
         interface: LAN_NIC,
         vrid: VRID,

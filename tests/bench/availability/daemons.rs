@@ -1,6 +1,6 @@
 //! The processes of one program on the nodes of a site.
 
-use super::config::Config;
+use super::config::{Arbiter, Config, TIE_BREAKER};
 use crate::HAMESH;
 use crate::program::Program;
 use anyhow::{Context, Result, ensure};
@@ -8,13 +8,16 @@ use hamesh_lab::cluster::Cluster;
 use hamesh_lab::disk::{SmallDisk, build_flush_library};
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
+use hamesh_lab::status::Status;
 use hamesh_lab::wait::wait_for;
 use nix::sys::signal::Signal;
 use std::fs;
 use std::net::Ipv4Addr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+const DIRECTORS: [usize; 2] = [0, 1];
+const FENCE_DUMMY: &str = "/usr/sbin/fence_dummy";
 const SMALL_DISK_MIB: u32 = 64;
 
 /// Nodes are numbered as in [`super::site`].
@@ -38,6 +41,7 @@ impl Daemons {
     }
 
     fn launch_hamesh(hosts: &[(Host, Ipv4Addr)], config: Config, dir: &Path) -> Result<Self> {
+        let hosts = if config.arbiter == Arbiter::Witness { hosts } else { &hosts[..2] };
         let mut cluster = Cluster::configure_hosts(hosts, Path::new(HAMESH), &config.to_cluster_toml())?.without_ipvs();
 
         let mut disks = Vec::new();
@@ -49,7 +53,7 @@ impl Daemons {
         }
 
         cluster.init_and_join(&mut |_| {})?;
-        cluster.wait(0, "the witness to lead", |status| status.cluster.leader.as_deref() == Some("witness"))?;
+        set_up_arbiter(&cluster, config.arbiter)?;
         Ok(Self::Hamesh { cluster, disks })
     }
 
@@ -64,6 +68,7 @@ impl Daemons {
 
     pub fn start(&mut self, node: usize) -> Result<()> {
         match self {
+            Self::Hamesh { cluster, .. } if node >= cluster.size() => Ok(()),
             Self::Hamesh { cluster, .. } => cluster.start(node, &[]),
             Self::Keepalived(directors) => {
                 if let Some((host, process)) = directors.get_mut(node) {
@@ -77,6 +82,7 @@ impl Daemons {
     /// The main process that was last started on `node`. It may have exited.
     pub fn process(&mut self, node: usize) -> Option<&mut Process> {
         match self {
+            Self::Hamesh { cluster, .. } if node >= cluster.size() => None,
             Self::Hamesh { cluster, .. } => cluster.process_mut(node).ok(),
             Self::Keepalived(directors) => directors.get_mut(node)?.1.as_mut(),
         }
@@ -88,6 +94,36 @@ impl Daemons {
         let has_exited = process.wait(Duration::ZERO)?.is_some();
         Ok((!has_exited).then_some(process))
     }
+}
+
+/// The file in which `fence_dummy` keeps the power state of `host`.
+pub fn power_file(host: &Host) -> PathBuf {
+    host.dir().join("power")
+}
+
+fn set_up_arbiter(cluster: &Cluster, arbiter: Arbiter) -> Result<()> {
+    match arbiter {
+        Arbiter::Witness => {
+            let is_leading = |status: &Status| status.cluster.leader.as_deref() == Some("witness");
+            return cluster.wait(0, "the witness to lead", is_leading).map(drop);
+        }
+        Arbiter::TieBreaker => {
+            cluster.command(0, &["pair", "tie-breaker", &TIE_BREAKER.to_string()])?;
+        }
+        Arbiter::PowerFencing => {
+            for node in DIRECTORS {
+                let file = power_file(cluster.host(1 - node));
+                fs::write(&file, "on")?;
+                let option = format!("status_file={}", file.display());
+                cluster.command(node, &["pair", "power-fencing", "--agent", FENCE_DUMMY, "--option", &option])?;
+            }
+        }
+    }
+
+    for node in DIRECTORS {
+        cluster.status_text(node, &["--wait=30s", "--check"])?;
+    }
+    Ok(())
 }
 
 /// Edits keepalived's configuration and reloads it. Returns false if keepalived's own check rejects the file.

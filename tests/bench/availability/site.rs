@@ -2,8 +2,8 @@
 //!
 //! A step that has no counterpart in keepalived, such as any step on the witness, does nothing there.
 
-use super::config::{Config, SCRIPT};
-use super::daemons::{Daemons, reload_keepalived};
+use super::config::{Config, SCRIPT, TIE_BREAKER};
+use super::daemons::{Daemons, power_file, reload_keepalived};
 use super::situations::Play;
 use super::verdict::Measurement;
 use crate::program::Program;
@@ -29,8 +29,7 @@ pub const LB2: usize = 1;
 pub const WITNESS: usize = 2;
 pub const NODES: [usize; 3] = [LB1, LB2, WITNESS];
 
-const LAN_ADDRESSES: [Ipv4Addr; 3] =
-    [Ipv4Addr::new(10, 77, 0, 11), Ipv4Addr::new(10, 77, 0, 12), Ipv4Addr::new(10, 77, 0, 14)];
+const LAN_ADDRESSES: [Ipv4Addr; 3] = [Ipv4Addr::new(10, 77, 0, 11), Ipv4Addr::new(10, 77, 0, 12), TIE_BREAKER];
 const WITNESS_MAC: [u8; 6] = [2, 0, 10, 77, 0, 14];
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
@@ -275,15 +274,17 @@ impl Site {
         let host = self.host(node);
         host.remove_address(LAN_NIC, VIP)?;
         host.bash("nft flush ruleset; rm -f /run/*.pid")?;
-        if let Some(cluster) = self.cluster() {
+        if let Some(cluster) = self.cluster().filter(|cluster| node < cluster.size()) {
             // The directory is missing if the node has never had a lease.
             fs::remove_dir_all(cluster.socket(node).with_file_name("hamesh.state")).ok();
+            forget_boot(&cluster.data_dir(node).join("power-fencing.json"))?;
         }
         Ok(())
     }
 
     /// The machine boots in no time.
     pub fn power_on(&mut self, node: usize) -> Result<()> {
+        fs::write(power_file(self.host(node)), "on")?;
         self.set_plugged(node, true);
         self.start(node)
     }
@@ -346,6 +347,13 @@ impl Site {
         }
         Ok(true)
     }
+}
+
+/// All hosts share one kernel, so this changes the boot ID in the record of power fencing, if there is one.
+fn forget_boot(record: &Path) -> Result<()> {
+    let Ok(text) = fs::read_to_string(record) else { return Ok(()) };
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    Ok(fs::write(record, text.replace(boot_id.trim(), "an earlier boot"))?)
 }
 
 /// The topology has a third director before its witness.

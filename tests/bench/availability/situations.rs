@@ -4,6 +4,7 @@ mod changes;
 mod disks;
 mod load;
 mod network;
+mod pairs;
 mod processes;
 
 use super::config::Config;
@@ -62,7 +63,14 @@ impl Situation {
 
 /// In the order of the table.
 pub fn all() -> impl Iterator<Item = &'static Situation> {
-    [processes::SITUATIONS, network::SITUATIONS, load::SITUATIONS, disks::SITUATIONS, changes::SITUATIONS]
-        .into_iter()
-        .flatten()
+    [
+        processes::SITUATIONS,
+        network::SITUATIONS,
+        load::SITUATIONS,
+        disks::SITUATIONS,
+        changes::SITUATIONS,
+        pairs::SITUATIONS,
+    ]
+    .into_iter()
+    .flatten()
 }

@@ -16,6 +16,12 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new("members::clone_of_any_member_is_refused", clone_of_any_member_is_refused),
         TestCase::new("members::clone_of_single_node_is_refused", clone_of_single_node_is_refused).full(),
         TestCase::new("members::clone_of_only_voter_is_refused_by_peer", clone_of_only_voter_is_refused_by_peer).full(),
+        TestCase::new("members::renumbered_trio_needs_one_address", |dir| {
+            renumber_all(start_trio(dir)?, &[LB2, WITNESS])
+        })
+        .full(),
+        TestCase::new("members::renumbered_pair_needs_one_address", |dir| renumber_all(start_pair(dir)?, &[LB2]))
+            .full(),
         TestCase::new("members::restart_changes_listen_address", restart_changes_listen_address).full(),
     ]
 }
@@ -83,6 +89,38 @@ fn restart_changes_listen_address(dir: &Path) -> Result<()> {
         wait_candidates(&bed, LB2, &["lb1"])?;
         bed.topology.wait_owner("lb1")?;
     }
+    bed.ensure_never_two_owners()
+}
+
+/// Moves lb1 and the `others` to new ports while all are down. The others then name only lb1.
+fn renumber_all(mut bed: Testbed, others: &[usize]) -> Result<()> {
+    let nodes = [&[LB1], others].concat();
+    for &node in &nodes {
+        bed.cluster.kill(node)?;
+    }
+    for &node in &nodes {
+        let file = config_file(&bed, node);
+        fs::write(&file, fs::read_to_string(&file)?.replace(&format!(":{MESH_PORT}"), ":7200"))?;
+        bed.cluster.start(node, &[])?;
+    }
+    for &node in &nodes {
+        bed.cluster.wait(node, "the daemon to start", |_| true)?;
+    }
+
+    let first = bed.topology.mesh_address(LB1);
+    ensure_fails(bed.cluster.command(LB2, &["node", "connect", &first.to_string()]), &["no other member answers"])?;
+    for &node in others {
+        let output = bed.cluster.command(node, &["node", "connect", &format!("{first}:7200")])?;
+        ensure!(output.contains("connected to lb1"), "{output}");
+    }
+    for &node in &nodes {
+        bed.cluster.wait(node, "all nodes to be connected", |status| {
+            status.cluster.quorum
+                && status.nodes.iter().all(|node| node.reachable)
+                && !super::warns_about_lease_port(status)
+        })?;
+    }
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 

@@ -5,6 +5,7 @@ mod dynamic_quorum;
 mod power_fencing;
 mod recovery;
 mod rejoin;
+mod tie_breaker;
 
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, Testbed, base_config, ensure_contains, ensure_fails, network};
@@ -73,6 +74,7 @@ pub fn cases() -> Vec<TestCase> {
     cases.extend(power_fencing::cases());
     cases.extend(recovery::cases());
     cases.extend(rejoin::cases());
+    cases.extend(tie_breaker::cases());
     cases
 }
 

@@ -3,10 +3,11 @@
 use super::fixture::{Fixture, case};
 use super::setup::{ensure_exit, next_command};
 use crate::harness::{TestCase, report_latency};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::tcp_client::TcpClient;
 use hamesh_lab::{PREFIX, VIP};
+use std::net::Ipv4Addr;
 use std::time::Instant;
 
 /// The client sends 50 requests per second. Skew_Time is below 1 s, and every VRRP timeout is above it.
@@ -113,9 +114,13 @@ fn pair_with_witness_is_migrated_backup_first(lab: &Fixture) -> Result<()> {
     ensure_exit(&lb1, "hamesh migrate --dry-run", 0, &["VI_1", "(MASTER)", "witness", "nothing was changed"])?;
     ensure_only_keepalived(&lb1, "enabled")?;
     let migrate = under_traffic(&client, "migrate the BACKUP", "lb1", || next_command(&lb2, "hamesh migrate"))?;
-    under_traffic(&client, "migrate the MASTER last", "lb1", || lb1.bash(&migrate))?;
+    ensure_exit(&lb1, &migrate, 7, &["witness", "tie-breaker", "power-fencing", "--pair none"])?;
+    ensure_only_keepalived(&lb1, "enabled")?;
+    let output =
+        under_traffic(&client, "migrate the MASTER last", "lb1", || lb1.bash(&format!("{migrate} --pair witness")))?;
+    let join = output.lines().find(|line| line.contains("hamesh join ")).context("no command for the witness")?;
     under_traffic(&client, "add a witness", "lb1", || {
-        witness.bash(&format!("hamesh join {}", lb1.bash("hamesh token --role witness")?))?;
+        witness.bash(join)?;
         ensure_exit(&lb1, &migrate, 0, &["has been migrated"])
     })?;
     for node in [&lb1, &lb2] {
@@ -146,8 +151,18 @@ fn pair_with_nopreempt_is_migrated_master_first(lab: &Fixture) -> Result<()> {
     lb2.bash("SYSTEMCTL_SKIP_SYSV=1 systemctl disable keepalived")?;
 
     let migrate = under_traffic(&client, "migrate the MASTER first", "lb2", || next_command(&lb1, "hamesh migrate"))?;
-    under_traffic(&client, "migrate the new MASTER", "lb1", || lb2.bash(&migrate))?;
-    ensure_exit(&lb1, "hamesh status", 0, &["lb1 150", "lb2 100"])?;
+    let gateway = Ipv4Addr::from_bits(VIP.to_bits() + 100);
+    ensure_exit(
+        &lb2,
+        &format!("{migrate} --pair tie-breaker={gateway}"),
+        7,
+        &["does not answer", "nothing was changed"],
+    )?;
+    lab.client().add_address("eth0", gateway, PREFIX)?;
+    under_traffic(&client, "migrate the new MASTER", "lb1", || {
+        lb2.bash(&format!("{migrate} --pair tie-breaker={gateway}"))
+    })?;
+    ensure_exit(&lb1, "hamesh status", 0, &["lb1 150", "lb2 100", "guarantee: tie-breaker"])?;
 
     under_traffic(&client, "roll back the only voter", "lb2", || ensure_exit(&lb1, ROLLBACK, 0, &["lb1 has left"]))?;
     under_traffic(&client, "roll back the last holder", "lb1", || lb2.bash(ROLLBACK))?;
@@ -159,7 +174,7 @@ fn failed_migration_leaves_keepalived_running(lab: &Fixture) -> Result<()> {
     let [lb1, lb2] = lab.install(["lb1", "lb2"])?;
     let [master, backup] = ["state MASTER\npriority 150", "state BACKUP\npriority 100"].map(keepalived_conf);
     let client = start_pair(lab, [(&lb1, &master), (&lb2, &backup)])?;
-    let migrate = next_command(&lb2, "hamesh migrate")?;
+    let migrate = next_command(&lb2, "hamesh migrate")? + " --pair none";
 
     let keepalived_pid = || lb1.bash("systemctl show keepalived --property MainPID");
     let before = keepalived_pid()?;
@@ -178,11 +193,11 @@ fn failed_migration_leaves_keepalived_running(lab: &Fixture) -> Result<()> {
 
     write_check(&lb1, "true")?;
     lb1.write(KEEPALIVED_CONF, master.replace("VI_1", "VI_2"))?;
-    let migrate = next_command(&lb2, "hamesh migrate")?;
+    let migrate = next_command(&lb2, "hamesh migrate")? + " --pair none";
     ensure_exit(&lb1, &migrate, 1, &["under the name VI_1", "returned to keepalived"])?;
 
     lb1.write(KEEPALIVED_CONF, &master)?;
-    let migrate = next_command(&lb2, "hamesh migrate")?;
+    let migrate = next_command(&lb2, "hamesh migrate")? + " --pair none";
     under_traffic(&client, "migrate after a failure", "lb1", || lb1.bash(&migrate)).map(drop)
 }
 

@@ -32,6 +32,13 @@ pub fn multicast(env: &mut Environment, from: NodeId, packet: &Packet) {
 /// Returns the reply to an ARP request. A director always replies unless the LAN is cut.
 pub fn probe(env: &Environment, from: NodeId, interface: String, address: IpAddr) -> Option<NeighbourPacket> {
     let to = *env.directors.iter().find(|node| address_of(**node) == address)?;
-    let reply = NeighbourPacket { interface, address, mac: mac_of(to), reply_to: Some(address_of(from).into()) };
+    let reply = NeighbourPacket {
+        interface,
+        address,
+        mac: mac_of(to),
+        reply_to: Some(address_of(from).into()),
+        tag: None,
+        arrived_after: Default::default(),
+    };
     (!env.is_lan_cut(from, to) && !env.is_lan_cut(to, from)).then_some(reply)
 }

@@ -29,5 +29,6 @@ mod raft;
 mod replica;
 mod rollout;
 mod settings;
+mod tie_breaker;
 mod version;
 mod world;

@@ -240,7 +240,11 @@ impl Replica {
                 self.run_grantor(env, now, grantor::Event::ReportReceived(from, report));
             }
             LeaseMessage::Relay(proposals) => self.run_grantor(env, now, grantor::Event::Relayed(from, proposals)),
-            LeaseMessage::Ack(_) | LeaseMessage::SessionReport(_) | LeaseMessage::TransferReady(_) => {
+            LeaseMessage::Ack(_)
+            | LeaseMessage::SessionReport(_)
+            | LeaseMessage::TransferReady(_)
+            | LeaseMessage::Ping(_)
+            | LeaseMessage::Pong(_) => {
                 self.director_events.push(director::Event::Message(from, message));
             }
             LeaseMessage::Renew(_) | LeaseMessage::SessionQuery(_) => {

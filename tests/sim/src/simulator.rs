@@ -5,7 +5,7 @@ use crate::environment::Environment;
 use crate::parallel::run_on_all_cores;
 use crate::raft::Raft;
 use crate::world::World;
-use crate::{faults, liveness, pair, rollout};
+use crate::{faults, liveness, pair, rollout, tie_breaker};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
@@ -132,10 +132,21 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
     if !world.has_failed() && seed.is_multiple_of(20) {
         run_pair(seed, &mut world.env);
     }
+    if !world.has_failed() && seed % 20 == 10 {
+        run_tie_breaker(seed, &mut world.env);
+    }
     for node in &world.nodes {
         world.env.trace(node.id(), || node.raft().map_or_else(|| "not running".to_owned(), Raft::summary));
     }
     world
+}
+
+fn run_tie_breaker(seed: u64, env: &mut Environment) {
+    let result = tie_breaker::run(seed, &mut |node, time, event| {
+        env.coverage.add(event);
+        env.trace(node, || format!("{event} at {time:?}"));
+    });
+    result.unwrap_or_else(|violation| env.fail(violation));
 }
 
 fn run_pair(seed: u64, env: &mut Environment) {

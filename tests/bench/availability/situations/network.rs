@@ -32,26 +32,26 @@ fn keep_fault(site: &mut Site, _fault: Fault) -> Result<()> {
     site.wait(FAULT_DURATION)
 }
 
-fn lose_lan_carrier(site: &mut Site) -> Result<()> {
+pub fn lose_lan_carrier(site: &mut Site) -> Result<()> {
     site.topology.lan.set_carrier(site.lan_port(LB1), false)?;
     site.wait(FAULT_DURATION)?;
     site.topology.lan.set_carrier(site.lan_port(LB1), true)
 }
 
-fn block_lan_port(site: &mut Site) -> Result<()> {
+pub fn block_lan_port(site: &mut Site) -> Result<()> {
     site.topology.lan.set_plugged(site.lan_port(LB1), false);
     site.wait(FAULT_DURATION)?;
     site.topology.lan.set_plugged(site.lan_port(LB1), true);
     Ok(())
 }
 
-fn unplug(site: &mut Site, node: usize) -> Result<()> {
+pub fn unplug(site: &mut Site, node: usize) -> Result<()> {
     site.set_carrier(node, false)?;
     site.wait(FAULT_DURATION)?;
     site.set_carrier(node, true)
 }
 
-fn cut_mesh(site: &mut Site, node: usize) -> Result<()> {
+pub fn cut_mesh(site: &mut Site, node: usize) -> Result<()> {
     let fault = site.topology.mesh.cut(&[site.mesh_port(node)], &site.topology.mesh_ports(), FrameFilter::Any);
     keep_fault(site, fault)
 }
@@ -62,7 +62,7 @@ fn fail_mesh(site: &mut Site) -> Result<()> {
     site.wait(MESH_OUTAGE)
 }
 
-fn split_lan(site: &mut Site) -> Result<()> {
+pub fn split_lan(site: &mut Site) -> Result<()> {
     let client = site.topology.clients[0].1;
     let mut far_side = site.topology.lan_ports_except(LB1, &[client]);
     far_side.push(site.lan_port(WITNESS));
@@ -70,7 +70,7 @@ fn split_lan(site: &mut Site) -> Result<()> {
     keep_fault(site, fault)
 }
 
-fn block_vrrp(site: &mut Site) -> Result<()> {
+pub fn block_vrrp(site: &mut Site) -> Result<()> {
     let fault = site.topology.lan.cut(&[site.lan_port(LB1)], &[site.lan_port(LB2)], FrameFilter::Vrrp);
     keep_fault(site, fault)
 }

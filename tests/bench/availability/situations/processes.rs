@@ -28,13 +28,13 @@ pub const SITUATIONS: &[Situation] = &[
     Situation::new("stop-without-witness", "the standby is stopped while the witness is off", stop_without_witness),
 ];
 
-fn stop(site: &mut Site, node: usize) -> Result<()> {
+pub fn stop(site: &mut Site, node: usize) -> Result<()> {
     site.stop(node)?;
     site.wait(FAULT_DURATION)?;
     site.start(node)
 }
 
-fn crash(site: &mut Site, nodes: &[usize]) -> Result<()> {
+pub fn crash(site: &mut Site, nodes: &[usize]) -> Result<()> {
     for &node in nodes {
         site.power_off(node)?;
     }
@@ -49,13 +49,13 @@ pub fn power_cut(site: &mut Site) -> Result<()> {
     crash(site, &NODES)
 }
 
-fn kill_holder(site: &mut Site) -> Result<()> {
+pub fn kill_holder(site: &mut Site) -> Result<()> {
     site.kill(LB1)?;
     site.wait(FAULT_DURATION)?;
     site.start(LB1)
 }
 
-fn freeze(site: &mut Site, node: usize) -> Result<()> {
+pub fn freeze(site: &mut Site, node: usize) -> Result<()> {
     site.freeze(node)?;
     site.wait(FAULT_DURATION)?;
     site.thaw(node)

@@ -16,6 +16,7 @@ use std::net::Ipv4Addr;
 pub fn cases() -> Vec<TestCase> {
     vec![
         case("recipe_haproxy_vip_follows_a_working_proxy", proxies::haproxy).needs(&["haproxy", "nginx", "curl"]),
+        case("recipe_haproxy_pair_survives_its_holder", proxies::haproxy_pair).needs(&["haproxy", "nginx", "curl"]),
         case("recipe_nginx_vips_move_independently", proxies::nginx).needs(&["nginx", "curl"]),
         case("recipe_mariadb_rejects_a_late_former_holder", mariadb::primary_switch).needs(&["mariadbd"]),
         case("recipe_ansible_second_run_changes_nothing", ansible::role)

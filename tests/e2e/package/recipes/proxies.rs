@@ -1,12 +1,15 @@
 //! The recipes for HAProxy and nginx.
 
 use super::{Fixture, create_cluster, renumber, run_section};
+use crate::package::setup::next_command;
 use crate::recipe::{VIP, WEB_SERVERS};
+use crate::testbed::ensure_contains;
 use anyhow::{Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::wait::wait_for;
 use std::net::Ipv4Addr;
 
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 101);
 
 pub fn haproxy(lab: &Fixture) -> Result<()> {
@@ -21,6 +24,37 @@ pub fn haproxy(lab: &Fixture) -> Result<()> {
     wait_served_by(lab, VIP, "lb3")?;
     lb2.bash("systemctl kill --signal CONT haproxy")?;
     lb1.bash("systemctl start haproxy")?;
+    wait_served_by(lab, VIP, "lb1")
+}
+
+/// The steps of `two-haproxy-hosts.md`.
+pub fn haproxy_pair(lab: &Fixture) -> Result<()> {
+    let nodes = lab.install(["lb1", "lb2"])?;
+    let _web = install_on(lab, &nodes, "haproxy")?;
+    let [lb1, lb2] = &nodes;
+    lab.client().add_address("eth0", GATEWAY, 24)?;
+    for (node, number) in nodes.iter().zip(11..) {
+        node.bash(&format!("ip route replace default via {GATEWAY}"))?;
+        // A second interface on the same switch stands in for a direct cable.
+        node.bash(&format!(
+            "ip link add eth1 link eth0 type macvlan mode bridge
+             ip address add 192.168.99.{number}/24 dev eth1; ip link set eth1 up"
+        ))?;
+    }
+
+    let join = next_command(lb1, "hamesh init")?;
+    ensure_contains(&lb2.bash(&format!("{join} --pair tie-breaker"))?, &["10.0.0.1 is the tie-breaker"])?;
+    let status = lb1.bash("hamesh status --wait=30s --check >/dev/null; hamesh status")?;
+    ensure_contains(&status, &["guarantee: tie-breaker 10.0.0.1", "192.168.99.12:7112"])?;
+    wait_served_by(lab, VIP, "lb1")?;
+
+    lb1.bash("systemctl stop haproxy")?;
+    wait_served_by(lab, VIP, "lb2")?;
+    lb1.bash("systemctl start haproxy")?;
+    wait_served_by(lab, VIP, "lb1")?;
+    lb1.bash("systemctl kill --signal STOP hamesh")?;
+    wait_served_by(lab, VIP, "lb2")?;
+    lb1.bash("systemctl kill --signal CONT hamesh")?;
     wait_served_by(lab, VIP, "lb1")
 }
 
@@ -42,18 +76,24 @@ pub fn nginx(lab: &Fixture) -> Result<()> {
 /// Returns three nodes that run the recipe, and a host that has the addresses of both web servers.
 fn install(lab: &Fixture, recipe: &str) -> Result<([Container; 3], Container)> {
     let nodes = lab.install(["lb1", "lb2", "lb3"])?;
-    renumber(lab, &nodes)?;
+    let web = install_on(lab, &nodes, recipe)?;
+    create_cluster(&nodes, "director")?;
+    Ok((nodes, web))
+}
+
+/// Installs the recipe's files, and returns the host of the web servers.
+fn install_on(lab: &Fixture, nodes: &[Container], recipe: &str) -> Result<Container> {
+    renumber(lab, nodes)?;
     let [web] = lab.boot(["web"])?;
     for address in WEB_SERVERS {
         web.bash(&format!("ip address add {address}/24 dev eth0"))?;
     }
     web.write("/etc/nginx/sites-enabled/default", "server { listen 80; return 200 $server_addr; }")?;
     web.bash("systemctl start nginx")?;
-    for node in &nodes {
+    for node in nodes {
         run_section(node, recipe, "Install", "")?;
     }
-    create_cluster(&nodes, "director")?;
-    Ok((nodes, web))
+    Ok(web)
 }
 
 /// Waits until `node` proxies requests for `vip` to both web servers.

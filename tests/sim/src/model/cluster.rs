@@ -340,7 +340,9 @@ impl Cluster {
             | Message::SessionQuery(_)
             | Message::SessionReport(_)
             | Message::TransferReady(_)
-            | Message::Relay(_) => {
+            | Message::Relay(_)
+            | Message::Ping(_)
+            | Message::Pong(_) => {
                 vec![message.clone()]
             }
         };

@@ -1,0 +1,263 @@
+//! A pair with a tie-breaker, which is a host on the LAN and the directors' gateway.
+
+use super::{voters, wait_candidates};
+use crate::harness::{TestCase, hamesh};
+use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, Testbed, ensure_contains, ensure_fails, ip};
+use anyhow::{Context, Result, ensure};
+use hamesh_lab::cluster::{Cluster, cluster_toml};
+use hamesh_lab::frame::FrameFilter;
+use hamesh_lab::switch::{Fault, Port};
+use hamesh_lab::topology::{PRIORITIES, Topology, router_addresses};
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
+use hamesh_lab::{LAN_NIC, PREFIX};
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
+/// With a sync group, whose second member has no traffic.
+const SYNC_GROUP: &str = "
+[vip.second]
+interface = 'eth0'
+vrid = 52
+addresses = ['198.51.100.2/32']
+priority = { lb1 = 200, lb2 = 150 }
+
+[sync.edge]
+vips = ['web', 'second']
+";
+
+pub(super) fn cases() -> Vec<TestCase> {
+    let case = |name: &str, variant: VrrpVariant, sections: &'static str, body: fn(&mut Pair) -> Result<()>| {
+        let test = move |dir: &Path| body(&mut Pair::start(dir, variant, sections)?);
+        TestCase::new(format!("members::tie_breaker::{name}"), test).full()
+    };
+    let ipv4 = VrrpVariant::V3;
+    let ipv6 = VrrpVariant { ipv6: true, ..ipv4 };
+    vec![
+        case("either_node_survives_the_other", ipv4, SYNC_GROUP, either_node_survives_the_other),
+        case("either_node_survives_the_other_with_ipv6", ipv6, "", either_node_survives_the_other),
+        case("holder_keeps_vip_through_harmless_faults", ipv4, "", holder_keeps_vip_through_harmless_faults),
+        case("side_with_the_tie_breaker_serves", ipv4, "", side_with_the_tie_breaker_serves),
+        case("blocked_mesh_has_one_owner_with_ipv6", ipv6, "", blocked_mesh_has_one_owner),
+        case("two_owners_heal", ipv4, "", two_owners_heal),
+        case("choice_is_checked_and_can_be_changed", ipv4, "", choice_is_checked_and_can_be_changed),
+    ]
+}
+
+/// lb1 and lb2 with the default lease. Initially lb1 has the vote and the VIP.
+struct Pair {
+    bed: Testbed,
+    /// The highest token so far.
+    token: u64,
+}
+
+impl Pair {
+    fn start(dir: &Path, variant: VrrpVariant, sections: &str) -> Result<Self> {
+        let topology = Topology::with_vip(dir, 1, variant.vip(), PROBE_INTERVAL)?;
+        let config = cluster_toml(variant, &PRIORITIES) + sections;
+        let mut bed = Testbed::new(topology, "lb1", |net| Cluster::bootstrap(net, hamesh(), &config, &mut |_| {}))?;
+        bed.cluster.join(LB2, &mut |_| {})?;
+        wait_candidates(&bed, LB2, &["lb1", "lb2"])?;
+
+        let gateway = router_addresses(variant.ipv6).peer;
+        ensure_fails(bed.cluster.command(LB2, &["pair", "tie-breaker"]), &["no gateway"])?;
+        ip(bed.host(LB2), &format!("route add default via {gateway}"))?;
+        ensure_contains(&bed.cluster.command(LB2, &["pair", "tie-breaker"])?, &[&gateway.to_string()])?;
+
+        let mut pair = Self { bed, token: 0 };
+        pair.wait_protected()?;
+        Ok(pair)
+    }
+
+    /// Waits until both nodes are healthy, and lb1 serves.
+    fn wait_protected(&mut self) -> Result<()> {
+        for node in [LB1, LB2] {
+            self.bed.cluster.wait(node, "lb1 to have the vote", |status| voters(status) == ["lb1"])?;
+            wait_for("a healthy pair", || {
+                ensure_contains(&self.bed.cluster.status_text(node, &[])?, &[": OK", "guarantee: tie-breaker"])
+            })?;
+        }
+        self.wait_serving(LB1)
+    }
+
+    /// Waits until `node` serves, with a token that is not below an earlier one.
+    fn wait_serving(&mut self, node: usize) -> Result<()> {
+        self.bed.topology.wait_owner(self.bed.cluster.name(node))?;
+        let token = self.bed.cluster.status(node)?.vip().and_then(|vip| vip.token).context("the VIP has no token")?;
+        ensure!(token >= self.token, "the token fell from {} to {token}", self.token);
+        self.token = token;
+        Ok(())
+    }
+
+    fn expect_takeover(&mut self, node: usize, label: &str) -> Result<()> {
+        self.bed.wait_failover(self.bed.cluster.name(node), label)?;
+        self.wait_serving(node)
+    }
+
+    fn wait_warning(&self, node: usize, text: &str) -> Result<()> {
+        self.bed.cluster.wait(node, text, |status| status.warnings.concat().contains(text)).map(drop)
+    }
+
+    fn block_mesh(&self) -> Fault {
+        let topology = &self.bed.topology;
+        topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Any)
+    }
+
+    /// Cuts `node` and the ports `beside` it off from the rest of the LAN.
+    fn split_lan(&self, node: usize, beside: &[Port]) -> Fault {
+        let topology = &self.bed.topology;
+        let near = [&[topology.directors[node].lan], beside].concat();
+        topology.lan.cut(&near, &topology.lan_ports_except(node, beside), FrameFilter::Any)
+    }
+
+    fn set_tie_breaker_alive(&self, is_alive: bool) {
+        self.bed.topology.lan.set_plugged(self.bed.topology.peer_lan, is_alive);
+    }
+}
+
+fn either_node_survives_the_other(pair: &mut Pair) -> Result<()> {
+    pair.bed.cluster.kill(LB1)?;
+    pair.expect_takeover(LB2, "takeover from a killed holder")?;
+    pair.bed.cluster.start(LB1, &[])?;
+    pair.wait_protected()?;
+
+    pair.bed.cluster.freeze(LB1)?;
+    pair.expect_takeover(LB2, "takeover from a frozen holder")?;
+    pair.bed.cluster.thaw(LB1)?;
+    pair.wait_protected()?;
+
+    // Each node starts alone, and lb1 lacks the epoch of lb2.
+    pair.bed.cluster.kill(LB2)?;
+    pair.bed.cluster.kill(LB1)?;
+    pair.bed.cluster.start(LB2, &[])?;
+    pair.wait_serving(LB2)?;
+    pair.bed.cluster.kill(LB2)?;
+    pair.bed.cluster.start(LB1, &[])?;
+    pair.wait_serving(LB1)?;
+    ensure_contains(&pair.bed.cluster.command(LB1, &["events"])?, &["took over from lb2"])?;
+
+    pair.bed.cluster.start(LB2, &[])?;
+    pair.wait_protected()?;
+    pair.bed.ensure_never_two_owners()
+}
+
+fn holder_keeps_vip_through_harmless_faults(pair: &mut Pair) -> Result<()> {
+    let start = Instant::now();
+    pair.set_tie_breaker_alive(false);
+    pair.wait_warning(LB1, "does not answer")?;
+    pair.bed.ensure_keeps_vip("lb1", start).context("with a dead tie-breaker")?;
+    pair.set_tie_breaker_alive(true);
+    pair.wait_protected()?;
+
+    let topology = &pair.bed.topology;
+    let adverts = topology.lan.cut(&[topology.directors[LB1].lan], &[topology.directors[LB2].lan], FrameFilter::Vrrp);
+    let mesh = pair.block_mesh();
+    pair.wait_warning(LB2, "that node is active on the LAN")?;
+    pair.bed.ensure_keeps_vip("lb1", start).context("with blocked VRRP and a blocked mesh")?;
+    drop((adverts, mesh));
+
+    pair.bed.cluster.kill(LB2)?;
+    pair.bed.ensure_keeps_vip("lb1", start).context("without the standby")?;
+    pair.bed.cluster.restart(LB1)?;
+    pair.bed.ensure_keeps_vip("lb1", start).context("after a restart in place without the standby")?;
+    pair.bed.ensure_never_two_owners()
+}
+
+fn side_with_the_tie_breaker_serves(pair: &mut Pair) -> Result<()> {
+    let dead_port = (pair.block_mesh(), pair.split_lan(LB1, &[]));
+    pair.expect_takeover(LB2, "takeover from a dead port")?;
+    pair.wait_warning(LB1, "the tie-breaker does not answer")?;
+
+    // With the LAN back but not the mesh, the lapsed voter must wait for its peer.
+    let restored = Instant::now();
+    drop(dead_port.1);
+    pair.wait_warning(LB1, "that node is active on the LAN")?;
+    pair.bed.ensure_keeps_vip("lb2", restored)?;
+    drop(dead_port.0);
+    pair.wait_protected()?;
+
+    let start = Instant::now();
+    let split = (pair.block_mesh(), pair.split_lan(LB2, &[]));
+    pair.wait_warning(LB2, "the tie-breaker does not answer")?;
+    pair.bed.ensure_keeps_vip("lb1", start)?;
+
+    pair.set_tie_breaker_alive(false);
+    wait_until("the gate to close", || pair.bed.topology.observer.owners().is_empty())?;
+    pair.set_tie_breaker_alive(true);
+    pair.expect_takeover(LB1, "return of the tie-breaker")?;
+    drop(split);
+    pair.wait_protected()?;
+    pair.bed.ensure_never_two_owners()
+}
+
+fn blocked_mesh_has_one_owner(pair: &mut Pair) -> Result<()> {
+    let mesh = pair.block_mesh();
+    pair.bed.cluster.kill(LB1)?;
+    pair.bed.cluster.kill(LB2)?;
+    wait_until("the gate to close", || pair.bed.topology.observer.owners().is_empty())?;
+    pair.bed.cluster.start(LB2, &[])?;
+    pair.bed.cluster.start(LB1, &[])?;
+    pair.bed.topology.wait_stable_service(FAILOVER_WINDOW, TIMEOUT)?;
+
+    drop(mesh);
+    pair.wait_protected()?;
+    pair.bed.ensure_never_two_owners()
+}
+
+/// A redundant gateway answers in both halves of a split, which is outside the guarantee.
+fn two_owners_heal(pair: &mut Pair) -> Result<()> {
+    let topology = &pair.bed.topology;
+    let second_gateway = &topology.directors[2];
+    let gateway = router_addresses(false).peer;
+    second_gateway.host.add_address(LAN_NIC, gateway, PREFIX)?;
+
+    let split = (pair.block_mesh(), pair.split_lan(LB1, &[second_gateway.lan]));
+    wait_until("two owners", || topology.observer.owners().len() == 2)?;
+
+    // The LAN alone ends it, in favour of the later epoch.
+    drop(split.1);
+    pair.wait_serving(LB2)?;
+    drop(split.0);
+    pair.wait_protected()
+}
+
+fn choice_is_checked_and_can_be_changed(pair: &mut Pair) -> Result<()> {
+    let start = Instant::now();
+    let choose = |pair: &Pair, words: &[&str]| pair.bed.cluster.command(LB1, &[&["pair"], words].concat());
+    for (address, error) in [
+        (Ipv4Addr::new(10, 77, 0, 100), "belongs to the cluster"),
+        (Ipv4Addr::new(10, 77, 0, 11), "belongs to the cluster"),
+        (Ipv4Addr::new(10, 77, 0, 12), "belongs to the cluster"),
+        (Ipv4Addr::new(10, 77, 0, 99), "does not answer"),
+        (Ipv4Addr::new(192, 0, 2, 1), "not on the LAN"),
+    ] {
+        ensure_fails(choose(pair, &["tie-breaker", &address.to_string()]), &[error])?;
+    }
+
+    let file = pair.bed.cluster.config_file(LB1);
+    let original = fs::read_to_string(&file)?;
+    let agent = ["power-fencing", "--agent", "/bin/true", "--option"];
+    ensure_fails(choose(pair, &[&agent[..], &["action=reboot"]].concat()), &["nothing was changed"])?;
+    choose(pair, &[&agent[..], &["ip=10.0.9.12"]].concat())?;
+    pair.wait_warning(LB1, "has not confirmed that it uses power fencing")?;
+    choose(pair, &["none"])?;
+    ensure!(fs::read_to_string(&file)? == original, "hamesh.toml was not restored");
+    ensure_contains(&choose(pair, &[])?, &["guarantee: quorum", "witness", "tie-breaker", "power-fencing"])?;
+    ensure_contains(&choose(pair, &["witness"])?, &["hamesh join hm1.witness."])?;
+
+    choose(pair, &["tie-breaker", "10.77.0.15"])?;
+    pair.wait_protected()?;
+    pair.bed.ensure_keeps_vip("lb1", start)?;
+
+    // The holder and the tie-breaker are lost together.
+    pair.set_tie_breaker_alive(false);
+    pair.bed.cluster.kill(LB1)?;
+    pair.wait_warning(LB2, "`hamesh recover`")?;
+    ensure_fails(pair.bed.cluster.command(LB2, &["pair", "none"]), &["lb1 is unreachable"])?;
+    pair.bed.cluster.command(LB2, &["recover", "--yes", "--force"])?;
+    pair.wait_serving(LB2)?;
+    pair.bed.ensure_never_two_owners()
+}
