@@ -23,7 +23,9 @@ pub const SITUATIONS: &[Situation] = &[
     tie_breaker("tie-two-crashes", "the standby and the tie-breaker lose power", |site| crash(site, &[LB2, WITNESS]))
         .majority_unreachable(FAULT_DURATION),
     power_fencing("power-holder-stop", "power fencing; the holder is stopped", |site| stop(site, LB1)),
-    power_fencing("power-holder-crash", "power fencing; the holder crashes", |site| crash(site, &[LB1])),
+    power_fencing("power-holder-crash", "power fencing; the holder crashes", |site| crash(site, &[LB1])).cause_of_miss(
+        "The standby waits for a lease plus `power_fencing.delay`, runs the agent twice, and then restarts in a new epoch.",
+    ),
     power_fencing("power-standby-crash", "power fencing; the standby crashes", |site| crash(site, &[LB2])),
     power_fencing("power-mesh-cut", "power fencing; the mesh is blocked", |site| cut_mesh(site, LB1)),
 ];
