@@ -7,7 +7,7 @@ use super::rejoin::RestartRequired;
 use super::reload::Reloader;
 use super::restart::{RESTART_EXIT_CODE, Restart};
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
-use super::{data_dir, logging, readiness, recovery, restart};
+use super::{data_dir, logging, readiness, recovery, restart, takeover};
 use crate::api::command_handler::{CommandHandler, RestartRequest};
 use crate::api::server::ApiServer;
 use crate::api::status_collector::StatusCollector;
@@ -130,7 +130,7 @@ async fn run_node(
     signals: &mut ExitSignals,
     hangup: Signal,
 ) -> Result<Option<(Restart, Daemon)>> {
-    let takeover = recovery::take_over(&config).await?;
+    let takeover = takeover::complete(&config).await?;
     let recovery = recovery::recover(&config).await?;
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
     let is_director = config.node.role == Role::Director;
@@ -375,7 +375,7 @@ impl Daemon {
             () = signals.stop.recv() => Ok(ExitRequest::Stop),
             restart = restart_accepted => Ok(ExitRequest::Restart(restart)),
             () = power.wait_for_takeover() => Ok(ExitRequest::Restart(Restart::Daemon)),
-            () = recovery::wait_for_takeover(&self.cluster, &self.failover, &settings.data_dir, self.history.history()) => {
+            () = takeover::follow_tie_breaker(&self.cluster, &self.failover, &settings.data_dir, self.history.history()) => {
                 Ok(ExitRequest::Restart(Restart::Daemon))
             }
             restart = refusals.watch(raft, proposer) => restart.map(ExitRequest::from),

@@ -13,6 +13,7 @@ mod rejoin;
 mod reload;
 pub mod restart;
 pub mod signals;
+mod takeover;
 
 pub use error::DaemonError;
 pub use lifecycle::run;
