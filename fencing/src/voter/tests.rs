@@ -68,6 +68,21 @@ fn voter_that_lost_its_log_ignores_earlier_memberships() {
 }
 
 #[test]
+fn voter_of_a_pair_with_a_tie_breaker_promises_only_under_its_mandate() {
+    let mut state = state();
+    state.tie_breaker = Some([10, 0, 0, 1].into());
+    assert!(renew(&mut voter(&state), at(1)).is_some(), "a single node needs no mandate");
+
+    state.members.insert(NodeId(2), state.members[&NODE].clone());
+    let mut voter = voter(&state);
+    assert_eq!(renew(&mut voter, at(1)), None);
+
+    voter.handle(at(2), Event::PromisesUntil(at(500)));
+    assert!(renew(&mut voter, at(499)).is_some());
+    assert_eq!(renew(&mut voter, at(500)), None);
+}
+
+#[test]
 fn ack_echoes_renewal_and_carries_effective_membership() {
     let mut voter = voter(&state());
     let ack = renew(&mut voter, at(5)).unwrap();
