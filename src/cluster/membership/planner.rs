@@ -131,7 +131,22 @@ impl ClusterSnapshot {
         let has_membership =
             |node| self.reachable.get(&node).is_some_and(|matched| *matched >= self.view.effective.index);
         let is_ready = |node: &NodeId| *node == self.node || (self.is_caught_up(*node) && has_membership(*node));
-        self.staying().into_iter().filter(is_ready).collect()
+        self.staying().into_iter().filter(is_ready).filter(|node| !self.may_be_cut_off(*node)).collect()
+    }
+
+    /// Whether a learner shows the first signs of a lost connection. Its promotion would then end the quorum, which is
+    /// worth the risk only if a stop ends it anyway.
+    fn may_be_cut_off(&self, node: NodeId) -> bool {
+        let ClusterView { state, effective, .. } = &self.view;
+        if node == self.node || effective.is_voter(node) || self.is_stop_blocked() {
+            return false;
+        }
+
+        // The only vote follows the groups, so it must not follow a grant that has not arrived.
+        let matched = self.reachable.get(&node).copied().unwrap_or(0);
+        let held = state.groups.keys().filter(|group| state.holder_node(group) == Some(node));
+        let lacks_grant = held.filter_map(|group| state.holder(group)).any(|grant| grant.since > matched);
+        lacks_grant || !self.responsive.contains(&node)
     }
 
     /// Prefers a witness, and then the director with the fewest leases, so that a failover rarely needs an election.
@@ -326,6 +341,16 @@ pub(super) mod tests {
     fn ready_learners_are_promoted_and_a_stable_cluster_is_idle() {
         assert_eq!(first_action(&cluster(3, &[1])), Some((at(250), Action::ChangeVoters(nodes(&[1, 2, 3])))));
         assert_eq!(first_action(&cluster(3, &[1, 2, 3])), None);
+    }
+
+    #[test]
+    fn learner_that_misses_heartbeats_is_not_promoted() {
+        let mut cluster = cluster(3, &[1]);
+        cluster.responsive.remove(&NodeId(3));
+
+        let mut planner = Planner::default();
+        assert_eq!(planner.poll_action(at(0), &cluster), None);
+        assert_eq!(planner.poll_action(at(1000), &cluster), None);
     }
 
     fn set_rejoining(cluster: &mut ClusterSnapshot, node: u64, rejoining: bool) {
