@@ -161,7 +161,7 @@ pub fn offer_choices(status: &Status) {
 
 pub fn print_offer() {
     println!(
-        "\nOnly one of two directors votes, and its failure takes all VIPs down. Add a third director, or choose:"
+        "\nOnly one of two directors votes. To survive its failure, the pair needs a third director, or one of these:"
     );
     println!("\n{CHOICES}\n\nRun `hamesh pair CHOICE` on either director, once both are running.");
 }
