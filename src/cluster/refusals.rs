@@ -6,10 +6,14 @@
 use crate::mesh::pki::authority::PrivateKey;
 use crate::mesh::pki::incarnation;
 use crate::mesh::transport::{HandshakeRefusal, Listing, LogSummary, PeerRefusal, RefusedPeer};
-use hamesh_raft::command::{ClusterEpoch, NodeId, Role};
+use hamesh_raft::command::{ClusterEpoch, NodeId, Role, WallTime};
 use hamesh_raft::membership::VoterSummary;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// An epoch begins at its node's clock. One that is further ahead of the local clock is not believed.
+const MAX_EPOCH_LEAD: Duration = Duration::from_secs(60);
 
 /// The local node, as far as it affects a [`Verdict`].
 #[derive(Clone, Copy)]
@@ -58,6 +62,8 @@ impl Verdict {
 pub struct RefusalJudge {
     /// The peers that have named an incarnation that this node never had. They get no second guess.
     discredited: BTreeSet<NodeId>,
+    /// The first epoch that each removed director has presented.
+    removed_epochs: BTreeMap<NodeId, ClusterEpoch>,
 }
 
 impl RefusalJudge {
@@ -65,6 +71,28 @@ impl RefusalJudge {
     pub fn judge(&mut self, local: LocalNode<'_>, refusals: &BTreeMap<NodeId, PeerRefusal>) -> Option<Verdict> {
         let verdicts = refusals.iter().filter_map(|(peer, refusal)| self.judge_one(local, *peer, refusal));
         verdicts.min_by_key(Verdict::precedence)
+    }
+
+    /// Raises the tokens above those of a removed director, which the tie-breaker has let serve in an epoch of its own.
+    ///
+    /// A removed node may be hostile, so only its first claim counts, and only if it agrees with the clock.
+    pub fn judge_removed(
+        &mut self,
+        local: LocalNode<'_>,
+        refused: &BTreeMap<NodeId, RefusedPeer>,
+        now: WallTime,
+    ) -> Option<Verdict> {
+        for (node, peer) in refused {
+            if let HandshakeRefusal::OtherLog { found, listing: Listing::Excluded, .. } = peer.reason
+                && peer.role == Role::Director
+                && Duration::from_micros(found.epoch.first_token) < now + MAX_EPOCH_LEAD
+            {
+                self.removed_epochs.entry(*node).or_insert(found.epoch);
+            }
+        }
+
+        let latest = self.removed_epochs.values().copied().reduce(ClusterEpoch::later)?;
+        (local.log.supporters > 0 && latest.supersedes(local.log.epoch)).then_some(Verdict::Overrule(latest))
     }
 
     fn judge_one(&mut self, local: LocalNode<'_>, peer: NodeId, refusal: &PeerRefusal) -> Option<Verdict> {
@@ -297,6 +325,26 @@ mod tests {
 
         assert_eq!(verdict(voters(10, Some(NodeId(1)))), Some(Verdict::GiveUpVote));
         assert_eq!(verdict(voters(12, Some(PEER))), None, "the handshake overlapped with the node's own change");
+    }
+
+    #[test]
+    fn removed_director_is_overruled_once_unless_its_epoch_is_in_the_future() {
+        let refused = |first_token| {
+            let reason = HandshakeRefusal::OtherLog {
+                expected: log(0, 0, 2),
+                found: log(first_token, first_token, 0),
+                listing: Listing::Excluded,
+            };
+            [(PEER, RefusedPeer { address: ([10, 0, 0, 2], 7112).into(), role: Role::Director, key: [0; 32], reason })]
+                .into()
+        };
+        let now = Duration::from_secs(1);
+        let mut judge = RefusalJudge::default();
+
+        assert_eq!(judge.judge_removed(director(log(0, 0, 2)), &refused(1 << 60), now), None);
+        let verdict = judge.judge_removed(director(log(0, 0, 2)), &refused(100), now);
+        assert_eq!(verdict, Some(Verdict::Overrule(log(100, 100, 0).epoch)));
+        assert_eq!(judge.judge_removed(director(log(0, 200, 2)), &refused(300), now), None);
     }
 
     #[test]

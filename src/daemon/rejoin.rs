@@ -11,6 +11,7 @@ use crate::config::NodeConfig;
 use crate::history::{EventKind, History, NewEvent, Severity};
 use crate::mesh::pki::identity::{Identity, NodeRecord, Peer, write_record};
 use crate::mesh::transport::{HandshakeRefusal, LocalLog, Mesh, PeerConnectivity};
+use crate::mesh::wall_now;
 use anyhow::{Result, bail};
 use hamesh_raft::command::NodeId;
 use hamesh_raft::membership::{Membership, VoterSummary};
@@ -102,7 +103,7 @@ impl RefusalHandler {
                 Ok(()) = refusals.changed() => {}
                 Ok(()) = refused_peers.changed() => {}
             }
-            verdict = self.judge(&mut judge, false).or(verdict);
+            verdict = self.judge(&mut judge, false, false).or(verdict);
         }
 
         if let Some(verdict) = verdict {
@@ -154,7 +155,7 @@ impl RefusalHandler {
             had_quorum = supporters > 0;
             grace_end = grace_end.filter(|end| !had_quorum && Instant::now() < *end);
 
-            match self.judge(&mut judge, grace_end.is_some()) {
+            match self.judge(&mut judge, grace_end.is_some(), view.state.tie_breaker.is_some()) {
                 Some(Verdict::Overrule(other)) => {
                     tracing::warn!(epoch = other.counter, "a director has begun another epoch; overruling it");
                     let current = self.mesh.log().summary.epoch;
@@ -199,7 +200,7 @@ impl RefusalHandler {
         if is_registered && view.effective.is_quorum(&members) { members.len() } else { 0 }
     }
 
-    fn judge(&self, judge: &mut RefusalJudge, had_quorum_recently: bool) -> Option<Verdict> {
+    fn judge(&self, judge: &mut RefusalJudge, had_quorum_recently: bool, has_tie_breaker: bool) -> Option<Verdict> {
         let credentials = self.identity.credentials();
         let local = LocalNode {
             id: self.identity.record.id,
@@ -211,7 +212,9 @@ impl RefusalHandler {
             had_quorum_recently,
         };
         let verdict = judge.judge(local, &self.mesh.refused_by().borrow());
-        verdict.or_else(|| judge_refused(local, &self.mesh.refused().borrow()))
+        let refused = self.mesh.refused().borrow().clone();
+        let verdict = verdict.or_else(|| judge_refused(local, &refused));
+        if verdict.is_none() && has_tie_breaker { judge.judge_removed(local, &refused, wall_now()) } else { verdict }
     }
 
     /// The fault that `verdict` finds in the log.
