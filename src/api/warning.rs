@@ -414,7 +414,7 @@ impl Warning {
                 &format!("{peer} serves the VIPs. Check that UDP is not blocked between the two")
             }
             Self::NoTakeover { cause: NoTakeover::NotReady, .. } => {
-                "That takes a few seconds, unless it is drained, its disk has failed, or all its VIPs are in FAULT"
+                "That takes a few seconds, unless its disk has failed or all its VIPs are in FAULT"
             }
             Self::PoweringOff(peer) => {
                 &format!("If the agent keeps failing, make sure that {peer} is off and run `hamesh recover`")

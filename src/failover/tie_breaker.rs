@@ -112,8 +112,8 @@ impl TieBreakerDriver {
     fn conditions(&self, parts: Parts<'_>, peer: NodeId) -> Option<Conditions> {
         let ClusterView { state, applied, effective, .. } = self.view.as_ref()?;
         let epoch = state.cluster.as_ref()?.epoch;
-        let own = state.members.get(&self.node)?;
-        let could_take_over = || !own.drained && parts.lan.has_available_instance() && parts.leases.has_working_disk();
+        // A drained node takes over too, so that the operator can undrain it.
+        let could_take_over = || parts.lan.has_available_instance() && parts.leases.has_working_disk();
 
         Some(Conditions {
             epoch,
