@@ -100,6 +100,11 @@ impl LeaseService {
         lock(&self.cluster.voter).handle(LeaseInstant::now(), voter::Event::PromisesUntil(deadline));
     }
 
+    /// Whether this node is connected to `node` on the mesh port.
+    pub(super) fn is_on_mesh(&self, node: NodeId) -> bool {
+        self.cluster.mesh.connectivity().borrow().get(&node).is_some_and(|peer| peer.outgoing.is_some())
+    }
+
     /// Whether the node could store a new epoch.
     pub(super) fn has_working_disk(&self) -> bool {
         self.cluster.raft.disk_health().fault.is_none()

@@ -144,7 +144,8 @@ impl TieBreakerDriver {
                 machine.on_pong(now, ping.sent_at);
                 self.publish(parts);
             }
-            _ => machine.on_peer_sign(now),
+            _ if parts.leases.is_on_mesh(from) => machine.on_peer_sign(now),
+            _ => {}
         }
     }
 
@@ -186,7 +187,8 @@ impl TieBreakerDriver {
         active.machine.set_conditions(conditions);
         let round = active.machine.poll(now);
 
-        if round.ping {
+        // Without the mesh port no VIP can move, so the two must act as if they were apart.
+        if round.ping && parts.leases.is_on_mesh(active.peer) {
             let ping = Ping { incarnation: self.incarnation, sent_at: now };
             parts.leases.send(&[active.peer].into(), &Message::Ping(ping));
         }

@@ -4,7 +4,7 @@ use super::{voters, wait_candidates};
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, Testbed, ensure_contains, ensure_fails, ip};
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::{Cluster, cluster_toml};
+use hamesh_lab::cluster::{Cluster, MESH_PORT, cluster_toml};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::switch::{Fault, Port};
 use hamesh_lab::topology::{PRIORITIES, Topology, router_addresses};
@@ -42,6 +42,8 @@ pub(super) fn cases() -> Vec<TestCase> {
         case("holder_keeps_vip_through_harmless_faults", ipv4, "", holder_keeps_vip_through_harmless_faults),
         case("side_with_the_tie_breaker_serves", ipv4, "", side_with_the_tie_breaker_serves),
         case("blocked_mesh_has_one_owner_with_ipv6", ipv6, "", blocked_mesh_has_one_owner),
+        case("fault_fails_over_with_only_the_mesh_port_blocked", ipv4, "", fault_fails_over_without_mesh_port),
+        case("drained_survivor_can_be_undrained", ipv4, "", drained_survivor_can_be_undrained),
         case("two_owners_heal", ipv4, "", two_owners_heal),
         case("choice_is_checked_and_can_be_changed", ipv4, "", choice_is_checked_and_can_be_changed),
     ]
@@ -204,6 +206,31 @@ fn blocked_mesh_has_one_owner(pair: &mut Pair) -> Result<()> {
 
     drop(mesh);
     pair.wait_protected()?;
+    pair.bed.ensure_never_two_owners()
+}
+
+fn fault_fails_over_without_mesh_port(pair: &mut Pair) -> Result<()> {
+    let topology = &pair.bed.topology;
+    let blocked =
+        topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Udp(MESH_PORT));
+    pair.wait_warning(LB2, "that node is active on the LAN")?;
+    pair.bed.host(LB1).set_link_up(LAN_NIC, false)?;
+    pair.wait_serving(LB2)?;
+
+    pair.bed.host(LB1).set_link_up(LAN_NIC, true)?;
+    drop(blocked);
+    pair.wait_protected()?;
+    pair.bed.ensure_never_two_owners()
+}
+
+fn drained_survivor_can_be_undrained(pair: &mut Pair) -> Result<()> {
+    pair.bed.cluster.command(LB1, &["node", "drain", "lb2", "--force"])?;
+    pair.bed.cluster.wait(LB2, "lb2 to be drained", |status| status.warnings.concat().contains("is drained"))?;
+    pair.bed.cluster.kill(LB1)?;
+    pair.bed.cluster.wait(LB2, "the vote", |status| status.cluster.quorum && voters(status) == ["lb2"])?;
+
+    pair.bed.cluster.command(LB2, &["node", "undrain", "lb2"])?;
+    pair.wait_serving(LB2)?;
     pair.bed.ensure_never_two_owners()
 }
 
