@@ -345,7 +345,11 @@ impl CommandHandler {
 
         let address = choose_tie_breaker(&snapshot.config, requested, &members).await?;
         self.replace_tie_breaker(Some(address), force).await?;
-        let condition = if self.state().is_pair() { "" } else { " whenever the cluster consists of two directors" };
+        let condition = if self.state().is_pair() {
+            ""
+        } else {
+            ", but has no effect until the cluster has exactly two members, both directors"
+        };
         Ok(format!("{address} is the tie-breaker{condition}"))
     }
 

@@ -315,7 +315,8 @@ impl Warning {
                 "Add a director or a witness with `hamesh token` and `hamesh join`"
             }
             Self::TooFewVoters { members: 3.., .. } => {
-                "The other members get a vote once they are reachable and have caught up"
+                "The other members get a vote once they are reachable and have caught up. Run `hamesh node remove` for \
+                 one that is gone, because a tie-breaker or power fencing works only with exactly two members"
             }
             Self::NoFailureMargin { unusable } | Self::NoFailover { unusable } => {
                 &format!("Bring {} back into service", unusable.join(", "))

@@ -191,7 +191,8 @@ impl JoinArgs {
         match (start_service(file.config.node.role)?, self.pair) {
             (Some(_), Some(choice)) => choice.apply(&Client::new(file.config.admin.socket))?,
             (Some(status), None) => pair::offer_choices(&status),
-            (None, _) => println!("if the cluster has only two directors, then run `hamesh pair`"),
+            (None, Some(_)) => println!("warning: --pair needs a running daemon. Start it, and then run `hamesh pair`"),
+            (None, None) => println!("if the cluster has only two directors, then run `hamesh pair`"),
         }
         Ok(())
     }
