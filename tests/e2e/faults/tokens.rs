@@ -86,18 +86,22 @@ fn sample_node(node: &str, socket: &Path, stop: &AtomicBool) -> Vec<DaemonRun> {
         !stop.load(Ordering::Relaxed)
     };
     let mut runs = Vec::new();
-    while next_tick() {
-        let Ok(mut connection) = AdminConnection::open(socket) else { continue };
-        let mut samples = Vec::new();
-        while let Ok(sample) = take_sample(node, &mut connection) {
-            samples.extend(sample);
-            if !next_tick() {
-                break;
+    // A scenario can end within one interval, so the first sample is taken at once.
+    loop {
+        if let Ok(mut connection) = AdminConnection::open(socket) {
+            let mut samples = Vec::new();
+            while let Ok(sample) = take_sample(node, &mut connection) {
+                samples.extend(sample);
+                if !next_tick() {
+                    break;
+                }
             }
+            runs.push(DaemonRun { node: node.to_owned(), samples });
         }
-        runs.push(DaemonRun { node: node.to_owned(), samples });
+        if !next_tick() {
+            return runs;
+        }
     }
-    runs
 }
 
 fn take_sample(node: &str, connection: &mut AdminConnection) -> Result<Option<Sample>> {
