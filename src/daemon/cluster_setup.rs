@@ -24,8 +24,8 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::Grantor;
 use hamesh_fencing::voter::Voter;
 use hamesh_gossip::Gossip;
-use hamesh_raft::Raft;
 use hamesh_raft::command::NodeId;
+use hamesh_raft::{Raft, Store};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -55,13 +55,13 @@ impl Cluster {
     pub async fn start(
         started: LeaseInstant,
         identity: Arc<Identity>,
+        store: Store,
         config_updates: watch::Receiver<Arc<Config>>,
         lvs: Lvs,
         could_restore_vip: VipCheck,
     ) -> Result<Self> {
         let config = config_updates.borrow().clone();
         let (node, address, dir) = (identity.record.id, &config.node.address, &config.node.data_dir);
-        let store = data_dir::open_store(dir, &identity.record)?;
         data_dir::check_log_origin(dir, &store, &identity.record)?;
         let incarnation = incarnation::next(&identity.credentials().key, store.incarnation(), fastrand::u16(..));
         store.save_incarnation(incarnation)?;

@@ -3,6 +3,7 @@
 use super::candidate::{Candidate, parse_snapshot};
 use super::cluster_setup::Cluster;
 use super::error::DaemonError;
+use super::recovery::NewLog;
 use super::rejoin::RestartRequired;
 use super::reload::Reloader;
 use super::restart::{RESTART_EXIT_CODE, Restart};
@@ -130,8 +131,7 @@ async fn run_node(
     signals: &mut ExitSignals,
     hangup: Signal,
 ) -> Result<Option<(Restart, Daemon)>> {
-    let takeover = takeover::complete(&config).await?;
-    let recovery = recovery::recover(&config).await?;
+    let new_log = begin_new_log(&config).await?;
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
     let is_director = config.node.role == Role::Director;
     if is_director && !config.node.guard {
@@ -145,15 +145,7 @@ async fn run_node(
         }
     }
 
-    let mode = match takeover {
-        Some(_) => StartMode::Takeover,
-        None if restart::is_restarted_in_place() => StartMode::InPlace,
-        None => StartMode::Cold,
-    };
-    let mut daemon = Daemon::start(config, identity, mode, ipvs, reports, hangup).await?;
-    for event in takeover.into_iter().chain(recovery) {
-        daemon.history.history().record(event);
-    }
+    let mut daemon = Daemon::start(config, identity, new_log, ipvs, reports, hangup).await?;
     let request = daemon.wait_for_exit(signals).await;
     if let Ok(ExitRequest::Restart(restart)) = request {
         daemon.prepare_restart(restart).await;
@@ -177,6 +169,28 @@ async fn run_node(
     }
     daemon.stop().await;
     request.map(|_| None)
+}
+
+/// Completes a takeover or a forced recovery that was decided before this process started.
+async fn begin_new_log(config: &Config) -> Result<Option<NewLog>> {
+    let takeover = takeover::complete(config).await?;
+    if !recovery::is_requested(&config.node.data_dir) {
+        return Ok(takeover);
+    }
+
+    // The recovery opens the store again.
+    drop(takeover);
+    recovery::recover(config).await.map(Some)
+}
+
+fn start_mode(new_log: Option<&NewLog>) -> StartMode {
+    if new_log.is_some_and(|log| log.is_takeover) {
+        StartMode::Takeover
+    } else if restart::is_restarted_in_place() {
+        StartMode::InPlace
+    } else {
+        StartMode::Cold
+    }
 }
 
 enum ExitRequest {
@@ -218,7 +232,7 @@ impl Daemon {
     async fn start(
         initial: Arc<Config>,
         identity: Arc<Identity>,
-        mode: StartMode,
+        new_log: Option<NewLog>,
         ipvs: IpvsMode,
         reports: ReportWriter,
         hangup: Signal,
@@ -232,18 +246,28 @@ impl Daemon {
         }
 
         // Recovery comes before any slow step, because a killed process may have left addresses and an open gate.
+        let mode = start_mode(new_log.as_ref());
         let recovered = failover::recover(initial.clone(), lvs.clone(), reports, mode).await?;
         let could_restore_vip = vip_check(recovered.handle(), config.clone());
-        let cluster = Cluster::start(started, identity, config.clone(), lvs.clone(), could_restore_vip).await?;
+
+        let store = match &new_log {
+            Some(log) => log.store.clone(),
+            None => data_dir::open_store(&initial.node.data_dir, &identity.record)?,
+        };
+        let cluster = Cluster::start(started, identity, store, config.clone(), lvs.clone(), could_restore_vip).await?;
         let notify = NotifyClient::connect(&initial.node.name).await?;
         let bfd = Bfd::start(&initial.bfd)?;
         let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone()));
         let membership =
             MembershipManager::new(cluster.node, cluster.raft.clone(), &cluster.mesh, failover.lease_peers());
+
         // Reading the stored events takes time, so the lease thread is already running.
         let history_task = HistoryTask::start(cluster.connect_history(config.clone()));
         let history_task = history_task.await.context("cannot start the history thread")?;
         let history = history_task.history().clone();
+        if let Some(log) = new_log {
+            history.record(log.event);
+        }
 
         let (findings_sender, host_findings) = watch::channel(BTreeSet::new());
         let (mut health, mut trackers) = (None, TrackHandle::default());

@@ -37,27 +37,42 @@ impl LastState {
     }
 }
 
+/// A log that this process has begun.
+pub(super) struct NewLog {
+    /// It stays open for Raft, because closing and opening it takes ten flushes.
+    pub(super) store: Store,
+    /// False after a forced recovery.
+    pub(super) is_takeover: bool,
+    pub(super) event: NewEvent,
+}
+
 /// Makes the next start recover the cluster without the `excluded` members.
 pub fn request(data_dir: &Path, excluded: &BTreeSet<String>) -> io::Result<()> {
     let names = String::from_iter(excluded.iter().map(|name| format!("{name}\n")));
     write_atomically(&data_dir.join(RECOVER_MARKER), names.as_bytes(), 0o600)
 }
 
-/// Performs a requested forced recovery, and returns its event for the history.
-pub(super) async fn recover(config: &Config) -> Result<Option<NewEvent>> {
+pub(super) fn is_requested(data_dir: &Path) -> bool {
+    data_dir.join(RECOVER_MARKER).exists()
+}
+
+/// Performs the forced recovery that [was requested](is_requested).
+pub(super) async fn recover(config: &Config) -> Result<NewLog> {
     let data_dir = &config.node.data_dir;
     let marker = data_dir.join(RECOVER_MARKER);
-    if !marker.exists() {
-        return Ok(None);
-    }
     let names = fs::read_to_string(&marker).with_context(|| format!("cannot read {}", marker.display()))?;
     let excluded = BTreeSet::from_iter(names.lines().map(str::to_owned));
 
     data_dir::clear_refusal(data_dir)?;
-    let (record, last) = read_last_state(config)?;
+    let identity = Identity::load(data_dir)?;
+    let record = &identity.record;
+    let store = data_dir::open_store(data_dir, record)?;
+    let last = read_last_state(config, &identity, &store)?;
+
     // A holder may have renewed its lease just before it lost its quorum.
     sleep(config.longest_promise(&last.state)).await;
-    let epoch = begin_epoch(data_dir, &record, &last, &excluded)?;
+    let epoch = begin_epoch(data_dir, &store, record, &last, &excluded)?;
+
     // The operator has confirmed what a fence agent otherwise would.
     if let Some(stored) = power_record::load(data_dir)? {
         power_record::store(data_dir, Some(Record { stage: Stage::Cleared, ..stored.record }))?;
@@ -66,19 +81,17 @@ pub(super) async fn recover(config: &Config) -> Result<Option<NewEvent>> {
 
     tracing::warn!(epoch = epoch.counter, ?excluded, "cluster recovered");
     let message = format!("recovered the cluster as its only voter (epoch {})", epoch.counter);
-    Ok(Some(NewEvent::new(EventKind::Node, "cluster_recovered", Severity::Warning, &record.name, message)))
+    let event = NewEvent::new(EventKind::Node, "cluster_recovered", Severity::Warning, &record.name, message);
+    Ok(NewLog { store, is_takeover: false, event })
 }
 
-/// Returns `node.toml` and the last state.
-pub(super) fn read_last_state(config: &Config) -> Result<(NodeRecord, LastState)> {
-    let identity = Identity::load(&config.node.data_dir)?;
-    // The lock on the store shows that no other process of this node is running.
-    let store = data_dir::open_store(&config.node.data_dir, &identity.record)?;
+/// The lock on `store` shows that no other process of this node is running.
+pub(super) fn read_last_state(config: &Config, identity: &Identity, store: &Store) -> Result<LastState> {
     let (index, mut state) = store.latest_state();
     if store.is_catching_up() || !state.members.contains_key(&identity.record.id) {
-        state = rebuild_state(config, &identity)?;
+        state = rebuild_state(config, identity)?;
     }
-    Ok((identity.record, LastState { index, state }))
+    Ok(LastState { index, state })
 }
 
 /// The state of a node without a complete log. Only the members are known, from `members.toml`.
@@ -113,6 +126,7 @@ pub(super) fn remove_marker(data_dir: &Path, name: &str) -> Result<()> {
 /// Replaces the Raft log, and writes `node.toml` last.
 pub fn begin_epoch(
     data_dir: &Path,
+    store: &Store,
     record: &NodeRecord,
     last: &LastState,
     excluded: &BTreeSet<String>,
@@ -123,7 +137,7 @@ pub fn begin_epoch(
     let state = state.with_context(|| format!("{} is not a member according to its own state", record.name))?;
 
     write_members(data_dir, &peers(&state))?;
-    Store::replace(data_dir, state, epoch.first_token, record.id)?;
+    store.replace(state, epoch.first_token, record.id)?;
     write_record(data_dir, &record.in_new_log(epoch))?;
     Ok(epoch)
 }

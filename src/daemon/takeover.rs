@@ -3,17 +3,17 @@
 //! As in a [forced recovery](super::recovery), the running daemon writes a marker, and the next process begins the new log.
 
 use super::cluster_setup::Cluster;
-use super::recovery::{read_last_state, remove_marker};
+use super::data_dir;
+use super::recovery::{NewLog, read_last_state, remove_marker};
 use crate::cluster::power_fencing::record as power_record;
 use crate::config::Config;
 use crate::failover::{Failover, has_lease_record};
 use crate::history::{EventKind, History, NewEvent, Severity};
 use crate::kernel::files::write_atomically;
-use crate::mesh::pki::identity::{NodeRecord, write_record};
+use crate::mesh::pki::identity::{Identity, NodeRecord, write_record};
 use crate::mesh::wall_now;
 use anyhow::{Context, Result};
 use hamesh_fencing::power::{Record, Stage, takeover_epoch};
-use hamesh_raft::Store;
 use hamesh_raft::command::{ClusterEpoch, Command, FencingToken, NodeId};
 use hamesh_raft::state::State;
 use std::future::pending;
@@ -66,16 +66,21 @@ enum Evidence {
     TieBreaker,
 }
 
-/// Completes a takeover that the previous process has decided on, and returns the event for the history.
-pub(super) async fn complete(config: &Config) -> Result<Option<NewEvent>> {
+/// Completes a takeover that the previous process has decided on. Returns `None` if there is none, or it is outdated.
+pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
     let data_dir = &config.node.data_dir;
     let evidence = match power_record::load(data_dir)? {
         Some(stored) if stored.record.stage == Stage::PeerOff => Evidence::PowerOff(stored.current()?),
         _ if data_dir.join(MARKER).exists() => Evidence::TieBreaker,
         _ => return Ok(None),
     };
-    let (record, last) = read_last_state(config)?;
+
+    let identity = Identity::load(data_dir)?;
+    let store = data_dir::open_store(data_dir, &identity.record)?;
+    let last = read_last_state(config, &identity, &store)?;
+    let record = identity.record;
     let state = &last.state;
+
     // The peer's gate is closed. Without a lease record, this process closes the local one.
     if has_lease_record(config) {
         sleep(config.longest_promise(state)).await;
@@ -98,13 +103,15 @@ pub(super) async fn complete(config: &Config) -> Result<Option<NewEvent>> {
     let peer = state.peer_of(record.id).unwrap_or(record.id);
     let epoch = takeover_epoch(record.current_epoch(state), last.last_token(), wall_now(), record.id, peer);
     let continued = state.continued(epoch).context("the state names no cluster")?;
-    Store::replace(data_dir, continued, epoch.first_token, record.id)?;
+    store.replace(continued, epoch.first_token, record.id)?;
     write_record(data_dir, &record.in_new_log(epoch))?;
     match evidence {
         Evidence::PowerOff(power) => power_record::store(data_dir, Some(Record { stage: Stage::Cleared, ..power }))?,
         Evidence::TieBreaker => remove_marker(data_dir, MARKER)?,
     }
-    Ok(Some(takeover_event(state, record.id, evidence, epoch)))
+
+    let event = takeover_event(state, record.id, evidence, epoch);
+    Ok(Some(NewLog { store, is_takeover: true, event }))
 }
 
 /// Logs a takeover by `node`, and returns its event.

@@ -7,6 +7,7 @@ use crate::kernel::files::write_atomically;
 use crate::mesh::pki::identity::{self, FILES, Identity, RECORD_FILE};
 use anyhow::{Context, Result, ensure};
 use chrono::{DateTime, SubsecRound, Utc};
+use hamesh_raft::Store;
 use hamesh_raft::command::ClusterEpoch;
 use hamesh_raft::state::State;
 use serde::{Deserialize, Serialize};
@@ -101,7 +102,7 @@ impl Backup {
 
         self.write_identity(data_dir, Some(RECORD_FILE))?;
         let (index, state) = import_state(&self.state)?;
-        begin_epoch(data_dir, &record, &LastState { index, state }, excluded)
+        begin_epoch(data_dir, &Store::open(data_dir)?, &record, &LastState { index, state }, excluded)
     }
 
     /// The replicated state at the time of the backup.

@@ -54,6 +54,15 @@ pub(super) struct Contents {
 /// Called when a write is durable or has failed.
 pub(crate) type FlushCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
+/// A log that consists of a snapshot.
+pub(super) struct NewLog {
+    pub vote: Vote,
+    /// The last entry that `snapshot` covers.
+    pub last: LogId,
+    pub snapshot: Arc<Snapshot>,
+    pub incarnation: u64,
+}
+
 pub(super) enum Write {
     Append(Vec<LogEntry>, FlushCallback),
     Truncate(u64, FlushCallback),
@@ -67,6 +76,8 @@ pub(super) enum Write {
     Status(LogStatus, FlushCallback),
     /// Removes the entries and the snapshot, and sets the vote and the status.
     Clear(Option<Vote>, LogStatus, FlushCallback),
+    /// Replaces all records, and makes the log usable.
+    Replace(NewLog, FlushCallback),
     Close(FlushCallback),
 }
 
@@ -75,7 +86,9 @@ impl Write {
     pub(super) fn required_level(&self) -> Option<FormatLevel> {
         match self {
             Self::Append(entries, _) => entries.iter().filter_map(LogEntry::raised_level).max(),
-            Self::Snapshot(snapshot, _) => Some(snapshot.state.format_level()),
+            Self::Snapshot(snapshot, _) | Self::Replace(NewLog { snapshot, .. }, _) => {
+                Some(snapshot.state.format_level())
+            }
             Self::Truncate(..)
             | Self::Purge(..)
             | Self::Vote(..)
@@ -109,6 +122,7 @@ impl Write {
             | Self::Incarnation(_, done)
             | Self::Status(_, done)
             | Self::Clear(_, _, done)
+            | Self::Replace(_, done)
             | Self::Close(done) => done(result),
             Self::Elected(_) | Self::Committed(_) => {}
         }
@@ -160,6 +174,15 @@ pub(super) fn commit(
                         meta.insert(VOTE, encode(level, vote).as_slice())?;
                     }
                     meta.insert(STATUS, encode(level, status).as_slice())?;
+                }
+                Write::Replace(new, _) => {
+                    log.retain(|_, _| false)?;
+                    meta.insert(VOTE, encode(level, &new.vote).as_slice())?;
+                    meta.insert(PURGED, encode(level, &new.last).as_slice())?;
+                    meta.insert(INCARNATION, encode(level, &new.incarnation).as_slice())?;
+                    meta.insert(STATUS, encode(level, &LogStatus::default()).as_slice())?;
+                    snapshot = Some(&new.snapshot);
+                    *committed = Some(Some(new.last));
                 }
                 Write::Committed(_) | Write::Close(_) => {}
             }

@@ -18,9 +18,8 @@ use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
 use crate::log_status::{FollowerLog, LogFault, LogStatus};
 use crate::membership::Membership;
 use crate::state::State;
-use database::{Contents, FlushCallback, Write};
+use database::{Contents, FlushCallback, NewLog, Write};
 use file::{Medium, StoreFile};
-use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -62,25 +61,37 @@ impl Store {
         Ok(Self { inner: Arc::new(Inner { path, contents: Mutex::new(contents), writer }) })
     }
 
-    /// Atomically replaces the log in `dir` with `state` at log index `index`. `voter` becomes the only member of the
-    /// Raft group. The store must not be open, and is created if it is missing.
-    pub fn replace(dir: &Path, state: State, index: u64, voter: NodeId) -> Result<(), StoreError> {
-        let path = dir.join(FILE);
-        let file = StoreFile::lock(dir, &path)?;
-        let database = file.open()?;
-        let old = database::load(&database, &path)?;
-        let leadership = Leadership { term: old.vote.map_or(0, |vote| vote.leadership.term) + 1, node: voter };
-        let membership = Membership { leadership, index, voter_sets: vec![[voter].into()], learners: BTreeSet::new() };
+    /// Atomically replaces the log with `state` at log index `index`, and blocks until that is durable. Raft must not
+    /// be running.
+    ///
+    /// `voter` gets the only vote, and the other members of `state` become learners.
+    ///
+    /// # Errors
+    /// A failed write is not repeated, and closes the store.
+    pub fn replace(&self, state: State, index: u64, voter: NodeId) -> Result<(), StoreError> {
+        let term = self.vote().map_or(0, |vote| vote.leadership.term) + 1;
+        let leadership = Leadership { term, node: voter };
+        let vote = Vote { leadership, committed: false };
         let last = LogId { leadership, index };
-        let writes = [
-            Write::Clear(Some(Vote { leadership, committed: false }), LogStatus::default(), Box::new(drop)),
-            Write::Purge(last, Box::new(drop)),
-            Write::Snapshot(Arc::new(Snapshot { last: Some(last), membership, state: state.into() }), Box::new(drop)),
+
+        let learners = state.members.keys().copied().filter(|node| *node != voter).collect();
+        let membership = Membership { leadership, index, voter_sets: vec![[voter].into()], learners };
+        let snapshot = Arc::new(Snapshot { last: Some(last), membership, state: state.into() });
+
+        self.write_and_wait(|contents, done| {
             // An incarnation of 0 would indicate a lost log.
-            Write::Incarnation(old.incarnation.max(1), Box::new(drop)),
-        ];
-        database::commit(&database, &writes, &mut Some(Some(last)))
-            .map_err(|error| StoreError::WriteFailed { path, reason: error.to_string() })
+            let incarnation = contents.incarnation.max(1);
+            *contents = Contents {
+                purged: Some(last),
+                vote: Some(vote),
+                committed: Some(last),
+                snapshot: Some(snapshot.clone()),
+                incarnation,
+                level: contents.level,
+                ..Contents::default()
+            };
+            Write::Replace(NewLog { vote, last, snapshot, incarnation }, done)
+        })
     }
 
     /// Returns the index of the last entry and the state after it, for use while Raft is not running.

@@ -143,8 +143,9 @@ impl Worker {
 
             let result = self.flush();
             let is_closing = self.batch.iter().any(|write| matches!(write, Write::Close(_)));
-            // A node that cannot count its start must not run.
-            let is_starting = self.batch.iter().any(|write| matches!(write, Write::Incarnation(..)));
+            // A node that cannot count its start, or begin its new log, must not run.
+            let is_starting =
+                self.batch.iter().any(|write| matches!(write, Write::Incarnation(..) | Write::Replace(..)));
             if is_closing || (is_starting && result.is_err()) {
                 return self.close(&result);
             }
@@ -222,6 +223,9 @@ impl Worker {
             }
             if let Write::Clear(vote, ..) = &write {
                 progress.flushed_vote = vote.map(|vote| vote.leadership);
+            }
+            if let Write::Replace(new, _) = &write {
+                progress.flushed_vote = Some(new.vote.leadership);
             }
             drop(progress);
             write.report(Ok(()));

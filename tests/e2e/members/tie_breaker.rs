@@ -5,6 +5,7 @@ use crate::harness::{TestCase, hamesh};
 use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, Testbed, ensure_contains, ensure_fails, ip};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, MESH_PORT, cluster_toml};
+use hamesh_lab::disk::{Flush, build_flush_library, set_flush};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::switch::{Fault, Port};
 use hamesh_lab::topology::{PRIORITIES, Topology, router_addresses};
@@ -44,6 +45,7 @@ pub(super) fn cases() -> Vec<TestCase> {
         case("blocked_mesh_has_one_owner_with_ipv6", ipv6, "", blocked_mesh_has_one_owner),
         case("fault_fails_over_with_only_the_mesh_port_blocked", ipv4, "", fault_fails_over_without_mesh_port),
         case("drained_survivor_can_be_undrained", ipv4, "", drained_survivor_can_be_undrained),
+        case("standby_with_slow_disk_takes_over", ipv4, "", standby_with_slow_disk_takes_over).needs(&["cc"]),
         case("two_owners_heal", ipv4, "", two_owners_heal),
         case("choice_is_checked_and_can_be_changed", ipv4, "", choice_is_checked_and_can_be_changed),
     ]
@@ -235,6 +237,24 @@ fn drained_survivor_can_be_undrained(pair: &mut Pair) -> Result<()> {
 }
 
 /// A redundant gateway answers in both halves of a split, which is outside the guarantee.
+/// The new log takes so long to write that the standby's mandate lapses meanwhile.
+fn standby_with_slow_disk_takes_over(pair: &mut Pair) -> Result<()> {
+    let library = build_flush_library(pair.bed.host(LB2).dir())?;
+    pair.bed.cluster.set_environment("LD_PRELOAD", library);
+    pair.bed.cluster.stop(LB2)?;
+    pair.bed.cluster.start(LB2, &[])?;
+    pair.wait_protected()?;
+
+    set_flush(pair.bed.host(LB2), Flush::Delayed(Duration::from_millis(200)))?;
+    pair.bed.cluster.kill(LB1)?;
+    pair.expect_takeover(LB2, "takeover with a slow disk")?;
+
+    set_flush(pair.bed.host(LB2), Flush::Normal)?;
+    pair.bed.cluster.start(LB1, &[])?;
+    pair.wait_protected()?;
+    pair.bed.ensure_never_two_owners()
+}
+
 fn two_owners_heal(pair: &mut Pair) -> Result<()> {
     let topology = &pair.bed.topology;
     let second_gateway = &topology.directors[2];

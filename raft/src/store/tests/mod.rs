@@ -47,6 +47,31 @@ fn populated_store(dir: &Path) -> Store {
 }
 
 #[test]
+fn replaced_log_is_the_same_in_memory_and_on_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = populated_store(dir.path());
+    store.save_committed(Some(log_id(39)));
+    store.save_status(LogStatus::Unusable(LogFault::Superseded)).unwrap();
+
+    store.replace(State::default(), 1000, NodeId(1)).unwrap();
+
+    let leadership = Leadership { term: LEADERSHIP.term + 1, node: NodeId(1) };
+    let last = Some(LogId { leadership, index: 1000 });
+    let assert_replaced = |store: Store| {
+        assert_eq!(store.log_bounds(), (last, last));
+        assert_eq!(store.entries(..), []);
+        assert_eq!(store.committed(), last);
+        assert_eq!(store.vote(), Some(Vote { leadership, committed: false }));
+        assert_eq!(store.count_durable(leadership, last.as_slice()), Some(1));
+        assert_eq!(store.status(), LogStatus::default());
+        assert_eq!(store.incarnation(), 1);
+        assert_eq!(store.latest_membership().voters(), [NodeId(1)].into());
+    };
+    assert_replaced(store);
+    assert_replaced(Store::open(dir.path()).unwrap());
+}
+
+#[test]
 fn cleared_store_keeps_incarnation_and_votes_only_after_demotion() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
