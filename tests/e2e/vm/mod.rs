@@ -19,6 +19,7 @@ mod recipe;
 mod schedulers;
 mod standalone;
 mod table;
+mod tie_breaker;
 mod traffic;
 
 use crate::harness::TestCase;
@@ -124,6 +125,12 @@ const FULL_BOOTS: &[Boot] = &[
         vm: GUEST,
         programs: &["ip", "ipvsadm", "nft"],
         checks: checks![pair::services_follow_the_lease],
+    },
+    Boot {
+        name: "vm::services_fail_over_with_a_tie_breaker",
+        vm: GUEST,
+        programs: &["ip"],
+        checks: checks![tie_breaker::services_follow_a_takeover],
     },
     Boot {
         name: "vm::standalone_services_run_on_every_director",
