@@ -13,7 +13,7 @@ use crate::cluster::leases::public_name;
 use crate::cluster::membership::relocation::{RelocationError, Relocations};
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::config::{Config, VipMode};
-use crate::failover::{TieBreakerError, choose_tie_breaker};
+use crate::failover::{MemberAddresses, TieBreakerError, choose_tie_breaker};
 use crate::history::summarize_names;
 use crate::mesh::wall_now;
 use crate::model::ipvs::MAX_WEIGHT;
@@ -338,10 +338,15 @@ impl CommandHandler {
 
     async fn set_tie_breaker(&self, requested: Option<IpAddr>, force: bool) -> Result<String, AdminError> {
         let snapshot = self.collector.snapshot().await;
-        let mesh = snapshot.state.members.values().flat_map(|member| member.address.listen()).map(|own| own.ip());
-        let links = snapshot.peer_links().groups.values().flat_map(|peers| peers.values());
-        let lan = links.flat_map(|link| [link.address, link.probe_address]).flatten();
-        let members = Vec::from_iter(mesh.chain(lan));
+        let mut members = MemberAddresses::default();
+        for member in snapshot.state.members.values() {
+            members.ips.extend(member.address.listen().map(|listen| listen.ip()));
+        }
+        for link in snapshot.peer_links().groups.values().flat_map(|peers| peers.values()) {
+            members.ips.extend(link.address);
+            members.ips.extend(link.probe_address);
+            members.macs.extend(link.mac);
+        }
 
         let address = choose_tie_breaker(&snapshot.config, requested, &members).await?;
         self.replace_tie_breaker(Some(address), force).await?;

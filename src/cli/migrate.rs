@@ -7,7 +7,7 @@ use super::provision::{self, TokenOption};
 use crate::api::command::AdminCommand;
 use crate::api::status::{NodeStatus, Status};
 use crate::config::{self, Config, NodeConfig};
-use crate::failover::choose_tie_breaker;
+use crate::failover::{MemberAddresses, choose_tie_breaker};
 use crate::kernel::netns;
 use crate::mesh::join::JoinToken;
 use crate::mesh::pki::identity::ensure_not_member;
@@ -111,7 +111,8 @@ impl MigrateArgs {
     fn check_pair_choice(&self, config: &Config, token: Option<&JoinToken>) -> Result<(), Failure> {
         let reason = match (self.pair, token) {
             (Some(Choice::TieBreaker(address)), _) => {
-                let members = Vec::from_iter(token.iter().flat_map(|token| &token.addresses).map(SocketAddr::ip));
+                let ips = token.iter().flat_map(|token| &token.addresses).map(SocketAddr::ip).collect();
+                let members = MemberAddresses { ips, ..MemberAddresses::default() };
                 let runtime = Builder::new_current_thread().enable_all().build()?;
                 let Err(error) = runtime.block_on(choose_tie_breaker(config, address, &members)) else { return Ok(()) };
                 format!("{error}, with --pair tie-breaker=ADDRESS")

@@ -36,4 +36,4 @@ pub use handle::{Failover, recover};
 pub use lease_service::ClusterHandles;
 pub use recovery::{check_no_other_master, close_gate, has_lease_record};
 pub use static_network::StaticNetwork;
-pub use tie_breaker_choice::{TieBreakerError, choose_tie_breaker};
+pub use tie_breaker_choice::{MemberAddresses, TieBreakerError, choose_tie_breaker};

@@ -4,6 +4,7 @@ use crate::config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
 use crate::kernel::link;
 use crate::kernel::neighbour::NeighbourTables;
 use crate::kernel::socket::find_users;
+use crate::model::address::Mac;
 use hamesh_raft::command::Family;
 use std::collections::BTreeSet;
 use std::io;
@@ -27,13 +28,19 @@ pub enum TieBreakerError {
     Probe(#[from] io::Error),
 }
 
+/// The known addresses of the cluster's members, none of which can be the tie-breaker.
+#[derive(Default)]
+pub struct MemberAddresses {
+    pub ips: BTreeSet<IpAddr>,
+    /// These reveal the further IP addresses of a member.
+    pub macs: BTreeSet<Mac>,
+}
+
 /// Returns `requested`, or else the gateway of a VIP's LAN, once it has answered a probe. Needs `CAP_NET_RAW`.
-///
-/// `members` are the known addresses of the other nodes.
 pub async fn choose_tie_breaker(
     config: &Config,
     requested: Option<IpAddr>,
-    members: &[IpAddr],
+    members: &MemberAddresses,
 ) -> Result<IpAddr, TieBreakerError> {
     let instances = config.instances.values().filter(|instance| instance.priority.is_some() && instance.uses_vrrp());
     let instances = Vec::from_iter(instances);
@@ -47,7 +54,8 @@ pub async fn choose_tie_breaker(
         None => find_gateway(&instances, &vips).await?,
     };
     let own = spawn_blocking(|| Disk.interface_addresses()).await.map_err(io::Error::from)?;
-    if vips.contains(&address) || members.contains(&address) || own.iter().any(|own| own.address.addr() == address) {
+    if vips.contains(&address) || members.ips.contains(&address) || own.iter().any(|own| own.address.addr() == address)
+    {
         return Err(TieBreakerError::OwnAddress(address));
     }
 
@@ -59,11 +67,13 @@ pub async fn choose_tie_breaker(
         return Ok(address);
     };
 
-    let probe = move || {
-        let answers = find_users(&interface, source, &[address].into())?;
-        if answers.is_empty() { Err(TieBreakerError::Silent { address, interface }) } else { Ok(address) }
-    };
-    spawn_blocking(probe).await.map_err(io::Error::from)?
+    let probed_interface = interface.clone();
+    let probe = spawn_blocking(move || find_users(&probed_interface, source, &[address].into()));
+    match probe.await.map_err(io::Error::from)??.get(&address) {
+        None => Err(TieBreakerError::Silent { address, interface }),
+        Some(mac) if members.macs.contains(mac) => Err(TieBreakerError::OwnAddress(address)),
+        Some(_) => Ok(address),
+    }
 }
 
 async fn find_gateway(instances: &[&InstanceConfig], vips: &BTreeSet<IpAddr>) -> Result<IpAddr, TieBreakerError> {

@@ -274,10 +274,12 @@ fn two_owners_heal(pair: &mut Pair) -> Result<()> {
 fn choice_is_checked_and_can_be_changed(pair: &mut Pair) -> Result<()> {
     let start = Instant::now();
     let choose = |pair: &Pair, words: &[&str]| pair.bed.cluster.command(LB1, &[&["pair"], words].concat());
+    ip(pair.bed.host(LB2), &format!("address add 10.77.0.98/{PREFIX} dev {LAN_NIC}"))?;
     for (address, error) in [
         (Ipv4Addr::new(10, 77, 0, 100), "belongs to the cluster"),
         (Ipv4Addr::new(10, 77, 0, 11), "belongs to the cluster"),
         (Ipv4Addr::new(10, 77, 0, 12), "belongs to the cluster"),
+        (Ipv4Addr::new(10, 77, 0, 98), "belongs to the cluster"),
         (Ipv4Addr::new(10, 77, 0, 99), "does not answer"),
         (Ipv4Addr::new(192, 0, 2, 1), "not on the LAN"),
     ] {
