@@ -134,6 +134,12 @@ pub fn join_cluster(config: &Config, token: &JoinToken, probe_lease_port: bool) 
     if let Some(path) = joiner.cluster_file.filter(|_| joined.copied_cluster_file) {
         println!("copied the cluster's configuration to {}", path.display());
     }
+    if joined.has_tie_breaker && joined.members.len() > 2 {
+        println!(
+            "warning: the tie-breaker has no effect with more than two members, even if one of them is off. If this \
+             node replaces another, run `hamesh node remove` for that one"
+        );
+    }
     Ok(joined)
 }
 

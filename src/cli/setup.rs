@@ -237,7 +237,8 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
             println!("no configuration was copied: the token is from a witness or a node without a cluster.toml");
             println!("copy cluster.toml from a director to {}", file.path.display());
         }
-        if joined.members.values().map(|member| member.role).eq([Role::Director; 2]) {
+        let is_pair = joined.members.values().map(|member| member.role).eq([Role::Director; 2]);
+        if is_pair && !joined.has_tie_breaker && config.power_fencing.is_none() {
             pair::print_offer();
         }
     }

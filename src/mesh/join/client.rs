@@ -66,6 +66,8 @@ pub struct Joined {
     pub record: NodeRecord,
     /// The members, this node included.
     pub members: BTreeMap<NodeId, Peer>,
+    /// Whether a tie-breaker is chosen. It applies only while the members are two directors.
+    pub has_tie_breaker: bool,
     /// Whether cluster.toml was copied from a member.
     pub copied_cluster_file: bool,
 }
@@ -148,7 +150,7 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
         write_atomically(file, config.unwrap_or_default().as_bytes(), 0o644).map_err(IdentityError::Write)?;
     }
     install(&joiner.data_dir, &record, &credentials, &admitted.members)?;
-    Ok(Joined { record, members: admitted.members, copied_cluster_file })
+    Ok(Joined { record, members: admitted.members, has_tie_breaker: admitted.has_tie_breaker, copied_cluster_file })
 }
 
 /// Asks a director whether this node would form a pair without a tie-breaker. Stores nothing, and the token stays valid.

@@ -96,6 +96,8 @@ pub struct Admitted {
     pub epoch: ClusterEpoch,
     /// All members, including the new one.
     pub members: BTreeMap<NodeId, Peer>,
+    /// Whether a tie-breaker is chosen. It applies only while the members are two directors.
+    pub has_tie_breaker: bool,
 }
 
 /// The reason for refusing a join.

@@ -171,6 +171,7 @@ async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
         log_origin: cluster.log_origin,
         epoch: cluster.epoch,
         members: peers(&state),
+        has_tie_breaker: state.tie_breaker.is_some(),
     })
 }
 
