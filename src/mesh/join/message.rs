@@ -118,10 +118,15 @@ pub enum JoinRefusal {
     )]
     WrongRole { invited: Role, requested: Role },
     #[error(
-        "the name {name} belongs to the member at {address}, which is running or has another role: stop it to replace it, \
-         or choose another name with --node-name or `name` in [node]"
+        "the name {name} belongs to the member at {address}, which is running: stop it to replace it, or choose another \
+         name with --node-name or `name` in [node]"
     )]
     NameInUse { name: String, address: MeshAddress },
+    #[error(
+        "the name {name} belongs to a {role}: run `hamesh node remove {name}` first, or choose another name with \
+         --node-name or `name` in [node]"
+    )]
+    NameOfOtherRole { name: String, role: Role },
     #[error(
         "the address {address} belongs to {name}: choose another with --address or `listen` in [node], or remove that node first"
     )]

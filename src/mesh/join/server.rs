@@ -216,8 +216,14 @@ fn check_name_and_address(request: &JoinRequest, state: &State, replaced: Option
 
     let others = || state.members.iter().filter(|(node, _)| Some(**node) != replaced).map(|(_, member)| member);
     if let Some(member) = others().find(|member| member.name == request.name) {
-        return Err(JoinRefusal::NameInUse { name: request.name.clone(), address: member.address.clone() });
+        let name = request.name.clone();
+        return Err(if member.role == request.role {
+            JoinRefusal::NameInUse { name, address: member.address.clone() }
+        } else {
+            JoinRefusal::NameOfOtherRole { name, role: member.role }
+        });
     }
+
     for address in request.address.advertised() {
         if address.socket_address().is_some_and(|address| address.ip().is_unspecified())
             || matches!(address.port(), 0 | u16::MAX)

@@ -264,6 +264,9 @@ async fn failed_join_reports_cause_and_changes_nothing() {
     let good = fixture.invite(Role::Director);
     let duplicate_name = Joiner { name: "lb1".into(), ..joiner.clone() };
     assert!(fixture.assert_join_fails(&good, &duplicate_name).await.contains("the name lb1 belongs to the member at"));
+    let other_role = Joiner { role: Role::Witness, ..duplicate_name };
+    let error = fixture.assert_join_fails(&fixture.invite(Role::Witness), &other_role).await;
+    assert!(error.contains("the name lb1 belongs to a director"), "{error}");
     let invalid_name = Joiner { name: "lb 2".into(), ..joiner.clone() };
     assert!(fixture.assert_join_fails(&good, &invalid_name).await.contains("1 to 63 letters"));
     let taken = Joiner { address: fixture.listen.into(), ..joiner.clone() };
