@@ -8,7 +8,7 @@ use hamesh_raft::command::Role;
 /// What the cluster would lose without the node.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Risk {
-    #[error("the cluster would lose its quorum when it stops. Bring back {} first", .unavailable.join(", "))]
+    #[error("the cluster would lose its quorum if it were powered off without a clean stop. Bring back {} first", .unavailable.join(", "))]
     Quorum { unavailable: Vec<String> },
     #[error("it is the only voter, and no other director is ready to take the vote")]
     OnlyVote,

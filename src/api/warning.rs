@@ -376,7 +376,7 @@ impl Warning {
             Self::NoLeader => "If this lasts more than a few seconds, check the voters' logs",
             Self::Rejoining(_) => {
                 "That takes seconds if the other voters have a quorum. If they cannot form one, run `hamesh recover` on \
-                 one director"
+                 one director. If they no longer list this node, move its data directory aside and run `hamesh join`"
             }
             Self::NoQuorum { dead_link: Some(name), .. } => {
                 &format!("Reconnect {name}; the other nodes may be serving")

@@ -116,6 +116,9 @@ impl RecoverArgs {
             check_lan(&config, running.is_some())?;
         }
         warn_of_host_routes(&config);
+        if members.len() == 2 {
+            println!("If the pair has a tie-breaker, the recovery removes it. Choose it again with `hamesh pair`.");
+        }
         self.epoch.confirm(name, &members)?;
 
         match running {
