@@ -140,7 +140,10 @@ impl MigrateArgs {
         }
 
         if status.nodes.iter().filter(|node| node.role == Role::Director).count() == 1 {
-            println!("\nOn the next keepalived host, run:\n\n  hamesh migrate {}", provision::create_token(config)?);
+            println!(
+                "\nOn the next keepalived host, run:\n\n  hamesh migrate {}",
+                provision::create_token(&Client::new(config.admin.socket.clone()), Role::Director)?
+            );
         } else {
             println!("\nFor any further keepalived host, run `hamesh token` here and `hamesh migrate TOKEN` there.");
         }

@@ -44,18 +44,10 @@ impl ConfigOption {
         }
         Ok(&self.path)
     }
-}
 
-impl DaemonOptions {
+    /// Returns a client for the admin socket that the file names.
     pub fn client(&self) -> Result<Client, Failure> {
-        match &self.socket {
-            Some(socket) => Ok(Client::new(socket.clone())),
-            None => self.configured_client(),
-        }
-    }
-
-    fn configured_client(&self) -> Result<Client, Failure> {
-        let path = self.config.existing_path()?;
+        let path = self.existing_path()?;
         match File::open(path) {
             // A member of the group hamesh needs no access to the configuration.
             Err(error) if error.kind() == ErrorKind::PermissionDenied && path == Path::new(NODE_FILE) => {
@@ -69,6 +61,15 @@ impl DaemonOptions {
                 let (node, admin) = load_node_settings(path)?;
                 Ok(Client::new(admin.socket).with_data_dir(node.data_dir))
             }
+        }
+    }
+}
+
+impl DaemonOptions {
+    pub fn client(&self) -> Result<Client, Failure> {
+        match &self.socket {
+            Some(socket) => Ok(Client::new(socket.clone())),
+            None => self.config.client(),
         }
     }
 }

@@ -3,11 +3,11 @@
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
-use super::provision::TOKEN_TTL;
+use super::provision::create_token;
 use super::status::guarantee_line;
 use crate::api::command::AdminCommand;
+use crate::api::command_handler::AdminError;
 use crate::api::status::{Guarantee, Status};
-use crate::config::load_node_settings;
 use crate::setup::power_fencing::{self, Agent};
 use hamesh_raft::command::Role;
 use std::net::IpAddr;
@@ -76,14 +76,14 @@ impl PairArgs {
     pub fn run(self) -> Result<(), Failure> {
         match self.command {
             None => {
-                println!("{}", guarantee_line(&client(&self.config)?.summary()?.cluster));
+                println!("{}", guarantee_line(&self.config.client()?.summary()?.cluster));
                 println!("\nTwo directors survive the failure of either with one of these:\n\n{CHOICES}");
                 println!("\nChoose with `hamesh pair CHOICE`.");
                 Ok(())
             }
-            Some(PairCommand::Witness { config }) => invite_witness(&client(&config)?),
+            Some(PairCommand::Witness { config }) => invite_witness(&config.client()?),
             Some(PairCommand::TieBreaker { address, options: ChangeOptions { force, config } }) => {
-                client(&config)?.execute(&AdminCommand::SetTieBreaker { address, force })
+                config.client()?.execute(&AdminCommand::SetTieBreaker { address, force })
             }
             Some(PairCommand::PowerFencing { agent, options }) => enable_power_fencing(&agent, &options),
             Some(PairCommand::None(options)) => remove_choice(&options),
@@ -91,19 +91,14 @@ impl PairArgs {
     }
 }
 
-fn client(config: &ConfigOption) -> Result<Client, Failure> {
-    let (node, admin) = load_node_settings(config.existing_path()?)?;
-    Ok(Client::new(admin.socket).with_data_dir(node.data_dir))
-}
-
 fn invite_witness(client: &Client) -> Result<(), Failure> {
-    let token = client.call(&AdminCommand::CreateToken { role: Role::Witness, ttl: TOKEN_TTL, count: None })?;
+    let token = create_token(client, Role::Witness)?;
     println!("Install hamesh on the third machine. Within an hour, run there:\n\n  hamesh join {token}");
     Ok(())
 }
 
 fn enable_power_fencing(agent: &Agent, options: &ChangeOptions) -> Result<(), Failure> {
-    let client = client(&options.config)?;
+    let client = options.config.client()?;
     let status = client.summary()?;
     let peer = match status.nodes.iter().find(|node| node.name != status.node) {
         Some(peer) if is_pair(&status) => &peer.name,
@@ -121,7 +116,7 @@ fn enable_power_fencing(agent: &Agent, options: &ChangeOptions) -> Result<(), Fa
 }
 
 fn remove_choice(options: &ChangeOptions) -> Result<(), Failure> {
-    let client = client(&options.config)?;
+    let client = options.config.client()?;
     ensure_connected(&client.summary()?, options)?;
 
     if power_fencing::disable(&options.config.path)? {
@@ -135,9 +130,7 @@ fn remove_choice(options: &ChangeOptions) -> Result<(), Failure> {
 fn ensure_connected(status: &Status, options: &ChangeOptions) -> Result<(), Failure> {
     match status.nodes.iter().find(|node| !node.reachable) {
         Some(peer) if is_pair(status) && !options.force => {
-            let reason = format!("{} is unreachable, and would keep following the previous choice", peer.name);
-            let advice = "Reconnect it. If it is off and will be connected when it starts, add --force";
-            Err(Failure::new(ErrorCode::Refused, reason).with_advice(advice))
+            Err(Failure::new(ErrorCode::Refused, AdminError::PeerUnreachable(peer.name.clone())))
         }
         _ => Ok(()),
     }

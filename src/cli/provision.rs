@@ -207,11 +207,7 @@ pub fn print_ready(status: &Status) {
     }
 }
 
-/// Creates a token for the next director.
-pub fn create_token(config: &Config) -> Result<String, Failure> {
-    Client::new(config.admin.socket.clone()).call(&AdminCommand::CreateToken {
-        role: Role::Director,
-        ttl: TOKEN_TTL,
-        count: None,
-    })
+/// Creates a token that admits one node within an hour.
+pub fn create_token(client: &Client, role: Role) -> Result<String, Failure> {
+    client.call(&AdminCommand::CreateToken { role, ttl: TOKEN_TTL, count: None })
 }

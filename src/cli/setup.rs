@@ -110,7 +110,7 @@ impl InitArgs {
             println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
             return Ok(());
         }
-        let token = provision::create_token(&file.config)?;
+        let token = provision::create_token(&Client::new(file.config.admin.socket.clone()), Role::Director)?;
         println!("\nFailover needs a second director. A token admits one node and expires after an hour;");
         println!("`hamesh token` creates another. On the next node, run:\n\n  hamesh join {token}");
         Ok(())
