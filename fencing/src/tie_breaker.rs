@@ -145,7 +145,7 @@ pub struct TieBreaker {
     conditions: Conditions,
     started_at: LeaseInstant,
     mandate: Option<Mandate>,
-    /// Set while the node lets its mandate lapse in favour of its peer.
+    /// The peer has the better claim, so the mandate is not extended. Ends when it lapses, or the peer answers a ping.
     is_yielding: bool,
     /// The send time of the last ping that the peer has answered.
     confirmed_by_peer_at: Option<LeaseInstant>,
@@ -163,7 +163,7 @@ pub struct TieBreaker {
 impl TieBreaker {
     /// Starts with the last [`Self::stored_mandate`] since the machine booted, if any.
     pub fn new(now: LeaseInstant, conditions: Conditions, mandate: Option<Mandate>) -> Self {
-        Self {
+        let mut tie_breaker = Self {
             conditions,
             started_at: now,
             mandate,
@@ -176,7 +176,10 @@ impl TieBreaker {
             next_round: now,
             next_ping: now,
             next_idle_probe: now,
-        }
+        };
+        // The log may have reached the epoch that a stored mandate is waiting for.
+        tie_breaker.set_conditions(conditions);
+        tie_breaker
     }
 
     /// Call this before each [`Self::poll`], and when the epoch has changed.

@@ -47,6 +47,14 @@ pub(super) enum RestartRequired {
     EndingLeases,
 }
 
+/// The inputs of a verdict that are known only while Raft runs.
+#[derive(Clone, Copy, Default)]
+struct Situation {
+    had_quorum_recently: bool,
+    /// Only then can a removed director have served in an epoch of its own.
+    has_tie_breaker: bool,
+}
+
 /// Judges the members' refusals of this process, and stores the consequences.
 #[derive(Clone)]
 pub(super) struct RefusalHandler {
@@ -103,7 +111,7 @@ impl RefusalHandler {
                 Ok(()) = refusals.changed() => {}
                 Ok(()) = refused_peers.changed() => {}
             }
-            verdict = self.judge(&mut judge, false, false).or(verdict);
+            verdict = self.judge(&mut judge, Situation::default()).or(verdict);
         }
 
         if let Some(verdict) = verdict {
@@ -155,7 +163,11 @@ impl RefusalHandler {
             had_quorum = supporters > 0;
             grace_end = grace_end.filter(|end| !had_quorum && Instant::now() < *end);
 
-            match self.judge(&mut judge, grace_end.is_some(), view.state.tie_breaker.is_some()) {
+            let situation = Situation {
+                had_quorum_recently: grace_end.is_some(),
+                has_tie_breaker: view.state.tie_breaker.is_some(),
+            };
+            match self.judge(&mut judge, situation) {
                 Some(Verdict::Overrule(other)) => {
                     tracing::warn!(epoch = other.counter, "a director has begun another epoch; overruling it");
                     let current = self.mesh.log().summary.epoch;
@@ -200,7 +212,7 @@ impl RefusalHandler {
         if is_registered && view.effective.is_quorum(&members) { members.len() } else { 0 }
     }
 
-    fn judge(&self, judge: &mut RefusalJudge, had_quorum_recently: bool, has_tie_breaker: bool) -> Option<Verdict> {
+    fn judge(&self, judge: &mut RefusalJudge, situation: Situation) -> Option<Verdict> {
         let credentials = self.identity.credentials();
         let local = LocalNode {
             id: self.identity.record.id,
@@ -209,12 +221,16 @@ impl RefusalHandler {
             incarnation: self.incarnation,
             log: self.mesh.log().summary,
             voters: self.summarize(&self.store.latest_membership()),
-            had_quorum_recently,
+            had_quorum_recently: situation.had_quorum_recently,
         };
+
         let verdict = judge.judge(local, &self.mesh.refused_by().borrow());
         let refused = self.mesh.refused().borrow().clone();
         let verdict = verdict.or_else(|| judge_refused(local, &refused));
-        if verdict.is_none() && has_tie_breaker { judge.judge_removed(local, &refused, wall_now()) } else { verdict }
+        if verdict.is_none() && situation.has_tie_breaker {
+            return judge.judge_removed(local, &refused, wall_now());
+        }
+        verdict
     }
 
     /// The fault that `verdict` finds in the log.

@@ -98,8 +98,7 @@ impl TieBreakerDriver {
             let is_new = previous.is_some_and(|previous| self.is_registered(&previous.state));
             let mandate =
                 if is_new { Some(Mandate { confirmed_at: now, pending_epoch: None }) } else { self.file.mandate };
-            let mut machine = TieBreaker::new(now, conditions, mandate);
-            machine.set_conditions(conditions);
+            let machine = TieBreaker::new(now, conditions, mandate);
             self.active = Some(Active { machine, address, peer, port: None, vip_probes: 0 });
         }
         self.publish(parts);
@@ -175,15 +174,16 @@ impl TieBreakerDriver {
     pub(super) fn poll(&mut self, parts: Parts<'_>) {
         let now = LeaseInstant::now();
         let Some(active) = &self.active else { return };
-        if now.reached(active.machine.next_deadline()) {
-            let conditions = self.conditions(parts, active.peer);
+        if now.reached(active.machine.next_deadline())
+            && let Some(conditions) = self.conditions(parts, active.peer)
+        {
             self.send_round(parts, now, conditions);
         }
         self.publish(parts);
     }
 
-    fn send_round(&mut self, parts: Parts<'_>, now: LeaseInstant, conditions: Option<Conditions>) {
-        let (Some(active), Some(conditions)) = (&mut self.active, conditions) else { return };
+    fn send_round(&mut self, parts: Parts<'_>, now: LeaseInstant, conditions: Conditions) {
+        let Some(active) = &mut self.active else { return };
         active.machine.set_conditions(conditions);
         let round = active.machine.poll(now);
 

@@ -39,7 +39,8 @@ impl Relocations {
         own: &MeshAddress,
     ) -> Result<String, RelocationError> {
         let node = rpc.mesh.identify(address).await.ok_or(RelocationError::NoMember(address))?;
-        if wait_for_peer(rpc, node, Duration::ZERO, PeerConnectivity::is_up).await.is_err() {
+        let is_connected = rpc.mesh.connectivity().borrow().get(&node).is_some_and(PeerConnectivity::is_up);
+        if !is_connected {
             self.introduce(rpc, node, address.into(), own).await?;
         }
 
