@@ -9,7 +9,10 @@ fn main() -> ExitCode {
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         // Exits quietly if the output is piped into a program such as `head`.
-        let message = info.payload().downcast_ref::<String>().map_or("", String::as_str);
+        let message = info
+            .payload()
+            .downcast_ref::<String>()
+            .map_or("", String::as_str);
         if message.starts_with("failed printing to std") && message.contains("Broken pipe") {
             exit(1);
         }

@@ -11,7 +11,10 @@ type Module = Vec<String>;
 type ImportGraph = BTreeMap<Module, BTreeSet<Module>>;
 
 fn read_modules(directory: &Path, parent: &[String], sources: &mut BTreeMap<Module, String>) {
-    for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
+    for path in fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+    {
         let name = path.file_stem().unwrap().to_str().unwrap();
         let mut module = parent.to_vec();
         module.extend((!["mod", "lib"].contains(&name)).then(|| name.to_owned()));
@@ -55,7 +58,11 @@ fn paths<'a>(tokens: impl Iterator<Item = &'a str>) -> Vec<Vec<&'a str>> {
 
 fn import_graph(directory: &str) -> ImportGraph {
     let mut sources = BTreeMap::new();
-    read_modules(&Path::new(env!("CARGO_MANIFEST_DIR")).join(directory), &[], &mut sources);
+    read_modules(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join(directory),
+        &[],
+        &mut sources,
+    );
     let token = Regex::new(r#"//.*|pub\(in .*?\)|'\\?"'|"(?s:\\.|[^"\\])*"|::|\w+|\S"#).unwrap();
     let resolve = |importer: &Module, path: Vec<&str>| {
         let mut module = importer.clone();
@@ -72,7 +79,13 @@ fn import_graph(directory: &str) -> ImportGraph {
     };
     let imports = sources.iter().map(|(module, text)| {
         let paths = paths(token.find_iter(text).map(|token| token.as_str()));
-        (module.clone(), paths.into_iter().filter_map(|path| resolve(module, path)).collect())
+        (
+            module.clone(),
+            paths
+                .into_iter()
+                .filter_map(|path| resolve(module, path))
+                .collect(),
+        )
     });
     imports.collect()
 }
@@ -82,28 +95,49 @@ fn modules_in_cycles(graph: &ImportGraph) -> Vec<String> {
     let reaches_itself = |start: &&Module| {
         let (mut reached, mut pending) = (BTreeSet::new(), vec![*start]);
         while let Some(module) = pending.pop() {
-            pending.extend(graph[module].iter().filter(|import| reached.insert(*import)));
+            pending.extend(
+                graph[module]
+                    .iter()
+                    .filter(|import| reached.insert(*import)),
+            );
         }
         reached.contains(start)
     };
-    graph.keys().filter(reaches_itself).map(|module| module.join("::")).collect()
+    graph
+        .keys()
+        .filter(reaches_itself)
+        .map(|module| module.join("::"))
+        .collect()
 }
 
 #[test]
 fn files_have_no_import_cycles() {
-    let cycles =
-        ["src", "fencing/src", "raft/src", "gossip/src"].map(|directory| modules_in_cycles(&import_graph(directory)));
+    let cycles = ["src", "fencing/src", "raft/src", "gossip/src"]
+        .map(|directory| modules_in_cycles(&import_graph(directory)));
     assert!(cycles.iter().all(Vec::is_empty), "{cycles:?}");
 }
 
 #[test]
 fn modules_import_only_earlier_rows_of_the_readme() {
-    let table = include_str!("../src/README.md").split("## Modules").nth(1).unwrap();
-    let row =
-        |name: &str| table.find(&format!("\n| `{name}` |")).unwrap_or_else(|| panic!("{name} is not in the table"));
-    for (module, imports) in import_graph("src").iter().filter(|(module, _)| !module.is_empty()) {
+    let table = include_str!("../src/README.md")
+        .split("## Modules")
+        .nth(1)
+        .unwrap();
+    let row = |name: &str| {
+        table
+            .find(&format!("\n| `{name}` |"))
+            .unwrap_or_else(|| panic!("{name} is not in the table"))
+    };
+    for (module, imports) in import_graph("src")
+        .iter()
+        .filter(|(module, _)| !module.is_empty())
+    {
         for imported in imports.iter().filter_map(|import| import.first()) {
-            assert!(row(imported) <= row(&module[0]), "{} imports {imported}", module.join("::"));
+            assert!(
+                row(imported) <= row(&module[0]),
+                "{} imports {imported}",
+                module.join("::")
+            );
         }
     }
 }
@@ -111,8 +145,13 @@ fn modules_import_only_earlier_rows_of_the_readme() {
 #[test]
 fn director_performs_no_io() {
     let mut sources = BTreeMap::new();
-    read_modules(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/director"), &[], &mut sources);
-    let io = Regex::new(r"tokio|Instant::now|SystemTime|std::(fs|io|env|thread|process)\b").unwrap();
+    read_modules(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("src/director"),
+        &[],
+        &mut sources,
+    );
+    let io =
+        Regex::new(r"tokio|Instant::now|SystemTime|std::(fs|io|env|thread|process)\b").unwrap();
     for (module, text) in sources {
         assert_eq!(io.find(&text), None, "{module:?}");
     }

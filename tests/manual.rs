@@ -46,9 +46,22 @@ vrrp_instance fixture {
 fn configuration_examples_are_valid() -> Result<()> {
     let loader = ExampleLoader::new()?;
     let pages = read_manual()?;
-    assert!(pages.iter().flat_map(|page| &page.blocks).any(|block| block.language == "toml"), "no examples found");
-    let failures: Vec<_> = pages.iter().flat_map(|page| loader.check_page(page)).collect();
-    assert!(failures.is_empty(), "invalid examples:\n\n{}", failures.join("\n\n"));
+    assert!(
+        pages
+            .iter()
+            .flat_map(|page| &page.blocks)
+            .any(|block| block.language == "toml"),
+        "no examples found"
+    );
+    let failures: Vec<_> = pages
+        .iter()
+        .flat_map(|page| loader.check_page(page))
+        .collect();
+    assert!(
+        failures.is_empty(),
+        "invalid examples:\n\n{}",
+        failures.join("\n\n")
+    );
     Ok(())
 }
 
@@ -58,7 +71,11 @@ fn relative_links_resolve() -> Result<()> {
     for page in read_manual()? {
         failures.extend(check_links(&page)?);
     }
-    assert!(failures.is_empty(), "broken links:\n{}", failures.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "broken links:\n{}",
+        failures.join("\n")
+    );
     Ok(())
 }
 
@@ -70,7 +87,10 @@ fn recipes_are_valid_and_match_their_pages() -> Result<()> {
         let recipe = recipe?;
         if recipe.path().is_dir() {
             let name = recipe.file_name().display().to_string();
-            assert!(index.links_to(&format!("{name}/README.md")), "the index does not link to {name}");
+            assert!(
+                index.links_to(&format!("{name}/README.md")),
+                "the index does not link to {name}"
+            );
             check_recipe(&loader, &recipe.path()).with_context(|| format!("recipe {name}"))?;
         }
     }
@@ -82,8 +102,16 @@ fn check_recipe(loader: &ExampleLoader, directory: &Path) -> Result<()> {
     let page = Page::read(&directory.join("README.md"))?;
     let cluster = fs::read_to_string(directory.join("cluster.toml"))?;
     loader.load_file(FileKind::Cluster, &cluster)?;
-    for block in page.blocks.iter().filter(|block| FileKind::from_comment(&block.text).is_some()) {
-        ensure!(block.text == cluster, "{}: differs from cluster.toml", page.location(block.line));
+    for block in page
+        .blocks
+        .iter()
+        .filter(|block| FileKind::from_comment(&block.text).is_some())
+    {
+        ensure!(
+            block.text == cluster,
+            "{}: differs from cluster.toml",
+            page.location(block.line)
+        );
     }
     for file in fs::read_dir(directory)? {
         let file = file?;
@@ -119,14 +147,18 @@ unknown_keyword
 ";
     let page = Page::parse(Path::new("page.md"), text)?;
     let failures = [ExampleLoader::new()?.check_page(&page), check_links(&page)?].concat();
-    let lines: Vec<_> = failures.iter().filter_map(|failure| failure.split(':').nth(1)).collect();
+    let lines: Vec<_> = failures
+        .iter()
+        .filter_map(|failure| failure.split(':').nth(1))
+        .collect();
     assert_eq!(lines, ["2", "10", "13", "17", "18"], "{failures:#?}");
     Ok(())
 }
 
 fn read_manual() -> Result<Vec<Page>> {
     let mut pages = Vec::new();
-    let mut pending = Vec::from(["README.md", "deploy/docs", RECIPES].map(|path| Path::new(ROOT).join(path)));
+    let mut pending =
+        Vec::from(["README.md", "deploy/docs", RECIPES].map(|path| Path::new(ROOT).join(path)));
     while let Some(path) = pending.pop() {
         if path.is_dir() {
             for entry in fs::read_dir(&path)? {
@@ -160,14 +192,22 @@ struct CodeBlock {
 
 impl Page {
     fn read(path: &Path) -> Result<Self> {
-        let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let text =
+            fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         Self::parse(path, &text)
     }
 
     fn parse(path: &Path, text: &str) -> Result<Self> {
-        let mut page = Self { path: path.to_owned(), blocks: Vec::new(), prose: Vec::new() };
+        let mut page = Self {
+            path: path.to_owned(),
+            blocks: Vec::new(),
+            prose: Vec::new(),
+        };
         // Code blocks can be nested in lists and block quotes.
-        let mut lines = (1_usize..).zip(text.lines().map(|line| line.trim_start_matches([' ', '\t', '>'])));
+        let mut lines = (1_usize..).zip(
+            text.lines()
+                .map(|line| line.trim_start_matches([' ', '\t', '>'])),
+        );
         while let Some((number, line)) = lines.next() {
             if !line.starts_with("```") && !line.starts_with("~~~") {
                 page.prose.push((number, line.to_owned()));
@@ -175,7 +215,12 @@ impl Page {
             }
             let info = line.trim_start_matches(['`', '~']);
             let fence = &line[..line.len() - info.len()];
-            let language = info.trim().split([' ', ',']).next().unwrap_or_default().to_lowercase();
+            let language = info
+                .trim()
+                .split([' ', ','])
+                .next()
+                .unwrap_or_default()
+                .to_lowercase();
             let mut text = String::new();
             loop {
                 match lines.next() {
@@ -184,24 +229,35 @@ impl Page {
                     None => bail!("{}: unclosed code block", page.location(number)),
                 }
             }
-            page.blocks.push(CodeBlock { line: number, language, text });
+            page.blocks.push(CodeBlock {
+                line: number,
+                language,
+                text,
+            });
         }
         Ok(page)
     }
 
     fn location(&self, line: usize) -> String {
-        format!("{}:{line}", self.path.strip_prefix(ROOT).unwrap_or(&self.path).display())
+        format!(
+            "{}:{line}",
+            self.path.strip_prefix(ROOT).unwrap_or(&self.path).display()
+        )
     }
 
     fn links_to(&self, target: &str) -> bool {
-        self.prose.iter().any(|(_, line)| line.contains(&format!("]({target})")))
+        self.prose
+            .iter()
+            .any(|(_, line)| line.contains(&format!("]({target})")))
     }
 
     /// The anchors that GitHub generates for the headings. Repeated headings get the suffixes `-1`, `-2` and so on.
     fn anchors(&self) -> BTreeSet<String> {
         let mut anchors = BTreeSet::new();
         for (_, line) in &self.prose {
-            let Some(heading) = line.trim_start_matches('#').strip_prefix(' ') else { continue };
+            let Some(heading) = line.trim_start_matches('#').strip_prefix(' ') else {
+                continue;
+            };
             let mut slug = heading.trim().to_lowercase().replace(' ', "-");
             slug.retain(|c| c.is_alphanumeric() || matches!(c, '-' | '_'));
             let mut anchor = slug.clone();
@@ -225,7 +281,12 @@ enum FileKind {
 impl FileKind {
     /// Reads the file name comment of a `toml` block. Returns `None` for a fragment.
     fn from_comment(text: &str) -> Option<Self> {
-        let path = text.lines().next()?.strip_prefix("# ")?.split([' ', ':', ',']).next()?;
+        let path = text
+            .lines()
+            .next()?
+            .strip_prefix("# ")?
+            .split([' ', ':', ','])
+            .next()?;
         match path.rsplit('/').next()? {
             "hamesh.toml" => Some(Self::Node),
             "cluster.toml" => Some(Self::Cluster),
@@ -253,7 +314,10 @@ impl ExampleLoader {
         ] {
             fs::write(directory.path().join(name), contents)?;
         }
-        Ok(Self { directory, file_reference: Regex::new(r#""[^"\s]+\.(toml|conf|pass|key|pem)""#)? })
+        Ok(Self {
+            directory,
+            file_reference: Regex::new(r#""[^"\s]+\.(toml|conf|pass|key|pem)""#)?,
+        })
     }
 
     /// Returns one message per invalid example.
@@ -278,7 +342,8 @@ impl ExampleLoader {
     }
 
     fn load_fragment(&self, base: Option<(FileKind, &str)>, fragment: &str) -> Result<()> {
-        let (kind, base) = base.context("no complete example above; start with `# hamesh.toml` or `# cluster.toml`")?;
+        let (kind, base) = base
+            .context("no complete example above; start with `# hamesh.toml` or `# cluster.toml`")?;
         let mut table: Table = base.parse()?;
         merge_tables(&mut table, fragment.parse()?);
         self.load_file(kind, &toml::to_string(&table)?)
@@ -286,7 +351,10 @@ impl ExampleLoader {
 
     fn load_file(&self, kind: FileKind, text: &str) -> Result<()> {
         let directory = self.directory.path();
-        let redirected = self.file_reference.replace_all(text, r#""fixture.$1""#).into_owned();
+        let redirected = self
+            .file_reference
+            .replace_all(text, r#""fixture.$1""#)
+            .into_owned();
         let node = match kind {
             FileKind::Node => redirected,
             FileKind::Cluster => {
@@ -302,7 +370,10 @@ impl ExampleLoader {
         fs::write(&path, node)?;
         // Other warnings depend on the host, for example on whether a script exists.
         let warnings = hamesh::config::load(&path)?.warnings;
-        match warnings.iter().find(|warning| warning.message.ends_with("the line is ignored")) {
+        match warnings
+            .iter()
+            .find(|warning| warning.message.ends_with("the line is ignored"))
+        {
             Some(warning) => bail!("{warning}"),
             None => Ok(()),
         }
@@ -326,9 +397,16 @@ fn check_links(page: &Page) -> Result<Vec<String>> {
     let link = Regex::new(r"`[^`]*`|\]\(([^)\s]+)|^\[[^\]^]+\]:\s+(\S+)")?;
     let mut failures = Vec::new();
     for (number, line) in &page.prose {
-        for target in link.captures_iter(line).filter_map(|captures| captures.get(1).or(captures.get(2))) {
+        for target in link
+            .captures_iter(line)
+            .filter_map(|captures| captures.get(1).or(captures.get(2)))
+        {
             if let Err(error) = resolve_link(page, target.as_str()) {
-                failures.push(format!("{}: {}: {error:#}", page.location(*number), target.as_str()));
+                failures.push(format!(
+                    "{}: {}: {error:#}",
+                    page.location(*number),
+                    target.as_str()
+                ));
             }
         }
     }
@@ -344,10 +422,17 @@ fn resolve_link(page: &Page, target: &str) -> Result<()> {
         ensure!(page.anchors().contains(anchor), "no such heading");
         return Ok(());
     }
-    let path = page.path.parent().context("page has no directory")?.join(file);
+    let path = page
+        .path
+        .parent()
+        .context("page has no directory")?
+        .join(file);
     ensure!(path.exists(), "no such file");
     if !anchor.is_empty() && is_markdown(&path) {
-        ensure!(Page::read(&path)?.anchors().contains(anchor), "no such heading");
+        ensure!(
+            Page::read(&path)?.anchors().contains(anchor),
+            "no such heading"
+        );
     }
     Ok(())
 }

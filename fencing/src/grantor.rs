@@ -134,11 +134,15 @@ struct Retry {
 
 impl Retry {
     fn is_due(self, now: LeaseInstant) -> bool {
-        self.proposed_at.is_none_or(|at| now.since(at) >= self.interval)
+        self.proposed_at
+            .is_none_or(|at| now.since(at) >= self.interval)
     }
 
     fn attempted(self, now: LeaseInstant) -> Self {
-        Self { proposed_at: Some(now), interval: (self.interval * 2).clamp(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL) }
+        Self {
+            proposed_at: Some(now),
+            interval: (self.interval * 2).clamp(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL),
+        }
     }
 }
 
@@ -166,7 +170,9 @@ impl GroupTimers {
             (self.preemptor.map(|(_, since)| since), PREEMPT_DELAY),
             (self.lan_transfer_at, LAN_TRANSFER_INTERVAL),
         ];
-        timers.into_iter().filter_map(|(start, duration)| Some(start? + duration))
+        timers
+            .into_iter()
+            .filter_map(|(start, duration)| Some(start? + duration))
     }
 }
 
@@ -199,16 +205,23 @@ impl Grantor {
         let is_tick = matches!(event, Event::Tick(_));
         let mut actions = Vec::new();
         let scope = self.apply_event(now, event, &mut actions);
-        let Some(leadership) = self.leadership else { return actions };
+        let Some(leadership) = self.leadership else {
+            return actions;
+        };
         self.update_responsive(now);
         if let Some(scope) = scope {
-            let scope = if is_tick && self.schedule.is_scan_due(now) { Scope::All } else { scope };
+            let scope = if is_tick && self.schedule.is_scan_due(now) {
+                Scope::All
+            } else {
+                scope
+            };
             self.check_sessions(now, leadership, &mut actions);
             let names = self.groups_in_scope(&scope);
             self.grant_free_groups(now, leadership, &names, &mut actions);
             self.propose_transfers(now, leadership, &names, &mut actions);
             if scope == Scope::All {
-                self.schedule.scanned(now, names.len(), self.next_group_timer(now));
+                self.schedule
+                    .scanned(now, names.len(), self.next_group_timer(now));
             }
         }
         self.schedule.request_tick(self.next_session_check(now));
@@ -222,9 +235,16 @@ impl Grantor {
     }
 
     /// Returns the groups to examine now, or `None` if all decisions are left to the next tick.
-    fn apply_event(&mut self, now: LeaseInstant, event: Event, actions: &mut Vec<Action>) -> Option<Scope> {
+    fn apply_event(
+        &mut self,
+        now: LeaseInstant,
+        event: Event,
+        actions: &mut Vec<Action>,
+    ) -> Option<Scope> {
         match event {
-            Event::Applied(state, membership) => return Some(self.apply_state(now, state, membership)),
+            Event::Applied(state, membership) => {
+                return Some(self.apply_state(now, state, membership));
+            }
             Event::LeadershipChanged(leadership) if leadership != self.leadership => {
                 // Measurements are only valid within one leadership.
                 if std::mem::replace(&mut self.leadership, leadership).is_some() {
@@ -245,10 +265,18 @@ impl Grantor {
             }
             Event::LeadershipChanged(_) | Event::LanReports(_) => {}
             Event::Relayed(from, batch) => {
-                actions.extend(batch.into_iter().filter_map(|proposal| self.propose_relayed(now, from, proposal)));
+                actions.extend(
+                    batch
+                        .into_iter()
+                        .filter_map(|proposal| self.propose_relayed(now, from, proposal)),
+                );
             }
             Event::ReportReceived(from, report) => {
-                if let Some(suspect) = self.suspects.get_mut(&report.sid).filter(|s| s.round == report.round) {
+                if let Some(suspect) = self
+                    .suspects
+                    .get_mut(&report.sid)
+                    .filter(|s| s.round == report.round)
+                {
                     suspect.reports.insert(from, (now, report.activity));
                 }
                 return Some(Scope::Free);
@@ -262,39 +290,61 @@ impl Grantor {
         None
     }
 
-    fn apply_state(&mut self, now: LeaseInstant, state: Arc<State>, membership: Membership) -> Scope {
+    fn apply_state(
+        &mut self,
+        now: LeaseInstant,
+        state: Arc<State>,
+        membership: Membership,
+    ) -> Scope {
         // Several changes by another leader may be applied together and cancel out, so each of its entries counts. This
         // leader's own changes are applied one at a time, so those that only affect learners can be ignored.
-        let is_foreign = self.membership.index != membership.index && self.leadership != Some(membership.leadership);
+        let is_foreign = self.membership.index != membership.index
+            && self.leadership != Some(membership.leadership);
         if is_foreign || self.membership.voter_sets != membership.voter_sets {
             self.voters_since = now;
         }
         self.membership = membership;
         let previous = std::mem::replace(&mut self.state, state);
         for (sid, suspect) in &mut self.suspects {
-            let is_fenced = |state: &State| state.sessions.get(sid).is_some_and(|session| session.fenced.is_some());
+            let is_fenced = |state: &State| {
+                state
+                    .sessions
+                    .get(sid)
+                    .is_some_and(|session| session.fenced.is_some())
+            };
             if is_fenced(&self.state) && !is_fenced(&previous) {
                 // Expire needs reports from after the Fence, so query again at once.
                 suspect.queried_at = None;
             }
         }
         self.latest_grants = latest_grants(&self.state);
-        let changed: Vec<GroupName> = self.state.changed_groups(&previous).into_iter().cloned().collect();
+        let changed: Vec<GroupName> = self
+            .state
+            .changed_groups(&previous)
+            .into_iter()
+            .cloned()
+            .collect();
         for name in &changed {
             if !self.state.groups.contains_key(name) {
                 self.groups.remove(name);
             }
         }
         self.losses.update(now, &self.state, &changed);
-        self.suspects.retain(|sid, _| self.state.sessions.contains_key(sid));
+        self.suspects
+            .retain(|sid, _| self.state.sessions.contains_key(sid));
         // An entry can also affect unchanged groups, for example by freeing an address or completing a transfer.
         self.schedule.request_scan(now);
-        if previous.members == self.state.members { Scope::Changed(changed) } else { Scope::All }
+        if previous.members == self.state.members {
+            Scope::Changed(changed)
+        } else {
+            Scope::All
+        }
     }
 
     fn update_responsive(&mut self, now: LeaseInstant) {
         let sessions = self.state.sessions.iter().filter(|(sid, session)| {
-            self.replication.is_replicating(now, session.node) && self.time_until_stale(**sid, session).is_some()
+            self.replication.is_replicating(now, session.node)
+                && self.time_until_stale(**sid, session).is_some()
         });
         let responsive = sessions.map(|(sid, _)| *sid).collect();
         if self.responsive != responsive {
@@ -306,77 +356,133 @@ impl Grantor {
     /// The time until the session's last renewal is two renewal intervals old. `None` if it already is, or if the
     /// session has no quorum yet.
     fn time_until_stale(&self, sid: SessionId, session: &Session) -> Option<Duration> {
-        let age = self.local_activity.get(&sid).filter(|activity| activity.acted_index > 0)?.renewal_age?;
-        (session.ttl * 2 / 5).checked_sub(age).filter(|remaining| !remaining.is_zero())
+        let age = self
+            .local_activity
+            .get(&sid)
+            .filter(|activity| activity.acted_index > 0)?
+            .renewal_age?;
+        (session.ttl * 2 / 5)
+            .checked_sub(age)
+            .filter(|remaining| !remaining.is_zero())
     }
 
     /// Whether the local voter has seen the session act on its latest grant or transfer, and therefore on all of them.
     fn has_acted(&self, sid: SessionId) -> bool {
         let latest = self.latest_grants.get(&sid).copied().unwrap_or(0);
-        self.local_activity.get(&sid).is_some_and(|activity| activity.acted_index >= latest)
+        self.local_activity
+            .get(&sid)
+            .is_some_and(|activity| activity.acted_index >= latest)
     }
 
     /// The earliest time at which a session may become stale, idle, due for a query or ready to expire.
     ///
     /// The grantor only learns of renewals through ticks, so it polls while a session is lagging.
     fn next_session_check(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let mut timers = Vec::from_iter(self.replication.has_lagging_follower().then_some(now + LAG_CHECK_INTERVAL));
+        let mut timers = Vec::from_iter(
+            self.replication
+                .has_lagging_follower()
+                .then_some(now + LAG_CHECK_INTERVAL),
+        );
         for (sid, session) in &self.state.sessions {
             let until_stale = self.time_until_stale(*sid, session);
             let is_lagging = until_stale.is_none() || !self.has_acted(*sid);
-            let until_idle =
-                self.local_activity.get(sid).map(|local| idle_limit(session).saturating_sub(local.idle_time));
-            let delays = [until_stale, until_idle, is_lagging.then_some(LAG_CHECK_INTERVAL)];
+            let until_idle = self
+                .local_activity
+                .get(sid)
+                .map(|local| idle_limit(session).saturating_sub(local.idle_time));
+            let delays = [
+                until_stale,
+                until_idle,
+                is_lagging.then_some(LAG_CHECK_INTERVAL),
+            ];
             timers.extend(delays.into_iter().flatten().map(|delay| now + delay));
             if let Some(suspect) = self.suspects.get(sid) {
                 timers.extend(suspect.queried_at.map(|at| at + QUERY_INTERVAL));
                 let reports = suspect.reports.values();
-                timers.extend(reports.map(|(at, activity)| *at + session.promise.saturating_sub(activity.idle_time)));
+                timers.extend(reports.map(|(at, activity)| {
+                    *at + session.promise.saturating_sub(activity.idle_time)
+                }));
             }
         }
         now.next_expiry(timers)
     }
 
     fn next_group_timer(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let grace_periods =
-            self.groups.keys().filter_map(|name| Some(self.losses.granted_at(name)? + LAN_GRACE_PERIOD));
+        let grace_periods = self
+            .groups
+            .keys()
+            .filter_map(|name| Some(self.losses.granted_at(name)? + LAN_GRACE_PERIOD));
         let timers = self.groups.values().flat_map(GroupTimers::expiry_times);
-        now.next_expiry(timers.chain(grace_periods).chain(self.losses.hold_down_ends()))
+        now.next_expiry(
+            timers
+                .chain(grace_periods)
+                .chain(self.losses.hold_down_ends()),
+        )
     }
 
     fn groups_in_scope(&self, scope: &Scope) -> Vec<GroupName> {
         let is_in_scope = |(name, group): &(&GroupName, &Arc<Group>)| match scope {
             Scope::Free => group.holder.is_none(),
-            Scope::Changed(changed) => group.holder.is_none() || changed.binary_search(name).is_ok(),
+            Scope::Changed(changed) => {
+                group.holder.is_none() || changed.binary_search(name).is_ok()
+            }
             Scope::All => true,
         };
-        self.state.groups.iter().filter(is_in_scope).map(|(name, _)| name.clone()).collect()
+        self.state
+            .groups
+            .iter()
+            .filter(is_in_scope)
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// Fills in the next holders of the groups that `command` frees. Call this on the leader before proposing.
     pub fn assign_successors(&self, command: Command) -> Command {
-        let best_standby = |candidates: &Candidates<'_, '_>, holder: &Grant| candidates.standbys(holder).next();
+        let best_standby =
+            |candidates: &Candidates<'_, '_>, holder: &Grant| candidates.standbys(holder).next();
         match command {
             Command::Release { group, token, to } => {
                 // A successor may release the group before it has become the holder.
-                let mut grants = self.state.holder(&group).into_iter().chain(self.state.successor(&group));
-                let leaving = grants.find(|holder| holder.token == token).map(|holder| holder.sid);
+                let mut grants = self
+                    .state
+                    .holder(&group)
+                    .into_iter()
+                    .chain(self.state.successor(&group));
+                let leaving = grants
+                    .find(|holder| holder.token == token)
+                    .map(|holder| holder.sid);
                 let held_addresses = OnceCell::new();
-                let eligible = self.candidates(&group, &self.state, &held_addresses).eligible();
-                let next = || eligible.iter().copied().find(|sid| leaving.is_some_and(|leaving| *sid != leaving));
+                let eligible = self
+                    .candidates(&group, &self.state, &held_addresses)
+                    .eligible();
+                let next = || {
+                    eligible
+                        .iter()
+                        .copied()
+                        .find(|sid| leaving.is_some_and(|leaving| *sid != leaving))
+                };
                 let to = to.filter(|sid| eligible.contains(sid)).or_else(next);
                 Command::Release { group, token, to }
             }
-            Command::CloseSession { sid, .. } => {
-                Command::CloseSession { sid, grants: self.successors(sid, best_standby) }
-            }
-            Command::PrepareTransfer { sid, successors } if successors.is_empty() => Command::PrepareTransfer {
+            Command::CloseSession { sid, .. } => Command::CloseSession {
                 sid,
-                successors: self.successors(sid, |candidates, holder| candidates.successors(holder).next()),
+                grants: self.successors(sid, best_standby),
             },
-            Command::Expire { sid, measured_by, .. } => {
-                Command::Expire { sid, measured_by, grants: self.successors(sid, best_standby) }
+            Command::PrepareTransfer { sid, successors } if successors.is_empty() => {
+                Command::PrepareTransfer {
+                    sid,
+                    successors: self.successors(sid, |candidates, holder| {
+                        candidates.successors(holder).next()
+                    }),
+                }
             }
+            Command::Expire {
+                sid, measured_by, ..
+            } => Command::Expire {
+                sid,
+                measured_by,
+                grants: self.successors(sid, best_standby),
+            },
             Command::Bootstrap { .. }
             | Command::Invite { .. }
             | Command::RevokeInvitation { .. }
@@ -411,67 +517,96 @@ impl Grantor {
     }
 
     /// Queries the voters about suspect sessions, and proposes a Fence or an Expire when their reports justify it.
-    fn check_sessions(&mut self, now: LeaseInstant, leadership: Leadership, actions: &mut Vec<Action>) {
+    fn check_sessions(
+        &mut self,
+        now: LeaseInstant,
+        leadership: Leadership,
+        actions: &mut Vec<Action>,
+    ) {
         for (sid, session) in &self.state.clone().sessions {
             let local = self.local_activity.get(sid);
             let overdue = if self.has_acted(*sid) {
                 None
             } else {
-                self.overdue_grant(now, *sid, session.ttl).max(self.overdue_transfer(now, *sid, session))
+                self.overdue_grant(now, *sid, session.ttl)
+                    .max(self.overdue_transfer(now, *sid, session))
             };
             let idle_limit = idle_limit(session);
             let is_idle = local.is_none_or(|activity| activity.idle_time >= idle_limit);
             let fenced = session.fenced.is_some();
             if !fenced
                 && !is_idle
-                && overdue.is_none_or(|index| local.is_some_and(|activity| activity.acted_index >= index))
+                && overdue
+                    .is_none_or(|index| local.is_some_and(|activity| activity.acted_index >= index))
             {
                 self.suspects.remove(sid);
                 continue;
             }
             let round = self.round + 1;
-            let suspect = self.suspects.entry(*sid).or_insert_with(|| Suspect { round, ..Suspect::default() });
+            let suspect = self.suspects.entry(*sid).or_insert_with(|| Suspect {
+                round,
+                ..Suspect::default()
+            });
             self.round = self.round.max(suspect.round);
-            if suspect.queried_at.is_none_or(|at| now.since(at) >= QUERY_INTERVAL) {
+            if suspect
+                .queried_at
+                .is_none_or(|at| now.since(at) >= QUERY_INTERVAL)
+            {
                 suspect.queried_at = Some(now);
                 actions.push(Action::SendQuery(
                     self.membership.voters(),
-                    SessionQuery { sid: *sid, round: suspect.round },
+                    SessionQuery {
+                        sid: *sid,
+                        round: suspect.round,
+                    },
                 ));
             }
-            let voters_where = |matches: &dyn Fn(&LeaseInstant, &SessionActivity) -> bool| -> BTreeSet<NodeId> {
-                suspect
-                    .reports
-                    .iter()
-                    .filter(|(_, (at, activity))| matches(at, activity))
-                    .map(|(node, _)| *node)
-                    .collect()
-            };
+            let voters_where =
+                |matches: &dyn Fn(&LeaseInstant, &SessionActivity) -> bool| -> BTreeSet<NodeId> {
+                    suspect
+                        .reports
+                        .iter()
+                        .filter(|(_, (at, activity))| matches(at, activity))
+                        .map(|(node, _)| *node)
+                        .collect()
+                };
             let promise = session.promise;
             let verdict = if fenced {
                 // A voter with a durable Fence never acknowledges again, so its idle time grows after the report.
                 let elapsed = voters_where(&|at, activity| {
-                    activity.durably_fenced && now.since(*at).saturating_add(activity.idle_time) >= promise
+                    activity.durably_fenced
+                        && now.since(*at).saturating_add(activity.idle_time) >= promise
                 });
-                let voters_are_stable =
-                    now.since(self.voters_since) >= promise && now.since(self.started_at) >= promise;
+                let voters_are_stable = now.since(self.voters_since) >= promise
+                    && now.since(self.started_at) >= promise;
                 // Each voter set is checked separately, because voters may acknowledge under an uncommitted change.
-                let may_expire = voters_are_stable && self.membership.intersects_every_majority(&elapsed);
-                may_expire.then(|| Command::Expire { sid: *sid, measured_by: leadership, grants: Vec::new() })
+                let may_expire =
+                    voters_are_stable && self.membership.intersects_every_majority(&elapsed);
+                may_expire.then(|| Command::Expire {
+                    sid: *sid,
+                    measured_by: leadership,
+                    grants: Vec::new(),
+                })
             } else {
                 let recent = |at: &LeaseInstant| now.since(*at) < session.ttl / 4;
-                let idle_voters = voters_where(&|at, activity| recent(at) && activity.idle_time >= idle_limit);
-                let lagging_voters =
-                    overdue.map(|index| voters_where(&|at, activity| recent(at) && activity.acted_index < index));
+                let idle_voters =
+                    voters_where(&|at, activity| recent(at) && activity.idle_time >= idle_limit);
+                let lagging_voters = overdue.map(|index| {
+                    voters_where(&|at, activity| recent(at) && activity.acted_index < index)
+                });
                 let is_dead = is_idle && self.membership.intersects_every_quorum(&idle_voters);
-                let is_unresponsive =
-                    lagging_voters.is_some_and(|voters| self.membership.intersects_every_quorum(&voters));
+                let is_unresponsive = lagging_voters
+                    .is_some_and(|voters| self.membership.intersects_every_quorum(&voters));
                 (is_dead || is_unresponsive).then_some(Command::Fence { sid: *sid })
             };
             if let Some(command) = verdict
                 && (suspect.expiring != fenced || suspect.retry.is_due(now))
             {
-                let previous = if suspect.expiring == fenced { suspect.retry } else { Retry::default() };
+                let previous = if suspect.expiring == fenced {
+                    suspect.retry
+                } else {
+                    Retry::default()
+                };
                 (suspect.retry, suspect.expiring) = (previous.attempted(now), fenced);
                 let command = self.assign_successors(command);
                 actions.push(Action::Propose(leadership, command));
@@ -489,12 +624,28 @@ impl Grantor {
     }
 
     /// Proposes a change on behalf of `from`, unless it has taken effect or concerns another node's grant.
-    fn propose_relayed(&self, now: LeaseInstant, from: NodeId, proposal: RelayedProposal) -> Option<Action> {
-        let RelayedProposal { group, token, change } = proposal;
+    fn propose_relayed(
+        &self,
+        now: LeaseInstant,
+        from: NodeId,
+        proposal: RelayedProposal,
+    ) -> Option<Action> {
+        let RelayedProposal {
+            group,
+            token,
+            change,
+        } = proposal;
         let leadership = self.leadership?;
-        let mut grants = self.state.holder(&group).into_iter().chain(self.state.successor(&group));
+        let mut grants = self
+            .state
+            .holder(&group)
+            .into_iter()
+            .chain(self.state.successor(&group));
         let sid = grants.find(|grant| grant.token == token)?.sid;
-        self.state.sessions.get(&sid).filter(|session| session.node == from)?;
+        self.state
+            .sessions
+            .get(&sid)
+            .filter(|session| session.node == from)?;
         let command = match change {
             // No successor is named here. One Grant then covers all the groups that became free.
             GrantChange::Release { to } => {
@@ -502,7 +653,13 @@ impl Grantor {
                 Command::Release { group, token, to }
             }
             GrantChange::Priority(priority) => {
-                let old = self.state.groups.get(&group)?.candidates.get(&sid).filter(|old| old.priority != priority)?;
+                let old = self
+                    .state
+                    .groups
+                    .get(&group)?
+                    .candidates
+                    .get(&sid)
+                    .filter(|old| old.priority != priority)?;
                 Command::DeclareCandidacy {
                     sid,
                     group,
@@ -516,14 +673,28 @@ impl Grantor {
     }
 
     /// The index of an entry that moves a group to or from `sid`, if the session is to be fenced for not applying it.
-    fn overdue_transfer(&self, now: LeaseInstant, sid: SessionId, session: &Session) -> Option<u64> {
+    fn overdue_transfer(
+        &self,
+        now: LeaseInstant,
+        sid: SessionId,
+        session: &Session,
+    ) -> Option<u64> {
         // A Fence costs an outage of one lease, so a long lease leaves a restarting node more time to catch up.
-        let index = if self.replication.is_stalled(now, session.node, session.ttl / 2) {
+        let index = if self
+            .replication
+            .is_stalled(now, session.node, session.ttl / 2)
+        {
             *self.latest_grants.get(&sid)?
         } else {
             let timeout = session.ttl.max(MIN_ACT_TIMEOUT) + self.replication.allowance(now);
-            let named = self.state.held_by(sid).filter_map(|(group, _)| self.groups.get(group)?.successor_named);
-            named.filter(|(_, at)| now.since(*at) >= timeout).map(|(index, _)| index).max()?
+            let named = self
+                .state
+                .held_by(sid)
+                .filter_map(|(group, _)| self.groups.get(group)?.successor_named);
+            named
+                .filter(|(_, at)| now.since(*at) >= timeout)
+                .map(|(index, _)| index)
+                .max()?
         };
         self.is_worth_fencing(sid).then_some(index)
     }
@@ -532,8 +703,13 @@ impl Grantor {
     fn is_worth_fencing(&self, sid: SessionId) -> bool {
         let held_addresses = OnceCell::new();
         let candidates = |group| self.candidates(group, &self.state, &held_addresses);
-        self.state.held_by(sid).all(|(group, holder)| candidates(group).standbys(holder).next().is_some())
-            || self.state.held_by(sid).any(|(group, _)| candidates(group).lan_replacement().is_some())
+        self.state
+            .held_by(sid)
+            .all(|(group, holder)| candidates(group).standbys(holder).next().is_some())
+            || self
+                .state
+                .held_by(sid)
+                .any(|(group, _)| candidates(group).lan_replacement().is_some())
     }
 
     fn grant_free_groups(
@@ -546,16 +722,35 @@ impl Grantor {
         let (state, held_addresses) = (self.state.clone(), OnceCell::new());
         let mut grants = Vec::new();
         for name in names {
-            let Some(group) = state.groups.get(name) else { continue };
+            let Some(group) = state.groups.get(name) else {
+                continue;
+            };
             let free = group.holder.is_none();
-            let best =
-                if free { self.candidates(name, &state, &held_addresses).eligible().first().copied() } else { None };
+            let best = if free {
+                self.candidates(name, &state, &held_addresses)
+                    .eligible()
+                    .first()
+                    .copied()
+            } else {
+                None
+            };
             let timers = self.groups.entry(name.clone()).or_default();
-            let first_seen = |index| timers.successor_named.filter(|(seen, _)| *seen == index).unwrap_or((index, now));
-            timers.successor_named = group.successor.as_ref().map(|successor| first_seen(successor.since));
+            let first_seen = |index| {
+                timers
+                    .successor_named
+                    .filter(|(seen, _)| *seen == index)
+                    .unwrap_or((index, now))
+            };
+            timers.successor_named = group
+                .successor
+                .as_ref()
+                .map(|successor| first_seen(successor.since));
             match &group.holder {
                 Some(holder) => {
-                    if timers.granted.is_none_or(|(since, _)| since != holder.since) {
+                    if timers
+                        .granted
+                        .is_none_or(|(since, _)| since != holder.since)
+                    {
                         timers.granted = Some((holder.since, now));
                         (timers.grantee, timers.transfer_proposed_at) = (None, None);
                     }
@@ -564,7 +759,11 @@ impl Grantor {
                     if let Some(grantee) = best
                         && (timers.grantee != best || timers.retry.is_due(now))
                     {
-                        let previous = if timers.grantee == best { timers.retry } else { Retry::default() };
+                        let previous = if timers.grantee == best {
+                            timers.retry
+                        } else {
+                            Retry::default()
+                        };
                         (timers.retry, timers.grantee) = (previous.attempted(now), best);
                         grants.push((name.clone(), grantee));
                     }
@@ -587,31 +786,64 @@ impl Grantor {
     ) {
         let (state, held_addresses) = (self.state.clone(), OnceCell::new());
         let is_transferring = |timers: &GroupTimers| {
-            timers.transfer_proposed_at.is_some_and(|at| now.since(at) < TRANSFER_RETRY_INTERVAL)
+            timers
+                .transfer_proposed_at
+                .is_some_and(|at| now.since(at) < TRANSFER_RETRY_INTERVAL)
         };
-        let mut free_slots = MAX_CONCURRENT_TRANSFERS
-            .saturating_sub(self.groups.values().filter(|timers| is_transferring(timers)).count());
+        let mut free_slots = MAX_CONCURRENT_TRANSFERS.saturating_sub(
+            self.groups
+                .values()
+                .filter(|timers| is_transferring(timers))
+                .count(),
+        );
         let mut successors: BTreeMap<SessionId, Vec<(GroupName, SessionId)>> = BTreeMap::new();
         // Waiting for the end of the previous batch lets the transfers share a log entry and a gate transaction.
-        let batch = if free_slots == MAX_CONCURRENT_TRANSFERS { free_slots } else { 0 };
-        let dequeued: Vec<_> = std::iter::from_fn(|| self.queued_transfers.pop_first()).take(batch).collect();
+        let batch = if free_slots == MAX_CONCURRENT_TRANSFERS {
+            free_slots
+        } else {
+            0
+        };
+        let dequeued: Vec<_> = std::iter::from_fn(|| self.queued_transfers.pop_first())
+            .take(batch)
+            .collect();
         for name in dequeued.iter().chain(names) {
-            let Some(holder) = state.holder(name).filter(|_| state.successor(name).is_none()) else { continue };
+            let Some(holder) = state
+                .holder(name)
+                .filter(|_| state.successor(name).is_none())
+            else {
+                continue;
+            };
             let candidates = self.candidates(name, &state, &held_addresses);
-            let (requested, replacement, preemptor) =
-                (candidates.requested_by_operator(), candidates.lan_replacement(), candidates.preemptor(now));
-            let Some(timers) = self.groups.get_mut(name) else { continue };
+            let (requested, replacement, preemptor) = (
+                candidates.requested_by_operator(),
+                candidates.lan_replacement(),
+                candidates.preemptor(now),
+            );
+            let Some(timers) = self.groups.get_mut(name) else {
+                continue;
+            };
             timers.preemptor = match (preemptor, timers.preemptor) {
                 (Some(sid), Some((same, since))) if sid == same => Some((sid, since)),
                 (Some(sid), Some(_) | None) => Some((sid, now)),
                 (None, Some(_) | None) => None,
             };
-            let preemptor =
-                timers.preemptor.filter(|(_, since)| now.since(*since) >= PREEMPT_DELAY).map(|(sid, _)| sid);
-            let damped = timers.lan_transfer_at.is_some_and(|at| now.since(at) < LAN_TRANSFER_INTERVAL);
-            let is_new = self.losses.granted_at(name).is_none_or(|since| now.since(since) < LAN_GRACE_PERIOD);
+            let preemptor = timers
+                .preemptor
+                .filter(|(_, since)| now.since(*since) >= PREEMPT_DELAY)
+                .map(|(sid, _)| sid);
+            let damped = timers
+                .lan_transfer_at
+                .is_some_and(|at| now.since(at) < LAN_TRANSFER_INTERVAL);
+            let is_new = self
+                .losses
+                .granted_at(name)
+                .is_none_or(|since| now.since(since) < LAN_GRACE_PERIOD);
             let replacement = replacement.filter(|_| requested.is_none() && !damped && !is_new);
-            let Some(to) = requested.or(replacement).or(preemptor).filter(|_| !is_transferring(timers)) else {
+            let Some(to) = requested
+                .or(replacement)
+                .or(preemptor)
+                .filter(|_| !is_transferring(timers))
+            else {
                 continue;
             };
             if free_slots == 0 {
@@ -623,9 +855,14 @@ impl Grantor {
             }
             timers.transfer_proposed_at = Some(now);
             free_slots -= 1;
-            successors.entry(holder.sid).or_default().push((name.clone(), to));
+            successors
+                .entry(holder.sid)
+                .or_default()
+                .push((name.clone(), to));
         }
-        let propose = |(sid, successors)| Action::Propose(leadership, Command::PrepareTransfer { sid, successors });
+        let propose = |(sid, successors)| {
+            Action::Propose(leadership, Command::PrepareTransfer { sid, successors })
+        };
         actions.extend(successors.into_iter().map(propose));
     }
 
@@ -637,7 +874,13 @@ impl Grantor {
     ) -> Vec<(GroupName, SessionId)> {
         let (held, held_addresses) = (self.state.held_by(leaving), OnceCell::new());
         let next = held.filter_map(|(group, holder)| {
-            Some((group.clone(), choose(&self.candidates(group, &self.state, &held_addresses), holder)?))
+            Some((
+                group.clone(),
+                choose(
+                    &self.candidates(group, &self.state, &held_addresses),
+                    holder,
+                )?,
+            ))
         });
         next.collect()
     }
@@ -649,7 +892,14 @@ impl Grantor {
         held_addresses: &'a OnceCell<BTreeMap<IpAddr, &'s GroupName>>,
     ) -> Candidates<'a, 's> {
         let (responsive, lan_reports) = (&self.responsive, self.lan_reports.get(group));
-        Candidates { group, state, responsive, lan_reports, held_addresses, losses: &self.losses }
+        Candidates {
+            group,
+            state,
+            responsive,
+            lan_reports,
+            held_addresses,
+            losses: &self.losses,
+        }
     }
 }
 
@@ -663,7 +913,9 @@ fn idle_limit(session: &Session) -> Duration {
 fn latest_grants(state: &State) -> BTreeMap<SessionId, u64> {
     let mut latest_grants = BTreeMap::new();
     for group in state.groups.values() {
-        let Some(holder) = &group.holder else { continue };
+        let Some(holder) = &group.holder else {
+            continue;
+        };
         let index = latest_grants.entry(holder.sid).or_insert(holder.since);
         *index = group.successor.as_ref().unwrap_or(holder).since.max(*index);
     }

@@ -201,7 +201,10 @@ impl Holder {
             timing,
             backoff: LeaseBackoff::new(timing, damping),
             shortening: None,
-            phase: Phase::Opening { proposed_at: None, timeout: RETRY_INTERVAL },
+            phase: Phase::Opening {
+                proposed_at: None,
+                timeout: RETRY_INTERVAL,
+            },
             attempt: 0,
             stopping_since: None,
             renewals: Renewals::default(),
@@ -229,7 +232,11 @@ impl Holder {
         damping: Duration,
         record: LeaseRecord,
     ) -> Self {
-        let timing = LeaseTiming { ttl: record.ttl, promise: record.promise, ..configured };
+        let timing = LeaseTiming {
+            ttl: record.ttl,
+            promise: record.promise,
+            ..configured
+        };
         let mut holder = Self::new(identity, configured, damping);
         holder.timing = timing;
         holder.backoff.on_session_started(now, timing.ttl);
@@ -246,7 +253,11 @@ impl Holder {
     }
 
     /// Handles a batch of events with at most one scan of the groups.
-    pub fn handle_all(&mut self, now: LeaseInstant, events: impl IntoIterator<Item = Event>) -> Vec<Action> {
+    pub fn handle_all(
+        &mut self,
+        now: LeaseInstant,
+        events: impl IntoIterator<Item = Event>,
+    ) -> Vec<Action> {
         let mut actions = Vec::new();
         for event in events {
             let is_idle_tick = self.scan == Scan::Idle && matches!(event, Event::Tick);
@@ -274,7 +285,9 @@ impl Holder {
                 }
                 // The retries have backed off during the outage, and the peer does not wait for long.
                 if let Phase::Opening { timeout, .. } = &mut self.phase
-                    && self.deferral.take_waiting_peer(self.identity.node, &self.state)
+                    && self
+                        .deferral
+                        .take_waiting_peer(self.identity.node, &self.state)
                 {
                     *timeout = RETRY_INTERVAL;
                 }
@@ -282,7 +295,10 @@ impl Holder {
             Event::AckReceived(from, ack) => self.handle_ack(now, from, &ack, actions),
             Event::Tick => {}
             Event::Campaign(group, candidate) => {
-                self.candidacies.entry(group).or_insert_with(|| Candidacy::new(candidate.clone())).update(candidate);
+                self.candidacies
+                    .entry(group)
+                    .or_insert_with(|| Candidacy::new(candidate.clone()))
+                    .update(candidate);
             }
             Event::SetWithdrawalDelay(group, delay) => {
                 if let Some(candidacy) = self.candidacies.get_mut(&group) {
@@ -313,7 +329,10 @@ impl Holder {
             Event::GateClosed => {
                 if let Phase::ClosingGate { .. } = self.phase {
                     self.claims = Claims::default();
-                    self.phase = Phase::Opening { proposed_at: None, timeout: RETRY_INTERVAL };
+                    self.phase = Phase::Opening {
+                        proposed_at: None,
+                        timeout: RETRY_INTERVAL,
+                    };
                 }
             }
             Event::TransferReady(from, token) => self.claims.transfer_ready(from, token),
@@ -329,7 +348,10 @@ impl Holder {
                     && self.stopping_since.is_none()
                     && self.state.held_by(sid).next().is_some()
                 {
-                    actions.push(Action::Propose(Command::PrepareTransfer { sid, successors: Vec::new() }));
+                    actions.push(Action::Propose(Command::PrepareTransfer {
+                        sid,
+                        successors: Vec::new(),
+                    }));
                 }
                 self.stopping_since.get_or_insert(now);
             }
@@ -338,9 +360,14 @@ impl Holder {
 
     /// Each attempt to open a session supersedes the previous one, so retries must not outpace the commits.
     fn detect_slow_commit(&mut self, next: &State) {
-        let Identity { node, incarnation, .. } = self.identity;
+        let Identity {
+            node, incarnation, ..
+        } = self.identity;
         let applied_attempt = |state: &State| {
-            let own = state.sessions.values().filter(|own| own.node == node && own.incarnation == incarnation);
+            let own = state
+                .sessions
+                .values()
+                .filter(|own| own.node == node && own.incarnation == incarnation);
             own.map(|own| own.attempt).max()
         };
         if let Phase::Opening { timeout, .. } = &mut self.phase
@@ -354,25 +381,44 @@ impl Holder {
     /// When to send [`Event::Tick`], or `now` if it is overdue. Any event can change the result.
     pub fn next_deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
         let is_live = matches!(self.phase, Phase::Live { .. });
-        let session = [self.renewals.next_deadline(), self.relay.deadline(), self.catch_up_deadline];
-        let deadlines = session.into_iter().flatten().filter(|_| is_live).chain(self.timer);
+        let session = [
+            self.renewals.next_deadline(),
+            self.relay.deadline(),
+            self.catch_up_deadline,
+        ];
+        let deadlines = session
+            .into_iter()
+            .flatten()
+            .filter(|_| is_live)
+            .chain(self.timer);
         Some(deadlines.reduce(LeaseInstant::earlier)?.later(now))
     }
 
     fn next_timer(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let stop =
-            self.stopping_since.into_iter().flat_map(|since| [since + claims::SUCCESSOR_TIMEOUT, since + STOP_TIMEOUT]);
+        let stop = self
+            .stopping_since
+            .into_iter()
+            .flat_map(|since| [since + claims::SUCCESSOR_TIMEOUT, since + STOP_TIMEOUT]);
         match self.phase {
             Phase::ClosingGate { requested_at } => now.next_expiry([requested_at + RETRY_INTERVAL]),
-            Phase::Opening { proposed_at, timeout } => now.next_expiry([proposed_at? + timeout]),
+            Phase::Opening {
+                proposed_at,
+                timeout,
+            } => now.next_expiry([proposed_at? + timeout]),
             Phase::Live { .. } if self.scan == Scan::Idle => None,
             Phase::Live { .. } => {
                 let candidacies = self.candidacies.values().flat_map(Candidacy::timers);
-                now.next_expiry(stop.chain(self.claims.timers()).chain(candidacies).chain(self.deferral.deadline()))
+                now.next_expiry(
+                    stop.chain(self.claims.timers())
+                        .chain(candidacies)
+                        .chain(self.deferral.deadline()),
+                )
             }
             // A resumed session can be stopped before the applied state contains it.
             Phase::Closing { sid, .. } if !self.state.sessions.contains_key(&sid) => Some(now),
-            Phase::Closing { proposed_at, .. } => now.next_expiry(stop.chain([proposed_at + RETRY_INTERVAL])),
+            Phase::Closing { proposed_at, .. } => {
+                now.next_expiry(stop.chain([proposed_at + RETRY_INTERVAL]))
+            }
             Phase::Stopped => None,
         }
     }
@@ -383,8 +429,16 @@ impl Holder {
             Phase::Live { sid } | Phase::Closing { sid, .. } => Some(sid),
             Phase::ClosingGate { .. } | Phase::Opening { .. } | Phase::Stopped => None,
         };
-        let remaining = self.renewals.deadline().filter(|_| sid.is_some()).map(|deadline| now.until(deadline));
-        Status { sid, remaining, held: self.claims.held() }
+        let remaining = self
+            .renewals
+            .deadline()
+            .filter(|_| sid.is_some())
+            .map(|deadline| now.until(deadline));
+        Status {
+            sid,
+            remaining,
+            held: self.claims.held(),
+        }
     }
 
     /// The lease duration of the current or last session, which may be longer than the configured one.
@@ -394,7 +448,11 @@ impl Holder {
 
     /// The session that is being renewed, if there is one.
     pub fn live_session(&self) -> Option<SessionId> {
-        if let Phase::Live { sid } = self.phase { Some(sid) } else { None }
+        if let Phase::Live { sid } = self.phase {
+            Some(sid)
+        } else {
+            None
+        }
     }
 
     /// Whether `group` is being claimed, held or being unclaimed. The gate may be open for it in all three cases.
@@ -416,10 +474,27 @@ impl Holder {
     ///
     /// A standby that has just started cannot trust its log to name the holder. Its copy may be old, and even the
     /// current log names a dead holder while there is no quorum. A router outside the cluster may have taken over.
-    pub fn holder_queries<'a>(&self, groups: impl Iterator<Item = &'a str>) -> Vec<(BTreeSet<NodeId>, SessionQuery)> {
-        let remote = groups.filter(|group| self.state.holder_node(group) != Some(self.identity.node));
-        let sessions: BTreeSet<_> = remote.filter_map(|group| Some(self.state.holder(group)?.sid)).collect();
-        sessions.into_iter().map(|sid| (self.membership.voters(), SessionQuery { sid, round: STANDBY_ROUND })).collect()
+    pub fn holder_queries<'a>(
+        &self,
+        groups: impl Iterator<Item = &'a str>,
+    ) -> Vec<(BTreeSet<NodeId>, SessionQuery)> {
+        let remote =
+            groups.filter(|group| self.state.holder_node(group) != Some(self.identity.node));
+        let sessions: BTreeSet<_> = remote
+            .filter_map(|group| Some(self.state.holder(group)?.sid))
+            .collect();
+        sessions
+            .into_iter()
+            .map(|sid| {
+                (
+                    self.membership.voters(),
+                    SessionQuery {
+                        sid,
+                        round: STANDBY_ROUND,
+                    },
+                )
+            })
+            .collect()
     }
 
     /// The holder of `group`, if a voter's reply to one of the [`Self::holder_queries`] confirms it.
@@ -431,9 +506,19 @@ impl Holder {
             return None;
         }
         let session = self.state.sessions.get(sid)?;
-        let priority = self.state.groups.get(group)?.candidates.get(sid).map(|candidate| candidate.priority);
+        let priority = self
+            .state
+            .groups
+            .get(group)?
+            .candidates
+            .get(sid)
+            .map(|candidate| candidate.priority);
         let age = activity.renewal_age?.saturating_sub(session.ttl / 2);
-        Some(ConfirmedHolder { node: session.node, priority, age })
+        Some(ConfirmedHolder {
+            node: session.node,
+            priority,
+            age,
+        })
     }
 
     fn is_registered(&self) -> bool {
@@ -443,14 +528,21 @@ impl Holder {
             .is_some_and(|member| member.incarnation == self.identity.incarnation)
     }
 
-    fn handle_ack(&mut self, now: LeaseInstant, from: NodeId, ack: &Ack, actions: &mut Vec<Action>) {
+    fn handle_ack(
+        &mut self,
+        now: LeaseInstant,
+        from: NodeId,
+        ack: &Ack,
+        actions: &mut Vec<Action>,
+    ) {
         if ack.process != self.identity.process || self.phase != (Phase::Live { sid: ack.sid }) {
             return;
         }
         let previous_deadline = self.renewals.deadline();
         if let Some(deadline) = self.renewals.handle_ack(now, from, ack, self.timing) {
             if let Some(previous) = previous_deadline {
-                self.backoff.on_renewed(now, self.timing.ttl, now.until(previous));
+                self.backoff
+                    .on_renewed(now, self.timing.ttl, now.until(previous));
             }
             // Arming opens every held group, so groups that the session has lost must be closed first.
             if self.scan != Scan::Due {
@@ -464,9 +556,13 @@ impl Holder {
 
     /// Takes the steps that the applied state and the time call for.
     fn advance(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
-        let stop_timed_out = self.stopping_since.is_some_and(|since| now.since(since) >= STOP_TIMEOUT);
+        let stop_timed_out = self
+            .stopping_since
+            .is_some_and(|since| now.since(since) >= STOP_TIMEOUT);
         match self.phase {
-            Phase::Live { .. } | Phase::Closing { .. } if stop_timed_out => self.end_session(now, actions),
+            Phase::Live { .. } | Phase::Closing { .. } if stop_timed_out => {
+                self.end_session(now, actions)
+            }
             Phase::Live { sid } => self.run_session(now, sid, actions),
             Phase::ClosingGate { requested_at } => {
                 if now.since(requested_at) >= RETRY_INTERVAL {
@@ -475,15 +571,24 @@ impl Holder {
                     actions.extend([Action::WriteRecord(None), Action::CloseGate]);
                 }
             }
-            Phase::Opening { proposed_at, timeout } => self.open_session(now, proposed_at, timeout, actions),
+            Phase::Opening {
+                proposed_at,
+                timeout,
+            } => self.open_session(now, proposed_at, timeout, actions),
             Phase::Closing { sid, proposed_at } => {
                 if !self.state.sessions.contains_key(&sid) {
                     self.phase = Phase::Stopped;
                     actions.push(Action::Stopped);
                 } else if now.since(proposed_at) >= RETRY_INTERVAL {
-                    self.phase = Phase::Closing { sid, proposed_at: now };
+                    self.phase = Phase::Closing {
+                        sid,
+                        proposed_at: now,
+                    };
                     actions.push(Action::WriteRecord(None));
-                    actions.push(Action::Propose(Command::CloseSession { sid, grants: Vec::new() }));
+                    actions.push(Action::Propose(Command::CloseSession {
+                        sid,
+                        grants: Vec::new(),
+                    }));
                 }
             }
             Phase::Stopped => {}
@@ -513,18 +618,33 @@ impl Holder {
         });
         if let Some((sid, session)) = opened {
             let sid = *sid;
-            self.timing = LeaseTiming { ttl: session.ttl, promise: session.promise, ..self.timing };
+            self.timing = LeaseTiming {
+                ttl: session.ttl,
+                promise: session.promise,
+                ..self.timing
+            };
             self.backoff.on_session_started(now, session.ttl);
-            self.deferral.on_session_opened(now, self.identity.node, &self.state, self.backoff.configured().ttl);
+            self.deferral.on_session_opened(
+                now,
+                self.identity.node,
+                &self.state,
+                self.backoff.configured().ttl,
+            );
             self.phase = Phase::Live { sid };
             self.renewals = Renewals::new(now, now + self.timing.promise * 2);
             self.claims = Claims::new(sid);
             self.run_session(now, sid, actions);
         } else if self.is_registered() && proposed_at.is_none_or(|at| now.since(at) >= timeout) {
             self.attempt += 1;
-            let timeout =
-                if proposed_at.is_some() { (timeout * 2).min(MAX_OPEN_RETRY_INTERVAL).max(timeout) } else { timeout };
-            self.phase = Phase::Opening { proposed_at: Some(now), timeout };
+            let timeout = if proposed_at.is_some() {
+                (timeout * 2).min(MAX_OPEN_RETRY_INTERVAL).max(timeout)
+            } else {
+                timeout
+            };
+            self.phase = Phase::Opening {
+                proposed_at: Some(now),
+                timeout,
+            };
             let timing = self.backoff.next_timing(now, &self.state);
             actions.push(Action::Propose(Command::OpenSession {
                 node: self.identity.node,
@@ -550,7 +670,10 @@ impl Holder {
             return self.end_session(now, actions);
         }
         // Further renewals would keep the groups from other nodes, although this one cannot serve them.
-        if self.catch_up_deadline.take_if(|deadline| now.reached(*deadline)).is_some()
+        if self
+            .catch_up_deadline
+            .take_if(|deadline| now.reached(*deadline))
+            .is_some()
             && !(self.claims.may_arm(sid, &self.state) && self.claims.has_caught_up(self.applied))
         {
             return self.end_session(now, actions);
@@ -563,23 +686,44 @@ impl Holder {
             && self.claims.has_caught_up(self.applied);
         if may_act {
             let record = self.empty_record(sid);
-            self.claims.reconcile(now, &self.state, self.stopping_since, &self.candidacies, &record, actions);
+            self.claims.reconcile(
+                now,
+                &self.state,
+                self.stopping_since,
+                &self.candidacies,
+                &record,
+                actions,
+            );
             // The claim may cause the next stall, during which the leader must not wait for a report of the grant.
-            if self.is_lengthened() && actions.iter().any(|action| matches!(action, Action::Claim(..))) {
+            if self.is_lengthened()
+                && actions
+                    .iter()
+                    .any(|action| matches!(action, Action::Claim(..)))
+            {
                 self.renewals.send_now(now);
             }
         }
         if self.stopping_since.is_some() && self.claims.is_idle() {
             actions.push(Action::WriteRecord(None));
             actions.extend(self.claims.transfer_notifications(sid, &self.state));
-            actions.push(Action::Propose(Command::CloseSession { sid, grants: Vec::new() }));
-            self.phase = Phase::Closing { sid, proposed_at: now };
+            actions.push(Action::Propose(Command::CloseSession {
+                sid,
+                grants: Vec::new(),
+            }));
+            self.phase = Phase::Closing {
+                sid,
+                proposed_at: now,
+            };
             return;
         }
         if scan_due && self.stopping_since.is_none() {
             let up_to_date = self.reconcile_candidacies(now, sid, actions);
             if may_act {
-                self.scan = if up_to_date && self.claims.is_settled() { Scan::Idle } else { Scan::OnTick };
+                self.scan = if up_to_date && self.claims.is_settled() {
+                    Scan::Idle
+                } else {
+                    Scan::OnTick
+                };
             }
         }
         if scan_due {
@@ -587,8 +731,20 @@ impl Holder {
         }
         if let Some(seq) = self.renewals.poll_transmit(now, self.timing.renew_interval) {
             let voters = self.renewals.voters(&self.membership);
-            let acted_index = if self.renewals.deadline().is_some() { self.applied } else { 0 };
-            actions.push(Action::SendRenew(voters, Renew { sid, seq, process: self.identity.process, acted_index }));
+            let acted_index = if self.renewals.deadline().is_some() {
+                self.applied
+            } else {
+                0
+            };
+            actions.push(Action::SendRenew(
+                voters,
+                Renew {
+                    sid,
+                    seq,
+                    process: self.identity.process,
+                    acted_index,
+                },
+            ));
         }
     }
 
@@ -598,12 +754,20 @@ impl Holder {
 
     /// Call this before ending a session that has expired or was fenced.
     fn note_loss(&mut self, now: LeaseInstant) {
-        let Some(deadline) = self.renewals.deadline().filter(|_| !self.renewals.is_stopped()) else { return };
+        let Some(deadline) = self
+            .renewals
+            .deadline()
+            .filter(|_| !self.renewals.is_stopped())
+        else {
+            return;
+        };
         if now.reached(deadline) {
-            self.deferral.on_lease_expired(now, self.identity.node, self.applied, &self.state);
+            self.deferral
+                .on_lease_expired(now, self.identity.node, self.applied, &self.state);
         }
         if !self.claims.is_idle() {
-            self.backoff.on_lease_lost(now.earlier(deadline), self.timing.ttl);
+            self.backoff
+                .on_lease_lost(now.earlier(deadline), self.timing.ttl);
         }
     }
 
@@ -620,15 +784,27 @@ impl Holder {
             self.shortening = None;
         }
 
-        let Some(session) = self.state.sessions.get(&sid).filter(|session| session.ttl > self.timing.ttl) else {
+        let Some(session) = self
+            .state
+            .sessions
+            .get(&sid)
+            .filter(|session| session.ttl > self.timing.ttl)
+        else {
             self.shortening = None;
             return;
         };
-        let shortening =
-            self.shortening.get_or_insert(Shortening { long_lease_end: now + session.ttl, proposed_at: None });
+        let shortening = self.shortening.get_or_insert(Shortening {
+            long_lease_end: now + session.ttl,
+            proposed_at: None,
+        });
         let long_lease_end = shortening.long_lease_end;
-        let is_overtaken = self.renewals.deadline().is_some_and(|short| short.wait_time(long_lease_end).is_zero());
-        let is_due = shortening.proposed_at.is_none_or(|at| now.since(at) >= SHORTEN_RETRY_INTERVAL);
+        let is_overtaken = self
+            .renewals
+            .deadline()
+            .is_some_and(|short| short.wait_time(long_lease_end).is_zero());
+        let is_due = shortening
+            .proposed_at
+            .is_none_or(|at| now.since(at) >= SHORTEN_RETRY_INTERVAL);
         if !is_overtaken || !is_due {
             return;
         }
@@ -636,7 +812,10 @@ impl Holder {
         shortening.proposed_at = Some(now);
         let LeaseTiming { ttl, promise, .. } = self.timing;
         let record = self.claims.write_record(&self.empty_record(sid));
-        actions.extend([record, Action::Propose(Command::ShortenLease { sid, ttl, promise })]);
+        actions.extend([
+            record,
+            Action::Propose(Command::ShortenLease { sid, ttl, promise }),
+        ]);
     }
 
     fn relay_unapplied(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
@@ -662,21 +841,45 @@ impl Holder {
 
     fn empty_record(&self, sid: SessionId) -> LeaseRecord {
         let LeaseTiming { ttl, promise, .. } = self.timing;
-        LeaseRecord { sid, ttl, promise, gate: self.identity.gate, grants: BTreeSet::new(), applied: self.applied }
+        LeaseRecord {
+            sid,
+            ttl,
+            promise,
+            gate: self.identity.gate,
+            grants: BTreeSet::new(),
+            applied: self.applied,
+        }
     }
 
     /// Proposes each candidacy that differs from the applied state. Returns true if none is pending or backing off.
-    fn reconcile_candidacies(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) -> bool {
+    fn reconcile_candidacies(
+        &mut self,
+        now: LeaseInstant,
+        sid: SessionId,
+        actions: &mut Vec<Action>,
+    ) -> bool {
         let mut up_to_date = true;
         for (group, candidacy) in &mut self.candidacies {
-            let declared = self.state.groups.get(group).and_then(|group| group.candidates.get(&sid));
-            let must_wait =
-                candidacy.is_backing_off(now) || self.claims.is_leaving(group) || self.deferral.is_deferred(now, group);
-            let Candidate { definition, priority, preempt } = &candidacy.candidate;
+            let declared = self
+                .state
+                .groups
+                .get(group)
+                .and_then(|group| group.candidates.get(&sid));
+            let must_wait = candidacy.is_backing_off(now)
+                || self.claims.is_leaving(group)
+                || self.deferral.is_deferred(now, group);
+            let Candidate {
+                definition,
+                priority,
+                preempt,
+            } = &candidacy.candidate;
             let may_preempt = candidacy.may_preempt(now);
             up_to_date &= !candidacy.wanted || may_preempt == *preempt;
             let command = match (declared, candidacy.wanted) {
-                (Some(_), false) => Command::WithdrawCandidacy { sid, group: group.clone() },
+                (Some(_), false) => Command::WithdrawCandidacy {
+                    sid,
+                    group: group.clone(),
+                },
                 (None, true) if must_wait => {
                     up_to_date = false;
                     continue;
@@ -691,12 +894,21 @@ impl Holder {
                 }
                 (None | Some(_), true) => {
                     let (group, definition) = (group.clone(), definition.clone());
-                    Command::DeclareCandidacy { sid, group, definition, priority: *priority, preempt: may_preempt }
+                    Command::DeclareCandidacy {
+                        sid,
+                        group,
+                        definition,
+                        priority: *priority,
+                        preempt: may_preempt,
+                    }
                 }
                 (None, false) => continue,
             };
             up_to_date = false;
-            if candidacy.proposed_at.is_none_or(|at| now.since(at) >= RETRY_INTERVAL) {
+            if candidacy
+                .proposed_at
+                .is_none_or(|at| now.since(at) >= RETRY_INTERVAL)
+            {
                 candidacy.proposed_at = Some(now);
                 actions.push(Action::Propose(command));
             }

@@ -48,12 +48,19 @@ pub struct Record {
 
 impl Record {
     /// The record when power fencing becomes active. The peer cannot have taken over before that.
-    pub const NEW: Self = Self { stage: Stage::Cleared, peer_waits: false, agent_verified: false };
+    pub const NEW: Self = Self {
+        stage: Stage::Cleared,
+        peer_waits: false,
+        agent_verified: false,
+    };
 
     /// The record as the first process after a boot must read it.
     #[must_use]
     pub fn after_boot(self) -> Self {
-        Self { stage: Stage::Booted, ..self }
+        Self {
+            stage: Stage::Booted,
+            ..self
+        }
     }
 
     /// Whether the node could take over from its peer.
@@ -107,7 +114,11 @@ pub struct PowerFencing {
 impl PowerFencing {
     /// Continues from `record`; see [`Record::NEW`] and [`Record::after_boot`].
     pub fn new(node: NodeId, record: Record) -> Self {
-        let armed_under = if let Stage::PoweringOff { membership } = record.stage { Some(membership) } else { None };
+        let armed_under = if let Stage::PoweringOff { membership } = record.stage {
+            Some(membership)
+        } else {
+            None
+        };
         Self {
             node,
             record,
@@ -156,7 +167,12 @@ impl PowerFencing {
         self.record.peer_waits = answer != Answer::Inactive;
         self.armed_under = (answer == Answer::Active).then_some(membership);
         self.answers_until_refuted = self.answers_until_refuted.map(|answers| answers - 1);
-        if self.answers_until_refuted.take_if(|answers| *answers == 0).is_some() && self.record.agent_verified {
+        if self
+            .answers_until_refuted
+            .take_if(|answers| *answers == 0)
+            .is_some()
+            && self.record.agent_verified
+        {
             self.record.agent_verified = false;
             // The result was merely old if this process was paused while the peer rebooted.
             self.request_test();
@@ -172,7 +188,12 @@ impl PowerFencing {
     ///
     /// `membership` is the effective one. Unless a takeover would restore a VIP (`is_useful`), the agent only reads the
     /// power state.
-    pub fn on_missed(&mut self, failure_timeout: Duration, membership: &Membership, is_useful: bool) {
+    pub fn on_missed(
+        &mut self,
+        failure_timeout: Duration,
+        membership: &Membership,
+        is_useful: bool,
+    ) {
         // The peer may really be off, so a test proves nothing. It is repeated once the peer answers.
         let doubted_result = self.answers_until_refuted.take();
         let running_test = self.agent_task.take_if(|task| *task == AgentTask::Test);
@@ -186,7 +207,9 @@ impl PowerFencing {
         self.missed = self.missed.saturating_add(1);
         let needs_peer = match self.record.stage {
             Stage::Booted => true,
-            Stage::Cleared | Stage::PoweringOff { .. } => !membership.is_quorum(&[self.node].into()),
+            Stage::Cleared | Stage::PoweringOff { .. } => {
+                !membership.is_quorum(&[self.node].into())
+            }
             Stage::PeerOff => false,
         };
         let has_failed = HEARTBEAT_INTERVAL * self.missed > failure_timeout;
@@ -196,7 +219,9 @@ impl PowerFencing {
 
         let is_armed = self.armed_under == Some(membership.index);
         if is_armed && !membership.is_voter(self.node) && is_useful {
-            self.record.stage = Stage::PoweringOff { membership: membership.index };
+            self.record.stage = Stage::PoweringOff {
+                membership: membership.index,
+            };
             self.agent_task = Some(AgentTask::PowerOff);
         } else {
             self.agent_task = Some(AgentTask::Query);
@@ -209,8 +234,12 @@ impl PowerFencing {
             (Some(AgentTask::Test), Some(Power::On)) => self.record.agent_verified = true,
             // The next answer may have been sent before the peer lost its power.
             (Some(AgentTask::Test), Some(Power::Off)) => self.answers_until_refuted = Some(2),
-            (Some(AgentTask::Query | AgentTask::PowerOff), Some(Power::Off)) => self.record.stage = Stage::PeerOff,
-            (Some(AgentTask::Query | AgentTask::PowerOff), _) => (self.missed, self.answers_until_test) = (0, 0),
+            (Some(AgentTask::Query | AgentTask::PowerOff), Some(Power::Off)) => {
+                self.record.stage = Stage::PeerOff
+            }
+            (Some(AgentTask::Query | AgentTask::PowerOff), _) => {
+                (self.missed, self.answers_until_test) = (0, 0)
+            }
             (Some(AgentTask::Test), None) | (None, _) => {}
         }
     }
@@ -227,7 +256,10 @@ pub fn takeover_epoch(
     peer: NodeId,
 ) -> ClusterEpoch {
     let epoch = current.next(last_token, now);
-    ClusterEpoch { first_token: epoch.first_token.next_multiple_of(2) + u64::from(node > peer), ..epoch }
+    ClusterEpoch {
+        first_token: epoch.first_token.next_multiple_of(2) + u64::from(node > peer),
+        ..epoch
+    }
 }
 
 #[cfg(test)]

@@ -41,7 +41,10 @@ pub struct RecordFile {
 impl RecordFile {
     /// The record file in `directory`. It is written at the oldest supported format level until [`Self::set_level`].
     pub fn in_directory(directory: &Path) -> Self {
-        Self { path: directory.join("lease-record"), level: LEVELS.oldest }
+        Self {
+            path: directory.join("lease-record"),
+            level: LEVELS.oldest,
+        }
     }
 
     /// The format level at which the record is written.

@@ -8,9 +8,25 @@ use std::net::Ipv4Addr;
 pub fn first_member() -> [Command; 2] {
     let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
     let (name, rack) = ("lb1".to_owned(), String::new());
-    let first_member = NewMember { name, role: Role::Director, rack, address: address.clone(), key: [0; 32] };
+    let first_member = NewMember {
+        name,
+        role: Role::Director,
+        rack,
+        address: address.clone(),
+        key: [0; 32],
+    };
     [
-        Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch: ClusterEpoch::FIRST, first_member },
-        Command::Register { node: NodeId(1), incarnation: 1, rack: String::new(), address },
+        Command::Bootstrap {
+            cluster: ClusterId(1),
+            name: "c".to_owned(),
+            epoch: ClusterEpoch::FIRST,
+            first_member,
+        },
+        Command::Register {
+            node: NodeId(1),
+            incarnation: 1,
+            rack: String::new(),
+            address,
+        },
     ]
 }

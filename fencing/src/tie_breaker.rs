@@ -186,26 +186,37 @@ impl TieBreaker {
     pub fn set_conditions(&mut self, conditions: Conditions) {
         self.conditions = conditions;
         if let Some(mandate) = &mut self.mandate {
-            mandate.pending_epoch.take_if(|pending| !pending.supersedes(conditions.epoch));
+            mandate
+                .pending_epoch
+                .take_if(|pending| !pending.supersedes(conditions.epoch));
         }
     }
 
     /// The time before which the voter may acknowledge renewals.
     pub fn promises_until(&self) -> Option<LeaseInstant> {
-        let mandate = self.mandate.filter(|mandate| mandate.pending_epoch.is_none())?;
+        let mandate = self
+            .mandate
+            .filter(|mandate| mandate.pending_epoch.is_none())?;
         Some(mandate.confirmed_at + MANDATE_DURATION)
     }
 
     /// The mandate to keep for the next process. `None` if that process can ask the peer instead.
     pub fn stored_mandate(&self) -> Option<Mandate> {
-        self.mandate.filter(|mandate| Some(mandate.confirmed_at) != self.confirmed_by_peer_at)
+        self.mandate
+            .filter(|mandate| Some(mandate.confirmed_at) != self.confirmed_by_peer_at)
     }
 
     /// The current state.
     pub fn status(&self, now: LeaseInstant) -> Status {
         let is_recent = |time| now.since(time) < SILENCE_TIMEOUT;
-        let stage = match self.serving_mandate().filter(|mandate| !self.has_lapsed(now, *mandate)) {
-            Some(Mandate { pending_epoch: Some(epoch), .. }) => Stage::TakingOver(epoch),
+        let stage = match self
+            .serving_mandate()
+            .filter(|mandate| !self.has_lapsed(now, *mandate))
+        {
+            Some(Mandate {
+                pending_epoch: Some(epoch),
+                ..
+            }) => Stage::TakingOver(epoch),
             _ if self.is_connected(now) => Stage::Connected,
             Some(_) => Stage::Alone,
             None => Stage::Waiting,
@@ -236,18 +247,28 @@ impl TieBreaker {
             self.next_ping = now + PING_INTERVAL;
         }
 
-        let beacon = if is_connected { None } else { self.own_beacon() };
+        let beacon = if is_connected {
+            None
+        } else {
+            self.own_beacon()
+        };
         self.beacon = beacon.map(|beacon| (beacon, now));
         let is_waiting = beacon.is_some_and(|beacon| !beacon.has_mandate);
         if !is_waiting {
             self.waiting_since = None;
         }
 
-        let probe = beacon.map(Probe::Beacon).or(now.reached(self.next_idle_probe).then_some(Probe::Idle));
+        let probe = beacon
+            .map(Probe::Beacon)
+            .or(now.reached(self.next_idle_probe).then_some(Probe::Idle));
         if probe.is_some() {
             self.next_idle_probe = now + IDLE_PROBE_INTERVAL;
         }
-        Round { ping, probe, probe_vip: is_waiting }
+        Round {
+            ping,
+            probe,
+            probe_vip: is_waiting,
+        }
     }
 
     /// Handles a ping from the peer. Returns whether to answer it, which confirms the peer's mandate.
@@ -269,23 +290,33 @@ impl TieBreaker {
             return;
         }
 
-        let confirmed_at = self.confirmed_by_peer_at.map_or(sent_at, |previous| previous.later(sent_at));
+        let confirmed_at = self
+            .confirmed_by_peer_at
+            .map_or(sent_at, |previous| previous.later(sent_at));
         self.confirmed_by_peer_at = Some(confirmed_at);
         self.is_yielding = false;
-        self.mandate.get_or_insert(Mandate { confirmed_at, pending_epoch: None });
+        self.mandate.get_or_insert(Mandate {
+            confirmed_at,
+            pending_epoch: None,
+        });
         self.extend_mandate(confirmed_at);
     }
 
     /// Handles any other message from the peer, its VRRP advertisement, or its answer for a VIP, as of `time`.
     pub fn on_peer_sign(&mut self, time: LeaseInstant) {
-        self.peer_sign_at = Some(self.peer_sign_at.map_or(time, |previous| previous.later(time)));
+        self.peer_sign_at = Some(
+            self.peer_sign_at
+                .map_or(time, |previous| previous.later(time)),
+        );
         self.waiting_since = self.waiting_since.map(|since| since.later(time));
     }
 
     /// Handles a beacon from the peer.
     pub fn on_beacon(&mut self, now: LeaseInstant, peer: Beacon) {
         self.expire(now);
-        let Some(own) = self.own_beacon() else { return self.on_peer_sign(now) };
+        let Some(own) = self.own_beacon() else {
+            return self.on_peer_sign(now);
+        };
         if peer < own && self.conditions.can_serve {
             return;
         }
@@ -302,7 +333,9 @@ impl TieBreaker {
             self.waiting_since = None;
         }
 
-        let Some((beacon, sent_at)) = self.beacon else { return };
+        let Some((beacon, sent_at)) = self.beacon else {
+            return;
+        };
         let confirmed_at = sent_at.earlier(arrived_after);
         if self.serving_mandate().is_some() {
             if !self.is_yielding {
@@ -317,7 +350,10 @@ impl TieBreaker {
         let since = *self.waiting_since.get_or_insert(now);
         let peer_deadline = MANDATE_DURATION + self.conditions.promise + MAX_ROUND_TRIP;
         if confirmed_at.since(since) >= peer_deadline {
-            self.mandate = Some(Mandate { confirmed_at, pending_epoch: Some(self.conditions.next_epoch) });
+            self.mandate = Some(Mandate {
+                confirmed_at,
+                pending_epoch: Some(self.conditions.next_epoch),
+            });
             self.waiting_since = None;
         }
     }
@@ -329,7 +365,10 @@ impl TieBreaker {
     }
 
     fn expire(&mut self, now: LeaseInstant) {
-        if self.mandate.is_some_and(|mandate| self.has_lapsed(now, mandate)) {
+        if self
+            .mandate
+            .is_some_and(|mandate| self.has_lapsed(now, mandate))
+        {
             self.mandate = None;
             self.is_yielding = false;
         }
@@ -342,25 +381,39 @@ impl TieBreaker {
 
     /// The mandate, unless the node needs its peer's vote to make use of it.
     fn serving_mandate(&self) -> Option<Mandate> {
-        self.mandate.filter(|_| self.conditions.is_sole_voter || self.is_taking_over())
+        self.mandate
+            .filter(|_| self.conditions.is_sole_voter || self.is_taking_over())
     }
 
     fn is_taking_over(&self) -> bool {
-        self.mandate.is_some_and(|mandate| mandate.pending_epoch.is_some())
+        self.mandate
+            .is_some_and(|mandate| mandate.pending_epoch.is_some())
     }
 
     fn is_connected(&self, now: LeaseInstant) -> bool {
-        self.confirmed_by_peer_at.is_some_and(|time| !now.reached(time + PEER_TIMEOUT))
+        self.confirmed_by_peer_at
+            .is_some_and(|time| !now.reached(time + PEER_TIMEOUT))
     }
 
     /// `None` if this node leaves the VIPs to its peer.
     fn own_beacon(&self) -> Option<Beacon> {
-        let Conditions { epoch, is_sole_voter, has_lower_id, can_serve, .. } = self.conditions;
+        let Conditions {
+            epoch,
+            is_sole_voter,
+            has_lower_id,
+            can_serve,
+            ..
+        } = self.conditions;
         let has_mandate = self.serving_mandate().is_some();
         if self.is_yielding || !(has_mandate || can_serve) {
             return None;
         }
-        Some(Beacon { has_mandate, epoch: epoch.counter.to_le_bytes()[0], is_sole_voter, has_lower_id })
+        Some(Beacon {
+            has_mandate,
+            epoch: epoch.counter.to_le_bytes()[0],
+            is_sole_voter,
+            has_lower_id,
+        })
     }
 }
 

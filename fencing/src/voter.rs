@@ -108,7 +108,8 @@ impl Voter {
             Event::MembershipAppended(membership) => self.memberships.push(membership),
             Event::Truncated(from) => {
                 self.pending_ends.retain(|index, _| *index < from);
-                self.memberships.retain(|membership| membership.index < from);
+                self.memberships
+                    .retain(|membership| membership.index < from);
                 self.flushed_index = self.flushed_index.min(from.saturating_sub(1));
             }
             Event::Flushed(index) => self.flushed_index = self.flushed_index.max(index),
@@ -119,7 +120,11 @@ impl Voter {
             }
             Event::PromisesUntil(deadline) => self.promises_until = deadline,
             Event::Received(from, message) => {
-                return self.reply(now, from, message).map(Action::Reply).into_iter().collect();
+                return self
+                    .reply(now, from, message)
+                    .map(Action::Reply)
+                    .into_iter()
+                    .collect();
             }
         }
         Vec::new()
@@ -128,19 +133,30 @@ impl Voter {
     /// The activity of a session. `None` if the session is unknown or this node is not a voter.
     pub fn activity(&self, now: LeaseInstant, sid: SessionId) -> Option<SessionActivity> {
         let tracked = self.sessions.get(&sid)?;
-        let tracked_since = self.started_at.later(self.voting_since?).later(tracked.opened_at);
-        let last = tracked.promised_at.map_or(tracked_since, |promised_at| promised_at.later(tracked_since));
+        let tracked_since = self
+            .started_at
+            .later(self.voting_since?)
+            .later(tracked.opened_at);
+        let last = tracked.promised_at.map_or(tracked_since, |promised_at| {
+            promised_at.later(tracked_since)
+        });
         Some(SessionActivity {
             idle_time: now.since(last),
-            renewal_age: tracked.promised_at.map(|promised_at| now.since(promised_at)),
+            renewal_age: tracked
+                .promised_at
+                .map(|promised_at| now.since(promised_at)),
             acted_index: tracked.acted_index,
-            durably_fenced: tracked.fenced.is_some_and(|index| index <= self.flushed_index),
+            durably_fenced: tracked
+                .fenced
+                .is_some_and(|index| index <= self.flushed_index),
         })
     }
 
     /// The activity of all sessions, for [`crate::grantor::Event::Tick`].
     pub fn activities(&self, now: LeaseInstant) -> BTreeMap<SessionId, SessionActivity> {
-        self.sessions().filter_map(|sid| Some((sid, self.activity(now, sid)?))).collect()
+        self.sessions()
+            .filter_map(|sid| Some((sid, self.activity(now, sid)?)))
+            .collect()
     }
 
     /// The sessions in the applied state.
@@ -150,13 +166,20 @@ impl Voter {
 
     fn handle_append(&mut self, index: u64, command: &Command) {
         let end = match command {
-            Command::Fence { sid } | Command::Expire { sid, .. } | Command::CloseSession { sid, .. } => {
-                SessionEnd::Session(*sid)
+            Command::Fence { sid }
+            | Command::Expire { sid, .. }
+            | Command::CloseSession { sid, .. } => SessionEnd::Session(*sid),
+            Command::OpenSession {
+                node,
+                closed_gate: Some(gate),
+                ..
+            } => SessionEnd::Superseded {
+                node: *node,
+                gate: *gate,
+            },
+            Command::OpenSession {
+                closed_gate: None, ..
             }
-            Command::OpenSession { node, closed_gate: Some(gate), .. } => {
-                SessionEnd::Superseded { node: *node, gate: *gate }
-            }
-            Command::OpenSession { closed_gate: None, .. }
             | Command::Bootstrap { .. }
             | Command::Invite { .. }
             | Command::RevokeInvitation { .. }
@@ -187,7 +210,8 @@ impl Voter {
 
     fn apply(&mut self, now: LeaseInstant, index: u64, state: &State, membership: &Membership) {
         self.has_tie_breaker = state.active_tie_breaker().is_some();
-        self.sessions.retain(|sid, _| state.sessions.contains_key(sid));
+        self.sessions
+            .retain(|sid, _| state.sessions.contains_key(sid));
         for (sid, session) in &state.sessions {
             let tracked = self.sessions.entry(*sid).or_insert_with(|| TrackedSession {
                 node: session.node,
@@ -217,9 +241,15 @@ impl Voter {
         match message {
             Message::Renew(renew) => self.promise(now, from, renew).map(Message::Ack),
             Message::SessionQuery(SessionQuery { sid, round }) => {
-                self.memberships.last().filter(|membership| self.votes_in(membership))?;
+                self.memberships
+                    .last()
+                    .filter(|membership| self.votes_in(membership))?;
                 let activity = self.activity(now, *sid)?;
-                Some(Message::SessionReport(SessionReport { sid: *sid, round: *round, activity }))
+                Some(Message::SessionReport(SessionReport {
+                    sid: *sid,
+                    round: *round,
+                    activity,
+                }))
             }
             Message::Ack(_)
             | Message::SessionReport(_)
@@ -234,16 +264,30 @@ impl Voter {
         if self.has_tie_breaker && now.reached(self.promises_until) {
             return None;
         }
-        let membership = self.memberships.last().filter(|membership| self.votes_in(membership))?;
+        let membership = self
+            .memberships
+            .last()
+            .filter(|membership| self.votes_in(membership))?;
         let tracked = self.sessions.get_mut(&renew.sid)?;
-        let is_ending = self.pending_ends.values().any(|end| end.ends(renew.sid, tracked));
+        let is_ending = self
+            .pending_ends
+            .values()
+            .any(|end| end.ends(renew.sid, tracked));
         if tracked.node != from || tracked.fenced.is_some() || is_ending {
             return None;
         }
         tracked.promised_at = Some(now);
         tracked.acted_index = tracked.acted_index.max(renew.acted_index);
-        let membership = Membership { learners: Default::default(), ..membership.clone() };
-        Some(Ack { sid: renew.sid, seq: renew.seq, process: renew.process, membership })
+        let membership = Membership {
+            learners: Default::default(),
+            ..membership.clone()
+        };
+        Some(Ack {
+            sid: renew.sid,
+            seq: renew.seq,
+            process: renew.process,
+            membership,
+        })
     }
 }
 

@@ -10,9 +10,16 @@ use std::collections::BTreeSet;
 
 /// Chooses up to `count` directors to check `target`.
 pub fn observers(target: TargetId, directors: &BTreeSet<NodeId>, count: usize) -> BTreeSet<NodeId> {
-    let mut ranked: Vec<(u64, NodeId)> = directors.iter().map(|node| (rank(target, *node), *node)).collect();
+    let mut ranked: Vec<(u64, NodeId)> = directors
+        .iter()
+        .map(|node| (rank(target, *node), *node))
+        .collect();
     ranked.sort_unstable();
-    ranked.into_iter().take(count).map(|(_, node)| node).collect()
+    ranked
+        .into_iter()
+        .take(count)
+        .map(|(_, node)| node)
+        .collect()
 }
 
 /// Uses the finaliser of SplitMix64 (Steele, Lea and Flood, 2014) to spread consecutive node IDs.
@@ -41,10 +48,15 @@ mod tests {
         for target in targets() {
             let assigned = observers(target, &nodes(24), 3);
             assert_eq!(assigned.len(), 3);
-            assigned.iter().for_each(|node| shares[usize::try_from(node.0).unwrap()] += 1);
+            assigned
+                .iter()
+                .for_each(|node| shares[usize::try_from(node.0).unwrap()] += 1);
         }
         // 10,000 x 3 / 24 is 1250.
-        assert!(shares[1..].iter().all(|share| (1100..1400).contains(share)), "{shares:?}");
+        assert!(
+            shares[1..].iter().all(|share| (1100..1400).contains(share)),
+            "{shares:?}"
+        );
     }
 
     #[test]

@@ -19,14 +19,22 @@ pub(crate) struct FailureDetector {
 impl FailureDetector {
     /// The node starts out dead, because its first heartbeat may be an old one relayed by another node.
     pub(crate) fn new(incarnation: u64, heartbeat: Heartbeat) -> Self {
-        Self { incarnation, heartbeat, missed_rounds: MAX_MISSED_ROUNDS }
+        Self {
+            incarnation,
+            heartbeat,
+            missed_rounds: MAX_MISSED_ROUNDS,
+        }
     }
 
     pub(crate) fn update(&mut self, incarnation: u64, heartbeat: Heartbeat, round_ended: bool) {
         if incarnation != self.incarnation {
             *self = Self::new(incarnation, heartbeat);
         } else if heartbeat > self.heartbeat {
-            *self = Self { incarnation, heartbeat, missed_rounds: 0 };
+            *self = Self {
+                incarnation,
+                heartbeat,
+                missed_rounds: 0,
+            };
         } else if round_ended {
             self.missed_rounds = self.missed_rounds.saturating_add(1);
         }

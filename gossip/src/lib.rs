@@ -18,8 +18,8 @@ mod transport;
 pub use transport::GossipTransport;
 
 use chitchat::{
-    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ListenerHandle, NodeState,
-    VersionedValue, spawn_chitchat,
+    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ListenerHandle,
+    NodeState, VersionedValue, spawn_chitchat,
 };
 use failure_detector::FailureDetector;
 use hamesh_raft::command::NodeId;
@@ -65,12 +65,16 @@ pub struct NodeFacts {
 /// Selects the facts of the nodes that are alive.
 pub fn live_facts(facts: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<NodeId, Arc<Facts>> {
     let alive = facts.iter().filter(|(_, facts)| facts.alive);
-    alive.map(|(node, facts)| (*node, facts.values.clone())).collect()
+    alive
+        .map(|(node, facts)| (*node, facts.values.clone()))
+        .collect()
 }
 
 /// Decodes and discards a message, for fuzzing. Fails if it is malformed.
 pub fn validate_message(message: &[u8]) -> Result<(), GossipError> {
-    transport::decode(message).map(drop).map_err(GossipError::Malformed)
+    transport::decode(message)
+        .map(drop)
+        .map_err(GossipError::Malformed)
 }
 
 /// A handle to the gossip task, which stops when the last clone is dropped. No method blocks.
@@ -136,13 +140,28 @@ impl Gossip {
             // Stops chitchat from cloning all node states into a watch channel that is not used here.
             extra_liveness_predicate: Some(Box::new(|_| false)),
         };
-        let adapter = TransportAdapter(Mutex::new(Some(SocketAdapter { transport, incoming, max_age: interval })));
-        let chitchat = spawn_chitchat(config, Vec::new(), &adapter).await.map_err(GossipError::Start)?;
-        let shared =
-            Arc::new(Shared { pending: Mutex::new(Pending { members, ..Pending::default() }), wake: Notify::new() });
+        let adapter = TransportAdapter(Mutex::new(Some(SocketAdapter {
+            transport,
+            incoming,
+            max_age: interval,
+        })));
+        let chitchat = spawn_chitchat(config, Vec::new(), &adapter)
+            .await
+            .map_err(GossipError::Start)?;
+        let shared = Arc::new(Shared {
+            pending: Mutex::new(Pending {
+                members,
+                ..Pending::default()
+            }),
+            wake: Notify::new(),
+        });
         let (output, facts) = watch::channel(BTreeMap::new());
         let subscriber = shared.clone();
-        let listener = chitchat.chitchat().lock().await.subscribe_event("", move |_| subscriber.wake.notify_one());
+        let listener = chitchat
+            .chitchat()
+            .lock()
+            .await
+            .subscribe_event("", move |_| subscriber.wake.notify_one());
         let driver = Driver {
             local,
             shared: shared.clone(),
@@ -154,7 +173,11 @@ impl Gossip {
             _listener: listener,
         };
         tokio::spawn(driver.run(interval));
-        Ok(Self { shared, facts, inbox })
+        Ok(Self {
+            shared,
+            facts,
+            inbox,
+        })
     }
 
     /// Publishes a fact about this node. The key must be ASCII.
@@ -175,7 +198,15 @@ impl Gossip {
 
     /// Queues a message from an authenticated member, or drops it if the queue is full.
     pub fn receive(&self, from: NodeId, bytes: Vec<u8>) {
-        if self.inbox.try_send(Incoming { from, bytes, received_at: Instant::now() }).is_err() {
+        if self
+            .inbox
+            .try_send(Incoming {
+                from,
+                bytes,
+                received_at: Instant::now(),
+            })
+            .is_err()
+        {
             tracing::debug!(%from, "gossip message dropped: queue full");
         }
     }
@@ -241,7 +272,9 @@ impl Driver {
         if self.has_new_facts && self.may_spread {
             (self.has_new_facts, self.may_spread) = (false, false);
             let facts = self.output.borrow();
-            let peers = facts.iter().filter(|(node, facts)| facts.alive && **node != self.local);
+            let peers = facts
+                .iter()
+                .filter(|(node, facts)| facts.alive && **node != self.local);
             for (node, _) in fastrand::choose_multiple(peers, FANOUT) {
                 self.chitchat.gossip(address_of(*node)).ok();
             }
@@ -252,7 +285,10 @@ impl Driver {
     async fn synchronise(&mut self, round_ended: bool) -> Vec<NodeId> {
         let (changes, members) = {
             let mut pending = self.shared.pending();
-            (std::mem::take(&mut pending.changes), pending.members.clone())
+            (
+                std::mem::take(&mut pending.changes),
+                pending.members.clone(),
+            )
         };
         let state = self.chitchat.chitchat();
         let mut state = state.lock().await;
@@ -270,8 +306,12 @@ impl Driver {
         let facts = self.snapshot(&state, &members, round_ended);
         drop(state);
         let is_alive = |node: &NodeId| facts.get(node).is_some_and(|facts| facts.alive);
-        let missing = members.into_iter().filter(|node| *node != self.local && !is_alive(node)).collect();
-        self.output.send_if_modified(|published| std::mem::replace(published, facts) != *published);
+        let missing = members
+            .into_iter()
+            .filter(|node| *node != self.local && !is_alive(node))
+            .collect();
+        self.output
+            .send_if_modified(|published| std::mem::replace(published, facts) != *published);
         missing
     }
 
@@ -284,16 +324,22 @@ impl Driver {
         let mut latest: BTreeMap<NodeId, (&ChitchatId, &NodeState)> = BTreeMap::new();
         let published = self.output.borrow();
         for (id, values) in state.node_states() {
-            let Some(node) = node_at(id.gossip_advertise_addr) else { continue };
+            let Some(node) = node_at(id.gossip_advertise_addr) else {
+                continue;
+            };
             if node != self.local && !members.contains(&node) {
                 continue;
             }
             // chitchat removes dead incarnations in any order, so an older one can outlast the latest.
-            let superseded = published.get(&node).is_some_and(|known| id.generation_id < known.incarnation);
+            let superseded = published
+                .get(&node)
+                .is_some_and(|known| id.generation_id < known.incarnation);
             if superseded && state.dead_nodes().any(|dead| dead == id) {
                 continue;
             }
-            let newer = latest.get(&node).is_none_or(|(known, _)| known.generation_id < id.generation_id);
+            let newer = latest
+                .get(&node)
+                .is_none_or(|(known, _)| known.generation_id < id.generation_id);
             if newer {
                 latest.insert(node, (id, values));
             }
@@ -305,18 +351,32 @@ impl Driver {
         snapshot.values_mut().for_each(|facts| facts.alive = false);
         for (node, (id, state)) in latest {
             let (incarnation, version) = (id.generation_id, state.max_version());
-            let detector = self.detectors.entry(node).or_insert(FailureDetector::new(incarnation, state.heartbeat()));
+            let detector = self
+                .detectors
+                .entry(node)
+                .or_insert(FailureDetector::new(incarnation, state.heartbeat()));
             detector.update(incarnation, state.heartbeat(), round_ended);
             let alive = node == self.local || detector.is_alive();
             let facts = match published.get(&node) {
                 // The version is lower while the state of a forgotten node is being received again.
                 Some(known) if known.incarnation == incarnation && known.version >= version => {
-                    NodeFacts { alive, ..known.clone() }
+                    NodeFacts {
+                        alive,
+                        ..known.clone()
+                    }
                 }
                 known => {
                     self.has_new_facts = true;
-                    let values = copy_facts(state, known.filter(|known| known.incarnation == incarnation));
-                    NodeFacts { alive, incarnation, values: Arc::new(values), version }
+                    let values = copy_facts(
+                        state,
+                        known.filter(|known| known.incarnation == incarnation),
+                    );
+                    NodeFacts {
+                        alive,
+                        incarnation,
+                        values: Arc::new(values),
+                        version,
+                    }
                 }
             };
             snapshot.insert(node, facts);
@@ -328,10 +388,19 @@ impl Driver {
 /// Copies the values that are newer than `known`, and shares the others with it. A director's check results can
 /// amount to hundreds of kilobytes.
 fn copy_facts(state: &NodeState, known: Option<&NodeFacts>) -> Facts {
-    let present = state.key_values_including_deleted().filter(|(_, fact)| !fact.is_deleted());
+    let present = state
+        .key_values_including_deleted()
+        .filter(|(_, fact)| !fact.is_deleted());
     let copy = |(key, fact): (&str, &VersionedValue)| {
-        let unchanged = known.filter(|known| fact.version <= known.version).and_then(|known| known.values.get(key));
-        (key.to_owned(), unchanged.cloned().unwrap_or_else(|| fact.value.as_str().into()))
+        let unchanged = known
+            .filter(|known| fact.version <= known.version)
+            .and_then(|known| known.values.get(key));
+        (
+            key.to_owned(),
+            unchanged
+                .cloned()
+                .unwrap_or_else(|| fact.value.as_str().into()),
+        )
     };
     present.map(copy).collect()
 }
@@ -371,17 +440,31 @@ mod tests {
         start_with_interval(bus, id, incarnation, SHORT_INTERVAL).await
     }
 
-    async fn start_with_interval(bus: &Arc<Bus>, id: u64, incarnation: u64, interval: Duration) -> Arc<Gossip> {
+    async fn start_with_interval(
+        bus: &Arc<Bus>,
+        id: u64,
+        incarnation: u64,
+        interval: Duration,
+    ) -> Arc<Gossip> {
         let me = NodeId(id);
         let members = [1, 2, 3].map(NodeId).into();
-        let transport = Arc::new(BusPort { me, bus: bus.clone() });
-        let gossip = Arc::new(Gossip::start(me, incarnation, "c", members, transport, interval).await.unwrap());
+        let transport = Arc::new(BusPort {
+            me,
+            bus: bus.clone(),
+        });
+        let gossip = Arc::new(
+            Gossip::start(me, incarnation, "c", members, transport, interval)
+                .await
+                .unwrap(),
+        );
         let (inbox, mut messages) = mpsc::channel(64);
         bus.0.lock().unwrap().insert(me, inbox);
         let receiver = Arc::downgrade(&gossip);
         tokio::spawn(async move {
             while let Some((from, bytes)) = messages.recv().await {
-                let Some(gossip) = receiver.upgrade() else { return };
+                let Some(gossip) = receiver.upgrade() else {
+                    return;
+                };
                 gossip.receive(from, bytes);
             }
         });
@@ -397,18 +480,31 @@ mod tests {
         let mut facts = gossip.facts();
         let wait = facts.wait_for(|facts| condition(facts));
         let result = timeout(TIMEOUT, wait).await.map(drop);
-        assert!(result.is_ok(), "{description}: {:?}", *gossip.facts().borrow());
+        assert!(
+            result.is_ok(),
+            "{description}: {:?}",
+            *gossip.facts().borrow()
+        );
         start.elapsed()
     }
 
     fn live_value(facts: &BTreeMap<NodeId, NodeFacts>, node: u64, key: &str) -> Option<String> {
-        facts.get(&NodeId(node)).filter(|facts| facts.alive)?.values.get(key).map(ToString::to_string)
+        facts
+            .get(&NodeId(node))
+            .filter(|facts| facts.alive)?
+            .values
+            .get(key)
+            .map(ToString::to_string)
     }
 
     #[tokio::test]
     async fn facts_updates_and_deletions_reach_all_nodes() {
         let bus = Arc::default();
-        let nodes = [node(&bus, 1, 1).await, node(&bus, 2, 1).await, node(&bus, 3, 1).await];
+        let nodes = [
+            node(&bus, 1, 1).await,
+            node(&bus, 2, 1).await,
+            node(&bus, 3, 1).await,
+        ];
         for (index, gossip) in nodes.iter().enumerate() {
             gossip.set_fact("rs/10.1.1.1:80", format!("up{}", index + 1));
         }
@@ -416,7 +512,10 @@ mod tests {
             let all = |facts: &BTreeMap<NodeId, NodeFacts>| {
                 (1..=3).all(|id| live_value(facts, id, "rs/10.1.1.1:80") == Some(format!("up{id}")))
             };
-            println!("converged after {:?}", wait_until(gossip, "three facts", all).await);
+            println!(
+                "converged after {:?}",
+                wait_until(gossip, "three facts", all).await
+            );
         }
         nodes[0].set_fact("rs/10.1.1.1:80", "down");
         wait_until(&nodes[2], "the new value", |facts| {
@@ -424,7 +523,10 @@ mod tests {
         })
         .await;
         nodes[0].remove_fact("rs/10.1.1.1:80");
-        wait_until(&nodes[1], "no value", |facts| live_value(facts, 1, "rs/10.1.1.1:80").is_none()).await;
+        wait_until(&nodes[1], "no value", |facts| {
+            live_value(facts, 1, "rs/10.1.1.1:80").is_none()
+        })
+        .await;
     }
 
     #[tokio::test]
@@ -434,7 +536,10 @@ mod tests {
         let mut versions = Vec::new();
         for value in ["old", "new"] {
             gossip.set_fact("variable", value);
-            wait_until(&gossip, value, |facts| live_value(facts, 1, "variable").as_deref() == Some(value)).await;
+            wait_until(&gossip, value, |facts| {
+                live_value(facts, 1, "variable").as_deref() == Some(value)
+            })
+            .await;
             versions.push(gossip.facts().borrow()[&NodeId(1)].values["constant"].clone());
         }
         assert!(Arc::ptr_eq(&versions[0], &versions[1]));
@@ -445,16 +550,23 @@ mod tests {
         let bus = Arc::default();
         let (one, two) = (node(&bus, 1, 1).await, node(&bus, 2, 1).await);
         two.set_fact("k", "old");
-        wait_until(&one, "incarnation 1", |facts| live_value(facts, 2, "k").as_deref() == Some("old")).await;
+        wait_until(&one, "incarnation 1", |facts| {
+            live_value(facts, 2, "k").as_deref() == Some("old")
+        })
+        .await;
         bus.0.lock().unwrap().remove(&NodeId(2));
         drop(two);
-        let dead =
-            wait_until(&one, "node 2 is dead", |facts| facts.get(&NodeId(2)).is_some_and(|facts| !facts.alive)).await;
+        let dead = wait_until(&one, "node 2 is dead", |facts| {
+            facts.get(&NodeId(2)).is_some_and(|facts| !facts.alive)
+        })
+        .await;
         println!("declared dead after {dead:?} at an interval of {SHORT_INTERVAL:?}");
         let two = node(&bus, 2, 2).await;
         two.set_fact("k", "new");
         wait_until(&one, "incarnation 2", |facts| {
-            facts.get(&NodeId(2)).is_some_and(|facts| facts.incarnation == 2)
+            facts
+                .get(&NodeId(2))
+                .is_some_and(|facts| facts.incarnation == 2)
                 && live_value(facts, 2, "k").as_deref() == Some("new")
         })
         .await;
@@ -467,7 +579,9 @@ mod tests {
         // Messages older than one interval are dropped, so a short interval would turn load into packet loss.
         let start = |id| start_with_interval(&bus, id, 1, INTERVAL);
         let nodes = [start(1).await, start(2).await, start(3).await];
-        let all = |facts: &BTreeMap<NodeId, NodeFacts>| facts.len() == 3 && facts.values().all(|facts| facts.alive);
+        let all = |facts: &BTreeMap<NodeId, NodeFacts>| {
+            facts.len() == 3 && facts.values().all(|facts| facts.alive)
+        };
         for gossip in &nodes {
             wait_until(gossip, "all alive", all).await;
         }
@@ -475,15 +589,26 @@ mod tests {
         sleep(INTERVAL * 20).await;
         let suspects_any = async |gossip: &Gossip, within| {
             let mut facts = gossip.facts();
-            timeout(within, facts.wait_for(|facts| !all(facts))).await.is_ok()
+            timeout(within, facts.wait_for(|facts| !all(facts)))
+                .await
+                .is_ok()
         };
         let inbox = bus.0.lock().unwrap().remove(&NodeId(2)).unwrap();
-        assert!(!suspects_any(&nodes[0], INTERVAL * 7).await, "suspicion after seven missed rounds");
+        assert!(
+            !suspects_any(&nodes[0], INTERVAL * 7).await,
+            "suspicion after seven missed rounds"
+        );
         bus.0.lock().unwrap().insert(NodeId(2), inbox);
         nodes[1].set_fact("k", "back");
-        wait_until(&nodes[0], "node 2 reconnected", |facts| all(facts) && live_value(facts, 2, "k").is_some()).await;
+        wait_until(&nodes[0], "node 2 reconnected", |facts| {
+            all(facts) && live_value(facts, 2, "k").is_some()
+        })
+        .await;
         std::thread::sleep(INTERVAL * 15);
-        assert!(!suspects_any(&nodes[0], INTERVAL * 7).await, "suspicion after a local pause");
+        assert!(
+            !suspects_any(&nodes[0], INTERVAL * 7).await,
+            "suspicion after a local pause"
+        );
     }
 
     #[tokio::test]
@@ -491,11 +616,17 @@ mod tests {
         let bus = Arc::default();
         let (one, two) = (node(&bus, 1, 1).await, node(&bus, 2, 1).await);
         two.set_fact("k", "old");
-        wait_until(&one, "incarnation 1", |facts| live_value(facts, 2, "k").is_some()).await;
+        wait_until(&one, "incarnation 1", |facts| {
+            live_value(facts, 2, "k").is_some()
+        })
+        .await;
         drop(two);
         let two = node(&bus, 2, 2).await;
         two.set_fact("k", "new");
-        wait_until(&one, "incarnation 2", |facts| live_value(facts, 2, "k").as_deref() == Some("new")).await;
+        wait_until(&one, "incarnation 2", |facts| {
+            live_value(facts, 2, "k").as_deref() == Some("new")
+        })
+        .await;
     }
 
     #[tokio::test]
@@ -507,19 +638,31 @@ mod tests {
         for incarnation in 1..=RESTARTS {
             let two = node(&bus, 2, incarnation).await;
             two.set_fact("k", incarnation.to_string());
-            wait_until(&one, "the restart", |facts| live_value(facts, 2, "k") == Some(incarnation.to_string())).await;
+            wait_until(&one, "the restart", |facts| {
+                live_value(facts, 2, "k") == Some(incarnation.to_string())
+            })
+            .await;
         }
         bus.0.lock().unwrap().remove(&NodeId(2));
         let (inbox, mut messages) = mpsc::channel(64);
         bus.0.lock().unwrap().insert(NodeId(3), inbox);
         let (_, digest) = messages.recv().await.unwrap();
-        assert!(digest.len() > 200, "recent incarnations are missing from a digest of {} bytes", digest.len());
+        assert!(
+            digest.len() > 200,
+            "recent incarnations are missing from a digest of {} bytes",
+            digest.len()
+        );
         let short = async { while messages.recv().await.unwrap().1.len() > 200 {} };
-        assert!(timeout(TIMEOUT, short).await.is_ok(), "dead incarnations remain in the digest");
+        assert!(
+            timeout(TIMEOUT, short).await.is_ok(),
+            "dead incarnations remain in the digest"
+        );
         sleep(SHORT_INTERVAL * DEAD_NODE_ROUNDS).await;
         let facts = one.facts().borrow().clone();
-        let (alive, value) =
-            facts.get(&NodeId(2)).map(|two| (two.alive, two.values.get("k").map(ToString::to_string))).unwrap();
+        let (alive, value) = facts
+            .get(&NodeId(2))
+            .map(|two| (two.alive, two.values.get("k").map(ToString::to_string)))
+            .unwrap();
         assert_eq!((alive, value), (false, Some(RESTARTS.to_string())));
     }
 
@@ -529,10 +672,16 @@ mod tests {
         let (one, two) = (node(&bus, 1, 1).await, node(&bus, 2, 1).await);
         two.set_fact("über", "x");
         two.set_fact("k", "v");
-        wait_until(&one, "the ASCII key", |facts| live_value(facts, 2, "k").is_some()).await;
+        wait_until(&one, "the ASCII key", |facts| {
+            live_value(facts, 2, "k").is_some()
+        })
+        .await;
         assert_eq!(live_value(&one.facts().borrow(), 2, "über"), None);
         one.set_members([NodeId(1), NodeId(3)].into());
-        wait_until(&one, "node 2 is hidden", |facts| !facts.contains_key(&NodeId(2))).await;
+        wait_until(&one, "node 2 is hidden", |facts| {
+            !facts.contains_key(&NodeId(2))
+        })
+        .await;
     }
 
     #[tokio::test]
@@ -543,6 +692,9 @@ mod tests {
             one.receive(NodeId(2), garbage);
         }
         two.set_fact("k", "v");
-        wait_until(&one, "the fact", |facts| live_value(facts, 2, "k").is_some()).await;
+        wait_until(&one, "the fact", |facts| {
+            live_value(facts, 2, "k").is_some()
+        })
+        .await;
     }
 }

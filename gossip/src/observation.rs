@@ -71,13 +71,19 @@ pub struct Observation {
 
 impl Default for ObservedWeight {
     fn default() -> Self {
-        Self { adjustment: WeightAdjustment::Configured, percent: 100 }
+        Self {
+            adjustment: WeightAdjustment::Configured,
+            percent: 100,
+        }
     }
 }
 
 impl From<TargetState> for Observation {
     fn from(state: TargetState) -> Self {
-        Self { state, weight: ObservedWeight::default() }
+        Self {
+            state,
+            weight: ObservedWeight::default(),
+        }
     }
 }
 
@@ -86,7 +92,8 @@ impl TargetId {
     ///
     /// Colliding targets would share their observations. Among 10,000 targets the odds are 1 in 370 billion.
     pub fn from_description(description: &str) -> Self {
-        let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01B3);
+        let step =
+            |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01B3);
         let hash = description.bytes().fold(0xCBF2_9CE4_8422_2325, step);
         // The leading bits select the bucket, and FNV barely changes them for texts that differ only at the end.
         Self((hash ^ (hash >> 29)).wrapping_mul(0xBF58_476D_1CE4_E5B9))
@@ -128,16 +135,29 @@ impl Encoder {
     /// Sets or withdraws the observation of `target`, and the reason why it is down.
     ///
     /// A long reason is truncated, and a full bucket omits further ones.
-    pub fn set(&mut self, target: TargetId, observation: Option<Observation>, reason: Option<&str>) {
+    pub fn set(
+        &mut self,
+        target: TargetId,
+        observation: Option<Observation>,
+        reason: Option<&str>,
+    ) {
         let bucket = Bucket::of(target);
         if self.set_state(target, observation.map(|observation| observation.state)) {
             self.changed_states.insert(bucket);
         }
-        let weight = observation.filter(|observation| observation.state == TargetState::Up).map(|up| up.weight);
-        if set_entry(&mut self.weights, target, weight.filter(|weight| *weight != ObservedWeight::default())) {
+        let weight = observation
+            .filter(|observation| observation.state == TargetState::Up)
+            .map(|up| up.weight);
+        if set_entry(
+            &mut self.weights,
+            target,
+            weight.filter(|weight| *weight != ObservedWeight::default()),
+        ) {
             self.changed_weights.insert(bucket);
         }
-        let line = reason.map(|text| text[..text.floor_char_boundary(MAX_REASON_BYTES)].replace(char::is_control, " "));
+        let line = reason.map(|text| {
+            text[..text.floor_char_boundary(MAX_REASON_BYTES)].replace(char::is_control, " ")
+        });
         if set_entry(&mut self.reasons, target, line) {
             self.changed_reasons.insert(bucket);
         }
@@ -146,12 +166,22 @@ impl Encoder {
     /// Returns the facts that were changed since the last call. `None` deletes the key of an empty bucket.
     pub fn take_changes(&mut self) -> Vec<(String, Option<String>)> {
         let mut facts = Vec::new();
-        let mut add = |key, fact: String| facts.push((key, Some(fact).filter(|fact| !fact.is_empty())));
+        let mut add =
+            |key, fact: String| facts.push((key, Some(fact).filter(|fact| !fact.is_empty())));
         for bucket in mem::take(&mut self.changed_states) {
-            add(bucket.key(STATE_PREFIX), self.states.get(&bucket).cloned().unwrap_or_default());
+            add(
+                bucket.key(STATE_PREFIX),
+                self.states.get(&bucket).cloned().unwrap_or_default(),
+            );
         }
         for bucket in mem::take(&mut self.changed_weights) {
-            add(bucket.key(WEIGHT_PREFIX), self.weights.range(bucket.targets()).map(format_weight).collect());
+            add(
+                bucket.key(WEIGHT_PREFIX),
+                self.weights
+                    .range(bucket.targets())
+                    .map(format_weight)
+                    .collect(),
+            );
         }
         for bucket in mem::take(&mut self.changed_reasons) {
             let mut fact = String::new();
@@ -174,7 +204,9 @@ impl Encoder {
         };
         let fact = self.states.entry(Bucket::of(target)).or_default();
         let digits = target.to_string();
-        let range = match state_entries(fact).binary_search_by(|other| other[..TARGET_BYTES].cmp(digits.as_bytes())) {
+        let range = match state_entries(fact)
+            .binary_search_by(|other| other[..TARGET_BYTES].cmp(digits.as_bytes()))
+        {
             Ok(index) => index * STATE_BYTES..(index + 1) * STATE_BYTES,
             Err(index) => index * STATE_BYTES..index * STATE_BYTES,
         };
@@ -208,9 +240,18 @@ impl Decoder {
             old_weights.extend(old.split(';').filter_map(parse_weight));
             new_weights.extend(new.split(';').filter_map(parse_weight));
         }
-        let states = old_states.iter().chain(&new_states).map(|(target, _)| *target);
-        let weights = old_weights.iter().chain(&new_weights).map(|(target, _)| *target);
-        let mut previous: BTreeMap<_, _> = states.chain(weights).map(|target| (target, self.get(target))).collect();
+        let states = old_states
+            .iter()
+            .chain(&new_states)
+            .map(|(target, _)| *target);
+        let weights = old_weights
+            .iter()
+            .chain(&new_weights)
+            .map(|(target, _)| *target);
+        let mut previous: BTreeMap<_, _> = states
+            .chain(weights)
+            .map(|target| (target, self.get(target)))
+            .collect();
         replace_entries(&mut self.states, &old_states, new_states);
         replace_entries(&mut self.weights, &old_weights, new_weights);
         self.facts = facts;
@@ -222,27 +263,44 @@ impl Decoder {
     pub fn get(&self, target: TargetId) -> Option<Observation> {
         let state = *self.states.get(&target)?;
         // The state and the weight of a target can arrive in different rounds.
-        let weight = self.weights.get(&target).filter(|_| state == TargetState::Up);
-        Some(Observation { state, weight: weight.copied().unwrap_or_default() })
+        let weight = self
+            .weights
+            .get(&target)
+            .filter(|_| state == TargetState::Up);
+        Some(Observation {
+            state,
+            weight: weight.copied().unwrap_or_default(),
+        })
     }
 
     /// All observations, ordered by target.
     pub fn observations(&self) -> impl Iterator<Item = (TargetId, Observation)> {
-        self.states.keys().filter_map(|target| Some((*target, self.get(*target)?)))
+        self.states
+            .keys()
+            .filter_map(|target| Some((*target, self.get(*target)?)))
     }
 
     /// The reason why `target` is down. This searches a bucket of up to 8 KiB.
     pub fn reason(&self, target: TargetId) -> Option<&str> {
         let digits = target.to_string();
-        self.facts.get(&Bucket::of(target).key(REASON_PREFIX))?.lines().find_map(|line| line.strip_prefix(&digits))
+        self.facts
+            .get(&Bucket::of(target).key(REASON_PREFIX))?
+            .lines()
+            .find_map(|line| line.strip_prefix(&digits))
     }
 }
 
 /// Encodes a complete set of observations. Empty buckets are omitted.
 pub fn encode(observations: &BTreeMap<TargetId, Observation>) -> Facts {
     let mut encoder = Encoder::default();
-    observations.iter().for_each(|(target, observation)| encoder.set(*target, Some(*observation), None));
-    encoder.take_changes().into_iter().filter_map(|(key, fact)| Some((key, fact?.into()))).collect()
+    observations
+        .iter()
+        .for_each(|(target, observation)| encoder.set(*target, Some(*observation), None));
+    encoder
+        .take_changes()
+        .into_iter()
+        .filter_map(|(key, fact)| Some((key, fact?.into())))
+        .collect()
 }
 
 /// Decodes all observations in a director's facts.
@@ -253,7 +311,11 @@ pub fn decode(facts: &Facts) -> BTreeMap<TargetId, Observation> {
 }
 
 /// Inserts or removes an entry. Returns whether the map has changed.
-fn set_entry<T: PartialEq>(map: &mut BTreeMap<TargetId, T>, target: TargetId, value: Option<T>) -> bool {
+fn set_entry<T: PartialEq>(
+    map: &mut BTreeMap<TargetId, T>,
+    target: TargetId,
+    value: Option<T>,
+) -> bool {
     let previous = match value {
         Some(value) => map.insert(target, value),
         None => map.remove(&target),
@@ -261,7 +323,11 @@ fn set_entry<T: PartialEq>(map: &mut BTreeMap<TargetId, T>, target: TargetId, va
     previous.as_ref() != map.get(&target)
 }
 
-fn replace_entries<T>(map: &mut BTreeMap<TargetId, T>, old: &[(TargetId, T)], new: Vec<(TargetId, T)>) {
+fn replace_entries<T>(
+    map: &mut BTreeMap<TargetId, T>,
+    old: &[(TargetId, T)],
+    new: Vec<(TargetId, T)>,
+) {
     for (target, _) in old {
         map.remove(target);
     }
@@ -270,17 +336,35 @@ fn replace_entries<T>(map: &mut BTreeMap<TargetId, T>, old: &[(TargetId, T)], ne
 
 /// Returns the old and the new text of each bucket that differs. A missing bucket is empty.
 fn changed_buckets<'a>(prefix: &str, old: &'a Facts, new: &'a Facts) -> Vec<(&'a str, &'a str)> {
-    let buckets = |facts: &'a Facts| facts.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
+    let buckets = |facts: &'a Facts| {
+        facts
+            .range(prefix.to_owned()..)
+            .take_while(|(key, _)| key.starts_with(prefix))
+    };
     let current = buckets(new).map(|(key, fact)| (old.get(key).map_or("", AsRef::as_ref), &**fact));
-    let deleted = buckets(old).filter(|(key, _)| !new.contains_key(*key)).map(|(_, fact)| (&**fact, ""));
-    current.chain(deleted).filter(|(old, new)| !ptr::eq(*old, *new) && old != new).collect()
+    let deleted = buckets(old)
+        .filter(|(key, _)| !new.contains_key(*key))
+        .map(|(_, fact)| (&**fact, ""));
+    current
+        .chain(deleted)
+        .filter(|(old, new)| !ptr::eq(*old, *new) && old != new)
+        .collect()
 }
 
 /// Removes the elements with which both slices begin, and those with which both end.
 fn trim_common_ends<'a, T: PartialEq>(old: &'a [T], new: &'a [T]) -> (&'a [T], &'a [T]) {
-    let start = old.iter().zip(new).take_while(|(old, new)| old == new).count();
+    let start = old
+        .iter()
+        .zip(new)
+        .take_while(|(old, new)| old == new)
+        .count();
     let (old, new) = (&old[start..], &new[start..]);
-    let end = old.iter().rev().zip(new.iter().rev()).take_while(|(old, new)| old == new).count();
+    let end = old
+        .iter()
+        .rev()
+        .zip(new.iter().rev())
+        .take_while(|(old, new)| old == new)
+        .count();
     (&old[..old.len() - end], &new[..new.len() - end])
 }
 
@@ -297,7 +381,15 @@ fn parse_state([digits @ .., state]: &[u8; STATE_BYTES]) -> Option<(TargetId, Ta
     Some((parse_target(str::from_utf8(digits).ok()?)?, state))
 }
 
-fn format_weight((target, ObservedWeight { adjustment, percent }): (&TargetId, &ObservedWeight)) -> String {
+fn format_weight(
+    (
+        target,
+        ObservedWeight {
+            adjustment,
+            percent,
+        },
+    ): (&TargetId, &ObservedWeight),
+) -> String {
     match adjustment {
         WeightAdjustment::Configured => format!("{target}%{percent};"),
         WeightAdjustment::Absolute(weight) => format!("{target}={weight}%{percent};"),
@@ -319,8 +411,17 @@ fn parse_weight(entry: &str) -> Option<(TargetId, ObservedWeight)> {
         [b'+' | b'-', ..] => WeightAdjustment::Relative(adjustment.parse().ok()?),
         _ => return None,
     };
-    let percent = percent.parse().ok().filter(|percent| (1..=100).contains(percent))?;
-    Some((parse_target(id)?, ObservedWeight { adjustment, percent }))
+    let percent = percent
+        .parse()
+        .ok()
+        .filter(|percent| (1..=100).contains(percent))?;
+    Some((
+        parse_target(id)?,
+        ObservedWeight {
+            adjustment,
+            percent,
+        },
+    ))
 }
 
 #[cfg(test)]
@@ -328,7 +429,14 @@ mod tests {
     use super::*;
 
     fn healthy_targets() -> BTreeMap<TargetId, Observation> {
-        (0..1_250).map(|n| (TargetId::from_description(&format!("10.0.0.1:{n} tcp")), TargetState::Up.into())).collect()
+        (0..1_250)
+            .map(|n| {
+                (
+                    TargetId::from_description(&format!("10.0.0.1:{n} tcp")),
+                    TargetState::Up.into(),
+                )
+            })
+            .collect()
     }
 
     fn publish(encoder: &mut Encoder, facts: &mut Facts) {
@@ -343,35 +451,63 @@ mod tests {
     fn decode_reasons(facts: Facts, targets: std::ops::Range<u64>) -> BTreeMap<TargetId, String> {
         let mut decoder = Decoder::default();
         decoder.update(Arc::new(facts));
-        targets.map(TargetId).filter_map(|target| Some((target, decoder.reason(target)?.to_owned()))).collect()
+        targets
+            .map(TargetId)
+            .filter_map(|target| Some((target, decoder.reason(target)?.to_owned())))
+            .collect()
     }
 
     fn up(adjustment: WeightAdjustment, percent: u8) -> Option<Observation> {
-        Some(Observation { state: TargetState::Up, weight: ObservedWeight { adjustment, percent } })
+        Some(Observation {
+            state: TargetState::Up,
+            weight: ObservedWeight {
+                adjustment,
+                percent,
+            },
+        })
     }
 
     /// A change to these expected values stops the sharing of results with earlier versions.
     #[test]
     fn facts_match_golden_values() {
         let (mut encoder, mut facts) = (Encoder::default(), Facts::new());
-        encoder.set(TargetId(u64::MAX), Some(TargetState::Down.into()), Some("refused"));
+        encoder.set(
+            TargetId(u64::MAX),
+            Some(TargetState::Down.into()),
+            Some("refused"),
+        );
         encoder.set(TargetId(0xB), up(WeightAdjustment::Relative(7), 100), None);
         encoder.set(TargetId(1), up(WeightAdjustment::Configured, 40), None);
         encoder.set(TargetId(2), up(WeightAdjustment::Absolute(3), 100), None);
         publish(&mut encoder, &mut facts);
         let expected = [
-            ("seen/00", "0000000000000001u0000000000000002u000000000000000bu"),
+            (
+                "seen/00",
+                "0000000000000001u0000000000000002u000000000000000bu",
+            ),
             ("seen/3f", "ffffffffffffffffd"),
-            ("weight/00", "0000000000000001%40;0000000000000002=3%100;000000000000000b+7%100;"),
+            (
+                "weight/00",
+                "0000000000000001%40;0000000000000002=3%100;000000000000000b+7%100;",
+            ),
             ("why/3f", "ffffffffffffffffrefused\n"),
         ];
-        assert_eq!(facts, expected.map(|(key, fact)| (key.to_owned(), fact.into())).into());
+        assert_eq!(
+            facts,
+            expected
+                .map(|(key, fact)| (key.to_owned(), fact.into()))
+                .into()
+        );
     }
 
     #[test]
     fn incremental_updates_equal_a_complete_encoding() {
-        let choices =
-            [None, Some(TargetState::Down.into()), Some(TargetState::Up.into()), up(WeightAdjustment::Absolute(3), 50)];
+        let choices = [
+            None,
+            Some(TargetState::Down.into()),
+            Some(TargetState::Up.into()),
+            up(WeightAdjustment::Absolute(3), 50),
+        ];
         let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
         let (mut facts, mut observations) = (Facts::new(), BTreeMap::new());
         for round in 0..2_000 {
@@ -387,17 +523,29 @@ mod tests {
             }
             publish(&mut encoder, &mut facts);
             assert_eq!(facts, encode(&observations));
-            let changed = before.keys().chain(observations.keys()).filter(|id| before.get(id) != observations.get(id));
-            let expected: BTreeMap<_, _> = changed.map(|id| (*id, before.get(id).copied())).collect();
+            let changed = before
+                .keys()
+                .chain(observations.keys())
+                .filter(|id| before.get(id) != observations.get(id));
+            let expected: BTreeMap<_, _> =
+                changed.map(|id| (*id, before.get(id).copied())).collect();
             assert_eq!(decoder.update(Arc::new(facts.clone())), expected);
-            assert_eq!(decoder.observations().collect::<BTreeMap<_, _>>(), observations);
+            assert_eq!(
+                decoder.observations().collect::<BTreeMap<_, _>>(),
+                observations
+            );
         }
     }
 
     #[test]
     fn observations_round_trip() {
         let mut observations = healthy_targets();
-        assert!(encode(&observations).keys().all(|key| key.starts_with(STATE_PREFIX)), "default weights were encoded");
+        assert!(
+            encode(&observations)
+                .keys()
+                .all(|key| key.starts_with(STATE_PREFIX)),
+            "default weights were encoded"
+        );
         observations.insert(TargetId(0), TargetState::Down.into());
         observations.insert(TargetId(u64::MAX), TargetState::Down.into());
         let weights = [
@@ -411,12 +559,27 @@ mod tests {
         for (id, (adjustment, percent)) in (1..).zip(weights) {
             observations.insert(
                 TargetId(id),
-                Observation { state: TargetState::Up, weight: ObservedWeight { adjustment, percent } },
+                Observation {
+                    state: TargetState::Up,
+                    weight: ObservedWeight {
+                        adjustment,
+                        percent,
+                    },
+                },
             );
         }
         assert_eq!(decode(&encode(&observations)), observations);
-        let weight = ObservedWeight { adjustment: WeightAdjustment::Absolute(3), percent: 100 };
-        let down = BTreeMap::from([(TargetId(1), Observation { state: TargetState::Down, weight })]);
+        let weight = ObservedWeight {
+            adjustment: WeightAdjustment::Absolute(3),
+            percent: 100,
+        };
+        let down = BTreeMap::from([(
+            TargetId(1),
+            Observation {
+                state: TargetState::Down,
+                weight,
+            },
+        )]);
         assert_eq!(
             decode(&encode(&down)),
             BTreeMap::from([(TargetId(1), TargetState::Down.into())]),
@@ -431,37 +594,65 @@ mod tests {
         let first = *observations.keys().next().unwrap();
         observations.insert(first, TargetState::Down.into());
         let after = encode(&observations);
-        let changed: Vec<&Arc<str>> =
-            after.iter().filter(|(key, fact)| before[*key] != **fact).map(|(_, f)| f).collect();
+        let changed: Vec<&Arc<str>> = after
+            .iter()
+            .filter(|(key, fact)| before[*key] != **fact)
+            .map(|(_, f)| f)
+            .collect();
         assert_eq!(changed.len(), 1);
-        assert!(after.len() == 64 && after.values().all(|fact| (100..1_000).contains(&fact.len())), "uneven buckets");
+        assert!(
+            after.len() == 64
+                && after
+                    .values()
+                    .all(|fact| (100..1_000).contains(&fact.len())),
+            "uneven buckets"
+        );
     }
 
     #[test]
     fn malformed_entries_are_skipped() {
         let facts = [
-            ("seen/00", "0000000000000001d000000000000000xu0000000000000002?0000000000000003ushort"),
+            (
+                "seen/00",
+                "0000000000000001d000000000000000xu0000000000000002?0000000000000003ushort",
+            ),
             ("segment", "zz"),
             (
                 "weight/00",
                 "0000000000000003=x%100;0000000000000003=1%0;0000000000000003;x;0000000000000009=1%100;;\u{fc}",
             ),
-            ("why/00", "short\n0000000000000001no\n\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}"),
+            (
+                "why/00",
+                "short\n0000000000000001no\n\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}",
+            ),
         ];
-        let facts: Facts = facts.map(|(key, fact)| (key.to_owned(), fact.into())).into();
-        let expected = BTreeMap::from([(TargetId(1), TargetState::Down.into()), (TargetId(3), TargetState::Up.into())]);
+        let facts: Facts = facts
+            .map(|(key, fact)| (key.to_owned(), fact.into()))
+            .into();
+        let expected = BTreeMap::from([
+            (TargetId(1), TargetState::Down.into()),
+            (TargetId(3), TargetState::Up.into()),
+        ]);
         assert_eq!(decode(&facts), expected);
-        assert_eq!(decode_reasons(facts, 0..10), BTreeMap::from([(TargetId(1), "no".to_owned())]));
+        assert_eq!(
+            decode_reasons(facts, 0..10),
+            BTreeMap::from([(TargetId(1), "no".to_owned())])
+        );
     }
 
     #[test]
     fn reasons_are_single_lines_of_bounded_size() {
         let long = "\u{fc}".repeat(80);
         let (mut encoder, mut facts) = (Encoder::default(), Facts::new());
-        (0..1_000).for_each(|n| encoder.set(TargetId(n), None, Some(if n == 0 { "a\nb" } else { &long })));
+        (0..1_000).for_each(|n| {
+            encoder.set(TargetId(n), None, Some(if n == 0 { "a\nb" } else { &long }))
+        });
         publish(&mut encoder, &mut facts);
         let decoded = decode_reasons(facts.clone(), 0..1_000);
-        assert_eq!((&*decoded[&TargetId(0)], &*decoded[&TargetId(1)]), ("a b", "\u{fc}".repeat(50).as_str()));
+        assert_eq!(
+            (&*decoded[&TargetId(0)], &*decoded[&TargetId(1)]),
+            ("a b", "\u{fc}".repeat(50).as_str())
+        );
         assert!(
             facts["why/00"].len() <= MAX_BUCKET_BYTES + MAX_REASON_BYTES && decoded.len() > 50,
             "{}",

@@ -38,7 +38,9 @@ pub(crate) struct SocketAdapter {
 impl Transport for TransportAdapter {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("socket already opened"))?))
+        Ok(Box::new(
+            socket.ok_or_else(|| anyhow::anyhow!("socket already opened"))?,
+        ))
     }
 }
 
@@ -57,7 +59,11 @@ impl Socket for SocketAdapter {
         loop {
             // Any error stops chitchat, so invalid messages are skipped instead.
             let next = self.incoming.recv().await;
-            let Incoming { from, bytes, received_at } = next.ok_or_else(|| anyhow::anyhow!("gossip has stopped"))?;
+            let Incoming {
+                from,
+                bytes,
+                received_at,
+            } = next.ok_or_else(|| anyhow::anyhow!("gossip has stopped"))?;
             if received_at.elapsed() > self.max_age {
                 tracing::debug!(%from, "stale gossip message dropped");
                 continue;
@@ -81,12 +87,17 @@ const PREFIX: u64 = 0xfd68_616d_6573_6800;
 
 /// chitchat identifies peers by address. Deriving it from the node ID keeps it stable when the real address changes.
 pub(crate) fn address_of(node: NodeId) -> SocketAddr {
-    SocketAddr::new(Ipv6Addr::from((u128::from(PREFIX) << 64) | u128::from(node.0)).into(), 1)
+    SocketAddr::new(
+        Ipv6Addr::from((u128::from(PREFIX) << 64) | u128::from(node.0)).into(),
+        1,
+    )
 }
 
 /// The inverse of [`address_of`].
 pub(crate) fn node_at(address: SocketAddr) -> Option<NodeId> {
-    let SocketAddr::V6(v6) = address else { return None };
+    let SocketAddr::V6(v6) = address else {
+        return None;
+    };
     let node = NodeId(u64::from_be_bytes(*v6.ip().octets().last_chunk()?));
     (address_of(node) == address).then_some(node)
 }
@@ -106,13 +117,24 @@ mod tests {
     }
 
     #[tokio::test]
-    #[expect(clippy::default_trait_access, reason = "chitchat does not export the types of deltas and digests")]
+    #[expect(
+        clippy::default_trait_access,
+        reason = "chitchat does not export the types of deltas and digests"
+    )]
     async fn empty_acknowledgement_is_not_sent() {
         let recorder = Arc::new(Recorder::default());
-        let mut socket =
-            SocketAdapter { transport: recorder.clone(), incoming: mpsc::channel(1).1, max_age: Duration::MAX };
-        let ack = ChitchatMessage::Ack { delta: Default::default() };
-        let syn_ack = ChitchatMessage::SynAck { digest: Default::default(), delta: Default::default() };
+        let mut socket = SocketAdapter {
+            transport: recorder.clone(),
+            incoming: mpsc::channel(1).1,
+            max_age: Duration::MAX,
+        };
+        let ack = ChitchatMessage::Ack {
+            delta: Default::default(),
+        };
+        let syn_ack = ChitchatMessage::SynAck {
+            digest: Default::default(),
+            delta: Default::default(),
+        };
         socket.send(address_of(NodeId(2)), ack).await.unwrap();
         socket.send(address_of(NodeId(3)), syn_ack).await.unwrap();
         assert_eq!(*recorder.0.lock().unwrap(), [NodeId(3)]);
@@ -122,11 +144,22 @@ mod tests {
     async fn stale_message_is_dropped() {
         let (inbox, incoming) = mpsc::channel(2);
         let max_age = Duration::from_secs(10);
-        let mut socket = SocketAdapter { transport: Arc::new(Recorder::default()), incoming, max_age };
+        let mut socket = SocketAdapter {
+            transport: Arc::new(Recorder::default()),
+            incoming,
+            max_age,
+        };
         let now = Instant::now();
         for (id, received_at) in [(2, now.checked_sub(2 * max_age).unwrap()), (3, now)] {
             let (from, bytes) = (NodeId(id), ChitchatMessage::BadCluster.serialize_to_vec());
-            inbox.try_send(Incoming { from, bytes, received_at }).ok().unwrap();
+            inbox
+                .try_send(Incoming {
+                    from,
+                    bytes,
+                    received_at,
+                })
+                .ok()
+                .unwrap();
         }
         assert_eq!(socket.recv().await.unwrap().0, address_of(NodeId(3)));
     }

@@ -53,7 +53,10 @@ impl TryFrom<Vec<LinkAddress>> for MeshAddress {
     type Error = AddressError;
 
     fn try_from(links: Vec<LinkAddress>) -> Result<Self, AddressError> {
-        (1..=MAX_LINKS).contains(&links.len()).then_some(Self(links)).ok_or(AddressError::LinkCount)
+        (1..=MAX_LINKS)
+            .contains(&links.len())
+            .then_some(Self(links))
+            .ok_or(AddressError::LinkCount)
     }
 }
 
@@ -89,7 +92,10 @@ pub struct LinkAddress {
 impl LinkAddress {
     /// A link on which peers dial the address that the node binds.
     pub fn direct(listen: SocketAddr) -> Self {
-        Self { listen, advertise: DialAddress::Ip(listen) }
+        Self {
+            listen,
+            advertise: DialAddress::Ip(listen),
+        }
     }
 }
 
@@ -106,7 +112,11 @@ pub enum DialAddress {
 impl DialAddress {
     /// The IP address and port, unless this is a host name.
     pub fn socket_address(&self) -> Option<SocketAddr> {
-        if let Self::Ip(address) = self { Some(*address) } else { None }
+        if let Self::Ip(address) = self {
+            Some(*address)
+        } else {
+            None
+        }
     }
 
     /// The UDP port.
@@ -130,7 +140,11 @@ impl FromStr for DialAddress {
             && host.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
             // Rejects a mistyped IPv4 address.
             && host.chars().any(|c| c.is_ascii_alphabetic());
-        port.parse().ok().filter(|_| is_valid).map(|port| Self::Name(host.to_owned(), port)).ok_or(AddressError::Syntax)
+        port.parse()
+            .ok()
+            .filter(|_| is_valid)
+            .map(|port| Self::Name(host.to_owned(), port))
+            .ok_or(AddressError::Syntax)
     }
 }
 
@@ -167,8 +181,20 @@ mod tests {
         for text in ["10.0.0.1:7112", "[fd00::1]:7112", "w.example.com:7112"] {
             assert_eq!(text.parse::<DialAddress>().unwrap().to_string(), text);
         }
-        for text in ["", ":7112", "w.example.com", "w:65536", "10.0.0.256:7112", "fd00::1:7112", "w\n:7112"] {
-            assert_eq!(text.parse::<DialAddress>(), Err(AddressError::Syntax), "{text}");
+        for text in [
+            "",
+            ":7112",
+            "w.example.com",
+            "w:65536",
+            "10.0.0.256:7112",
+            "fd00::1:7112",
+            "w\n:7112",
+        ] {
+            assert_eq!(
+                text.parse::<DialAddress>(),
+                Err(AddressError::Syntax),
+                "{text}"
+            );
         }
     }
 
@@ -176,7 +202,8 @@ mod tests {
     fn decoding_checks_the_number_of_links() {
         for count in 0..=MAX_LINKS + 1 {
             let links = vec![LinkAddress::direct(([10, 0, 0, 1], 7112).into()); count];
-            let decoded = codec::LOG.decode::<MeshAddress>(&codec::LOG.encode(codec::LEVELS.newest, &links), 1024);
+            let decoded = codec::LOG
+                .decode::<MeshAddress>(&codec::LOG.encode(codec::LEVELS.newest, &links), 1024);
             assert_eq!(decoded.is_ok(), (1..=MAX_LINKS).contains(&count), "{count}");
         }
     }

@@ -21,16 +21,31 @@ pub type FormatLevel = u8;
 pub const FIRST_LEVEL: FormatLevel = 7;
 
 /// The levels at which this build can be a member of a cluster.
-pub const LEVELS: LevelRange = LevelRange { oldest: 7, newest: 7 };
+pub const LEVELS: LevelRange = LevelRange {
+    oldest: 7,
+    newest: 7,
+};
 
 /// Messages between members: Raft RPCs, requests and lease datagrams.
-pub const WIRE: Format = Format { name: "wire", versions: &[7] };
+pub const WIRE: Format = Format {
+    name: "wire",
+    versions: &[7],
+};
 /// The Raft log and its snapshot, and the state in a backup.
-pub const LOG: Format = Format { name: "log", versions: &[6, 7] };
+pub const LOG: Format = Format {
+    name: "log",
+    versions: &[6, 7],
+};
 /// The lease record, and the other files in `/run` that pass from one process to the next.
-pub const RECORD: Format = Format { name: "lease record", versions: &[6] };
+pub const RECORD: Format = Format {
+    name: "lease record",
+    versions: &[6],
+};
 /// Messages that precede the choice of a level: the handshake, join tokens and the join protocol. It never changes.
-pub const HANDSHAKE: Format = Format { name: "handshake", versions: &[FIRST_LEVEL] };
+pub const HANDSHAKE: Format = Format {
+    name: "handshake",
+    versions: &[FIRST_LEVEL],
+};
 
 /// The format levels that a build supports. Both ends are inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +64,8 @@ impl LevelRange {
 
     /// Returns the highest level in both ranges.
     pub fn highest_common(self, other: Self) -> Option<FormatLevel> {
-        Some(self.newest.min(other.newest)).filter(|level| self.contains(*level) && other.contains(*level))
+        Some(self.newest.min(other.newest))
+            .filter(|level| self.contains(*level) && other.contains(*level))
     }
 }
 
@@ -57,7 +73,11 @@ impl LevelRange {
 impl fmt::Display for LevelRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { oldest, newest } = self;
-        if oldest == newest { write!(f, "level {oldest}") } else { write!(f, "levels {oldest} to {newest}") }
+        if oldest == newest {
+            write!(f, "level {oldest}")
+        } else {
+            write!(f, "levels {oldest} to {newest}")
+        }
     }
 }
 
@@ -87,7 +107,11 @@ pub struct Format {
 impl Format {
     /// Returns the version that `level` selects, or the oldest version if `level` predates it.
     pub fn version_at(self, level: FormatLevel) -> u8 {
-        self.versions.iter().copied().rfind(|version| *version <= level).unwrap_or(self.versions[0])
+        self.versions
+            .iter()
+            .copied()
+            .rfind(|version| *version <= level)
+            .unwrap_or(self.versions[0])
     }
 
     /// Encodes `value` in the version that `level` selects. Fields that this version lacks are left out.
@@ -97,8 +121,10 @@ impl Format {
     pub fn encode<T: Serialize + ?Sized>(self, level: FormatLevel, value: &T) -> Vec<u8> {
         let version = self.version_at(level);
         let mut bytes = vec![version];
-        with_version(version, || DefaultOptions::new().serialize_into(&mut bytes, value))
-            .expect("the type is serializable with bincode");
+        with_version(version, || {
+            DefaultOptions::new().serialize_into(&mut bytes, value)
+        })
+        .expect("the type is serializable with bincode");
         bytes
     }
 
@@ -117,16 +143,25 @@ impl Format {
     ) -> Result<(T, FormatLevel), DecodeError> {
         let (&version, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
         if !self.versions.contains(&version) {
-            return Err(DecodeError::Version { format: self, found: version });
+            return Err(DecodeError::Version {
+                format: self,
+                found: version,
+            });
         }
         let length = bytes.len();
         if length > limit {
             return Err(DecodeError::TooLong { length, limit });
         }
-        let options = DefaultOptions::new().with_limit(body.len() as u64).reject_trailing_bytes();
+        let options = DefaultOptions::new()
+            .with_limit(body.len() as u64)
+            .reject_trailing_bytes();
         let value = with_version(version, || options.deserialize(body)).map_err(|error| {
             let is_too_long = matches!(*error, ErrorKind::SizeLimit);
-            if is_too_long { DecodeError::TooLong { length, limit } } else { DecodeError::Malformed(error) }
+            if is_too_long {
+                DecodeError::TooLong { length, limit }
+            } else {
+                DecodeError::Malformed(error)
+            }
         })?;
         Ok((value, version))
     }
@@ -155,17 +190,32 @@ pub struct Since<const LEVEL: FormatLevel>;
 
 impl<const LEVEL: FormatLevel> Since<LEVEL> {
     /// Writes `value`, or nothing in an older version.
-    pub fn serialize<T: Serialize, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
-        if VERSION.get() >= LEVEL { value.serialize(serializer) } else { serializer.serialize_unit() }
+    pub fn serialize<T: Serialize, S: Serializer>(
+        value: &T,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        if VERSION.get() >= LEVEL {
+            value.serialize(serializer)
+        } else {
+            serializer.serialize_unit()
+        }
     }
 
     /// Reads a `T`, or returns its default in an older version.
-    pub fn deserialize<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(input: D) -> Result<T, D::Error> {
-        if VERSION.get() >= LEVEL { T::deserialize(input) } else { Ok(T::default()) }
+    pub fn deserialize<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
+        input: D,
+    ) -> Result<T, D::Error> {
+        if VERSION.get() >= LEVEL {
+            T::deserialize(input)
+        } else {
+            Ok(T::default())
+        }
     }
 
     /// Reads a `T`, or fails in an older version.
-    pub fn require<'de, T: Deserialize<'de>, D: Deserializer<'de>>(input: D) -> Result<T, D::Error> {
+    pub fn require<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+        input: D,
+    ) -> Result<T, D::Error> {
         if VERSION.get() >= LEVEL {
             T::deserialize(input)
         } else {
@@ -181,7 +231,10 @@ mod tests {
 
     type Nested = (String, Vec<(u64, Option<Vec<u8>>)>);
 
-    const TEST: Format = Format { name: "test", versions: &[3, 5] };
+    const TEST: Format = Format {
+        name: "test",
+        versions: &[3, 5],
+    };
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     enum Sample {
@@ -196,28 +249,44 @@ mod tests {
 
     #[test]
     fn added_field_is_absent_from_older_version() {
-        let old = |added| Sample::Old { first: 1, added, last: 3 };
+        let old = |added| Sample::Old {
+            first: 1,
+            added,
+            last: 3,
+        };
         assert_eq!(TEST.encode(4, &old(2)), [3, 0, 1, 3]);
         assert_eq!(TEST.encode(5, &old(2)), [5, 0, 1, 2, 3]);
         assert_eq!(TEST.decode_request(&[3, 0, 1, 3], 9).unwrap(), (old(0), 3));
-        assert_eq!(TEST.decode_request(&[5, 0, 1, 2, 3], 9).unwrap(), (old(2), 5));
+        assert_eq!(
+            TEST.decode_request(&[5, 0, 1, 2, 3], 9).unwrap(),
+            (old(2), 5)
+        );
     }
 
     #[test]
     fn added_variant_is_invalid_in_older_version() {
         let decode = |level| TEST.decode::<Sample>(&TEST.encode(level, &Sample::New(1)), 9);
         assert_eq!(decode(5).unwrap(), Sample::New(1));
-        assert_eq!(decode(4).unwrap_err().to_string(), "malformed: needs format level 5");
+        assert_eq!(
+            decode(4).unwrap_err().to_string(),
+            "malformed: needs format level 5"
+        );
     }
 
     #[test]
     fn every_supported_level_selects_a_version() {
         for format in [WIRE, LOG, RECORD, HANDSHAKE] {
-            assert!(format.versions.is_sorted() && format.versions[0] <= LEVELS.oldest, "{format:?}");
+            assert!(
+                format.versions.is_sorted() && format.versions[0] <= LEVELS.oldest,
+                "{format:?}"
+            );
             assert!(format.versions.last() <= Some(&LEVELS.newest), "{format:?}");
         }
         for level in LEVELS.oldest..=LEVELS.newest {
-            assert!(WIRE.version_at(level) >= LOG.version_at(level), "Raft RPCs carry log entries");
+            assert!(
+                WIRE.version_at(level) >= LOG.version_at(level),
+                "Raft RPCs carry log entries"
+            );
         }
     }
 
@@ -234,7 +303,10 @@ mod tests {
     fn unknown_version_is_reported() {
         for found in [2, 4, 6] {
             let error = TEST.decode::<u8>(&[found, 1], 9).unwrap_err();
-            assert_eq!(error.to_string(), format!("unsupported test format version {found}, expected one of [3, 5]"));
+            assert_eq!(
+                error.to_string(),
+                format!("unsupported test format version {found}, expected one of [3, 5]")
+            );
         }
         assert!(matches!(TEST.decode::<u8>(&[], 9), Err(DecodeError::Empty)));
     }
@@ -250,15 +322,35 @@ mod tests {
     fn huge_length_prefix_is_rejected_without_allocating() {
         let mut bytes = vec![5, 253]; // 253: eight bytes of length follow
         bytes.extend((1u64 << 40).to_le_bytes());
-        for error in [TEST.decode::<String>(&bytes, 99).unwrap_err(), TEST.decode::<Vec<u8>>(&bytes, 99).unwrap_err()] {
-            assert!(matches!(error, DecodeError::TooLong { .. } | DecodeError::Malformed(_)), "{error}");
+        for error in [
+            TEST.decode::<String>(&bytes, 99).unwrap_err(),
+            TEST.decode::<Vec<u8>>(&bytes, 99).unwrap_err(),
+        ] {
+            assert!(
+                matches!(
+                    error,
+                    DecodeError::TooLong { .. } | DecodeError::Malformed(_)
+                ),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn input_over_limit_is_rejected() {
-        let error = TEST.decode::<String>(&TEST.encode(5, &"x".repeat(100)), 50).unwrap_err();
-        assert!(matches!(error, DecodeError::TooLong { length: 102, limit: 50 }), "{error}");
+        let error = TEST
+            .decode::<String>(&TEST.encode(5, &"x".repeat(100)), 50)
+            .unwrap_err();
+        assert!(
+            matches!(
+                error,
+                DecodeError::TooLong {
+                    length: 102,
+                    limit: 50
+                }
+            ),
+            "{error}"
+        );
     }
 
     proptest! {

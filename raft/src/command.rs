@@ -10,12 +10,27 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// Identifies a node. Never reused: a machine that loses its disk joins again with a new ID.
-#[derive(Clone, Copy, Debug, Display, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Display,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+)]
 #[display("n{_0}")]
 pub struct NodeId(pub u64);
 
 /// Identifies a lease session by the log index of its [`Command::OpenSession`].
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[display("s{_0}")]
 pub struct SessionId(pub u64);
 
@@ -44,7 +59,9 @@ pub fn may_share_addresses(group: &str, other: &str) -> bool {
 
 /// Identifies a grant; see [`crate::state::State::token_at`]. The tokens of a group only increase, also across restarts
 /// and forced recovery.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct FencingToken(pub u64);
 
 /// A range of fencing tokens. A forced recovery begins a new epoch, and so does a majority that overrules one.
@@ -58,7 +75,10 @@ pub struct ClusterEpoch {
 
 impl ClusterEpoch {
     /// The epoch of a new cluster.
-    pub const FIRST: Self = Self { counter: 1, first_token: 0 };
+    pub const FIRST: Self = Self {
+        counter: 1,
+        first_token: 0,
+    };
 
     /// Returns the epoch that follows this one on a node that knows no token above `last_token`.
     ///
@@ -76,9 +96,16 @@ impl ClusterEpoch {
         let clock = now.as_secs() * 1_000_000 + u64::from(now.subsec_micros());
         let last_token = last_token.max(self.first_token);
         let is_clock_wrong = last_token.saturating_sub(clock) > MAX_CLOCK_LAG;
-        let gap = if is_clock_wrong { WRONG_CLOCK_GAP } else { MIN_GAP };
+        let gap = if is_clock_wrong {
+            WRONG_CLOCK_GAP
+        } else {
+            MIN_GAP
+        };
 
-        Self { counter: self.counter.saturating_add(1), first_token: clock.max(last_token.saturating_add(gap)) }
+        Self {
+            counter: self.counter.saturating_add(1),
+            first_token: clock.max(last_token.saturating_add(gap)),
+        }
     }
 
     /// Whether this epoch began after `other`.
@@ -113,7 +140,9 @@ pub struct ClusterId(pub u128);
 pub struct GateId(pub u128);
 
 /// One period of Raft leadership. It includes the node because openraft allows successive leaders in one term.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Leadership {
     /// The Raft term.
     pub term: u64,
@@ -133,7 +162,9 @@ pub enum Role {
 }
 
 /// An IP address family.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub enum Family {
     /// IPv4.
     #[default]
@@ -170,7 +201,10 @@ impl GroupDefinition {
     /// Whether this is the same virtual router with at least the same addresses.
     pub fn covers(&self, other: &Self) -> bool {
         (self.family, self.vrid) == (other.family, other.vrid)
-            && other.addresses.iter().all(|address| self.addresses.binary_search(address).is_ok())
+            && other
+                .addresses
+                .iter()
+                .all(|address| self.addresses.binary_search(address).is_ok())
     }
 }
 
@@ -178,7 +212,9 @@ impl GroupDefinition {
 pub type WallTime = Duration;
 
 /// The public identifier of an invitation. A join token contains it together with the secret.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[display("{_0:016x}")]
 pub struct InvitationId(pub u64);
 
@@ -199,7 +235,10 @@ pub struct NewMember {
 
 /// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "fields are documented unless their name and type suffice")]
+#[expect(
+    missing_docs,
+    reason = "fields are documented unless their name and type suffice"
+)]
 pub enum Command {
     /// Creates the cluster with one member.
     Bootstrap {
@@ -291,7 +330,11 @@ pub enum Command {
     /// Returns a session to its configured durations. Neither may increase.
     ///
     /// The holder proposes this only once its gate can no longer be open under the longer lease.
-    ShortenLease { sid: SessionId, ttl: Duration, promise: Duration },
+    ShortenLease {
+        sid: SessionId,
+        ttl: Duration,
+        promise: Duration,
+    },
     /// Ends a session that has stopped serving all its groups.
     CloseSession {
         sid: SessionId,

@@ -97,7 +97,9 @@ impl DiskMonitor {
 
     /// Returns the state at `now`.
     pub fn health(&self, now: Instant) -> DiskHealth {
-        let pending = self.writing_since.map_or(Duration::ZERO, |started| now - started);
+        let pending = self
+            .writing_since
+            .map_or(Duration::ZERO, |started| now - started);
         let [earlier, later] = self.last_write_times;
         let mut write_time = earlier.min(later);
         if pending >= STALLED_WRITE {
@@ -108,7 +110,11 @@ impl DiskMonitor {
             Some(error) => Some(DiskFault::Failed(error.clone())),
             None => (pending >= HUNG_WRITE).then_some(DiskFault::Hung),
         };
-        DiskHealth { write_time, fault, space: self.space }
+        DiskHealth {
+            write_time,
+            fault,
+            space: self.space,
+        }
     }
 }
 
@@ -134,7 +140,10 @@ mod tests {
         assert!(!monitor.health(now + SLOW_WRITE).is_slow());
         let stalled = monitor.health(now + STALLED_WRITE);
         assert!(stalled.is_slow() && stalled.fault.is_none());
-        assert_eq!(monitor.health(now + HUNG_WRITE).fault, Some(DiskFault::Hung));
+        assert_eq!(
+            monitor.health(now + HUNG_WRITE).fault,
+            Some(DiskFault::Hung)
+        );
 
         monitor.write_ended(now + HUNG_WRITE, None);
         assert_eq!(monitor.health(now + HUNG_WRITE), DiskHealth::default());
@@ -142,9 +151,16 @@ mod tests {
 
     #[test]
     fn nearly_full_needs_a_small_share_and_a_small_amount() {
-        let is_nearly_full =
-            |available: u64, size: u64| DiskSpace { available: available << 20, size: size << 20 }.is_nearly_full();
+        let is_nearly_full = |available: u64, size: u64| {
+            DiskSpace {
+                available: available << 20,
+                size: size << 20,
+            }
+            .is_nearly_full()
+        };
         assert!(is_nearly_full(1, 24) && is_nearly_full(200, 20_000));
-        assert!(!is_nearly_full(15, 24) && !is_nearly_full(1_000, 1_000_000) && !is_nearly_full(0, 0));
+        assert!(
+            !is_nearly_full(15, 24) && !is_nearly_full(1_000, 1_000_000) && !is_nearly_full(0, 0)
+        );
     }
 }

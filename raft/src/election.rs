@@ -44,19 +44,38 @@ struct Contacts {
 }
 
 impl Election {
-    pub(crate) fn new(me: NodeId, timing: Timing, store: Store, view: watch::Receiver<ClusterView>) -> Self {
-        Self { me, timing, store, view, contacts: Mutex::default() }
+    pub(crate) fn new(
+        me: NodeId,
+        timing: Timing,
+        store: Store,
+        view: watch::Receiver<ClusterView>,
+    ) -> Self {
+        Self {
+            me,
+            timing,
+            store,
+            view,
+            contacts: Mutex::default(),
+        }
     }
 
     /// Restarts the election timer, unless `sender` is outdated.
     pub(crate) fn append_received(&self, sender: Leadership) {
-        if self.store.vote().is_none_or(|vote| vote.leadership <= sender) {
+        if self
+            .store
+            .vote()
+            .is_none_or(|vote| vote.leadership <= sender)
+        {
             self.contacts().leader = Some((sender.node, Instant::now()));
         }
     }
 
     /// Updates the record of `leadership`, unless this node has had a later one.
-    pub(crate) fn update_followers(&self, leadership: Leadership, update: impl FnOnce(&mut Followers)) {
+    pub(crate) fn update_followers(
+        &self,
+        leadership: Leadership,
+        update: impl FnOnce(&mut Followers),
+    ) {
         let followers = &mut self.contacts().followers;
         followers.take_if(|followers| followers.leadership() < leadership);
         let followers = followers.get_or_insert_with(|| Followers::new(leadership, Instant::now()));
@@ -68,7 +87,11 @@ impl Election {
     /// The last entry that `follower` has confirmed to `leadership`.
     pub(crate) fn acknowledged(&self, leadership: Leadership, follower: NodeId) -> Option<LogId> {
         let contacts = self.contacts();
-        contacts.followers.as_ref().filter(|followers| followers.leadership() == leadership)?.acknowledged(follower)
+        contacts
+            .followers
+            .as_ref()
+            .filter(|followers| followers.leadership() == leadership)?
+            .acknowledged(follower)
     }
 
     pub(crate) fn forget_acknowledged(&self, follower: NodeId) {
@@ -91,26 +114,36 @@ impl Election {
 
     /// Whether the lease of a leader is valid, be it this node or another.
     pub(crate) fn has_leader(&self) -> bool {
-        self.remote_leader().is_some() || self.time_without_quorum().is_some_and(|time| time < self.timing.election_max)
+        self.remote_leader().is_some()
+            || self
+                .time_without_quorum()
+                .is_some_and(|time| time < self.timing.election_max)
     }
 
     /// Whether this node is the leader, and its lease has expired.
     pub(crate) fn has_lost_quorum(&self) -> bool {
-        self.time_without_quorum().is_some_and(|time| time >= self.timing.election_max)
+        self.time_without_quorum()
+            .is_some_and(|time| time >= self.timing.election_max)
     }
 
     /// A leader that can send but not receive would prevent an election. Without a quorum it therefore alternates
     /// between silence, for long enough that the followers' timers expire, and sending.
     pub(crate) fn pauses_heartbeats(&self) -> bool {
         let lease = self.timing.election_max;
-        let overdue = self.time_without_quorum().and_then(|time| time.checked_sub(lease));
-        overdue.is_some_and(|overdue| (overdue.as_nanos() / (2 * lease).as_nanos()).is_multiple_of(2))
+        let overdue = self
+            .time_without_quorum()
+            .and_then(|time| time.checked_sub(lease));
+        overdue
+            .is_some_and(|overdue| (overdue.as_nanos() / (2 * lease).as_nanos()).is_multiple_of(2))
     }
 
     /// Whether this node would vote for a candidate whose log ends at `last`.
     pub(crate) fn grants_pre_vote(&self, last: Option<LogId>) -> bool {
         let announcement = self.timing.heartbeat * ANNOUNCEMENT_HEARTBEATS;
-        let is_electing = self.store.voted_at().is_some_and(|voted_at| voted_at.elapsed() < announcement);
+        let is_electing = self
+            .store
+            .voted_at()
+            .is_some_and(|voted_at| voted_at.elapsed() < announcement);
         let rank = |id: Option<LogId>| id.map(|id| (id.leadership, id.index));
         !is_electing && !self.has_leader() && rank(last) >= rank(self.store.log_bounds().1)
     }
@@ -118,8 +151,11 @@ impl Election {
     /// Starts an election whenever one is due, until Raft stops.
     ///
     /// `request_pre_votes` sends a pre-vote request to the given nodes, and yields those that grant it.
-    pub(crate) async fn run_timer<S>(&self, raft: &OpenRaft, request_pre_votes: impl Fn(BTreeSet<NodeId>) -> S)
-    where
+    pub(crate) async fn run_timer<S>(
+        &self,
+        raft: &OpenRaft,
+        request_pre_votes: impl Fn(BTreeSet<NodeId>) -> S,
+    ) where
         S: Stream<Item = NodeId> + Unpin,
     {
         let mut server = raft.server_metrics();
@@ -148,17 +184,27 @@ impl Election {
 
             last_round = Instant::now();
             timeout = self.random_timeout();
-            if self.wins_pre_vote(last_round, &request_pre_votes).await && raft.trigger().elect(false).await.is_err() {
+            if self.wins_pre_vote(last_round, &request_pre_votes).await
+                && raft.trigger().elect(false).await.is_err()
+            {
                 return;
             }
         }
     }
 
-    async fn wins_pre_vote<S>(&self, started: Instant, request_pre_votes: impl Fn(BTreeSet<NodeId>) -> S) -> bool
+    async fn wins_pre_vote<S>(
+        &self,
+        started: Instant,
+        request_pre_votes: impl Fn(BTreeSet<NodeId>) -> S,
+    ) -> bool
     where
         S: Stream<Item = NodeId> + Unpin,
     {
-        let ClusterView { membership, effective, .. } = self.view.borrow().clone();
+        let ClusterView {
+            membership,
+            effective,
+            ..
+        } = self.view.borrow().clone();
         // A removed voter may be needed as the leader until its removal is committed.
         let is_voter = effective.is_voter(self.me) || membership.is_voter(self.me);
         if !is_voter || !self.store.can_write() || !self.store.may_vote() {
@@ -168,7 +214,9 @@ impl Election {
         let mut supporters = BTreeSet::from([self.me]);
         let mut grants = request_pre_votes(&effective.voters() - &supporters);
         while !effective.is_quorum(&supporters) {
-            let Some(supporter) = grants.next().await else { return false };
+            let Some(supporter) = grants.next().await else {
+                return false;
+            };
             supporters.insert(supporter);
         }
         // A leader or another candidate may have appeared meanwhile.
@@ -177,13 +225,26 @@ impl Election {
 
     /// The election timeout counts from the last round, the last vote, or the end of the leader's lease.
     fn timer_start(&self, last_round: Instant) -> Instant {
-        let lease_end = self.contacts().leader.map(|(_, received_at)| received_at + self.timing.election_max);
-        lease_end.into_iter().chain(self.store.voted_at()).fold(last_round, Ord::max)
+        let lease_end = self
+            .contacts()
+            .leader
+            .map(|(_, received_at)| received_at + self.timing.election_max);
+        lease_end
+            .into_iter()
+            .chain(self.store.voted_at())
+            .fold(last_round, Ord::max)
     }
 
     fn random_timeout(&self) -> Duration {
-        let Timing { election_min, election_max, .. } = self.timing;
-        election_min + election_max.saturating_sub(election_min).mul_f64(fastrand::f64())
+        let Timing {
+            election_min,
+            election_max,
+            ..
+        } = self.timing;
+        election_min
+            + election_max
+                .saturating_sub(election_min)
+                .mul_f64(fastrand::f64())
     }
 
     fn is_sole_voter(&self) -> bool {
@@ -198,7 +259,11 @@ impl Election {
 
     fn read_followers<T>(&self, read: impl FnOnce(&Followers) -> T) -> Option<T> {
         let leadership = self.store.vote()?.leadership;
-        self.contacts().followers.as_ref().filter(|followers| followers.leadership() == leadership).map(read)
+        self.contacts()
+            .followers
+            .as_ref()
+            .filter(|followers| followers.leadership() == leadership)
+            .map(read)
     }
 
     fn contacts(&self) -> MutexGuard<'_, Contacts> {

@@ -56,18 +56,29 @@ pub struct Snapshot {
 impl LogEntry {
     /// Returns the arguments for [`State::apply`], if this entry has a command.
     pub fn command(&self) -> Option<(u64, Leadership, &Command)> {
-        let EntryPayload::Command(command) = &self.payload else { return None };
+        let EntryPayload::Command(command) = &self.payload else {
+            return None;
+        };
         Some((self.index, self.leadership, command))
     }
 
     /// Returns the ID of this entry.
     pub fn log_id(&self) -> LogId {
-        LogId { leadership: self.leadership, index: self.index }
+        LogId {
+            leadership: self.leadership,
+            index: self.index,
+        }
     }
 
     /// Returns the level to which this entry raises the cluster.
     pub fn raised_level(&self) -> Option<FormatLevel> {
-        let EntryPayload::Command(command) = &self.payload else { return None };
-        if let Command::RaiseFormatLevel(level) = **command { Some(level) } else { None }
+        let EntryPayload::Command(command) = &self.payload else {
+            return None;
+        };
+        if let Command::RaiseFormatLevel(level) = **command {
+            Some(level)
+        } else {
+            None
+        }
     }
 }

@@ -4,7 +4,9 @@ use crate::adapter::TypeConfig;
 use crate::codec::{DecodeError, FormatLevel, LEVELS};
 use crate::command::NodeId;
 use crate::disk::DiskFault;
-use openraft::error::{ChangeMembershipError, ClientWriteError, Fatal, ForwardReason, ForwardToLeader, RaftError};
+use openraft::error::{
+    ChangeMembershipError, ClientWriteError, Fatal, ForwardReason, ForwardToLeader, RaftError,
+};
 use thiserror::Error;
 
 /// An error from [`crate::Raft::start`].
@@ -50,7 +52,9 @@ pub enum ProposeError {
     #[error("a command of {0} bytes is too long")]
     TooLong(usize),
     /// The command does not exist at the cluster's format level, which this contains.
-    #[error("the command is not available at format level {0}; upgrade all nodes and run `hamesh upgrade --finalize`")]
+    #[error(
+        "the command is not available at format level {0}; upgrade all nodes and run `hamesh upgrade --finalize`"
+    )]
     NeedsNewerFormat(FormatLevel),
     /// Raft has stopped.
     #[error(transparent)]
@@ -79,7 +83,9 @@ pub enum ServeError {
     Malformed(DecodeError),
     #[error("invalid Raft request: {reason}")]
     Refused { from: NodeId, reason: &'static str },
-    #[error("the cluster uses format level {0}, but this node supports {LEVELS}; upgrade hamesh there")]
+    #[error(
+        "the cluster uses format level {0}, but this node supports {LEVELS}; upgrade hamesh there"
+    )]
     UnsupportedLevel(FormatLevel),
     #[error("the disk of the node does not work: {0}")]
     Disk(DiskFault),
@@ -93,9 +99,10 @@ pub enum ServeError {
 
 pub(crate) fn write_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
     match error {
-        ClientWriteError::ForwardToLeader(ForwardToLeader { reason: ForwardReason::LeaseExpired, .. }) => {
-            ProposeError::NoQuorum
-        }
+        ClientWriteError::ForwardToLeader(ForwardToLeader {
+            reason: ForwardReason::LeaseExpired,
+            ..
+        }) => ProposeError::NoQuorum,
         ClientWriteError::ForwardToLeader(to) => ProposeError::NotLeader(to.leader_id.map(NodeId)),
         ClientWriteError::LogEntryDiscarded(_) => ProposeError::LeadershipLost,
         // Only membership changes produce these, and `change_error` handles them.
@@ -105,18 +112,27 @@ pub(crate) fn write_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
     }
 }
 
-pub(crate) fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> MembershipChangeError {
+pub(crate) fn change_error(
+    error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
+) -> MembershipChangeError {
     match error {
         RaftError::Fatal(fatal) => MembershipChangeError::Propose(Stopped::from(fatal).into()),
-        RaftError::APIError(ClientWriteError::PreconditionFailed(_)) => MembershipChangeError::Conflict,
+        RaftError::APIError(ClientWriteError::PreconditionFailed(_)) => {
+            MembershipChangeError::Conflict
+        }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(refused)) => match refused {
-            ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_) => {
-                MembershipChangeError::Conflict
+            ChangeMembershipError::InProgress(_)
+            | ChangeMembershipError::UncommittedLeaderLog(_) => MembershipChangeError::Conflict,
+            ChangeMembershipError::EmptyMembership(_) => {
+                MembershipChangeError::Invalid("it leaves no voter")
             }
-            ChangeMembershipError::EmptyMembership(_) => MembershipChangeError::Invalid("it leaves no voter"),
-            ChangeMembershipError::LearnerNotFound(_) => MembershipChangeError::Invalid("a new voter is not a learner"),
+            ChangeMembershipError::LearnerNotFound(_) => {
+                MembershipChangeError::Invalid("a new voter is not a learner")
+            }
             ChangeMembershipError::UnsupportedMembershipTransition(_)
-            | ChangeMembershipError::NodeMetadataChanged(_) => MembershipChangeError::Invalid("it is not supported"),
+            | ChangeMembershipError::NodeMetadataChanged(_) => {
+                MembershipChangeError::Invalid("it is not supported")
+            }
         },
         RaftError::APIError(
             other @ (ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_)),
@@ -127,7 +143,9 @@ pub(crate) fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeCon
 /// The text of a fatal error, without the log position and the Rust type name that openraft puts before its cause.
 pub(crate) fn fatal_cause(error: &impl ToString) -> String {
     let text = error.to_string();
-    text.split_once("::Error: ").map_or(text.as_str(), |(_, cause)| cause).to_owned()
+    text.split_once("::Error: ")
+        .map_or(text.as_str(), |(_, cause)| cause)
+        .to_owned()
 }
 
 impl From<Fatal<TypeConfig>> for Stopped {

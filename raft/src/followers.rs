@@ -73,17 +73,30 @@ impl Followers {
 
     /// The followers that are persistently behind, whatever the cause. They cannot help to commit a failover.
     pub fn lagging(&self, now: Instant) -> BTreeSet<NodeId> {
-        let overdue = self.unconfirmed_since.iter().filter(|(_, since)| now - **since >= LAG_TIMEOUT);
+        let overdue = self
+            .unconfirmed_since
+            .iter()
+            .filter(|(_, since)| now - **since >= LAG_TIMEOUT);
         overdue.map(|(follower, _)| *follower).collect()
     }
 
     /// The time since a quorum of `membership` last accepted this leader, or since its election.
     pub(crate) fn time_without_quorum(&self, now: Instant, membership: &Membership) -> Duration {
         let has_quorum_since = |time: &Instant| {
-            let accepted = self.accepted.iter().filter(|(_, sent_at)| *sent_at >= time).map(|(node, _)| *node);
+            let accepted = self
+                .accepted
+                .iter()
+                .filter(|(_, sent_at)| *sent_at >= time)
+                .map(|(node, _)| *node);
             membership.is_quorum(&accepted.chain([self.leadership.node]).collect())
         };
-        let latest = self.accepted.values().copied().chain([now]).filter(has_quorum_since).max();
+        let latest = self
+            .accepted
+            .values()
+            .copied()
+            .chain([now])
+            .filter(has_quorum_since)
+            .max();
         now - latest.unwrap_or(self.elected_at)
     }
 }
@@ -93,7 +106,10 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const LEADERSHIP: Leadership = Leadership { term: 1, node: NodeId(1) };
+    const LEADERSHIP: Leadership = Leadership {
+        term: 1,
+        node: NodeId(1),
+    };
 
     #[test]
     fn follower_that_responds_without_catching_up_lags() {
@@ -116,14 +132,18 @@ mod tests {
 
     #[test]
     fn quorum_is_as_old_as_its_oldest_response() {
-        let voters = |count| Membership { voter_sets: vec![(1..=count).map(NodeId).collect()], ..Default::default() };
+        let voters = |count| Membership {
+            voter_sets: vec![(1..=count).map(NodeId).collect()],
+            ..Default::default()
+        };
         let start = Instant::now();
         let now = start + SECOND * 10;
         let mut followers = Followers::new(LEADERSHIP, start);
         followers.response_received(start + SECOND * 9, NodeId(2), true);
         followers.response_received(start + SECOND * 6, NodeId(3), true);
 
-        let ages = [1, 3, 5, 7].map(|count| followers.time_without_quorum(now, &voters(count)).as_secs());
+        let ages =
+            [1, 3, 5, 7].map(|count| followers.time_without_quorum(now, &voters(count)).as_secs());
         assert_eq!(ages, [0, 1, 4, 10]);
     }
 }

@@ -28,7 +28,9 @@ pub mod voters;
 
 pub use config::Timing;
 pub use entry::{EntryPayload, LogEntry};
-pub use error::{BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped};
+pub use error::{
+    BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped,
+};
 pub use log_status::{LogFault, LogStatus};
 pub use node::{Applied, Raft};
 pub use observer::{ClusterView, LogObserver};

@@ -18,7 +18,11 @@ pub(crate) struct LogGuard {
 
 impl LogGuard {
     pub(crate) fn new(store: Store, notifier: Arc<LogNotifier>) -> Self {
-        Self { store, notifier, new_fault: watch::Sender::new(None) }
+        Self {
+            store,
+            notifier,
+            new_fault: watch::Sender::new(None),
+        }
     }
 
     pub(crate) fn new_fault(&self) -> watch::Receiver<Option<LogFault>> {
@@ -35,7 +39,11 @@ impl LogGuard {
         if !matches!(self.store.status(), LogStatus::Usable { .. }) {
             return Err(ServeError::Rejoining);
         }
-        if let Some(fault) = self.store.follower_log().find_fault(leader, acknowledged, leader_entries) {
+        if let Some(fault) =
+            self.store
+                .follower_log()
+                .find_fault(leader, acknowledged, leader_entries)
+        {
             self.abandon_log(fault);
             return Err(ServeError::Rejoining);
         }
@@ -44,7 +52,11 @@ impl LogGuard {
 
     /// Fails if the node must neither vote nor become the leader.
     pub(crate) fn check_vote(&self) -> Result<(), ServeError> {
-        if self.store.may_vote() { Ok(()) } else { Err(ServeError::Rejoining) }
+        if self.store.may_vote() {
+            Ok(())
+        } else {
+            Err(ServeError::Rejoining)
+        }
     }
 
     pub(crate) fn abandon_log(&self, fault: LogFault) {

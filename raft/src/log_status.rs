@@ -105,7 +105,8 @@ impl FollowerLog {
 
 /// Within one log, each index has one entry, and leaderships never decrease.
 fn fit_in_one_log(one: LogId, other: LogId) -> bool {
-    one.leadership == other.leadership || one.leadership.cmp(&other.leadership) == one.index.cmp(&other.index)
+    one.leadership == other.leadership
+        || one.leadership.cmp(&other.leadership) == one.index.cmp(&other.index)
 }
 
 #[cfg(test)]
@@ -114,38 +115,69 @@ mod tests {
     use crate::command::NodeId;
 
     fn vote(term: u64) -> Vote {
-        Vote { leadership: Leadership { term, node: NodeId(1) }, committed: true }
+        Vote {
+            leadership: Leadership {
+                term,
+                node: NodeId(1),
+            },
+            committed: true,
+        }
     }
 
     fn entry(term: u64, index: u64) -> LogId {
-        LogId { leadership: vote(term).leadership, index }
+        LogId {
+            leadership: vote(term).leadership,
+            index,
+        }
     }
 
     fn follower() -> FollowerLog {
-        FollowerLog { vote: Some(vote(3)), last: Some(entry(3, 22)), committed: Some(entry(3, 20)) }
+        FollowerLog {
+            vote: Some(vote(3)),
+            last: Some(entry(3, 22)),
+            committed: Some(entry(3, 20)),
+        }
     }
 
     #[test]
     fn missing_acknowledged_entry_shows_reverted_log() {
-        let fault = |acknowledged| follower().find_fault(vote(4), Some(acknowledged), std::iter::empty());
+        let fault =
+            |acknowledged| follower().find_fault(vote(4), Some(acknowledged), std::iter::empty());
         assert_eq!(fault(entry(3, 22)), None);
         assert_eq!(fault(entry(3, 23)), Some(LogFault::Reverted));
-        assert_eq!(fault(entry(4, 21)), Some(LogFault::Reverted), "the entry had replaced an uncommitted one");
+        assert_eq!(
+            fault(entry(4, 21)),
+            Some(LogFault::Reverted),
+            "the entry had replaced an uncommitted one"
+        );
     }
 
     #[test]
     fn leader_without_committed_entry_shows_diverged_log() {
         let fault = |leader_entry| follower().find_fault(vote(4), None, [leader_entry].into_iter());
-        for consistent in [entry(2, 19), entry(3, 5), entry(3, 20), entry(3, 30), entry(4, 21)] {
+        for consistent in [
+            entry(2, 19),
+            entry(3, 5),
+            entry(3, 20),
+            entry(3, 30),
+            entry(4, 21),
+        ] {
             assert_eq!(fault(consistent), None, "{consistent:?}");
         }
         for conflicting in [entry(4, 12), entry(4, 20), entry(2, 20), entry(2, 30)] {
-            assert_eq!(fault(conflicting), Some(LogFault::Diverged), "{conflicting:?}");
+            assert_eq!(
+                fault(conflicting),
+                Some(LogFault::Diverged),
+                "{conflicting:?}"
+            );
         }
     }
 
     #[test]
     fn deposed_leader_shows_no_fault() {
-        assert_eq!(follower().find_fault(vote(2), Some(entry(4, 30)), [entry(2, 30)].into_iter()), None);
+        assert_eq!(
+            follower().find_fault(vote(2), Some(entry(4, 30)), [entry(2, 30)].into_iter()),
+            None
+        );
     }
 }

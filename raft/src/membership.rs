@@ -47,9 +47,19 @@ impl VoterSummary {
 impl Membership {
     /// Returns `None` if the membership is joint or empty.
     pub fn summary(&self) -> Option<VoterSummary> {
-        let [voters] = self.voter_sets.as_slice() else { return None };
-        let sole_voter = if voters.len() == 1 { voters.first().copied() } else { None };
-        Some(VoterSummary { leadership: self.leadership, index: self.index, sole_voter })
+        let [voters] = self.voter_sets.as_slice() else {
+            return None;
+        };
+        let sole_voter = if voters.len() == 1 {
+            voters.first().copied()
+        } else {
+            None
+        };
+        Some(VoterSummary {
+            leadership: self.leadership,
+            index: self.index,
+            sole_voter,
+        })
     }
 
     /// Returns the union of the voter sets.
@@ -74,12 +84,20 @@ impl Membership {
 
     /// Whether `nodes` contains a majority of every voter set. False if there are no voters.
     pub fn is_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        !self.voter_sets.is_empty() && self.voter_sets.iter().all(|set| set.intersection(nodes).count() * 2 > set.len())
+        !self.voter_sets.is_empty()
+            && self
+                .voter_sets
+                .iter()
+                .all(|set| set.intersection(nodes).count() * 2 > set.len())
     }
 
     /// How many of `nodes` can fail while the rest is certain to be a quorum. `None` if `nodes` is no quorum.
     pub fn failure_margin(&self, nodes: &BTreeSet<NodeId>) -> Option<usize> {
-        let margins = self.voter_sets.iter().map(|set| set.intersection(nodes).count().checked_sub(set.len() / 2 + 1));
+        let margins = self.voter_sets.iter().map(|set| {
+            set.intersection(nodes)
+                .count()
+                .checked_sub(set.len() / 2 + 1)
+        });
         margins.min()?
     }
 
@@ -88,7 +106,11 @@ impl Membership {
     /// In a joint membership this is stronger than [`Self::intersects_every_quorum`]: it also covers the quorums of
     /// any change to or from either set.
     pub fn intersects_every_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        !self.voter_sets.is_empty() && self.voter_sets.iter().all(|set| set.difference(nodes).count() * 2 <= set.len())
+        !self.voter_sets.is_empty()
+            && self
+                .voter_sets
+                .iter()
+                .all(|set| set.difference(nodes).count() * 2 <= set.len())
     }
 
     /// Whether the voters outside `nodes` are too few to form a quorum.
@@ -103,21 +125,44 @@ mod tests {
     use super::*;
 
     fn summary(term: u64, index: u64, voter_sets: &[&[u64]]) -> Option<VoterSummary> {
-        let leadership = Leadership { term, node: NodeId(1) };
-        let voter_sets = voter_sets.iter().map(|set| set.iter().copied().map(NodeId).collect()).collect();
-        Membership { leadership, index, voter_sets, learners: BTreeSet::new() }.summary()
+        let leadership = Leadership {
+            term,
+            node: NodeId(1),
+        };
+        let voter_sets = voter_sets
+            .iter()
+            .map(|set| set.iter().copied().map(NodeId).collect())
+            .collect();
+        Membership {
+            leadership,
+            index,
+            voter_sets,
+            learners: BTreeSet::new(),
+        }
+        .summary()
     }
 
     #[test]
     fn only_a_later_completed_change_shows_a_lost_vote() {
         let own = summary(2, 10, &[&[1]]).unwrap();
-        let is_lost = |other: Option<VoterSummary>| other.is_some_and(|other| own.is_lost_vote(NodeId(1), other));
+        let is_lost = |other: Option<VoterSummary>| {
+            other.is_some_and(|other| own.is_lost_vote(NodeId(1), other))
+        };
 
         assert!(is_lost(summary(2, 12, &[&[1, 2, 3]])));
         assert!(is_lost(summary(3, 12, &[&[2]])));
-        assert!(!is_lost(summary(2, 11, &[&[1]])), "the node only has to replace the entry");
-        assert!(!is_lost(summary(2, 11, &[&[1], &[1, 2, 3]])), "a leader sends an entry before it has flushed it");
-        assert!(!is_lost(summary(1, 12, &[&[1, 2, 3]])), "the entry of a deposed leader was never committed");
+        assert!(
+            !is_lost(summary(2, 11, &[&[1]])),
+            "the node only has to replace the entry"
+        );
+        assert!(
+            !is_lost(summary(2, 11, &[&[1], &[1, 2, 3]])),
+            "a leader sends an entry before it has flushed it"
+        );
+        assert!(
+            !is_lost(summary(1, 12, &[&[1, 2, 3]])),
+            "the entry of a deposed leader was never committed"
+        );
         assert!(!own.is_lost_vote(NodeId(2), summary(2, 12, &[&[1, 2, 3]]).unwrap()));
     }
 
@@ -127,19 +172,35 @@ mod tests {
 
     #[test]
     fn joint_quorum_needs_majority_of_both_sets() {
-        let membership = Membership { voter_sets: vec![set(&[1, 2, 3]), set(&[3, 4, 5])], ..Default::default() };
+        let membership = Membership {
+            voter_sets: vec![set(&[1, 2, 3]), set(&[3, 4, 5])],
+            ..Default::default()
+        };
         assert!(membership.is_quorum(&set(&[1, 3, 4])));
-        assert!(!membership.is_quorum(&set(&[1, 2, 3])), "3 is not a majority of the new set");
-        assert!(membership.intersects_every_quorum(&set(&[1, 2])), "a quorum needs a majority of the old set");
+        assert!(
+            !membership.is_quorum(&set(&[1, 2, 3])),
+            "3 is not a majority of the new set"
+        );
+        assert!(
+            membership.intersects_every_quorum(&set(&[1, 2])),
+            "a quorum needs a majority of the old set"
+        );
         assert!(!membership.intersects_every_quorum(&set(&[1, 4])));
-        assert!(!membership.intersects_every_majority(&set(&[1, 2])), "4 and 5 are a majority of the new set");
+        assert!(
+            !membership.intersects_every_majority(&set(&[1, 2])),
+            "4 and 5 are a majority of the new set"
+        );
         assert!(membership.intersects_every_majority(&set(&[1, 3, 4])));
     }
 
     #[test]
     fn failure_margin_is_that_of_the_weaker_voter_set() {
-        let membership = Membership { voter_sets: vec![set(&[1, 2, 3]), set(&[1, 2, 3, 4, 5])], ..Default::default() };
-        let margins = [&[1, 2, 3, 4, 5][..], &[1, 2, 3], &[3, 4, 5]].map(|ids| membership.failure_margin(&set(ids)));
+        let membership = Membership {
+            voter_sets: vec![set(&[1, 2, 3]), set(&[1, 2, 3, 4, 5])],
+            ..Default::default()
+        };
+        let margins = [&[1, 2, 3, 4, 5][..], &[1, 2, 3], &[3, 4, 5]]
+            .map(|ids| membership.failure_margin(&set(ids)));
         assert_eq!(margins, [Some(1), Some(0), None]);
     }
 

@@ -1,14 +1,16 @@
 //! The handle through which the daemon runs its Raft node.
 
-use crate::adapter::{LogNotifier, LogStore, OpenRaft, Proposal, StateMachine, TypeConfig, to_openraft};
+use crate::adapter::{
+    LogNotifier, LogStore, OpenRaft, Proposal, StateMachine, TypeConfig, to_openraft,
+};
 use crate::codec::{FormatLevel, LOG};
 use crate::command::{Command, Leadership, NodeId, Outcome};
 use crate::config::{Timing, openraft_config};
 use crate::disk::DiskHealth;
 use crate::election::{self, Election};
 use crate::error::{
-    BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped, change_error, fatal_cause,
-    write_error,
+    BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped,
+    change_error, fatal_cause, write_error,
 };
 use crate::log_guard::LogGuard;
 use crate::log_status::LogFault;
@@ -71,15 +73,24 @@ impl Raft {
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             if !timing.is_ordered() {
-                return Err(StartError::Timing(format!("the timeouts must increase: {timing:?}")));
+                return Err(StartError::Timing(format!(
+                    "the timeouts must increase: {timing:?}"
+                )));
             }
-            let config = openraft_config(&timing).map_err(|error| StartError::Timing(error.to_string()))?;
+            let config =
+                openraft_config(&timing).map_err(|error| StartError::Timing(error.to_string()))?;
             let notifier = Arc::new(LogNotifier::new(observer));
             notifier.votes_from(store.status().votes_from());
             let machine = StateMachine::restore(store.clone(), notifier.clone());
-            let log = LogStore { store: store.clone(), notifier: notifier.clone() };
+            let log = LogStore {
+                store: store.clone(),
+                notifier: notifier.clone(),
+            };
             let election = Arc::new(Election::new(me, timing, store.clone(), notifier.views()));
-            let clients = ClientFactory { transport, election: election.clone() };
+            let clients = ClientFactory {
+                transport,
+                election: election.clone(),
+            };
             let inner = OpenRaft::new(me.0, Arc::new(config), clients.clone(), log, machine)
                 .await
                 .map_err(|fatal| StartError::Raft(fatal_cause(&fatal)))?;
@@ -89,11 +100,24 @@ impl Raft {
             timers.spawn(election::tick_while_leading(inner.clone()));
             let raft = inner.clone();
             timers.spawn(async move {
-                clients.election.run_timer(&raft, |voters| clients.request_pre_votes(voters)).await;
+                clients
+                    .election
+                    .run_timer(&raft, |voters| clients.request_pre_votes(voters))
+                    .await;
             });
             let runtime = Handle::current();
             let guard = LogGuard::new(store.clone(), notifier.clone());
-            Ok(Self { me, inner, notifier, watches, election, _timers: Arc::new(timers), guard, store, runtime })
+            Ok(Self {
+                me,
+                inner,
+                notifier,
+                watches,
+                election,
+                _timers: Arc::new(timers),
+                guard,
+                store,
+                runtime,
+            })
         })
     }
 
@@ -106,10 +130,13 @@ impl Raft {
     pub fn bootstrap(&self) -> BoxFuture<'_, Result<(), BootstrapError>> {
         Box::pin(async {
             let members = BTreeMap::from([(self.me.0, EmptyNode::new())]);
-            self.inner.initialize(members).await.map_err(|error| match error {
-                RaftError::APIError(_) => BootstrapError::AlreadyBootstrapped,
-                RaftError::Fatal(fatal) => BootstrapError::Stopped(fatal.into()),
-            })
+            self.inner
+                .initialize(members)
+                .await
+                .map_err(|error| match error {
+                    RaftError::APIError(_) => BootstrapError::AlreadyBootstrapped,
+                    RaftError::Fatal(fatal) => BootstrapError::Stopped(fatal.into()),
+                })
         })
     }
 
@@ -121,11 +148,19 @@ impl Raft {
     }
 
     /// Like [`Self::propose`], but fails with [`ProposeError::NotLeader`] if `leadership` has ended.
-    pub async fn propose_under(&self, leadership: Leadership, command: Command) -> Result<Applied, ProposeError> {
+    pub async fn propose_under(
+        &self,
+        leadership: Leadership,
+        command: Command,
+    ) -> Result<Applied, ProposeError> {
         self.write(command, Some(leadership)).await
     }
 
-    fn write(&self, command: Command, leadership: Option<Leadership>) -> BoxFuture<'_, Result<Applied, ProposeError>> {
+    fn write(
+        &self,
+        command: Command,
+        leadership: Option<Leadership>,
+    ) -> BoxFuture<'_, Result<Applied, ProposeError>> {
         Box::pin(async move {
             let level = self.view().borrow().state.format_level();
             let bytes = LOG.encode(level, &command);
@@ -133,28 +168,49 @@ impl Raft {
                 return Err(ProposeError::TooLong(bytes.len()));
             }
             // This resets the fields that the level lacks, so that older and newer builds apply the same command.
-            let command = LOG.decode(&bytes, MAX_COMMAND).map_err(|_| ProposeError::NeedsNewerFormat(level))?;
+            let command = LOG
+                .decode(&bytes, MAX_COMMAND)
+                .map_err(|_| ProposeError::NeedsNewerFormat(level))?;
             self.check_quorum()?;
-            let (responder, response) = ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
-            let mut request = self.inner.write(Proposal(Arc::new(command))).responder(responder);
+            let (responder, response) =
+                ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
+            let mut request = self
+                .inner
+                .write(Proposal(Arc::new(command)))
+                .responder(responder);
             if let Some(leadership) = leadership {
                 request = request.with_leader(to_openraft::leader_id(leadership));
             }
             request.await.map_err(Stopped::from)?;
-            let response = response.await.map_err(|_| Stopped("shut down during a proposal".into()))?;
+            let response = response
+                .await
+                .map_err(|_| Stopped("shut down during a proposal".into()))?;
             let written = response.map_err(write_error)?;
-            Ok(Applied { index: written.log_id.index, outcome: written.data })
+            Ok(Applied {
+                index: written.log_id.index,
+                outcome: written.data,
+            })
         })
     }
 
     /// An entry that cannot be committed now could surprise its proposer much later.
     fn check_quorum(&self) -> Result<(), ProposeError> {
-        if self.election.has_lost_quorum() { Err(ProposeError::NoQuorum) } else { Ok(()) }
+        if self.election.has_lost_quorum() {
+            Err(ProposeError::NoQuorum)
+        } else {
+            Ok(())
+        }
     }
 
     /// Handles an RPC that the authenticated node `from` sent with [`RaftTransport::call`].
-    pub fn serve(&self, from: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, ServeError>> {
-        Box::pin(async move { rpc::serve(&self.inner, &self.election, &self.guard, from, &request).await })
+    pub fn serve(
+        &self,
+        from: NodeId,
+        request: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, ServeError>> {
+        Box::pin(async move {
+            rpc::serve(&self.inner, &self.election, &self.guard, from, &request).await
+        })
     }
 
     /// Stops voting, campaigning and accepting entries, and marks the log as unusable. Does not wait for the disk.
@@ -170,11 +226,21 @@ impl Raft {
     }
 
     /// Adds `node` as a learner. Waits for the commit, but not for the learner to catch up.
-    pub fn add_learner(&self, node: NodeId) -> BoxFuture<'_, Result<Applied, MembershipChangeError>> {
+    pub fn add_learner(
+        &self,
+        node: NodeId,
+    ) -> BoxFuture<'_, Result<Applied, MembershipChangeError>> {
         Box::pin(async move {
             self.check_quorum()?;
-            let written = self.inner.add_learner(node.0, EmptyNode::new(), false).await.map_err(change_error)?;
-            Ok(Applied { index: written.log_id.index, outcome: written.data })
+            let written = self
+                .inner
+                .add_learner(node.0, EmptyNode::new(), false)
+                .await
+                .map_err(change_error)?;
+            Ok(Applied {
+                index: written.log_id.index,
+                outcome: written.data,
+            })
         })
     }
 
@@ -190,16 +256,26 @@ impl Raft {
         voters: BTreeSet<NodeId>,
         expected: &Membership,
     ) -> Result<Applied, MembershipChangeError> {
-        let members = ChangeMembers::ReplaceAllVoters(voters.into_iter().map(|node| node.0).collect());
+        let members =
+            ChangeMembers::ReplaceAllVoters(voters.into_iter().map(|node| node.0).collect());
         self.change(members, true, expected).await
     }
 
     /// Removes the learner `node`, if `expected` is the last membership in the log. Its ID must not be reused.
-    pub async fn remove_learner(&self, node: NodeId, expected: &Membership) -> Result<Applied, MembershipChangeError> {
+    pub async fn remove_learner(
+        &self,
+        node: NodeId,
+        expected: &Membership,
+    ) -> Result<Applied, MembershipChangeError> {
         if expected.is_voter(node) {
             return Err(MembershipChangeError::Invalid("the node is a voter"));
         }
-        self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node.0])), false, expected).await
+        self.change(
+            ChangeMembers::RemoveNodes(BTreeSet::from([node.0])),
+            false,
+            expected,
+        )
+        .await
     }
 
     fn change(
@@ -212,14 +288,26 @@ impl Raft {
             return Box::pin(std::future::ready(Err(error.into())));
         }
         let last_membership_log_id = to_openraft::membership_log_id(expected);
-        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id };
+        let unchanged = Precondition::LastMembershipLogId {
+            last_membership_log_id,
+        };
         let raft = self.inner.clone();
         // Spawned so that cancelling the caller cannot leave the membership joint.
-        let change = self.runtime.spawn(async move { raft.change_membership_if(members, retain, [unchanged]).await });
+        let change = self.runtime.spawn(async move {
+            raft.change_membership_if(members, retain, [unchanged])
+                .await
+        });
         Box::pin(async move {
-            let ended = |_| MembershipChangeError::Propose(Stopped("the runtime is shutting down".into()).into());
+            let ended = |_| {
+                MembershipChangeError::Propose(
+                    Stopped("the runtime is shutting down".into()).into(),
+                )
+            };
             let written = change.await.map_err(ended)?.map_err(change_error)?;
-            Ok(Applied { index: written.log_id.index, outcome: written.data })
+            Ok(Applied {
+                index: written.log_id.index,
+                outcome: written.data,
+            })
         })
     }
 
@@ -263,7 +351,11 @@ impl Raft {
     /// The members that have not confirmed the committed entries for several seconds. Empty unless this node leads.
     pub fn lagging_followers(&self) -> BTreeSet<NodeId> {
         let is_leader = self.watches.status.borrow().leader == Some(self.me);
-        if is_leader { self.election.lagging_followers() } else { BTreeSet::new() }
+        if is_leader {
+            self.election.lagging_followers()
+        } else {
+            BTreeSet::new()
+        }
     }
 
     /// Returns the current state of this node's disk.
@@ -275,7 +367,8 @@ impl Raft {
     pub fn reset_backoff(&self, node: NodeId) {
         let raft = self.inner.clone();
         // This fails only if Raft has stopped, and then there is nothing to retry.
-        self.runtime.spawn(async move { raft.trigger().reset_backoff([node.0]).await.is_ok() });
+        self.runtime
+            .spawn(async move { raft.trigger().reset_backoff([node.0]).await.is_ok() });
     }
 
     /// Shuts the node down and closes the store, without transferring leadership.

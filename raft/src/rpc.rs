@@ -15,8 +15,8 @@ use openraft::alias::{LogIdOf, SnapshotOf, VoteOf};
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use serde::{Deserialize, Serialize};
@@ -37,8 +37,12 @@ const APPEND_TIMEOUT_HEARTBEATS: u32 = 4;
 /// Carries Raft RPCs to other nodes.
 pub trait RaftTransport: Send + Sync + 'static {
     /// Delivers `request` to [`crate::Raft::serve`] on node `to` and returns the response.
-    fn call(&self, to: NodeId, request: Vec<u8>, timeout: Duration)
-    -> BoxFuture<'static, Result<Vec<u8>, Unreachable>>;
+    fn call(
+        &self,
+        to: NodeId,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>>;
 
     /// Returns the level at which requests to node `to` are encoded.
     fn format_level(&self, to: NodeId) -> FormatLevel;
@@ -84,8 +88,14 @@ pub enum Request {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     Append(AppendResult),
-    Vote { vote: Vote, granted: bool, last: Option<LogId> },
-    Snapshot { vote: Vote },
+    Vote {
+        vote: Vote,
+        granted: bool,
+        last: Option<LogId>,
+    },
+    Snapshot {
+        vote: Vote,
+    },
     Transfer(TransferResult),
 }
 
@@ -100,8 +110,14 @@ pub enum AppendResult {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferResult {
     Done,
-    VoteChanged { expected: Vote, actual: Vote },
-    NotFlushed { expected: Option<LogId>, actual: Option<LogId> },
+    VoteChanged {
+        expected: Vote,
+        actual: Vote,
+    },
+    NotFlushed {
+        expected: Option<LogId>,
+        actual: Option<LogId>,
+    },
 }
 
 impl Request {
@@ -109,8 +125,12 @@ impl Request {
     fn sender(&self) -> NodeId {
         match self {
             Self::Append { leader: vote, .. }
-            | Self::Vote { candidate: vote, .. }
-            | Self::PreVote { candidate: vote, .. }
+            | Self::Vote {
+                candidate: vote, ..
+            }
+            | Self::PreVote {
+                candidate: vote, ..
+            }
             | Self::Snapshot { leader: vote, .. }
             | Self::Transfer { leader: vote, .. } => vote.leadership.node,
         }
@@ -128,7 +148,12 @@ impl Request {
     /// Describes the first violated precondition of openraft, which would otherwise panic or misbehave.
     fn find_violation(&self) -> Option<&'static str> {
         match self {
-            Self::Append { leader, previous, entries, .. } => {
+            Self::Append {
+                leader,
+                previous,
+                entries,
+                ..
+            } => {
                 let mut next_index = previous.map_or(0, |id| id.index.saturating_add(1));
                 let mut last_leadership = previous.map(|id| id.leadership);
                 for entry in entries {
@@ -142,7 +167,8 @@ impl Request {
                     }
                     if let EntryPayload::Membership(membership) = &entry.payload
                         && !(has_valid_voter_sets(membership)
-                            && (membership.leadership, membership.index) == (entry.leadership, entry.index))
+                            && (membership.leadership, membership.index)
+                                == (entry.leadership, entry.index))
                     {
                         return Some("membership is invalid or does not match its entry");
                     }
@@ -152,20 +178,26 @@ impl Request {
                 (!leader.committed).then_some("append from an unelected node")
             }
             Self::Snapshot { leader, snapshot } => {
-                let invalid_id = snapshot.last.is_none_or(|last| last.leadership > leader.leadership);
-                let invalid = !leader.committed || invalid_id || !has_valid_voter_sets(&snapshot.membership);
+                let invalid_id = snapshot
+                    .last
+                    .is_none_or(|last| last.leadership > leader.leadership);
+                let invalid =
+                    !leader.committed || invalid_id || !has_valid_voter_sets(&snapshot.membership);
                 invalid.then_some("snapshot has an invalid leader, log ID or membership")
             }
-            Self::Transfer { leader, .. } => (!leader.committed).then_some("transfer from an unelected node"),
-            Self::Vote { candidate, .. } | Self::PreVote { candidate, .. } => {
-                candidate.committed.then_some("requested vote is already committed")
+            Self::Transfer { leader, .. } => {
+                (!leader.committed).then_some("transfer from an unelected node")
             }
+            Self::Vote { candidate, .. } | Self::PreVote { candidate, .. } => candidate
+                .committed
+                .then_some("requested vote is already committed"),
         }
     }
 }
 
 fn has_valid_voter_sets(membership: &Membership) -> bool {
-    (1..=2).contains(&membership.voter_sets.len()) && membership.voter_sets.iter().all(|set| !set.is_empty())
+    (1..=2).contains(&membership.voter_sets.len())
+        && membership.voter_sets.iter().all(|set| !set.is_empty())
 }
 
 /// Returns whether `message` is a valid request or response. This is the entry point for fuzzing.
@@ -183,25 +215,43 @@ pub(crate) async fn serve(
     from: NodeId,
     request: &[u8],
 ) -> Result<Vec<u8>, ServeError> {
-    let (request, level) = WIRE.decode_request::<Request>(request, MAX_MESSAGE).map_err(ServeError::Malformed)?;
+    let (request, level) = WIRE
+        .decode_request::<Request>(request, MAX_MESSAGE)
+        .map_err(ServeError::Malformed)?;
     if request.sender() != from {
-        return Err(ServeError::Refused { from, reason: "the request names another node as its sender" });
+        return Err(ServeError::Refused {
+            from,
+            reason: "the request names another node as its sender",
+        });
     }
     if let Some(reason) = request.find_violation() {
         return Err(ServeError::Refused { from, reason });
     }
     // The entries that follow may have fields that this build would lose.
-    if let Some(level) = request.required_level().filter(|level| *level > LEVELS.newest) {
+    if let Some(level) = request
+        .required_level()
+        .filter(|level| *level > LEVELS.newest)
+    {
         return Err(ServeError::UnsupportedLevel(level));
     }
 
     match &request {
-        Request::Append { leader, previous, entries, acknowledged, .. } => {
+        Request::Append {
+            leader,
+            previous,
+            entries,
+            acknowledged,
+            ..
+        } => {
             guard.check_replication(*leader, *acknowledged, log_ids(*previous, entries))?;
             election.append_received(leader.leadership);
         }
-        Request::Snapshot { leader, snapshot } => guard.check_replication(*leader, None, snapshot.last.into_iter())?,
-        Request::Vote { .. } | Request::PreVote { .. } | Request::Transfer { .. } => guard.check_vote()?,
+        Request::Snapshot { leader, snapshot } => {
+            guard.check_replication(*leader, None, snapshot.last.into_iter())?
+        }
+        Request::Vote { .. } | Request::PreVote { .. } | Request::Transfer { .. } => {
+            guard.check_vote()?
+        }
     }
 
     // The leader then treats this node as unreachable, and requests do not pile up behind the disk.
@@ -210,13 +260,27 @@ pub(crate) async fn serve(
     }
 
     let response = match request {
-        Request::Append { leader, previous, entries, committed, .. } => {
-            Response::Append(serve_append(raft, election, leader, previous, entries, committed).await?)
-        }
-        Request::Vote { candidate, last, transfer } => {
+        Request::Append {
+            leader,
+            previous,
+            entries,
+            committed,
+            ..
+        } => Response::Append(
+            serve_append(raft, election, leader, previous, entries, committed).await?,
+        ),
+        Request::Vote {
+            candidate,
+            last,
+            transfer,
+        } => {
             // The flag makes openraft ignore its own leader lease, which is far too long.
             let ignores_lease = transfer || !election.has_leader();
-            vote_response(&raft.vote(vote_request(candidate, last, ignores_lease)).await?)
+            vote_response(
+                &raft
+                    .vote(vote_request(candidate, last, ignores_lease))
+                    .await?,
+            )
         }
         Request::PreVote { candidate, last } => Response::Vote {
             vote: election.store.vote().unwrap_or(candidate),
@@ -225,21 +289,33 @@ pub(crate) async fn serve(
         },
         Request::Snapshot { leader, snapshot } => {
             let snapshot = to_openraft::snapshot(&snapshot);
-            let response = raft.install_full_snapshot(to_openraft::vote(leader), snapshot).await?;
-            Response::Snapshot { vote: from_openraft::vote(&response.vote) }
+            let response = raft
+                .install_full_snapshot(to_openraft::vote(leader), snapshot)
+                .await?;
+            Response::Snapshot {
+                vote: from_openraft::vote(&response.vote),
+            }
         }
         Request::Transfer { leader, to, last } => {
-            let request = TransferLeaderRequest::new(to_openraft::vote(leader), to.0, last.map(to_openraft::log_id));
+            let request = TransferLeaderRequest::new(
+                to_openraft::vote(leader),
+                to.0,
+                last.map(to_openraft::log_id),
+            );
             Response::Transfer(match raft.handle_transfer_leader(request).await? {
                 Ok(()) => TransferResult::Done,
-                Err(TransferLeaderError::VoteChanged { expected, actual }) => TransferResult::VoteChanged {
-                    expected: from_openraft::vote(&expected),
-                    actual: from_openraft::vote(&actual),
-                },
-                Err(TransferLeaderError::LogNotFlushed { expected, actual }) => TransferResult::NotFlushed {
-                    expected: expected.as_ref().map(from_openraft::log_id),
-                    actual: actual.as_ref().map(from_openraft::log_id),
-                },
+                Err(TransferLeaderError::VoteChanged { expected, actual }) => {
+                    TransferResult::VoteChanged {
+                        expected: from_openraft::vote(&expected),
+                        actual: from_openraft::vote(&actual),
+                    }
+                }
+                Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
+                    TransferResult::NotFlushed {
+                        expected: expected.as_ref().map(from_openraft::log_id),
+                        actual: actual.as_ref().map(from_openraft::log_id),
+                    }
+                }
             })
         }
     };
@@ -248,7 +324,9 @@ pub(crate) async fn serve(
 
 /// The entries that an append shows to be in the leader's log.
 fn log_ids(previous: Option<LogId>, entries: &[LogEntry]) -> impl Iterator<Item = LogId> {
-    previous.into_iter().chain(entries.iter().map(LogEntry::log_id))
+    previous
+        .into_iter()
+        .chain(entries.iter().map(LogEntry::log_id))
 }
 
 /// openraft responds only when all earlier writes are flushed, even to a heartbeat. If that takes too long, this confirms
@@ -280,7 +358,9 @@ async fn serve_append(
             AppendResult::Partial(matched.as_ref().map(from_openraft::log_id))
         }
         AppendEntriesResponse::Conflict => AppendResult::Conflict,
-        AppendEntriesResponse::HigherVote(vote) => AppendResult::HigherVote(from_openraft::vote(&vote)),
+        AppendEntriesResponse::HigherVote(vote) => {
+            AppendResult::HigherVote(from_openraft::vote(&vote))
+        }
     })
 }
 
@@ -317,21 +397,41 @@ pub(crate) struct ClientFactory {
 
 impl ClientFactory {
     fn client(&self, to: NodeId) -> Client {
-        Client { to, transport: self.transport.clone(), election: self.election.clone(), max_entries: usize::MAX }
+        Client {
+            to,
+            transport: self.transport.clone(),
+            election: self.election.clone(),
+            max_entries: usize::MAX,
+        }
     }
 
     /// Yields those of `voters` that would elect this node, as their responses arrive.
     pub(crate) fn request_pre_votes(&self, voters: BTreeSet<NodeId>) -> BoxStream<'static, NodeId> {
-        let Election { me, store, timing, .. } = &*self.election;
+        let Election {
+            me, store, timing, ..
+        } = &*self.election;
         let term = store.vote().map_or(0, |vote| vote.leadership.term) + 1;
-        let candidate = Vote { leadership: Leadership { term, node: *me }, committed: false };
-        let request = Request::PreVote { candidate, last: store.log_bounds().1 };
+        let candidate = Vote {
+            leadership: Leadership { term, node: *me },
+            committed: false,
+        };
+        let request = Request::PreVote {
+            candidate,
+            last: store.log_bounds().1,
+        };
         let timeout = timing.election_min;
 
         let calls = voters.into_iter().map(|voter| {
             let client = self.client(voter);
             let request = request.clone();
-            async move { client.request_vote(request, timeout).await.ok()?.vote_granted.then_some(voter) }
+            async move {
+                client
+                    .request_vote(request, timeout)
+                    .await
+                    .ok()?
+                    .vote_granted
+                    .then_some(voter)
+            }
         });
         FuturesUnordered::from_iter(calls).filter_map(ready).boxed()
     }
@@ -358,12 +458,25 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
 }
 
 impl Client {
-    async fn call(&self, kind: RPCTypes, request: Request, timeout: Duration) -> RpcResult<Response> {
+    async fn call(
+        &self,
+        kind: RPCTypes,
+        request: Request,
+        timeout: Duration,
+    ) -> RpcResult<Response> {
         let bytes = WIRE.encode(self.transport.format_level(self.to), &request);
         // Do not rely on the transport to enforce the timeout.
-        let result = tokio::time::timeout(timeout, self.transport.call(self.to, bytes, timeout)).await;
-        let timed_out = Timeout { action: kind, id: self.election.me.0, target: self.to.0, timeout };
-        let bytes = result.map_err(|_| timed_out)?.map_err(|error| openraft::error::Unreachable::new(&error))?;
+        let result =
+            tokio::time::timeout(timeout, self.transport.call(self.to, bytes, timeout)).await;
+        let timed_out = Timeout {
+            action: kind,
+            id: self.election.me.0,
+            target: self.to.0,
+            timeout,
+        };
+        let bytes = result
+            .map_err(|_| timed_out)?
+            .map_err(|error| openraft::error::Unreachable::new(&error))?;
         WIRE.decode(&bytes, MAX_MESSAGE).map_err(|error| {
             let message = format!("cannot decode the response from {}: {error}", self.to);
             RPCError::Network(NetworkError::from_string(message))
@@ -371,20 +484,46 @@ impl Client {
     }
 
     fn unexpected_response(&self) -> RPCError<TypeConfig> {
-        RPCError::Network(NetworkError::from_string(format!("unexpected response from {}", self.to)))
+        RPCError::Network(NetworkError::from_string(format!(
+            "unexpected response from {}",
+            self.to
+        )))
     }
 
-    async fn request_vote(&self, request: Request, timeout: Duration) -> RpcResult<VoteResponse<TypeConfig>> {
-        let Response::Vote { vote, granted, last } = self.call(RPCTypes::Vote, request, timeout).await? else {
+    async fn request_vote(
+        &self,
+        request: Request,
+        timeout: Duration,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        let Response::Vote {
+            vote,
+            granted,
+            last,
+        } = self.call(RPCTypes::Vote, request, timeout).await?
+        else {
             return Err(self.unexpected_response());
         };
-        Ok(VoteResponse::new(to_openraft::vote(vote), last.map(to_openraft::log_id), granted))
+        Ok(VoteResponse::new(
+            to_openraft::vote(vote),
+            last.map(to_openraft::log_id),
+            granted,
+        ))
     }
 
     /// Sends an append with `count` entries, and adapts the batch size to the result.
-    async fn send_append(&mut self, request: Request, count: usize, heartbeat: Duration) -> RpcResult<AppendResult> {
+    async fn send_append(
+        &mut self,
+        request: Request,
+        count: usize,
+        heartbeat: Duration,
+    ) -> RpcResult<AppendResult> {
         let started = Instant::now();
-        let timeout = heartbeat * if count > 0 { APPEND_TIMEOUT_HEARTBEATS } else { 1 };
+        let timeout = heartbeat
+            * if count > 0 {
+                APPEND_TIMEOUT_HEARTBEATS
+            } else {
+                1
+            };
         let response = self.call(RPCTypes::AppendEntries, request, timeout).await;
 
         if count > 0 {
@@ -397,7 +536,9 @@ impl Client {
             };
         }
 
-        let Response::Append(result) = response? else { return Err(self.unexpected_response()) };
+        let Response::Append(result) = response? else {
+            return Err(self.unexpected_response());
+        };
         Ok(result)
     }
 
@@ -410,12 +551,13 @@ impl Client {
             AppendResult::HigherVote(_) => return,
         };
 
-        self.election.update_followers(append.leadership, |followers| {
-            followers.response_received(append.sent_at, self.to, is_current);
-            if let (AppendResult::Success, Some(last)) = (result, &append.last) {
-                followers.acknowledge(self.to, from_openraft::log_id(last));
-            }
-        });
+        self.election
+            .update_followers(append.leadership, |followers| {
+                followers.response_received(append.sent_at, self.to, is_current);
+                if let (AppendResult::Success, Some(last)) = (result, &append.last) {
+                    followers.acknowledge(self.to, from_openraft::log_id(last));
+                }
+            });
     }
 }
 
@@ -445,10 +587,17 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let append = SentAppend {
             leadership: leader.leadership,
             sent_at: Instant::now(),
-            last: rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id),
+            last: rpc
+                .entries
+                .last()
+                .map(|entry| entry.log_id)
+                .or(rpc.prev_log_id),
             committed: rpc.leader_commit,
         };
-        self.election.update_followers(leader.leadership, |followers| followers.request_sent(append.sent_at, self.to));
+        self.election
+            .update_followers(leader.leadership, |followers| {
+                followers.request_sent(append.sent_at, self.to)
+            });
 
         // Silence lets the followers elect a leader that works.
         if !self.election.store.can_write() || (count == 0 && self.election.pauses_heartbeats()) {
@@ -467,19 +616,36 @@ impl RaftNetworkV2<TypeConfig> for Client {
         self.record_response(&append, &result);
 
         Ok(match result {
-            AppendResult::Success if !is_complete => AppendEntriesResponse::PartialSuccess(append.last),
+            AppendResult::Success if !is_complete => {
+                AppendEntriesResponse::PartialSuccess(append.last)
+            }
             AppendResult::Success => AppendEntriesResponse::Success,
-            AppendResult::Partial(matched) => AppendEntriesResponse::PartialSuccess(matched.map(to_openraft::log_id)),
+            AppendResult::Partial(matched) => {
+                AppendEntriesResponse::PartialSuccess(matched.map(to_openraft::log_id))
+            }
             // A conflict at the start of the log is impossible, and would make openraft panic.
             AppendResult::Conflict if from_start => return Err(self.unexpected_response()),
             AppendResult::Conflict => AppendEntriesResponse::Conflict,
-            AppendResult::HigherVote(vote) => AppendEntriesResponse::HigherVote(to_openraft::vote(vote)),
+            AppendResult::HigherVote(vote) => {
+                AppendEntriesResponse::HigherVote(to_openraft::vote(vote))
+            }
         })
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
-        let (candidate, last) = (from_openraft::vote(&rpc.vote), rpc.last_log_id.as_ref().map(from_openraft::log_id));
-        let request = Request::Vote { candidate, last, transfer: rpc.leadership_transfer };
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        let (candidate, last) = (
+            from_openraft::vote(&rpc.vote),
+            rpc.last_log_id.as_ref().map(from_openraft::log_id),
+        );
+        let request = Request::Vote {
+            candidate,
+            last,
+            transfer: rpc.leadership_transfer,
+        };
         self.request_vote(request, option.hard_ttl()).await
     }
 
@@ -491,7 +657,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let snapshot = from_openraft::snapshot(&snapshot.meta, snapshot.snapshot);
-        let request = Request::Snapshot { leader: from_openraft::vote(&vote), snapshot };
+        let request = Request::Snapshot {
+            leader: from_openraft::vote(&vote),
+            snapshot,
+        };
         let response = tokio::select! {
             response = self.call(RPCTypes::InstallSnapshot, request, option.hard_ttl()) => response?,
             closed = cancel => return Err(closed.into()),
@@ -512,18 +681,26 @@ impl RaftNetworkV2<TypeConfig> for Client {
             to: NodeId(*rpc.to_node_id()),
             last: rpc.last_log_id().map(from_openraft::log_id),
         };
-        let response = self.call(RPCTypes::TransferLeader, request, option.hard_ttl()).await?;
-        let Response::Transfer(transferred) = response else { return Err(self.unexpected_response()) };
+        let response = self
+            .call(RPCTypes::TransferLeader, request, option.hard_ttl())
+            .await?;
+        let Response::Transfer(transferred) = response else {
+            return Err(self.unexpected_response());
+        };
         Ok(match transferred {
             TransferResult::Done => Ok(()),
-            TransferResult::VoteChanged { expected, actual } => Err(TransferLeaderError::VoteChanged {
-                expected: to_openraft::vote(expected),
-                actual: to_openraft::vote(actual),
-            }),
-            TransferResult::NotFlushed { expected, actual } => Err(TransferLeaderError::LogNotFlushed {
-                expected: expected.map(to_openraft::log_id),
-                actual: actual.map(to_openraft::log_id),
-            }),
+            TransferResult::VoteChanged { expected, actual } => {
+                Err(TransferLeaderError::VoteChanged {
+                    expected: to_openraft::vote(expected),
+                    actual: to_openraft::vote(actual),
+                })
+            }
+            TransferResult::NotFlushed { expected, actual } => {
+                Err(TransferLeaderError::LogNotFlushed {
+                    expected: expected.map(to_openraft::log_id),
+                    actual: actual.map(to_openraft::log_id),
+                })
+            }
         })
     }
 }

@@ -12,9 +12,9 @@ pub use revisions::{Revision, RevisionStatus, Revisions};
 use crate::address::MeshAddress;
 use crate::codec::{FIRST_LEVEL, FormatLevel, Since};
 use crate::command::{
-    ClusterEpoch, ClusterId, Command, FencingToken, GateId, GroupDefinition, GroupName, InvitationId, Leadership,
-    LogOrigin, NewMember, NodeId, Outcome, RealServerOverride, Role, SessionId, WallTime, anycast_group,
-    may_share_addresses, split_anycast_group,
+    ClusterEpoch, ClusterId, Command, FencingToken, GateId, GroupDefinition, GroupName,
+    InvitationId, Leadership, LogOrigin, NewMember, NodeId, Outcome, RealServerOverride, Role,
+    SessionId, WallTime, anycast_group, may_share_addresses, split_anycast_group,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,7 +72,13 @@ pub struct Cluster {
 impl Cluster {
     /// A cluster whose log begins with `epoch`.
     pub fn new(id: ClusterId, name: String, epoch: ClusterEpoch) -> Self {
-        Self { id, name, epoch, log_origin: epoch.log_origin(), token_offset: 0 }
+        Self {
+            id,
+            name,
+            epoch,
+            log_origin: epoch.log_origin(),
+            token_offset: 0,
+        }
     }
 }
 
@@ -102,7 +108,15 @@ pub struct Member {
 }
 
 impl From<NewMember> for Member {
-    fn from(NewMember { name, role, rack, address, key }: NewMember) -> Self {
+    fn from(
+        NewMember {
+            name,
+            role,
+            rack,
+            address,
+            key,
+        }: NewMember,
+    ) -> Self {
         Self {
             name,
             role,
@@ -136,7 +150,8 @@ pub struct Invitation {
 impl Invitation {
     /// How many more nodes it admits.
     pub fn remaining(&self) -> u32 {
-        self.count.saturating_sub(self.used_by.len().try_into().unwrap_or(u32::MAX))
+        self.count
+            .saturating_sub(self.used_by.len().try_into().unwrap_or(u32::MAX))
     }
 }
 
@@ -202,46 +217,120 @@ impl State {
     /// Applies the command that `leadership` appended at log index `index`.
     pub fn apply(&mut self, index: u64, leadership: Leadership, command: &Command) -> Outcome {
         let result = match command {
-            Command::Bootstrap { cluster, name, epoch, first_member } => {
-                self.bootstrap(*cluster, name, *epoch, first_member)
-            }
-            &Command::Invite { id, secret_hash, role, expires_at, count } => {
-                self.invite(id, Invitation { secret_hash, role, expires_at, count, used_by: Vec::new() })
-            }
+            Command::Bootstrap {
+                cluster,
+                name,
+                epoch,
+                first_member,
+            } => self.bootstrap(*cluster, name, *epoch, first_member),
+            &Command::Invite {
+                id,
+                secret_hash,
+                role,
+                expires_at,
+                count,
+            } => self.invite(
+                id,
+                Invitation {
+                    secret_hash,
+                    role,
+                    expires_at,
+                    count,
+                    used_by: Vec::new(),
+                },
+            ),
             Command::RevokeInvitation { id } => self.revoke_invitation(*id),
-            Command::Join { invitation, member, at } => self.join(*invitation, member, *at),
-            Command::Register { node, incarnation, rack, address } => self.register(*node, *incarnation, rack, address),
-            Command::Rejoin { node, incarnation, address } => {
-                self.rejoin(*node, *incarnation, address).map(|()| Outcome::Rejoining(index, leadership))
-            }
+            Command::Join {
+                invitation,
+                member,
+                at,
+            } => self.join(*invitation, member, *at),
+            Command::Register {
+                node,
+                incarnation,
+                rack,
+                address,
+            } => self.register(*node, *incarnation, rack, address),
+            Command::Rejoin {
+                node,
+                incarnation,
+                address,
+            } => self
+                .rejoin(*node, *incarnation, address)
+                .map(|()| Outcome::Rejoining(index, leadership)),
             Command::AnnounceStop { node, incarnation } => self.announce_stop(*node, *incarnation),
-            Command::AdvanceEpoch { epoch, foreign_token } => self.advance_epoch(*epoch, *foreign_token, index),
+            Command::AdvanceEpoch {
+                epoch,
+                foreign_token,
+            } => self.advance_epoch(*epoch, *foreign_token, index),
             Command::ReplaceKey { node, key } => self.replace_key(*node, *key),
-            &Command::OpenSession { node, incarnation, attempt, ttl, promise, lengthened, gate, closed_gate } => {
-                let session = Session { node, incarnation, attempt, ttl, promise, lengthened, gate, fenced: None };
+            &Command::OpenSession {
+                node,
+                incarnation,
+                attempt,
+                ttl,
+                promise,
+                lengthened,
+                gate,
+                closed_gate,
+            } => {
+                let session = Session {
+                    node,
+                    incarnation,
+                    attempt,
+                    ttl,
+                    promise,
+                    lengthened,
+                    gate,
+                    fenced: None,
+                };
                 self.open_session(SessionId(index), session, closed_gate)
             }
             &Command::ShortenLease { sid, ttl, promise } => self.shorten_lease(sid, ttl, promise),
-            Command::CloseSession { sid, grants } => {
-                self.end_session(*sid, index).map(|()| self.grant_if_possible(grants, index))
-            }
-            Command::DeclareCandidacy { sid, group, definition, priority, preempt } => self.declare_candidacy(
+            Command::CloseSession { sid, grants } => self
+                .end_session(*sid, index)
+                .map(|()| self.grant_if_possible(grants, index)),
+            Command::DeclareCandidacy {
+                sid,
+                group,
+                definition,
+                priority,
+                preempt,
+            } => self.declare_candidacy(
                 *sid,
                 group,
-                Candidate { definition: definition.clone(), priority: *priority, preempt: *preempt },
+                Candidate {
+                    definition: definition.clone(),
+                    priority: *priority,
+                    preempt: *preempt,
+                },
             ),
             Command::WithdrawCandidacy { sid, group } => self.withdraw_candidacy(*sid, group),
             Command::Release { group, token, to } => self.release(group, *token, *to, index),
-            Command::PrepareTransfer { sid, successors } => self.prepare_transfer(*sid, successors, index),
-            Command::Amend { group, since, definition } => self.amend(group, *since, definition, index),
+            Command::PrepareTransfer { sid, successors } => {
+                self.prepare_transfer(*sid, successors, index)
+            }
+            Command::Amend {
+                group,
+                since,
+                definition,
+            } => self.amend(group, *since, definition, index),
             Command::Fence { sid } => self.fence(*sid, index),
-            Command::Expire { sid, measured_by, grants } => self.expire(*sid, *measured_by, leadership, grants, index),
+            Command::Expire {
+                sid,
+                measured_by,
+                grants,
+            } => self.expire(*sid, *measured_by, leadership, grants, index),
             Command::Grant { grants } => self.grant(grants, index),
             Command::Pin { group, node } => self.pin(group, *node),
             Command::Drain { node, drained } => self.drain(*node, *drained),
             Command::Remove { node } => self.remove(*node),
             // Any service name is accepted, because the configuration is not part of the state.
-            Command::OverrideRealServer { service, server, setting } => {
+            Command::OverrideRealServer {
+                service,
+                server,
+                setting,
+            } => {
                 let key = (service.clone(), *server);
                 match setting {
                     Some(setting) => self.server_overrides.insert(key, *setting),
@@ -250,9 +339,10 @@ impl State {
                 Ok(Outcome::Done)
             }
             Command::StartTrial(new) => self.revisions.start_trial(new).map(|()| Outcome::Done),
-            Command::EndTrial { revision, failure } => {
-                self.revisions.end_trial(*revision, failure.as_deref()).map(|()| Outcome::Done)
-            }
+            Command::EndTrial { revision, failure } => self
+                .revisions
+                .end_trial(*revision, failure.as_deref())
+                .map(|()| Outcome::Done),
             Command::SetTieBreaker { address } => {
                 self.tie_breaker = *address;
                 Ok(Outcome::Done)
@@ -266,7 +356,10 @@ impl State {
     }
 
     /// Returns the state after `commands`, each with the index and the leadership of its log entry.
-    pub fn replayed<'a>(&self, commands: impl IntoIterator<Item = (u64, Leadership, &'a Command)>) -> Self {
+    pub fn replayed<'a>(
+        &self,
+        commands: impl IntoIterator<Item = (u64, Leadership, &'a Command)>,
+    ) -> Self {
         let mut state = self.clone();
         for (index, leadership, command) in commands {
             state.apply(index, leadership, command);
@@ -283,12 +376,20 @@ impl State {
     ///
     /// At the last applied index, no earlier grant has a higher token, and every later grant does.
     pub fn token_at(&self, index: u64) -> FencingToken {
-        FencingToken(index.saturating_add(self.cluster.as_ref().map_or(0, |cluster| cluster.token_offset)))
+        FencingToken(
+            index.saturating_add(
+                self.cluster
+                    .as_ref()
+                    .map_or(0, |cluster| cluster.token_offset),
+            ),
+        )
     }
 
     /// Whether `token` is from an earlier epoch. Another log may then have issued higher tokens for the same group.
     pub fn is_superseded(&self, token: FencingToken) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| token.0 < cluster.epoch.first_token)
+        self.cluster
+            .as_ref()
+            .is_some_and(|cluster| token.0 < cluster.epoch.first_token)
     }
 
     /// A state that has only the members, for a node that has lost its log.
@@ -296,13 +397,21 @@ impl State {
         Self {
             cluster: Some(cluster),
             last_node: members.keys().last().map_or(0, |node| node.0),
-            members: members.into_iter().map(|(node, member)| (node, member.into())).collect(),
+            members: members
+                .into_iter()
+                .map(|(node, member)| (node, member.into()))
+                .collect(),
             ..Self::default()
         }
     }
 
     /// Like [`Self::continued`], after a forced recovery on `survivor`. Returns `None` if that is not a member.
-    pub fn recovered(&self, survivor: NodeId, excluded: &BTreeSet<NodeId>, epoch: ClusterEpoch) -> Option<Self> {
+    pub fn recovered(
+        &self,
+        survivor: NodeId,
+        excluded: &BTreeSet<NodeId>,
+        epoch: ClusterEpoch,
+    ) -> Option<Self> {
         let mut state = self.continued(epoch)?;
         state.members.retain(|node, _| !excluded.contains(node));
         state.members.get_mut(&survivor)?.drained = false;
@@ -322,7 +431,12 @@ impl State {
     pub fn continued(&self, epoch: ClusterEpoch) -> Option<Self> {
         let mut revisions = self.revisions.clone();
         if let Some((pending, _)) = self.revisions.pending() {
-            revisions.end_trial(pending.number, Some("the cluster was recovered during its trial")).ok()?;
+            revisions
+                .end_trial(
+                    pending.number,
+                    Some("the cluster was recovered during its trial"),
+                )
+                .ok()?;
         }
         let cluster = self.cluster.as_ref()?;
         Some(Self {
@@ -341,8 +455,14 @@ impl State {
     pub fn changed_groups<'a>(&'a self, previous: &'a Self) -> Vec<&'a GroupName> {
         let (mut changed, mut old) = (Vec::new(), previous.groups.iter().peekable());
         for (name, group) in &self.groups {
-            changed.extend(std::iter::from_fn(|| old.next_if(|(removed, _)| *removed < name)).map(|(name, _)| name));
-            if old.next_if(|(same, _)| *same == name).is_none_or(|(_, old)| !Arc::ptr_eq(old, group)) {
+            changed.extend(
+                std::iter::from_fn(|| old.next_if(|(removed, _)| *removed < name))
+                    .map(|(name, _)| name),
+            );
+            if old
+                .next_if(|(same, _)| *same == name)
+                .is_none_or(|(_, old)| !Arc::ptr_eq(old, group))
+            {
                 changed.push(name);
             }
         }
@@ -362,17 +482,24 @@ impl State {
 
     /// Whether `node` has a session that is not fenced.
     pub fn has_live_session(&self, node: NodeId) -> bool {
-        self.sessions.values().any(|session| session.node == node && session.fenced.is_none())
+        self.sessions
+            .values()
+            .any(|session| session.node == node && session.fenced.is_none())
     }
 
     /// Returns how many groups `node` holds.
     pub fn count_held_groups(&self, node: NodeId) -> usize {
-        self.groups.keys().filter(|group| self.holder_node(group) == Some(node)).count()
+        self.groups
+            .keys()
+            .filter(|group| self.holder_node(group) == Some(node))
+            .count()
     }
 
     /// Whether a voter change may be proposed. It must wait until every fenced session has expired.
     pub fn may_change_voters(&self) -> bool {
-        self.sessions.values().all(|session| session.fenced.is_none())
+        self.sessions
+            .values()
+            .all(|session| session.fenced.is_none())
     }
 
     /// Returns the pending grant of `group` during a transfer.
@@ -391,23 +518,40 @@ impl State {
     }
 
     fn holders(&self) -> impl Iterator<Item = (&GroupName, &Grant)> {
-        self.groups.iter().filter_map(|(name, group)| Some((name, group.holder.as_ref()?)))
+        self.groups
+            .iter()
+            .filter_map(|(name, group)| Some((name, group.holder.as_ref()?)))
     }
 
     /// Returns the newest session of `node` that is a candidate for `group`.
     pub fn candidate_on(&self, group: &str, node: NodeId) -> Option<SessionId> {
-        let on_node = |sid: &&SessionId| self.sessions.get(sid).is_some_and(|session| session.node == node);
-        self.groups.get(group)?.candidates.keys().rfind(on_node).copied()
+        let on_node = |sid: &&SessionId| {
+            self.sessions
+                .get(sid)
+                .is_some_and(|session| session.node == node)
+        };
+        self.groups
+            .get(group)?
+            .candidates
+            .keys()
+            .rfind(on_node)
+            .copied()
     }
 
     /// Whether `group` is pinned to `node`.
     pub fn is_pinned(&self, group: &str, node: NodeId) -> bool {
-        self.groups.get(group).is_some_and(|group| group.pinned == Some(node))
+        self.groups
+            .get(group)
+            .is_some_and(|group| group.pinned == Some(node))
     }
 
     /// Whether the cluster consists of two directors.
     pub fn is_pair(&self) -> bool {
-        self.members.len() == 2 && self.members.values().all(|member| member.role == Role::Director)
+        self.members.len() == 2
+            && self
+                .members
+                .values()
+                .all(|member| member.role == Role::Director)
     }
 
     /// Returns the other director, if `node` is one of a pair.
@@ -425,27 +569,44 @@ impl State {
 
     /// Looks up a member by name.
     pub fn member_named(&self, name: &str) -> Option<NodeId> {
-        self.members.iter().find(|(_, member)| member.name == name).map(|(id, _)| *id)
+        self.members
+            .iter()
+            .find(|(_, member)| member.name == name)
+            .map(|(id, _)| *id)
     }
 
     /// The name of the node that opened `sid`, for messages.
     pub fn session_owner(&self, sid: SessionId) -> String {
-        self.sessions.get(&sid).map_or_else(|| "an ended session".to_owned(), |session| self.node_name(session.node))
+        self.sessions.get(&sid).map_or_else(
+            || "an ended session".to_owned(),
+            |session| self.node_name(session.node),
+        )
     }
 
     /// The name of `node` for messages, or its ID if it is not a member.
     pub fn node_name(&self, node: NodeId) -> String {
-        self.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
+        self.members
+            .get(&node)
+            .map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
     /// Returns the invitations that can admit a node at `now`.
-    pub fn open_invitations(&self, now: WallTime) -> impl Iterator<Item = (&InvitationId, &Invitation)> {
-        self.invitations.iter().filter(move |(_, invitation)| invitation.remaining() > 0 && now < invitation.expires_at)
+    pub fn open_invitations(
+        &self,
+        now: WallTime,
+    ) -> impl Iterator<Item = (&InvitationId, &Invitation)> {
+        self.invitations.iter().filter(move |(_, invitation)| {
+            invitation.remaining() > 0 && now < invitation.expires_at
+        })
     }
 
     /// Returns the member with `key` that has joined with `invitation`.
     pub fn admitted_with(&self, invitation: &Invitation, key: [u8; 32]) -> Option<NodeId> {
-        invitation.used_by.iter().copied().find(|node| self.members.get(node).is_some_and(|member| member.key == key))
+        invitation.used_by.iter().copied().find(|node| {
+            self.members
+                .get(node)
+                .is_some_and(|member| member.key == key)
+        })
     }
 
     /// Returns the member that a reinstalled machine with `name` and `role` may replace. A member with a session may still
@@ -466,10 +627,15 @@ impl State {
     }
 
     /// Returns the groups of the anycast instance `vip`, one per director. Those with a holder are announced.
-    pub fn anycast_groups(&self, vip: &str) -> impl Iterator<Item = (&GroupName, &Group)> + use<'_> {
+    pub fn anycast_groups(
+        &self,
+        vip: &str,
+    ) -> impl Iterator<Item = (&GroupName, &Group)> + use<'_> {
         let prefix = anycast_group(vip, "");
         let following = self.groups.range(prefix.clone()..);
-        following.take_while(move |(name, _)| name.starts_with(&prefix)).map(|(name, group)| (name, &**group))
+        following
+            .take_while(move |(name, _)| name.starts_with(&prefix))
+            .map(|(name, group)| (name, &**group))
     }
 
     /// Whether `sid` must leave the anycast group `group` to the other directors. False for any other group.
@@ -477,26 +643,49 @@ impl State {
     /// A session is unfit if its node is drained or its priority is 0. Like an unfit holder of an exclusive group, it
     /// keeps serving until a fit one does.
     pub fn must_withdraw(&self, group: &str, sid: SessionId) -> bool {
-        let Some((vip, _)) = split_anycast_group(group) else { return false };
+        let Some((vip, _)) = split_anycast_group(group) else {
+            return false;
+        };
         let is_fit = |group: &Group, sid| {
-            let member = self.sessions.get(&sid).and_then(|session| self.members.get(&session.node));
+            let member = self
+                .sessions
+                .get(&sid)
+                .and_then(|session| self.members.get(&session.node));
             member.is_some_and(|member| !member.drained)
-                && group.candidates.get(&sid).is_some_and(|own| own.priority > 0)
+                && group
+                    .candidates
+                    .get(&sid)
+                    .is_some_and(|own| own.priority > 0)
         };
         let mut others = self.anycast_groups(vip).map(|(_, other)| other);
-        self.groups.get(group).is_some_and(|own| own.candidates.contains_key(&sid) && !is_fit(own, sid))
-            && others.any(|other| other.holder.as_ref().is_some_and(|holder| is_fit(other, holder.sid)))
+        self.groups
+            .get(group)
+            .is_some_and(|own| own.candidates.contains_key(&sid) && !is_fit(own, sid))
+            && others.any(|other| {
+                other
+                    .holder
+                    .as_ref()
+                    .is_some_and(|holder| is_fit(other, holder.sid))
+            })
     }
 
     /// Maps each held address to its group. For an anycast address, that is any of the groups that hold it.
     pub fn held_addresses(&self) -> BTreeMap<IpAddr, &GroupName> {
         self.holders()
-            .flat_map(|(name, holder)| holder.definition.addresses.iter().map(move |address| (*address, name)))
+            .flat_map(|(name, holder)| {
+                holder
+                    .definition
+                    .addresses
+                    .iter()
+                    .map(move |address| (*address, name))
+            })
             .collect()
     }
 
     fn group_holding(&self, address: IpAddr) -> Option<&GroupName> {
-        self.holders().find(|(_, holder)| holder.definition.addresses.contains(&address)).map(|(name, _)| name)
+        self.holders()
+            .find(|(_, holder)| holder.definition.addresses.contains(&address))
+            .map(|(name, _)| name)
     }
 
     /// Returns the reason why `sid` could not be granted `group` even if it had no holder.
@@ -516,7 +705,11 @@ impl State {
         };
         match self.sessions.get(&sid) {
             Some(session) if session.fenced.is_none() => {
-                if let Some(member) = self.members.get(&session.node).filter(|member| member.drained) {
+                if let Some(member) = self
+                    .members
+                    .get(&session.node)
+                    .filter(|member| member.drained)
+                {
                     return Some(CommandError::Drained(member.name.clone()));
                 }
             }
@@ -529,7 +722,13 @@ impl State {
         address_conflict(group, &candidate.definition, group_holding)
     }
 
-    fn bootstrap(&mut self, id: ClusterId, name: &str, epoch: ClusterEpoch, first_member: &NewMember) -> Result {
+    fn bootstrap(
+        &mut self,
+        id: ClusterId,
+        name: &str,
+        epoch: ClusterEpoch,
+        first_member: &NewMember,
+    ) -> Result {
         if let Some(cluster) = &self.cluster {
             return Err(CommandError::ClusterExists(cluster.name.clone()));
         }
@@ -539,12 +738,23 @@ impl State {
 
     fn invite(&mut self, id: InvitationId, invitation: Invitation) -> Result {
         // An identical invitation is a retry after a lost response.
-        let stored = self.invitations.entry(id).or_insert_with(|| invitation.clone());
-        if *stored == invitation { Ok(Outcome::Done) } else { Err(CommandError::DuplicateInvitation) }
+        let stored = self
+            .invitations
+            .entry(id)
+            .or_insert_with(|| invitation.clone());
+        if *stored == invitation {
+            Ok(Outcome::Done)
+        } else {
+            Err(CommandError::DuplicateInvitation)
+        }
     }
 
     fn revoke_invitation(&mut self, id: InvitationId) -> Result {
-        if self.invitations.get(&id).is_some_and(|invitation| invitation.remaining() == 0) {
+        if self
+            .invitations
+            .get(&id)
+            .is_some_and(|invitation| invitation.remaining() == 0)
+        {
             return Err(CommandError::InvitationUsed);
         }
         self.invitations.remove(&id);
@@ -552,10 +762,17 @@ impl State {
     }
 
     fn join(&mut self, id: InvitationId, member: &NewMember, at: WallTime) -> Result {
-        let invitation = self.invitations.get(&id).ok_or(CommandError::UnknownInvitation)?;
+        let invitation = self
+            .invitations
+            .get(&id)
+            .ok_or(CommandError::UnknownInvitation)?;
         if let Some(node) = self.admitted_with(invitation, member.key) {
             let is_retry = self.members[&node].name == member.name;
-            return if is_retry { Ok(Outcome::Joined(node)) } else { Err(CommandError::InvitationUsed) };
+            return if is_retry {
+                Ok(Outcome::Joined(node))
+            } else {
+                Err(CommandError::InvitationUsed)
+            };
         }
         if invitation.remaining() == 0 {
             return Err(CommandError::InvitationUsed);
@@ -564,7 +781,10 @@ impl State {
             return Err(CommandError::InvitationExpired);
         }
         if member.role != invitation.role {
-            return Err(CommandError::WrongRole { invited: invitation.role, requested: member.role });
+            return Err(CommandError::WrongRole {
+                invited: invitation.role,
+                requested: member.role,
+            });
         }
 
         if self.member_named(&member.name).is_some() {
@@ -576,7 +796,8 @@ impl State {
         if let Some(invitation) = self.invitations.get_mut(&id) {
             invitation.used_by.push(node);
         }
-        self.invitations.retain(|_, i| i.expires_at.saturating_add(INVITATION_RETENTION) > at);
+        self.invitations
+            .retain(|_, i| i.expires_at.saturating_add(INVITATION_RETENTION) > at);
         Ok(Outcome::Joined(node))
     }
 
@@ -587,11 +808,24 @@ impl State {
         node
     }
 
-    fn register(&mut self, node: NodeId, incarnation: u64, rack: &str, address: &MeshAddress) -> Result {
-        let member = self.members.get_mut(&node).ok_or(CommandError::UnknownMember)?;
+    fn register(
+        &mut self,
+        node: NodeId,
+        incarnation: u64,
+        rack: &str,
+        address: &MeshAddress,
+    ) -> Result {
+        let member = self
+            .members
+            .get_mut(&node)
+            .ok_or(CommandError::UnknownMember)?;
         if incarnation <= member.incarnation {
             let name = member.name.clone();
-            return Err(CommandError::StaleIncarnation { name, incarnation, registered: member.incarnation });
+            return Err(CommandError::StaleIncarnation {
+                name,
+                incarnation,
+                registered: member.incarnation,
+            });
         }
         member.incarnation = incarnation;
         member.attempt = 0;
@@ -604,10 +838,17 @@ impl State {
 
     /// The process repeats the command until it is demoted, so its own incarnation is accepted.
     fn rejoin(&mut self, node: NodeId, incarnation: u64, address: &MeshAddress) -> Result<()> {
-        let member = self.members.get_mut(&node).ok_or(CommandError::UnknownMember)?;
+        let member = self
+            .members
+            .get_mut(&node)
+            .ok_or(CommandError::UnknownMember)?;
         if incarnation < member.incarnation {
             let name = member.name.clone();
-            return Err(CommandError::StaleIncarnation { name, incarnation, registered: member.incarnation });
+            return Err(CommandError::StaleIncarnation {
+                name,
+                incarnation,
+                registered: member.incarnation,
+            });
         }
         member.incarnation = incarnation;
         member.address.clone_from(address);
@@ -616,31 +857,58 @@ impl State {
     }
 
     fn announce_stop(&mut self, node: NodeId, incarnation: u64) -> Result {
-        let member = self.members.get_mut(&node).ok_or(CommandError::UnknownMember)?;
+        let member = self
+            .members
+            .get_mut(&node)
+            .ok_or(CommandError::UnknownMember)?;
         if incarnation != member.incarnation {
             let name = member.name.clone();
-            return Err(CommandError::StaleIncarnation { name, incarnation, registered: member.incarnation });
+            return Err(CommandError::StaleIncarnation {
+                name,
+                incarnation,
+                registered: member.incarnation,
+            });
         }
         member.stopping = true;
         Ok(Outcome::Done)
     }
 
-    fn advance_epoch(&mut self, epoch: ClusterEpoch, foreign_token: FencingToken, index: u64) -> Result {
+    fn advance_epoch(
+        &mut self,
+        epoch: ClusterEpoch,
+        foreign_token: FencingToken,
+        index: u64,
+    ) -> Result {
         let is_needed = !self.is_superseded(foreign_token);
         let is_ahead = (self.token_at(index).0..=MAX_FIRST_TOKEN).contains(&epoch.first_token);
-        let cluster = self.cluster.as_mut().filter(|_| is_needed && is_ahead).ok_or(CommandError::StaleEpoch)?;
+        let cluster = self
+            .cluster
+            .as_mut()
+            .filter(|_| is_needed && is_ahead)
+            .ok_or(CommandError::StaleEpoch)?;
         cluster.epoch = epoch;
         cluster.token_offset = epoch.first_token - index;
         Ok(Outcome::Done)
     }
 
     fn replace_key(&mut self, node: NodeId, key: [u8; 32]) -> Result {
-        self.members.get_mut(&node).ok_or(CommandError::UnknownMember)?.key = key;
+        self.members
+            .get_mut(&node)
+            .ok_or(CommandError::UnknownMember)?
+            .key = key;
         Ok(Outcome::Done)
     }
 
-    fn open_session(&mut self, sid: SessionId, session: Session, closed_gate: Option<GateId>) -> Result {
-        let member = self.members.get_mut(&session.node).ok_or(CommandError::UnknownMember)?;
+    fn open_session(
+        &mut self,
+        sid: SessionId,
+        session: Session,
+        closed_gate: Option<GateId>,
+    ) -> Result {
+        let member = self
+            .members
+            .get_mut(&session.node)
+            .ok_or(CommandError::UnknownMember)?;
         if session.incarnation != member.incarnation || session.attempt <= member.attempt {
             return Err(CommandError::StaleSessionRequest(member.name.clone()));
         }
@@ -651,7 +919,10 @@ impl State {
             return Err(CommandError::InvalidLeaseTiming);
         }
         member.attempt = session.attempt;
-        let superseded = self.sessions.iter().filter(|(_, s)| s.node == session.node && Some(s.gate) == closed_gate);
+        let superseded = self
+            .sessions
+            .iter()
+            .filter(|(_, s)| s.node == session.node && Some(s.gate) == closed_gate);
         for old in superseded.map(|(sid, _)| *sid).collect::<Vec<_>>() {
             self.end_session(old, sid.0)?;
         }
@@ -660,7 +931,10 @@ impl State {
     }
 
     fn shorten_lease(&mut self, sid: SessionId, ttl: Duration, promise: Duration) -> Result {
-        let session = self.sessions.get_mut(&sid).ok_or(CommandError::SessionEnded)?;
+        let session = self
+            .sessions
+            .get_mut(&sid)
+            .ok_or(CommandError::SessionEnded)?;
         if promise < ttl || ttl.is_zero() {
             return Err(CommandError::InvalidLeaseTiming);
         }
@@ -674,8 +948,12 @@ impl State {
     }
 
     fn end_session(&mut self, sid: SessionId, index: u64) -> Result<()> {
-        let session = self.sessions.remove(&sid).ok_or(CommandError::SessionEnded)?;
-        let is_own = |holder: &Option<Grant>| holder.as_ref().is_some_and(|holder| holder.sid == sid);
+        let session = self
+            .sessions
+            .remove(&sid)
+            .ok_or(CommandError::SessionEnded)?;
+        let is_own =
+            |holder: &Option<Grant>| holder.as_ref().is_some_and(|holder| holder.sid == sid);
         for group in self.groups.values_mut() {
             remove_candidate(group, sid, session.node);
             if is_own(&group.successor) {
@@ -689,25 +967,42 @@ impl State {
         Ok(())
     }
 
-    fn declare_candidacy(&mut self, sid: SessionId, group: &GroupName, candidate: Candidate) -> Result {
+    fn declare_candidacy(
+        &mut self,
+        sid: SessionId,
+        group: &GroupName,
+        candidate: Candidate,
+    ) -> Result {
         let session = self.sessions.get(&sid).ok_or(CommandError::SessionEnded)?;
         if session.fenced.is_some() {
             return Err(CommandError::SessionFenced(self.session_owner(sid)));
         }
-        Arc::make_mut(self.groups.entry(group.clone()).or_default()).candidates.insert(sid, candidate);
+        Arc::make_mut(self.groups.entry(group.clone()).or_default())
+            .candidates
+            .insert(sid, candidate);
         Ok(Outcome::Done)
     }
 
     fn withdraw_candidacy(&mut self, sid: SessionId, name: &str) -> Result {
-        let node = self.sessions.get(&sid).ok_or(CommandError::SessionEnded)?.node;
-        let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
+        let node = self
+            .sessions
+            .get(&sid)
+            .ok_or(CommandError::SessionEnded)?
+            .node;
+        let group = self
+            .groups
+            .get_mut(name)
+            .ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
         remove_candidate(group, sid, node).ok_or_else(|| self.not_candidate(sid, name))?;
         self.remove_group_if_empty(name);
         Ok(Outcome::Done)
     }
 
     fn fence(&mut self, sid: SessionId, index: u64) -> Result {
-        let session = self.sessions.get_mut(&sid).ok_or(CommandError::SessionEnded)?;
+        let session = self
+            .sessions
+            .get_mut(&sid)
+            .ok_or(CommandError::SessionEnded)?;
         session.fenced.get_or_insert(index);
         for group in self.groups.values_mut() {
             remove_candidate(group, sid, session.node);
@@ -728,9 +1023,9 @@ impl State {
             return Err(CommandError::LeadershipChanged);
         }
         match self.sessions.get(&sid) {
-            Some(session) if session.fenced.is_some() => {
-                self.end_session(sid, index).map(|()| self.grant_if_possible(grants, index))
-            }
+            Some(session) if session.fenced.is_some() => self
+                .end_session(sid, index)
+                .map(|()| self.grant_if_possible(grants, index)),
             Some(_) => Err(CommandError::SessionNotFenced(self.session_owner(sid))),
             None => Err(CommandError::SessionEnded),
         }
@@ -744,16 +1039,23 @@ impl State {
     /// Grants each group whose grantee is eligible. Fails only if nothing was granted.
     fn grant(&mut self, grants: &[(GroupName, SessionId)], index: u64) -> Result {
         // Computed once, to avoid a scan of all groups for each grant.
-        let mut held: BTreeMap<IpAddr, GroupName> =
-            self.held_addresses().into_iter().map(|(address, group)| (address, group.clone())).collect();
+        let mut held: BTreeMap<IpAddr, GroupName> = self
+            .held_addresses()
+            .into_iter()
+            .map(|(address, group)| (address, group.clone()))
+            .collect();
         let mut result = Err(CommandError::NoGrants);
         for (group, sid) in grants {
-            let granted = match self.ineligible_reason_with(group, *sid, |address| held.get(&address)) {
-                Some(error) => Err(error),
-                None => self.set_holder(group, *sid, index),
-            };
+            let granted =
+                match self.ineligible_reason_with(group, *sid, |address| held.get(&address)) {
+                    Some(error) => Err(error),
+                    None => self.set_holder(group, *sid, index),
+                };
             if granted.is_ok() {
-                let addresses = self.holder(group).into_iter().flat_map(|holder| &holder.definition.addresses);
+                let addresses = self
+                    .holder(group)
+                    .into_iter()
+                    .flat_map(|holder| &holder.definition.addresses);
                 held.extend(addresses.map(|address| (*address, group.clone())));
             }
             result = result.or(granted);
@@ -764,21 +1066,45 @@ impl State {
     /// The caller must check that `sid` is eligible.
     fn set_holder(&mut self, name: &GroupName, sid: SessionId, index: u64) -> Result {
         let token = self.token_at(index);
-        let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
+        let group = self
+            .groups
+            .get_mut(name)
+            .ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
         if let Some(holder) = group.holder.as_ref().map(|holder| holder.sid) {
-            return Err(CommandError::GroupHeld(name.clone(), self.session_owner(holder)));
+            return Err(CommandError::GroupHeld(
+                name.clone(),
+                self.session_owner(holder),
+            ));
         }
-        let Some(candidate) = group.candidates.get(&sid) else { return Err(self.not_candidate(sid, name)) };
+        let Some(candidate) = group.candidates.get(&sid) else {
+            return Err(self.not_candidate(sid, name));
+        };
         let definition = candidate.definition.clone();
-        Arc::make_mut(group).holder = Some(Grant { sid, token, since: index, definition });
+        Arc::make_mut(group).holder = Some(Grant {
+            sid,
+            token,
+            since: index,
+            definition,
+        });
         Ok(Outcome::Done)
     }
 
-    fn amend(&mut self, name: &str, since: u64, definition: &GroupDefinition, index: u64) -> Result {
-        if let Some(error) = address_conflict(name, definition, |address| self.group_holding(address)) {
+    fn amend(
+        &mut self,
+        name: &str,
+        since: u64,
+        definition: &GroupDefinition,
+        index: u64,
+    ) -> Result {
+        if let Some(error) =
+            address_conflict(name, definition, |address| self.group_holding(address))
+        {
             return Err(error);
         }
-        let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
+        let group = self
+            .groups
+            .get_mut(name)
+            .ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
         if group.successor.is_some() {
             return Err(CommandError::TransferInProgress(name.into()));
         }
@@ -792,30 +1118,70 @@ impl State {
     }
 
     /// An existing successor is never replaced, because it may already be serving the group.
-    fn prepare_transfer(&mut self, sid: SessionId, successors: &[(GroupName, SessionId)], index: u64) -> Result {
+    fn prepare_transfer(
+        &mut self,
+        sid: SessionId,
+        successors: &[(GroupName, SessionId)],
+        index: u64,
+    ) -> Result {
         let token = self.token_at(index);
         let mut prepared = false;
         for (name, to) in successors {
             // The successor takes over the holder's addresses, so they cannot conflict with another group.
             let eligible = *to != sid && self.ineligible_reason_with(name, *to, |_| None).is_none();
-            let Some(group) = self.groups.get_mut(name).filter(|group| eligible && group.successor.is_none()) else {
+            let Some(group) = self
+                .groups
+                .get_mut(name)
+                .filter(|group| eligible && group.successor.is_none())
+            else {
                 continue;
             };
-            let held = group.holder.as_ref().filter(|holder| holder.sid == sid).map(|holder| &holder.definition);
-            let definition = group.candidates.get(to).map(|candidate| &candidate.definition);
-            if let Some(definition) = definition.filter(|definition| held == Some(definition)).cloned() {
-                Arc::make_mut(group).successor = Some(Grant { sid: *to, token, since: index, definition });
+            let held = group
+                .holder
+                .as_ref()
+                .filter(|holder| holder.sid == sid)
+                .map(|holder| &holder.definition);
+            let definition = group
+                .candidates
+                .get(to)
+                .map(|candidate| &candidate.definition);
+            if let Some(definition) = definition
+                .filter(|definition| held == Some(definition))
+                .cloned()
+            {
+                Arc::make_mut(group).successor = Some(Grant {
+                    sid: *to,
+                    token,
+                    since: index,
+                    definition,
+                });
                 prepared = true;
             }
         }
-        if prepared { Ok(Outcome::Done) } else { Err(CommandError::NoSuccessor(self.session_owner(sid))) }
+        if prepared {
+            Ok(Outcome::Done)
+        } else {
+            Err(CommandError::NoSuccessor(self.session_owner(sid)))
+        }
     }
 
-    fn release(&mut self, name: &GroupName, token: FencingToken, to: Option<SessionId>, index: u64) -> Result {
-        let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
-        let token_owner = |grant: &Option<Grant>| grant.as_ref().filter(|g| g.token == token).map(|g| g.sid);
+    fn release(
+        &mut self,
+        name: &GroupName,
+        token: FencingToken,
+        to: Option<SessionId>,
+        index: u64,
+    ) -> Result {
+        let group = self
+            .groups
+            .get_mut(name)
+            .ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
+        let token_owner =
+            |grant: &Option<Grant>| grant.as_ref().filter(|g| g.token == token).map(|g| g.sid);
         let (holder, successor) = (token_owner(&group.holder), token_owner(&group.successor));
-        let sid = holder.or(successor).ok_or(CommandError::StaleToken(token))?;
+        let sid = holder
+            .or(successor)
+            .ok_or(CommandError::StaleToken(token))?;
         let to = to.filter(|_| holder.is_some() && group.successor.is_none());
         if holder.is_some() {
             promote_successor(Arc::make_mut(group), index);
@@ -837,27 +1203,51 @@ impl State {
 
     fn pin(&mut self, name: &GroupName, node: Option<NodeId>) -> Result {
         if let Some(node) = node {
-            let member = &self.members.get(&node).ok_or(CommandError::UnknownMember)?.name;
+            let member = &self
+                .members
+                .get(&node)
+                .ok_or(CommandError::UnknownMember)?
+                .name;
             let Some(sid) = self.candidate_on(name, node) else {
                 return Err(CommandError::NotCandidate(member.clone(), name.clone()));
             };
             if let Some(error) = self.ineligible_reason(name, sid) {
                 return Err(error);
             }
-            let definition = self.groups.get(name).and_then(|group| group.candidates.get(&sid)).map(|c| &c.definition);
-            if self.holder(name).is_some_and(|holder| holder.sid != sid && Some(&holder.definition) != definition) {
-                return Err(CommandError::DefinitionMismatch(member.clone(), name.clone()));
+            let definition = self
+                .groups
+                .get(name)
+                .and_then(|group| group.candidates.get(&sid))
+                .map(|c| &c.definition);
+            if self
+                .holder(name)
+                .is_some_and(|holder| holder.sid != sid && Some(&holder.definition) != definition)
+            {
+                return Err(CommandError::DefinitionMismatch(
+                    member.clone(),
+                    name.clone(),
+                ));
             }
         }
-        let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
+        let group = self
+            .groups
+            .get_mut(name)
+            .ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
         Arc::make_mut(group).pinned = node;
         Ok(Outcome::Done)
     }
 
     fn drain(&mut self, node: NodeId, drained: bool) -> Result {
-        self.members.get_mut(&node).ok_or(CommandError::UnknownMember)?.drained = drained;
+        self.members
+            .get_mut(&node)
+            .ok_or(CommandError::UnknownMember)?
+            .drained = drained;
         if drained {
-            for group in self.groups.values_mut().filter(|group| group.pinned == Some(node)) {
+            for group in self
+                .groups
+                .values_mut()
+                .filter(|group| group.pinned == Some(node))
+            {
                 Arc::make_mut(group).pinned = None;
             }
         }
@@ -865,7 +1255,12 @@ impl State {
     }
 
     fn remove(&mut self, node: NodeId) -> Result {
-        let name = self.members.get(&node).ok_or(CommandError::UnknownMember)?.name.clone();
+        let name = self
+            .members
+            .get(&node)
+            .ok_or(CommandError::UnknownMember)?
+            .name
+            .clone();
         if self.has_session(node) {
             return Err(CommandError::SessionOpen(name));
         }
@@ -874,8 +1269,13 @@ impl State {
         }
         // A director keeps the CA key, from which it can derive the secret of any director's token. It also receives the
         // secret of any token that lists it.
-        if self.members.remove(&node).is_some_and(|member| member.role == Role::Director) {
-            self.invitations.retain(|_, invitation| invitation.remaining() == 0);
+        if self
+            .members
+            .remove(&node)
+            .is_some_and(|member| member.role == Role::Director)
+        {
+            self.invitations
+                .retain(|_, invitation| invitation.remaining() == 0);
         }
         Ok(Outcome::Done)
     }
@@ -901,7 +1301,10 @@ fn is_empty(group: &Group) -> bool {
 
 /// Ends the current grant. The successor, if any, becomes the holder.
 fn promote_successor(group: &mut Group, index: u64) {
-    group.holder = group.successor.take().map(|successor| Grant { since: index, ..successor });
+    group.holder = group.successor.take().map(|successor| Grant {
+        since: index,
+        ..successor
+    });
 }
 
 /// Removes the candidacy of `sid`, and with it any pin to its `node`.

@@ -42,16 +42,26 @@ impl RaftStatus {
         let fatal = error.or_else(|| (!running).then(|| "shut down".into()));
         if !election.store.can_write() {
             // openraft receives no requests, so its leader may be outdated.
-            return Self { leader: election.remote_leader(), term: metrics.current_term, leading: None, fatal };
+            return Self {
+                leader: election.remote_leader(),
+                term: metrics.current_term,
+                leading: None,
+                fatal,
+            };
         }
 
-        let is_leader = metrics.state == ServerState::Leader && metrics.vote.committed && fatal.is_none();
+        let is_leader =
+            metrics.state == ServerState::Leader && metrics.vote.committed && fatal.is_none();
         let leadership = from_openraft::leadership(&metrics.vote.leader_id);
         let last_applied = metrics.last_applied.as_ref().map(from_openraft::log_id);
         Self {
-            leader: metrics.current_leader.map(NodeId).filter(|_| fatal.is_none()),
+            leader: metrics
+                .current_leader
+                .map(NodeId)
+                .filter(|_| fatal.is_none()),
             term: metrics.current_term,
-            leading: (is_leader && last_applied.is_some_and(|id| id.leadership == leadership)).then_some(leadership),
+            leading: (is_leader && last_applied.is_some_and(|id| id.leadership == leadership))
+                .then_some(leadership),
             fatal,
         }
     }
@@ -72,13 +82,20 @@ pub struct ReplicationStatus {
 
 impl ReplicationStatus {
     fn new(metrics: &Metrics, timeout: Duration) -> Self {
-        let Some(replication) = &metrics.replication else { return Self::default() };
+        let Some(replication) = &metrics.replication else {
+            return Self::default();
+        };
         let followers = replication.iter().filter(|(node, _)| **node != metrics.id);
         Self {
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied: metrics.last_applied.map_or(0, |id| id.index),
-            matched: followers.map(|(node, id)| (NodeId(*node), id.map_or(0, |id| id.index))).collect(),
-            responsive: ack_ages(metrics).filter(|(_, age)| *age < timeout).map(|(node, _)| node).collect(),
+            matched: followers
+                .map(|(node, id)| (NodeId(*node), id.map_or(0, |id| id.index)))
+                .collect(),
+            responsive: ack_ages(metrics)
+                .filter(|(_, age)| *age < timeout)
+                .map(|(node, _)| node)
+                .collect(),
         }
     }
 }
@@ -94,15 +111,19 @@ impl StatusWatches {
     pub(crate) fn spawn(raft: &OpenRaft, election: Arc<Election>) -> Self {
         let timeout = election.timing.heartbeat * UNRESPONSIVE_HEARTBEATS;
         let mut updates = raft.metrics();
-        let (status_tx, status) = watch::channel(RaftStatus::new(&updates.borrow_watched(), true, &election));
+        let (status_tx, status) =
+            watch::channel(RaftStatus::new(&updates.borrow_watched(), true, &election));
         let (replication_tx, replication) = watch::channel(ReplicationStatus::default());
         tokio::spawn(async move {
             let mut running = true;
             loop {
                 // Cloned because openraft blocks while its metrics are borrowed.
                 let metrics = updates.borrow_watched().clone();
-                let next_timeout = ack_ages(&metrics).filter_map(|(_, age)| timeout.checked_sub(age)).min();
-                let checks_disk = metrics.state == ServerState::Leader || !election.store.can_write();
+                let next_timeout = ack_ages(&metrics)
+                    .filter_map(|(_, age)| timeout.checked_sub(age))
+                    .min();
+                let checks_disk =
+                    metrics.state == ServerState::Leader || !election.store.can_write();
                 let next_timeout = next_timeout.or(checks_disk.then_some(DISK_CHECK_INTERVAL));
                 // Replication comes first, so that it is current when a watcher sees a new leadership.
                 send_if_changed(&replication_tx, ReplicationStatus::new(&metrics, timeout));
@@ -118,7 +139,10 @@ impl StatusWatches {
             // Watchers detect a stop through `fatal`, not through a closed channel.
             tokio::join!(status_tx.closed(), replication_tx.closed());
         });
-        Self { status, replication }
+        Self {
+            status,
+            replication,
+        }
     }
 }
 
@@ -128,7 +152,11 @@ pub(crate) fn responded_within(raft: &OpenRaft, node: NodeId, span: Duration) ->
 
 /// For each follower, the time since the leader sent the last RPC that it acknowledged.
 fn ack_ages(metrics: &Metrics) -> impl Iterator<Item = (NodeId, Duration)> {
-    let followers = metrics.heartbeat.iter().flatten().filter(|(node, _)| **node != metrics.id);
+    let followers = metrics
+        .heartbeat
+        .iter()
+        .flatten()
+        .filter(|(node, _)| **node != metrics.id);
     followers.filter_map(|(node, sent)| Some((NodeId(*node), (*sent)?.into_inner().elapsed())))
 }
 

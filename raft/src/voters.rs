@@ -29,7 +29,11 @@ pub fn next(
     nodes: &Availability,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
-    let members: BTreeSet<NodeId> = voters.iter().copied().filter(|node| state.members.contains_key(node)).collect();
+    let members: BTreeSet<NodeId> = voters
+        .iter()
+        .copied()
+        .filter(|node| state.members.contains_key(node))
+        .collect();
     let kept = &members - &nodes.failed;
     let filled = fill(state, kept, voters.len() | 1, nodes, leader);
 
@@ -55,14 +59,26 @@ pub fn without_stopping(
     nodes: &Availability,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
-    let filled = fill(state, voters & &nodes.ready, voters.len().max(3) | 1, nodes, leader);
-    if filled.len() >= 3 { Some(filled) } else { select_sole_voter(state, voters, nodes, leader) }
+    let filled = fill(
+        state,
+        voters & &nodes.ready,
+        voters.len().max(3) | 1,
+        nodes,
+        leader,
+    );
+    if filled.len() >= 3 {
+        Some(filled)
+    } else {
+        select_sole_voter(state, voters, nodes, leader)
+    }
 }
 
 /// Whether the director `node` may receive the only vote from `previous`. A drained director is about to be stopped, so
 /// it receives the vote only from a witness.
 pub fn may_succeed(state: &State, node: NodeId, previous: NodeId) -> bool {
-    let Some(member) = state.members.get(&node) else { return false };
+    let Some(member) = state.members.get(&node) else {
+        return false;
+    };
     member.role == Role::Director && (!member.drained || !is_director(state, previous))
 }
 
@@ -89,7 +105,11 @@ fn fill(
 }
 
 /// Adds two voters, unless a voter is unavailable. That voter would otherwise count towards the larger set.
-fn grow(state: &State, voters: &BTreeSet<NodeId>, nodes: &Availability) -> Option<BTreeSet<NodeId>> {
+fn grow(
+    state: &State,
+    voters: &BTreeSet<NodeId>,
+    nodes: &Availability,
+) -> Option<BTreeSet<NodeId>> {
     if !voters.is_subset(&nodes.ready) || voters.len() + 2 > MAX_VOTERS {
         return None;
     }
@@ -107,7 +127,11 @@ fn improve_sole_voter(
     nodes: &Availability,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
-    let grown = if voters.len() == 1 { grow(state, voters, nodes) } else { None };
+    let grown = if voters.len() == 1 {
+        grow(state, voters, nodes)
+    } else {
+        None
+    };
     grown.or_else(|| select_sole_voter(state, voters, nodes, leader))
 }
 
@@ -124,8 +148,20 @@ fn select_sole_voter(
         }
         state.has_live_session(*node) && may_succeed(state, *node, leader)
     };
-    let rank = |node: &NodeId| (!state.members[node].drained, state.count_held_groups(*node), *node == leader);
-    if let Some(best) = nodes.ready.iter().copied().filter(is_eligible).max_by_key(rank) {
+    let rank = |node: &NodeId| {
+        (
+            !state.members[node].drained,
+            state.count_held_groups(*node),
+            *node == leader,
+        )
+    };
+    if let Some(best) = nodes
+        .ready
+        .iter()
+        .copied()
+        .filter(is_eligible)
+        .max_by_key(rank)
+    {
         return Some([best].into());
     }
 
@@ -136,7 +172,10 @@ fn select_sole_voter(
 }
 
 fn is_director(state: &State, node: NodeId) -> bool {
-    state.members.get(&node).is_some_and(|member| member.role == Role::Director)
+    state
+        .members
+        .get(&node)
+        .is_some_and(|member| member.role == Role::Director)
 }
 
 /// Swaps a voter in the fullest rack for a learner, if that evens out the racks, or replaces a director with a witness
@@ -154,12 +193,24 @@ fn rebalance(
         .iter()
         .filter(|node| **node != leader)
         .filter_map(|node| Some((node, state.members.get(node)?)))
-        .max_by_key(|(_, member)| (count(member), member.role != Role::Witness, member.rack == new.rack))?;
+        .max_by_key(|(_, member)| {
+            (
+                count(member),
+                member.role != Role::Witness,
+                member.rack == new.rack,
+            )
+        })?;
     let improves_spread = count(old) >= count(new) + 2;
     let keeps_spread = count(old) > count(new) || old.rack == new.rack;
     let adds_witness = new.role == Role::Witness && old.role != Role::Witness;
-    (improves_spread || (adds_witness && keeps_spread))
-        .then(|| voters.iter().filter(|node| *node != demoted).chain([&promoted]).copied().collect())
+    (improves_spread || (adds_witness && keeps_spread)).then(|| {
+        voters
+            .iter()
+            .filter(|node| *node != demoted)
+            .chain([&promoted])
+            .copied()
+            .collect()
+    })
 }
 
 /// Explains to the operator why the remaining members are learners.
@@ -174,7 +225,11 @@ pub fn learner_reason(state: &State, voters: &BTreeSet<NodeId>) -> String {
 }
 
 fn voters_in_rack(state: &State, voters: &BTreeSet<NodeId>, rack: &str) -> usize {
-    voters.iter().filter_map(|node| state.members.get(node)).filter(|member| member.rack == rack).count()
+    voters
+        .iter()
+        .filter_map(|node| state.members.get(node))
+        .filter(|member| member.rack == rack)
+        .count()
 }
 
 /// Returns the ready learner whose rack has the fewest voters. Ties go to a witness, then to the lowest ID.
@@ -182,7 +237,13 @@ fn best_learner(state: &State, voters: &BTreeSet<NodeId>, nodes: &Availability) 
     let learners = nodes.ready.difference(voters);
     let members = learners.filter_map(|node| Some((*node, state.members.get(node)?)));
     members
-        .min_by_key(|(node, member)| (voters_in_rack(state, voters, &member.rack), member.role != Role::Witness, *node))
+        .min_by_key(|(node, member)| {
+            (
+                voters_in_rack(state, voters, &member.rack),
+                member.role != Role::Witness,
+                *node,
+            )
+        })
         .map(|(node, _)| node)
 }
 
@@ -191,8 +252,8 @@ mod tests {
     use super::*;
     use crate::command::Role::{Director, Witness};
     use crate::command::{
-        ClusterEpoch, ClusterId, Command, Family, GateId, GroupDefinition, InvitationId, Leadership, NewMember,
-        Outcome, SessionId,
+        ClusterEpoch, ClusterId, Command, Family, GateId, GroupDefinition, InvitationId,
+        Leadership, NewMember, Outcome, SessionId,
     };
     use crate::state::Session;
     use std::time::Duration;
@@ -218,12 +279,27 @@ mod tests {
             };
             if n == 0 {
                 let epoch = ClusterEpoch::FIRST;
-                apply(Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch, first_member: member });
+                apply(Command::Bootstrap {
+                    cluster: ClusterId(1),
+                    name: "c".to_owned(),
+                    epoch,
+                    first_member: member,
+                });
                 continue;
             }
             let (id, expires_at) = (InvitationId(n as u64), Duration::from_secs(9));
-            apply(Command::Invite { id, secret_hash: [0; 32], role: *role, expires_at, count: 1 });
-            apply(Command::Join { invitation: id, member, at: Duration::ZERO });
+            apply(Command::Invite {
+                id,
+                secret_hash: [0; 32],
+                role: *role,
+                expires_at,
+                count: 1,
+            });
+            apply(Command::Join {
+                invitation: id,
+                member,
+                at: Duration::ZERO,
+            });
         }
         state
     }
@@ -246,10 +322,28 @@ mod tests {
     fn hold(state: &mut State, group: &str, node: u64) {
         let sid = SessionId(node);
         let addresses = vec![[10, 0, 1, group.as_bytes()[0]].into()];
-        let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses };
-        let declare = Command::DeclareCandidacy { sid, group: group.into(), definition, priority: 100, preempt: true };
-        for command in [declare, Command::Grant { grants: vec![(group.into(), sid)] }] {
-            assert_eq!(state.apply(50, Leadership::default(), &command), Outcome::Done);
+        let definition = GroupDefinition {
+            family: Family::V4,
+            vrid: 1,
+            addresses,
+        };
+        let declare = Command::DeclareCandidacy {
+            sid,
+            group: group.into(),
+            definition,
+            priority: 100,
+            preempt: true,
+        };
+        for command in [
+            declare,
+            Command::Grant {
+                grants: vec![(group.into(), sid)],
+            },
+        ] {
+            assert_eq!(
+                state.apply(50, Leadership::default(), &command),
+                Outcome::Done
+            );
         }
     }
 
@@ -265,7 +359,10 @@ mod tests {
     }
 
     fn apply(state: &mut State, command: &Command) {
-        assert_eq!(state.apply(99, Leadership::default(), command), Outcome::Done);
+        assert_eq!(
+            state.apply(99, Leadership::default(), command),
+            Outcome::Done
+        );
     }
 
     fn remove(state: &mut State, node: u64) {
@@ -274,10 +371,18 @@ mod tests {
     }
 
     fn ready(ids: &[u64]) -> Availability {
-        Availability { ready: set(ids), ..Availability::default() }
+        Availability {
+            ready: set(ids),
+            ..Availability::default()
+        }
     }
 
-    fn next(state: &State, voters: &[u64], nodes: &Availability, leader: u64) -> Option<BTreeSet<NodeId>> {
+    fn next(
+        state: &State,
+        voters: &[u64],
+        nodes: &Availability,
+        leader: u64,
+    ) -> Option<BTreeSet<NodeId>> {
         super::next(state, &set(voters), nodes, NodeId(leader))
     }
 
@@ -285,7 +390,10 @@ mod tests {
     fn removal_leaves_the_only_vote_with_the_director() {
         let mut state = running(&[Director, Director, Witness]);
         remove(&mut state, 2);
-        assert_eq!(next(&state, &[1, 2, 3], &ready(&[1, 3]), 3), Some(set(&[1])));
+        assert_eq!(
+            next(&state, &[1, 2, 3], &ready(&[1, 3]), 3),
+            Some(set(&[1]))
+        );
         assert_eq!(next(&state, &[1, 2, 3], &ready(&[3]), 3), None);
         assert_eq!(next(&state, &[1], &ready(&[1, 3]), 1), None);
     }
@@ -294,7 +402,13 @@ mod tests {
     fn witness_passes_the_only_vote_even_to_a_drained_director() {
         for drained in [false, true] {
             let mut state = running(&[Witness, Director]);
-            apply(&mut state, &Command::Drain { node: NodeId(2), drained });
+            apply(
+                &mut state,
+                &Command::Drain {
+                    node: NodeId(2),
+                    drained,
+                },
+            );
             assert_eq!(next(&state, &[1], &ready(&[1, 2]), 1), Some(set(&[2])));
             assert_eq!(next(&state, &[1, 2], &ready(&[1, 2]), 2), Some(set(&[2])));
             assert_eq!(next(&state, &[2], &ready(&[1, 2]), 2), None);
@@ -305,59 +419,142 @@ mod tests {
     fn two_nodes_have_one_voter_and_three_have_three() {
         let state = running(&[Director; 5]);
         assert_eq!(next(&state, &[1], &ready(&[1, 2]), 1), None);
-        assert_eq!(next(&state, &[1], &ready(&[1, 2, 3]), 1), Some(set(&[1, 2, 3])));
+        assert_eq!(
+            next(&state, &[1], &ready(&[1, 2, 3]), 1),
+            Some(set(&[1, 2, 3]))
+        );
         assert_eq!(next(&state, &[1, 2, 3], &ready(&[1, 2, 3, 4]), 1), None);
-        assert_eq!(next(&state, &[1, 2, 3], &ready(&[1, 2, 3, 4, 5]), 1), Some(set(&[1, 2, 3, 4, 5])));
+        assert_eq!(
+            next(&state, &[1, 2, 3], &ready(&[1, 2, 3, 4, 5]), 1),
+            Some(set(&[1, 2, 3, 4, 5]))
+        );
     }
 
     #[test]
     fn voters_do_not_grow_while_one_is_unavailable() {
-        assert_eq!(next(&running(&[Director; 5]), &[1, 2, 3], &ready(&[2, 3, 4, 5]), 2), None);
+        assert_eq!(
+            next(
+                &running(&[Director; 5]),
+                &[1, 2, 3],
+                &ready(&[2, 3, 4, 5]),
+                2
+            ),
+            None
+        );
     }
 
     #[test]
     fn learners_are_ranked_by_rack_then_role_then_id() {
-        let state = state(&[("a", Director), ("a", Director), ("b", Director), ("b", Witness), ("a", Witness)]);
-        assert_eq!(next(&state, &[1], &ready(&[1, 2, 3, 4, 5]), 1), Some(set(&[1, 4, 5])));
+        let state = state(&[
+            ("a", Director),
+            ("a", Director),
+            ("b", Director),
+            ("b", Witness),
+            ("a", Witness),
+        ]);
+        assert_eq!(
+            next(&state, &[1], &ready(&[1, 2, 3, 4, 5]), 1),
+            Some(set(&[1, 4, 5]))
+        );
     }
 
     #[test]
     fn new_rack_takes_vote_from_fullest_rack() {
-        let state = state(&[("a", Director), ("a", Director), ("b", Director), ("c", Witness)]);
+        let state = state(&[
+            ("a", Director),
+            ("a", Director),
+            ("b", Director),
+            ("c", Witness),
+        ]);
         let all = ready(&[1, 2, 3, 4]);
         assert_eq!(next(&state, &[1, 2, 3], &all, 1), Some(set(&[1, 3, 4])));
-        assert_eq!(next(&state, &[1, 2, 3], &all, 2), Some(set(&[2, 3, 4])), "the leader remains a voter");
-        assert_eq!(next(&state, &[1, 2, 3], &ready(&[1, 2, 3]), 1), None, "node 4 is not ready");
-        assert_eq!(next(&state, &[1, 3, 4], &all, 1), None, "the result is stable");
+        assert_eq!(
+            next(&state, &[1, 2, 3], &all, 2),
+            Some(set(&[2, 3, 4])),
+            "the leader remains a voter"
+        );
+        assert_eq!(
+            next(&state, &[1, 2, 3], &ready(&[1, 2, 3]), 1),
+            None,
+            "node 4 is not ready"
+        );
+        assert_eq!(
+            next(&state, &[1, 3, 4], &all, 1),
+            None,
+            "the result is stable"
+        );
     }
 
     #[test]
     fn new_witness_replaces_voting_director() {
-        let next = |nodes: &[_], voters, leader| next(&state(nodes), voters, &ready(&[1, 2, 3, 4]), leader);
-        let separate_racks = [("a", Director), ("b", Director), ("c", Director), ("d", Witness)];
-        assert_eq!(next(&separate_racks, &[1, 2, 3], 3), Some(set(&[1, 3, 4])), "the leader remains a voter");
-        assert_eq!(next(&separate_racks, &[1, 3, 4], 4), None, "the result is stable");
-        let one_rack = [("a", Director), ("a", Director), ("a", Director), ("a", Witness)];
+        let next = |nodes: &[_], voters, leader| {
+            next(&state(nodes), voters, &ready(&[1, 2, 3, 4]), leader)
+        };
+        let separate_racks = [
+            ("a", Director),
+            ("b", Director),
+            ("c", Director),
+            ("d", Witness),
+        ];
+        assert_eq!(
+            next(&separate_racks, &[1, 2, 3], 3),
+            Some(set(&[1, 3, 4])),
+            "the leader remains a voter"
+        );
+        assert_eq!(
+            next(&separate_racks, &[1, 3, 4], 4),
+            None,
+            "the result is stable"
+        );
+        let one_rack = [
+            ("a", Director),
+            ("a", Director),
+            ("a", Director),
+            ("a", Witness),
+        ];
         assert_eq!(next(&one_rack, &[1, 2, 3], 1), Some(set(&[1, 2, 4])));
         assert_eq!(next(&one_rack, &[1, 2, 4], 4), None, "the result is stable");
-        let shared_rack = [("a", Director), ("b", Director), ("c", Director), ("a", Witness)];
-        assert_eq!(next(&shared_rack, &[1, 2, 3], 1), None, "rack a would have two voters");
-        assert_eq!(next(&shared_rack, &[1, 2, 3], 2), Some(set(&[2, 3, 4])), "a swap within rack a is allowed");
+        let shared_rack = [
+            ("a", Director),
+            ("b", Director),
+            ("c", Director),
+            ("a", Witness),
+        ];
+        assert_eq!(
+            next(&shared_rack, &[1, 2, 3], 1),
+            None,
+            "rack a would have two voters"
+        );
+        assert_eq!(
+            next(&shared_rack, &[1, 2, 3], 2),
+            Some(set(&[2, 3, 4])),
+            "a swap within rack a is allowed"
+        );
     }
 
     #[test]
     fn voter_count_stays_odd_after_removal() {
         let mut state = running(&[Director; 4]);
         remove(&mut state, 2);
-        assert_eq!(next(&state, &[1, 2, 3], &ready(&[1, 3, 4]), 3), Some(set(&[1, 3, 4])));
-        assert_eq!(next(&state, &[1, 2, 3], &ready(&[1, 3]), 3), Some(set(&[3])), "two voters are no better than one");
+        assert_eq!(
+            next(&state, &[1, 2, 3], &ready(&[1, 3, 4]), 3),
+            Some(set(&[1, 3, 4]))
+        );
+        assert_eq!(
+            next(&state, &[1, 2, 3], &ready(&[1, 3]), 3),
+            Some(set(&[3])),
+            "two voters are no better than one"
+        );
     }
 
     #[test]
     fn unready_voter_is_demoted_first() {
         let mut state = running(&[Director; 5]);
         remove(&mut state, 5);
-        assert_eq!(next(&state, &[1, 2, 3, 4, 5], &ready(&[2, 3, 4]), 3), Some(set(&[2, 3, 4])));
+        assert_eq!(
+            next(&state, &[1, 2, 3, 4, 5], &ready(&[2, 3, 4]), 3),
+            Some(set(&[2, 3, 4]))
+        );
     }
 
     #[test]
@@ -369,7 +566,11 @@ mod tests {
 
         hold(&mut state, "web", 1);
         for voter in [1, 2] {
-            assert_eq!(next(&state, &[voter], &ready(&[1, 2]), voter), None, "a tie moves nothing");
+            assert_eq!(
+                next(&state, &[voter], &ready(&[1, 2]), voter),
+                None,
+                "a tie moves nothing"
+            );
         }
     }
 
@@ -377,43 +578,84 @@ mod tests {
     fn drained_sole_voter_passes_its_vote_on() {
         let mut state = running(&[Director; 2]);
         hold(&mut state, "web", 1);
-        apply(&mut state, &Command::Drain { node: NodeId(1), drained: true });
+        apply(
+            &mut state,
+            &Command::Drain {
+                node: NodeId(1),
+                drained: true,
+            },
+        );
         assert_eq!(next(&state, &[1], &ready(&[1, 2]), 1), Some(set(&[2])));
 
         let mut without_session = state.clone();
         without_session.sessions.remove(&SessionId(2));
         assert_eq!(next(&without_session, &[1], &ready(&[1, 2]), 1), None);
 
-        apply(&mut state, &Command::Drain { node: NodeId(2), drained: true });
-        assert_eq!(next(&state, &[1, 2], &ready(&[1, 2]), 1), Some(set(&[1])), "both are drained");
+        apply(
+            &mut state,
+            &Command::Drain {
+                node: NodeId(2),
+                drained: true,
+            },
+        );
+        assert_eq!(
+            next(&state, &[1, 2], &ready(&[1, 2]), 1),
+            Some(set(&[1])),
+            "both are drained"
+        );
     }
 
     #[test]
     fn failed_voter_of_three_stays_until_it_is_replaced_or_absent() {
         let mut state = running(&[Director; 4]);
         hold(&mut state, "web", 3);
-        let failed = |ids| Availability { failed: set(&[1]), ..ready(ids) };
+        let failed = |ids| Availability {
+            failed: set(&[1]),
+            ..ready(ids)
+        };
         assert_eq!(next(&state, &[1, 2, 3], &failed(&[2, 3]), 2), None);
-        assert_eq!(next(&state, &[1, 2, 3], &failed(&[2, 3, 4]), 2), Some(set(&[2, 3, 4])));
+        assert_eq!(
+            next(&state, &[1, 2, 3], &failed(&[2, 3, 4]), 2),
+            Some(set(&[2, 3, 4]))
+        );
 
-        let absent = Availability { absent: set(&[1]), ..failed(&[2, 3]) };
+        let absent = Availability {
+            absent: set(&[1]),
+            ..failed(&[2, 3])
+        };
         assert_eq!(next(&state, &[1, 2, 3], &absent, 2), Some(set(&[3])));
     }
 
     #[test]
     fn five_voters_with_a_failed_one_become_three() {
-        let nodes = Availability { failed: set(&[1]), ..ready(&[2, 3, 4, 5]) };
-        assert_eq!(next(&running(&[Director; 5]), &[1, 2, 3, 4, 5], &nodes, 5), Some(set(&[2, 3, 5])));
+        let nodes = Availability {
+            failed: set(&[1]),
+            ..ready(&[2, 3, 4, 5])
+        };
+        assert_eq!(
+            next(&running(&[Director; 5]), &[1, 2, 3, 4, 5], &nodes, 5),
+            Some(set(&[2, 3, 5]))
+        );
     }
 
     #[test]
     fn stop_leaves_three_voters_or_one_director() {
         let state = running(&[Director, Director, Witness, Director, Director]);
-        let remaining = |voters, ids, leader| without_stopping(&state, &set(voters), &ready(ids), NodeId(leader));
+        let remaining = |voters, ids, leader| {
+            without_stopping(&state, &set(voters), &ready(ids), NodeId(leader))
+        };
         assert_eq!(remaining(&[1, 2, 3], &[3, 4, 5], 3), Some(set(&[3, 4, 5])));
         assert_eq!(remaining(&[1, 2, 3], &[3, 4], 3), Some(set(&[4])));
         assert_eq!(remaining(&[1, 2, 3], &[1], 2), Some(set(&[1])));
-        assert_eq!(remaining(&[1, 2, 3], &[3], 3), None, "any director that returns has a quorum with the witness");
-        assert_eq!(remaining(&[1, 2], &[], 2), Some(set(&[2])), "the leader can start again alone");
+        assert_eq!(
+            remaining(&[1, 2, 3], &[3], 3),
+            None,
+            "any director that returns has a quorum with the witness"
+        );
+        assert_eq!(
+            remaining(&[1, 2], &[], 2),
+            Some(set(&[2])),
+            "the leader can start again alone"
+        );
     }
 }

@@ -4,8 +4,8 @@
 use hamesh_raft::address::MeshAddress;
 use hamesh_raft::codec;
 use hamesh_raft::command::{
-    ClusterEpoch, ClusterId, Command, Family, FencingToken, GateId, GroupDefinition, GroupName, InvitationId,
-    Leadership, NewMember, NodeId, Outcome, Role, SessionId,
+    ClusterEpoch, ClusterId, Command, Family, FencingToken, GateId, GroupDefinition, GroupName,
+    InvitationId, Leadership, NewMember, NodeId, Outcome, Role, SessionId,
 };
 use hamesh_raft::state::{Grant, State};
 use proptest::prelude::*;
@@ -17,12 +17,21 @@ const TTL: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn leader(node: u64) -> Leadership {
-    Leadership { term: 1, node: NodeId(node) }
+    Leadership {
+        term: 1,
+        node: NodeId(node),
+    }
 }
 
 fn new_member(name: &str, key: u8) -> NewMember {
     let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 7112));
-    NewMember { name: name.to_owned(), role: Role::Director, rack: "r1".to_owned(), address, key: [key; 32] }
+    NewMember {
+        name: name.to_owned(),
+        role: Role::Director,
+        rack: "r1".to_owned(),
+        address,
+        key: [key; 32],
+    }
 }
 
 fn open(node: u64, incarnation: u64, attempt: u64, closed_gate: bool) -> Command {
@@ -41,18 +50,38 @@ fn open(node: u64, incarnation: u64, attempt: u64, closed_gate: bool) -> Command
 }
 
 fn candidate(sid: SessionId, group: &str, addresses: &[u8]) -> Command {
-    let addresses = addresses.iter().map(|last| IpAddr::from([203, 0, 113, *last])).collect();
-    let definition = GroupDefinition { family: Family::V4, vrid: 51, addresses };
-    Command::DeclareCandidacy { sid, group: group.to_owned(), definition, priority: 100, preempt: true }
+    let addresses = addresses
+        .iter()
+        .map(|last| IpAddr::from([203, 0, 113, *last]))
+        .collect();
+    let definition = GroupDefinition {
+        family: Family::V4,
+        vrid: 51,
+        addresses,
+    };
+    Command::DeclareCandidacy {
+        sid,
+        group: group.to_owned(),
+        definition,
+        priority: 100,
+        preempt: true,
+    }
 }
 
 fn grant(group: &str, to: SessionId) -> Command {
-    Command::Grant { grants: vec![(group.to_owned(), to)] }
+    Command::Grant {
+        grants: vec![(group.to_owned(), to)],
+    }
 }
 
 fn register(node: u64, incarnation: u64) -> Command {
     let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 7112));
-    Command::Register { node: NodeId(node), incarnation, rack: "r1".to_owned(), address }
+    Command::Register {
+        node: NodeId(node),
+        incarnation,
+        rack: "r1".to_owned(),
+        address,
+    }
 }
 
 fn refused(outcome: &Outcome) -> bool {
@@ -68,13 +97,24 @@ struct Log {
 impl Log {
     /// Three directors, each started once.
     fn new() -> Self {
-        let mut log = Self { state: State::default(), index: 0 };
+        let mut log = Self {
+            state: State::default(),
+            index: 0,
+        };
         let epoch = ClusterEpoch::FIRST;
         let first_member = new_member("lb1", 1);
-        log.apply(&Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch, first_member });
+        log.apply(&Command::Bootstrap {
+            cluster: ClusterId(1),
+            name: "c".to_owned(),
+            epoch,
+            first_member,
+        });
         for (node, name, key) in [(2, "lb2", 2), (3, "lb3", 3)] {
             log.invite(node);
-            assert_eq!(log.join(node, name, key, Duration::ZERO), Outcome::Joined(NodeId(node)));
+            assert_eq!(
+                log.join(node, name, key, Duration::ZERO),
+                Outcome::Joined(NodeId(node))
+            );
         }
         for node in 1..=3 {
             assert_eq!(log.apply(&register(node, 1)), Outcome::Done);
@@ -89,20 +129,35 @@ impl Log {
 
     fn invite(&mut self, id: u64) -> Outcome {
         let (id, role) = (InvitationId(id), Role::Director);
-        self.apply(&Command::Invite { id, secret_hash: [0; 32], role, expires_at: HOUR, count: 1 })
+        self.apply(&Command::Invite {
+            id,
+            secret_hash: [0; 32],
+            role,
+            expires_at: HOUR,
+            count: 1,
+        })
     }
 
     fn join(&mut self, invitation: u64, name: &str, key: u8, at: Duration) -> Outcome {
-        self.apply(&Command::Join { invitation: InvitationId(invitation), member: new_member(name, key), at })
+        self.apply(&Command::Join {
+            invitation: InvitationId(invitation),
+            member: new_member(name, key),
+            at,
+        })
     }
 
     fn session(&mut self, node: u64) -> SessionId {
-        assert_eq!(self.apply(&open(node, 1, self.index, false)), Outcome::Opened(SessionId(self.index)));
+        assert_eq!(
+            self.apply(&open(node, 1, self.index, false)),
+            Outcome::Opened(SessionId(self.index))
+        );
         SessionId(self.index)
     }
 
     fn holder(&self, group: &str) -> Option<(SessionId, FencingToken)> {
-        self.state.holder(group).map(|holder| (holder.sid, holder.token))
+        self.state
+            .holder(group)
+            .map(|holder| (holder.sid, holder.token))
     }
 
     fn granted_now(&self, to: SessionId) -> Option<(SessionId, FencingToken)> {
@@ -116,10 +171,20 @@ fn invitation_admits_one_node_and_allows_retries() {
     log.invite(9);
     assert_eq!(log.invite(9), Outcome::Done, "a retry succeeds");
     let role = Role::Witness;
-    let other = Command::Invite { id: InvitationId(9), secret_hash: [0; 32], role, expires_at: HOUR, count: 1 };
+    let other = Command::Invite {
+        id: InvitationId(9),
+        secret_hash: [0; 32],
+        role,
+        expires_at: HOUR,
+        count: 1,
+    };
     assert!(refused(&log.apply(&other)), "an id is used once");
     assert_eq!(log.join(9, "lb4", 4, TTL), Outcome::Joined(NodeId(4)));
-    assert_eq!(log.join(9, "lb4", 4, TTL), Outcome::Joined(NodeId(4)), "a retry succeeds");
+    assert_eq!(
+        log.join(9, "lb4", 4, TTL),
+        Outcome::Joined(NodeId(4)),
+        "a retry succeeds"
+    );
     assert!(refused(&log.join(9, "lb4", 5, TTL)), "another key");
     assert!(refused(&log.join(9, "lb5", 4, TTL)), "another name");
     assert_eq!(log.state.members.len(), 4);
@@ -129,10 +194,20 @@ fn invitation_admits_one_node_and_allows_retries() {
 fn invitation_admits_as_many_nodes_as_its_count() {
     let mut log = Log::new();
     let role = Role::Director;
-    log.apply(&Command::Invite { id: InvitationId(9), secret_hash: [0; 32], role, expires_at: HOUR, count: 2 });
+    log.apply(&Command::Invite {
+        id: InvitationId(9),
+        secret_hash: [0; 32],
+        role,
+        expires_at: HOUR,
+        count: 2,
+    });
     assert_eq!(log.join(9, "lb4", 4, TTL), Outcome::Joined(NodeId(4)));
     assert_eq!(log.join(9, "lb5", 5, TTL), Outcome::Joined(NodeId(5)));
-    assert_eq!(log.join(9, "lb4", 4, TTL), Outcome::Joined(NodeId(4)), "a retry does not count");
+    assert_eq!(
+        log.join(9, "lb4", 4, TTL),
+        Outcome::Joined(NodeId(4)),
+        "a retry does not count"
+    );
     assert!(refused(&log.join(9, "lb6", 6, TTL)));
 }
 
@@ -150,9 +225,14 @@ fn reinstalled_machine_replaces_a_member_of_its_role_without_a_session() {
 #[test]
 fn only_an_unused_invitation_can_be_revoked() {
     let mut log = Log::new();
-    let revoke = Command::RevokeInvitation { id: InvitationId(9) };
+    let revoke = Command::RevokeInvitation {
+        id: InvitationId(9),
+    };
     log.invite(9);
-    assert_eq!([TTL, HOUR].map(|now| log.state.open_invitations(now).count()), [1, 0]);
+    assert_eq!(
+        [TTL, HOUR].map(|now| log.state.open_invitations(now).count()),
+        [1, 0]
+    );
     assert_eq!(log.apply(&revoke), Outcome::Done);
     assert_eq!(log.apply(&revoke), Outcome::Done, "a retry succeeds");
     assert!(refused(&log.join(9, "lb4", 4, TTL)));
@@ -166,21 +246,41 @@ fn invalid_join_does_not_consume_invitation() {
     let mut log = Log::new();
     log.invite(9);
     assert!(refused(&log.join(9, "lb4", 4, HOUR)));
-    let witness = NewMember { role: Role::Witness, ..new_member("w1", 4) };
-    assert!(refused(&log.apply(&Command::Join { invitation: InvitationId(9), member: witness, at: TTL })));
+    let witness = NewMember {
+        role: Role::Witness,
+        ..new_member("w1", 4)
+    };
+    assert!(refused(&log.apply(&Command::Join {
+        invitation: InvitationId(9),
+        member: witness,
+        at: TTL
+    })));
     assert!(refused(&log.join(8, "lb4", 4, TTL)), "no such invitation");
-    assert_eq!(log.join(9, "lb4", 4, TTL), Outcome::Joined(NodeId(4)), "the invitation is still unused");
+    assert_eq!(
+        log.join(9, "lb4", 4, TTL),
+        Outcome::Joined(NodeId(4)),
+        "the invitation is still unused"
+    );
 }
 
 #[test]
 fn incarnations_must_increase() {
     let mut log = Log::new();
-    assert!(refused(&log.apply(&register(2, 1))), "the same start, or a copy of its disk");
+    assert!(
+        refused(&log.apply(&register(2, 1))),
+        "the same start, or a copy of its disk"
+    );
     assert_eq!(log.apply(&register(2, 3)), Outcome::Done);
     assert!(refused(&log.apply(&register(2, 2))), "an older disk");
     assert!(refused(&log.apply(&register(9, 1))), "unknown node");
-    assert!(refused(&log.apply(&open(2, 1, 1, true))), "previous incarnation");
-    assert!(!refused(&log.apply(&open(2, 3, 1, true))), "a new incarnation resets the attempt number");
+    assert!(
+        refused(&log.apply(&open(2, 1, 1, true))),
+        "previous incarnation"
+    );
+    assert!(
+        !refused(&log.apply(&open(2, 3, 1, true))),
+        "a new incarnation resets the attempt number"
+    );
 }
 
 #[test]
@@ -193,7 +293,10 @@ fn group_is_granted_only_explicitly() {
     log.apply(&grant("web", first));
     assert_eq!(log.holder("web"), log.granted_now(first));
     assert!(refused(&log.apply(&grant("web", second))), "it is held");
-    log.apply(&Command::CloseSession { sid: first, grants: Vec::new() });
+    log.apply(&Command::CloseSession {
+        sid: first,
+        grants: Vec::new(),
+    });
     assert_eq!(log.holder("web"), None, "the command names no next holder");
 }
 
@@ -207,13 +310,32 @@ fn expire_grants_only_to_current_candidates() {
     }
     log.apply(&candidate(second, "web", &[10]));
     log.apply(&candidate(second, "dns", &[12]));
-    log.apply(&Command::WithdrawCandidacy { sid: second, group: "dns".to_owned() });
+    log.apply(&Command::WithdrawCandidacy {
+        sid: second,
+        group: "dns".to_owned(),
+    });
     assert!(log.state.may_change_voters());
     log.apply(&Command::Fence { sid: first });
-    assert!(!log.state.may_change_voters(), "a fenced session has not expired");
-    assert_eq!(log.holder("web").map(|(sid, _)| sid), Some(first), "fencing alone does not end a grant");
-    let grants = ["web", "api", "dns"].map(|group| (group.to_owned(), second)).to_vec();
-    assert_eq!(log.apply(&Command::Expire { sid: first, measured_by: leader(1), grants }), Outcome::Done);
+    assert!(
+        !log.state.may_change_voters(),
+        "a fenced session has not expired"
+    );
+    assert_eq!(
+        log.holder("web").map(|(sid, _)| sid),
+        Some(first),
+        "fencing alone does not end a grant"
+    );
+    let grants = ["web", "api", "dns"]
+        .map(|group| (group.to_owned(), second))
+        .to_vec();
+    assert_eq!(
+        log.apply(&Command::Expire {
+            sid: first,
+            measured_by: leader(1),
+            grants
+        }),
+        Outcome::Done
+    );
     assert_eq!(log.holder("web"), log.granted_now(second));
     assert_eq!((log.holder("api"), log.holder("dns")), (None, None));
 }
@@ -225,21 +347,42 @@ fn address_is_never_granted_in_two_groups() {
     log.apply(&candidate(first, "VI_1", &[10]));
     log.apply(&candidate(second, "VI_WEB", &[10, 11]));
     log.apply(&grant("VI_1", first));
-    assert!(log.state.ineligible_reason("VI_WEB", second).unwrap().to_string().contains("203.0.113.10"));
+    assert!(
+        log.state
+            .ineligible_reason("VI_WEB", second)
+            .unwrap()
+            .to_string()
+            .contains("203.0.113.10")
+    );
     assert!(refused(&log.apply(&grant("VI_WEB", second))));
     log.apply(&candidate(second, "VI_1", &[10]));
     let grants = vec![("VI_WEB".to_owned(), second), ("VI_1".to_owned(), second)];
     log.apply(&Command::CloseSession { sid: first, grants });
     assert_eq!(log.holder("VI_WEB"), log.granted_now(second), "free now");
-    assert_eq!(log.holder("VI_1"), None, "the preceding grant took the address");
+    assert_eq!(
+        log.holder("VI_1"),
+        None,
+        "the preceding grant took the address"
+    );
 }
 
 #[test]
 fn successor_becomes_holder_and_cannot_be_replaced() {
     let endings: [fn(SessionId, FencingToken, SessionId) -> Command; 3] = [
-        |_, token, other| Command::Release { group: "web".to_owned(), token, to: Some(other) },
-        |sid, _, other| Command::CloseSession { sid, grants: vec![("web".to_owned(), other)] },
-        |sid, _, other| Command::Expire { sid, measured_by: leader(1), grants: vec![("web".to_owned(), other)] },
+        |_, token, other| Command::Release {
+            group: "web".to_owned(),
+            token,
+            to: Some(other),
+        },
+        |sid, _, other| Command::CloseSession {
+            sid,
+            grants: vec![("web".to_owned(), other)],
+        },
+        |sid, _, other| Command::Expire {
+            sid,
+            measured_by: leader(1),
+            grants: vec![("web".to_owned(), other)],
+        },
     ];
     for (ending, is_fenced) in endings.into_iter().zip([false, false, true]) {
         let mut log = Log::new();
@@ -249,18 +392,34 @@ fn successor_becomes_holder_and_cannot_be_replaced() {
         }
         log.apply(&grant("web", holder));
         let (_, token) = log.holder("web").unwrap();
-        let transfer = |to| Command::PrepareTransfer { sid: holder, successors: vec![("web".to_owned(), to)] };
+        let transfer = |to| Command::PrepareTransfer {
+            sid: holder,
+            successors: vec![("web".to_owned(), to)],
+        };
         assert!(refused(&log.apply(&transfer(holder))), "to itself");
         assert_eq!(log.apply(&transfer(successor)), Outcome::Done);
         let successor_grant = log.granted_now(successor);
-        assert!(refused(&log.apply(&transfer(other))), "the successor may already be serving");
+        assert!(
+            refused(&log.apply(&transfer(other))),
+            "the successor may already be serving"
+        );
         assert_eq!(log.holder("web"), Some((holder, token)));
         if is_fenced {
             log.apply(&Command::Fence { sid: holder });
         }
         assert_eq!(log.apply(&ending(holder, token, other)), Outcome::Done);
-        assert_eq!(log.holder("web"), successor_grant, "the successor takes precedence over the named grantee");
-        assert_eq!((log.state.successor("web"), log.state.holder("web").unwrap().since), (None, log.index));
+        assert_eq!(
+            log.holder("web"),
+            successor_grant,
+            "the successor takes precedence over the named grantee"
+        );
+        assert_eq!(
+            (
+                log.state.successor("web"),
+                log.state.holder("web").unwrap().since
+            ),
+            (None, log.index)
+        );
     }
 }
 
@@ -271,11 +430,17 @@ fn successor_must_be_eligible_and_have_same_definition() {
     log.apply(&candidate(holder, "web", &[10]));
     log.apply(&candidate(other, "web", &[11]));
     log.apply(&candidate(drained, "web", &[10]));
-    log.apply(&Command::Drain { node: NodeId(3), drained: true });
+    log.apply(&Command::Drain {
+        node: NodeId(3),
+        drained: true,
+    });
     log.apply(&grant("web", holder));
     for to in [other, drained, SessionId(999)] {
         assert!(
-            refused(&log.apply(&Command::PrepareTransfer { sid: holder, successors: vec![("web".to_owned(), to)] })),
+            refused(&log.apply(&Command::PrepareTransfer {
+                sid: holder,
+                successors: vec![("web".to_owned(), to)]
+            })),
             "{to}"
         );
     }
@@ -288,17 +453,39 @@ fn holder_keeps_group_when_successor_leaves() {
     log.apply(&candidate(holder, "web", &[10]));
     log.apply(&grant("web", holder));
     let held = log.holder("web");
-    let transfer = Command::PrepareTransfer { sid: holder, successors: vec![("web".to_owned(), successor)] };
+    let transfer = Command::PrepareTransfer {
+        sid: holder,
+        successors: vec![("web".to_owned(), successor)],
+    };
     log.apply(&candidate(successor, "web", &[10]));
     log.apply(&transfer);
     let token = FencingToken(log.index);
-    assert_eq!(log.apply(&Command::Release { group: "web".to_owned(), token, to: Some(successor) }), Outcome::Done);
-    assert_eq!((log.holder("web"), log.state.successor("web")), (held, None));
-    assert!(refused(&log.apply(&transfer)), "the release withdrew the candidacy");
+    assert_eq!(
+        log.apply(&Command::Release {
+            group: "web".to_owned(),
+            token,
+            to: Some(successor)
+        }),
+        Outcome::Done
+    );
+    assert_eq!(
+        (log.holder("web"), log.state.successor("web")),
+        (held, None)
+    );
+    assert!(
+        refused(&log.apply(&transfer)),
+        "the release withdrew the candidacy"
+    );
     log.apply(&candidate(successor, "web", &[10]));
     assert_eq!(log.apply(&transfer), Outcome::Done);
-    log.apply(&Command::CloseSession { sid: successor, grants: Vec::new() });
-    assert_eq!((log.holder("web"), log.state.successor("web")), (held, None));
+    log.apply(&Command::CloseSession {
+        sid: successor,
+        grants: Vec::new(),
+    });
+    assert_eq!(
+        (log.holder("web"), log.state.successor("web")),
+        (held, None)
+    );
 }
 
 /// A random command. Each `usize` selects a group, or a session, token or command from the [`History`].
@@ -359,18 +546,33 @@ impl History {
         let all = |to: SessionId| GROUPS.map(|group| (group.to_owned(), to)).to_vec();
         Some(match step {
             Step::Register(node, incarnation) => register(*node, *incarnation),
-            Step::Open(node, incarnation, attempt, closed_gate) => open(*node, *incarnation, *attempt, *closed_gate),
-            Step::Close(s, to) => Command::CloseSession { sid: sid(s)?, grants: all(sid(to)?) },
+            Step::Open(node, incarnation, attempt, closed_gate) => {
+                open(*node, *incarnation, *attempt, *closed_gate)
+            }
+            Step::Close(s, to) => Command::CloseSession {
+                sid: sid(s)?,
+                grants: all(sid(to)?),
+            },
             Step::Candidate(s, g, addresses) => candidate(sid(s)?, GROUPS[*g], addresses),
-            Step::Withdraw(s, g) => Command::WithdrawCandidacy { sid: sid(s)?, group: group(g) },
-            Step::Release(g, token, to) => {
-                Command::Release { group: group(g), token: pick(&self.tokens, *token)?, to: to.as_ref().and_then(sid) }
-            }
-            Step::PrepareTransfer(s, to) => Command::PrepareTransfer { sid: sid(s)?, successors: all(sid(to)?) },
+            Step::Withdraw(s, g) => Command::WithdrawCandidacy {
+                sid: sid(s)?,
+                group: group(g),
+            },
+            Step::Release(g, token, to) => Command::Release {
+                group: group(g),
+                token: pick(&self.tokens, *token)?,
+                to: to.as_ref().and_then(sid),
+            },
+            Step::PrepareTransfer(s, to) => Command::PrepareTransfer {
+                sid: sid(s)?,
+                successors: all(sid(to)?),
+            },
             Step::Fence(s) => Command::Fence { sid: sid(s)? },
-            Step::Expire(s, measured_by, to) => {
-                Command::Expire { sid: sid(s)?, measured_by: leader(*measured_by), grants: all(sid(to)?) }
-            }
+            Step::Expire(s, measured_by, to) => Command::Expire {
+                sid: sid(s)?,
+                measured_by: leader(*measured_by),
+                grants: all(sid(to)?),
+            },
             Step::Grant(g, to) => grant(GROUPS[*g], sid(to)?),
             Step::Replay(index) => pick(&self.commands, *index)?,
         })

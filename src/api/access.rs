@@ -35,16 +35,34 @@ impl Peer {
     }
 
     /// Succeeds if a request with `headers` may send commands.
-    pub(super) fn authorize_command(self, headers: &HeaderMap, token: Option<&ApiToken>) -> Result<(), ApiError> {
-        let (status, reason) = match (self, token.filter(|_| self.accepts_token(token)), bearer_token(headers)) {
+    pub(super) fn authorize_command(
+        self,
+        headers: &HeaderMap,
+        token: Option<&ApiToken>,
+    ) -> Result<(), ApiError> {
+        let (status, reason) = match (
+            self,
+            token.filter(|_| self.accepts_token(token)),
+            bearer_token(headers),
+        ) {
             (Self::Unix(user), ..) if user.is_root() || user == Uid::effective() => return Ok(()),
-            (Self::Unix(_), ..) => (StatusCode::FORBIDDEN, "this user has read-only access. Run the command as root"),
-            (_, None, _) => {
-                (StatusCode::FORBIDDEN, "this listener is read-only. Use the admin socket, or set admin.token_file")
-            }
-            (_, Some(_), None) => (StatusCode::UNAUTHORIZED, "commands need the header `Authorization: Bearer TOKEN`"),
+            (Self::Unix(_), ..) => (
+                StatusCode::FORBIDDEN,
+                "this user has read-only access. Run the command as root",
+            ),
+            (_, None, _) => (
+                StatusCode::FORBIDDEN,
+                "this listener is read-only. Use the admin socket, or set admin.token_file",
+            ),
+            (_, Some(_), None) => (
+                StatusCode::UNAUTHORIZED,
+                "commands need the header `Authorization: Bearer TOKEN`",
+            ),
             (_, Some(token), Some(presented)) if token.matches(presented) => return Ok(()),
-            (_, Some(_), Some(_)) => (StatusCode::UNAUTHORIZED, "the token does not match admin.token_file"),
+            (_, Some(_), Some(_)) => (
+                StatusCode::UNAUTHORIZED,
+                "the token does not match admin.token_file",
+            ),
         };
         Err(ApiError::new(status, reason))
     }
@@ -54,14 +72,18 @@ impl Peer {
         if matches!(self, Self::Unix(_)) {
             return Ok(());
         }
-        let reason = format!("this request is not available over TCP. Run `hamesh {command}` on the node");
+        let reason =
+            format!("this request is not available over TCP. Run `hamesh {command}` on the node");
         Err(ApiError::new(StatusCode::FORBIDDEN, reason))
     }
 
     /// Returns the user name or the IP address. This may block on a directory service.
     pub(super) fn look_up_name(self) -> String {
         match self {
-            Self::Unix(id) => User::from_uid(id).ok().flatten().map_or_else(|| format!("uid {id}"), |user| user.name),
+            Self::Unix(id) => User::from_uid(id)
+                .ok()
+                .flatten()
+                .map_or_else(|| format!("uid {id}"), |user| user.name),
             Self::Tcp { address, .. } => address.ip().to_canonical().to_string(),
         }
     }
@@ -74,18 +96,41 @@ fn bearer_token(headers: &HeaderMap) -> Option<&str> {
 
 /// Prevents DNS rebinding: a web site could otherwise point its own name at 127.0.0.1, and use the API through a
 /// browser on this host or at the other end of an SSH tunnel. With TLS, the browser's certificate check prevents that.
-pub(super) async fn check_host(Extension(peer): Extension<Peer>, request: Request) -> Result<Request, ApiError> {
-    let is_private = matches!(peer, Peer::Unix(_) | Peer::Tcp { loopback: true, tls: false, .. });
+pub(super) async fn check_host(
+    Extension(peer): Extension<Peer>,
+    request: Request,
+) -> Result<Request, ApiError> {
+    let is_private = matches!(
+        peer,
+        Peer::Unix(_)
+            | Peer::Tcp {
+                loopback: true,
+                tls: false,
+                ..
+            }
+    );
     // Browsers always send the header, but the checks of load balancers may not.
-    if is_private && request.headers().get(HOST).is_some_and(|host| may_be_public_name(host.as_bytes())) {
-        let reason = "the Host header must be an IP address, or a name without a dot such as localhost";
+    if is_private
+        && request
+            .headers()
+            .get(HOST)
+            .is_some_and(|host| may_be_public_name(host.as_bytes()))
+    {
+        let reason =
+            "the Host header must be an IP address, or a name without a dot such as localhost";
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
     Ok(request)
 }
 
 fn may_be_public_name(host: &[u8]) -> bool {
-    let is_address = |authority: Authority| authority.host().trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    let is_address = |authority: Authority| {
+        authority
+            .host()
+            .trim_matches(['[', ']'])
+            .parse::<IpAddr>()
+            .is_ok()
+    };
     host.contains(&b'.') && !Authority::try_from(host).is_ok_and(is_address)
 }
 
@@ -96,7 +141,11 @@ mod tests {
     const TOKEN: &str = "0123456789abcdef";
 
     fn tcp(loopback: bool, tls: bool) -> Peer {
-        Peer::Tcp { address: ([127, 0, 0, 1], 50000).into(), loopback, tls }
+        Peer::Tcp {
+            address: ([127, 0, 0, 1], 50000).into(),
+            loopback,
+            tls,
+        }
     }
 
     fn authorize(peer: Peer, configured: &str, header: &str) -> u16 {
@@ -108,9 +157,16 @@ mod tests {
     #[test]
     fn only_root_and_the_daemon_user_command_over_the_socket() {
         let other = Uid::from_raw(Uid::effective().as_raw() + 1);
-        for (user, expected) in [(Uid::from_raw(0), 200), (Uid::effective(), 200), (other, 403)] {
+        for (user, expected) in [
+            (Uid::from_raw(0), 200),
+            (Uid::effective(), 200),
+            (other, 403),
+        ] {
             assert_eq!(authorize(Peer::Unix(user), "", ""), expected);
-            assert_eq!(authorize(Peer::Unix(user), TOKEN, &format!("Bearer {TOKEN}")), expected);
+            assert_eq!(
+                authorize(Peer::Unix(user), TOKEN, &format!("Bearer {TOKEN}")),
+                expected
+            );
         }
     }
 
@@ -121,24 +177,56 @@ mod tests {
         assert_eq!(authorize(tcp(false, true), TOKEN, &valid), 200);
         assert_eq!(authorize(tcp(false, false), TOKEN, &valid), 403);
         assert_eq!(authorize(tcp(true, true), "", "Bearer "), 403);
-        for invalid in ["", "Bearer ", TOKEN, &format!("Basic {TOKEN}"), &format!("{valid}0")] {
-            assert_eq!(authorize(tcp(true, false), TOKEN, invalid), 401, "{invalid}");
+        for invalid in [
+            "",
+            "Bearer ",
+            TOKEN,
+            &format!("Basic {TOKEN}"),
+            &format!("{valid}0"),
+        ] {
+            assert_eq!(
+                authorize(tcp(true, false), TOKEN, invalid),
+                401,
+                "{invalid}"
+            );
         }
     }
 
     #[tokio::test]
     async fn public_host_name_is_refused_on_loopback_without_tls() {
         let is_accepted = async |peer, host: &str| {
-            let request = Request::builder().header(HOST, host).body(Default::default()).unwrap();
+            let request = Request::builder()
+                .header(HOST, host)
+                .body(Default::default())
+                .unwrap();
             check_host(Extension(peer), request).await.is_ok()
         };
-        for host in ["localhost", "localhost:9746", "lb1", "127.0.0.1:9746", "[::1]:9746", "[::ffff:127.0.0.1]"] {
+        for host in [
+            "localhost",
+            "localhost:9746",
+            "lb1",
+            "127.0.0.1:9746",
+            "[::1]:9746",
+            "[::ffff:127.0.0.1]",
+        ] {
             assert!(is_accepted(tcp(true, false), host).await, "{host}");
         }
-        for host in ["example.com:9746", "127.0.0.1.example.com", "localhost.example.com", "example."] {
+        for host in [
+            "example.com:9746",
+            "127.0.0.1.example.com",
+            "localhost.example.com",
+            "example.",
+        ] {
             assert!(!is_accepted(tcp(true, false), host).await, "{host}");
-            assert!(!is_accepted(Peer::Unix(Uid::effective()), host).await, "{host}");
-            assert!(is_accepted(tcp(true, true), host).await && is_accepted(tcp(false, false), host).await, "{host}");
+            assert!(
+                !is_accepted(Peer::Unix(Uid::effective()), host).await,
+                "{host}"
+            );
+            assert!(
+                is_accepted(tcp(true, true), host).await
+                    && is_accepted(tcp(false, false), host).await,
+                "{host}"
+            );
         }
     }
 }

@@ -144,7 +144,11 @@ impl fmt::Display for AdminCommand {
         let flag = |force: &bool| if *force { " --force" } else { "" };
         match self {
             Self::CreateToken { role, ttl, count } => {
-                write!(f, "token --role {role} --ttl {}", humantime::format_duration(*ttl))?;
+                write!(
+                    f,
+                    "token --role {role} --ttl {}",
+                    humantime::format_duration(*ttl)
+                )?;
                 count.map_or(Ok(()), |count| write!(f, " --count {count}"))
             }
             Self::RevokeToken { id } => write!(f, "token revoke {id}"),
@@ -167,15 +171,29 @@ impl fmt::Display for AdminCommand {
             Self::UndrainNode { node } => write!(f, "node undrain {node}"),
             Self::RemoveNode { node, force } => write!(f, "node remove {node}{}", flag(force)),
             Self::ConnectNode { address } => write!(f, "node connect {address}"),
-            Self::SetTieBreaker { address: Some(address), force } => {
+            Self::SetTieBreaker {
+                address: Some(address),
+                force,
+            } => {
                 write!(f, "pair tie-breaker {address}{}", flag(force))
             }
-            Self::SetTieBreaker { address: None, force } => write!(f, "pair tie-breaker{}", flag(force)),
+            Self::SetTieBreaker {
+                address: None,
+                force,
+            } => write!(f, "pair tie-breaker{}", flag(force)),
             Self::RemoveTieBreaker { force } => write!(f, "pair none{}", flag(force)),
-            Self::OverrideServer { service, server, setting } => match setting {
-                Some(RealServerOverride::Weight(weight)) => write!(f, "service weight {service} {server} {weight}"),
+            Self::OverrideServer {
+                service,
+                server,
+                setting,
+            } => match setting {
+                Some(RealServerOverride::Weight(weight)) => {
+                    write!(f, "service weight {service} {server} {weight}")
+                }
                 Some(RealServerOverride::Drain) => write!(f, "service drain {service} {server}"),
-                Some(RealServerOverride::Disable) => write!(f, "service disable {service} {server}"),
+                Some(RealServerOverride::Disable) => {
+                    write!(f, "service disable {service} {server}")
+                }
                 None => write!(f, "service enable {service} {server}"),
             },
         }

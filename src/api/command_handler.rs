@@ -60,7 +60,9 @@ pub enum AdminError {
     KeyRotation(#[from] KeyRotationError),
     #[error(transparent)]
     CaRotation(#[from] CaRotationError),
-    #[error("cannot revoke join token {id}: {node} has joined with it. To exclude that node, use `hamesh node remove`")]
+    #[error(
+        "cannot revoke join token {id}: {node} has joined with it. To exclude that node, use `hamesh node remove`"
+    )]
     TokenUsed { id: InvitationId, node: String },
     #[error(transparent)]
     Proposal(#[from] ProposalError),
@@ -100,9 +102,10 @@ impl AdminError {
     pub(super) fn status(&self) -> StatusCode {
         match self {
             Self::NotFound(_) => StatusCode::NOT_FOUND,
-            Self::TtlOutOfRange(_) | Self::WeightOutOfRange(_) | Self::ReloadRejected(_) | Self::RestartRejected(_) => {
-                StatusCode::UNPROCESSABLE_ENTITY
-            }
+            Self::TtlOutOfRange(_)
+            | Self::WeightOutOfRange(_)
+            | Self::ReloadRejected(_)
+            | Self::RestartRejected(_) => StatusCode::UNPROCESSABLE_ENTITY,
             Self::Proposal(ProposalError::Refused(_))
             | Self::TokenUsed { .. }
             | Self::Unsafe { .. }
@@ -115,9 +118,10 @@ impl AdminError {
             | Self::CaRotation(_) => StatusCode::CONFLICT,
             Self::Proposal(_) | Self::KeyRotation(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Stopping => StatusCode::INTERNAL_SERVER_ERROR,
-            Self::Relocation(_) | Self::MoveTimedOut { .. } | Self::DrainTimedOut { .. } | Self::RemovalTimedOut(_) => {
-                StatusCode::GATEWAY_TIMEOUT
-            }
+            Self::Relocation(_)
+            | Self::MoveTimedOut { .. }
+            | Self::DrainTimedOut { .. }
+            | Self::RemovalTimedOut(_) => StatusCode::GATEWAY_TIMEOUT,
         }
     }
 }
@@ -139,17 +143,23 @@ impl CommandHandler {
     pub async fn execute(&self, command: AdminCommand) -> Result<String, AdminError> {
         match command {
             AdminCommand::CreateToken { role, ttl, count } => {
-                self.create_token(role, ttl, count.map_or(1, |count| count.get().into())).await
+                self.create_token(role, ttl, count.map_or(1, |count| count.get().into()))
+                    .await
             }
             AdminCommand::RevokeToken { id } => self.revoke_token(&id).await,
             AdminCommand::RotateCertificate => self.rotate_certificate().await,
             AdminCommand::RotateCa => self.rotate_ca().await,
             AdminCommand::Reload => self.reload().await,
-            AdminCommand::Upgrade => self.restart(None).await.map(|()| "restarting in place".to_owned()),
+            AdminCommand::Upgrade => self
+                .restart(None)
+                .await
+                .map(|()| "restarting in place".to_owned()),
             AdminCommand::FinalizeUpgrade => self.finalize_upgrade().await,
             AdminCommand::Recover { force, exclude } => {
                 recovery::check(&self.collector, force).await?;
-                self.restart(Some(exclude)).await.map(|()| "restarting as the only voter".to_owned())
+                self.restart(Some(exclude))
+                    .await
+                    .map(|()| "restarting as the only voter".to_owned())
             }
             AdminCommand::ExportState => {
                 let view = self.raft.view().borrow().clone();
@@ -157,51 +167,94 @@ impl CommandHandler {
             }
             AdminCommand::MoveVip { vip, to } => self.move_vip(vip, &to).await,
             AdminCommand::UnpinVip { vip } => {
-                self.propose(Command::Pin { group: self.find_group(&vip)?, node: None }).await?;
+                self.propose(Command::Pin {
+                    group: self.find_group(&vip)?,
+                    node: None,
+                })
+                .await?;
                 Ok(format!("{vip} is unpinned; priorities apply again"))
             }
             AdminCommand::DrainNode { node, force } => self.drain_node(node, force).await,
             AdminCommand::UndrainNode { node } => {
-                self.propose(Command::Drain { node: self.find_node(&node)?, drained: false }).await?;
+                self.propose(Command::Drain {
+                    node: self.find_node(&node)?,
+                    drained: false,
+                })
+                .await?;
                 Ok(format!("{node} is back in service"))
             }
             AdminCommand::RemoveNode { node, force } => self.remove_node(node, force).await,
             AdminCommand::ConnectNode { address } => {
                 let own = self.config.borrow().node.address.clone();
-                let name = self.relocations.connect(&self.collector.rpc, address, &own).await?;
+                let name = self
+                    .relocations
+                    .connect(&self.collector.rpc, address, &own)
+                    .await?;
                 Ok(format!("connected to {name} at {address}"))
             }
-            AdminCommand::SetTieBreaker { address, force } => self.set_tie_breaker(address, force).await,
+            AdminCommand::SetTieBreaker { address, force } => {
+                self.set_tie_breaker(address, force).await
+            }
             AdminCommand::RemoveTieBreaker { force } => {
                 self.replace_tie_breaker(None, force).await?;
                 Ok("the cluster has no tie-breaker".to_owned())
             }
-            AdminCommand::OverrideServer { service, server, setting } => {
-                self.override_server(service, server, setting).await
-            }
+            AdminCommand::OverrideServer {
+                service,
+                server,
+                setting,
+            } => self.override_server(service, server, setting).await,
         }
     }
 
-    async fn create_token(&self, role: Role, ttl: Duration, count: u32) -> Result<String, AdminError> {
+    async fn create_token(
+        &self,
+        role: Role,
+        ttl: Duration,
+        count: u32,
+    ) -> Result<String, AdminError> {
         if ttl.is_zero() || ttl > Duration::from_hours(MAX_TOKEN_TTL_HOURS) {
             return Err(AdminError::TtlOutOfRange(ttl));
         }
         let expires_at = wall_now() + ttl;
-        let token = self.admission.generate_token(role, expires_at).map_err(AdminError::Token)?;
+        let token = self
+            .admission
+            .generate_token(role, expires_at)
+            .map_err(AdminError::Token)?;
         let (id, secret_hash) = (token.invitation, token.secret_hash());
-        self.propose(Command::Invite { id, secret_hash, role, expires_at, count }).await?;
+        self.propose(Command::Invite {
+            id,
+            secret_hash,
+            role,
+            expires_at,
+            count,
+        })
+        .await?;
         // The joining node contacts this node first.
-        self.wait_until(|view, _| view.state.invitations.contains_key(&id)).await;
+        self.wait_until(|view, _| view.state.invitations.contains_key(&id))
+            .await;
         Ok(token.encode())
     }
 
     async fn revoke_token(&self, text: &str) -> Result<String, AdminError> {
         let state = self.state();
-        let Some((&id, invitation)) = state.invitations.iter().find(|(id, _)| id.to_string() == text) else {
-            return Err(NotFound::new("join token", text, state.open_invitations(wall_now()).map(|(id, _)| id)).into());
+        let Some((&id, invitation)) = state
+            .invitations
+            .iter()
+            .find(|(id, _)| id.to_string() == text)
+        else {
+            return Err(NotFound::new(
+                "join token",
+                text,
+                state.open_invitations(wall_now()).map(|(id, _)| id),
+            )
+            .into());
         };
         if let (0, Some(&node)) = (invitation.remaining(), invitation.used_by.last()) {
-            return Err(AdminError::TokenUsed { id, node: state.node_name(node) });
+            return Err(AdminError::TokenUsed {
+                id,
+                node: state.node_name(node),
+            });
         }
         self.revoke_invitation(id).await?;
         Ok(format!("join token {id} was revoked"))
@@ -209,15 +262,24 @@ impl CommandHandler {
 
     async fn revoke_invitation(&self, id: InvitationId) -> Result<(), ProposalError> {
         self.propose(Command::RevokeInvitation { id }).await?;
-        self.wait_until(|view, _| !view.state.invitations.contains_key(&id)).await;
+        self.wait_until(|view, _| !view.state.invitations.contains_key(&id))
+            .await;
         Ok(())
     }
 
     async fn rotate_certificate(&self) -> Result<String, AdminError> {
-        let expiry = self.admission.certificates.rotate_key(&self.proposer).await?;
-        let (name, expiry) =
-            (&self.admission.identity.record.name, humantime::format_rfc3339_seconds(UNIX_EPOCH + expiry));
-        Ok(format!("{name} has a new key, and a certificate that is valid until {expiry}"))
+        let expiry = self
+            .admission
+            .certificates
+            .rotate_key(&self.proposer)
+            .await?;
+        let (name, expiry) = (
+            &self.admission.identity.record.name,
+            humantime::format_rfc3339_seconds(UNIX_EPOCH + expiry),
+        );
+        Ok(format!(
+            "{name} has a new key, and a certificate that is valid until {expiry}"
+        ))
     }
 
     async fn rotate_ca(&self) -> Result<String, AdminError> {
@@ -235,15 +297,30 @@ impl CommandHandler {
 
     async fn reload(&self) -> Result<String, AdminError> {
         let (request, reply) = oneshot::channel();
-        self.reloads.send(request).await.map_err(|_| AdminError::Stopping)?;
-        let changes = reply.await.map_err(|_| AdminError::Stopping)?.map_err(AdminError::ReloadRejected)?;
+        self.reloads
+            .send(request)
+            .await
+            .map_err(|_| AdminError::Stopping)?;
+        let changes = reply
+            .await
+            .map_err(|_| AdminError::Stopping)?
+            .map_err(AdminError::ReloadRejected)?;
         Ok(format!("reloaded: {changes}"))
     }
 
     async fn restart(&self, recover_without: Option<BTreeSet<String>>) -> Result<(), AdminError> {
         let (reply, response) = oneshot::channel();
-        self.restarts.send(RestartRequest { recover_without, reply }).await.map_err(|_| AdminError::Stopping)?;
-        response.await.map_err(|_| AdminError::Stopping)?.map_err(AdminError::RestartRejected)
+        self.restarts
+            .send(RestartRequest {
+                recover_without,
+                reply,
+            })
+            .await
+            .map_err(|_| AdminError::Stopping)?;
+        response
+            .await
+            .map_err(|_| AdminError::Stopping)?
+            .map_err(AdminError::RestartRejected)
     }
 
     async fn finalize_upgrade(&self) -> Result<String, AdminError> {
@@ -252,19 +329,36 @@ impl CommandHandler {
             return Ok(format!("the cluster already uses format level {level}"));
         }
         self.propose(Command::RaiseFormatLevel(level)).await?;
-        self.wait_until(|view, _| view.state.format_level() >= level).await;
-        Ok(format!("the cluster now uses format level {level}; older versions can no longer run in it"))
+        self.wait_until(|view, _| view.state.format_level() >= level)
+            .await;
+        Ok(format!(
+            "the cluster now uses format level {level}; older versions can no longer run in it"
+        ))
     }
 
     async fn move_vip(&self, vip: GroupName, to: &str) -> Result<String, AdminError> {
         let (node, group) = (self.find_node(to)?, self.find_group(&vip)?);
-        self.propose(Command::Pin { group: group.clone(), node: Some(node) }).await?;
-        if self.wait_until(|view, _| view.state.holder_node(&group) == Some(node)).await {
-            let suffix = if group == vip { String::new() } else { format!(", with the rest of sync group {group}") };
+        self.propose(Command::Pin {
+            group: group.clone(),
+            node: Some(node),
+        })
+        .await?;
+        if self
+            .wait_until(|view, _| view.state.holder_node(&group) == Some(node))
+            .await
+        {
+            let suffix = if group == vip {
+                String::new()
+            } else {
+                format!(", with the rest of sync group {group}")
+            };
             return Ok(format!("{vip} is on {to}{suffix}"));
         }
         let state = self.state();
-        let reason = match state.candidate_on(&group, node).map(|sid| state.ineligible_reason(&group, sid)) {
+        let reason = match state
+            .candidate_on(&group, node)
+            .map(|sid| state.ineligible_reason(&group, sid))
+        {
             Some(Some(reason)) => reason.to_string(),
             Some(None) => format!("{to} did not take over"),
             None => format!("{to} is no longer a candidate"),
@@ -273,10 +367,21 @@ impl CommandHandler {
     }
 
     /// Without a quorum the status is out of date, and the command fails for that reason instead.
-    async fn ensure_safe(&self, node: &str, check: fn(&Status, &str) -> Result<(), Risk>) -> Result<(), AdminError> {
+    async fn ensure_safe(
+        &self,
+        node: &str,
+        check: fn(&Status, &str) -> Result<(), Risk>,
+    ) -> Result<(), AdminError> {
         let status = self.collector.collect(false).await;
-        let result = if status.cluster.quorum { check(&status, node) } else { Ok(()) };
-        result.map_err(|risk| AdminError::Unsafe { node: node.to_owned(), risk })
+        let result = if status.cluster.quorum {
+            check(&status, node)
+        } else {
+            Ok(())
+        };
+        result.map_err(|risk| AdminError::Unsafe {
+            node: node.to_owned(),
+            risk,
+        })
     }
 
     async fn drain_node(&self, name: String, force: bool) -> Result<String, AdminError> {
@@ -284,20 +389,30 @@ impl CommandHandler {
         if !force {
             self.ensure_safe(&name, check_drain).await?;
         }
-        self.propose(Command::Drain { node, drained: true }).await?;
+        self.propose(Command::Drain {
+            node,
+            drained: true,
+        })
+        .await?;
         let is_drained = |view: &ClusterView, status: &RaftStatus| {
             let voters = view.effective.voters();
             let is_needed_for_quorum = voters.len() <= 2 && voters.contains(&node);
-            held_groups(&view.state, node).is_empty() && status.leader != Some(node) && !is_needed_for_quorum
+            held_groups(&view.state, node).is_empty()
+                && status.leader != Some(node)
+                && !is_needed_for_quorum
         };
         if self.wait_until(is_drained).await {
-            return Ok(format!("{name} is drained: it holds no VIP and is not the leader"));
+            return Ok(format!(
+                "{name} is drained: it holds no VIP and is not the leader"
+            ));
         }
         let held = summarize_names(&held_groups(&self.state(), node));
         let reason = if held.is_empty() {
             "it is still the leader or the only voter, because no other node is ready".to_owned()
         } else if self.config.borrow().node.guard {
-            format!("it still holds {held}, because no other keepalived is MASTER. Stop keepalived on {name}")
+            format!(
+                "it still holds {held}, because no other keepalived is MASTER. Stop keepalived on {name}"
+            )
         } else {
             format!("it still holds {held}, because no other node is eligible")
         };
@@ -308,24 +423,33 @@ impl CommandHandler {
         let node = self.find_node(&name)?;
         // The leader would take this for the request of a node that is stopping.
         if node == self.admission.identity.record.id {
-            return Err(
-                ProposalError::Refused(format!("{name} is running; drain and stop it before removing it")).into()
-            );
+            return Err(ProposalError::Refused(format!(
+                "{name} is running; drain and stop it before removing it"
+            ))
+            .into());
         }
         if !self.proposer.is_running(node) {
             // A node that has just failed keeps its session until its lease expires.
-            self.wait_until(|view, _| !view.state.has_session(node)).await;
+            self.wait_until(|view, _| !view.state.has_session(node))
+                .await;
             if !force {
                 self.ensure_safe(&name, check_removal).await?;
             }
         }
-        let is_director = self.state().members.get(&node).is_some_and(|member| member.role == Role::Director);
+        let is_director = self
+            .state()
+            .members
+            .get(&node)
+            .is_some_and(|member| member.role == Role::Director);
         let result = self.propose(Command::Remove { node }).await;
         // A retry is refused if the first attempt succeeded and its reply was lost.
         if self.state().members.contains_key(&node) {
             result?;
         }
-        if !self.wait_until(|view, _| !view.effective.members().contains(&node)).await {
+        if !self
+            .wait_until(|view, _| !view.effective.members().contains(&node))
+            .await
+        {
             return Err(AdminError::RemovalTimedOut(name));
         }
         let advice = if is_director {
@@ -333,16 +457,29 @@ impl CommandHandler {
         } else {
             ""
         };
-        Ok(format!("{name} was removed; its name and address can be reused{advice}"))
+        Ok(format!(
+            "{name} was removed; its name and address can be reused{advice}"
+        ))
     }
 
-    async fn set_tie_breaker(&self, requested: Option<IpAddr>, force: bool) -> Result<String, AdminError> {
+    async fn set_tie_breaker(
+        &self,
+        requested: Option<IpAddr>,
+        force: bool,
+    ) -> Result<String, AdminError> {
         let snapshot = self.collector.snapshot().await;
         let mut members = MemberAddresses::default();
         for member in snapshot.state.members.values() {
-            members.ips.extend(member.address.listen().map(|listen| listen.ip()));
+            members
+                .ips
+                .extend(member.address.listen().map(|listen| listen.ip()));
         }
-        for link in snapshot.peer_links().groups.values().flat_map(|peers| peers.values()) {
+        for link in snapshot
+            .peer_links()
+            .groups
+            .values()
+            .flat_map(|peers| peers.values())
+        {
             members.ips.extend(link.address);
             members.ips.extend(link.probe_address);
             members.macs.extend(link.mac);
@@ -358,7 +495,11 @@ impl CommandHandler {
         Ok(format!("{address} is the tie-breaker{condition}"))
     }
 
-    async fn replace_tie_breaker(&self, address: Option<IpAddr>, force: bool) -> Result<(), AdminError> {
+    async fn replace_tie_breaker(
+        &self,
+        address: Option<IpAddr>,
+        force: bool,
+    ) -> Result<(), AdminError> {
         let snapshot = self.collector.snapshot().await;
         if snapshot.state.tie_breaker == address {
             return Ok(());
@@ -371,7 +512,8 @@ impl CommandHandler {
         }
 
         self.propose(Command::SetTieBreaker { address }).await?;
-        self.wait_until(|view, _| view.state.tie_breaker == address).await;
+        self.wait_until(|view, _| view.state.tie_breaker == address)
+            .await;
         Ok(())
     }
 
@@ -391,14 +533,25 @@ impl CommandHandler {
             None => "is enabled",
         };
         let config = self.config.borrow().clone();
-        let Some(servers) = config.services.get(&service).map(|service| &service.servers) else {
+        let Some(servers) = config
+            .services
+            .get(&service)
+            .map(|service| &service.servers)
+        else {
             return Err(NotFound::new("service", service, config.services.keys()).into());
         };
         if !servers.iter().any(|known| known.address == server) {
-            return Err(NotFound::new("server", server, servers.iter().map(|known| known.address)).into());
+            return Err(
+                NotFound::new("server", server, servers.iter().map(|known| known.address)).into(),
+            );
         }
         let output = format!("server {server} of {service} {effect}");
-        self.propose(Command::OverrideRealServer { service, server, setting }).await?;
+        self.propose(Command::OverrideRealServer {
+            service,
+            server,
+            setting,
+        })
+        .await?;
         Ok(output)
     }
 
@@ -421,24 +574,44 @@ impl CommandHandler {
             }
         };
         // Replacing a holder that cannot follow the log takes up to two lease durations.
-        let lease = self.state().sessions.values().map(|session| session.ttl).max().unwrap_or_default();
-        timeout(BASE_COMPLETION_TIMEOUT + lease * 2, satisfied).await.unwrap_or(false)
+        let lease = self
+            .state()
+            .sessions
+            .values()
+            .map(|session| session.ttl)
+            .max()
+            .unwrap_or_default();
+        timeout(BASE_COMPLETION_TIMEOUT + lease * 2, satisfied)
+            .await
+            .unwrap_or(false)
     }
 
     async fn propose(&self, command: Command) -> Result<(), ProposalError> {
-        self.proposer.propose(command, QUORUM_TIMEOUT).await.map(drop)
+        self.proposer
+            .propose(command, QUORUM_TIMEOUT)
+            .await
+            .map(drop)
     }
 
     fn find_node(&self, name: &str) -> Result<NodeId, AdminError> {
         let state = self.state();
         let names = state.members.values().map(|member| &member.name);
-        state.member_named(name).ok_or_else(|| NotFound::new("node", name, names).into())
+        state
+            .member_named(name)
+            .ok_or_else(|| NotFound::new("node", name, names).into())
     }
 
     /// Returns the lease that moves with `name`. A member of a sync group resolves to that group.
     fn find_group(&self, name: &str) -> Result<GroupName, AdminError> {
-        let (state, config, vip) = (self.state(), self.config.borrow().clone(), public_name(name));
-        let is_configured_as_anycast = config.instances.get(vip).is_some_and(|vip| vip.mode == VipMode::Anycast);
+        let (state, config, vip) = (
+            self.state(),
+            self.config.borrow().clone(),
+            public_name(name),
+        );
+        let is_configured_as_anycast = config
+            .instances
+            .get(vip)
+            .is_some_and(|vip| vip.mode == VipMode::Anycast);
         if is_configured_as_anycast || state.anycast_groups(vip).next().is_some() {
             return Err(AdminError::NotMovable(vip.to_owned()));
         }
@@ -456,6 +629,9 @@ impl CommandHandler {
 }
 
 fn held_groups(state: &State, node: NodeId) -> Vec<String> {
-    let held = state.groups.keys().filter(|group| state.holder_node(group) == Some(node));
+    let held = state
+        .groups
+        .keys()
+        .filter(|group| state.holder_node(group) == Some(node));
     held.map(|group| public_name(group).to_owned()).collect()
 }

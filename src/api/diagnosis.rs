@@ -35,7 +35,13 @@ const CA_WARNING_PERIOD: Duration = Duration::from_hours(365 * 24);
 
 /// Adds the failed connections of the local node.
 pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) {
-    let Snapshot { state, voters, reachable, local, .. } = snapshot;
+    let Snapshot {
+        state,
+        voters,
+        reachable,
+        local,
+        ..
+    } = snapshot;
     let missing = missing_listen_addresses(snapshot);
     warnings.extend(missing.iter().copied().map(Warning::ListenAddressMissing));
     if !snapshot.quorum && missing.len() == snapshot.config.node.address.listen().count() {
@@ -55,22 +61,41 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
         }
         (false, true) => warnings.add(Warning::NoLeader),
         (false, false) => {
-            warnings.add(Warning::NoQuorum { voters: voters.len(), unreachable, dead_link: find_dead_link(snapshot) });
+            warnings.add(Warning::NoQuorum {
+                voters: voters.len(),
+                unreachable,
+                dead_link: find_dead_link(snapshot),
+            });
         }
         (true, _) => {}
     }
-    for (_, member) in state.members.iter().filter(|(node, _)| !reachable.contains(node)) {
+    for (_, member) in state
+        .members
+        .iter()
+        .filter(|(node, _)| !reachable.contains(node))
+    {
         warnings.add(Warning::NodeUnreachable(member.name.clone()));
     }
     let level = state.format_level();
-    for (node, &supported) in snapshot.levels.iter().filter(|(_, supported)| supported.newest < level) {
-        warnings.add(Warning::FormatUnsupported { node: state.node_name(*node), level, supported });
+    for (node, &supported) in snapshot
+        .levels
+        .iter()
+        .filter(|(_, supported)| supported.newest < level)
+    {
+        warnings.add(Warning::FormatUnsupported {
+            node: state.node_name(*node),
+            level,
+            supported,
+        });
     }
     let mut blocked = reachable - &snapshot.failover.lease_peers;
     blocked.remove(local);
     if !blocked.is_empty() {
         let port = lease_address(snapshot.config.node.address.first().listen).port();
-        warnings.add(Warning::LeasePortBlocked { nodes: snapshot.node_names(&blocked), port });
+        warnings.add(Warning::LeasePortBlocked {
+            nodes: snapshot.node_names(&blocked),
+            port,
+        });
         if snapshot.quorum && !snapshot.has_lease_quorum() {
             warnings.add(Warning::NoLeaseQuorum { port });
         }
@@ -82,7 +107,11 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
             links.len() > 1 && links.get(index).is_some_and(|link| !link.up)
         };
         let nodes = snapshot.node_names(connected.iter().filter(is_down));
-        warnings.extend((!nodes.is_empty()).then_some(Warning::LinkDown { number: index + 1, address, nodes }));
+        warnings.extend((!nodes.is_empty()).then_some(Warning::LinkDown {
+            number: index + 1,
+            address,
+            nodes,
+        }));
     }
 }
 
@@ -105,7 +134,15 @@ fn missing_listen_addresses(snapshot: &Snapshot) -> Vec<IpAddr> {
     if is_fully_connected {
         return Vec::new();
     }
-    find_unassigned(snapshot.config.node.address.listen().map(|address| address.ip())).unwrap_or_default()
+    find_unassigned(
+        snapshot
+            .config
+            .node
+            .address
+            .listen()
+            .map(|address| address.ip()),
+    )
+    .unwrap_or_default()
 }
 
 /// Adds the problems of the local node's disk.
@@ -122,14 +159,29 @@ pub(super) fn check_disk(disk: DiskHealth, warnings: &mut WarningSet) {
 
 /// Adds the problems of the local node's power fencing.
 pub(super) fn check_power_fencing(snapshot: &Snapshot, warnings: &mut WarningSet) {
-    let Some(settings) = &snapshot.config.power_fencing else { return };
+    let Some(settings) = &snapshot.config.power_fencing else {
+        return;
+    };
     let peer = || settings.peer.clone();
-    warnings.extend(snapshot.power.error.clone().map(Warning::PowerFencingFailed));
-    let Some(record) = snapshot.power.record else { return warnings.add(Warning::PowerFencingInactive(peer())) };
+    warnings.extend(
+        snapshot
+            .power
+            .error
+            .clone()
+            .map(Warning::PowerFencingFailed),
+    );
+    let Some(record) = snapshot.power.record else {
+        return warnings.add(Warning::PowerFencingInactive(peer()));
+    };
     match record.stage {
-        Stage::Booted => warnings.add(Warning::WaitingForPeer { peer: peer(), is_ready: record.is_ready() }),
+        Stage::Booted => warnings.add(Warning::WaitingForPeer {
+            peer: peer(),
+            is_ready: record.is_ready(),
+        }),
         Stage::PoweringOff { .. } | Stage::PeerOff => warnings.add(Warning::PoweringOff(peer())),
-        Stage::Cleared if !record.peer_waits => warnings.add(Warning::PeerWithoutPowerFencing(peer())),
+        Stage::Cleared if !record.peer_waits => {
+            warnings.add(Warning::PeerWithoutPowerFencing(peer()))
+        }
         Stage::Cleared if !record.agent_verified => warnings.add(Warning::AgentUnverified(peer())),
         Stage::Cleared => {}
     }
@@ -137,9 +189,17 @@ pub(super) fn check_power_fencing(snapshot: &Snapshot, warnings: &mut WarningSet
 
 /// Adds the reasons why the tie-breaker does not, or would not, let the local node serve alone.
 pub(super) fn check_tie_breaker(snapshot: &Snapshot, warnings: &mut WarningSet) {
-    let Snapshot { state, local, failover, .. } = snapshot;
-    let (Some(status), Some(address), Some(peer)) = (failover.tie_breaker, state.tie_breaker, state.peer_of(*local))
-    else {
+    let Snapshot {
+        state,
+        local,
+        failover,
+        ..
+    } = snapshot;
+    let (Some(status), Some(address), Some(peer)) = (
+        failover.tie_breaker,
+        state.tie_breaker,
+        state.peer_of(*local),
+    ) else {
         return;
     };
 
@@ -154,13 +214,19 @@ pub(super) fn check_tie_breaker(snapshot: &Snapshot, warnings: &mut WarningSet) 
         } else {
             NoTakeover::NotReady
         };
-        warnings.add(Warning::NoTakeover { peer: state.node_name(peer), cause });
+        warnings.add(Warning::NoTakeover {
+            peer: state.node_name(peer),
+            cause,
+        });
     }
 }
 
 /// Adds the problems with the local node's certificate and membership.
 pub(super) fn check_identity(snapshot: &Snapshot, identity: &Identity, warnings: &mut WarningSet) {
-    let (now, expiry) = (wall_now(), expires_at(&identity.credentials().certificate).unwrap_or_default());
+    let (now, expiry) = (
+        wall_now(),
+        expires_at(&identity.credentials().certificate).unwrap_or_default(),
+    );
     if expiry < now {
         warnings.add(Warning::CertificateExpired(expiry));
     } else if expiry < now + CERTIFICATE_WARNING_PERIOD {
@@ -176,7 +242,11 @@ pub(super) fn check_identity(snapshot: &Snapshot, identity: &Identity, warnings:
 }
 
 /// Adds the problems of the local node's gate and VRRP instances.
-pub(super) fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, warnings: &mut WarningSet) {
+pub(super) fn check_director(
+    snapshot: &Snapshot,
+    trackers: &TrackHandle,
+    warnings: &mut WarningSet,
+) {
     if matches!(snapshot.failover.gate, Some(GateStatus::Disabled)) {
         warnings.add(Warning::GateDisabled);
     }
@@ -184,7 +254,10 @@ pub(super) fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, warnin
     for warning in &snapshot.failover.director.warnings {
         match warning {
             DirectorWarning::ClaimFailed(group, error) => {
-                warnings.add_for(snapshot.config.instances_of(group), Warning::ClaimFailed(error.clone()));
+                warnings.add_for(
+                    snapshot.config.instances_of(group),
+                    Warning::ClaimFailed(error.clone()),
+                );
             }
             DirectorWarning::AddressesRejected { instance, .. } => {
                 warnings.add_for([instance.clone()], Warning::Director(warning.clone()));
@@ -197,13 +270,22 @@ pub(super) fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, warnin
     for (name, instance) in &snapshot.failover.director.instances {
         for warning in instance_warnings(snapshot, trackers, name, instance) {
             // A fault of one instance affects its whole sync group.
-            let group = warning.is_fault().then(|| snapshot.config.instances_of(&snapshot.group_of(name)));
+            let group = warning
+                .is_fault()
+                .then(|| snapshot.config.instances_of(&snapshot.group_of(name)));
             warnings.add_for(group.unwrap_or_else(|| vec![name.clone()]), warning);
         }
     }
 }
 
-fn lengthened_lease(Snapshot { config, state, failover, .. }: &Snapshot) -> Option<Warning> {
+fn lengthened_lease(
+    Snapshot {
+        config,
+        state,
+        failover,
+        ..
+    }: &Snapshot,
+) -> Option<Warning> {
     let session = state.sessions.get(&failover.director.session?)?;
     if !session.lengthened {
         return None;
@@ -211,11 +293,19 @@ fn lengthened_lease(Snapshot { config, state, failover, .. }: &Snapshot) -> Opti
 
     let instances = config.instances.values().map(|instance| &instance.notify);
     let mut notifiers = instances.chain(config.sync_groups.values().map(|group| &group.notify));
-    let script = notifiers
-        .find_map(|notify| notify.scripts.get(&NotifyTrigger::Master).or(notify.scripts.get(&NotifyTrigger::Any)));
+    let script = notifiers.find_map(|notify| {
+        notify
+            .scripts
+            .get(&NotifyTrigger::Master)
+            .or(notify.scripts.get(&NotifyTrigger::Any))
+    });
     // Any local user can read the status, and the arguments may contain secrets.
     let master_script = script.and_then(|script| script.argv.first()).cloned();
-    Some(Warning::LeaseLengthened { ttl: session.ttl, configured: config.lease.ttl, master_script })
+    Some(Warning::LeaseLengthened {
+        ttl: session.ttl,
+        configured: config.lease.ttl,
+        master_script,
+    })
 }
 
 fn instance_warnings(
@@ -235,27 +325,46 @@ fn instance_warnings(
     }
     if let Some(config) = snapshot.config.instances.get(name) {
         let name = config.interface.clone();
-        let off_lan = |peer| Warning::OffLan { interface: name.clone(), peer: snapshot.state.node_name(peer) };
+        let off_lan = |peer| Warning::OffLan {
+            interface: name.clone(),
+            peer: snapshot.state.node_name(peer),
+        };
         warnings.extend(instance.off_lan.map(off_lan));
         match instance.interface {
             InterfaceStatus::Up => {}
-            InterfaceStatus::Down => warnings.push(Warning::InterfaceDown { name, family: config.family }),
+            InterfaceStatus::Down => warnings.push(Warning::InterfaceDown {
+                name,
+                family: config.family,
+            }),
             InterfaceStatus::Absent => warnings.push(Warning::InterfaceMissing(name)),
         }
     }
-    warnings.extend(instance.unavailable_interfaces.iter().cloned().map(Warning::SecondaryInterfaceDown));
+    warnings.extend(
+        instance
+            .unavailable_interfaces
+            .iter()
+            .cloned()
+            .map(Warning::SecondaryInterfaceDown),
+    );
     for track in trackers.status(name) {
         if track.failing {
             warnings.push(Warning::Tracker(track));
-        } else if track.state == TrackState::Unknown && instance.vrrp.state.kind() == StateKind::Fault {
+        } else if track.state == TrackState::Unknown
+            && instance.vrrp.state.kind() == StateKind::Fault
+        {
             warnings.push(Warning::TrackerPending(track.object));
         }
     }
     if instance.services_pending {
-        warnings.push(Warning::TrackerPending("the health check of the real servers".to_owned()));
+        warnings.push(Warning::TrackerPending(
+            "the health check of the real servers".to_owned(),
+        ));
     }
     // A standby requests the lease when advertisements stop. A guard does so whenever its keepalived is MASTER.
-    let holder = snapshot.state.holder_node(&snapshot.group_of(name)).filter(|holder| *holder != snapshot.local);
+    let holder = snapshot
+        .state
+        .holder_node(&snapshot.group_of(name))
+        .filter(|holder| *holder != snapshot.local);
     if let Some(holder) = holder.filter(|_| snapshot.quorum && !snapshot.config.node.guard)
         && instance.vrrp.state.kind() == StateKind::Claiming
         && snapshot.mode_of(name) == VipMode::Vrrp
@@ -264,22 +373,47 @@ fn instance_warnings(
     }
     warnings.extend(instance.path_degraded.then_some(Warning::PathDegraded));
     warnings.extend((instance.failed_removals > 0).then_some(Warning::RemovalFailed));
-    for (sender, reason) in instance.recent_discards.within(now, PACKET_WARNING_DURATION) {
-        warnings.push(Warning::AdvertsDiscarded { sender, reason: *reason });
+    for (sender, reason) in instance
+        .recent_discards
+        .within(now, PACKET_WARNING_DURATION)
+    {
+        warnings.push(Warning::AdvertsDiscarded {
+            sender,
+            reason: *reason,
+        });
     }
     // A member's packets count as external until gossip has delivered its addresses.
-    let members = || snapshot.peer_links().groups.get(name).into_iter().flat_map(BTreeMap::values);
+    let members = || {
+        snapshot
+            .peer_links()
+            .groups
+            .get(name)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+    };
     if let Some(conflict) = instance.conflict
         && now.since(conflict.last_seen) < PACKET_WARNING_DURATION
         && members().all(|member| member.mac != Some(conflict.mac))
     {
-        warnings.push(Warning::AddressConflict { mac: conflict.mac, address: conflict.address });
+        warnings.push(Warning::AddressConflict {
+            mac: conflict.mac,
+            address: conflict.address,
+        });
     }
     let has_holder = snapshot.quorum && snapshot.state.holder(&snapshot.group_of(name)).is_some();
-    let senders = instance.external_masters.within(now, PACKET_WARNING_DURATION);
-    for (sender, master) in senders.filter(|(sender, _)| members().all(|member| member.address != Some(*sender))) {
+    let senders = instance
+        .external_masters
+        .within(now, PACKET_WARNING_DURATION);
+    for (sender, master) in
+        senders.filter(|(sender, _)| members().all(|member| member.address != Some(*sender)))
+    {
         let (priority, accepted) = (master.priority, master.accepted);
-        warnings.push(Warning::ExternalMaster { sender, priority, has_holder, accepted });
+        warnings.push(Warning::ExternalMaster {
+            sender,
+            priority,
+            has_holder,
+            accepted,
+        });
     }
     warnings
 }
@@ -289,7 +423,10 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
     let Snapshot { state, facts, .. } = snapshot;
     for (node, facts) in facts {
         if let Some(cause) = facts.values.get(RAFT_ERROR_KEY) {
-            warnings.add(Warning::RaftStopped { node: state.node_name(*node), cause: cause.to_string() });
+            warnings.add(Warning::RaftStopped {
+                node: state.node_name(*node),
+                cause: cause.to_string(),
+            });
         }
     }
     check_voters(snapshot, warnings);
@@ -299,16 +436,34 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
     let (groups, mut settings) = file_drift(facts);
     for (setting, values) in config_drift(facts) {
         settings.remove(&setting);
-        let nodes_by_value = values.into_iter().map(|(value, nodes)| (value, snapshot.node_names(&nodes))).collect();
-        warnings.add(Warning::ConfigDrift { setting, nodes_by_value });
+        let nodes_by_value = values
+            .into_iter()
+            .map(|(value, nodes)| (value, snapshot.node_names(&nodes)))
+            .collect();
+        warnings.add(Warning::ConfigDrift {
+            setting,
+            nodes_by_value,
+        });
     }
     if !settings.is_empty() {
-        let groups = groups.iter().map(|nodes| snapshot.node_names(nodes).join(", ")).collect();
+        let groups = groups
+            .iter()
+            .map(|nodes| snapshot.node_names(nodes).join(", "))
+            .collect();
         warnings.add(Warning::FileDrift { settings, groups });
     }
-    warnings.extend(state.revisions.pending().map(|(revision, _)| Warning::RevisionPending(revision.number)));
+    warnings.extend(
+        state
+            .revisions
+            .pending()
+            .map(|(revision, _)| Warning::RevisionPending(revision.number)),
+    );
     let level = state.format_level();
-    let upgraded = snapshot.levels.iter().filter(|(_, supported)| supported.newest > level).map(|(node, _)| node);
+    let upgraded = snapshot
+        .levels
+        .iter()
+        .filter(|(_, supported)| supported.newest > level)
+        .map(|(node, _)| node);
     let upgraded = snapshot.node_names(upgraded);
     // A node that has just joined has not applied the cluster's level yet.
     if !upgraded.is_empty() && state.members.contains_key(&snapshot.local) {
@@ -322,11 +477,19 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
 
 /// Adds the members that lag, and the reasons why the quorum would not survive the next failure.
 fn check_voters(snapshot: &Snapshot, warnings: &mut WarningSet) {
-    warnings.extend(snapshot.node_names(&snapshot.lagging).into_iter().map(Warning::NodeLagging));
+    warnings.extend(
+        snapshot
+            .node_names(&snapshot.lagging)
+            .into_iter()
+            .map(Warning::NodeLagging),
+    );
     if snapshot.voters.len() < 3 {
         if snapshot.guarantee() == Guarantee::Quorum {
             let state = &snapshot.state;
-            warnings.add(Warning::TooFewVoters { members: state.members.len(), is_pair: state.is_pair() });
+            warnings.add(Warning::TooFewVoters {
+                members: state.members.len(),
+                is_pair: state.is_pair(),
+            });
         }
         return;
     }
@@ -350,23 +513,44 @@ pub(super) fn check_vips(
     node_problems: &[Problem],
     warnings: &mut WarningSet,
 ) {
-    let external = node_problems.iter().filter(|problem| problem.code == Problem::EXTERNAL_MASTER);
-    let has_external_master = BTreeSet::from_iter(external.flat_map(|problem| &problem.vips).map(String::as_str));
+    let external = node_problems
+        .iter()
+        .filter(|problem| problem.code == Problem::EXTERNAL_MASTER);
+    let has_external_master = BTreeSet::from_iter(
+        external
+            .flat_map(|problem| &problem.vips)
+            .map(String::as_str),
+    );
     // Without a quorum the replicated state is out of date, and that warning explains everything else.
     for vip in snapshot.vip_names().into_iter().filter(|_| snapshot.quorum) {
         let mut add = |warning| warnings.add_for([vip.to_owned()], warning);
-        let (ranking, group, holders) = (standings.rank(vip), &*snapshot.group_of(vip), snapshot.holders(vip));
+        let (ranking, group, holders) = (
+            standings.rank(vip),
+            &*snapshot.group_of(vip),
+            snapshot.holders(vip),
+        );
         let is_anycast = snapshot.mode_of(vip) == VipMode::Anycast;
         if holders.is_empty() && !has_external_master.contains(vip) {
-            add(if is_anycast { Warning::NotAnnounced } else { Warning::NoHolder });
+            add(if is_anycast {
+                Warning::NotAnnounced
+            } else {
+                Warning::NoHolder
+            });
         } else if snapshot.failure_margin().is_none()
             && let [holder] = holders[..]
             && snapshot.is_absent(holder)
         {
             let unusable = snapshot.node_names(&snapshot.unusable_voters());
-            add(Warning::FailoverBlocked { holder: snapshot.state.node_name(holder), unusable });
+            add(Warning::FailoverBlocked {
+                holder: snapshot.state.node_name(holder),
+                unusable,
+            });
         } else if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
-            add(if is_anycast { Warning::SingleAnnouncer } else { Warning::NoStandby });
+            add(if is_anycast {
+                Warning::SingleAnnouncer
+            } else {
+                Warning::NoStandby
+            });
         }
         for member in &ranking {
             let (node, holder) = (member.name.to_owned(), snapshot.state.holder(group));
@@ -374,41 +558,100 @@ pub(super) fn check_vips(
                 (&member.standing, member.candidate, holder)
             {
                 let (candidate, holder) = (candidate.definition.clone(), holder.definition.clone());
-                add(Warning::DefinitionMismatch { node, candidate, holder });
-            } else if let (Some(link), Some(holder)) = (snapshot.peer_links().get(vip, member.id), holder)
+                add(Warning::DefinitionMismatch {
+                    node,
+                    candidate,
+                    holder,
+                });
+            } else if let (Some(link), Some(holder)) =
+                (snapshot.peer_links().get(vip, member.id), holder)
                 && link.up
                 && !matches!(member.standing, Standing::Holder)
                 && link.reachability <= LanReachability::Majority
             {
-                let (holder, isolated) =
-                    (snapshot.state.session_owner(holder.sid), link.reachability == LanReachability::Isolated);
-                add(Warning::HolderUnreachable { holder, standby: node, interface: link.interface.clone(), isolated });
+                let (holder, isolated) = (
+                    snapshot.state.session_owner(holder.sid),
+                    link.reachability == LanReachability::Isolated,
+                );
+                add(Warning::HolderUnreachable {
+                    holder,
+                    standby: node,
+                    interface: link.interface.clone(),
+                    isolated,
+                });
             }
         }
-        let addresses = snapshot.config.instances.get(vip).into_iter().flat_map(|config| config.definition().addresses);
+        let addresses = snapshot
+            .config
+            .instances
+            .get(vip)
+            .into_iter()
+            .flat_map(|config| config.definition().addresses);
         let mut misnamed = addresses.filter_map(|address| {
-            let is_unknown = |group: &str| public_name(group) != vip && snapshot.config.instances_of(group).is_empty();
-            let remote = snapshot.group_holding(address).filter(|group| is_unknown(group))?;
-            let holder = snapshot.state.session_owner(snapshot.state.holder(remote)?.sid);
-            Some(Warning::NameMismatch { remote: public_name(remote).to_owned(), holder, address })
+            let is_unknown = |group: &str| {
+                public_name(group) != vip && snapshot.config.instances_of(group).is_empty()
+            };
+            let remote = snapshot
+                .group_holding(address)
+                .filter(|group| is_unknown(group))?;
+            let holder = snapshot
+                .state
+                .session_owner(snapshot.state.holder(remote)?.sid);
+            Some(Warning::NameMismatch {
+                remote: public_name(remote).to_owned(),
+                holder,
+                address,
+            })
         });
         misnamed.next().into_iter().for_each(add);
     }
 }
 
 /// Adds the services that have failed real servers.
-pub(super) fn check_services(snapshot: &Snapshot, services: &[ServiceStatus], warnings: &mut WarningSet) {
+pub(super) fn check_services(
+    snapshot: &Snapshot,
+    services: &[ServiceStatus],
+    warnings: &mut WarningSet,
+) {
     // The checks of a standby that has lost its own network path say nothing about the service.
     let is_cut_off = |vip: &String| {
-        let instance = snapshot.failover.director.instances.get(vip).filter(|instance| !instance.gate_open);
-        instance.is_some_and(|instance| instance.path_degraded || instance.interface != InterfaceStatus::Up)
+        let instance = snapshot
+            .failover
+            .director
+            .instances
+            .get(vip)
+            .filter(|instance| !instance.gate_open);
+        instance.is_some_and(|instance| {
+            instance.path_degraded || instance.interface != InterfaceStatus::Up
+        })
     };
-    for service in services.iter().filter(|service| !service.vip.as_ref().is_some_and(is_cut_off)) {
-        let (name, down, total) = (service.name.clone(), service.server_counts.down, service.server_counts.total());
+    for service in services
+        .iter()
+        .filter(|service| !service.vip.as_ref().is_some_and(is_cut_off))
+    {
+        let (name, down, total) = (
+            service.name.clone(),
+            service.server_counts.down,
+            service.server_counts.total(),
+        );
         if !service.quorum {
-            warnings.add_for(service.vip.clone(), Warning::ServiceDown { service: name, down, total });
+            warnings.add_for(
+                service.vip.clone(),
+                Warning::ServiceDown {
+                    service: name,
+                    down,
+                    total,
+                },
+            );
         } else if down > 0 {
-            warnings.add_for(service.vip.clone(), Warning::ServersDown { service: name, down, total });
+            warnings.add_for(
+                service.vip.clone(),
+                Warning::ServersDown {
+                    service: name,
+                    down,
+                    total,
+                },
+            );
         }
     }
 }

@@ -27,14 +27,23 @@ pub(super) struct ApiError {
 
 impl ApiError {
     pub(super) fn new(status: StatusCode, reason: impl Display) -> Self {
-        Self { status, reason: reason.to_string() }
+        Self {
+            status,
+            reason: reason.to_string(),
+        }
     }
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let challenge = (self.status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
-        (self.status, challenge, Json(ErrorResponse { error: self.reason })).into_response()
+        let challenge =
+            (self.status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
+        (
+            self.status,
+            challenge,
+            Json(ErrorResponse { error: self.reason }),
+        )
+            .into_response()
     }
 }
 
@@ -48,10 +57,22 @@ pub struct NotFound {
 }
 
 impl NotFound {
-    pub fn new(kind: &'static str, name: impl ToString, available: impl Iterator<Item: ToString>) -> Self {
+    pub fn new(
+        kind: &'static str,
+        name: impl ToString,
+        available: impl Iterator<Item: ToString>,
+    ) -> Self {
         let listed = list_first(MAX_LISTED_NAMES, available);
-        let available = if listed.is_empty() { "none".to_owned() } else { listed };
-        Self { kind, name: name.to_string(), available }
+        let available = if listed.is_empty() {
+            "none".to_owned()
+        } else {
+            listed
+        };
+        Self {
+            kind,
+            name: name.to_string(),
+            available,
+        }
     }
 }
 
@@ -63,13 +84,20 @@ impl From<NotFound> for ApiError {
 
 /// Converts the plain text with which axum rejects a path, a query or a body to an [`ErrorResponse`].
 pub(super) async fn convert_rejection(response: Response) -> Response {
-    let is_json = response.headers().get(CONTENT_TYPE).is_some_and(|value| value == "application/json");
+    let is_json = response
+        .headers()
+        .get(CONTENT_TYPE)
+        .is_some_and(|value| value == "application/json");
     if is_json || !response.status().is_client_error() {
         return response;
     }
     let (mut head, body) = response.into_parts();
     let text = to_bytes(body, usize::MAX).await.unwrap_or_default();
-    let error = if text.is_empty() { head.status.to_string() } else { String::from_utf8_lossy(&text).into_owned() };
+    let error = if text.is_empty() {
+        head.status.to_string()
+    } else {
+        String::from_utf8_lossy(&text).into_owned()
+    };
     head.headers.remove(CONTENT_TYPE);
     head.headers.remove(CONTENT_LENGTH);
     (head, Json(ErrorResponse { error })).into_response()

@@ -53,7 +53,9 @@ pub struct NodeExplanation {
     pub reason: String,
 }
 
-#[derive(Clone, Copy, Debug, derive_more::Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone, Copy, Debug, derive_more::Display, PartialEq, Eq, Serialize, Deserialize, ToSchema,
+)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum NodeStanding {
@@ -73,14 +75,33 @@ pub(super) fn explain(
     vip: VipStatus,
 ) -> Explanation {
     let ranking = standings.rank(&vip.name);
-    let holder = ranking.iter().find(|member| vip.holder.as_deref() == Some(member.name));
-    let problems = Vec::from_iter(problems.iter().filter(|problem| problem.concerns(&vip.name)).cloned());
-    let explainer = Explainer { snapshot, vip: &vip, ranking: &ranking, holder, problems: &problems };
-    let mut events = history.query(&EventFilter { vip: Some(vip.name.clone()), ..EventFilter::default() });
+    let holder = ranking
+        .iter()
+        .find(|member| vip.holder.as_deref() == Some(member.name));
+    let problems = Vec::from_iter(
+        problems
+            .iter()
+            .filter(|problem| problem.concerns(&vip.name))
+            .cloned(),
+    );
+    let explainer = Explainer {
+        snapshot,
+        vip: &vip,
+        ranking: &ranking,
+        holder,
+        problems: &problems,
+    };
+    let mut events = history.query(&EventFilter {
+        vip: Some(vip.name.clone()),
+        ..EventFilter::default()
+    });
     events.sort_by_key(|event| event.time);
     Explanation {
         reason: explainer.placement(history),
-        nodes: ranking.iter().map(|member| explainer.node(member)).collect(),
+        nodes: ranking
+            .iter()
+            .map(|member| explainer.node(member))
+            .collect(),
         successor: vip.standbys.first().filter(|_| snapshot.quorum).cloned(),
         events: events.split_off(events.len().saturating_sub(RECENT_EVENTS)),
         health: vip.health,
@@ -105,13 +126,19 @@ struct Explainer<'a> {
 impl Explainer<'_> {
     fn placement(&self, history: &History) -> String {
         if !self.snapshot.quorum {
-            return "this node has no quorum, so this is the last state that it received".to_owned();
+            return "this node has no quorum, so this is the last state that it received"
+                .to_owned();
         }
         if self.vip.mode == VipMode::Anycast && !self.vip.announced_by.is_empty() {
-            return "every healthy director announces an anycast VIP, each under its own lease".to_owned();
+            return "every healthy director announces an anycast VIP, each under its own lease"
+                .to_owned();
         }
         let Some(holder) = self.holder else {
-            return match self.problems.iter().find(|problem| problem.code == Problem::EXTERNAL_MASTER) {
+            return match self
+                .problems
+                .iter()
+                .find(|problem| problem.code == Problem::EXTERNAL_MASTER)
+            {
                 Some(external) => external.message.clone(),
                 None if self.vip.standbys.is_empty() => "no director is able to hold it".to_owned(),
                 None => "a standby is available, but has not received the lease yet".to_owned(),
@@ -121,7 +148,10 @@ impl Explainer<'_> {
         let last = history.last_transfer(&self.snapshot.group_of(&self.vip.name));
         let transfer = last.as_ref().and_then(|event| event.transfer.as_ref());
         match transfer.filter(|transfer| Some(transfer.token) == self.vip.token) {
-            Some(transfer) if ![TransferCause::Available, TransferCause::Preempted].contains(&transfer.cause) => {
+            Some(transfer)
+                if ![TransferCause::Available, TransferCause::Preempted]
+                    .contains(&transfer.cause) =>
+            {
                 format!("{current}. Last change: {}", transfer.reason)
             }
             Some(_) | None => current,
@@ -129,12 +159,25 @@ impl Explainer<'_> {
     }
 
     fn holder_reason(&self, holder: &RankedMember<'_>) -> &'static str {
-        let mut standbys = self.ranking.iter().filter(|member| member.is_standby()).peekable();
-        let is_drained = self.snapshot.state.members.get(&holder.id).is_some_and(|member| member.drained);
+        let mut standbys = self
+            .ranking
+            .iter()
+            .filter(|member| member.is_standby())
+            .peekable();
+        let is_drained = self
+            .snapshot
+            .state
+            .members
+            .get(&holder.id)
+            .is_some_and(|member| member.drained);
         if !self.snapshot.quorum {
             "was the holder when this node last had a quorum"
         } else if self.vip.mode == VipMode::Anycast {
-            if is_drained { "is drained, and withdraws once another director announces it" } else { "announces it" }
+            if is_drained {
+                "is drained, and withdraws once another director announces it"
+            } else {
+                "announces it"
+            }
         } else if is_drained {
             "is drained, and keeps the VIP until a standby can take it"
         } else if self.is_pinned(holder) {
@@ -157,10 +200,23 @@ impl Explainer<'_> {
             (NodeStanding::Ineligible, member.standing.to_string())
         };
         // These problems lower the priority.
-        let lowers = |problem: &&Problem| [Problem::TRACKER_DOWN, Problem::PATH_DEGRADED].contains(&&*problem.code);
-        let own = self.problems.iter().filter(|problem| !problem.fault && problem.node.as_deref() == Some(member.name));
-        reason.extend(own.filter(lowers).map(|problem| format!("; {}", problem.message)));
-        NodeExplanation { node: member.name.to_owned(), standing, priority: priority(member), reason }
+        let lowers = |problem: &&Problem| {
+            [Problem::TRACKER_DOWN, Problem::PATH_DEGRADED].contains(&&*problem.code)
+        };
+        let own = self
+            .problems
+            .iter()
+            .filter(|problem| !problem.fault && problem.node.as_deref() == Some(member.name));
+        reason.extend(
+            own.filter(lowers)
+                .map(|problem| format!("; {}", problem.message)),
+        );
+        NodeExplanation {
+            node: member.name.to_owned(),
+            standing,
+            priority: priority(member),
+            reason,
+        }
     }
 
     /// Follows the conditions of the leader's preemption rule.
@@ -172,8 +228,11 @@ impl Explainer<'_> {
             return "requests the lease when the current MASTER stops advertising".to_owned();
         };
         let (own, held) = (candidate.priority, priority(holder).unwrap_or(0));
-        let hold_down =
-            self.vip.candidates.iter().find(|status| status.node == standby.name && status.hold_down_ms > 0);
+        let hold_down = self
+            .vip
+            .candidates
+            .iter()
+            .find(|status| status.node == standby.name && status.hold_down_ms > 0);
         if self.is_pinned(standby) {
             "the VIP is being moved here".to_owned()
         } else if self.is_pinned(holder) {
@@ -181,19 +240,30 @@ impl Explainer<'_> {
         } else if own < held {
             format!("priority {own} is lower than {held} on {}", holder.name)
         } else if own == held {
-            format!("priority {own} equals that of {}, and only a higher priority preempts", holder.name)
+            format!(
+                "priority {own} equals that of {}, and only a higher priority preempts",
+                holder.name
+            )
         } else if !candidate.preempt {
-            format!("priority {own} is higher, but preemption is disabled or preempt_delay has not passed")
+            format!(
+                "priority {own} is higher, but preemption is disabled or preempt_delay has not passed"
+            )
         } else if let Some(status) = hold_down {
             let seconds = status.hold_down_ms.div_ceil(1000);
-            format!("priority {own} is higher, but after {} recent failures it waits {seconds} s more", status.losses)
+            format!(
+                "priority {own} is higher, but after {} recent failures it waits {seconds} s more",
+                status.losses
+            )
         } else if matches!(
             standby.reachability,
             Some(LanReachability::Holder | LanReachability::AdvertsOnly | LanReachability::Routed)
         ) {
             format!("priority {own} is higher, so it is about to preempt")
         } else {
-            format!("priority {own} is higher, but it preempts only once it reaches {} on the LAN", holder.name)
+            format!(
+                "priority {own} is higher, but it preempts only once it reaches {} on the LAN",
+                holder.name
+            )
         }
     }
 

@@ -16,7 +16,11 @@ const MAX_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval is this many times the duration of a check, which grows with the number of addresses.
 const IDLE_RATIO: u32 = 200;
 /// The files that distributions load into nftables at boot.
-pub const FIREWALL_FILES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];
+pub const FIREWALL_FILES: [&str; 3] = [
+    "/etc/nftables.conf",
+    "/etc/sysconfig/nftables.conf",
+    "/etc/nftables.nft",
+];
 
 /// A setting that the operator should know about.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -41,7 +45,9 @@ pub enum Finding {
          answers once hamesh stops"
     )]
     ForeignVip { vip: IpAddr, device: String },
-    #[error("{file} contains a saved copy of hamesh's nftables tables, which can make loading the firewall fail")]
+    #[error(
+        "{file} contains a saved copy of hamesh's nftables tables, which can make loading the firewall fail"
+    )]
     SavedGate { file: &'static str },
     #[error("source NAT to a VIP has matched mesh packets, so they now bypass connection tracking")]
     MeshTranslated { port: u16 },
@@ -54,9 +60,12 @@ impl Finding {
     pub fn advice(&self) -> String {
         match self {
             Self::Flowtable { .. } => {
-                "Make sure that `flow add` skips connections that are translated from or to a VIP".to_owned()
+                "Make sure that `flow add` skips connections that are translated from or to a VIP"
+                    .to_owned()
             }
-            Self::IngressProgram { .. } => "Make sure that it passes VIP traffic to the kernel unchanged".to_owned(),
+            Self::IngressProgram { .. } => {
+                "Make sure that it passes VIP traffic to the kernel unchanged".to_owned()
+            }
             Self::VipOnOtherDevice { device, .. } => {
                 format!("Remove it from {device}, or give local clients another address")
             }
@@ -64,9 +73,13 @@ impl Finding {
                 format!("Remove it from {device}; hamesh adds it when needed")
             }
             Self::ForeignVip { device, .. } => {
-                format!("Remove it from {device}. If it is this host's own address, remove it from the configuration")
+                format!(
+                    "Remove it from {device}. If it is this host's own address, remove it from the configuration"
+                )
             }
-            Self::SavedGate { .. } => format!("Delete the tables named {TABLE_NAME} from that file"),
+            Self::SavedGate { .. } => {
+                format!("Delete the tables named {TABLE_NAME} from that file")
+            }
             Self::MeshTranslated { port } => format!(
                 "If peers are unreachable, accept UDP ports {port}-{} in the firewall, in both directions and in any \
                  state",
@@ -78,7 +91,10 @@ impl Finding {
 }
 
 /// Starts a thread that checks the host periodically and logs each new finding.
-pub fn start(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSet<Finding>>) -> std::io::Result<()> {
+pub fn start(
+    config: watch::Receiver<Arc<Config>>,
+    output: watch::Sender<BTreeSet<Finding>>,
+) -> std::io::Result<()> {
     thread::spawn("host-check", move || run(config, output)).map(drop)
 }
 
@@ -87,7 +103,9 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
         let (start, current) = (Instant::now(), config.borrow().clone());
         let mut findings = BTreeSet::new();
         if let Err(error) = check(&current, &mut findings).await {
-            findings.insert(Finding::CheckFailed { cause: error.to_string() });
+            findings.insert(Finding::CheckFailed {
+                cause: error.to_string(),
+            });
         }
         // A reload must be able to free the configuration during the sleep.
         drop(current);
@@ -100,36 +118,65 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
 }
 
 /// Adds the current findings. Needs `CAP_NET_ADMIN`.
-pub async fn check(config: &Config, findings: &mut BTreeSet<Finding>) -> Result<(), Box<dyn Error + Send + Sync>> {
+pub async fn check(
+    config: &Config,
+    findings: &mut BTreeSet<Finding>,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (links, addresses) = link::connect()?;
     let is_saved = |file: &&str| {
-        privsep::open_file(file.as_ref()).and_then(std::io::read_to_string).is_ok_and(|text| defines_gate(&text))
+        privsep::open_file(file.as_ref())
+            .and_then(std::io::read_to_string)
+            .is_ok_and(|text| defines_gate(&text))
     };
-    findings.extend(FIREWALL_FILES.into_iter().filter(is_saved).map(|file| Finding::SavedGate { file }));
-    findings.extend(flowtables()?.into_iter().map(|name| Finding::Flowtable { name }));
     findings.extend(
-        is_mesh_untracked()?.then_some(Finding::MeshTranslated { port: config.node.address.first().listen.port() }),
+        FIREWALL_FILES
+            .into_iter()
+            .filter(is_saved)
+            .map(|file| Finding::SavedGate { file }),
     );
-    let interfaces: BTreeSet<&str> = config.instances.values().flat_map(InstanceConfig::required_interfaces).collect();
+    findings.extend(
+        flowtables()?
+            .into_iter()
+            .map(|name| Finding::Flowtable { name }),
+    );
+    findings.extend(is_mesh_untracked()?.then_some(Finding::MeshTranslated {
+        port: config.node.address.first().listen.port(),
+    }));
+    let interfaces: BTreeSet<&str> = config
+        .instances
+        .values()
+        .flat_map(InstanceConfig::required_interfaces)
+        .collect();
     for interface in interfaces {
         if links.has_ingress_program(interface).await? {
-            findings.insert(Finding::IngressProgram { interface: interface.to_owned() });
+            findings.insert(Finding::IngressProgram {
+                interface: interface.to_owned(),
+            });
         }
     }
 
     let mut expected_devices = BTreeMap::new();
     for instance in config.instances.values() {
         for vip in instance.all_addresses().map(|address| address.addr()) {
-            let devices = instance.macvlans().into_iter().map(|device| device.name).chain([instance.interface_of(vip)]);
+            let devices = instance
+                .macvlans()
+                .into_iter()
+                .map(|device| device.name)
+                .chain([instance.interface_of(vip)]);
             expected_devices.insert(vip, (instance.uses_vrrp(), devices.collect::<Vec<_>>()));
         }
     }
     let vips = Vec::from_iter(expected_devices.keys().copied());
     let copies = addresses.find_everywhere(&vips).await?;
-    for (index, assigned) in copies.into_iter().filter(|(_, assigned)| !assigned.origin.is_own_vip()) {
+    for (index, assigned) in copies
+        .into_iter()
+        .filter(|(_, assigned)| !assigned.origin.is_own_vip())
+    {
         let vip = assigned.vip.address;
         // An error means that the device has just been deleted.
-        let Ok(device) = nix::net::if_::if_indextoname(index) else { continue };
+        let Ok(device) = nix::net::if_::if_indextoname(index) else {
+            continue;
+        };
         let device = device.to_string_lossy().into_owned();
         let (uses_vrrp, expected) = &expected_devices[&vip];
         if !uses_vrrp && assigned.lifetime.is_none() {
@@ -144,7 +191,12 @@ pub async fn check(config: &Config, findings: &mut BTreeSet<Finding>) -> Result<
 }
 
 fn defines_gate(ruleset: &str) -> bool {
-    ruleset.lines().any(|line| matches!(Vec::from_iter(line.split_whitespace())[..], ["table", _, TABLE_NAME, "{", ..]))
+    ruleset.lines().any(|line| {
+        matches!(
+            Vec::from_iter(line.split_whitespace())[..],
+            ["table", _, TABLE_NAME, "{", ..]
+        )
+    })
 }
 
 #[cfg(test)]
@@ -153,7 +205,11 @@ mod tests {
 
     #[test]
     fn only_a_definition_of_the_gate_counts_as_a_saved_copy() {
-        assert!(defines_gate("flush ruleset\ntable inet hamesh { # progname hamesh\n}"));
-        assert!(!defines_gate("# table inet hamesh {\ntable inet hamesh_ports {\n}"));
+        assert!(defines_gate(
+            "flush ruleset\ntable inet hamesh { # progname hamesh\n}"
+        ));
+        assert!(!defines_gate(
+            "# table inet hamesh {\ntable inet hamesh_ports {\n}"
+        ));
     }
 }

@@ -46,7 +46,9 @@ pub(super) struct Connection {
 }
 
 /// Keeps a connection from being evicted or timed out. The code that creates exemptions must limit their number.
-pub(super) struct Exemption(#[expect(dead_code, reason = "the connection counts the receivers")] watch::Receiver<()>);
+pub(super) struct Exemption(
+    #[expect(dead_code, reason = "the connection counts the receivers")] watch::Receiver<()>,
+);
 
 impl Connection {
     pub(super) fn exempt(&self) -> Exemption {
@@ -93,13 +95,20 @@ impl HttpServer {
     {
         let (shutdown, signal) = watch::channel(());
         let router = router.layer(DefaultBodyLimit::max(MAX_BODY_BYTES));
-        tokio::spawn(accept(listener, limits, signal, move |stream, address, connection| {
-            let (handshake, router) = (handshake(stream, address), router.clone());
-            async move {
-                let (stream, peer) = handshake.await?;
-                serve(stream, peer, connection, limits, router).await.map_err(io::Error::other)
-            }
-        }));
+        tokio::spawn(accept(
+            listener,
+            limits,
+            signal,
+            move |stream, address, connection| {
+                let (handshake, router) = (handshake(stream, address), router.clone());
+                async move {
+                    let (stream, peer) = handshake.await?;
+                    serve(stream, peer, connection, limits, router)
+                        .await
+                        .map_err(io::Error::other)
+                }
+            },
+        ));
         Self { shutdown }
     }
 
@@ -124,9 +133,20 @@ async fn accept<L: Listener, F: Future<Output = io::Result<()>> + Send + 'static
         };
         free_slot(&mut tasks, &mut oldest_first, limits).await;
         let exemptions = watch::Sender::new(());
-        let served = serve(stream, address, Connection { exemptions: exemptions.clone(), shutdown: shutdown.clone() });
+        let served = serve(
+            stream,
+            address,
+            Connection {
+                exemptions: exemptions.clone(),
+                shutdown: shutdown.clone(),
+            },
+        );
         let task = tasks.spawn(limit_lifetime(served, limits, exemptions.clone()));
-        oldest_first.push(Slot { accepted: Instant::now(), task, exemptions });
+        oldest_first.push(Slot {
+            accepted: Instant::now(),
+            task,
+            exemptions,
+        });
         sleep(ACCEPT_INTERVAL).await;
     }
 }
@@ -137,15 +157,28 @@ async fn free_slot(tasks: &mut JoinSet<()>, oldest_first: &mut Vec<Slot>, limits
         while tasks.try_join_next().is_some() {}
         oldest_first.retain(|slot| !slot.task.is_finished());
         let evictable = Vec::from_iter(oldest_first.iter().filter(|slot| slot.is_evictable()));
-        let Some(oldest) = evictable.first().filter(|_| evictable.len() >= limits.connections) else { return };
-        if timeout_at(oldest.accepted + limits.evict_after, tasks.join_next()).await.is_err() && oldest.is_evictable() {
+        let Some(oldest) = evictable
+            .first()
+            .filter(|_| evictable.len() >= limits.connections)
+        else {
+            return;
+        };
+        if timeout_at(oldest.accepted + limits.evict_after, tasks.join_next())
+            .await
+            .is_err()
+            && oldest.is_evictable()
+        {
             oldest.task.abort();
             tasks.join_next().await;
         }
     }
 }
 
-async fn limit_lifetime(served: impl Future<Output = io::Result<()>>, limits: Limits, exemptions: watch::Sender<()>) {
+async fn limit_lifetime(
+    served: impl Future<Output = io::Result<()>>,
+    limits: Limits,
+    exemptions: watch::Sender<()>,
+) {
     let expired = async {
         loop {
             sleep(limits.single_request_timeout.unwrap_or(Duration::MAX)).await;
@@ -167,7 +200,10 @@ async fn serve(
     limits: Limits,
     router: Router,
 ) -> hyper::Result<()> {
-    let (router, shutdown) = (TowerToHyperService::new(router), connection.clone().wait_for_shutdown());
+    let (router, shutdown) = (
+        TowerToHyperService::new(router),
+        connection.clone().wait_for_shutdown(),
+    );
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(peer.clone());
         request.extensions_mut().insert(connection.clone());
@@ -207,7 +243,11 @@ mod tests {
             drop(exemption);
             "last"
         };
-        Body::from_stream(stream::iter(["first"]).chain(stream::once(last)).map(io::Result::Ok))
+        Body::from_stream(
+            stream::iter(["first"])
+                .chain(stream::once(last))
+                .map(io::Result::Ok),
+        )
     }
 
     /// Starts a server that responds with its thread name. Returns a function that connects and sends text.
@@ -215,10 +255,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let router = Router::new().route("/stream", get(send_until_shutdown));
         let router = router.fallback(async || std::thread::current().name().unwrap().to_owned());
-        let runtime = Builder::new_multi_thread().thread_name("test-server").enable_all().build().unwrap();
+        let runtime = Builder::new_multi_thread()
+            .thread_name("test-server")
+            .enable_all()
+            .build()
+            .unwrap();
         let server = runtime.block_on(async {
             let listener = tokio::net::UnixListener::bind(dir.path().join("socket")).unwrap();
-            HttpServer::start(listener, limits, router, |stream, _| async { Ok((Box::new(stream) as _, ())) })
+            HttpServer::start(listener, limits, router, |stream, _| async {
+                Ok((Box::new(stream) as _, ()))
+            })
         });
         ((runtime, server), move |request| {
             let mut stream = UnixStream::connect(dir.path().join("socket")).unwrap();
@@ -236,8 +282,11 @@ mod tests {
 
     #[test]
     fn full_server_evicts_oldest_connection() {
-        let (_server, send) =
-            start(Limits { connections: 2, evict_after: Duration::from_millis(50), single_request_timeout: None });
+        let (_server, send) = start(Limits {
+            connections: 2,
+            evict_after: Duration::from_millis(50),
+            single_request_timeout: None,
+        });
         let (oldest, mut slow) = (send(""), send("GET / HTTP/1.0\r\n"));
         assert!(read_until_closed(send("GET / HTTP/1.0\r\n\r\n")).ends_with("test-server"));
         assert_eq!(read_until_closed(oldest), "");
@@ -248,18 +297,30 @@ mod tests {
     #[test]
     fn idle_connection_times_out() {
         let single_request_timeout = Some(Duration::from_millis(50));
-        let (_server, send) = start(Limits { connections: 2, evict_after: TIMEOUT, single_request_timeout });
+        let (_server, send) = start(Limits {
+            connections: 2,
+            evict_after: TIMEOUT,
+            single_request_timeout,
+        });
         assert_eq!(read_until_closed(send("")), "");
     }
 
     #[test]
     fn exempt_connection_uses_no_slot_and_lasts_until_shutdown() {
         let (evict_after, single_request_timeout) = (TIMEOUT * 2, Some(Duration::from_secs(1)));
-        let ((runtime, server), send) = start(Limits { connections: 1, evict_after, single_request_timeout });
+        let ((runtime, server), send) = start(Limits {
+            connections: 1,
+            evict_after,
+            single_request_timeout,
+        });
         let mut stream = send("GET /stream HTTP/1.0\r\n\r\n");
         stream.read_exact(&mut [0]).unwrap();
         assert!(read_until_closed(send("GET / HTTP/1.0\r\n\r\n")).ends_with("test-server"));
-        assert_eq!(read_until_closed(send("")), "", "a younger connection has timed out");
+        assert_eq!(
+            read_until_closed(send("")),
+            "",
+            "a younger connection has timed out"
+        );
         runtime.block_on(server.shut_down());
         assert!(read_until_closed(stream).ends_with("firstlast"));
     }

@@ -22,28 +22,51 @@ pub enum Risk {
 
 /// Checks that the node `name` can be stopped once it is drained. Other drained nodes are assumed to stop too.
 pub(super) fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
-    let is_running = |node: &NodeStatus| node.reachable && node.lease_port_reachable && !node.lagging;
+    let is_running =
+        |node: &NodeStatus| node.reachable && node.lease_port_reachable && !node.lagging;
     let is_available = |node: &NodeStatus| node.name != name && is_running(node) && !node.drained;
     let voters = Vec::from_iter(status.nodes.iter().filter(|node| node.voter));
-    if voters.iter().any(|voter| voter.name == name && is_running(voter)) {
+    if voters
+        .iter()
+        .any(|voter| voter.name == name && is_running(voter))
+    {
         // A drained node passes the only vote on. There are two voters while it does.
         if voters.len() <= 2 {
-            if !status.nodes.iter().any(|node| node.role == Role::Director && is_available(node)) {
+            if !status
+                .nodes
+                .iter()
+                .any(|node| node.role == Role::Director && is_available(node))
+            {
                 return Err(Risk::OnlyVote);
             }
         } else if voters.iter().filter(|voter| is_available(voter)).count() * 2 <= voters.len() {
-            let unavailable = voters.iter().filter(|voter| voter.name != name && !is_available(voter));
-            return Err(Risk::Quorum { unavailable: unavailable.map(|voter| voter.name.clone()).collect() });
+            let unavailable = voters
+                .iter()
+                .filter(|voter| voter.name != name && !is_available(voter));
+            return Err(Risk::Quorum {
+                unavailable: unavailable.map(|voter| voter.name.clone()).collect(),
+            });
         }
     }
-    require_none(status, Risk::NoSuccessor, |vip| vip.holder.as_deref() == Some(name) && vip.standbys.is_empty())?;
+    require_none(status, Risk::NoSuccessor, |vip| {
+        vip.holder.as_deref() == Some(name) && vip.standbys.is_empty()
+    })?;
     // A drained director still holds its lease while it withdraws.
-    let remains = |holder: &String| status.nodes.iter().any(|node| node.name == *holder && is_available(node));
+    let remains = |holder: &String| {
+        status
+            .nodes
+            .iter()
+            .any(|node| node.name == *holder && is_available(node))
+    };
     require_none(status, Risk::LastAnnouncer, |vip| {
         let announcers = &vip.announced_by;
-        vip.mode == VipMode::Anycast && announcers.iter().any(|node| node == name) && !announcers.iter().any(remains)
+        vip.mode == VipMode::Anycast
+            && announcers.iter().any(|node| node == name)
+            && !announcers.iter().any(remains)
     })?;
-    require_none(status, Risk::LastStandby, |vip| vip.holders().len() <= 1 && vip.standbys == [name])
+    require_none(status, Risk::LastStandby, |vip| {
+        vip.holders().len() <= 1 && vip.standbys == [name]
+    })
 }
 
 /// Checks that the cluster can do without the stopped node `name` permanently.
@@ -52,7 +75,11 @@ pub(super) fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
 /// [`check_drain`], or the operator has overridden that.
 pub(super) fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
     let is_expected_back = |node: &NodeStatus| node.role == Role::Director && !node.drained;
-    if !status.nodes.iter().any(|node| node.name == name && is_expected_back(node)) {
+    if !status
+        .nodes
+        .iter()
+        .any(|node| node.name == name && is_expected_back(node))
+    {
         return Ok(());
     }
     require_none(status, Risk::LastStandby, |vip| {
@@ -65,8 +92,18 @@ fn require_none(
     risk: fn(Vec<String>) -> Risk,
     is_affected: impl Fn(&VipStatus) -> bool,
 ) -> Result<(), Risk> {
-    let names = Vec::from_iter(status.vips.iter().filter(|vip| is_affected(vip)).map(|vip| vip.name.clone()));
-    if names.is_empty() { Ok(()) } else { Err(risk(names)) }
+    let names = Vec::from_iter(
+        status
+            .vips
+            .iter()
+            .filter(|vip| is_affected(vip))
+            .map(|vip| vip.name.clone()),
+    );
+    if names.is_empty() {
+        Ok(())
+    } else {
+        Err(risk(names))
+    }
 }
 
 #[cfg(test)]
@@ -99,7 +136,12 @@ mod tests {
         for fault in faults {
             let mut status = healthy_trio();
             fault(&mut status.nodes[LB3]);
-            assert_eq!(check_drain(&status, "lb2"), Err(Risk::Quorum { unavailable: vec!["lb3".to_owned()] }));
+            assert_eq!(
+                check_drain(&status, "lb2"),
+                Err(Risk::Quorum {
+                    unavailable: vec!["lb3".to_owned()]
+                })
+            );
             assert_eq!(check_drain(&status, "lb3"), Ok(()));
         }
     }
@@ -119,7 +161,11 @@ mod tests {
         let mut status = healthy_trio();
         status.vips[0].standbys.pop();
         assert_eq!(check_drain(&status, "lb1"), Err(Risk::LastStandby(web())));
-        assert_eq!(check_drain(&status, "lb2"), Ok(()), "the standby takes over");
+        assert_eq!(
+            check_drain(&status, "lb2"),
+            Ok(()),
+            "the standby takes over"
+        );
         status.vips[0].standbys.clear();
         assert_eq!(check_drain(&status, "lb2"), Err(Risk::NoSuccessor(web())));
     }
@@ -127,18 +173,27 @@ mod tests {
     #[test]
     fn anycast_director_is_drained_only_while_another_announces() {
         assert_eq!(check_drain(&anycast_trio(&["lb1", "lb2"]), "lb1"), Ok(()));
-        assert_eq!(check_drain(&anycast_trio(&["lb1"]), "lb1"), Err(Risk::LastAnnouncer(web())));
+        assert_eq!(
+            check_drain(&anycast_trio(&["lb1"]), "lb1"),
+            Err(Risk::LastAnnouncer(web()))
+        );
         assert_eq!(check_drain(&anycast_trio(&["lb1"]), "lb2"), Ok(()));
         let mut withdrawing = anycast_trio(&["lb1", "lb3"]);
         withdrawing.nodes[LB1].voter = false;
         withdrawing.nodes[LB3].drained = true;
-        assert_eq!(check_drain(&withdrawing, "lb1"), Err(Risk::LastAnnouncer(web())));
+        assert_eq!(
+            check_drain(&withdrawing, "lb1"),
+            Err(Risk::LastAnnouncer(web()))
+        );
     }
 
     #[test]
     fn anycast_director_is_removed_only_if_two_others_announce() {
         assert_eq!(check_removal(&anycast_trio(&["lb1", "lb2"]), "lb3"), Ok(()));
-        assert_eq!(check_removal(&anycast_trio(&["lb1"]), "lb3"), Err(Risk::LastStandby(web())));
+        assert_eq!(
+            check_removal(&anycast_trio(&["lb1"]), "lb3"),
+            Err(Risk::LastStandby(web()))
+        );
     }
 
     #[test]

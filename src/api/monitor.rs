@@ -6,7 +6,8 @@ use super::warning::{LEASE_EXPIRED, Occurrence, RELOAD_REJECTED, WarningSet};
 use crate::cluster::facts::publish_lagging;
 use crate::cluster::leases::{has_other_holder, lease_mode};
 use crate::history::{
-    EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, Problem, Severity, summarize_names,
+    EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, Problem, Severity,
+    summarize_names,
 };
 use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_fencing::clock::LeaseInstant;
@@ -29,8 +30,20 @@ const MIN_PAUSE: Duration = Duration::from_millis(500);
 
 /// Runs until it is aborted. `follows_crash` is true if the previous process ended without a stop.
 pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
-    let StatusCollector { history, raft, mesh, gossip, failover, config, .. } = &*collector;
-    let (mut view, mut connectivity, mut interfaces) = (raft.view(), mesh.connectivity(), failover.interface_states());
+    let StatusCollector {
+        history,
+        raft,
+        mesh,
+        gossip,
+        failover,
+        config,
+        ..
+    } = &*collector;
+    let (mut view, mut connectivity, mut interfaces) = (
+        raft.view(),
+        mesh.connectivity(),
+        failover.interface_states(),
+    );
     let mut tracker = ProblemTracker::default();
     let mut interruptions = InterruptionTracker::new(history.node_name(), follows_crash);
     let mut lag = LagTracker::default();
@@ -39,11 +52,22 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         let warnings = collector.check_node(&snapshot);
         let (now, time) = (LeaseInstant::now(), Utc::now());
         let own_fault = raft.disk_health().fault.map(|_| snapshot.local);
-        if let Some(lagging) = lag.update(now, &snapshot.reachable, raft.lagging_followers(), own_fault) {
+        if let Some(lagging) = lag.update(
+            now,
+            &snapshot.reachable,
+            raft.lagging_followers(),
+            own_fault,
+        ) {
             publish_lagging(gossip, lagging);
         }
-        tracker.update(now, time, history.node_name(), &warnings).into_iter().for_each(|event| history.record(event));
-        interruptions.update(now, time, sample_leases(&snapshot)).into_iter().for_each(|event| history.record(event));
+        tracker
+            .update(now, time, history.node_name(), &warnings)
+            .into_iter()
+            .for_each(|event| history.record(event));
+        interruptions
+            .update(now, time, sample_leases(&snapshot))
+            .into_iter()
+            .for_each(|event| history.record(event));
         drop(snapshot);
         history.set_problems(warnings.problems(Some(history.node_name())).collect());
 
@@ -54,28 +78,71 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
             Ok(()) = interfaces.changed() => {}
             () = sleep(SAMPLE_INTERVAL - MIN_SAMPLE_INTERVAL) => {}
         }
-        let pause = LeaseInstant::now().since(now).saturating_sub(SAMPLE_INTERVAL);
+        let pause = LeaseInstant::now()
+            .since(now)
+            .saturating_sub(SAMPLE_INTERVAL);
         if pause >= MIN_PAUSE.max(config.borrow().lease.ttl / 2) {
-            let message = format!("was paused or starved of CPU for at least {:.1} s", pause.as_secs_f64());
-            let event = NewEvent::new(EventKind::Node, "node_paused", Severity::Warning, history.node_name(), message);
+            let message = format!(
+                "was paused or starved of CPU for at least {:.1} s",
+                pause.as_secs_f64()
+            );
+            let event = NewEvent::new(
+                EventKind::Node,
+                "node_paused",
+                Severity::Warning,
+                history.node_name(),
+                message,
+            );
             history.record(event.at(Utc::now() - TimeDelta::from_std(pause).unwrap_or_default()));
         }
     }
 }
 
-fn sample_leases(Snapshot { local, config, state, failover, .. }: &Snapshot) -> LeaseSample {
-    let own = state.groups.keys().filter(|group| state.holder_node(group) == Some(*local));
+fn sample_leases(
+    Snapshot {
+        local,
+        config,
+        state,
+        failover,
+        ..
+    }: &Snapshot,
+) -> LeaseSample {
+    let own = state
+        .groups
+        .keys()
+        .filter(|group| state.holder_node(group) == Some(*local));
     let groups = own.filter_map(|group| {
         let vips = config.instances_of(group);
         let is_served = failover.director.instances.get(vips.first()?)?.gate_open;
         let grant = state.holder(group)?;
-        let (mode, has_other_holder) = (lease_mode(group, &grant.definition), has_other_holder(state, group));
-        Some((group.clone(), HeldGroup { token: grant.token.0, is_served, mode, has_other_holder, vips }))
+        let (mode, has_other_holder) = (
+            lease_mode(group, &grant.definition),
+            has_other_holder(state, group),
+        );
+        Some((
+            group.clone(),
+            HeldGroup {
+                token: grant.token.0,
+                is_served,
+                mode,
+                has_other_holder,
+                vips,
+            },
+        ))
     });
     let remaining = failover.director.lease_remaining.unwrap_or_default();
-    let sessions = state.sessions.values().filter(|session| session.node == *local);
-    let ttl = sessions.map(|session| session.ttl).fold(config.lease.ttl, Ord::max);
-    LeaseSample { groups: groups.collect(), remaining, ttl }
+    let sessions = state
+        .sessions
+        .values()
+        .filter(|session| session.node == *local);
+    let ttl = sessions
+        .map(|session| session.ttl)
+        .fold(config.lease.ttl, Ord::max);
+    LeaseSample {
+        groups: groups.collect(),
+        remaining,
+        ttl,
+    }
 }
 
 /// Selects the members that this node reports as lagging, without I/O.
@@ -97,14 +164,22 @@ impl LagTracker {
         followers: BTreeSet<NodeId>,
         own_fault: Option<NodeId>,
     ) -> Option<&BTreeSet<NodeId>> {
-        self.reachable_since.retain(|node, _| reachable.contains(node));
+        self.reachable_since
+            .retain(|node, _| reachable.contains(node));
         for node in reachable {
             self.reachable_since.entry(*node).or_insert(now);
         }
 
-        let has_had_time =
-            |node: &NodeId| self.reachable_since.get(node).is_some_and(|since| now.since(*since) >= CATCH_UP_TIME);
-        let lagging = followers.into_iter().filter(has_had_time).chain(own_fault).collect();
+        let has_had_time = |node: &NodeId| {
+            self.reachable_since
+                .get(node)
+                .is_some_and(|since| now.since(*since) >= CATCH_UP_TIME)
+        };
+        let lagging = followers
+            .into_iter()
+            .filter(has_had_time)
+            .chain(own_fault)
+            .collect();
         if self.reported == lagging {
             return None;
         }
@@ -129,23 +204,49 @@ struct ActiveProblem {
 }
 
 impl ProblemTracker {
-    fn update(&mut self, now: LeaseInstant, time: DateTime<Utc>, node: &str, warnings: &WarningSet) -> Vec<NewEvent> {
+    fn update(
+        &mut self,
+        now: LeaseInstant,
+        time: DateTime<Utc>,
+        node: &str,
+        warnings: &WarningSet,
+    ) -> Vec<NewEvent> {
         let mut previous = std::mem::take(&mut self.active);
         let mut events = Vec::new();
-        for Occurrence { summary, resolution, problem } in
-            warnings.by_summary().filter(|found| is_notable(&found.problem))
+        for Occurrence {
+            summary,
+            resolution,
+            problem,
+        } in warnings
+            .by_summary()
+            .filter(|found| is_notable(&found.problem))
         {
             let known = previous.remove(&summary);
-            let (first_seen, was_recorded) =
-                known.map_or(((now, time), false), |old| (old.first_seen, old.is_recorded));
+            let (first_seen, was_recorded) = known.map_or(((now, time), false), |old| {
+                (old.first_seen, old.is_recorded)
+            });
             let is_certain = problem.fault || problem.code == Problem::TRACKER_DOWN;
-            let is_recorded = was_recorded || is_certain || now.since(first_seen.0) >= CONFIRMATION_TIME;
+            let is_recorded =
+                was_recorded || is_certain || now.since(first_seen.0) >= CONFIRMATION_TIME;
             if is_recorded && !was_recorded {
                 events.push(began(node, &problem).at(first_seen.1));
             }
-            self.active.insert(summary, ActiveProblem { problem, resolution, first_seen, is_recorded });
+            self.active.insert(
+                summary,
+                ActiveProblem {
+                    problem,
+                    resolution,
+                    first_seen,
+                    is_recorded,
+                },
+            );
         }
-        for ActiveProblem { problem, resolution, .. } in previous.into_values().filter(|old| old.is_recorded) {
+        for ActiveProblem {
+            problem,
+            resolution,
+            ..
+        } in previous.into_values().filter(|old| old.is_recorded)
+        {
             let code = format!("{}_resolved", problem.code);
             let event = NewEvent::new(kind_of(&problem), &code, Severity::Info, node, resolution);
             events.push(event.with_vips(problem.vips).at(time));
@@ -167,7 +268,14 @@ fn began(node: &str, problem: &Problem) -> NewEvent {
         (true, vips) => format!("entered FAULT for {vips}: {}", problem.message),
         (false, vips) => format!("vip.{vips}: {}", problem.message),
     };
-    NewEvent::new(kind_of(problem), &problem.code, problem.severity, node, message).with_vips(problem.vips.clone())
+    NewEvent::new(
+        kind_of(problem),
+        &problem.code,
+        problem.severity,
+        node,
+        message,
+    )
+    .with_vips(problem.vips.clone())
 }
 
 fn kind_of(problem: &Problem) -> EventKind {
@@ -187,16 +295,26 @@ mod tests {
 
     /// Feeds one sample per entry, with its time in milliseconds. Returns the messages of all events.
     fn messages<const N: usize>(samples: [(u64, Vec<(Warning, &str)>); N]) -> Vec<String> {
-        let (history, mut tracker) = (History::detached(NodeId(1), "lb1"), ProblemTracker::default());
+        let (history, mut tracker) = (
+            History::detached(NodeId(1), "lb1"),
+            ProblemTracker::default(),
+        );
         for (milliseconds, sample) in samples {
             let mut warnings = WarningSet::default();
             for (warning, vips) in sample {
                 warnings.add_for(vips.split_whitespace().map(str::to_owned), warning);
             }
             let now = LeaseInstant::default() + Duration::from_millis(milliseconds);
-            tracker.update(now, Utc::now(), "lb1", &warnings).into_iter().for_each(|event| history.record(event));
+            tracker
+                .update(now, Utc::now(), "lb1", &warnings)
+                .into_iter()
+                .for_each(|event| history.record(event));
         }
-        history.query(&EventFilter::default()).iter().map(|event| event.message.clone()).collect()
+        history
+            .query(&EventFilter::default())
+            .iter()
+            .map(|event| event.message.clone())
+            .collect()
     }
 
     fn script(output: &str) -> Warning {
@@ -216,7 +334,10 @@ mod tests {
         let failing = |output| vec![(script(output), "db"), (script(output), "web")];
         assert_eq!(
             messages([(0, failing("try 1")), (50, failing("try 2")), (100, vec![])]),
-            ["entered FAULT for db, web: script check is down (try 1)", "script check is no longer down"]
+            [
+                "entered FAULT for db, web: script check is down (try 1)",
+                "script check is no longer down"
+            ]
         );
     }
 
@@ -224,16 +345,28 @@ mod tests {
     fn returning_member_is_reported_as_lagging_only_after_it_could_catch_up() {
         let (mut tracker, member) = (LagTracker::default(), BTreeSet::from([NodeId(2)]));
         let at = |seconds| LeaseInstant::default() + Duration::from_secs(seconds);
-        assert_eq!(tracker.update(at(0), &BTreeSet::new(), member.clone(), None), None);
+        assert_eq!(
+            tracker.update(at(0), &BTreeSet::new(), member.clone(), None),
+            None
+        );
         assert_eq!(tracker.update(at(10), &member, member.clone(), None), None);
-        assert_eq!(tracker.update(at(13), &member, member.clone(), None), Some(&member));
-        assert_eq!(tracker.update(at(14), &member, BTreeSet::new(), None), Some(&BTreeSet::new()));
+        assert_eq!(
+            tracker.update(at(13), &member, member.clone(), None),
+            Some(&member)
+        );
+        assert_eq!(
+            tracker.update(at(14), &member, BTreeSet::new(), None),
+            Some(&BTreeSet::new())
+        );
     }
 
     #[test]
     fn connection_loss_is_recorded_only_if_it_lasts() {
         let lost = || vec![(Warning::NodeUnreachable("lb2".to_owned()), "")];
         assert!(messages([(0, lost()), (900, lost()), (1100, vec![]), (1200, lost())]).is_empty());
-        assert_eq!(messages([(0, lost()), (1000, lost()), (2000, lost())]), ["cannot reach lb2"]);
+        assert_eq!(
+            messages([(0, lost()), (1000, lost()), (2000, lost())]),
+            ["cannot reach lb2"]
+        );
     }
 }

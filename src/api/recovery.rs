@@ -25,7 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub enum Obstacle {
     #[error("a witness cannot serve VIPs. Run the command on a director")]
     Witness,
-    #[error("this node reaches a majority of the voters. To remove a failed node, use `hamesh node remove`")]
+    #[error(
+        "this node reaches a majority of the voters. To remove a failed node, use `hamesh node remove`"
+    )]
     HasQuorum,
     #[error(
         "another router seems to advertise vip.{0} on the LAN, so only the mesh may have failed. Repair the mesh. If \
@@ -66,7 +68,10 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
     }
 
     let instances = &snapshot.failover.director.instances;
-    if let Some((name, _)) = instances.iter().find(|(_, instance)| instance.vrrp.state.kind() == StateKind::Fault) {
+    if let Some((name, _)) = instances
+        .iter()
+        .find(|(_, instance)| instance.vrrp.state.kind() == StateKind::Fault)
+    {
         return Some(Obstacle::Fault(name.clone()));
     }
 
@@ -76,10 +81,19 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
     let mut instances = instances.filter(|(name, _)| snapshot.mode_of(name) == VipMode::Vrrp);
     // A node that has restarted without a quorum takes the other members for external routers, so any sender counts.
     let (name, _) = instances.find(|(name, instance)| {
-        let interval = snapshot.config.instances.get(*name).map(|config| config.interval).unwrap_or_default();
+        let interval = snapshot
+            .config
+            .instances
+            .get(*name)
+            .map(|config| config.interval)
+            .unwrap_or_default();
         // Without advertisements, a router leaves BACKUP. It also does so if it ignores them.
         matches!(instance.vrrp.state, RouterState::Backup { .. })
-            || instance.external_masters.within(LeaseInstant::now(), interval * 3).next().is_some()
+            || instance
+                .external_masters
+                .within(LeaseInstant::now(), interval * 3)
+                .next()
+                .is_some()
     })?;
     Some(Obstacle::StillAdvertised(name.clone()))
 }
@@ -93,6 +107,9 @@ pub fn export_state(index: u64, state: &State) -> String {
 pub fn import_state(text: &str) -> anyhow::Result<(u64, State)> {
     let (index, state): (u64, State) = LOG.decode(&STANDARD.decode(text)?, text.len())?;
     let level = state.format_level();
-    anyhow::ensure!(LEVELS.contains(level), "it has format level {level}, but this binary supports {LEVELS}");
+    anyhow::ensure!(
+        LEVELS.contains(level),
+        "it has format level {level}, but this binary supports {LEVELS}"
+    );
     Ok((index, state))
 }

@@ -48,10 +48,14 @@ struct Page {
 
 impl Page {
     fn into_body(self) -> Body {
-        Body::from_stream(stream::iter((0..self.length).step_by(CHUNK_BYTES).map(move |start| {
-            let bytes = self.bytes.upgrade().ok_or(io::ErrorKind::TimedOut)?;
-            io::Result::Ok(Bytes::copy_from_slice(&bytes[start..bytes.len().min(start + CHUNK_BYTES)]))
-        })))
+        Body::from_stream(stream::iter((0..self.length).step_by(CHUNK_BYTES).map(
+            move |start| {
+                let bytes = self.bytes.upgrade().ok_or(io::ErrorKind::TimedOut)?;
+                io::Result::Ok(Bytes::copy_from_slice(
+                    &bytes[start..bytes.len().min(start + CHUNK_BYTES)],
+                ))
+            },
+        )))
     }
 }
 
@@ -74,10 +78,22 @@ impl Renderer {
         render: impl Future<Output = Rendered> + Send + 'static,
     ) -> Result<Response, ApiError> {
         let (reply, response) = oneshot::channel();
-        self.0.send(Job { key, render: Box::pin(render), reply }).ok();
-        let page =
-            response.await.map_err(|_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "rendering failed"))??;
-        Ok(([(CONTENT_TYPE, content_type)], [(CONTENT_LENGTH, page.length)], page.into_body()).into_response())
+        self.0
+            .send(Job {
+                key,
+                render: Box::pin(render),
+                reply,
+            })
+            .ok();
+        let page = response
+            .await
+            .map_err(|_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "rendering failed"))??;
+        Ok((
+            [(CONTENT_TYPE, content_type)],
+            [(CONTENT_LENGTH, page.length)],
+            page.into_body(),
+        )
+            .into_response())
     }
 
     /// Like [`Self::respond`], with the output serialised as JSON.
@@ -87,17 +103,26 @@ impl Renderer {
         collect: impl Future<Output = Result<impl Serialize, ApiError>> + Send + 'static,
     ) -> Result<Response, ApiError> {
         let render = async move {
-            serde_json::to_vec(&collect.await?).map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error))
+            serde_json::to_vec(&collect.await?)
+                .map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error))
         };
         self.respond(key, "application/json", render).await
     }
 }
 
 async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
-    let (mut waiting, mut sending, mut next_start) = (VecDeque::<Job>::new(), PagesInFlight::default(), Instant::now());
+    let (mut waiting, mut sending, mut next_start) = (
+        VecDeque::<Job>::new(),
+        PagesInFlight::default(),
+        Instant::now(),
+    );
     loop {
         while waiting.is_empty() {
-            let poll_interval = if sending.release_sent() == 0 { Duration::MAX } else { RELEASE_POLL_INTERVAL };
+            let poll_interval = if sending.release_sent() == 0 {
+                Duration::MAX
+            } else {
+                RELEASE_POLL_INTERVAL
+            };
             match timeout(poll_interval, jobs.recv()).await {
                 Ok(Some(job)) => waiting.push_back(job),
                 Ok(None) => return,
@@ -108,14 +133,19 @@ async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
         sending.make_room().await;
         waiting.extend(std::iter::from_fn(|| jobs.try_recv().ok()));
         waiting.retain(|job| !job.reply.is_closed());
-        let Some(Job { key, render, reply }) = waiting.pop_front() else { continue };
+        let Some(Job { key, render, reply }) = waiting.pop_front() else {
+            continue;
+        };
 
         let cpu_before = thread_cpu_time();
         // In a task of its own, a panic fails only this page.
-        let Ok(rendered) = tokio::spawn(render).await else { continue };
+        let Ok(rendered) = tokio::spawn(render).await else {
+            continue;
+        };
         let cost = thread_cpu_time().saturating_sub(cpu_before);
         let now = Instant::now();
-        next_start = next_start.max(now.checked_sub(BURST_PERIOD + cost).unwrap_or(now)) + cost * CPU_SHARE_DIVISOR;
+        next_start = next_start.max(now.checked_sub(BURST_PERIOD + cost).unwrap_or(now))
+            + cost * CPU_SHARE_DIVISOR;
 
         let page = rendered.map(|bytes| sending.insert(bytes));
         let (equal, others): (VecDeque<_>, _) = waiting.into_iter().partition(|job| job.key == key);
@@ -127,7 +157,9 @@ async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
 }
 
 fn thread_cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+    clock_gettime(ClockId::ThreadCPUTime)
+        .try_into()
+        .unwrap_or_default()
 }
 
 /// The pages that clients are receiving, oldest first, with the time at which each was rendered.
@@ -137,7 +169,10 @@ struct PagesInFlight(VecDeque<(Instant, Arc<Vec<u8>>)>);
 impl PagesInFlight {
     fn insert(&mut self, bytes: Vec<u8>) -> Page {
         let bytes = Arc::new(bytes);
-        let page = Page { bytes: Arc::downgrade(&bytes), length: bytes.len() };
+        let page = Page {
+            bytes: Arc::downgrade(&bytes),
+            length: bytes.len(),
+        };
         self.0.push_back((Instant::now(), bytes));
         page
     }
@@ -150,7 +185,11 @@ impl PagesInFlight {
 
     async fn make_room(&mut self) {
         while self.release_sent() > MAX_SENDING_BYTES {
-            if self.0.pop_front_if(|(rendered, _)| rendered.elapsed() >= SEND_TIMEOUT).is_none() {
+            if self
+                .0
+                .pop_front_if(|(rendered, _)| rendered.elapsed() >= SEND_TIMEOUT)
+                .is_none()
+            {
                 sleep(RELEASE_POLL_INTERVAL).await;
             }
         }
@@ -178,7 +217,8 @@ mod tests {
             assert!((&mut response).now_or_never().is_none());
             response
         };
-        let ((started, has_started), (finish, may_finish)) = (oneshot::channel(), oneshot::channel());
+        let ((started, has_started), (finish, may_finish)) =
+            (oneshot::channel(), oneshot::channel());
         let slow = renderer.respond("a".to_owned(), "", async {
             started.send(()).unwrap();
             may_finish.await.unwrap();
@@ -201,7 +241,11 @@ mod tests {
 
     #[tokio::test]
     async fn flood_uses_a_share_of_a_cpu() {
-        let (start, renderer, cost) = (Instant::now(), Renderer::start("test").unwrap(), Duration::from_millis(50));
+        let (start, renderer, cost) = (
+            Instant::now(),
+            Renderer::start("test").unwrap(),
+            Duration::from_millis(50),
+        );
         for _ in 0..5 {
             let render = async move {
                 let end = thread_cpu_time() + cost;
@@ -216,10 +260,20 @@ mod tests {
     #[tokio::test]
     async fn stalled_client_loses_its_page_only_if_memory_is_needed() {
         let renderer = Renderer::start("test").unwrap();
-        let request = async |size| renderer.respond(String::new(), "", async move { Ok(vec![0; size]) }).await;
+        let request = async |size| {
+            renderer
+                .respond(String::new(), "", async move { Ok(vec![0; size]) })
+                .await
+        };
         let size = MAX_SENDING_BYTES * 2 / 3;
         let (oldest, second, third) = (request(size).await, request(size).await, request(1).await);
         read(oldest).await.unwrap_err();
-        assert_eq!((read(second).await.unwrap().len(), read(third).await.unwrap().len()), (size, 1));
+        assert_eq!(
+            (
+                read(second).await.unwrap().len(),
+                read(third).await.unwrap().len()
+            ),
+            (size, 1)
+        );
     }
 }

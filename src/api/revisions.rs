@@ -36,7 +36,9 @@ pub struct RevisionEntry {
 }
 
 /// The stage of a revision. A local one is a file that ran before the next revision, and was never distributed.
-#[derive(Clone, Copy, Debug, derive_more::Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone, Copy, Debug, derive_more::Display, PartialEq, Eq, Serialize, Deserialize, ToSchema,
+)]
 #[serde(rename_all = "snake_case")]
 #[display(rename_all = "lowercase")]
 pub enum RevisionState {
@@ -69,10 +71,14 @@ impl From<&Revision> for RevisionEntry {
             number: revision.number,
             digest: revision.digest.to_string(),
             author: revision.author.clone(),
-            time: time.and_then(|time| DateTime::<Utc>::from(UNIX_EPOCH).checked_add_signed(time)).unwrap_or_default(),
+            time: time
+                .and_then(|time| DateTime::<Utc>::from(UNIX_EPOCH).checked_add_signed(time))
+                .unwrap_or_default(),
             state,
             reason,
-            needs_confirmation: revision.trial().is_some_and(|trial| trial.confirm_within.is_some()),
+            needs_confirmation: revision
+                .trial()
+                .is_some_and(|trial| trial.confirm_within.is_some()),
         }
     }
 }

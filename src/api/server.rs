@@ -25,9 +25,15 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 
-const ADMIN_LIMITS: Limits =
-    Limits { connections: 64, evict_after: Duration::from_secs(2), single_request_timeout: None };
-const TCP_LIMITS: Limits = Limits { single_request_timeout: Some(Duration::from_secs(30)), ..ADMIN_LIMITS };
+const ADMIN_LIMITS: Limits = Limits {
+    connections: 64,
+    evict_after: Duration::from_secs(2),
+    single_request_timeout: None,
+};
+const TCP_LIMITS: Limits = Limits {
+    single_request_timeout: Some(Duration::from_secs(30)),
+    ..ADMIN_LIMITS
+};
 /// For each listener, in addition to its connections.
 const MAX_EVENT_STREAMS: usize = 64;
 
@@ -54,8 +60,13 @@ impl ApiServer {
         commands: Arc<CommandHandler>,
     ) -> Result<Self, ListenError> {
         let config = collector.config.clone();
-        let AdminConfig { socket, metrics, .. } = config.borrow().admin.clone();
-        let (listings, readiness) = (Renderer::start("render-servers")?, Renderer::start("render-ready")?);
+        let AdminConfig {
+            socket, metrics, ..
+        } = config.borrow().admin.clone();
+        let (listings, readiness) = (
+            Renderer::start("render-servers")?,
+            Renderer::start("render-ready")?,
+        );
         let surveys = Renderer::start("render-survey")?;
         let new_router = |renderer_name| {
             io::Result::Ok(router(Api {
@@ -72,20 +83,38 @@ impl ApiServer {
         let _context = admin_thread.enter();
         let identify = |stream, _| async move { identify_user(stream) };
         let (admin_listener, socket_keeper) = bind_admin(&socket)?;
-        let mut listeners =
-            vec![HttpServer::start(admin_listener, ADMIN_LIMITS, new_router("render-admin")?, identify)];
+        let mut listeners = vec![HttpServer::start(
+            admin_listener,
+            ADMIN_LIMITS,
+            new_router("render-admin")?,
+            identify,
+        )];
         if let Some(address) = metrics {
             let tcp_thread = thread::spawn("http", pending)?;
             let _context = tcp_thread.enter();
             let loopback = address.ip().to_canonical().is_loopback();
             // Each connection uses the current certificate, so that a reload replaces it.
-            let handshake =
-                move |stream, client| accept_tcp(stream, client, loopback, config.borrow().admin.certificate.clone());
+            let handshake = move |stream, client| {
+                accept_tcp(
+                    stream,
+                    client,
+                    loopback,
+                    config.borrow().admin.certificate.clone(),
+                )
+            };
             if let Some(listener) = bind_tcp(address)? {
-                listeners.push(HttpServer::start(listener, TCP_LIMITS, new_router("render-http")?, handshake));
+                listeners.push(HttpServer::start(
+                    listener,
+                    TCP_LIMITS,
+                    new_router("render-http")?,
+                    handshake,
+                ));
             }
         }
-        Ok(Self { socket_keeper, listeners })
+        Ok(Self {
+            socket_keeper,
+            listeners,
+        })
     }
 
     /// Removes the socket, ends the event streams, and waits briefly for requests in progress.
@@ -107,25 +136,45 @@ async fn accept_tcp(
     certificate: Option<ServerCertificate>,
 ) -> io::Result<(Box<dyn Transport>, Peer)> {
     stream.set_nodelay(true)?;
-    let peer = Peer::Tcp { address, loopback, tls: certificate.is_some() };
-    let Some(ServerCertificate(certificate)) = certificate else { return Ok((Box::new(stream), peer)) };
+    let peer = Peer::Tcp {
+        address,
+        loopback,
+        tls: certificate.is_some(),
+    };
+    let Some(ServerCertificate(certificate)) = certificate else {
+        return Ok((Box::new(stream), peer));
+    };
     let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
-    let mut tls = builder.with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(certificate)));
+    let builder = builder
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?;
+    let mut tls = builder
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(certificate)));
     // No later connection shares this configuration, so none could resume the session.
     tls.send_tls13_tickets = 0;
-    Ok((Box::new(TlsAcceptor::from(Arc::new(tls)).accept(stream).await?), peer))
+    Ok((
+        Box::new(TlsAcceptor::from(Arc::new(tls)).accept(stream).await?),
+        peer,
+    ))
 }
 
 /// Checks that the TCP listener of `next` can be bound once that of `running` is closed.
 pub fn check_tcp_listener(running: &AdminConfig, next: &AdminConfig) -> Result<(), ListenError> {
-    if let Some(configured) = next.metrics.filter(|address| *address != DEFAULT_API_ADDRESS) {
+    if let Some(configured) = next
+        .metrics
+        .filter(|address| *address != DEFAULT_API_ADDRESS)
+    {
         let mut address = configured;
         // This process has the port, so only the IP address can be tested.
-        if running.metrics.is_some_and(|current| current.port() == address.port()) {
+        if running
+            .metrics
+            .is_some_and(|current| current.port() == address.port())
+        {
             address.set_port(0);
         }
-        std::net::TcpListener::bind(address).map_err(|error| ListenError::Tcp(configured, error))?;
+        std::net::TcpListener::bind(address)
+            .map_err(|error| ListenError::Tcp(configured, error))?;
     }
     Ok(())
 }
@@ -153,7 +202,9 @@ fn bind_tcp(address: SocketAddr) -> Result<Option<TcpListener>, ListenError> {
             tracing::warn!(%address, %error, "no dashboard, metrics or API over TCP; free the port or set admin.metrics");
             Ok(None)
         }
-        listener => listener.map(Some).map_err(|error| ListenError::Tcp(address, error)),
+        listener => listener
+            .map(Some)
+            .map_err(|error| ListenError::Tcp(address, error)),
     }
 }
 
@@ -165,12 +216,18 @@ mod tests {
     async fn listener_check_detects_unusable_addresses() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let taken = listener.local_addr().unwrap();
-        let admin = |metrics| AdminConfig { metrics, ..AdminConfig::default() };
+        let admin = |metrics| AdminConfig {
+            metrics,
+            ..AdminConfig::default()
+        };
         let (running, with_metrics) = (admin(None), admin(Some(taken)));
         check_tcp_listener(&running, &running).unwrap();
         check_tcp_listener(&with_metrics, &with_metrics).unwrap();
         let error = check_tcp_listener(&running, &with_metrics).unwrap_err();
-        assert!(error.to_string().contains("cannot listen on admin.metrics"), "{error}");
+        assert!(
+            error.to_string().contains("cannot listen on admin.metrics"),
+            "{error}"
+        );
         check_tcp_listener(&running, &admin(Some((taken.ip(), 0).into()))).unwrap();
     }
 }

@@ -62,13 +62,22 @@ impl Snapshot {
         facts: BTreeMap<NodeId, NodeFacts>,
         failover: Arc<FailoverStatus>,
     ) -> Self {
-        let ClusterView { state, applied, effective, .. } = view;
+        let ClusterView {
+            state,
+            applied,
+            effective,
+            ..
+        } = view;
         let connectivity = mesh.connectivity().borrow().clone();
         let mut reachable = PeerConnectivity::connected_peers(&connectivity);
         reachable.insert(local);
         let leader = raft.leader.filter(|leader| reachable.contains(leader));
         reachable.retain(|node| state.members.contains_key(node));
-        let lagging = reachable.iter().filter_map(|node| facts.get(node)).flat_map(lagging_members).collect();
+        let lagging = reachable
+            .iter()
+            .filter_map(|node| facts.get(node))
+            .flat_map(lagging_members)
+            .collect();
         let log_fault = mesh.log().fault;
         let mut participating = PeerConnectivity::participating_peers(&connectivity);
         if log_fault.is_none() {
@@ -78,7 +87,10 @@ impl Snapshot {
             .filter(|voter| *voter != local && !participating.contains(voter));
         let has_majority = effective.is_quorum(&participating) && absent_sole_voter.is_none();
         // A node that is cut off only from the leader still renews its lease with the other voters.
-        let has_lease = failover.director.lease_remaining.is_some_and(|remaining| !remaining.is_zero());
+        let has_lease = failover
+            .director
+            .lease_remaining
+            .is_some_and(|remaining| !remaining.is_zero());
         Self {
             local,
             levels: supported_levels(local, &connectivity),
@@ -108,12 +120,17 @@ impl Snapshot {
     /// A node that waits for its peer has no quorum, even if it has the only vote.
     pub(super) fn with_power(self, power: PowerStatus) -> Self {
         let snapshot = Self { power, ..self };
-        Self { quorum: snapshot.quorum && !snapshot.waits_for_peer(), ..snapshot }
+        Self {
+            quorum: snapshot.quorum && !snapshot.waits_for_peer(),
+            ..snapshot
+        }
     }
 
     /// Whether this node of a pair must not serve, because its peer may have taken over.
     pub(super) fn waits_for_peer(&self) -> bool {
-        let lacks_mandate = |status: tie_breaker::Status| matches!(status.stage, Stage::Waiting | Stage::TakingOver(_));
+        let lacks_mandate = |status: tie_breaker::Status| {
+            matches!(status.stage, Stage::Waiting | Stage::TakingOver(_))
+        };
         self.power.is_waiting() || self.failover.tie_breaker.is_some_and(lacks_mandate)
     }
 
@@ -130,21 +147,37 @@ impl Snapshot {
 
     /// The link states of the live directors. The first call parses one gossip fact per director and VIP.
     pub(super) fn peer_links(&self) -> &PeerLinks {
-        let parse = || PeerLinks::from_gossip(live_facts(&self.facts).iter().map(|(node, values)| (*node, &**values)));
+        let parse = || {
+            PeerLinks::from_gossip(
+                live_facts(&self.facts)
+                    .iter()
+                    .map(|(node, values)| (*node, &**values)),
+            )
+        };
         self.peer_links.get_or_init(parse)
     }
 
     /// Whether a majority of the voters is connected on the mesh port and follows the log, even if they have no leader.
     pub(super) fn reaches_quorum(&self) -> bool {
         let waits_for_peer = self.waits_for_peer() && self.reachable.len() == 1;
-        let is_majority = self.membership.is_quorum(&(&self.participating - &self.lagging));
+        let is_majority = self
+            .membership
+            .is_quorum(&(&self.participating - &self.lagging));
         is_majority && !waits_for_peer && self.absent_sole_voter.is_none()
     }
 
     /// Whether a majority of the voters is connected on the lease port. Raft grants leases without it, but they never
     /// become valid.
     pub(super) fn has_lease_quorum(&self) -> bool {
-        self.membership.is_quorum(&self.failover.lease_peers.iter().copied().chain([self.local]).collect())
+        self.membership.is_quorum(
+            &self
+                .failover
+                .lease_peers
+                .iter()
+                .copied()
+                .chain([self.local])
+                .collect(),
+        )
     }
 
     /// The voters that cannot help to complete a failover.
@@ -153,12 +186,17 @@ impl Snapshot {
             let has_lease_port = *voter == self.local || self.failover.lease_peers.contains(voter);
             self.reachable.contains(voter) && has_lease_port && !self.lagging.contains(voter)
         };
-        self.voters.iter().copied().filter(|voter| !is_usable(voter)).collect()
+        self.voters
+            .iter()
+            .copied()
+            .filter(|voter| !is_usable(voter))
+            .collect()
     }
 
     /// How many more voters can fail without ending the quorum. `None` if the usable ones are no quorum.
     pub(super) fn failure_margin(&self) -> Option<usize> {
-        self.membership.failure_margin(&(&self.voters - &self.unusable_voters()))
+        self.membership
+            .failure_margin(&(&self.voters - &self.unusable_voters()))
     }
 
     /// Whether `node` is connected on neither port.
@@ -166,29 +204,63 @@ impl Snapshot {
         !self.reachable.contains(&node) && !self.failover.lease_peers.contains(&node)
     }
 
-    pub(super) fn node_names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<String> {
-        nodes.into_iter().map(|node| self.state.node_name(*node)).collect()
+    pub(super) fn node_names<'a>(
+        &self,
+        nodes: impl IntoIterator<Item = &'a NodeId>,
+    ) -> Vec<String> {
+        nodes
+            .into_iter()
+            .map(|node| self.state.node_name(*node))
+            .collect()
     }
 
     /// The VIPs that are configured here or on a live director, or that have a lease. Sync groups are not VIPs.
     pub(super) fn vip_names(&self) -> BTreeSet<&str> {
-        let known = self.config.instances.keys().chain(self.peer_links().groups.keys());
+        let known = self
+            .config
+            .instances
+            .keys()
+            .chain(self.peer_links().groups.keys());
         let mut names = BTreeSet::from_iter(known.map(String::as_str));
         let covered = BTreeSet::from_iter(names.iter().filter_map(|name| self.sync_group_of(name)));
-        names.extend(self.state.groups.keys().map(|group| public_name(group)).filter(|name| !covered.contains(name)));
+        names.extend(
+            self.state
+                .groups
+                .keys()
+                .map(|group| public_name(group))
+                .filter(|name| !covered.contains(name)),
+        );
         names
     }
 
     /// The mode of `vip` in the local configuration, or else in that of a live director, or else in its lease.
     pub(super) fn mode_of(&self, vip: &str) -> VipMode {
         let leased = || {
-            let exclusive = self.state.groups.get_key_value(vip).map(|(name, group)| (name, &**group));
+            let exclusive = self
+                .state
+                .groups
+                .get_key_value(vip)
+                .map(|(name, group)| (name, &**group));
             let (name, group) = exclusive.or_else(|| self.state.anycast_groups(vip).next())?;
-            let candidate = group.candidates.values().next().map(|candidate| &candidate.definition);
-            Some(lease_mode(name, group.holder.as_ref().map(|grant| &grant.definition).or(candidate)?))
+            let candidate = group
+                .candidates
+                .values()
+                .next()
+                .map(|candidate| &candidate.definition);
+            Some(lease_mode(
+                name,
+                group
+                    .holder
+                    .as_ref()
+                    .map(|grant| &grant.definition)
+                    .or(candidate)?,
+            ))
         };
         let configured = self.config.instances.get(vip).map(|instance| instance.mode);
-        configured.or_else(|| published_mode(&self.facts, vip)).or_else(leased).unwrap_or_default()
+        configured
+            .or_else(|| published_mode(&self.facts, vip))
+            .or_else(leased)
+            .unwrap_or_default()
     }
 
     /// The sync group whose lease covers `vip`.
@@ -216,26 +288,36 @@ impl Snapshot {
     pub(super) fn holders(&self, vip: &str) -> Vec<NodeId> {
         match self.mode_of(vip) {
             VipMode::Anycast => anycast_holders(&self.state, vip),
-            VipMode::Vrrp | VipMode::Routed => Vec::from_iter(self.state.holder_node(&self.group_of(vip))),
+            VipMode::Vrrp | VipMode::Routed => {
+                Vec::from_iter(self.state.holder_node(&self.group_of(vip)))
+            }
         }
     }
 
     /// The group whose holder has `address`.
     pub(super) fn group_holding(&self, address: IpAddr) -> Option<&GroupName> {
-        let index = || self.state.held_addresses().into_iter().map(|(held, group)| (held, group.clone())).collect();
+        let index = || {
+            self.state
+                .held_addresses()
+                .into_iter()
+                .map(|(held, group)| (held, group.clone()))
+                .collect()
+        };
         self.held_addresses.get_or_init(index).get(&address)
     }
 
     /// Why the candidate `sid` could not be granted `group` even if it had no holder.
     pub(super) fn ineligible_reason(&self, group: &str, sid: SessionId) -> Option<CommandError> {
-        self.state.ineligible_reason_with(group, sid, |address| self.group_holding(address))
+        self.state
+            .ineligible_reason_with(group, sid, |address| self.group_holding(address))
     }
 }
 
 /// Returns the voter, if there is only one. A peer that has stopped later than this node may know a later membership.
 fn find_sole_voter(own: &Membership, peers: &BTreeMap<NodeId, PeerConnectivity>) -> Option<NodeId> {
     let known = peers.values().filter_map(|peer| peer.outgoing?.voters);
-    let later =
-        known.filter(|voters| voters.position() > (own.leadership, own.index)).max_by_key(VoterSummary::position);
+    let later = known
+        .filter(|voters| voters.position() > (own.leadership, own.index))
+        .max_by_key(VoterSummary::position);
     later.or(own.summary())?.sole_voter
 }

@@ -25,7 +25,9 @@ pub(super) enum Standing<'a> {
     Unknown,
     #[error("{0}")]
     CannotRenew(&'a str),
-    #[error("has no lease session: it is starting or stopping, or its renewals do not reach a quorum")]
+    #[error(
+        "has no lease session: it is starting or stopping, or its renewals do not reach a quorum"
+    )]
     NoSession,
     #[error("does not follow the Raft log")]
     Lagging,
@@ -74,12 +76,22 @@ impl<'a> Standings<'a> {
         let mut faults = BTreeMap::new();
         for problem in problems.iter().filter(|problem| problem.fault) {
             for vip in &problem.vips {
-                faults.entry((&**vip, problem.node.as_deref().unwrap_or_default())).or_insert(&*problem.message);
+                faults
+                    .entry((&**vip, problem.node.as_deref().unwrap_or_default()))
+                    .or_insert(&*problem.message);
             }
         }
-        let blocked = problems.iter().filter(|problem| problem.code == NO_LEASE_QUORUM);
-        let blocked = blocked.filter_map(|problem| Some((problem.node.as_deref()?, &*problem.message))).collect();
-        Self { snapshot, faults, blocked }
+        let blocked = problems
+            .iter()
+            .filter(|problem| problem.code == NO_LEASE_QUORUM);
+        let blocked = blocked
+            .filter_map(|problem| Some((problem.node.as_deref()?, &*problem.message)))
+            .collect();
+        Self {
+            snapshot,
+            faults,
+            blocked,
+        }
     }
 
     /// Returns the holders, then the standbys in the order in which the leader would choose them, then the others.
@@ -91,15 +103,25 @@ impl<'a> Standings<'a> {
                 id: *id,
                 name: &member.name,
                 standing: self.standing(vip, mode, group, *id, member),
-                candidate: state.candidate_on(group, *id).and_then(|sid| state.groups.get(group)?.candidates.get(&sid)),
-                reachability: self.snapshot.peer_links().get(vip, *id).map(|link| link.reachability),
+                candidate: state
+                    .candidate_on(group, *id)
+                    .and_then(|sid| state.groups.get(group)?.candidates.get(&sid)),
+                reachability: self
+                    .snapshot
+                    .peer_links()
+                    .get(vip, *id)
+                    .map(|link| link.reachability),
             }
         }));
         let group = &*self.snapshot.group_of(vip);
         members.sort_by_key(|member| {
             let is_isolated = member.reachability == Some(LanReachability::Isolated);
             let priority = member.candidate.map(|candidate| candidate.priority);
-            let preference = (!state.is_pinned(group, member.id), is_isolated, Reverse(priority));
+            let preference = (
+                !state.is_pinned(group, member.id),
+                is_isolated,
+                Reverse(priority),
+            );
             (
                 !matches!(member.standing, Standing::Holder),
                 !member.is_standby(),
@@ -109,7 +131,14 @@ impl<'a> Standings<'a> {
         members
     }
 
-    fn standing(&self, vip: &str, mode: VipMode, group: &str, id: NodeId, member: &Member) -> Standing<'a> {
+    fn standing(
+        &self,
+        vip: &str,
+        mode: VipMode,
+        group: &str,
+        id: NodeId,
+        member: &Member,
+    ) -> Standing<'a> {
         let (snapshot, state) = (self.snapshot, &self.snapshot.state);
         let has_session = state.has_live_session(id);
         if state.holder_node(group) == Some(id) {
@@ -140,10 +169,18 @@ impl<'a> Standings<'a> {
                 None => Standing::NotConfigured,
             };
         };
-        let definition = state.groups.get(group).and_then(|group| Some(&group.candidates.get(&sid)?.definition));
-        if state.holder(group).is_some_and(|holder| Some(&holder.definition) != definition) {
+        let definition = state
+            .groups
+            .get(group)
+            .and_then(|group| Some(&group.candidates.get(&sid)?.definition));
+        if state
+            .holder(group)
+            .is_some_and(|holder| Some(&holder.definition) != definition)
+        {
             return Standing::DefinitionMismatch;
         }
-        snapshot.ineligible_reason(group, sid).map_or(Standing::Standby, Standing::Refused)
+        snapshot
+            .ineligible_reason(group, sid)
+            .map_or(Standing::Standby, Standing::Refused)
     }
 }

@@ -41,7 +41,9 @@ pub struct Status {
 }
 
 /// The highest severity among a set of problems.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum Health {
@@ -217,7 +219,11 @@ pub struct VipStatus {
 impl VipStatus {
     /// The nodes that hold a lease for the VIP.
     pub fn holders(&self) -> &[String] {
-        if self.mode == VipMode::Anycast { &self.announced_by } else { self.holder.as_slice() }
+        if self.mode == VipMode::Anycast {
+            &self.announced_by
+        } else {
+            self.holder.as_slice()
+        }
     }
 
     /// The number of nodes that would remain to serve the VIP if one holder failed.

@@ -6,8 +6,8 @@ use super::host_check::Finding;
 use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standings};
 use super::status::{
-    CandidateStatus, ClusterFormats, ClusterStatus, FaultStatus, GateState, Health, LinkStatus, LocalMetrics,
-    NodeFormats, NodeStatus, Status, VipState, VipStatus,
+    CandidateStatus, ClusterFormats, ClusterStatus, FaultStatus, GateState, Health, LinkStatus,
+    LocalMetrics, NodeFormats, NodeStatus, Status, VipState, VipStatus,
 };
 use super::warning::{NO_HOLDER, NO_QUORUM, Warning, WarningSet, forwarding_warning};
 use crate::bfd::SessionStatus;
@@ -17,7 +17,9 @@ use crate::cluster::rpc::RpcClient;
 use crate::config::{Config, InstanceConfig, VipMode};
 use crate::director::PeerLinkState;
 use crate::failover::{Failover, GateStatus};
-use crate::health::{HealthChecker, HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus};
+use crate::health::{
+    HealthChecker, HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus,
+};
 use crate::history::{History, Problem, Severity, Transfer};
 use crate::lvs::Lvs;
 use crate::mesh::pki::authority::expires_at;
@@ -66,7 +68,10 @@ impl StatusCollector {
         let snapshot = self.snapshot().await;
         let services = self.services(servers);
         let problems = self.problems(&snapshot, &services);
-        let (builder, record) = (StatusBuilder::new(self, &snapshot, &problems), &self.identity.record);
+        let (builder, record) = (
+            StatusBuilder::new(self, &snapshot, &problems),
+            &self.identity.record,
+        );
         let level = snapshot.state.format_level();
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -84,20 +89,38 @@ impl StatusCollector {
                 leader: snapshot.leader.map(|node| snapshot.state.node_name(node)),
                 term: snapshot.term,
                 applied: snapshot.applied,
-                formats: ClusterFormats { level, log: LOG.version_at(level), lease_record: RECORD.version_at(level) },
+                formats: ClusterFormats {
+                    level,
+                    log: LOG.version_at(level),
+                    lease_record: RECORD.version_at(level),
+                },
             },
-            nodes: snapshot.state.members.iter().map(|(id, member)| builder.node(*id, member)).collect(),
-            vips: snapshot.vip_names().into_iter().map(|name| builder.vip(name)).collect(),
+            nodes: snapshot
+                .state
+                .members
+                .iter()
+                .map(|(id, member)| builder.node(*id, member))
+                .collect(),
+            vips: snapshot
+                .vip_names()
+                .into_iter()
+                .map(|name| builder.vip(name))
+                .collect(),
             services,
             bfd: self.bfd.borrow().clone(),
             warnings: problems.iter().map(Problem::to_string).collect(),
             metrics: LocalMetrics {
-                node_certificate_expiry: expires_at(&self.identity.credentials().certificate).unwrap_or_default(),
+                node_certificate_expiry: expires_at(&self.identity.credentials().certificate)
+                    .unwrap_or_default(),
                 ca_certificate_expiry: self.identity.credentials().ca_expiry(),
                 ipvs_repairs: self.lvs.status().repaired,
                 disk: self.raft.disk_health(),
                 reload_rejected: *self.reload_rejected.borrow(),
-                check_durations: self.health.as_ref().map(HealthChecker::durations).unwrap_or_default(),
+                check_durations: self
+                    .health
+                    .as_ref()
+                    .map(HealthChecker::durations)
+                    .unwrap_or_default(),
                 failover: snapshot.failover.clone(),
             },
             problems,
@@ -110,7 +133,13 @@ impl StatusCollector {
         let name = snapshot.vip_names().into_iter().find(|name| *name == vip)?;
         let problems = self.problems(&snapshot, &self.services(false));
         let builder = StatusBuilder::new(self, &snapshot, &problems);
-        Some(explain(&snapshot, &builder.standings, &problems, &self.history, builder.vip(name)))
+        Some(explain(
+            &snapshot,
+            &builder.standings,
+            &problems,
+            &self.history,
+            builder.vip(name),
+        ))
     }
 
     /// Returns `None` if this node has no service of this name.
@@ -118,7 +147,9 @@ impl StatusCollector {
         let names = self.node_names();
         match &self.health {
             Some(health) => health.service_page(name, query, &names),
-            None => self.idle_monitor().service_page(name, query, &names, &self.lvs.status().stats),
+            None => self
+                .idle_monitor()
+                .service_page(name, query, &names, &self.lvs.status().stats),
         }
     }
 
@@ -131,7 +162,10 @@ impl StatusCollector {
         if !snapshot.has_lease_quorum() {
             return Err("this node reaches no quorum on the lease port".to_owned());
         }
-        let unserved = self.problems(&snapshot, &[]).into_iter().find(|problem| problem.code == NO_HOLDER);
+        let unserved = self
+            .problems(&snapshot, &[])
+            .into_iter()
+            .find(|problem| problem.code == NO_HOLDER);
         unserved.map_or(Ok(()), |problem| Err(problem.to_string()))
     }
 
@@ -142,15 +176,25 @@ impl StatusCollector {
         let raft = self.raft.status().borrow().clone();
         let view = self.raft.view().borrow().clone();
         let facts = self.gossip.facts().borrow().clone();
-        Snapshot::new(self.identity.record.id, config, &raft, view, &self.mesh, facts, failover)
-            .with_power(self.power.status())
+        Snapshot::new(
+            self.identity.record.id,
+            config,
+            &raft,
+            view,
+            &self.mesh,
+            facts,
+            failover,
+        )
+        .with_power(self.power.status())
     }
 
     fn services(&self, servers: bool) -> Vec<ServiceStatus> {
         let names = self.node_names();
         match &self.health {
             Some(health) => health.status(&names, servers),
-            None => self.idle_monitor().status(&names, &self.lvs.status().stats, servers),
+            None => self
+                .idle_monitor()
+                .status(&names, &self.lvs.status().stats, servers),
         }
     }
 
@@ -162,7 +206,11 @@ impl StatusCollector {
 
     fn node_names(&self) -> NodeNames {
         let state = self.raft.view().borrow().state.clone();
-        state.members.iter().map(|(node, member)| (*node, member.name.clone())).collect()
+        state
+            .members
+            .iter()
+            .map(|(node, member)| (*node, member.name.clone()))
+            .collect()
     }
 
     /// The problems of this node that its peers also receive.
@@ -175,17 +223,39 @@ impl StatusCollector {
         diagnosis::check_identity(snapshot, &self.identity, &mut warnings);
         diagnosis::check_director(snapshot, &self.trackers, &mut warnings);
         for (node, address) in self.mesh.recent_clones() {
-            warnings.add(Warning::CloneRefused { node: snapshot.state.node_name(node), address });
+            warnings.add(Warning::CloneRefused {
+                node: snapshot.state.node_name(node),
+                address,
+            });
         }
         warnings.extend(forwarding_warning(&snapshot.config).filter(|_| !self.lvs.is_disabled()));
-        let LocalStatus { edited_file, behind } = self.rollout.borrow().clone();
-        let rejected = self.reload_rejected.borrow().then_some(Warning::ReloadRejected);
+        let LocalStatus {
+            edited_file,
+            behind,
+        } = self.rollout.borrow().clone();
+        let rejected = self
+            .reload_rejected
+            .borrow()
+            .then_some(Warning::ReloadRejected);
         warnings.extend(rejected.or(edited_file.map(Warning::NotReloaded)));
         warnings.extend(behind.map(Warning::RevisionBehind));
-        warnings.extend((!privsep::is_supervisor_responsive()).then_some(Warning::SupervisorUnresponsive));
+        warnings.extend(
+            (!privsep::is_supervisor_responsive()).then_some(Warning::SupervisorUnresponsive),
+        );
         let ipvs = self.lvs.status();
-        warnings.extend(ipvs.service_error.into_iter().chain(ipvs.settings_error).map(Warning::Ipvs));
-        warnings.extend(self.host_findings.borrow().iter().cloned().map(Warning::Host));
+        warnings.extend(
+            ipvs.service_error
+                .into_iter()
+                .chain(ipvs.settings_error)
+                .map(Warning::Ipvs),
+        );
+        warnings.extend(
+            self.host_findings
+                .borrow()
+                .iter()
+                .cloned()
+                .map(Warning::Host),
+        );
         warnings
     }
 
@@ -193,15 +263,30 @@ impl StatusCollector {
     fn problems(&self, snapshot: &Snapshot, services: &[ServiceStatus]) -> Vec<Problem> {
         let mut own = self.check_node(snapshot);
         // These are usually the same on all nodes and never change, so the peers do not receive them.
-        if let Some(GateStatus::Enabled { persistent, fences_packet_sockets }) = snapshot.failover.gate {
+        if let Some(GateStatus::Enabled {
+            persistent,
+            fences_packet_sockets,
+        }) = snapshot.failover.gate
+        {
             own.extend((!persistent).then_some(Warning::GateFlushable));
             own.extend((!fences_packet_sockets).then_some(Warning::AnnouncementsNotGated));
         }
         own.extend(self.lvs.is_disabled().then_some(Warning::IpvsDisabled));
-        own.extend(snapshot.config.warnings.iter().cloned().map(Warning::Config));
+        own.extend(
+            snapshot
+                .config
+                .warnings
+                .iter()
+                .cloned()
+                .map(Warning::Config),
+        );
 
         let mut problems = Vec::from_iter(own.problems(Some(&self.identity.record.name)));
-        for peer in snapshot.reachable.iter().filter(|node| **node != snapshot.local) {
+        for peer in snapshot
+            .reachable
+            .iter()
+            .filter(|node| **node != snapshot.local)
+        {
             for mut problem in self.history.problems_of(*peer) {
                 // Service continues on the side that has a quorum.
                 if problem.code == NO_QUORUM {
@@ -209,14 +294,21 @@ impl StatusCollector {
                 }
                 // Every node reports a failed member.
                 let is_repeated = problem.code == Problem::NODE_UNREACHABLE
-                    && problems.iter().any(|known| known.message == problem.message);
+                    && problems
+                        .iter()
+                        .any(|known| known.message == problem.message);
                 problems.extend((!is_repeated).then_some(problem));
             }
         }
 
         let mut cluster = WarningSet::default();
         diagnosis::check_cluster(snapshot, &self.identity, &mut cluster);
-        diagnosis::check_vips(snapshot, &Standings::new(snapshot, &problems), &problems, &mut cluster);
+        diagnosis::check_vips(
+            snapshot,
+            &Standings::new(snapshot, &problems),
+            &problems,
+            &mut cluster,
+        );
         diagnosis::check_services(snapshot, services, &mut cluster);
         problems.extend(cluster.problems(None));
         problems.sort_by_key(|problem| (Reverse(problem.severity), problem.node.clone()));
@@ -237,39 +329,84 @@ impl<'a> StatusBuilder<'a> {
     fn new(sources: &'a StatusCollector, snapshot: &'a Snapshot, problems: &'a [Problem]) -> Self {
         let mut problems_by_vip = BTreeMap::<_, Vec<_>>::new();
         for problem in problems {
-            problem.vips.iter().for_each(|vip| problems_by_vip.entry(vip.as_str()).or_default().push(problem));
+            problem.vips.iter().for_each(|vip| {
+                problems_by_vip
+                    .entry(vip.as_str())
+                    .or_default()
+                    .push(problem)
+            });
         }
-        Self { sources, snapshot, standings: Standings::new(snapshot, problems), problems, problems_by_vip }
+        Self {
+            sources,
+            snapshot,
+            standings: Standings::new(snapshot, problems),
+            problems,
+            problems_by_vip,
+        }
     }
 
     fn node(&self, id: NodeId, member: &Member) -> NodeStatus {
         let snapshot = self.snapshot;
-        let (reachable, voter) = (snapshot.reachable.contains(&id), snapshot.voters.contains(&id));
-        let error = snapshot.connectivity.get(&id).filter(|_| !reachable).and_then(|peer| peer.last_error.clone());
-        let facts = snapshot.facts.get(&id).map(|facts| facts.values.clone()).unwrap_or_default();
+        let (reachable, voter) = (
+            snapshot.reachable.contains(&id),
+            snapshot.voters.contains(&id),
+        );
+        let error = snapshot
+            .connectivity
+            .get(&id)
+            .filter(|_| !reachable)
+            .and_then(|peer| peer.last_error.clone());
+        let facts = snapshot
+            .facts
+            .get(&id)
+            .map(|facts| facts.values.clone())
+            .unwrap_or_default();
         let interfaces = facts.iter().filter_map(|(key, value)| {
             let instance = key.strip_prefix(PeerLinkState::KEY_PREFIX)?;
             let link: PeerLinkState = serde_json::from_str(value).ok()?;
-            let address = link.address.map_or_else(|| "no address".to_owned(), |address| address.to_string());
-            Some(format!("{} {} {address} ({instance})", link.interface, if link.up { "up" } else { "FAULT" }))
+            let address = link
+                .address
+                .map_or_else(|| "no address".to_owned(), |address| address.to_string());
+            Some(format!(
+                "{} {} {address} ({instance})",
+                link.interface,
+                if link.up { "up" } else { "FAULT" }
+            ))
         });
-        let faults =
-            self.problems.iter().filter(|problem| problem.fault && problem.node.as_ref() == Some(&member.name));
-        let (first_link, links) = (member.address.first(), snapshot.links.get(&id).into_iter().flatten());
+        let faults = self
+            .problems
+            .iter()
+            .filter(|problem| problem.fault && problem.node.as_ref() == Some(&member.name));
+        let (first_link, links) = (
+            member.address.first(),
+            snapshot.links.get(&id).into_iter().flatten(),
+        );
         NodeStatus {
             name: member.name.clone(),
             id: id.0,
             role: member.role,
             rack: member.rack.clone(),
-            address: if id == snapshot.local { first_link.listen } else { self.sources.mesh.address_of(first_link) },
-            links: links.map(|link| LinkStatus { address: link.address.to_string(), up: link.up }).collect(),
+            address: if id == snapshot.local {
+                first_link.listen
+            } else {
+                self.sources.mesh.address_of(first_link)
+            },
+            links: links
+                .map(|link| LinkStatus {
+                    address: link.address.to_string(),
+                    up: link.up,
+                })
+                .collect(),
             reachable,
-            lease_port_reachable: reachable && (id == snapshot.local || snapshot.failover.lease_peers.contains(&id)),
+            lease_port_reachable: reachable
+                && (id == snapshot.local || snapshot.failover.lease_peers.contains(&id)),
             lagging: snapshot.lagging.contains(&id),
             voter,
             drained: member.drained,
-            reason: error
-                .or_else(|| (reachable && !voter).then(|| voters::learner_reason(&snapshot.state, &snapshot.voters))),
+            reason: error.or_else(|| {
+                (reachable && !voter)
+                    .then(|| voters::learner_reason(&snapshot.state, &snapshot.voters))
+            }),
             version: facts.get(VERSION_KEY).map(ToString::to_string),
             formats: snapshot.levels.get(&id).map(|levels| NodeFormats {
                 oldest_level: levels.oldest,
@@ -285,67 +422,127 @@ impl<'a> StatusBuilder<'a> {
     /// A sync group has no entry of its own. Its lease is shown with each of its instances.
     fn vip(&self, name: &'a str) -> VipStatus {
         let snapshot = self.snapshot;
-        let (state, mode, sync) = (&snapshot.state, snapshot.mode_of(name), snapshot.sync_group_of(name));
-        let groups = BTreeSet::from_iter(state.members.keys().map(|node| snapshot.group_on(name, *node)));
+        let (state, mode, sync) = (
+            &snapshot.state,
+            snapshot.mode_of(name),
+            snapshot.sync_group_of(name),
+        );
+        let groups = BTreeSet::from_iter(
+            state
+                .members
+                .keys()
+                .map(|node| snapshot.group_on(name, *node)),
+        );
         let mut candidates = Vec::from_iter(groups.iter().flat_map(|group| self.candidates(group)));
         candidates.sort_by_key(|candidate| Reverse(candidate.priority));
 
         let director = &snapshot.failover.director;
-        let (config, local) = (snapshot.config.instances.get(name), director.instances.get(name));
+        let (config, local) = (
+            snapshot.config.instances.get(name),
+            director.instances.get(name),
+        );
         let group = state.groups.get(&*snapshot.group_of(name));
         let grant = group.and_then(|group| group.holder.as_ref());
         let is_holder = grant.is_some_and(|grant| Some(grant.sid) == director.session);
         // The grant of a sync group also lists the addresses of its other instances.
-        let granted = grant.or_else(|| groups.iter().find_map(|group| state.holder(group))).filter(|_| sync.is_none());
-        let definition =
-            granted.map(|grant| grant.definition.clone()).or_else(|| config.map(InstanceConfig::definition));
+        let granted = grant
+            .or_else(|| groups.iter().find_map(|group| state.holder(group)))
+            .filter(|_| sync.is_none());
+        let definition = granted
+            .map(|grant| grant.definition.clone())
+            .or_else(|| config.map(InstanceConfig::definition));
         let holders = snapshot.node_names(&snapshot.holders(name));
         let problems = self.problems_by_vip.get(name).into_iter().flatten();
         let faults = problems
             .clone()
             .filter(|problem| problem.fault)
-            .filter_map(|problem| Some(FaultStatus { node: problem.node.clone()?, reason: problem.message.clone() }));
-        let standbys = self.standings.rank(name).into_iter().filter(RankedMember::is_standby);
+            .filter_map(|problem| {
+                Some(FaultStatus {
+                    node: problem.node.clone()?,
+                    reason: problem.message.clone(),
+                })
+            });
+        let standbys = self
+            .standings
+            .rank(name)
+            .into_iter()
+            .filter(RankedMember::is_standby);
         VipStatus {
             name: name.to_owned(),
             mode,
             sync: sync.map(str::to_owned),
-            state: local.map_or(VipState::NotConfigured, |local| VipState::Running(local.vrrp.state.kind())),
-            holder: holders.first().filter(|_| mode != VipMode::Anycast).cloned(),
-            announced_by: if mode == VipMode::Vrrp { Vec::new() } else { holders },
+            state: local.map_or(VipState::NotConfigured, |local| {
+                VipState::Running(local.vrrp.state.kind())
+            }),
+            holder: holders
+                .first()
+                .filter(|_| mode != VipMode::Anycast)
+                .cloned(),
+            announced_by: if mode == VipMode::Vrrp {
+                Vec::new()
+            } else {
+                holders
+            },
             external_master: local.and_then(|local| local.vrrp.state.followed_master()),
-            pinned: group.and_then(|group| group.pinned).map(|node| state.node_name(node)),
+            pinned: group
+                .and_then(|group| group.pinned)
+                .map(|node| state.node_name(node)),
             token: grant.map(|grant| grant.token.0),
             session: grant.map(|grant| grant.sid.0),
-            lease_remaining_ms: director.lease_remaining.filter(|_| is_holder).map(|remaining| remaining.as_millis()),
+            lease_remaining_ms: director
+                .lease_remaining
+                .filter(|_| is_holder)
+                .map(|remaining| remaining.as_millis()),
             gate: match snapshot.failover.gate.zip(local) {
                 None => GateState::NotConfigured,
                 Some((GateStatus::Disabled, _)) => GateState::Off,
                 Some((_, local)) if local.gate_open => GateState::Open,
                 Some(_) => GateState::Closed,
             },
-            addresses: definition.iter().flat_map(|definition| definition.addresses.iter().copied()).collect(),
-            vrid: definition.filter(|_| mode == VipMode::Vrrp).map(|definition| definition.vrid),
+            addresses: definition
+                .iter()
+                .flat_map(|definition| definition.addresses.iter().copied())
+                .collect(),
+            vrid: definition
+                .filter(|_| mode == VipMode::Vrrp)
+                .map(|definition| definition.vrid),
             track: self.sources.trackers.status(name),
             candidates,
-            health: if snapshot.quorum { Health::of(problems.copied()) } else { Health::Critical },
+            health: if snapshot.quorum {
+                Health::of(problems.copied())
+            } else {
+                Health::Critical
+            },
             standbys: standbys.map(|member| member.name.to_owned()).collect(),
             faults: faults.collect(),
-            since: groups.iter().filter_map(|group| self.last_change(group, state.holder(group))).max(),
+            since: groups
+                .iter()
+                .filter_map(|group| self.last_change(group, state.holder(group)))
+                .max(),
         }
     }
 
     fn candidates(&self, group: &str) -> Vec<CandidateStatus> {
         let (snapshot, state) = (self.snapshot, &self.snapshot.state);
-        let candidates = state.groups.get(group).into_iter().flat_map(|group| &group.candidates);
+        let candidates = state
+            .groups
+            .get(group)
+            .into_iter()
+            .flat_map(|group| &group.candidates);
         let statuses = candidates.map(|(sid, candidate)| {
-            let key = state.sessions.get(sid).map(|session| (group.to_owned(), session.node));
-            let (losses, hold_down) =
-                key.and_then(|key| snapshot.failover.losses.get(&key).copied()).unwrap_or_default();
+            let key = state
+                .sessions
+                .get(sid)
+                .map(|session| (group.to_owned(), session.node));
+            let (losses, hold_down) = key
+                .and_then(|key| snapshot.failover.losses.get(&key).copied())
+                .unwrap_or_default();
             CandidateStatus {
                 node: state.session_owner(*sid),
                 priority: candidate.priority,
-                ineligible_reason: snapshot.ineligible_reason(group, *sid).map(|reason| reason.to_string()),
+                ineligible_reason: snapshot
+                    .ineligible_reason(group, *sid)
+                    .map(|reason| reason.to_string()),
                 losses,
                 hold_down_ms: hold_down.as_millis(),
             }
@@ -356,8 +553,13 @@ impl<'a> StatusBuilder<'a> {
     /// The time of the transfer that led to `grant`, or that left `group` without one.
     fn last_change(&self, group: &str, grant: Option<&Grant>) -> Option<DateTime<Utc>> {
         let token = grant.map(|grant| grant.token.0);
-        let is_current = |transfer: &Transfer| transfer.to.as_ref().map(|_| transfer.token) == token;
+        let is_current =
+            |transfer: &Transfer| transfer.to.as_ref().map(|_| transfer.token) == token;
         let event = self.sources.history.last_transfer(group)?;
-        event.transfer.as_ref().is_some_and(is_current).then_some(event.time)
+        event
+            .transfer
+            .as_ref()
+            .is_some_and(is_current)
+            .then_some(event.time)
     }
 }

@@ -49,12 +49,18 @@ pub struct SurveyedNode {
 impl Survey {
     /// Returns the report of the member `name`, if it has responded.
     pub fn report(&self, name: &str) -> Option<&NodeReport> {
-        self.nodes.iter().find(|node| node.name == name)?.report.as_ref()
+        self.nodes
+            .iter()
+            .find(|node| node.name == name)?
+            .report
+            .as_ref()
     }
 
     /// Iterates over the members that have responded, with their names.
     pub fn reports(&self) -> impl Iterator<Item = (&str, &NodeReport)> {
-        self.nodes.iter().filter_map(|node| Some((node.name.as_str(), node.report.as_ref()?)))
+        self.nodes
+            .iter()
+            .filter_map(|node| Some((node.name.as_str(), node.report.as_ref()?)))
     }
 }
 
@@ -65,31 +71,60 @@ pub async fn collect(sources: &StatusCollector) -> Survey {
         let requested = Utc::now();
         let result = request_report(sources, *node).await;
         let error = result.as_ref().err().map(ToString::to_string);
-        SurveyedNode { name: member.name.clone(), requested, completed: Utc::now(), report: result.ok(), error }
+        SurveyedNode {
+            name: member.name.clone(),
+            requested,
+            completed: Utc::now(),
+            report: result.ok(),
+            error,
+        }
     });
-    Survey { nodes: join_all(nodes).await }
+    Survey {
+        nodes: join_all(nodes).await,
+    }
 }
 
 async fn request_report(sources: &StatusCollector, node: NodeId) -> Result<NodeReport, RpcError> {
     if node == sources.identity.record.id {
         return Ok(local_report(sources).await);
     }
-    let reply = sources.rpc.request(node, &Request::Report, REPORT_TIMEOUT).await?;
-    if let Reply::Report(report) = reply { Ok(report) } else { Err(RpcError::UnexpectedMessage) }
+    let reply = sources
+        .rpc
+        .request(node, &Request::Report, REPORT_TIMEOUT)
+        .await?;
+    if let Reply::Report(report) = reply {
+        Ok(report)
+    } else {
+        Err(RpcError::UnexpectedMessage)
+    }
 }
 
 /// Answers the request of another member.
-pub async fn respond(sources: Arc<StatusCollector>, _from: NodeId, (): ()) -> Result<NodeReport, HandlerError> {
+pub async fn respond(
+    sources: Arc<StatusCollector>,
+    _from: NodeId,
+    (): (),
+) -> Result<NodeReport, HandlerError> {
     Ok(local_report(&sources).await)
 }
 
 async fn local_report(sources: &StatusCollector) -> NodeReport {
     let failover = sources.failover.status().await;
-    let (config, state) = (sources.config.borrow().clone(), sources.raft.view().borrow().state.clone());
+    let (config, state) = (
+        sources.config.borrow().clone(),
+        sources.raft.view().borrow().state.clone(),
+    );
     let connectivity = sources.mesh.connectivity().borrow().clone();
     let peers = connectivity.into_iter().map(|(node, peer)| {
         let lease = failover.lease_peers.contains(&node);
-        (state.node_name(node), PeerReport { mesh: peer.is_up(), lease, error: peer.last_error })
+        (
+            state.node_name(node),
+            PeerReport {
+                mesh: peer.is_up(),
+                lease,
+                error: peer.last_error,
+            },
+        )
     });
     let peers = peers.collect();
     // Listing the addresses can wait for the kernel's RTNL lock.
@@ -97,12 +132,28 @@ async fn local_report(sources: &StatusCollector) -> NodeReport {
         let vips: BTreeSet<IpAddr> = config.vips();
         let mut fixed = Disk.interface_addresses();
         fixed.retain(|own| !vips.contains(&own.address.addr()));
-        let instances = failover.director.instances.iter().filter_map(|(name, status)| {
-            Some((name.clone(), instance_report(config.instances.get(name)?, status, &fixed, config.node.guard)?))
-        });
+        let instances = failover
+            .director
+            .instances
+            .iter()
+            .filter_map(|(name, status)| {
+                Some((
+                    name.clone(),
+                    instance_report(
+                        config.instances.get(name)?,
+                        status,
+                        &fixed,
+                        config.node.guard,
+                    )?,
+                ))
+            });
         instances.collect()
     });
-    NodeReport { instances: instances.await.unwrap_or_default(), peers, time: Utc::now() }
+    NodeReport {
+        instances: instances.await.unwrap_or_default(),
+        peers,
+        time: Utc::now(),
+    }
 }
 
 fn instance_report(
@@ -115,14 +166,24 @@ fn instance_report(
     if !config.uses_vrrp() || matches!(state, StateKind::Init | StateKind::Fault) {
         return None;
     }
-    let on_interface = fixed.iter().filter(|own| own.interface == config.interface).map(|own| own.address.trunc());
-    let subnets = Vec::from_iter(on_interface.filter(|subnet| Family::of(subnet.addr()) == config.family));
+    let on_interface = fixed
+        .iter()
+        .filter(|own| own.interface == config.interface)
+        .map(|own| own.address.trunc());
+    let subnets =
+        Vec::from_iter(on_interface.filter(|subnet| Family::of(subnet.addr()) == config.family));
     // keepalived's private macvlan hides the MASTER's advertisements from the interface on which a guard listens.
     let is_hidden = guard && config.virtual_mac.is_some();
-    let discard = status.recent_discards.within(LeaseInstant::now(), DISCARD_REPORT_DURATION).next();
+    let discard = status
+        .recent_discards
+        .within(LeaseInstant::now(), DISCARD_REPORT_DURATION)
+        .next();
     Some(InstanceReport {
         interface: config.interface.clone(),
-        vip_in_subnet: config.addresses.iter().any(|vip| subnets.iter().any(|subnet| subnet.contains(&vip.addr()))),
+        vip_in_subnet: config
+            .addresses
+            .iter()
+            .any(|vip| subnets.iter().any(|subnet| subnet.contains(&vip.addr()))),
         subnets,
         unicast: config.unicast.is_some(),
         ah: matches!(config.auth, Auth::Ah(_)),

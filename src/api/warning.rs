@@ -36,18 +36,32 @@ pub enum Warning {
     NoFailureMargin { unusable: Vec<String> },
     #[error("no VIP can fail over, because too few voters follow the Raft log")]
     NoFailover { unusable: Vec<String> },
-    #[error("{0} does not follow the Raft log, so it can neither take over a VIP nor help with a failover")]
+    #[error(
+        "{0} does not follow the Raft log, so it can neither take over a VIP nor help with a failover"
+    )]
     NodeLagging(String),
     #[error("{0} is drained")]
     Drained(String),
     #[error("the CA certificate expires at {}", format_time(.0))]
     CaExpiring(WallTime),
-    #[error("configuration files differ: {setting} is {}", format_drift(nodes_by_value))]
-    ConfigDrift { setting: String, nodes_by_value: BTreeMap<String, Vec<String>> },
+    #[error(
+        "configuration files differ: {setting} is {}",
+        format_drift(nodes_by_value)
+    )]
+    ConfigDrift {
+        setting: String,
+        nodes_by_value: BTreeMap<String, Vec<String>>,
+    },
     #[error("cluster.toml differs in {}: one version is on {}", list_first(MAX_LISTED_SETTINGS, settings), groups.join("; another on "))]
-    FileDrift { settings: BTreeSet<String>, groups: Vec<String> },
+    FileDrift {
+        settings: BTreeSet<String>,
+        groups: Vec<String>,
+    },
     #[error("the cluster uses format level {level}, and a newer level is supported by {}", upgraded.join(", "))]
-    UpgradeNotFinalized { level: FormatLevel, upgraded: Vec<String> },
+    UpgradeNotFinalized {
+        level: FormatLevel,
+        upgraded: Vec<String>,
+    },
     #[error("configuration revision {0} is pending and may be rolled back")]
     RevisionPending(u64),
 
@@ -55,7 +69,10 @@ pub enum Warning {
     #[error("no holder")]
     NoHolder,
     #[error("its holder {holder} is unreachable, and too few voters are in service for a failover")]
-    FailoverBlocked { holder: String, unusable: Vec<String> },
+    FailoverBlocked {
+        holder: String,
+        unusable: Vec<String>,
+    },
     #[error("no standby can take over")]
     NoStandby,
     #[error("no director announces it")]
@@ -63,22 +80,43 @@ pub enum Warning {
     #[error("only one director announces it")]
     SingleAnnouncer,
     #[error("{holder} holds {address} under the name {remote}, so this node cannot take over")]
-    NameMismatch { remote: GroupName, holder: String, address: IpAddr },
+    NameMismatch {
+        remote: GroupName,
+        holder: String,
+        address: IpAddr,
+    },
     #[error(
         "{node} cannot take over: it has {}, and the holder has {}",
         format_definition(candidate),
         format_definition(holder)
     )]
-    DefinitionMismatch { node: String, candidate: GroupDefinition, holder: GroupDefinition },
+    DefinitionMismatch {
+        node: String,
+        candidate: GroupDefinition,
+        holder: GroupDefinition,
+    },
     #[error(
         "the holder {holder} is unreachable on the LAN from {standby}, which reaches {} on {interface}",
         if *isolated { "no other host either" } else { "other hosts" }
     )]
-    HolderUnreachable { holder: String, standby: String, interface: String, isolated: bool },
+    HolderUnreachable {
+        holder: String,
+        standby: String,
+        interface: String,
+        isolated: bool,
+    },
     #[error("service.{service} has too few healthy real servers ({down} of {total} are down)")]
-    ServiceDown { service: String, down: usize, total: usize },
+    ServiceDown {
+        service: String,
+        down: usize,
+        total: usize,
+    },
     #[error("service.{service} has {down} of {total} real servers down")]
-    ServersDown { service: String, down: usize, total: usize },
+    ServersDown {
+        service: String,
+        down: usize,
+        total: usize,
+    },
 
     // One node's connections and identity.
     #[error("has no quorum: no leader has been elected")]
@@ -88,7 +126,11 @@ pub enum Warning {
         dead_link.as_ref().map(|name| format!("its own interface {name} is down, and ")).unwrap_or_default(),
         voters - unreachable.len()
     )]
-    NoQuorum { voters: usize, unreachable: Vec<String>, dead_link: Option<String> },
+    NoQuorum {
+        voters: usize,
+        unreachable: Vec<String>,
+        dead_link: Option<String>,
+    },
     #[error("has no quorum: {0} has the only vote, and must come back")]
     SoleVoterAbsent(String),
     #[error("neither votes nor serves until it has rejoined, because {0}")]
@@ -99,16 +141,32 @@ pub enum Warning {
     ListenAddressMissing(IpAddr),
     #[error("cannot reach {0}")]
     NodeUnreachable(String),
-    #[error("{node} cannot follow the Raft log: it supports format {supported}, but the cluster uses level {level}")]
-    FormatUnsupported { node: String, level: FormatLevel, supported: LevelRange },
+    #[error(
+        "{node} cannot follow the Raft log: it supports format {supported}, but the cluster uses level {level}"
+    )]
+    FormatUnsupported {
+        node: String,
+        level: FormatLevel,
+        supported: LevelRange,
+    },
     #[error("cannot reach the lease port of {}", nodes.join(", "))]
     LeasePortBlocked { nodes: Vec<String>, port: u16 },
     #[error("receives nothing from {} on link {number} ({})", nodes.join(", "), address.ip())]
-    LinkDown { number: usize, address: SocketAddr, nodes: Vec<String> },
+    LinkDown {
+        number: usize,
+        address: SocketAddr,
+        nodes: Vec<String>,
+    },
     #[error("cannot renew leases, because it reaches no quorum on UDP port {port}")]
     NoLeaseQuorum { port: u16 },
-    #[error("uses a lease of {ttl:?} instead of {configured:?}, because leases were lost repeatedly")]
-    LeaseLengthened { ttl: Duration, configured: Duration, master_script: Option<String> },
+    #[error(
+        "uses a lease of {ttl:?} instead of {configured:?}, because leases were lost repeatedly"
+    )]
+    LeaseLengthened {
+        ttl: Duration,
+        configured: Duration,
+        master_script: Option<String>,
+    },
     #[error("rejected its last reload, and still runs the previous configuration")]
     ReloadRejected,
     #[error("{0} was edited but not reloaded")]
@@ -193,14 +251,23 @@ pub enum Warning {
         if *has_holder { "FOREIGN MASTER: " } else { "" },
         if *accepted { "" } else { " (ignored in elections: not in legacy_peers)" }
     )]
-    ExternalMaster { sender: IpAddr, priority: u8, has_holder: bool, accepted: bool },
+    ExternalMaster {
+        sender: IpAddr,
+        priority: u8,
+        has_holder: bool,
+        accepted: bool,
+    },
 
     // One node's host.
     #[error("THE GATE IS OFF: its VIPs are not fenced")]
     GateDisabled,
-    #[error("Linux before 6.9 lets other processes flush the gate. hamesh restores it only while it is running")]
+    #[error(
+        "Linux before 6.9 lets other processes flush the gate. hamesh restores it only while it is running"
+    )]
     GateFlushable,
-    #[error("Linux before 5.16 cannot gate gratuitous ARP and NDP. hamesh checks the lease before sending them")]
+    #[error(
+        "Linux before 5.16 cannot gate gratuitous ARP and NDP. hamesh checks the lease before sending them"
+    )]
     AnnouncementsNotGated,
     #[error("started with --no-ipvs, so it balances no traffic")]
     IpvsDisabled,
@@ -237,7 +304,9 @@ impl Warning {
         match self {
             Self::RaftStopped { .. } => ("raft_stopped", Warning),
             Self::TooFewVoters { .. } => ("too_few_voters", Warning),
-            Self::NoFailureMargin { .. } | Self::NoFailover { .. } => ("no_failure_margin", Warning),
+            Self::NoFailureMargin { .. } | Self::NoFailover { .. } => {
+                ("no_failure_margin", Warning)
+            }
             Self::NodeLagging(_) => ("node_lagging", Warning),
             Self::DiskFailed(_) => (DISK_FAILED, Warning),
             Self::DiskSlow(_) => (DISK_SLOW, Warning),
@@ -252,15 +321,20 @@ impl Warning {
             Self::SupervisorUnresponsive => ("supervisor_unresponsive", Warning),
             Self::NotReloaded(_) => ("config_not_reloaded", Warning),
             Self::RevisionBehind(_) => ("config_behind", Warning),
-            Self::NoHolder | Self::FailoverBlocked { .. } | Self::NotAnnounced => (NO_HOLDER, Critical),
+            Self::NoHolder | Self::FailoverBlocked { .. } | Self::NotAnnounced => {
+                (NO_HOLDER, Critical)
+            }
             Self::NoStandby | Self::SingleAnnouncer => ("no_standby", Warning),
-            Self::NameMismatch { .. } | Self::DefinitionMismatch { .. } => ("vip_mismatch", Warning),
+            Self::NameMismatch { .. } | Self::DefinitionMismatch { .. } => {
+                ("vip_mismatch", Warning)
+            }
             Self::HolderUnreachable { .. } => ("holder_unreachable", Warning),
             Self::ServiceDown { .. } => ("service_down", Critical),
             Self::ServersDown { .. } => ("servers_down", Warning),
-            Self::NoLeader | Self::NoQuorum { .. } | Self::SoleVoterAbsent(_) | Self::NoMeshAddress => {
-                (NO_QUORUM, Critical)
-            }
+            Self::NoLeader
+            | Self::NoQuorum { .. }
+            | Self::SoleVoterAbsent(_)
+            | Self::NoMeshAddress => (NO_QUORUM, Critical),
             Self::NodeUnreachable(_) => (Problem::NODE_UNREACHABLE, Warning),
             Self::LeasePortBlocked { .. } => (Problem::LEASE_PORT_BLOCKED, Warning),
             Self::LinkDown { .. } => ("link_down", Warning),
@@ -269,21 +343,28 @@ impl Warning {
             Self::ReloadRejected => (RELOAD_REJECTED, Warning),
             Self::NoAdverts(_) => ("no_adverts", Warning),
             Self::CloneRefused { .. } => ("clone_refused", Warning),
-            Self::CertificateExpiring(_) | Self::CertificateExpired(_) => ("certificate_expiring", Warning),
+            Self::CertificateExpiring(_) | Self::CertificateExpired(_) => {
+                ("certificate_expiring", Warning)
+            }
             Self::CaRotationIncomplete => ("ca_rotation_incomplete", Warning),
             Self::RoleMismatch(_) => ("identity_mismatch", Warning),
             Self::Rejoining(_) => ("rejoining", Warning),
-            Self::NoTakeover { cause: NoTakeover::PeerActive, .. } => ("waiting_for_peer", Warning),
+            Self::NoTakeover {
+                cause: NoTakeover::PeerActive,
+                ..
+            } => ("waiting_for_peer", Warning),
             Self::WaitingForPeer { .. } | Self::NoTakeover { .. } => ("waiting_for_peer", Critical),
             Self::TieBreakerSilent(_) => ("tie_breaker_silent", Warning),
             Self::PoweringOff(_) => ("powering_off_peer", Critical),
             Self::PowerFencingFailed(_) => ("power_fencing_failed", Warning),
             Self::PowerFencingInactive(_) => ("power_fencing_inactive", Info),
-            Self::PeerWithoutPowerFencing(_) | Self::AgentUnverified(_) => ("power_fencing_not_ready", Warning),
-            Self::LeaseExpired => (LEASE_EXPIRED, Critical),
-            Self::InterfaceDown { .. } | Self::InterfaceMissing(_) | Self::SecondaryInterfaceDown(_) => {
-                ("interface_down", Warning)
+            Self::PeerWithoutPowerFencing(_) | Self::AgentUnverified(_) => {
+                ("power_fencing_not_ready", Warning)
             }
+            Self::LeaseExpired => (LEASE_EXPIRED, Critical),
+            Self::InterfaceDown { .. }
+            | Self::InterfaceMissing(_)
+            | Self::SecondaryInterfaceDown(_) => ("interface_down", Warning),
             Self::OffLan { .. } => ("off_lan", Warning),
             Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
             Self::TrackerPending(_) => ("tracker_pending", Info),
@@ -292,8 +373,12 @@ impl Warning {
             Self::RemovalFailed | Self::Director(_) => ("director_error", Warning),
             Self::AdvertsDiscarded { .. } => ("adverts_discarded", Warning),
             Self::AddressConflict { .. } => ("address_conflict", Critical),
-            Self::ExternalMaster { has_holder: true, .. } => (Problem::FOREIGN_MASTER, Warning),
-            Self::ExternalMaster { has_holder: false, .. } => (Problem::EXTERNAL_MASTER, Info),
+            Self::ExternalMaster {
+                has_holder: true, ..
+            } => (Problem::FOREIGN_MASTER, Warning),
+            Self::ExternalMaster {
+                has_holder: false, ..
+            } => (Problem::EXTERNAL_MASTER, Info),
             Self::GateDisabled => ("gate_disabled", Warning),
             Self::GateFlushable | Self::AnnouncementsNotGated => ("old_kernel", Info),
             Self::IpvsDisabled => ("ipvs_disabled", Info),
@@ -304,10 +389,15 @@ impl Warning {
         }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the other messages need no advice, or contain it")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other messages need no advice, or contain it"
+    )]
     fn advice(&self, vip: &str) -> Option<String> {
         let advice = match self {
-            Self::RaftStopped { .. } => "Restart hamesh there. If the error persists, rejoin the node",
+            Self::RaftStopped { .. } => {
+                "Restart hamesh there. If the error persists, rejoin the node"
+            }
             Self::TooFewVoters { is_pair: true, .. } => {
                 "Choose a witness, a tie-breaker or power fencing with `hamesh pair`"
             }
@@ -325,19 +415,29 @@ impl Warning {
                 "Start or repair one of {}. If that is not possible, run `hamesh recover` on one director",
                 unusable.join(", ")
             ),
-            Self::NodeLagging(_) => "Check its disk and its log. It catches up by itself once the cause is corrected",
+            Self::NodeLagging(_) => {
+                "Check its disk and its log. It catches up by itself once the cause is corrected"
+            }
             Self::DiskFailed(_) => {
                 "Check `dmesg` and `df` there. The node resumes when the file system works, and cannot start before. \
                  Restart hamesh only after a new mount"
             }
-            Self::DiskSlow(_) => "Reduce the load on that disk, or move node.data_dir to a faster one",
-            Self::DiskNearlyFull => "Free some space. Until then, events and configuration changes may not be saved",
+            Self::DiskSlow(_) => {
+                "Reduce the load on that disk, or move node.data_dir to a faster one"
+            }
+            Self::DiskNearlyFull => {
+                "Free some space. Until then, events and configuration changes may not be saved"
+            }
             Self::ListenAddressMissing(_) => {
                 "Assign the address again, or correct node.listen in hamesh.toml and run `hamesh upgrade` there"
             }
-            Self::Drained(node) => &format!("Run `hamesh node undrain {node}` to return it to service"),
+            Self::Drained(node) => {
+                &format!("Run `hamesh node undrain {node}` to return it to service")
+            }
             Self::Host(finding) => &finding.advice(),
-            Self::CaExpiring(_) | Self::CaRotationIncomplete => "Run `hamesh ca rotate` on a director",
+            Self::CaExpiring(_) | Self::CaRotationIncomplete => {
+                "Run `hamesh ca rotate` on a director"
+            }
             Self::NoHolder | Self::NoStandby | Self::NotAnnounced | Self::SingleAnnouncer => {
                 &format!("`hamesh explain {vip}` gives the reason for each node")
             }
@@ -346,7 +446,9 @@ impl Warning {
                 "Run `hamesh config apply` with the intended file, or make the configurations equal and reload"
             }
             Self::RevisionPending(_) => "See `hamesh config history`",
-            Self::UpgradeNotFinalized { .. } => "Once all nodes run the new version, run `hamesh upgrade --finalize`",
+            Self::UpgradeNotFinalized { .. } => {
+                "Once all nodes run the new version, run `hamesh upgrade --finalize`"
+            }
             Self::FormatUnsupported { node, .. } => &format!("Upgrade hamesh on {node}"),
             Self::SupervisorUnresponsive => "Drain the node, and kill and start hamesh there",
             Self::NotReloaded(_) => {
@@ -354,10 +456,14 @@ impl Warning {
                  change cluster.toml on all nodes, use `hamesh config apply`"
             }
             Self::RevisionBehind(_) => "It retries until the cause is corrected",
-            Self::HolderUnreachable { standby, isolated: true, .. } => {
-                &format!("Check the switch port and VLAN of {standby} first")
+            Self::HolderUnreachable {
+                standby,
+                isolated: true,
+                ..
+            } => &format!("Check the switch port and VLAN of {standby} first"),
+            Self::NoAdverts(_) => {
+                "Check that VRRP (IP protocol 112) is not blocked, or run `hamesh doctor`"
             }
-            Self::NoAdverts(_) => "Check that VRRP (IP protocol 112) is not blocked, or run `hamesh doctor`",
             Self::LeaseLengthened { master_script, .. } => &format!(
                 "A failover takes that much longer until renewals are punctual again. Look for an overloaded link or \
                  CPU{}. If the stalls are expected, raise lease.ttl",
@@ -378,17 +484,20 @@ impl Warning {
                 "That takes seconds if the other voters have a quorum. If they cannot form one, run `hamesh recover` on \
                  one director. If they no longer list this node, move its data directory aside and run `hamesh join`"
             }
-            Self::NoQuorum { dead_link: Some(name), .. } => {
-                &format!("Reconnect {name}; the other nodes may be serving")
-            }
+            Self::NoQuorum {
+                dead_link: Some(name),
+                ..
+            } => &format!("Reconnect {name}; the other nodes may be serving"),
             Self::NoQuorum { unreachable, .. } => &format!(
                 "Start or reconnect {}. If a majority is lost for good, run `hamesh recover` on one director",
                 unreachable.join(", ")
             ),
-            Self::SoleVoterAbsent(voter) => {
-                &format!("Start or reconnect {voter}. If it is lost for good, run `hamesh recover` on one director")
+            Self::SoleVoterAbsent(voter) => &format!(
+                "Start or reconnect {voter}. If it is lost for good, run `hamesh recover` on one director"
+            ),
+            Self::NodeUnreachable(_) => {
+                "Start hamesh there if it is stopped, or check that UDP is not blocked"
             }
-            Self::NodeUnreachable(_) => "Start hamesh there if it is stopped, or check that UDP is not blocked",
             Self::LeasePortBlocked { port, .. } => &format!("Open UDP {port} in both directions"),
             Self::LinkDown { address, .. } => &format!(
                 "Check that network, and that UDP {} and {} are open on it",
@@ -408,28 +517,39 @@ impl Warning {
             Self::TieBreakerSilent(_) => {
                 "Check that host and this node's switch port, or choose another with `hamesh pair tie-breaker ADDRESS`"
             }
-            Self::NoTakeover { peer, cause: NoTakeover::TieBreakerSilent } => &format!(
+            Self::NoTakeover {
+                peer,
+                cause: NoTakeover::TieBreakerSilent,
+            } => &format!(
                 "Reconnect this node, the tie-breaker or {peer}. If {peer} is certainly not serving, run `hamesh recover`"
             ),
-            Self::NoTakeover { peer, cause: NoTakeover::PeerActive } => {
-                &format!("{peer} serves the VIPs. Check that UDP is not blocked between the two")
-            }
-            Self::NoTakeover { cause: NoTakeover::NotReady, .. } => {
+            Self::NoTakeover {
+                peer,
+                cause: NoTakeover::PeerActive,
+            } => &format!("{peer} serves the VIPs. Check that UDP is not blocked between the two"),
+            Self::NoTakeover {
+                cause: NoTakeover::NotReady,
+                ..
+            } => {
                 "That takes a few seconds, unless its disk has failed or all its VIPs are in FAULT"
             }
-            Self::PoweringOff(peer) => {
-                &format!("If the agent keeps failing, make sure that {peer} is off and run `hamesh recover`")
-            }
+            Self::PoweringOff(peer) => &format!(
+                "If the agent keeps failing, make sure that {peer} is off and run `hamesh recover`"
+            ),
             Self::PowerFencingFailed(_) | Self::AgentUnverified(_) => {
                 "Run `hamesh doctor` there as root, correct the cause, and reload"
             }
-            Self::PeerWithoutPowerFencing(peer) => &format!("Add [power_fencing] to hamesh.toml on {peer}, and reload"),
+            Self::PeerWithoutPowerFencing(peer) => {
+                &format!("Add [power_fencing] to hamesh.toml on {peer}, and reload")
+            }
             Self::PathDegraded => "Check its network path to the real servers",
             Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
-            Self::AddressConflict { .. } => "Remove the address from that host; this problem ends 10 s later",
-            Self::ExternalMaster { has_holder: true, .. } => {
-                "The cluster also holds the VIP, so both may answer for it"
+            Self::AddressConflict { .. } => {
+                "Remove the address from that host; this problem ends 10 s later"
             }
+            Self::ExternalMaster {
+                has_holder: true, ..
+            } => "The cluster also holds the VIP, so both may answer for it",
             Self::ExternalMaster { accepted: true, .. } => "The cluster leaves the VIP to it",
             Self::IpvsDisabled => "Start it without the flag to use IPVS",
             _ => return None,
@@ -452,27 +572,42 @@ impl Warning {
     }
 
     /// The text of the event that ends the problem.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the other problems are rare")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other problems are rare"
+    )]
     fn resolution(&self) -> String {
         match self {
-            Self::NoLeader | Self::NoQuorum { .. } | Self::SoleVoterAbsent(_) | Self::NoMeshAddress => {
-                "has a quorum again".to_owned()
-            }
+            Self::NoLeader
+            | Self::NoQuorum { .. }
+            | Self::SoleVoterAbsent(_)
+            | Self::NoMeshAddress => "has a quorum again".to_owned(),
             Self::NodeUnreachable(node) => format!("reaches {node} again"),
             Self::LeasePortBlocked { nodes, .. } => {
-                format!("no longer lacks a connection to the lease port of {}", nodes.join(", "))
+                format!(
+                    "no longer lacks a connection to the lease port of {}",
+                    nodes.join(", ")
+                )
             }
-            Self::LinkDown { number, nodes, .. } => format!("link {number} is no longer down for {}", nodes.join(", ")),
+            Self::LinkDown { number, nodes, .. } => {
+                format!("link {number} is no longer down for {}", nodes.join(", "))
+            }
             Self::LeaseLengthened { ttl, .. } => format!("no longer uses a lease of {ttl:?}"),
             Self::NoLeaseQuorum { .. } => "can renew leases again".to_owned(),
             Self::InterfaceDown { name, .. } | Self::SecondaryInterfaceDown(name) => {
                 format!("interface {name} is no longer down")
             }
-            Self::Tracker(TrackStatus { object, state: TrackState::Value(_), .. }) => {
+            Self::Tracker(TrackStatus {
+                object,
+                state: TrackState::Value(_),
+                ..
+            }) => {
                 format!("{object} no longer has a failing value")
             }
             Self::Tracker(tracker) => format!("{} is no longer {}", tracker.object, tracker.state),
-            Self::WaitingForPeer { peer, .. } | Self::NoTakeover { peer, .. } => format!("no longer waits for {peer}"),
+            Self::WaitingForPeer { peer, .. } | Self::NoTakeover { peer, .. } => {
+                format!("no longer waits for {peer}")
+            }
             Self::TieBreakerSilent(address) => format!("the tie-breaker {address} answers again"),
             Self::PoweringOff(peer) => format!("no longer tries to power off {peer}"),
             Self::PathDegraded => "reaches the real servers again".to_owned(),
@@ -481,24 +616,34 @@ impl Warning {
     }
 
     /// The message without the parts that change while the problem lasts.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the other messages do not change")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other messages do not change"
+    )]
     pub(super) fn summary(&self) -> String {
         match self {
-            Self::NoLeader | Self::NoQuorum { .. } | Self::SoleVoterAbsent(_) | Self::NoMeshAddress => {
-                "no quorum".to_owned()
-            }
+            Self::NoLeader
+            | Self::NoQuorum { .. }
+            | Self::SoleVoterAbsent(_)
+            | Self::NoMeshAddress => "no quorum".to_owned(),
             Self::DiskFailed(_) => "cannot write its Raft log".to_owned(),
             Self::DiskSlow(_) => "its disk is slow".to_owned(),
             Self::NoTakeover { peer, .. } => format!("waits for {peer}"),
-            Self::Tracker(TrackStatus { object, state: TrackState::Value(_), .. }) => {
+            Self::Tracker(TrackStatus {
+                object,
+                state: TrackState::Value(_),
+                ..
+            }) => {
                 format!("{object} has a failing value")
             }
             Self::Tracker(tracker) => format!("{} is {}", tracker.object, tracker.state),
             Self::AdvertsDiscarded { .. } => "discarding advertisements".to_owned(),
-            Self::ExternalMaster { has_holder: true, .. } => {
-                "an external router and the cluster are both MASTER".to_owned()
-            }
-            Self::ExternalMaster { has_holder: false, .. } => "an external router is MASTER".to_owned(),
+            Self::ExternalMaster {
+                has_holder: true, ..
+            } => "an external router and the cluster are both MASTER".to_owned(),
+            Self::ExternalMaster {
+                has_holder: false, ..
+            } => "an external router is MASTER".to_owned(),
             _ => self.to_string(),
         }
     }
@@ -533,24 +678,34 @@ impl WarningSet {
         self.add_for([], warning);
     }
 
-    pub(super) fn add_for(&mut self, vips: impl IntoIterator<Item = InstanceName>, warning: Warning) {
-        self.0.entry((warning.to_string(), warning.is_fault())).or_insert((warning, BTreeSet::new())).1.extend(vips);
+    pub(super) fn add_for(
+        &mut self,
+        vips: impl IntoIterator<Item = InstanceName>,
+        warning: Warning,
+    ) {
+        self.0
+            .entry((warning.to_string(), warning.is_fault()))
+            .or_insert((warning, BTreeSet::new()))
+            .1
+            .extend(vips);
     }
 
     /// `node` is the node that has these problems.
     pub(super) fn problems(&self, node: Option<&str>) -> impl Iterator<Item = Problem> {
-        self.0.iter().map(move |((message, fault), (warning, vips))| {
-            let (code, severity) = warning.code_and_severity();
-            Problem {
-                code: code.to_owned(),
-                severity,
-                node: node.map(str::to_owned),
-                vips: vips.iter().cloned().collect(),
-                fault: *fault,
-                message: message.clone(),
-                advice: warning.advice(vips.first().map_or("VIP", String::as_str)),
-            }
-        })
+        self.0
+            .iter()
+            .map(move |((message, fault), (warning, vips))| {
+                let (code, severity) = warning.code_and_severity();
+                Problem {
+                    code: code.to_owned(),
+                    severity,
+                    node: node.map(str::to_owned),
+                    vips: vips.iter().cloned().collect(),
+                    fault: *fault,
+                    message: message.clone(),
+                    advice: warning.advice(vips.first().map_or("VIP", String::as_str)),
+                }
+            })
     }
 
     /// Returns one problem per [`Warning::summary`]. If one script causes FAULT for one VIP and lowers the priority of
@@ -559,8 +714,18 @@ impl WarningSet {
         let mut found = BTreeMap::<String, Occurrence>::new();
         for ((warning, _), problem) in self.0.values().zip(self.problems(None)) {
             let summary = warning.summary();
-            if found.get(&summary).is_none_or(|known| problem.fault && !known.problem.fault) {
-                found.insert(summary.clone(), Occurrence { summary, resolution: warning.resolution(), problem });
+            if found
+                .get(&summary)
+                .is_none_or(|known| problem.fault && !known.problem.fault)
+            {
+                found.insert(
+                    summary.clone(),
+                    Occurrence {
+                        summary,
+                        resolution: warning.resolution(),
+                        problem,
+                    },
+                );
             }
         }
         found.into_values()
@@ -575,9 +740,15 @@ impl Extend<Warning> for WarningSet {
 
 /// Finds NAT services whose replies this host would drop. Health checks miss this, because they are not forwarded.
 pub fn forwarding_warning(config: &Config) -> Option<Warning> {
-    let disabled = Vec::from_iter(Family::ALL.into_iter().filter(|family| !sysctl::is_forwarding_enabled(*family)));
-    let affected =
-        config.services.iter().filter(|(_, service)| disabled.iter().any(|family| service.uses_nat(*family)));
+    let disabled = Vec::from_iter(
+        Family::ALL
+            .into_iter()
+            .filter(|family| !sysctl::is_forwarding_enabled(*family)),
+    );
+    let affected = config
+        .services
+        .iter()
+        .filter(|(_, service)| disabled.iter().any(|family| service.uses_nat(*family)));
     let names = Vec::from_iter(affected.map(|(name, _)| name.clone()));
     (config.node.role == Role::Director && !names.is_empty())
         .then(|| Warning::ForwardingDisabled(summarize_names(&names)))
@@ -588,7 +759,12 @@ fn format_time(time: &WallTime) -> humantime::Rfc3339Timestamp {
 }
 
 fn format_drift(nodes_by_value: &BTreeMap<String, Vec<String>>) -> String {
-    Vec::from_iter(nodes_by_value.iter().map(|(value, nodes)| format!("{value} on {}", nodes.join(", ")))).join("; ")
+    Vec::from_iter(
+        nodes_by_value
+            .iter()
+            .map(|(value, nodes)| format!("{value} on {}", nodes.join(", "))),
+    )
+    .join("; ")
 }
 
 fn format_definition(definition: &GroupDefinition) -> String {
@@ -600,7 +776,15 @@ fn format_definition(definition: &GroupDefinition) -> String {
 }
 
 fn format_tracker(tracker: &TrackStatus) -> String {
-    let reason = tracker.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
-    let effect = if tracker.priority_delta < 0 { &format!(", priority {}", tracker.priority_delta) } else { "" };
+    let reason = tracker
+        .reason
+        .as_ref()
+        .map(|reason| format!(" ({reason})"))
+        .unwrap_or_default();
+    let effect = if tracker.priority_delta < 0 {
+        &format!(", priority {}", tracker.priority_delta)
+    } else {
+        ""
+    };
     format!("{} is {}{reason}{effect}", tracker.object, tracker.state)
 }

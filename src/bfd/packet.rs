@@ -106,13 +106,19 @@ impl Packet {
     /// # Errors
     /// The first failed check of RFC 5880 section 6.8.6, among those that need no session.
     pub fn parse(bytes: &[u8]) -> Result<Self, Discard> {
-        let [first, flags, multiplier, length, rest @ ..] = bytes else { return Err(Discard::Short) };
+        let [first, flags, multiplier, length, rest @ ..] = bytes else {
+            return Err(Discard::Short);
+        };
         let flag = |bit: u8| flags & bit != 0;
         let authenticated = flag(0x04);
         if first >> 5 != VERSION {
             return Err(Discard::Version);
         }
-        let min_len = if authenticated { MIN_AUTHENTICATED_LEN } else { 24 };
+        let min_len = if authenticated {
+            MIN_AUTHENTICATED_LEN
+        } else {
+            24
+        };
         if *length < min_len || usize::from(*length) > bytes.len() {
             return Err(Discard::Short);
         }
@@ -123,7 +129,8 @@ impl Packet {
             return Err(Discard::Multipoint);
         }
         // `Required Min Echo RX Interval` is ignored, because the echo function is not supported.
-        let ([my_discriminator, your_discriminator, min_tx, min_rx, ..], _) = rest.as_chunks::<4>() else {
+        let ([my_discriminator, your_discriminator, min_tx, min_rx, ..], _) = rest.as_chunks::<4>()
+        else {
             return Err(Discard::Short);
         };
         let micros = |word: &[u8; 4]| Duration::from_micros(u32::from_be_bytes(*word).into());
@@ -150,18 +157,35 @@ impl Packet {
         if packet.your_discriminator == 0 && matches!(packet.state, State::Init | State::Up) {
             return Err(Discard::YourDiscriminator);
         }
-        if authenticated { Err(Discard::Authenticated) } else { Ok(packet) }
+        if authenticated {
+            Err(Discard::Authenticated)
+        } else {
+            Ok(packet)
+        }
     }
 
     /// Encodes the packet. Intervals saturate at 4294 s.
     pub fn to_bytes(&self) -> [u8; PACKET_LEN] {
         let state = self.state as u8;
         let flag = |set: bool, bit: u8| if set { bit } else { 0 };
-        let flags = state << 6 | flag(self.poll, 0x20) | flag(self.is_final, 0x10) | flag(self.demand, 0x02);
+        let flags = state << 6
+            | flag(self.poll, 0x20)
+            | flag(self.is_final, 0x10)
+            | flag(self.demand, 0x02);
         let micros = |interval: Duration| u32::try_from(interval.as_micros()).unwrap_or(u32::MAX);
         let mut bytes = [0; PACKET_LEN];
-        bytes[..4].copy_from_slice(&[VERSION << 5 | self.diagnostic.0 & 0x1f, flags, self.multiplier, 24]);
-        let words = [self.my_discriminator, self.your_discriminator, micros(self.min_tx), micros(self.min_rx)];
+        bytes[..4].copy_from_slice(&[
+            VERSION << 5 | self.diagnostic.0 & 0x1f,
+            flags,
+            self.multiplier,
+            24,
+        ]);
+        let words = [
+            self.my_discriminator,
+            self.your_discriminator,
+            micros(self.min_tx),
+            micros(self.min_rx),
+        ];
         for (field, word) in bytes[4..20].chunks_exact_mut(4).zip(words) {
             field.copy_from_slice(&word.to_be_bytes());
         }
@@ -175,7 +199,8 @@ mod tests {
     use proptest::prelude::*;
 
     // `DOWN` and `FINAL` were captured from keepalived 2.2.7, and `POLL` from FRR 8.4.4.
-    const DOWN: [u8; PACKET_LEN] = *b"\x20\x40\x05\x18\x1a\x69\x02\xc1\0\0\0\0\x00\x0f\x42\x40\0\0\x27\x10\0\0\0\0";
+    const DOWN: [u8; PACKET_LEN] =
+        *b"\x20\x40\x05\x18\x1a\x69\x02\xc1\0\0\0\0\x00\x0f\x42\x40\0\0\x27\x10\0\0\0\0";
     const FINAL: [u8; PACKET_LEN] =
         *b"\x20\xd0\x05\x18\x1a\x69\x02\xc1\x05\x27\x6a\x14\0\0\x27\x10\0\0\x27\x10\0\0\0\0";
     const POLL: [u8; PACKET_LEN] =
@@ -201,9 +226,27 @@ mod tests {
         assert_eq!(Packet::parse(&DOWN), Ok(packet()));
         assert_eq!(packet().to_bytes(), DOWN);
         let interval = Duration::from_millis(10);
-        let up = Packet { state: State::Up, your_discriminator: 0x0527_6a14, min_tx: interval, ..packet() };
-        assert_eq!(Packet::parse(&FINAL), Ok(Packet { is_final: true, ..up }));
-        assert_eq!(Packet { is_final: true, ..up }.to_bytes(), FINAL);
+        let up = Packet {
+            state: State::Up,
+            your_discriminator: 0x0527_6a14,
+            min_tx: interval,
+            ..packet()
+        };
+        assert_eq!(
+            Packet::parse(&FINAL),
+            Ok(Packet {
+                is_final: true,
+                ..up
+            })
+        );
+        assert_eq!(
+            Packet {
+                is_final: true,
+                ..up
+            }
+            .to_bytes(),
+            FINAL
+        );
         let interval = Duration::from_millis(300);
         let frr = Packet {
             poll: true,
@@ -234,17 +277,32 @@ mod tests {
         assert_eq!(parse_with(1, 0x80), Err(Discard::YourDiscriminator), "Init");
         assert_eq!(parse_with(1, 0xc0), Err(Discard::YourDiscriminator), "Up");
         assert_eq!(parse_with(1, 0x00), Ok(()), "AdminDown");
-        assert_eq!(parse_with(1, 0x44), Err(Discard::Short), "no room for the authentication section");
+        assert_eq!(
+            parse_with(1, 0x44),
+            Err(Discard::Short),
+            "no room for the authentication section"
+        );
         assert_eq!(parse_with(2, 0), Err(Discard::Multiplier));
         assert_eq!(parse_with(3, 23), Err(Discard::Short));
-        assert_eq!(parse_with(3, 25), Err(Discard::Short), "the length exceeds the datagram");
+        assert_eq!(
+            parse_with(3, 25),
+            Err(Discard::Short),
+            "the length exceeds the datagram"
+        );
         let mut zero_discriminator = DOWN;
         zero_discriminator[4..8].fill(0);
-        assert_eq!(Packet::parse(&zero_discriminator), Err(Discard::MyDiscriminator));
+        assert_eq!(
+            Packet::parse(&zero_discriminator),
+            Err(Discard::MyDiscriminator)
+        );
         let mut authenticated = [DOWN.as_slice(), &[1, 5, 1, b'a', b'b']].concat();
         (authenticated[1], authenticated[3]) = (0x44, 29);
         assert_eq!(Packet::parse(&authenticated), Err(Discard::Authenticated));
-        assert_eq!(Packet::parse(&[DOWN.as_slice(), &[0; 9]].concat()), Ok(packet()), "padded");
+        assert_eq!(
+            Packet::parse(&[DOWN.as_slice(), &[0; 9]].concat()),
+            Ok(packet()),
+            "padded"
+        );
     }
 
     proptest! {

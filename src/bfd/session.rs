@@ -50,7 +50,10 @@ struct Intervals {
 impl Session {
     pub fn new(now: LeaseInstant, config: BfdConfig, discriminator: u32, seed: u64) -> Self {
         // The initial values required by section 6.8.1.
-        let remote = Packet { min_rx: Duration::from_micros(1), ..Packet::default() };
+        let remote = Packet {
+            min_rx: Duration::from_micros(1),
+            ..Packet::default()
+        };
         Self {
             config,
             rng: Rng::with_seed(seed),
@@ -102,12 +105,18 @@ impl Session {
         let tx_interval = self.effective_intervals().min_tx.max(self.remote.min_rx);
         let shorter = tx_interval < self.tx_interval;
         // Changed contents and replies to a poll are sent immediately (section 6.8.7).
-        let changed = self.last_sent.is_some_and(|last_sent| last_sent != self.packet(false, false));
+        let changed = self
+            .last_sent
+            .is_some_and(|last_sent| last_sent != self.packet(false, false));
         let periodic = self.may_send() && (changed || now.reached(self.next_tx));
         if must_reply || periodic {
             // A packet must not have both the Poll and the Final bit (section 6.5).
             let packet = self.packet(self.polling && !must_reply, must_reply);
-            self.last_sent = Some(Packet { poll: false, is_final: false, ..packet });
+            self.last_sent = Some(Packet {
+                poll: false,
+                is_final: false,
+                ..packet
+            });
             self.tx_interval = tx_interval;
             self.next_tx = now + self.jittered_interval();
             return Some(packet);
@@ -123,7 +132,10 @@ impl Session {
     /// When [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         let next_tx = self.may_send().then_some(self.next_tx);
-        [self.grace_deadline, next_tx, self.detection_deadline].into_iter().flatten().reduce(LeaseInstant::earlier)
+        [self.grace_deadline, next_tx, self.detection_deadline]
+            .into_iter()
+            .flatten()
+            .reduce(LeaseInstant::earlier)
     }
 
     /// Whether trackers and health checks should treat the path as up. `None` until there is a first result.
@@ -148,23 +160,30 @@ impl Session {
         match (self.state, self.remote.state) {
             (State::Up, _) => None,
             (_, State::AdminDown) => Some("neighbour is administratively down"),
-            (State::Down, _) if self.diagnostic == Diagnostic::NONE => Some("no packet received yet"),
+            (State::Down, _) if self.diagnostic == Diagnostic::NONE => {
+                Some("no packet received yet")
+            }
             (..) => Some(self.diagnostic.description()),
         }
     }
 
     /// The detection time of section 6.8.4. Zero before the first packet.
     pub fn detection_time(&self) -> Duration {
-        self.effective_intervals().min_rx.max(self.remote.min_tx) * u32::from(self.remote.multiplier)
+        self.effective_intervals().min_rx.max(self.remote.min_tx)
+            * u32::from(self.remote.multiplier)
     }
 
     /// Sending more slowly and timing out sooner are safe only after the remote system has confirmed the change.
     fn effective_intervals(&self) -> Intervals {
-        let configured = Intervals { min_tx: self.min_tx(), min_rx: self.config.min_rx };
-        self.previous_intervals.map_or(configured, |previous| Intervals {
-            min_tx: configured.min_tx.min(previous.min_tx),
-            min_rx: configured.min_rx.max(previous.min_rx),
-        })
+        let configured = Intervals {
+            min_tx: self.min_tx(),
+            min_rx: self.config.min_rx,
+        };
+        self.previous_intervals
+            .map_or(configured, |previous| Intervals {
+                min_tx: configured.min_tx.min(previous.min_tx),
+                min_rx: configured.min_rx.max(previous.min_rx),
+            })
     }
 
     /// Applies the steps of section 6.8.6 that follow the session lookup.
@@ -189,7 +208,10 @@ impl Session {
 
     /// Takes the session Down if the detection time has passed.
     fn expire(&mut self, now: LeaseInstant) {
-        if self.detection_deadline.is_none_or(|deadline| !now.reached(deadline)) {
+        if self
+            .detection_deadline
+            .is_none_or(|deadline| !now.reached(deadline))
+        {
             return;
         }
         self.detection_deadline = None;
@@ -211,7 +233,9 @@ impl Session {
                 self.grace_deadline = Some(now + STARTUP_GRACE);
             }
             (State::AdminDown | State::Down | State::Init, _)
-                if self.grace_deadline.is_none_or(|grace_deadline| now.reached(grace_deadline)) =>
+                if self
+                    .grace_deadline
+                    .is_none_or(|grace_deadline| now.reached(grace_deadline)) =>
             {
                 (self.path_up, self.grace_deadline) = (Some(false), None);
             }
@@ -222,13 +246,18 @@ impl Session {
     /// Whether section 6.8.7 permits periodic packets.
     fn may_send(&self) -> bool {
         let awaits_remote = self.config.passive && self.remote.my_discriminator == 0;
-        let demand_mode = self.remote.demand && self.state == State::Up && self.remote.state == State::Up;
+        let demand_mode =
+            self.remote.demand && self.state == State::Up && self.remote.state == State::Up;
         !awaits_remote && !self.remote.min_rx.is_zero() && (!demand_mode || self.polling)
     }
 
     /// `bfd.DesiredMinTxInterval`, which is at least one second unless the session is Up (section 6.8.3).
     fn min_tx(&self) -> Duration {
-        if self.state == State::Up { self.config.min_tx } else { self.idle_tx() }
+        if self.state == State::Up {
+            self.config.min_tx
+        } else {
+            self.idle_tx()
+        }
     }
 
     fn idle_tx(&self) -> Duration {
@@ -237,9 +266,14 @@ impl Session {
 
     /// Returns 75 to 100 % of the transmit interval, or 75 to 90 % if the multiplier is 1 (section 6.8.7).
     fn jittered_interval(&mut self) -> Duration {
-        let min_jitter = if self.config.multiplier == 1 { 10_000 } else { 0 };
+        let min_jitter = if self.config.multiplier == 1 {
+            10_000
+        } else {
+            0
+        };
         let jitter = self.rng.u32(min_jitter..=25_000);
-        self.tx_interval.saturating_sub(self.tx_interval * jitter / 100_000)
+        self.tx_interval
+            .saturating_sub(self.tx_interval * jitter / 100_000)
     }
 
     fn packet(&self, poll: bool, is_final: bool) -> Packet {
@@ -261,7 +295,9 @@ impl Session {
 /// The local state after receiving a packet with state `remote` (sections 6.2 and 6.8.6).
 pub(super) fn next_state(local: State, remote: State) -> State {
     match (local, remote) {
-        (State::AdminDown, State::AdminDown | State::Down | State::Init | State::Up) => State::AdminDown,
+        (State::AdminDown, State::AdminDown | State::Down | State::Init | State::Up) => {
+            State::AdminDown
+        }
         (State::Down, State::Down) => State::Init,
         (State::Down | State::Init, State::Init) | (State::Init, State::Up) => State::Up,
         (State::Down, State::AdminDown | State::Up) => State::Down,

@@ -59,18 +59,29 @@ pub(super) struct SessionTable {
 impl SessionTable {
     /// Creates an empty table. `seed` determines the discriminators and the jitter.
     pub fn new(seed: u64) -> Self {
-        Self { sessions: BTreeMap::new(), rng: Rng::with_seed(seed) }
+        Self {
+            sessions: BTreeMap::new(),
+            rng: Rng::with_seed(seed),
+        }
     }
 
     /// Adds, updates and removes sessions. A session keeps its state unless its endpoints change.
     pub fn configure(&mut self, now: LeaseInstant, configs: &BTreeMap<String, BfdConfig>) {
-        self.sessions
-            .retain(|name, session| configs.get(name).is_some_and(|new| same_endpoints(session.config(), new)));
+        self.sessions.retain(|name, session| {
+            configs
+                .get(name)
+                .is_some_and(|new| same_endpoints(session.config(), new))
+        });
         for (name, config) in configs {
             if let Some(session) = self.sessions.get_mut(name) {
                 session.reconfigure(now, config.clone());
             } else {
-                let session = Session::new(now, config.clone(), self.unused_discriminator(), self.rng.u64(..));
+                let session = Session::new(
+                    now,
+                    config.clone(),
+                    self.unused_discriminator(),
+                    self.rng.u64(..),
+                );
                 self.sessions.insert(name.clone(), session);
             }
         }
@@ -78,9 +89,20 @@ impl SessionTable {
 
     /// Passes a datagram to its session (RFC 5880 section 6.8.6) and returns the reply, if any.
     /// A discarded datagram changes no state.
-    pub fn receive(&mut self, now: LeaseInstant, datagram: &Datagram<'_>) -> Result<Option<Transmit>, Discard> {
+    pub fn receive(
+        &mut self,
+        now: LeaseInstant,
+        datagram: &Datagram<'_>,
+    ) -> Result<Option<Transmit>, Discard> {
         let packet = Packet::parse(datagram.payload)?;
-        let Datagram { multihop, source, interface, destination, ttl, .. } = *datagram;
+        let Datagram {
+            multihop,
+            source,
+            interface,
+            destination,
+            ttl,
+            ..
+        } = *datagram;
         let found = self.sessions.iter_mut().find(|(_, session)| {
             let config = session.config();
             config.multihop == multihop
@@ -97,17 +119,25 @@ discriminator => session.discriminator() == discriminator,
             return Err(Discard::Ttl);
         }
         let reply = session.handle(now, Event::Received(packet));
-        Ok(reply.map(|packet| Transmit { session: name.clone(), packet: packet.to_bytes() }))
+        Ok(reply.map(|packet| Transmit {
+            session: name.clone(),
+            packet: packet.to_bytes(),
+        }))
     }
 
     /// Handles expired timers and returns the packets to send.
     pub fn tick(&mut self, now: LeaseInstant) -> Vec<Transmit> {
         let mut transmits = Vec::new();
         for (name, session) in &mut self.sessions {
-            if session.next_deadline().is_some_and(|deadline| now.reached(deadline))
+            if session
+                .next_deadline()
+                .is_some_and(|deadline| now.reached(deadline))
                 && let Some(packet) = session.handle(now, Event::Tick)
             {
-                transmits.push(Transmit { session: name.clone(), packet: packet.to_bytes() });
+                transmits.push(Transmit {
+                    session: name.clone(),
+                    packet: packet.to_bytes(),
+                });
             }
         }
         transmits
@@ -115,7 +145,10 @@ discriminator => session.discriminator() == discriminator,
 
     /// When to call [`Self::tick`].
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
-        self.sessions.values().filter_map(Session::next_deadline).reduce(LeaseInstant::earlier)
+        self.sessions
+            .values()
+            .filter_map(Session::next_deadline)
+            .reduce(LeaseInstant::earlier)
     }
 
     pub fn status(&self) -> Vec<SessionStatus> {
@@ -133,7 +166,11 @@ discriminator => session.discriminator() == discriminator,
     fn unused_discriminator(&mut self) -> u32 {
         loop {
             let candidate = self.rng.u32(1..);
-            if self.sessions.values().all(|session| session.discriminator() != candidate) {
+            if self
+                .sessions
+                .values()
+                .all(|session| session.discriminator() != candidate)
+            {
                 return candidate;
             }
         }

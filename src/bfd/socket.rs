@@ -24,8 +24,19 @@ const TRAFFIC_CLASS: u32 = 0xc0;
 
 /// The wildcard address and port on which the packets of a session arrive.
 pub(super) fn listen_address(config: &BfdConfig) -> SocketAddr {
-    let ip = if config.neighbour.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    SocketAddr::new(ip, if config.multihop { MULTIHOP_PORT } else { SINGLE_HOP_PORT })
+    let ip = if config.neighbour.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    SocketAddr::new(
+        ip,
+        if config.multihop {
+            MULTIHOP_PORT
+        } else {
+            SINGLE_HOP_PORT
+        },
+    )
 }
 
 /// Receives the packets of all sessions with the same [`listen_address`].
@@ -47,7 +58,10 @@ impl RxSocket {
             setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
         }
         socket.bind(&address.into())?;
-        Ok(Self { address, socket: UdpSocket::from_std(socket.into())? })
+        Ok(Self {
+            address,
+            socket: UdpSocket::from_std(socket.into())?,
+        })
     }
 
     pub fn is_multihop(&self) -> bool {
@@ -61,7 +75,9 @@ impl RxSocket {
 
     /// Receives one datagram without waiting, as [`packet_info::receive`] does.
     pub fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Option<PacketInfo>> {
-        self.socket.try_io(Interest::READABLE, || packet_info::receive(&self.socket, buffer))
+        self.socket.try_io(Interest::READABLE, || {
+            packet_info::receive(&self.socket, buffer)
+        })
     }
 }
 
@@ -79,13 +95,21 @@ pub(super) struct TxSocket {
 impl TxSocket {
     pub fn new(config: &BfdConfig) -> Self {
         let destination = SocketAddr::new(config.neighbour, listen_address(config).port());
-        Self { config: config.clone(), destination, socket: None, failed: false }
+        Self {
+            config: config.clone(),
+            destination,
+            socket: None,
+            failed: false,
+        }
     }
 
     /// Applies new settings, keeping the source port if the endpoints are unchanged.
     pub fn reconfigure(&mut self, config: &BfdConfig) {
         if same_endpoints(&self.config, config)
-            && self.socket.iter().all(|socket| set_ip_options(socket, config).is_ok())
+            && self
+                .socket
+                .iter()
+                .all(|socket| set_ip_options(socket, config).is_ok())
         {
             self.config = config.clone();
         } else {
@@ -110,11 +134,19 @@ impl TxSocket {
 
     fn try_send(&mut self, packet: &[u8]) -> io::Result<()> {
         let socket = self.socket.take().map_or_else(|| self.open(), Ok)?;
-        self.socket.insert(socket).send_to(packet, &self.destination.into()).map(drop)
+        self.socket
+            .insert(socket)
+            .send_to(packet, &self.destination.into())
+            .map(drop)
     }
 
     fn open(&mut self) -> io::Result<Socket> {
-        let mut source = SocketAddr::new(self.config.source.unwrap_or(listen_address(&self.config).ip()), 0);
+        let mut source = SocketAddr::new(
+            self.config
+                .source
+                .unwrap_or(listen_address(&self.config).ip()),
+            0,
+        );
         if let (Some(interface), SocketAddr::V6(source), SocketAddr::V6(destination)) =
             (&self.config.interface, &mut source, &mut self.destination)
         {
@@ -135,7 +167,11 @@ impl TxSocket {
 }
 
 fn udp_socket(address: SocketAddr) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))?;
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::DGRAM.nonblocking().cloexec(),
+        Some(Protocol::UDP),
+    )?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
@@ -160,7 +196,12 @@ mod tests {
 
     fn config(neighbour: IpAddr, source: IpAddr) -> BfdConfig {
         let defaults = crate::bfd::tests::config(0, Duration::from_secs(1), 3);
-        BfdConfig { neighbour, source: Some(source), multihop: true, ..defaults }
+        BfdConfig {
+            neighbour,
+            source: Some(source),
+            multihop: true,
+            ..defaults
+        }
     }
 
     /// The BFD port is fixed, so this test needs its own loopback interface.
@@ -169,7 +210,8 @@ mod tests {
     fn datagram_arrives_with_addresses_and_ttl() {
         crate::kernel::tests::with_veth_pair(async |_| {
             for (neighbour, source) in [("127.0.0.1", "127.0.0.7"), ("::1", "::1")] {
-                let (neighbour, source): (IpAddr, IpAddr) = (neighbour.parse().unwrap(), source.parse().unwrap());
+                let (neighbour, source): (IpAddr, IpAddr) =
+                    (neighbour.parse().unwrap(), source.parse().unwrap());
                 let address = listen_address(&config(neighbour, source));
                 let receiver = RxSocket::bind(address).unwrap();
                 let mut sender = TxSocket::new(&config(neighbour, source));
@@ -184,9 +226,22 @@ mod tests {
                 };
                 assert_eq!(
                     info,
-                    Some(PacketInfo { source, destination: neighbour, ttl: 255, interface: 1, length: 12 })
+                    Some(PacketInfo {
+                        source,
+                        destination: neighbour,
+                        ttl: 255,
+                        interface: 1,
+                        length: 12
+                    })
                 );
-                let port = sender.socket.unwrap().local_addr().unwrap().as_socket().unwrap().port();
+                let port = sender
+                    .socket
+                    .unwrap()
+                    .local_addr()
+                    .unwrap()
+                    .as_socket()
+                    .unwrap()
+                    .port();
                 assert!(SOURCE_PORTS.contains(&port), "{port}");
                 let error = RxSocket::bind(address).unwrap_err();
                 assert_eq!(error.kind(), ErrorKind::AddrInUse);

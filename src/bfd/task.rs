@@ -47,12 +47,18 @@ pub struct Bfd {
 impl Bfd {
     /// Starts the thread. Without sessions it holds no port and never wakes up.
     pub fn start(sessions: &BTreeMap<String, BfdConfig>) -> Result<Self, BfdError> {
-        let seed = crate::mesh::pki::authority::random().map_err(|error| BfdError::Start(io::Error::other(error)))?;
+        let seed = crate::mesh::pki::authority::random()
+            .map_err(|error| BfdError::Start(io::Error::other(error)))?;
         let (setup, setups) = watch::channel(BfdSetup::default());
         let (publisher, status) = watch::channel(Vec::new());
         let table = SessionTable::new(u64::from_ne_bytes(seed));
-        let runtime = thread::spawn("bfd", move || run(table, setups, publisher)).map_err(BfdError::Start)?;
-        let bfd = Self { runtime, setup, status };
+        let runtime =
+            thread::spawn("bfd", move || run(table, setups, publisher)).map_err(BfdError::Start)?;
+        let bfd = Self {
+            runtime,
+            setup,
+            status,
+        };
         bfd.apply(bfd.prepare(sessions)?);
         Ok(bfd)
     }
@@ -61,14 +67,23 @@ impl Bfd {
     pub fn prepare(&self, sessions: &BTreeMap<String, BfdConfig>) -> Result<BfdSetup, BfdError> {
         let _runtime = self.runtime.enter();
         let mut sockets = BTreeMap::new();
-        for address in sessions.values().map(listen_address).collect::<BTreeSet<_>>() {
+        for address in sessions
+            .values()
+            .map(listen_address)
+            .collect::<BTreeSet<_>>()
+        {
             let socket = match self.setup.borrow().sockets.get(&address) {
                 Some(socket) => socket.clone(),
-                None => Arc::new(RxSocket::bind(address).map_err(|error| BfdError::Bind(address, error))?),
+                None => Arc::new(
+                    RxSocket::bind(address).map_err(|error| BfdError::Bind(address, error))?,
+                ),
             };
             sockets.insert(address, socket);
         }
-        Ok(BfdSetup { sessions: sessions.clone(), sockets })
+        Ok(BfdSetup {
+            sessions: sessions.clone(),
+            sockets,
+        })
     }
 
     /// Switches to a prepared set of sessions. A session stays up unless its name or endpoints change.
@@ -93,7 +108,10 @@ async fn run(
         sessions.configure(LeaseInstant::now(), &setup.sessions);
         senders.retain(|name, _| setup.sessions.contains_key(name));
         for (name, config) in &setup.sessions {
-            senders.entry(name.clone()).or_insert_with(|| TxSocket::new(config)).reconfigure(config);
+            senders
+                .entry(name.clone())
+                .or_insert_with(|| TxSocket::new(config))
+                .reconfigure(config);
         }
         loop {
             let mut transmits = Vec::new();
@@ -108,8 +126,14 @@ async fn run(
                 }
             }
             publish(sessions.status(), &publisher);
-            let timeout = sessions.next_deadline().map(|deadline| LeaseInstant::now().until(deadline));
-            let mut readable: FuturesUnordered<_> = setup.sockets.values().map(|socket| socket.readable()).collect();
+            let timeout = sessions
+                .next_deadline()
+                .map(|deadline| LeaseInstant::now().until(deadline));
+            let mut readable: FuturesUnordered<_> = setup
+                .sockets
+                .values()
+                .map(|socket| socket.readable())
+                .collect();
             tokio::select! {
                 Some(()) = readable.next() => {}
                 () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => {}
@@ -131,8 +155,11 @@ fn receive_batch(socket: &RxSocket, sessions: &mut SessionTable, transmits: &mut
                 continue;
             }
         };
-        let is_link_local = matches!(info.source, IpAddr::V6(source) if source.is_unicast_link_local());
-        let interface = is_link_local.then(|| if_indextoname(info.interface).ok()).flatten();
+        let is_link_local =
+            matches!(info.source, IpAddr::V6(source) if source.is_unicast_link_local());
+        let interface = is_link_local
+            .then(|| if_indextoname(info.interface).ok())
+            .flatten();
         let datagram = Datagram {
             multihop: socket.is_multihop(),
             source: info.source,
@@ -153,7 +180,14 @@ fn publish(current: Vec<SessionStatus>, publisher: &watch::Sender<Vec<SessionSta
         return;
     }
     let previous = publisher.send_replace(current.clone());
-    for SessionStatus { name, state, up, reason, .. } in current {
+    for SessionStatus {
+        name,
+        state,
+        up,
+        reason,
+        ..
+    } in current
+    {
         if up.is_some() && !previous.iter().any(|old| old.name == name && old.up == up) {
             tracing::info!(session = name, %state, reason, "BFD session changed state");
         }

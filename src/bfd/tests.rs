@@ -47,7 +47,14 @@ fn single_session(config: BfdConfig) -> SessionTable {
 }
 
 fn datagram(source: usize, payload: &[u8]) -> Datagram<'_> {
-    Datagram { multihop: false, source: ip(source), interface: None, destination: ip(1 - source), ttl: 255, payload }
+    Datagram {
+        multihop: false,
+        source: ip(source),
+        interface: None,
+        destination: ip(1 - source),
+        ttl: 255,
+        payload,
+    }
 }
 
 /// Two systems on virtual time, connected by a link with a delay of 1 ms.
@@ -65,14 +72,21 @@ struct Link {
 impl Link {
     fn new(first: BfdConfig, second: BfdConfig) -> Self {
         let ends = [first, second].map(single_session);
-        Self { ends, now: Duration::ZERO, in_flight: Vec::new(), cut: [false; 2], sent: [Vec::new(), Vec::new()] }
+        Self {
+            ends,
+            now: Duration::ZERO,
+            in_flight: Vec::new(),
+            cut: [false; 2],
+            sent: [Vec::new(), Vec::new()],
+        }
     }
 
     fn send(&mut self, end: usize, packets: impl IntoIterator<Item = Transmit>) {
         for Transmit { packet, .. } in packets {
             self.sent[end].push((self.now, Packet::parse(&packet).unwrap()));
             if !self.cut[end] {
-                self.in_flight.push((end, self.now + Duration::from_millis(1), packet));
+                self.in_flight
+                    .push((end, self.now + Duration::from_millis(1), packet));
             }
         }
     }
@@ -81,10 +95,15 @@ impl Link {
         let end = self.now + span;
         while self.now < end {
             self.now += Duration::from_micros(100);
-            let (arrived, in_flight) = self.in_flight.drain(..).partition(|(_, when, _)| *when <= self.now);
+            let (arrived, in_flight) = self
+                .in_flight
+                .drain(..)
+                .partition(|(_, when, _)| *when <= self.now);
             self.in_flight = in_flight;
             for (from, _, packet) in arrived {
-                let packets = self.ends[1 - from].receive(at(self.now), &datagram(from, &packet)).unwrap();
+                let packets = self.ends[1 - from]
+                    .receive(at(self.now), &datagram(from, &packet))
+                    .unwrap();
                 self.send(1 - from, packets);
             }
             for end in 0..2 {
@@ -100,7 +119,11 @@ impl Link {
 
     /// The intervals between the packets that `end` sent from `since` onwards.
     fn gaps(&self, end: usize, since: Duration) -> Vec<Duration> {
-        let times: Vec<Duration> = self.sent[end].iter().map(|(when, _)| *when).filter(|when| *when >= since).collect();
+        let times: Vec<Duration> = self.sent[end]
+            .iter()
+            .map(|(when, _)| *when)
+            .filter(|when| *when >= since)
+            .collect();
         times.windows(2).map(|pair| pair[1] - pair[0]).collect()
     }
 }
@@ -117,7 +140,11 @@ fn transitions_match_rfc() {
     ];
     for (local, expected) in table {
         for (remote, expected) in [AdminDown, Down, Init, Up].into_iter().zip(expected) {
-            assert_eq!(session::next_state(local, remote), expected, "{local:?} receives {remote:?}");
+            assert_eq!(
+                session::next_state(local, remote),
+                expected,
+                "{local:?} receives {remote:?}"
+            );
         }
     }
 }
@@ -130,26 +157,43 @@ fn session_comes_up_with_slower_interval() {
     assert_eq!(link.up(), [Some(true); 2]);
     for end in 0..2 {
         for gap in link.gaps(end, Duration::from_secs(1)) {
-            assert!((slow * 3 / 4..=slow + Duration::from_micros(200)).contains(&gap), "{end}: {gap:?}");
+            assert!(
+                (slow * 3 / 4..=slow + Duration::from_micros(200)).contains(&gap),
+                "{end}: {gap:?}"
+            );
         }
         let (_, last) = link.sent[end].last().unwrap();
         assert!(!last.poll, "the poll sequence has ended");
-        assert!(link.sent[end].iter().any(|(_, packet)| packet.poll) && link.sent[end].iter().any(|(_, p)| p.is_final));
-        assert!(link.sent[end].iter().all(|(_, packet)| !(packet.poll && packet.is_final)));
+        assert!(
+            link.sent[end].iter().any(|(_, packet)| packet.poll)
+                && link.sent[end].iter().any(|(_, p)| p.is_final)
+        );
+        assert!(
+            link.sent[end]
+                .iter()
+                .all(|(_, packet)| !(packet.poll && packet.is_final))
+        );
     }
     // The remote multiplier times the slower interval.
-    assert_eq!([0, 1].map(|end| link.ends[end].status()[0].detection_ms), [250.0, 150.0]);
+    assert_eq!(
+        [0, 1].map(|end| link.ends[end].status()[0].detection_ms),
+        [250.0, 150.0]
+    );
 }
 
 #[test]
 fn down_session_sends_at_jittered_idle_interval() {
-    let mut link = Link::new(config(1, Duration::from_millis(10), 3), config(0, Duration::from_millis(10), 3));
+    let mut link = Link::new(
+        config(1, Duration::from_millis(10), 3),
+        config(0, Duration::from_millis(10), 3),
+    );
     link.cut = [true, true];
     link.run(Duration::from_secs(30));
     let gaps = link.gaps(0, Duration::ZERO);
     assert!(gaps.len() >= 29, "{gaps:?}");
     assert!(
-        gaps.iter().all(|gap| (Duration::from_millis(750)..=Duration::from_millis(1001)).contains(gap)),
+        gaps.iter()
+            .all(|gap| (Duration::from_millis(750)..=Duration::from_millis(1001)).contains(gap)),
         "{gaps:?}"
     );
     assert!(
@@ -157,7 +201,10 @@ fn down_session_sends_at_jittered_idle_interval() {
             && gaps.iter().any(|gap| *gap > Duration::from_millis(900))
     );
     assert!(
-        link.sent[0].iter().all(|(_, packet)| packet.min_tx == Duration::from_secs(1) && packet.state == State::Down)
+        link.sent[0]
+            .iter()
+            .all(|(_, packet)| packet.min_tx == Duration::from_secs(1)
+                && packet.state == State::Down)
     );
     assert_eq!(link.up(), [Some(false); 2], "after the grace period");
 }
@@ -169,14 +216,20 @@ fn multiplier_one_sends_within_90_percent_of_interval() {
     link.run(Duration::from_secs(20));
     assert_eq!(link.up(), [Some(true); 2]);
     for gap in link.gaps(0, Duration::from_secs(2)) {
-        assert!((interval * 3 / 4..=interval * 9 / 10 + Duration::from_micros(200)).contains(&gap), "{gap:?}");
+        assert!(
+            (interval * 3 / 4..=interval * 9 / 10 + Duration::from_micros(200)).contains(&gap),
+            "{gap:?}"
+        );
     }
 }
 
 #[test]
 fn loss_in_either_direction_takes_both_ends_down() {
     for broken in [[true, true], [true, false], [false, true]] {
-        let mut link = Link::new(config(1, Duration::from_millis(20), 3), config(0, Duration::from_millis(20), 3));
+        let mut link = Link::new(
+            config(1, Duration::from_millis(20), 3),
+            config(0, Duration::from_millis(20), 3),
+        );
         link.run(Duration::from_secs(3));
         assert_eq!(link.up(), [Some(true); 2]);
         link.cut = broken;
@@ -199,7 +252,10 @@ fn loss_in_either_direction_takes_both_ends_down() {
 
 #[test]
 fn passive_session_never_sends_first() {
-    let passive = |neighbour| BfdConfig { passive: true, ..config(neighbour, Duration::from_millis(50), 3) };
+    let passive = |neighbour| BfdConfig {
+        passive: true,
+        ..config(neighbour, Duration::from_millis(50), 3)
+    };
     let mut both = Link::new(passive(1), passive(0));
     both.run(Duration::from_secs(5));
     assert!(both.sent.iter().all(Vec::is_empty), "both ends are passive");
@@ -210,30 +266,65 @@ fn passive_session_never_sends_first() {
     link.run(Duration::from_millis(200));
     let sent = link.sent[0].len();
     link.run(Duration::from_secs(5));
-    assert!(link.sent[0].len() <= sent + 1, "the passive end stops sending");
+    assert!(
+        link.sent[0].len() <= sent + 1,
+        "the passive end stops sending"
+    );
 }
 
 /// Returns a session that is Up, and a template for packets from its neighbour.
 fn established() -> (SessionTable, Packet) {
     let mut sessions = single_session(config(1, Duration::from_millis(100), 3));
     let first = Packet::parse(&sessions.tick(at(Duration::ZERO))[0].packet).unwrap();
-    let mut remote =
-        Packet { state: State::Init, my_discriminator: 99, your_discriminator: first.my_discriminator, ..first };
+    let mut remote = Packet {
+        state: State::Init,
+        my_discriminator: 99,
+        your_discriminator: first.my_discriminator,
+        ..first
+    };
     remote.min_rx = Duration::from_millis(100);
     let replies = receive(&mut sessions, 1, remote);
-    assert_eq!((replies[0].state, replies[0].your_discriminator, replies[0].poll), (State::Up, 99, true));
-    (sessions, Packet { state: State::Up, min_tx: Duration::from_millis(100), ..remote })
+    assert_eq!(
+        (
+            replies[0].state,
+            replies[0].your_discriminator,
+            replies[0].poll
+        ),
+        (State::Up, 99, true)
+    );
+    (
+        sessions,
+        Packet {
+            state: State::Up,
+            min_tx: Duration::from_millis(100),
+            ..remote
+        },
+    )
 }
 
 fn receive(sessions: &mut SessionTable, millis: u64, packet: Packet) -> Vec<Packet> {
-    let sent = sessions.receive(at(Duration::from_millis(millis)), &datagram(1, &packet.to_bytes())).unwrap();
-    sent.iter().map(|transmit| Packet::parse(&transmit.packet).unwrap()).collect()
+    let sent = sessions
+        .receive(
+            at(Duration::from_millis(millis)),
+            &datagram(1, &packet.to_bytes()),
+        )
+        .unwrap();
+    sent.iter()
+        .map(|transmit| Packet::parse(&transmit.packet).unwrap())
+        .collect()
 }
 
 #[test]
 fn poll_gets_immediate_final_and_final_ends_polling() {
     let (mut sessions, remote) = established();
-    let replies = receive(&mut sessions, 2, Packet { poll: true, ..remote });
+    let replies = receive(
+        &mut sessions,
+        2,
+        Packet {
+            poll: true,
+            ..remote
+        },
+    );
     assert_eq!(replies.len(), 1);
     assert!(replies[0].is_final && !replies[0].poll);
     let periodic = |sessions: &mut SessionTable, millis| {
@@ -241,7 +332,17 @@ fn poll_gets_immediate_final_and_final_ends_polling() {
         Packet::parse(&sent[0].packet).unwrap()
     };
     assert!(periodic(&mut sessions, 110).poll, "no Final received yet");
-    assert!(receive(&mut sessions, 111, Packet { is_final: true, ..remote }).is_empty());
+    assert!(
+        receive(
+            &mut sessions,
+            111,
+            Packet {
+                is_final: true,
+                ..remote
+            }
+        )
+        .is_empty()
+    );
     assert!(!periodic(&mut sessions, 220).poll);
 }
 
@@ -249,40 +350,118 @@ fn poll_gets_immediate_final_and_final_ends_polling() {
 #[test]
 fn remote_admin_down_keeps_path_up() {
     let (mut sessions, remote) = established();
-    let sent = receive(&mut sessions, 2, Packet { state: State::AdminDown, ..remote });
-    assert_eq!((sent[0].state, sent[0].diagnostic), (State::Down, Diagnostic::NEIGHBOUR_DOWN), "sent immediately");
+    let sent = receive(
+        &mut sessions,
+        2,
+        Packet {
+            state: State::AdminDown,
+            ..remote
+        },
+    );
+    assert_eq!(
+        (sent[0].state, sent[0].diagnostic),
+        (State::Down, Diagnostic::NEIGHBOUR_DOWN),
+        "sent immediately"
+    );
     let status = |sessions: &SessionTable| sessions.status()[0].clone();
-    assert_eq!((status(&sessions).up, status(&sessions).state), (Some(true), State::Down));
+    assert_eq!(
+        (status(&sessions).up, status(&sessions).state),
+        (Some(true), State::Down)
+    );
     sessions.tick(at(Duration::from_secs(60)));
     assert_eq!(status(&sessions).up, Some(true));
-    assert_eq!(status(&sessions).reason.as_deref(), Some("neighbour is administratively down"));
-    receive(&mut sessions, 60_001, Packet { state: State::Down, ..remote });
-    assert_eq!((status(&sessions).up, status(&sessions).state), (Some(true), State::Init), "the handshake restarts");
-    receive(&mut sessions, 61_000, Packet { state: State::Init, ..remote });
-    assert_eq!((status(&sessions).up, status(&sessions).state), (Some(true), State::Up));
-    receive(&mut sessions, 61_100, Packet { state: State::Down, ..remote });
+    assert_eq!(
+        status(&sessions).reason.as_deref(),
+        Some("neighbour is administratively down")
+    );
+    receive(
+        &mut sessions,
+        60_001,
+        Packet {
+            state: State::Down,
+            ..remote
+        },
+    );
+    assert_eq!(
+        (status(&sessions).up, status(&sessions).state),
+        (Some(true), State::Init),
+        "the handshake restarts"
+    );
+    receive(
+        &mut sessions,
+        61_000,
+        Packet {
+            state: State::Init,
+            ..remote
+        },
+    );
+    assert_eq!(
+        (status(&sessions).up, status(&sessions).state),
+        (Some(true), State::Up)
+    );
+    receive(
+        &mut sessions,
+        61_100,
+        Packet {
+            state: State::Down,
+            ..remote
+        },
+    );
     assert_eq!(status(&sessions).up, Some(false), "Down is a failure");
 }
 
 #[test]
 fn failed_handshake_after_admin_down_takes_path_down() {
     let (mut sessions, remote) = established();
-    receive(&mut sessions, 2, Packet { state: State::AdminDown, ..remote });
+    receive(
+        &mut sessions,
+        2,
+        Packet {
+            state: State::AdminDown,
+            ..remote
+        },
+    );
     for (millis, up) in [(100, true), (1_000, true), (2_000, true), (3_050, false)] {
-        receive(&mut sessions, millis, Packet { state: State::Down, ..remote });
+        receive(
+            &mut sessions,
+            millis,
+            Packet {
+                state: State::Down,
+                ..remote
+            },
+        );
         assert_eq!(sessions.status()[0].up, Some(up), "after {millis} ms");
     }
 }
 
 #[test]
 fn demand_mode_and_zero_min_rx_stop_periodic_packets() {
-    for silenced in
-        [|p: Packet| Packet { min_rx: Duration::ZERO, ..p }, |p: Packet| Packet { demand: true, is_final: true, ..p }]
-    {
+    for silenced in [
+        |p: Packet| Packet {
+            min_rx: Duration::ZERO,
+            ..p
+        },
+        |p: Packet| Packet {
+            demand: true,
+            is_final: true,
+            ..p
+        },
+    ] {
         let (mut sessions, remote) = established();
         receive(&mut sessions, 2, silenced(remote));
         assert!(sessions.tick(at(Duration::from_millis(250))).is_empty());
-        assert_eq!(receive(&mut sessions, 251, silenced(Packet { poll: true, ..remote })).len(), 1);
+        assert_eq!(
+            receive(
+                &mut sessions,
+                251,
+                silenced(Packet {
+                    poll: true,
+                    ..remote
+                })
+            )
+            .len(),
+            1
+        );
         let down: Vec<_> = sessions.tick(at(Duration::from_secs(2)));
         assert_eq!(sessions.status()[0].up, Some(false), "{down:?}");
     }
@@ -291,9 +470,24 @@ fn demand_mode_and_zero_min_rx_stop_periodic_packets() {
 #[test]
 fn shorter_interval_reschedules_next_packet() {
     let (mut sessions, remote) = established();
-    receive(&mut sessions, 2, Packet { is_final: true, min_rx: Duration::from_secs(10), ..remote });
+    receive(
+        &mut sessions,
+        2,
+        Packet {
+            is_final: true,
+            min_rx: Duration::from_secs(10),
+            ..remote
+        },
+    );
     sessions.tick(at(Duration::from_millis(102)));
-    receive(&mut sessions, 200, Packet { min_rx: Duration::from_millis(100), ..remote });
+    receive(
+        &mut sessions,
+        200,
+        Packet {
+            min_rx: Duration::from_millis(100),
+            ..remote
+        },
+    );
     assert_eq!(sessions.tick(at(Duration::from_millis(301))).len(), 1);
 }
 
@@ -301,22 +495,71 @@ fn shorter_interval_reschedules_next_packet() {
 fn discarded_packet_changes_no_state() {
     let (mut sessions, remote) = established();
     let before = (sessions.next_deadline(), sessions.status());
-    let bytes = Packet { state: State::Down, ..remote }.to_bytes();
+    let bytes = Packet {
+        state: State::Down,
+        ..remote
+    }
+    .to_bytes();
     let base = datagram(1, &bytes);
     let mut assert_discarded = |datagram: Datagram<'_>, reason: Discard| {
-        assert_eq!(sessions.receive(at(Duration::from_millis(3)), &datagram), Err(reason), "{datagram:?}");
+        assert_eq!(
+            sessions.receive(at(Duration::from_millis(3)), &datagram),
+            Err(reason),
+            "{datagram:?}"
+        );
         assert_eq!((sessions.next_deadline(), sessions.status()), before);
     };
     assert_discarded(Datagram { ttl: 254, ..base }, Discard::Ttl);
-    assert_discarded(Datagram { multihop: true, ..base }, Discard::NoSession);
-    assert_discarded(Datagram { payload: &bytes[..20], ..base }, Discard::Short);
-    let wrong = Packet { your_discriminator: remote.your_discriminator ^ 1, ..remote }.to_bytes();
-    assert_discarded(Datagram { payload: &wrong, ..base }, Discard::NoSession);
-    let new = Packet { your_discriminator: 0, state: State::Down, ..remote }.to_bytes();
-    assert_discarded(Datagram { payload: &new, source: "10.0.0.3".parse().unwrap(), ..base }, Discard::NoSession);
+    assert_discarded(
+        Datagram {
+            multihop: true,
+            ..base
+        },
+        Discard::NoSession,
+    );
+    assert_discarded(
+        Datagram {
+            payload: &bytes[..20],
+            ..base
+        },
+        Discard::Short,
+    );
+    let wrong = Packet {
+        your_discriminator: remote.your_discriminator ^ 1,
+        ..remote
+    }
+    .to_bytes();
+    assert_discarded(
+        Datagram {
+            payload: &wrong,
+            ..base
+        },
+        Discard::NoSession,
+    );
+    let new = Packet {
+        your_discriminator: 0,
+        state: State::Down,
+        ..remote
+    }
+    .to_bytes();
+    assert_discarded(
+        Datagram {
+            payload: &new,
+            source: "10.0.0.3".parse().unwrap(),
+            ..base
+        },
+        Discard::NoSession,
+    );
     // A known discriminator selects the session regardless of the source address (RFC 5880 section 6.3).
-    let moved = Datagram { source: "10.0.0.3".parse().unwrap(), ..base };
-    assert!(sessions.receive(at(Duration::from_millis(3)), &moved).is_ok());
+    let moved = Datagram {
+        source: "10.0.0.3".parse().unwrap(),
+        ..base
+    };
+    assert!(
+        sessions
+            .receive(at(Duration::from_millis(3)), &moved)
+            .is_ok()
+    );
 }
 
 #[test]
@@ -331,11 +574,24 @@ fn ttl_check_matches_keepalived() {
         (64, 2, 61, false),
         (255, ANY_HOPS, 1, true),
     ] {
-        let mut sessions = single_session(BfdConfig { ttl, max_hops, ..config(1, Duration::from_millis(100), 3) });
+        let mut sessions = single_session(BfdConfig {
+            ttl,
+            max_hops,
+            ..config(1, Duration::from_millis(100), 3)
+        });
         let first = Packet::parse(&sessions.tick(at(Duration::ZERO))[0].packet).unwrap();
-        let bytes = Packet { my_discriminator: 5, ..first }.to_bytes();
-        let result =
-            sessions.receive(at(Duration::from_millis(1)), &Datagram { ttl: received_ttl, ..datagram(1, &bytes) });
+        let bytes = Packet {
+            my_discriminator: 5,
+            ..first
+        }
+        .to_bytes();
+        let result = sessions.receive(
+            at(Duration::from_millis(1)),
+            &Datagram {
+                ttl: received_ttl,
+                ..datagram(1, &bytes)
+            },
+        );
         assert_eq!(result.is_ok(), accepted, "{ttl} {max_hops} {received_ttl}");
     }
 }
@@ -346,7 +602,11 @@ fn resume_from_suspend_leaves_no_expired_deadline() {
     let hour = Duration::from_secs(3600);
     let resumed = LeaseInstant::from_parts(hour, Duration::from_millis(50));
     sessions.tick(resumed);
-    assert_eq!(sessions.status()[0].up, Some(false), "the session timed out during suspend");
+    assert_eq!(
+        sessions.status()[0].up,
+        Some(false),
+        "the session timed out during suspend"
+    );
     assert!(!resumed.until(sessions.next_deadline().unwrap()).is_zero());
 }
 
@@ -363,38 +623,76 @@ fn interval_change_keeps_session_up() {
         link.run(ms(2));
         link.cut = [false; 2];
         link.run(ms(5000));
-        assert!(link.sent.iter().flatten().all(|(_, packet)| packet.state == State::Up), "{interval} ms");
-        assert_eq!(link.ends.each_ref().map(|end| end.status()[0].detection_ms), [detection_ms; 2]);
+        assert!(
+            link.sent
+                .iter()
+                .flatten()
+                .all(|(_, packet)| packet.state == State::Up),
+            "{interval} ms"
+        );
+        assert_eq!(
+            link.ends.each_ref().map(|end| end.status()[0].detection_ms),
+            [detection_ms; 2]
+        );
     }
 }
 
 #[test]
 fn changed_neighbour_restarts_session() {
     let (mut sessions, _) = established();
-    sessions.configure(at(Duration::from_millis(2)), &named(config(0, Duration::from_millis(100), 3)));
-    assert_eq!((sessions.status()[0].state, sessions.status()[0].up), (State::Down, None));
+    sessions.configure(
+        at(Duration::from_millis(2)),
+        &named(config(0, Duration::from_millis(100), 3)),
+    );
+    assert_eq!(
+        (sessions.status()[0].state, sessions.status()[0].up),
+        (State::Down, None)
+    );
 }
 
 #[test]
 #[ignore = "needs network namespaces"]
 fn reload_adds_and_removes_session_and_port() {
     crate::kernel::tests::with_veth_pair(async |veth| {
-        let session_to =
-            |host| named(BfdConfig { neighbour: [10, 9, 0, host].into(), ..config(0, Duration::from_millis(100), 3) });
+        let session_to = |host| {
+            named(BfdConfig {
+                neighbour: [10, 9, 0, host].into(),
+                ..config(0, Duration::from_millis(100), 3)
+            })
+        };
         let _peer = veth.on_peer(|| Bfd::start(&session_to(1))).unwrap();
         let bfd = Bfd::start(&BTreeMap::new()).unwrap();
         let other_daemon = UdpSocket::bind("0.0.0.0:3784").unwrap();
-        assert!(matches!(bfd.prepare(&session_to(2)), Err(BfdError::Bind(..))));
+        assert!(matches!(
+            bfd.prepare(&session_to(2)),
+            Err(BfdError::Bind(..))
+        ));
         drop(other_daemon);
-        wait_until("the port is free", async || bfd.prepare(&session_to(2)).map(|setup| bfd.apply(setup)).is_ok())
-            .await;
-        wait_until("the session is up", async || bfd.status().borrow().iter().any(|session| session.up == Some(true)))
-            .await;
-        bfd.prepare(&session_to(2)).expect("the open socket is reused");
+        wait_until("the port is free", async || {
+            bfd.prepare(&session_to(2))
+                .map(|setup| bfd.apply(setup))
+                .is_ok()
+        })
+        .await;
+        wait_until("the session is up", async || {
+            bfd.status()
+                .borrow()
+                .iter()
+                .any(|session| session.up == Some(true))
+        })
+        .await;
+        bfd.prepare(&session_to(2))
+            .expect("the open socket is reused");
 
         bfd.apply(bfd.prepare(&BTreeMap::new()).unwrap());
-        wait_until("the session is removed", async || bfd.status().borrow().is_empty()).await;
-        wait_until("the port is released", async || UdpSocket::bind("0.0.0.0:3784").is_ok()).await;
+        wait_until("the session is removed", async || {
+            bfd.status().borrow().is_empty()
+        })
+        .await;
+        wait_until("the port is released", async || {
+            UdpSocket::bind("0.0.0.0:3784").is_ok()
+        })
+        .await;
     });
 }
 

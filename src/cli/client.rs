@@ -36,17 +36,28 @@ pub struct Client {
 
 impl Client {
     pub fn new(socket: PathBuf) -> Self {
-        Self { socket, timeout: RESPONSE_TIMEOUT, retry_connect_until: Instant::now(), data_dir: None }
+        Self {
+            socket,
+            timeout: RESPONSE_TIMEOUT,
+            retry_connect_until: Instant::now(),
+            data_dir: None,
+        }
     }
 
     /// Names the node's data directory, which may contain the reason why the daemon does not run.
     pub fn with_data_dir(self, data_dir: PathBuf) -> Self {
-        Self { data_dir: Some(data_dir), ..self }
+        Self {
+            data_dir: Some(data_dir),
+            ..self
+        }
     }
 
     /// Gives a daemon that has just been started time to create its socket.
     pub fn wait_for_startup(self) -> Self {
-        Self { retry_connect_until: Instant::now() + STARTUP_TIMEOUT, ..self }
+        Self {
+            retry_connect_until: Instant::now() + STARTUP_TIMEOUT,
+            ..self
+        }
     }
 
     /// Sets the time to wait for the response to a GET request.
@@ -60,7 +71,12 @@ impl Client {
     }
 
     /// Sends `body` to `path` as JSON, and waits up to `limit` for the JSON response.
-    pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize, limit: Duration) -> Result<T, Failure> {
+    pub fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+        limit: Duration,
+    ) -> Result<T, Failure> {
         self.request(Method::POST, path, serde_json::to_vec(body)?, limit)
     }
 
@@ -82,25 +98,40 @@ impl Client {
         path: &str,
         mut receive: impl FnMut(Option<T>) -> ControlFlow<B>,
     ) -> Result<B, Failure> {
-        Builder::new_current_thread().enable_all().build()?.block_on(async {
-            let (mut body, mut line) =
-                (self.within(self.timeout, self.send(Method::GET, path, Vec::new())).await?, Vec::new());
-            // The daemon sends comments while there are no events, so a timeout means that it hangs.
-            while let Some(frame) = self.within(self.timeout, async { Ok(body.frame().await) }).await? {
-                let data = frame.map_err(|error| self.disconnected(error))?.into_data().unwrap_or_default();
-                for part in data.split_inclusive(|byte| *byte == b'\n') {
-                    line.extend(part);
-                    if line.ends_with(b"\n") {
-                        let data = line.strip_prefix(b"data:").map(serde_json::from_slice).transpose()?;
-                        if let ControlFlow::Break(result) = receive(data) {
-                            return Ok(result);
+        Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(async {
+                let (mut body, mut line) = (
+                    self.within(self.timeout, self.send(Method::GET, path, Vec::new()))
+                        .await?,
+                    Vec::new(),
+                );
+                // The daemon sends comments while there are no events, so a timeout means that it hangs.
+                while let Some(frame) = self
+                    .within(self.timeout, async { Ok(body.frame().await) })
+                    .await?
+                {
+                    let data = frame
+                        .map_err(|error| self.disconnected(error))?
+                        .into_data()
+                        .unwrap_or_default();
+                    for part in data.split_inclusive(|byte| *byte == b'\n') {
+                        line.extend(part);
+                        if line.ends_with(b"\n") {
+                            let data = line
+                                .strip_prefix(b"data:")
+                                .map(serde_json::from_slice)
+                                .transpose()?;
+                            if let ControlFlow::Break(result) = receive(data) {
+                                return Ok(result);
+                            }
+                            line.clear();
                         }
-                        line.clear();
                     }
                 }
-            }
-            Err(self.disconnected("the stream has ended"))
-        })
+                Err(self.disconnected("the stream has ended"))
+            })
     }
 
     /// Sends `command` and prints its output.
@@ -111,9 +142,18 @@ impl Client {
 
     /// Sends `command` and returns its output.
     pub fn call(&self, command: &AdminCommand) -> Result<String, Failure> {
-        let may_wait_for_leases = !matches!(command, AdminCommand::Reload | AdminCommand::CreateToken { .. });
-        let limit = if may_wait_for_leases { RESPONSE_TIMEOUT + MAX_LEASE_TTL * 2 } else { RESPONSE_TIMEOUT };
-        Ok(self.post::<CommandResponse>("/v1/commands", command, limit)?.output)
+        let may_wait_for_leases = !matches!(
+            command,
+            AdminCommand::Reload | AdminCommand::CreateToken { .. }
+        );
+        let limit = if may_wait_for_leases {
+            RESPONSE_TIMEOUT + MAX_LEASE_TTL * 2
+        } else {
+            RESPONSE_TIMEOUT
+        };
+        Ok(self
+            .post::<CommandResponse>("/v1/commands", command, limit)?
+            .output)
     }
 
     fn request<T: DeserializeOwned>(
@@ -124,18 +164,32 @@ impl Client {
         limit: Duration,
     ) -> Result<T, Failure> {
         let exchange = async { self.read_body(self.send(method, path, body).await?).await };
-        let body = Builder::new_current_thread().enable_all().build()?.block_on(self.within(limit, exchange))?;
+        let body = Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(self.within(limit, exchange))?;
         Ok(serde_json::from_slice(&body)?)
     }
 
     /// Returns the body of a successful response.
     async fn send(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Incoming, Failure> {
-        let request = Request::builder().method(method).uri(path).header("host", "hamesh");
-        let request = request.header("content-type", "application/json").body(Full::<Bytes>::from(body))?;
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", "hamesh");
+        let request = request
+            .header("content-type", "application/json")
+            .body(Full::<Bytes>::from(body))?;
         let stream = TokioIo::new(self.connect().await?);
-        let (mut sender, connection) = handshake(stream).await.map_err(|error| self.disconnected(error))?;
+        let (mut sender, connection) = handshake(stream)
+            .await
+            .map_err(|error| self.disconnected(error))?;
         tokio::spawn(connection);
-        let (head, body) = sender.send_request(request).await.map_err(|error| self.disconnected(error))?.into_parts();
+        let (head, body) = sender
+            .send_request(request)
+            .await
+            .map_err(|error| self.disconnected(error))?
+            .into_parts();
         let code = match head.status {
             StatusCode::OK => return Ok(body),
             StatusCode::SERVICE_UNAVAILABLE => ErrorCode::NoQuorum,
@@ -144,23 +198,41 @@ impl Client {
             StatusCode::CONFLICT => ErrorCode::Refused,
             _ => ErrorCode::Failed,
         };
-        let reason = serde_json::from_slice(&self.read_body(body).await?).map(|ErrorResponse { error }| error);
-        Err(Failure::new(code, reason.unwrap_or_else(|_| format!("the daemon responded with {}", head.status))))
+        let reason = serde_json::from_slice(&self.read_body(body).await?)
+            .map(|ErrorResponse { error }| error);
+        Err(Failure::new(
+            code,
+            reason.unwrap_or_else(|_| format!("the daemon responded with {}", head.status)),
+        ))
     }
 
     async fn read_body(&self, body: Incoming) -> Result<Bytes, Failure> {
-        Ok(Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| self.disconnected(error))?.to_bytes())
+        Ok(Limited::new(body, MAX_RESPONSE_BYTES)
+            .collect()
+            .await
+            .map_err(|error| self.disconnected(error))?
+            .to_bytes())
     }
 
-    async fn within<T>(&self, limit: Duration, step: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    async fn within<T>(
+        &self,
+        limit: Duration,
+        step: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
         timeout(limit, step).await.map_err(|_| {
-            let message = format!("the daemon at {} did not respond within {limit:?}", self.socket.display());
+            let message = format!(
+                "the daemon at {} did not respond within {limit:?}",
+                self.socket.display()
+            );
             Failure::new(ErrorCode::DaemonUnreachable, message)
         })?
     }
 
     fn disconnected(&self, cause: impl Display) -> Failure {
-        let message = format!("lost the connection to the daemon at {}: {cause}", self.socket.display());
+        let message = format!(
+            "lost the connection to the daemon at {}: {cause}",
+            self.socket.display()
+        );
         Failure::new(ErrorCode::DaemonUnreachable, message)
             .with_advice("The command may have taken effect. Check `hamesh status`.")
     }
@@ -175,21 +247,40 @@ impl Client {
             }
         };
         if let Some(refusal) = self.data_dir.as_deref().and_then(data_dir::read_refusal) {
-            return Err(Failure::new(ErrorCode::DaemonUnreachable, format!("the daemon cannot start: {refusal}")));
+            return Err(Failure::new(
+                ErrorCode::DaemonUnreachable,
+                format!("the daemon cannot start: {refusal}"),
+            ));
         }
         let (code, hint) = if error.kind() == ErrorKind::PermissionDenied {
-            (ErrorCode::NotPermitted, "Run this command as root. Members of the group hamesh have read-only access")
+            (
+                ErrorCode::NotPermitted,
+                "Run this command as root. Members of the group hamesh have read-only access",
+            )
         } else {
-            (ErrorCode::DaemonUnreachable, "If it is not running, use `systemctl start hamesh` or `hamesh run`")
+            (
+                ErrorCode::DaemonUnreachable,
+                "If it is not running, use `systemctl start hamesh` or `hamesh run`",
+            )
         };
-        Err(Failure::new(code, format!("cannot connect to the daemon at {}: {error}. {hint}", self.socket.display())))
+        Err(Failure::new(
+            code,
+            format!(
+                "cannot connect to the daemon at {}: {error}. {hint}",
+                self.socket.display()
+            ),
+        ))
     }
 }
 
 /// Percent-encodes a name for use in a path or a query (RFC 3986 section 2.1).
 pub fn encode(name: &str) -> String {
     let encode_byte = |byte: u8| {
-        if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("%{byte:02X}") }
+        if byte.is_ascii_alphanumeric() {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
     };
     name.bytes().map(encode_byte).collect()
 }

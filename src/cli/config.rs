@@ -54,7 +54,10 @@ impl ConfigCommand {
             Self::Revision(command) => command.run()?,
             Self::Check { input, strict } => check(&input.file, input.id.as_deref(), strict)?,
             Self::Convert { input, node } => {
-                print!("{}", config::convert(&input.file, node.as_deref(), input.id.as_deref())?);
+                print!(
+                    "{}",
+                    config::convert(&input.file, node.as_deref(), input.id.as_deref())?
+                );
             }
         }
         Ok(())
@@ -64,19 +67,30 @@ impl ConfigCommand {
 fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
     // A daemon that validates an upgrade ignores warnings, so the slow host checks are skipped for it.
     let check_host = !is_upgrade_check()?;
-    let mut warnings: Vec<_> = config::check(file, id)?.iter().map(ToString::to_string).collect();
+    let mut warnings: Vec<_> = config::check(file, id)?
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     // `load` accepts only a hamesh.toml. Other files may be meant for another host.
     if check_host
         && let Ok(config) = config::load(file)
         && config.node.role == Role::Director
     {
-        warnings.extend(host_warnings(&config).iter().map(|warning| format!("warning: {warning}")));
+        warnings.extend(
+            host_warnings(&config)
+                .iter()
+                .map(|warning| format!("warning: {warning}")),
+        );
     }
     for warning in &warnings {
         println!("{warning}");
     }
     if strict && !warnings.is_empty() {
-        return Err(format!("{} has warnings, which --strict treats as errors", file.display()).into());
+        return Err(format!(
+            "{} has warnings, which --strict treats as errors",
+            file.display()
+        )
+        .into());
     }
     println!("{}: ok", file.display());
     Ok(())
@@ -85,27 +99,47 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
 pub fn host_warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, interface) in config::missing_interfaces(config) {
-        warnings.push(format!("vip.{name} will be in FAULT: interface {interface} does not exist"));
+        warnings.push(format!(
+            "vip.{name} will be in FAULT: interface {interface} does not exist"
+        ));
     }
     for (name, script) in &config.scripts {
         if let Err(error) = check_runnable(&script.command) {
             warnings.push(format!("track_script.{name} will fail: {error}"));
         }
-        if !config.node.guard && script.command.argv.windows(2).any(|args| args == ["guard", "--check"]) {
+        if !config.node.guard
+            && script
+                .command
+                .argv
+                .windows(2)
+                .any(|args| args == ["guard", "--check"])
+        {
             warnings
                 .push(format!("track_script.{name} will fail: `guard --check` requires guard mode. Remove the script"));
         }
     }
-    if let Some(Err(error)) = config.power_fencing.as_ref().map(|fencing| check_runnable(&fencing.off.command)) {
+    if let Some(Err(error)) = config
+        .power_fencing
+        .as_ref()
+        .map(|fencing| check_runnable(&fencing.off.command))
+    {
         warnings.push(format!("power_fencing.agent will fail: {error}"));
     }
     for (name, service) in &config.services {
-        let errors = service.servers.iter().flat_map(|server| server.checks.iter()).filter_map(|check| {
-            let Probe::Script { command, .. } = &check.probe else { return None };
-            check_runnable(command).err().map(|error| error.to_string())
-        });
+        let errors = service
+            .servers
+            .iter()
+            .flat_map(|server| server.checks.iter())
+            .filter_map(|check| {
+                let Probe::Script { command, .. } = &check.probe else {
+                    return None;
+                };
+                check_runnable(command).err().map(|error| error.to_string())
+            });
         for error in BTreeSet::from_iter(errors) {
-            warnings.push(format!("service.{name} has a check script that cannot run: {error}"));
+            warnings.push(format!(
+                "service.{name} has a check script that cannot run: {error}"
+            ));
         }
     }
     warnings.extend(forwarding_warning(config).map(|warning| warning.to_string()));

@@ -37,15 +37,22 @@ struct Row {
 impl DoctorArgs {
     pub fn run(&self) -> Result<ExitCode, Failure> {
         let findings = examine(self.config.existing_path()?).into_iter();
-        let rows = findings.flat_map(|(check, all)| all.into_iter().map(move |finding| Row { check, finding }));
+        let rows = findings
+            .flat_map(|(check, all)| all.into_iter().map(move |finding| Row { check, finding }));
         let rows = Vec::from_iter(rows);
         let passed = count(&rows, Outcome::Failed) == 0;
         output::print(&if self.json {
-            serde_json::to_string_pretty(&serde_json::json!({ "passed": passed, "findings": rows }))?
+            serde_json::to_string_pretty(
+                &serde_json::json!({ "passed": passed, "findings": rows }),
+            )?
         } else {
             render(&rows)
         })?;
-        Ok(if passed { ExitCode::SUCCESS } else { ErrorCode::Failed.into() })
+        Ok(if passed {
+            ExitCode::SUCCESS
+        } else {
+            ErrorCode::Failed.into()
+        })
     }
 }
 
@@ -61,7 +68,9 @@ fn examine(file: &Path) -> Findings {
     });
     let daemon_finding = match daemon {
         Ok((client, status)) => {
-            findings.extend(doctor::check_cluster(&status, || client.get("/v1/survey").map_err(Failure::into_message)));
+            findings.extend(doctor::check_cluster(&status, || {
+                client.get("/v1/survey").map_err(Failure::into_message)
+            }));
             Finding::ok(format!("hamesh {} runs as {}", status.version, status.node))
         }
         Err(finding) => {
@@ -75,43 +84,66 @@ fn examine(file: &Path) -> Findings {
 
 fn load_config(file: &Path) -> (Option<Config>, Vec<Finding>) {
     match config::load(file) {
-        Ok(config) if config.warnings.is_empty() => {
-            (Some(config), vec![Finding::ok(format!("{} is valid", file.display()))])
-        }
+        Ok(config) if config.warnings.is_empty() => (
+            Some(config),
+            vec![Finding::ok(format!("{} is valid", file.display()))],
+        ),
         Ok(config) => {
-            let warning = |warning: &Diagnostic| Finding::warning(warning, "Edit the file, and run `hamesh reload`");
+            let warning = |warning: &Diagnostic| {
+                Finding::warning(warning, "Edit the file, and run `hamesh reload`")
+            };
             let findings = config.warnings.iter().map(warning).collect();
             (Some(config), findings)
         }
         // Files with passwords and keys are readable only by root.
-        Err(errors) if !Uid::effective().is_root() && errors.to_string().contains("Permission denied") => {
-            (None, vec![Finding::skipped("only root can read all of its files")])
+        Err(errors)
+            if !Uid::effective().is_root() && errors.to_string().contains("Permission denied") =>
+        {
+            (
+                None,
+                vec![Finding::skipped("only root can read all of its files")],
+            )
         }
-        Err(errors) => {
-            (None, vec![Finding::failed(errors, "Correct the file. hamesh cannot restart or reload with it")])
-        }
+        Err(errors) => (
+            None,
+            vec![Finding::failed(
+                errors,
+                "Correct the file. hamesh cannot restart or reload with it",
+            )],
+        ),
     }
 }
 
 fn connect(file: &Path) -> Result<(Client, Status), Finding> {
-    let (node, admin) = config::load_node_settings(file).map_err(|_| Finding::skipped("needs the configuration"))?;
+    let (node, admin) = config::load_node_settings(file)
+        .map_err(|_| Finding::skipped("needs the configuration"))?;
     if let Some(refusal) = data_dir::read_refusal(&node.data_dir) {
-        let finding = Finding::failed(refusal.to_string(), "Create a token on a member with `hamesh token`");
+        let finding = Finding::failed(
+            refusal.to_string(),
+            "Create a token on a member with `hamesh token`",
+        );
         return Err(finding.with_command("hamesh join TOKEN"));
     }
     let client = Client::new(admin.socket).with_timeout(RESPONSE_TIMEOUT);
     match client.summary() {
         Ok(status) => Ok((client, status)),
-        Err(failure) if failure.code() == ErrorCode::NotPermitted => Err(Finding::skipped(failure.into_message())),
+        Err(failure) if failure.code() == ErrorCode::NotPermitted => {
+            Err(Finding::skipped(failure.into_message()))
+        }
         Err(failure) => {
-            let finding = Finding::failed(failure.into_message(), "Read `journalctl -u hamesh`, and start it again");
+            let finding = Finding::failed(
+                failure.into_message(),
+                "Read `journalctl -u hamesh`, and start it again",
+            );
             Err(finding.with_command("systemctl restart hamesh"))
         }
     }
 }
 
 fn count(rows: &[Row], outcome: Outcome) -> usize {
-    rows.iter().filter(|row| row.finding.outcome == outcome).count()
+    rows.iter()
+        .filter(|row| row.finding.outcome == outcome)
+        .count()
 }
 
 fn render(rows: &[Row]) -> String {
@@ -125,12 +157,22 @@ fn render(rows: &[Row]) -> String {
         };
         let mut text = finding.message.trim_end().to_owned();
         text.extend(finding.fix.iter().map(|fix| format!("\nFix: {fix}")));
-        text.extend(finding.command.iter().map(|command| format!(":\n  {command}")));
+        text.extend(
+            finding
+                .command
+                .iter()
+                .map(|command| format!(":\n  {command}")),
+        );
         let text = paint(PLAIN, text.replace('\n', &format!("\n{:INDENT$}", "")));
         let outcome = paint(style, format!("{:7}", finding.outcome.to_string()));
         lines.push(format!("{outcome}  {:13}  {text}", check.to_string()));
     }
-    let totals = [Outcome::Ok, Outcome::Skipped, Outcome::Warning, Outcome::Failed]
-        .map(|outcome| format!("{outcome}: {}", count(rows, outcome)));
+    let totals = [
+        Outcome::Ok,
+        Outcome::Skipped,
+        Outcome::Warning,
+        Outcome::Failed,
+    ]
+    .map(|outcome| format!("{outcome}: {}", count(rows, outcome)));
     format!("{}\n\n{}", lines.join("\n"), totals.join(", "))
 }

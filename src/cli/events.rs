@@ -6,7 +6,9 @@ use super::options::DaemonOptions;
 use crate::api::routes::EventList;
 use crate::config::parse_duration;
 use crate::history::Event;
-use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, TimeDelta, TimeZone, Utc};
+use chrono::{
+    DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, TimeDelta, TimeZone, Utc,
+};
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
@@ -43,7 +45,13 @@ impl EventsArgs {
             Ok(()) if self.follow => Err(self.follow(&client, last_sequence)?),
             result => result,
         };
-        result.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error.into()) })
+        result.or_else(|error| {
+            if error.kind() == io::ErrorKind::BrokenPipe {
+                Ok(())
+            } else {
+                Err(error.into())
+            }
+        })
     }
 
     /// Prints new events until the output fails, and returns that error.
@@ -55,14 +63,21 @@ impl EventsArgs {
                 if !std::mem::replace(&mut is_connected, true) {
                     eprintln!("hamesh: reconnected");
                 }
-                let Some(event) = event else { return ControlFlow::Continue(()) };
+                let Some(event) = event else {
+                    return ControlFlow::Continue(());
+                };
                 after = event.sequence;
-                self.print(&event).map_or_else(ControlFlow::Break, ControlFlow::Continue)
+                self.print(&event)
+                    .map_or_else(ControlFlow::Break, ControlFlow::Continue)
             });
             match result {
                 Ok(error) => return Ok(error),
-                Err(failure) if !matches!(failure.code(), ErrorCode::DaemonUnreachable) => return Err(failure),
-                Err(_) if std::mem::take(&mut is_connected) => eprintln!("hamesh: lost the daemon; reconnecting"),
+                Err(failure) if !matches!(failure.code(), ErrorCode::DaemonUnreachable) => {
+                    return Err(failure);
+                }
+                Err(_) if std::mem::take(&mut is_connected) => {
+                    eprintln!("hamesh: lost the daemon; reconnecting")
+                }
                 Err(_) => {}
             }
             sleep(RECONNECT_INTERVAL);
@@ -70,46 +85,85 @@ impl EventsArgs {
     }
 
     fn query(&self, after: u64) -> String {
-        let since = self.since.map(|time| format!("&since={}", time.to_rfc3339_opts(SecondsFormat::Millis, true)));
+        let since = self.since.map(|time| {
+            format!(
+                "&since={}",
+                time.to_rfc3339_opts(SecondsFormat::Millis, true)
+            )
+        });
         let vip = self.vip.as_ref().map(|vip| format!("&vip={}", encode(vip)));
-        format!("after={after}{}{}", since.unwrap_or_default(), vip.unwrap_or_default())
+        format!(
+            "after={after}{}{}",
+            since.unwrap_or_default(),
+            vip.unwrap_or_default()
+        )
     }
 
     fn print(&self, event: &Event) -> io::Result<()> {
-        let line = if self.json { serde_json::to_string(event)? } else { format_event(event, &Local::now()) };
+        let line = if self.json {
+            serde_json::to_string(event)?
+        } else {
+            format_event(event, &Local::now())
+        };
         writeln!(io::stdout(), "{line}")
     }
 }
 
 /// Returns `TIME SUBJECT MESSAGE`, in the time zone of `now`. The time includes the date unless that is today.
 pub fn format_event<Z: TimeZone<Offset: Display>>(event: &Event, now: &DateTime<Z>) -> String {
-    format!("{} {} {}", format_time(event.time, now), event.subject, event.message)
+    format!(
+        "{} {} {}",
+        format_time(event.time, now),
+        event.subject,
+        event.message
+    )
 }
 
 fn format_time<Z: TimeZone<Offset: Display>>(time: DateTime<Utc>, now: &DateTime<Z>) -> String {
     let time = time.with_timezone(&now.timezone());
-    time.format(if time.date_naive() == now.date_naive() { "%H:%M:%S" } else { "%Y-%m-%d %H:%M:%S" }).to_string()
+    time.format(if time.date_naive() == now.date_naive() {
+        "%H:%M:%S"
+    } else {
+        "%Y-%m-%d %H:%M:%S"
+    })
+    .to_string()
 }
 
 /// A time of day means its latest occurrence, so that `23:50` also works after midnight.
 fn parse_since<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<DateTime<Utc>, &'static str> {
     if let Ok(duration) = parse_duration(text) {
-        let start = TimeDelta::from_std(duration).ok().and_then(|duration| now.to_utc().checked_sub_signed(duration));
+        let start = TimeDelta::from_std(duration)
+            .ok()
+            .and_then(|duration| now.to_utc().checked_sub_signed(duration));
         return Ok(start.unwrap_or_default().max(DateTime::UNIX_EPOCH));
     }
     if let Ok(time) = DateTime::parse_from_rfc3339(text) {
         return Ok(time.to_utc());
     }
     let local = match text.split_once([' ', 'T']) {
-        Some((date, time)) => {
-            date.parse().ok().zip(time.parse().ok()).map(|(date, time)| NaiveDateTime::new(date, time))
-        }
-        None => text.parse().map(|date: NaiveDate| date.into()).ok().or_else(|| {
-            let (time, today) = (text.parse::<NaiveTime>().ok()?, now.date_naive());
-            Some(if time <= now.time() { today } else { today.pred_opt()? }.and_time(time))
-        }),
+        Some((date, time)) => date
+            .parse()
+            .ok()
+            .zip(time.parse().ok())
+            .map(|(date, time)| NaiveDateTime::new(date, time)),
+        None => text
+            .parse()
+            .map(|date: NaiveDate| date.into())
+            .ok()
+            .or_else(|| {
+                let (time, today) = (text.parse::<NaiveTime>().ok()?, now.date_naive());
+                Some(
+                    if time <= now.time() {
+                        today
+                    } else {
+                        today.pred_opt()?
+                    }
+                    .and_time(time),
+                )
+            }),
     };
-    let local = local.ok_or("use a duration such as 10m, or a time such as 14:30 or \"2026-03-01 14:30\"")?;
+    let local = local
+        .ok_or("use a duration such as 10m, or a time such as 14:30 or \"2026-03-01 14:30\"")?;
     let time = now.timezone().from_local_datetime(&local).earliest();
     Ok(time.ok_or("the local time zone skips this time")?.to_utc())
 }
@@ -134,7 +188,11 @@ mod tests {
             ("2026-02-01 14:30", "2026-02-01T12:30:00Z"),
             ("2026-02-01T14:30:00-01:00", "2026-02-01T15:30:00Z"),
         ] {
-            assert_eq!(parse_since(text, &now()), Ok(expected.parse().unwrap()), "{text}");
+            assert_eq!(
+                parse_since(text, &now()),
+                Ok(expected.parse().unwrap()),
+                "{text}"
+            );
         }
         for invalid in ["", "10", "soon", "25:00", "2026-02-30"] {
             parse_since(invalid, &now()).unwrap_err();

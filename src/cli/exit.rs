@@ -33,7 +33,11 @@ pub struct Failure {
 
 impl Failure {
     pub fn new(code: ErrorCode, message: impl Display) -> Self {
-        Self { code, message: format!("{message:#}"), from_daemon: false }
+        Self {
+            code,
+            message: format!("{message:#}"),
+            from_daemon: false,
+        }
     }
 
     pub fn from_daemon(error: DaemonError) -> Self {
@@ -42,12 +46,18 @@ impl Failure {
             DaemonError::Unusable(_) => ErrorCode::Unusable,
             DaemonError::Transient(_) => ErrorCode::Failed,
         };
-        Self { from_daemon: true, ..Self::new(code, error) }
+        Self {
+            from_daemon: true,
+            ..Self::new(code, error)
+        }
     }
 
     /// Appends the next step as a line of its own.
     pub fn with_advice(self, advice: &str) -> Self {
-        Self { message: format!("{}\n{advice}", self.message), ..self }
+        Self {
+            message: format!("{}\n{advice}", self.message),
+            ..self
+        }
     }
 
     pub fn code(&self) -> ErrorCode {

@@ -36,8 +36,13 @@ impl GenerateArgs {
 
 fn write_man_pages(command: &Command, directory: &Path) -> Result<(), Failure> {
     let man = Man::new(command.clone()).source(concat!("hamesh ", env!("CARGO_PKG_VERSION")));
-    write_file(&directory.join(man.get_filename()), &render_man_page(&man, command)?)?;
-    let mut visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+    write_file(
+        &directory.join(man.get_filename()),
+        &render_man_page(&man, command)?,
+    )?;
+    let mut visible = command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set());
     visible.try_for_each(|subcommand| write_man_pages(subcommand, directory))
 }
 
@@ -54,7 +59,10 @@ fn render_man_page(man: &Man, command: &Command) -> io::Result<Vec<u8>> {
     }
     let mut roff = Roff::new();
     roff.control("SH", ["EXAMPLES"]).control("nf", []);
-    let examples = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let examples = command
+        .get_after_help()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     for line in examples.lines().skip_while(|line| *line == "Examples:") {
         roff.text([roman(line.strip_prefix("  ").unwrap_or(line))]);
     }
@@ -67,6 +75,9 @@ fn render_man_page(man: &Man, command: &Command) -> io::Result<Vec<u8>> {
 }
 
 fn write_file(path: &Path, contents: &[u8]) -> Result<(), Failure> {
-    let result = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(path, contents));
+    let result = path
+        .parent()
+        .map_or(Ok(()), fs::create_dir_all)
+        .and_then(|()| fs::write(path, contents));
     result.map_err(|error| format!("cannot write {}: {error}", path.display()).into())
 }

@@ -32,16 +32,26 @@ impl GuardArgs {
         if self.off {
             match config::load(file) {
                 Ok(config) => netns::enter(config.net_namespace.as_deref())?,
-                Err(_) => eprintln!("warning: cannot load {}; using the current network namespace", file.display()),
+                Err(_) => eprintln!(
+                    "warning: cannot load {}; using the current network namespace",
+                    file.display()
+                ),
             }
-            let director = settings.ok().map(|(node, _)| node).filter(|node| !node.guard);
+            let director = settings
+                .ok()
+                .map(|(node, _)| node)
+                .filter(|node| !node.guard);
             failover::remove_gate(director.as_ref().map(|node| node.data_dir.as_path()))?;
             println!("removed hamesh's VIP addresses and its gate; this host is no longer fenced");
             return Ok(ExitCode::SUCCESS);
         }
         let (node, admin) = settings?;
         if !node.guard {
-            return Err(format!("guard mode requires `guard = true` in [node] of {}", file.display()).into());
+            return Err(format!(
+                "guard mode requires `guard = true` in [node] of {}",
+                file.display()
+            )
+            .into());
         }
         if let Some(vip) = &self.check {
             check_eligible(&Client::new(admin.socket).summary()?, vip)?;
@@ -49,7 +59,14 @@ impl GuardArgs {
             let config = config::load(file)?;
             netns::enter(config.net_namespace.as_deref())?;
             let closed = failover::close_gate(&config)?;
-            println!("{}", if closed { "the gate is closed" } else { "a running daemon already controls the gate" });
+            println!(
+                "{}",
+                if closed {
+                    "the gate is closed"
+                } else {
+                    "a running daemon already controls the gate"
+                }
+            );
         } else {
             return supervisor::run(file, IpvsMode::Enabled).map_err(Failure::from_daemon);
         }
@@ -59,21 +76,51 @@ impl GuardArgs {
 
 /// Fails if this node cannot be granted the lease, so that its keepalived does not become MASTER.
 fn check_eligible(status: &Status, name_or_address: &str) -> Result<(), Failure> {
-    let has_address = |vip: &VipStatus| name_or_address.parse().is_ok_and(|address| vip.addresses.contains(&address));
-    let Some(vip) = status.vips.iter().find(|vip| vip.name == name_or_address || has_address(vip)) else {
-        return Err(Failure::new(ErrorCode::NotFound, format!("there is no VIP {name_or_address}")));
+    let has_address = |vip: &VipStatus| {
+        name_or_address
+            .parse()
+            .is_ok_and(|address| vip.addresses.contains(&address))
+    };
+    let Some(vip) = status
+        .vips
+        .iter()
+        .find(|vip| vip.name == name_or_address || has_address(vip))
+    else {
+        return Err(Failure::new(
+            ErrorCode::NotFound,
+            format!("there is no VIP {name_or_address}"),
+        ));
     };
     let (local, name) = (&status.node, &vip.name);
     if !status.cluster.quorum {
-        return Err(Failure::new(ErrorCode::NoQuorum, format!("no quorum: {name} cannot be leased")));
+        return Err(Failure::new(
+            ErrorCode::NoQuorum,
+            format!("no quorum: {name} cannot be leased"),
+        ));
     }
-    if status.nodes.iter().any(|node| node.name == *local && node.drained) {
-        return Err(Failure::new(ErrorCode::Refused, format!("{local} is drained")));
+    if status
+        .nodes
+        .iter()
+        .any(|node| node.name == *local && node.drained)
+    {
+        return Err(Failure::new(
+            ErrorCode::Refused,
+            format!("{local} is drained"),
+        ));
     }
-    let candidate = vip.candidates.iter().find(|candidate| candidate.node == *local);
+    let candidate = vip
+        .candidates
+        .iter()
+        .find(|candidate| candidate.node == *local);
     if let Some(reason) = candidate.and_then(|candidate| candidate.ineligible_reason.as_ref()) {
-        return Err(Failure::new(ErrorCode::Refused, format!("{local} is not eligible for {name}: {reason}")));
+        return Err(Failure::new(
+            ErrorCode::Refused,
+            format!("{local} is not eligible for {name}: {reason}"),
+        ));
     }
-    println!("{local} is eligible for {name}; current holder: {}", vip.holder.as_deref().unwrap_or("none"));
+    println!(
+        "{local} is eligible for {name}; current holder: {}",
+        vip.holder.as_deref().unwrap_or("none")
+    );
     Ok(())
 }

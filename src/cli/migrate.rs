@@ -26,7 +26,8 @@ use std::thread;
 use tokio::runtime::Builder;
 
 /// Stands in for the node's address in a configuration that is loaded for its other values.
-const PLACEHOLDER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), DEFAULT_PORT);
+const PLACEHOLDER_ADDRESS: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), DEFAULT_PORT);
 
 #[derive(clap::Args)]
 #[command(after_help = "Examples:
@@ -59,33 +60,50 @@ impl MigrateArgs {
         if !self.dry_run {
             provision::require_root()?;
         }
-        if self.rollback { roll_back() } else { self.migrate() }
+        if self.rollback {
+            roll_back()
+        } else {
+            self.migrate()
+        }
     }
 
     fn migrate(&self) -> Result<(), Failure> {
         let token = self.token.read()?;
-        if token.as_ref().is_some_and(|token| token.role == Role::Witness) {
+        if token
+            .as_ref()
+            .is_some_and(|token| token.role == Role::Witness)
+        {
             return Err("the token is for a witness, which holds no VIPs. Use `hamesh join` on another machine".into());
         }
         let keepalived = Keepalived::find()?;
         let file = self.load_node_file(&keepalived, token.as_ref())?;
         let config = &file.config;
         netns::enter(config.net_namespace.as_deref())?;
-        let is_member = provision::check_membership(&config.node, token.as_ref(), self.name.as_deref())?;
+        let is_member =
+            provision::check_membership(&config.node, token.as_ref(), self.name.as_deref())?;
         if is_member && keepalived.pid.is_none() && HAMESH.is_enabled() {
             println!("this host has been migrated");
             if self.dry_run {
                 return Ok(());
             }
             HAMESH.start()?;
-            return self.finish(config, &provision::wait_until_ready(config, HAMESH, Faults::Allowed)?);
+            return self.finish(
+                config,
+                &provision::wait_until_ready(config, HAMESH, Faults::Allowed)?,
+            );
         }
 
         print_plan(&keepalived, config, token.is_none() && !is_member);
-        let blockers =
-            [migration::config_blockers(&keepalived, config), migration::host_blockers(&keepalived, config)].concat();
+        let blockers = [
+            migration::config_blockers(&keepalived, config),
+            migration::host_blockers(&keepalived, config),
+        ]
+        .concat();
         if !blockers.is_empty() {
-            let message = format!("cannot migrate this host, and nothing was changed:\n  {}", blockers.join("\n  "));
+            let message = format!(
+                "cannot migrate this host, and nothing was changed:\n  {}",
+                blockers.join("\n  ")
+            );
             return Err(Failure::new(ErrorCode::Refused, message));
         }
         if self.dry_run {
@@ -99,8 +117,10 @@ impl MigrateArgs {
             Some(token) => drop(provision::join_cluster(config, token, true)?),
             None => provision::create_cluster(&config.node, self.name.as_deref())?,
         }
-        let record = Record::read(&config.node.data_dir)?
-            .unwrap_or_else(|| Record { keepalived_enabled: KEEPALIVED.is_enabled(), node_file: file.draft.clone() });
+        let record = Record::read(&config.node.data_dir)?.unwrap_or_else(|| Record {
+            keepalived_enabled: KEEPALIVED.is_enabled(),
+            node_file: file.draft.clone(),
+        });
         record.write(&config.node.data_dir)?;
         file.save()?;
         systemd::apply_role(Role::Director)?;
@@ -111,14 +131,25 @@ impl MigrateArgs {
     fn check_pair_choice(&self, config: &Config, token: Option<&JoinToken>) -> Result<(), Failure> {
         let reason = match (self.pair, token) {
             (Some(Choice::TieBreaker(address)), _) => {
-                let ips = token.iter().flat_map(|token| &token.addresses).map(SocketAddr::ip).collect();
-                let members = MemberAddresses { ips, ..MemberAddresses::default() };
+                let ips = token
+                    .iter()
+                    .flat_map(|token| &token.addresses)
+                    .map(SocketAddr::ip)
+                    .collect();
+                let members = MemberAddresses {
+                    ips,
+                    ..MemberAddresses::default()
+                };
                 let runtime = Builder::new_current_thread().enable_all().build()?;
-                let Err(error) = runtime.block_on(choose_tie_breaker(config, address, &members)) else { return Ok(()) };
+                let Err(error) = runtime.block_on(choose_tie_breaker(config, address, &members))
+                else {
+                    return Ok(());
+                };
                 format!("{error}, with --pair tie-breaker=ADDRESS")
             }
             (None, Some(token))
-                if config.power_fencing.is_none() && provision::would_form_bare_pair(config, token)? =>
+                if config.power_fencing.is_none()
+                    && provision::would_form_bare_pair(config, token)? =>
             {
                 format!(
                     "this host would be the second director. Only one of two votes, and its failure takes all VIPs \
@@ -128,7 +159,8 @@ impl MigrateArgs {
             }
             _ => return Ok(()),
         };
-        Err(Failure::new(ErrorCode::Refused, reason).with_advice("keepalived is untouched, and nothing was changed"))
+        Err(Failure::new(ErrorCode::Refused, reason)
+            .with_advice("keepalived is untouched, and nothing was changed"))
     }
 
     fn finish(&self, config: &Config, status: &Status) -> Result<(), Failure> {
@@ -139,77 +171,156 @@ impl MigrateArgs {
             None => pair::offer_choices(status),
         }
 
-        if status.nodes.iter().filter(|node| node.role == Role::Director).count() == 1 {
+        if status
+            .nodes
+            .iter()
+            .filter(|node| node.role == Role::Director)
+            .count()
+            == 1
+        {
             println!(
                 "\nOn the next keepalived host, run:\n\n  hamesh migrate {}",
                 provision::create_token(&Client::new(config.admin.socket.clone()), Role::Director)?
             );
         } else {
-            println!("\nFor any further keepalived host, run `hamesh token` here and `hamesh migrate TOKEN` there.");
+            println!(
+                "\nFor any further keepalived host, run `hamesh token` here and `hamesh migrate TOKEN` there."
+            );
         }
         Ok(())
     }
 
-    fn load_node_file(&self, keepalived: &Keepalived, token: Option<&JoinToken>) -> anyhow::Result<NodeFile> {
+    fn load_node_file(
+        &self,
+        keepalived: &Keepalived,
+        token: Option<&JoinToken>,
+    ) -> anyhow::Result<NodeFile> {
         let path = &keepalived.config_file;
         if let Some(file) = NodeFile::load(&self.overrides)? {
             ensure!(
-                files::configured_keepalived()?.is_some_and(|(file, id)| file == *path && id == keepalived.config_id),
+                files::configured_keepalived()?
+                    .is_some_and(|(file, id)| file == *path && id == keepalived.config_id),
                 "{NODE_FILE} does not use keepalived's configuration. Move it away, or set `keepalived_config` to \
                  {path:?} and `keepalived_id` to the value of `keepalived -i`, if any"
             );
             return Ok(file);
         }
-        ensure!(path.exists(), "{} does not exist. On a host without keepalived, use `hamesh init`", path.display());
+        ensure!(
+            path.exists(),
+            "{} does not exist. On a host without keepalived, use `hamesh init`",
+            path.display()
+        );
         let source = VipSource::Keepalived(path, keepalived.config_id.as_deref());
-        let placeholder =
-            Detected { name: "node".into(), listen: PLACEHOLDER_ADDRESS, second_link: None, interface: String::new() };
+        let placeholder = Detected {
+            name: "node".into(),
+            listen: PLACEHOLDER_ADDRESS,
+            second_link: None,
+            interface: String::new(),
+        };
         let config = NodeFile::draft(&placeholder, source)?.config;
         netns::enter(config.net_namespace.as_deref())?;
         // Static addresses also disappear while neither daemon runs.
-        let statics = config.statics.addresses.values().flatten().map(|vip| vip.address);
+        let statics = config
+            .statics
+            .addresses
+            .values()
+            .flatten()
+            .map(|vip| vip.address);
         let transient = Vec::from_iter(config.vips().into_iter().chain(statics));
-        let first_interface = || config.instances.values().next().map(|instance| instance.interface.clone());
+        let first_interface = || {
+            config
+                .instances
+                .values()
+                .next()
+                .map(|instance| instance.interface.clone())
+        };
         let interface = self.overrides.interface.clone().or_else(first_interface);
         let host = Host::inspect(token.map_or(&[], |token| &token.addresses));
         NodeFile::draft(
-            &host.detect_links(&Overrides { interface, ..self.overrides.clone() }, &transient, token)?,
+            &host.detect_links(
+                &Overrides {
+                    interface,
+                    ..self.overrides.clone()
+                },
+                &transient,
+                token,
+            )?,
             source,
         )
     }
 }
 
 fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
-    let id = keepalived.config_id.as_ref().map(|id| format!(", ID {id}")).unwrap_or_default();
-    let state = if keepalived.pid.is_some() { "running" } else { "not running" };
-    println!("keepalived  {}{id} ({state})", keepalived.config_file.display());
+    let id = keepalived
+        .config_id
+        .as_ref()
+        .map(|id| format!(", ID {id}"))
+        .unwrap_or_default();
+    let state = if keepalived.pid.is_some() {
+        "running"
+    } else {
+        "not running"
+    };
+    println!(
+        "keepalived  {}{id} ({state})",
+        keepalived.config_file.display()
+    );
     provision::print_node(&config.node);
     let host = Host::inspect(&[]);
     let mut is_master = false;
     for (name, instance) in &config.instances {
-        let is_held = instance.all_addresses().any(|vip| host.interface_with(vip.addr()).is_some());
-        let addresses = Vec::from_iter(instance.all_addresses().map(|vip| vip.to_string())).join(" ");
-        println!("instance    {name}: {addresses} on {}{}", instance.interface, if is_held { " (MASTER)" } else { "" });
+        let is_held = instance
+            .all_addresses()
+            .any(|vip| host.interface_with(vip.addr()).is_some());
+        let addresses =
+            Vec::from_iter(instance.all_addresses().map(|vip| vip.to_string())).join(" ");
+        println!(
+            "instance    {name}: {addresses} on {}{}",
+            instance.interface,
+            if is_held { " (MASTER)" } else { "" }
+        );
         is_master |= is_held;
     }
     println!("services    {}\n", config.services.len());
-    config.warnings.iter().for_each(|warning| println!("{warning}"));
-    super::config::host_warnings(config).iter().for_each(|warning| println!("warning: {warning}"));
+    config
+        .warnings
+        .iter()
+        .for_each(|warning| println!("{warning}"));
+    super::config::host_warnings(config)
+        .iter()
+        .for_each(|warning| println!("warning: {warning}"));
 
     println!("What will differ:");
     if creates_cluster {
-        println!("- This host creates a new cluster. If another host has been migrated, pass a token from that host.");
+        println!(
+            "- This host creates a new cluster. If another host has been migrated, pass a token from that host."
+        );
     }
-    println!("- VIPs are served only with a quorum. A pair needs a witness, a tie-breaker or power fencing.");
+    println!(
+        "- VIPs are served only with a quorum. A pair needs a witness, a tie-breaker or power fencing."
+    );
     println!("- Each instance must have the same name on all hosts.");
     println!("- Split brain remains possible until keepalived is replaced on all hosts.");
-    println!("- Scripts run with the umask 0022 instead of keepalived's, which is 0177 by default.");
+    println!(
+        "- Scripts run with the umask 0022 instead of keepalived's, which is 0177 by default."
+    );
     if is_master {
-        println!("- This host is MASTER. Its VIPs move to a BACKUP while keepalived stops and hamesh starts.");
-        println!("  Without a healthy BACKUP, they are down for about {} s.", election_time(config).as_secs() + 1);
+        println!(
+            "- This host is MASTER. Its VIPs move to a BACKUP while keepalived stops and hamesh starts."
+        );
+        println!(
+            "  Without a healthy BACKUP, they are down for about {} s.",
+            election_time(config).as_secs() + 1
+        );
     }
-    if config.services.values().any(|service| service.vip.is_none()) {
-        println!("- Virtual servers without a VRRP instance are down on this host until hamesh has started.");
+    if config
+        .services
+        .values()
+        .any(|service| service.vip.is_none())
+    {
+        println!(
+            "- Virtual servers without a VRRP instance are down on this host until hamesh has started."
+        );
     }
     println!();
 }
@@ -242,7 +353,10 @@ fn roll_back() -> Result<(), Failure> {
     let (node, admin) = if path.exists() {
         config::load_node_settings(path)?
     } else {
-        (NodeConfig::new("node", PLACEHOLDER_ADDRESS), config::AdminConfig::default())
+        (
+            NodeConfig::new("node", PLACEHOLDER_ADDRESS),
+            config::AdminConfig::default(),
+        )
     };
     let record = match Record::read(&node.data_dir)? {
         Some(record) => record,
@@ -252,14 +366,25 @@ fn roll_back() -> Result<(), Failure> {
         }
         // The host was migrated by hand.
         None if path.exists() && !node.guard && files::configured_keepalived()?.is_some() => {
-            Record { keepalived_enabled: true, node_file: None }
+            Record {
+                keepalived_enabled: true,
+                node_file: None,
+            }
         }
-        None => return Err("this node did not replace a keepalived. See \"Removing a node\" in the manual".into()),
+        None => {
+            return Err(
+                "this node did not replace a keepalived. See \"Removing a node\" in the manual"
+                    .into(),
+            );
+        }
     };
     let keepalived_file = Keepalived::find()?.config_file;
     if !KEEPALIVED.is_installed() || !keepalived_file.exists() {
         let file = keepalived_file.display();
-        return Err(format!("a rollback needs {KEEPALIVED} and {file}. Restore them; nothing was changed").into());
+        return Err(format!(
+            "a rollback needs {KEEPALIVED} and {file}. Restore them; nothing was changed"
+        )
+        .into());
     }
     let client = Client::new(admin.socket);
     let status = client.summary().ok();
@@ -274,7 +399,11 @@ fn roll_back() -> Result<(), Failure> {
         }
         config => config.ok(),
     };
-    netns::enter(config.as_ref().and_then(|config| config.net_namespace.as_deref()))?;
+    netns::enter(
+        config
+            .as_ref()
+            .and_then(|config| config.net_namespace.as_deref()),
+    )?;
 
     // Without a daemon or a quorum this node serves nothing, so there is nothing to hand over.
     if status.as_ref().is_some_and(has_successor) {
@@ -283,8 +412,8 @@ fn roll_back() -> Result<(), Failure> {
     record.write(&node.data_dir)?;
     println!("stopping hamesh and starting keepalived");
     defer_interruptions()?;
-    let departure =
-        migration::switch_to_keepalived(&node, &record).context("the rollback is incomplete; run it again")?;
+    let departure = migration::switch_to_keepalived(&node, &record)
+        .context("the rollback is incomplete; run it again")?;
     // The next host may be rolled back as soon as this command returns.
     thread::sleep(config.as_ref().map(election_time).unwrap_or_default());
     print_departure(&node, &departure, status.as_ref());
@@ -292,7 +421,9 @@ fn roll_back() -> Result<(), Failure> {
 }
 
 fn has_successor(status: &Status) -> bool {
-    let is_successor = |node: &NodeStatus| node.name != status.node && node.role == Role::Director && node.reachable;
+    let is_successor = |node: &NodeStatus| {
+        node.name != status.node && node.role == Role::Director && node.reachable
+    };
     status.cluster.quorum && status.nodes.iter().any(is_successor)
 }
 
@@ -310,19 +441,32 @@ fn drain(client: &Client, node: &str) -> Result<(), Failure> {
 
 /// `before` is the last status of the daemon, if it had one.
 fn print_departure(node: &NodeConfig, departure: &Departure, before: Option<&Status>) {
-    println!("keepalived runs on this host again; the node's former keys are in {}", departure.archive.display());
+    println!(
+        "keepalived runs on this host again; the node's former keys are in {}",
+        departure.archive.display()
+    );
     let others = |role| {
         let status = before?;
-        Some(Vec::from_iter(status.nodes.iter().filter(|other| other.name != node.name && other.role == role)))
+        Some(Vec::from_iter(status.nodes.iter().filter(|other| {
+            other.name != node.name && other.role == role
+        })))
     };
     if departure.was_removed {
         println!("{} has left the cluster", node.name);
     } else if others(Role::Director).is_none_or(|directors| !directors.is_empty()) {
-        println!("warning: if hamesh runs on another host, run `hamesh node remove {} --force` there now.", node.name);
-        println!("Until then, both hosts can serve a VIP. If the other host has no quorum, roll it back too.");
+        println!(
+            "warning: if hamesh runs on another host, run `hamesh node remove {} --force` there now.",
+            node.name
+        );
+        println!(
+            "Until then, both hosts can serve a VIP. If the other host has no quorum, roll it back too."
+        );
     } else {
         for witness in others(Role::Witness).unwrap_or_default() {
-            println!("this was the last director; run `systemctl disable --now hamesh` on {}", witness.name);
+            println!(
+                "this was the last director; run `systemctl disable --now hamesh` on {}",
+                witness.name
+            );
         }
     }
 }

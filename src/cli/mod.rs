@@ -189,7 +189,11 @@ struct RunArgs {
 
 impl RunArgs {
     fn ipvs(&self) -> IpvsMode {
-        if self.no_ipvs { IpvsMode::Disabled } else { IpvsMode::Enabled }
+        if self.no_ipvs {
+            IpvsMode::Disabled
+        } else {
+            IpvsMode::Enabled
+        }
     }
 }
 
@@ -206,7 +210,8 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Migrate(args) => args.run()?,
         Command::Pair(args) => args.run()?,
         Command::Run(args) => {
-            return supervisor::run(&args.config.path, args.ipvs()).map_err(exit::Failure::from_daemon);
+            return supervisor::run(&args.config.path, args.ipvs())
+                .map_err(exit::Failure::from_daemon);
         }
         Command::Daemon(args) => daemon::run(args.ipvs()).map_err(exit::Failure::from_daemon)?,
         Command::Guard(args) => return args.run(),
@@ -230,8 +235,12 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         #[cfg(feature = "demo")]
         Command::Demo(options) => {
             use crate::kernel::ipvs::Ipvs;
-            let probe_ipvs =
-                || Ipvs::open().and_then(|mut ipvs| ipvs.services()).map(drop).map_err(|error| error.kind());
+            let probe_ipvs = || {
+                Ipvs::open()
+                    .and_then(|mut ipvs| ipvs.services())
+                    .map(drop)
+                    .map_err(|error| error.kind())
+            };
             return Ok(hamesh_lab::demo::run(&options, probe_ipvs)?);
         }
     }
@@ -246,21 +255,40 @@ mod tests {
     fn parse_examples(help: &str) -> Vec<Vec<&str>> {
         let lines = help.lines().filter(|line| line.starts_with("  hamesh "));
         lines
-            .map(|line| line.split_whitespace().take_while(|word| !word.starts_with(['#', '|', '<', '>'])).collect())
+            .map(|line| {
+                line.split_whitespace()
+                    .take_while(|word| !word.starts_with(['#', '|', '<', '>']))
+                    .collect()
+            })
             .collect()
     }
 
     fn check_examples(command: &clap::Command, path: &[&str]) {
         let path = [path, &[command.get_name()]].concat();
-        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let help = command
+            .get_after_help()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         let examples = parse_examples(&help);
-        assert!(examples.iter().any(|example| example.starts_with(&path)), "`{}` has no example", path.join(" "));
+        assert!(
+            examples.iter().any(|example| example.starts_with(&path)),
+            "`{}` has no example",
+            path.join(" ")
+        );
         for example in examples {
             if let Err(error) = Command::try_parse_from(&example) {
-                assert_eq!(error.kind(), clap::error::ErrorKind::DisplayHelp, "{}: {error}", example.join(" "));
+                assert_eq!(
+                    error.kind(),
+                    clap::error::ErrorKind::DisplayHelp,
+                    "{}: {error}",
+                    example.join(" ")
+                );
             }
         }
-        for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        for subcommand in command
+            .get_subcommands()
+            .filter(|subcommand| !subcommand.is_hide_set())
+        {
             check_examples(subcommand, &path);
         }
     }

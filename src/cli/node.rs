@@ -15,7 +15,9 @@ pub enum NodeCommand {
     #[command(after_help = "Examples:\n  hamesh node undrain lb1")]
     Undrain(NodeArgs),
     /// Permanently remove a stopped node, and free its name and address.
-    #[command(after_help = "Examples:\n  hamesh node remove lb3  # on another node, after stopping lb3")]
+    #[command(
+        after_help = "Examples:\n  hamesh node remove lb3  # on another node, after stopping lb3"
+    )]
     Remove(CheckedNodeArgs),
     /// Connect to a member at its new address, after most or all nodes have changed theirs.
     ///
@@ -50,20 +52,33 @@ pub struct CheckedNodeArgs {
 impl NodeCommand {
     pub fn run(self) -> Result<(), Failure> {
         match self {
-            Self::Drain(CheckedNodeArgs { target: NodeArgs { node, daemon }, force }) => {
-                daemon.client()?.execute(&AdminCommand::DrainNode { node, force })
-            }
+            Self::Drain(CheckedNodeArgs {
+                target: NodeArgs { node, daemon },
+                force,
+            }) => daemon
+                .client()?
+                .execute(&AdminCommand::DrainNode { node, force }),
             Self::Connect { address, daemon } => connect(&daemon, address),
-            Self::Undrain(NodeArgs { node, daemon }) => daemon.client()?.execute(&AdminCommand::UndrainNode { node }),
-            Self::Remove(CheckedNodeArgs { target: NodeArgs { node, daemon }, force }) => {
-                daemon.client()?.execute(&AdminCommand::RemoveNode { node, force })
-            }
+            Self::Undrain(NodeArgs { node, daemon }) => daemon
+                .client()?
+                .execute(&AdminCommand::UndrainNode { node }),
+            Self::Remove(CheckedNodeArgs {
+                target: NodeArgs { node, daemon },
+                force,
+            }) => daemon
+                .client()?
+                .execute(&AdminCommand::RemoveNode { node, force }),
         }
     }
 }
 
 fn connect(daemon: &DaemonOptions, address: SocketAddr) -> Result<(), Failure> {
-    let send = || daemon.client()?.wait_for_startup().execute(&AdminCommand::ConnectNode { address });
+    let send = || {
+        daemon
+            .client()?
+            .wait_for_startup()
+            .execute(&AdminCommand::ConnectNode { address })
+    };
     match send() {
         // The daemon restarts if the member has a newer epoch.
         Err(failure) if failure.code() == ErrorCode::DaemonUnreachable => send(),

@@ -38,9 +38,10 @@ impl ConfigOption {
     /// Returns the path. Fails with the next step on a host that has not been set up.
     pub fn existing_path(&self) -> Result<&Path, Failure> {
         if self.path == Path::new(NODE_FILE) && matches!(self.path.try_exists(), Ok(false)) {
-            return Err(
-                format!("{NODE_FILE} does not exist. Run `hamesh init`, `hamesh join` or `hamesh migrate`").into()
-            );
+            return Err(format!(
+                "{NODE_FILE} does not exist. Run `hamesh init`, `hamesh join` or `hamesh migrate`"
+            )
+            .into());
         }
         Ok(&self.path)
     }
@@ -50,11 +51,16 @@ impl ConfigOption {
         let path = self.existing_path()?;
         match File::open(path) {
             // A member of the group hamesh needs no access to the configuration.
-            Err(error) if error.kind() == ErrorKind::PermissionDenied && path == Path::new(NODE_FILE) => {
+            Err(error)
+                if error.kind() == ErrorKind::PermissionDenied && path == Path::new(NODE_FILE) =>
+            {
                 Ok(Client::new(AdminConfig::default().socket))
             }
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                let message = format!("cannot read {}: {error}. Use --socket PATH instead", path.display());
+                let message = format!(
+                    "cannot read {}: {error}. Use --socket PATH instead",
+                    path.display()
+                );
                 Err(Failure::new(ErrorCode::NotPermitted, message))
             }
             _ => {

@@ -30,7 +30,9 @@ pub fn severity_style(severity: Severity) -> Style {
 
 /// Applies `style`. Removes control characters, because `text` can contain the output of a script on another node.
 pub fn paint(style: Style, text: impl ToString) -> String {
-    let text = text.to_string().replace(|c: char| c.is_control() && c != '\n', " ");
+    let text = text
+        .to_string()
+        .replace(|c: char| c.is_control() && c != '\n', " ");
     format!("{style}{text}{style:#}")
 }
 

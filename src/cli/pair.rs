@@ -42,7 +42,9 @@ enum PairCommand {
         config: ConfigOption,
     },
     /// Let a director serve alone while a host on the LAN of the VIPs answers. Applies to both directors.
-    #[command(after_help = "Examples:\n  hamesh pair tie-breaker\n  hamesh pair tie-breaker 192.0.2.2")]
+    #[command(
+        after_help = "Examples:\n  hamesh pair tie-breaker\n  hamesh pair tie-breaker 192.0.2.2"
+    )]
     TieBreaker {
         /// The host to probe. Defaults to the gateway.
         address: Option<IpAddr>,
@@ -76,16 +78,26 @@ impl PairArgs {
     pub fn run(self) -> Result<(), Failure> {
         match self.command {
             None => {
-                println!("{}", guarantee_line(&self.config.client()?.summary()?.cluster));
-                println!("\nTwo directors survive the failure of either with one of these:\n\n{CHOICES}");
+                println!(
+                    "{}",
+                    guarantee_line(&self.config.client()?.summary()?.cluster)
+                );
+                println!(
+                    "\nTwo directors survive the failure of either with one of these:\n\n{CHOICES}"
+                );
                 println!("\nChoose with `hamesh pair CHOICE`.");
                 Ok(())
             }
             Some(PairCommand::Witness { config }) => invite_witness(&config.client()?),
-            Some(PairCommand::TieBreaker { address, options: ChangeOptions { force, config } }) => {
-                config.client()?.execute(&AdminCommand::SetTieBreaker { address, force })
+            Some(PairCommand::TieBreaker {
+                address,
+                options: ChangeOptions { force, config },
+            }) => config
+                .client()?
+                .execute(&AdminCommand::SetTieBreaker { address, force }),
+            Some(PairCommand::PowerFencing { agent, options }) => {
+                enable_power_fencing(&agent, &options)
             }
-            Some(PairCommand::PowerFencing { agent, options }) => enable_power_fencing(&agent, &options),
             Some(PairCommand::None(options)) => remove_choice(&options),
         }
     }
@@ -93,7 +105,9 @@ impl PairArgs {
 
 fn invite_witness(client: &Client) -> Result<(), Failure> {
     let token = create_token(client, Role::Witness)?;
-    println!("Install hamesh on the third machine. Within an hour, run there:\n\n  hamesh join {token}");
+    println!(
+        "Install hamesh on the third machine. Within an hour, run there:\n\n  hamesh join {token}"
+    );
     Ok(())
 }
 
@@ -102,15 +116,25 @@ fn enable_power_fencing(agent: &Agent, options: &ChangeOptions) -> Result<(), Fa
     let status = client.summary()?;
     let peer = match status.nodes.iter().find(|node| node.name != status.node) {
         Some(peer) if is_pair(&status) => &peer.name,
-        _ => return Err(Failure::new(ErrorCode::Refused, "power fencing needs a cluster of exactly two directors")),
+        _ => {
+            return Err(Failure::new(
+                ErrorCode::Refused,
+                "power fencing needs a cluster of exactly two directors",
+            ));
+        }
     };
     ensure_connected(&status, options)?;
 
     let path = &options.config.path;
     power_fencing::enable(path, peer, agent)?;
     reload(&client, path)?;
-    client.call(&AdminCommand::RemoveTieBreaker { force: options.force })?;
-    println!("{} can power off {peer}, once {peer} uses power fencing too", status.node);
+    client.call(&AdminCommand::RemoveTieBreaker {
+        force: options.force,
+    })?;
+    println!(
+        "{} can power off {peer}, once {peer} uses power fencing too",
+        status.node
+    );
     println!("`hamesh doctor` tests the agent, and `hamesh status` shows the guarantee in force");
     Ok(())
 }
@@ -122,23 +146,32 @@ fn remove_choice(options: &ChangeOptions) -> Result<(), Failure> {
     if power_fencing::disable(&options.config.path)? {
         reload(&client, &options.config.path)?;
     }
-    client.call(&AdminCommand::RemoveTieBreaker { force: options.force })?;
+    client.call(&AdminCommand::RemoveTieBreaker {
+        force: options.force,
+    })?;
     println!("the cluster uses neither a tie-breaker nor power fencing");
     Ok(())
 }
 
 fn ensure_connected(status: &Status, options: &ChangeOptions) -> Result<(), Failure> {
     match status.nodes.iter().find(|node| !node.reachable) {
-        Some(peer) if is_pair(status) && !options.force => {
-            Err(Failure::new(ErrorCode::Refused, AdminError::PeerUnreachable(peer.name.clone())))
-        }
+        Some(peer) if is_pair(status) && !options.force => Err(Failure::new(
+            ErrorCode::Refused,
+            AdminError::PeerUnreachable(peer.name.clone()),
+        )),
         _ => Ok(()),
     }
 }
 
 fn reload(client: &Client, path: &Path) -> Result<(), Failure> {
-    let advice = format!("{} was changed. Correct the cause, and run `hamesh reload`", path.display());
-    client.call(&AdminCommand::Reload).map(drop).map_err(|failure| failure.with_advice(&advice))
+    let advice = format!(
+        "{} was changed. Correct the cause, and run `hamesh reload`",
+        path.display()
+    );
+    client
+        .call(&AdminCommand::Reload)
+        .map(drop)
+        .map_err(|failure| failure.with_advice(&advice))
 }
 
 fn is_pair(status: &Status) -> bool {
@@ -173,14 +206,17 @@ impl FromStr for Choice {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const EXPECTED: &str = "expected witness, tie-breaker, tie-breaker=ADDRESS, power-fencing or none";
+        const EXPECTED: &str =
+            "expected witness, tie-breaker, tie-breaker=ADDRESS, power-fencing or none";
         match text {
             "witness" => Ok(Self::Witness),
             "tie-breaker" => Ok(Self::TieBreaker(None)),
             "power-fencing" => Ok(Self::PowerFencing),
             "none" => Ok(Self::None),
             _ => {
-                let address = text.strip_prefix("tie-breaker=").and_then(|address| address.parse().ok());
+                let address = text
+                    .strip_prefix("tie-breaker=")
+                    .and_then(|address| address.parse().ok());
                 Ok(Self::TieBreaker(Some(address.ok_or(EXPECTED)?)))
             }
         }
@@ -194,8 +230,13 @@ impl Choice {
         match self {
             Self::Witness => invite_witness(client),
             Self::TieBreaker(address) => {
-                let result = client.execute(&AdminCommand::SetTieBreaker { address, force: false });
-                result.map_err(|failure| failure.with_advice("hamesh is running. Choose again with `hamesh pair`"))
+                let result = client.execute(&AdminCommand::SetTieBreaker {
+                    address,
+                    force: false,
+                });
+                result.map_err(|failure| {
+                    failure.with_advice("hamesh is running. Choose again with `hamesh pair`")
+                })
             }
             Self::PowerFencing => {
                 println!(
@@ -204,7 +245,9 @@ impl Choice {
                 Ok(())
             }
             Self::None => {
-                println!("In a pair, the failure of the only voter takes all VIPs down. `hamesh pair` changes that.");
+                println!(
+                    "In a pair, the failure of the only voter takes all VIPs down. `hamesh pair` changes that."
+                );
                 Ok(())
             }
         }

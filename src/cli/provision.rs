@@ -40,14 +40,16 @@ impl TokenOption {
     /// Uses the last word of the input, so the whole output of `hamesh init` is accepted too.
     pub fn read(&self) -> anyhow::Result<Option<JoinToken>> {
         let text = match (self.token.as_deref(), &self.token_file) {
-            (Some("-"), _) => io::read_to_string(io::stdin()).context("cannot read the token from standard input")?,
+            (Some("-"), _) => io::read_to_string(io::stdin())
+                .context("cannot read the token from standard input")?,
             (Some(token), _) => token.to_owned(),
-            (None, Some(file)) => {
-                fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?
-            }
+            (None, Some(file)) => fs::read_to_string(file)
+                .with_context(|| format!("cannot read {}", file.display()))?,
             (None, None) => return Ok(None),
         };
-        Ok(Some(JoinToken::parse(text.split_whitespace().last().unwrap_or_default())?))
+        Ok(Some(JoinToken::parse(
+            text.split_whitespace().last().unwrap_or_default(),
+        )?))
     }
 }
 
@@ -55,7 +57,10 @@ pub fn require_root() -> Result<(), Failure> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
     }
-    Err(Failure::new(ErrorCode::NotPermitted, "this command configures and starts a system service. Run it as root"))
+    Err(Failure::new(
+        ErrorCode::NotPermitted,
+        "this command configures and starts a system service. Run it as root",
+    ))
 }
 
 /// Returns whether the node is a member of a cluster. Fails if that contradicts `node`, `token` or `cluster_name`.
@@ -67,8 +72,12 @@ pub fn check_membership(
     cluster_name: Option<&str>,
 ) -> Result<bool, Failure> {
     if token.is_some() && data_dir::read_refusal(&node.data_dir).is_some() {
-        let archive = data_dir::archive(&node.data_dir, "refused-identity", migration::RECORD_FILE)?;
-        println!("the cluster has refused this node; its former identity is now in {}", archive.display());
+        let archive =
+            data_dir::archive(&node.data_dir, "refused-identity", migration::RECORD_FILE)?;
+        println!(
+            "the cluster has refused this node; its former identity is now in {}",
+            archive.display()
+        );
         return Ok(false);
     }
     let identity = match Identity::load(&node.data_dir) {
@@ -76,7 +85,10 @@ pub fn check_membership(
         identity => identity?,
     };
     let record = &identity.record;
-    let membership = format!("a member of cluster {} as {} ({})", record.cluster_name, record.name, record.role);
+    let membership = format!(
+        "a member of cluster {} as {} ({})",
+        record.cluster_name, record.name, record.role
+    );
     let conflict = if token.is_some_and(|token| token.cluster != record.cluster) {
         "the token is for another cluster".to_owned()
     } else if let Some(token) = token.filter(|token| token.role != record.role) {
@@ -116,21 +128,34 @@ pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failu
     // The identity comes last, because it marks the command as complete.
     data_dir::request_bootstrap(&node.data_dir)?;
     Identity::bootstrap(&node.data_dir, &node.name, name, wall_now())?;
-    println!("created cluster {name}; this node is {}, its only voter", node.name);
+    println!(
+        "created cluster {name}; this node is {}, its only voter",
+        node.name
+    );
     Ok(())
 }
 
 /// Exchanges `token` for an identity, and copies a missing `cluster.toml`.
-pub fn join_cluster(config: &Config, token: &JoinToken, probe_lease_port: bool) -> Result<Joined, Failure> {
+pub fn join_cluster(
+    config: &Config,
+    token: &JoinToken,
+    probe_lease_port: bool,
+) -> Result<Joined, Failure> {
     netns::enter(config.net_namespace.as_deref())?;
     let joiner = joiner(config, probe_lease_port);
     if let Some(directory) = joiner.cluster_file.as_deref().and_then(Path::parent) {
-        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+        fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create {}", directory.display()))?;
     }
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let joined = runtime.block_on(join::join(token, &joiner)).map_err(join_failure)?;
+    let joined = runtime
+        .block_on(join::join(token, &joiner))
+        .map_err(join_failure)?;
     let record = &joined.record;
-    println!("joined cluster {} as {} ({}, {})", record.cluster_name, record.name, record.id, record.role);
+    println!(
+        "joined cluster {} as {} ({}, {})",
+        record.cluster_name, record.name, record.id, record.role
+    );
     if let Some(path) = joiner.cluster_file.filter(|_| joined.copied_cluster_file) {
         println!("copied the cluster's configuration to {}", path.display());
     }
@@ -146,17 +171,38 @@ pub fn join_cluster(config: &Config, token: &JoinToken, probe_lease_port: bool) 
 /// Whether this node would be the second director of a cluster without a tie-breaker. Does not use up `token`.
 pub fn would_form_bare_pair(config: &Config, token: &JoinToken) -> Result<bool, Failure> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(join::would_form_bare_pair(token, &joiner(config, false))).map_err(join_failure)
+    runtime
+        .block_on(join::would_form_bare_pair(token, &joiner(config, false)))
+        .map_err(join_failure)
 }
 
 fn joiner(config: &Config, probe_lease_port: bool) -> Joiner {
-    let NodeConfig { data_dir, name, role, rack, address, .. } = config.node.clone();
+    let NodeConfig {
+        data_dir,
+        name,
+        role,
+        rack,
+        address,
+        ..
+    } = config.node.clone();
     let cluster_file = config.cluster_file.as_ref().map(|file| file.path.clone());
-    Joiner { data_dir, cluster_file, name, role, rack, address, probe_lease_port }
+    Joiner {
+        data_dir,
+        cluster_file,
+        name,
+        role,
+        rack,
+        address,
+        probe_lease_port,
+    }
 }
 
 fn join_failure(error: JoinError) -> Failure {
-    let code = if matches!(error, JoinError::Refused(_)) { ErrorCode::Refused } else { ErrorCode::Failed };
+    let code = if matches!(error, JoinError::Refused(_)) {
+        ErrorCode::Refused
+    } else {
+        ErrorCode::Failed
+    };
     Failure::new(code, error)
 }
 
@@ -175,18 +221,31 @@ pub fn wait_until_ready(config: &Config, unit: Unit<'_>, faults: Faults) -> anyh
     let deadline = Instant::now() + READY_TIMEOUT + readiness::election_time(config);
     loop {
         let status = client.summary().ok();
-        let obstacle = status.as_ref().and_then(|status| readiness::obstacle(status, faults));
+        let obstacle = status
+            .as_ref()
+            .and_then(|status| readiness::obstacle(status, faults));
         match (status, obstacle) {
             (Some(status), None) => return Ok(status),
             _ if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
             (None, _) => {
-                return Err(anyhow!("the daemon does not respond. Its log ends with:\n{}", unit.recent_log()));
+                return Err(anyhow!(
+                    "the daemon does not respond. Its log ends with:\n{}",
+                    unit.recent_log()
+                ));
             }
             (Some(status), _) if readiness::is_removed(&status) => {
-                return Err(anyhow!("this node has been removed from its cluster. {}", reset_advice(&config.node)?));
+                return Err(anyhow!(
+                    "this node has been removed from its cluster. {}",
+                    reset_advice(&config.node)?
+                ));
             }
             (Some(status), Some(obstacle)) => {
-                let warnings = String::from_iter(status.warnings.iter().map(|warning| format!("\n  {warning}")));
+                let warnings = String::from_iter(
+                    status
+                        .warnings
+                        .iter()
+                        .map(|warning| format!("\n  {warning}")),
+                );
                 return Err(anyhow!("this node is not ready: {obstacle}{warnings}"));
             }
         }
@@ -196,18 +255,35 @@ pub fn wait_until_ready(config: &Config, unit: Unit<'_>, faults: Faults) -> anyh
 /// Prints the location of each VIP, and the reasons why this node cannot hold one.
 pub fn print_ready(status: &Status) {
     let voters = status.nodes.iter().filter(|node| node.voter).count();
-    println!("{} is ready; nodes in the cluster: {}, voters: {voters}", status.node, status.nodes.len());
+    println!(
+        "{} is ready; nodes in the cluster: {}, voters: {voters}",
+        status.node,
+        status.nodes.len()
+    );
     for vip in &status.vips {
-        let external = vip.external_master.map(|address| format!("the VRRP router at {address}"));
+        let external = vip
+            .external_master
+            .map(|address| format!("the VRRP router at {address}"));
         let holders = Some(vip.holders().join(", ")).filter(|holders| !holders.is_empty());
-        println!("vip.{} is on {}", vip.name, holders.or(external).as_deref().unwrap_or("no node"));
+        println!(
+            "vip.{} is on {}",
+            vip.name,
+            holders.or(external).as_deref().unwrap_or("no node")
+        );
         for track in vip.track.iter().filter(|track| track.fault) {
-            println!("warning: this node cannot hold vip.{} while {} is {}", vip.name, track.object, track.state);
+            println!(
+                "warning: this node cannot hold vip.{} while {} is {}",
+                vip.name, track.object, track.state
+            );
         }
     }
 }
 
 /// Creates a token that admits one node within an hour.
 pub fn create_token(client: &Client, role: Role) -> Result<String, Failure> {
-    client.call(&AdminCommand::CreateToken { role, ttl: TOKEN_TTL, count: None })
+    client.call(&AdminCommand::CreateToken {
+        role,
+        ttl: TOKEN_TTL,
+        count: None,
+    })
 }

@@ -38,12 +38,28 @@ struct EpochOptions {
 
 impl EpochOptions {
     /// Returns the names to exclude, each of which must be one of the `members` other than `survivor`.
-    fn excluded(&self, survivor: &str, members: &BTreeSet<String>) -> Result<BTreeSet<String>, Failure> {
-        let others = Vec::from_iter(members.iter().map(String::as_str).filter(|name| *name != survivor));
-        match self.exclude.iter().find(|name| !others.contains(&name.as_str())) {
+    fn excluded(
+        &self,
+        survivor: &str,
+        members: &BTreeSet<String>,
+    ) -> Result<BTreeSet<String>, Failure> {
+        let others = Vec::from_iter(
+            members
+                .iter()
+                .map(String::as_str)
+                .filter(|name| *name != survivor),
+        );
+        match self
+            .exclude
+            .iter()
+            .find(|name| !others.contains(&name.as_str()))
+        {
             None => Ok(self.exclude.iter().cloned().collect()),
             Some(name) => {
-                let message = format!("cannot exclude {name}: the other members are {}", list_or_none(&others));
+                let message = format!(
+                    "cannot exclude {name}: the other members are {}",
+                    list_or_none(&others)
+                );
                 Err(Failure::new(ErrorCode::NotFound, message))
             }
         }
@@ -51,12 +67,21 @@ impl EpochOptions {
 
     /// States the effect and the risk of a new epoch, and reads the operator's answer unless `--yes` was given.
     fn confirm(&self, survivor: &str, members: &BTreeSet<String>) -> Result<(), Failure> {
-        let others = members.iter().map(String::as_str).filter(|name| *name != survivor);
+        let others = members
+            .iter()
+            .map(String::as_str)
+            .filter(|name| *name != survivor);
         let (excluded, readmitted): (Vec<_>, Vec<_>) =
             others.partition(|name| self.exclude.iter().any(|it| it == name));
         println!("{survivor} will continue the cluster as its only voter.");
-        println!("readmitted: {} (they discard their logs and rejoin by themselves)", list_or_none(&readmitted));
-        println!("excluded:   {} (they stop when they reach {survivor}; see --exclude)", list_or_none(&excluded));
+        println!(
+            "readmitted: {} (they discard their logs and rejoin by themselves)",
+            list_or_none(&readmitted)
+        );
+        println!(
+            "excluded:   {} (they stop when they reach {survivor}; see --exclude)",
+            list_or_none(&excluded)
+        );
         println!(
             "RISK: if a majority still runs and cannot reach {survivor}, both sides serve the VIPs until they meet."
         );
@@ -71,12 +96,19 @@ impl EpochOptions {
         if answer.trim() == "yes" {
             return Ok(());
         }
-        Err(Failure::new(ErrorCode::Refused, "not confirmed, and nothing was changed. In a script, pass --yes"))
+        Err(Failure::new(
+            ErrorCode::Refused,
+            "not confirmed, and nothing was changed. In a script, pass --yes",
+        ))
     }
 }
 
 fn list_or_none(names: &[&str]) -> String {
-    if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+    if names.is_empty() {
+        "none".to_owned()
+    } else {
+        names.join(", ")
+    }
 }
 
 #[derive(clap::Args)]
@@ -117,19 +149,27 @@ impl RecoverArgs {
         }
         warn_of_host_routes(&config);
         if members.len() == 2 {
-            println!("If the pair has a tie-breaker, the recovery removes it. Choose it again with `hamesh pair`.");
+            println!(
+                "If the pair has a tie-breaker, the recovery removes it. Choose it again with `hamesh pair`."
+            );
         }
         self.epoch.confirm(name, &members)?;
 
         match running {
             Some(before) => {
-                client.call(&AdminCommand::Recover { force: self.force, exclude })?;
+                client.call(&AdminCommand::Recover {
+                    force: self.force,
+                    exclude,
+                })?;
                 wait_for_restart(&client, &before, true)?;
             }
             None => {
                 recovery::request(&config.node.data_dir, &exclude)?;
                 if path != Path::new(files::NODE_FILE) || !HAMESH.is_installed() {
-                    println!("\nnext: hamesh run --config {}, which completes the recovery", path.display());
+                    println!(
+                        "\nnext: hamesh run --config {}, which completes the recovery",
+                        path.display()
+                    );
                     return Ok(());
                 }
                 HAMESH.start()?;
@@ -151,7 +191,11 @@ fn refused(reason: impl std::fmt::Display) -> Failure {
 }
 
 fn is_only_voter(status: &Status) -> bool {
-    status.cluster.quorum && status.nodes.iter().all(|node| node.voter == (node.name == status.node))
+    status.cluster.quorum
+        && status
+            .nodes
+            .iter()
+            .all(|node| node.voter == (node.name == status.node))
 }
 
 /// The names of the members according to the daemon, or to the data directory if it has no state or does not run.
@@ -161,24 +205,37 @@ fn known_members(config: &Config, running: Option<&Status>) -> Result<BTreeSet<S
     }
     // This fails with the next step if the node has no usable identity.
     Identity::load(&config.node.data_dir)?;
-    Ok(read_members(&config.node.data_dir)?.into_values().map(|member| member.name).collect())
+    Ok(read_members(&config.node.data_dir)?
+        .into_values()
+        .map(|member| member.name)
+        .collect())
 }
 
 /// A node that is cut off cannot tell whether the others still serve.
 fn check_lan(config: &Config, is_running: bool) -> Result<(), Failure> {
     netns::enter(config.net_namespace.as_deref())?;
     let members = read_members(&config.node.data_dir)?;
-    let addresses = Vec::from_iter(members.values().flat_map(|member| member.address.listen()).map(|link| link.ip()));
+    let addresses = Vec::from_iter(
+        members
+            .values()
+            .flat_map(|member| member.address.listen())
+            .map(|link| link.ip()),
+    );
 
     let mut obstacle = lan::find_disconnection(config, &addresses)?;
     if obstacle.is_none() && !is_running {
         obstacle = lan::find_other_owner(config)?;
     }
-    obstacle.map_or(Ok(()), |obstacle| Err(refused(obstacle).with_advice("If no other member serves, add --force.")))
+    obstacle.map_or(Ok(()), |obstacle| {
+        Err(refused(obstacle).with_advice("If no other member serves, add --force."))
+    })
 }
 
 fn warn_of_host_routes(config: &Config) {
-    let routed = config.instances.iter().filter(|(_, instance)| instance.mode != VipMode::Vrrp);
+    let routed = config
+        .instances
+        .iter()
+        .filter(|(_, instance)| instance.mode != VipMode::Vrrp);
     let routed = summarize_names(&Vec::from_iter(routed.map(|(name, _)| name.clone())));
     if !routed.is_empty() {
         println!(
@@ -199,19 +256,30 @@ impl BackupArgs {
     pub fn run(self) -> Result<(), Failure> {
         let config = config::load(self.config.existing_path()?)?;
         if config.node.role == Role::Witness {
-            return Err(Failure::new(ErrorCode::Refused, "a witness cannot restore the service. Back up a director"));
+            return Err(Failure::new(
+                ErrorCode::Refused,
+                "a witness cannot restore the service. Back up a director",
+            ));
         }
         let data_dir = &config.node.data_dir;
-        let state = match Client::new(config.admin.socket.clone()).call(&AdminCommand::ExportState) {
+        let state = match Client::new(config.admin.socket.clone()).call(&AdminCommand::ExportState)
+        {
             // `Store::open` would create a missing log.
-            Err(failure) if failure.code() == ErrorCode::DaemonUnreachable && data_dir.join(store::FILE).exists() => {
+            Err(failure)
+                if failure.code() == ErrorCode::DaemonUnreachable
+                    && data_dir.join(store::FILE).exists() =>
+            {
                 let (index, state) = Store::open(data_dir)?.latest_state();
                 export_state(index, &state)
             }
             exported => exported?,
         };
         Backup::collect(&self.config.path, &config, state)?.write(&self.file)?;
-        println!("saved {} to {}. Keep it secret: it contains private keys", config.node.name, self.file.display());
+        println!(
+            "saved {} to {}. Keep it secret: it contains private keys",
+            config.node.name,
+            self.file.display()
+        );
         Ok(())
     }
 }
@@ -230,13 +298,20 @@ impl RestoreArgs {
     pub fn run(self) -> Result<(), Failure> {
         let (backup, path) = (Backup::read(&self.file)?, self.config.path.as_path());
         let has_node_file = path.exists();
-        let config =
-            if has_node_file { config::load_for_join(path) } else { config::load_draft(path, &backup.node_config) }?;
+        let config = if has_node_file {
+            config::load_for_join(path)
+        } else {
+            config::load_draft(path, &backup.node_config)
+        }?;
         let node = &config.node;
-        ensure_not_member(&node.data_dir).map_err(|error| Failure::new(ErrorCode::Refused, error))?;
+        ensure_not_member(&node.data_dir)
+            .map_err(|error| Failure::new(ErrorCode::Refused, error))?;
         if (&node.name, node.role) != (&backup.node, Role::Director) {
             let (file, name) = (path.display(), &backup.node);
-            return Err(anyhow!("the backup is of the director {name}. Set that name and role in {file}").into());
+            return Err(anyhow!(
+                "the backup is of the director {name}. Set that name and role in {file}"
+            )
+            .into());
         }
         println!("the backup of {} is from {}", backup.node, backup.created);
         let members = backup.members()?;
@@ -251,14 +326,22 @@ impl RestoreArgs {
         if !has_node_file {
             files::write(path, &backup.node_config)?;
         }
-        if let Some((file, text)) =
-            config.cluster_file.filter(|file| file.text.is_none()).zip(backup.cluster_config.as_ref())
+        if let Some((file, text)) = config
+            .cluster_file
+            .filter(|file| file.text.is_none())
+            .zip(backup.cluster_config.as_ref())
         {
             files::write(&file.path, text)?;
         }
         let epoch = backup.restore(&node.data_dir, &excluded)?;
-        println!("restored {} as the only voter (epoch {})", node.name, epoch.counter);
-        println!("\nnext: systemctl enable --now hamesh, or hamesh run --config {}", path.display());
+        println!(
+            "restored {} as the only voter (epoch {})",
+            node.name, epoch.counter
+        );
+        println!(
+            "\nnext: systemctl enable --now hamesh, or hamesh run --config {}",
+            path.display()
+        );
         Ok(())
     }
 }

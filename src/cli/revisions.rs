@@ -44,7 +44,9 @@ pub enum RevisionCommand {
         daemon: DaemonOptions,
     },
     /// Undo the pending revision, or apply the text of an earlier one.
-    #[command(after_help = "Examples:\n  hamesh config rollback\n  hamesh config rollback 4 --dry-run")]
+    #[command(
+        after_help = "Examples:\n  hamesh config rollback\n  hamesh config rollback 4 --dry-run"
+    )]
     Rollback {
         /// The revision to return to. Defaults to the one before the revision in effect.
         revision: Option<u64>,
@@ -83,13 +85,20 @@ impl RevisionCommand {
     pub fn run(self) -> Result<(), Failure> {
         match self {
             Self::Apply { file, options } => {
-                let text =
-                    fs::read_to_string(&file).map_err(|error| format!("cannot read {}: {error}", file.display()))?;
-                apply(&options.daemon.client()?, text, &file.display().to_string(), &options)
+                let text = fs::read_to_string(&file)
+                    .map_err(|error| format!("cannot read {}: {error}", file.display()))?;
+                apply(
+                    &options.daemon.client()?,
+                    text,
+                    &file.display().to_string(),
+                    &options,
+                )
             }
             Self::Confirm { daemon } => {
                 let client = daemon.client()?;
-                let last = revisions(&client)?.pop().ok_or_else(|| refused("no configuration has been applied"))?;
+                let last = revisions(&client)?
+                    .pop()
+                    .ok_or_else(|| refused("no configuration has been applied"))?;
                 match last.state {
                     RevisionState::RolledBack => Err(rolled_back(&last)),
                     RevisionState::Local | RevisionState::Pending | RevisionState::Confirmed => {
@@ -103,8 +112,14 @@ impl RevisionCommand {
                 Ok(())
             }
             Self::History(QueryOptions { daemon, json }) => {
-                let list = RevisionList { revisions: revisions(&daemon.client()?)? };
-                print(&if json { serde_json::to_string_pretty(&list)? } else { format_history(&list.revisions) })?;
+                let list = RevisionList {
+                    revisions: revisions(&daemon.client()?)?,
+                };
+                print(&if json {
+                    serde_json::to_string_pretty(&list)?
+                } else {
+                    format_history(&list.revisions)
+                })?;
                 Ok(())
             }
         }
@@ -112,13 +127,30 @@ impl RevisionCommand {
 }
 
 fn parse_seconds(text: &str) -> Result<u32, String> {
-    let seconds = u32::try_from(parse_duration(text).map_err(|error| error.to_string())?.as_secs());
-    seconds.ok().filter(|seconds| *seconds > 0).ok_or_else(|| "use a duration such as 30s or 5m".to_owned())
+    let seconds = u32::try_from(
+        parse_duration(text)
+            .map_err(|error| error.to_string())?
+            .as_secs(),
+    );
+    seconds
+        .ok()
+        .filter(|seconds| *seconds > 0)
+        .ok_or_else(|| "use a duration such as 30s or 5m".to_owned())
 }
 
 /// `label` names the text in the diff.
-fn apply(client: &Client, text: String, label: &str, options: &ApplyOptions) -> Result<(), Failure> {
-    let change = Change { text, dry_run: true, force: options.force, confirm_within_secs: options.confirm_within };
+fn apply(
+    client: &Client,
+    text: String,
+    label: &str,
+    options: &ApplyOptions,
+) -> Result<(), Failure> {
+    let change = Change {
+        text,
+        dry_run: true,
+        force: options.force,
+        confirm_within_secs: options.confirm_within,
+    };
     let plan: Plan = client.post("/v1/config", &change, APPLY_TIMEOUT)?;
     print_plan(&plan, &change.text, label)?;
     if !plan.is_acceptable(options.force) {
@@ -132,15 +164,27 @@ fn apply(client: &Client, text: String, label: &str, options: &ApplyOptions) -> 
     if options.dry_run {
         return Ok(());
     }
-    let plan: Plan = client.post("/v1/config", &Change { dry_run: false, ..change }, APPLY_TIMEOUT)?;
+    let plan: Plan = client.post(
+        "/v1/config",
+        &Change {
+            dry_run: false,
+            ..change
+        },
+        APPLY_TIMEOUT,
+    )?;
     wait_for_trial(client, plan.revision.ok_or("the daemon named no revision")?)
 }
 
 fn print_plan(plan: &Plan, text: &str, label: &str) -> Result<(), Failure> {
     let [running, text] = [&plan.running, text].map(|text| redact_lines(text, 0..text.len()));
-    let diff = TextDiff::from_lines(&running, &text).unified_diff().header("running", label).to_string();
+    let diff = TextDiff::from_lines(&running, &text)
+        .unified_diff()
+        .header("running", label)
+        .to_string();
     for line in diff.lines() {
-        let style = [('+', GOOD), ('-', BAD)].into_iter().find(|(sign, _)| line.starts_with(*sign));
+        let style = [('+', GOOD), ('-', BAD)]
+            .into_iter()
+            .find(|(sign, _)| line.starts_with(*sign));
         print(&paint(style.map_or(PLAIN, |(_, style)| style), line))?;
     }
     for (style, prefix, lines) in [
@@ -158,18 +202,23 @@ fn print_plan(plan: &Plan, text: &str, label: &str) -> Result<(), Failure> {
 
 /// Returns once the revision is confirmed, or is in full effect and awaits the operator.
 fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
-    const ADVICE: &str = "The cluster confirms or rolls back the revision by itself. See `hamesh config history`";
+    const ADVICE: &str =
+        "The cluster confirms or rolls back the revision by itself. See `hamesh config history`";
     let (start, mut is_announced) = (Instant::now(), false);
     while start.elapsed() < TRIAL_TIMEOUT {
         let list = revisions(client).map_err(|failure| failure.with_advice(ADVICE))?;
         match list.iter().find(|entry| entry.number == number) {
-            Some(entry) if entry.state == RevisionState::RolledBack => return Err(rolled_back(entry)),
+            Some(entry) if entry.state == RevisionState::RolledBack => {
+                return Err(rolled_back(entry));
+            }
             Some(entry) if entry.state == RevisionState::Confirmed => {
                 print(&format!("revision {number} is confirmed"))?;
                 return Ok(());
             }
             Some(entry) if entry.needs_confirmation && entry.reason.is_none() => {
-                print(&format!("revision {number} is in effect. Run `hamesh config confirm` to keep it"))?;
+                print(&format!(
+                    "revision {number} is in effect. Run `hamesh config confirm` to keep it"
+                ))?;
                 return Ok(());
             }
             _ if !is_announced => is_announced = print(&format!("revision {number} is pending"))?,
@@ -191,26 +240,50 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
             print(&format!("revision {} would be rolled back", last.number))?;
             return Ok(());
         }
-        (None, [.., last]) if last.state == RevisionState::Pending => return decide(&client, last.number, false),
+        (None, [.., last]) if last.state == RevisionState::Pending => {
+            return decide(&client, last.number, false);
+        }
         (None, [.., previous, last]) if last.state == RevisionState::Confirmed => previous.number,
-        (None, _) => return Err(refused("there is nothing to undo. Name a revision from `hamesh config history`")),
+        (None, _) => {
+            return Err(refused(
+                "there is nothing to undo. Name a revision from `hamesh config history`",
+            ));
+        }
     };
-    apply(&client, fetch_text(&client, Some(number))?, &format!("revision {number}"), options)
+    apply(
+        &client,
+        fetch_text(&client, Some(number))?,
+        &format!("revision {number}"),
+        options,
+    )
 }
 
 fn decide(client: &Client, revision: u64, confirm: bool) -> Result<(), Failure> {
-    client.post::<Decision>("/v1/config/decision", &Decision { revision, confirm }, APPLY_TIMEOUT)?;
-    print(&format!("revision {revision} is {}", if confirm { "confirmed" } else { "rolled back" }))?;
+    client.post::<Decision>(
+        "/v1/config/decision",
+        &Decision { revision, confirm },
+        APPLY_TIMEOUT,
+    )?;
+    print(&format!(
+        "revision {revision} is {}",
+        if confirm { "confirmed" } else { "rolled back" }
+    ))?;
     Ok(())
 }
 
 fn revisions(client: &Client) -> Result<Vec<RevisionEntry>, Failure> {
-    Ok(client.get::<RevisionList>("/v1/config/revisions")?.revisions)
+    Ok(client
+        .get::<RevisionList>("/v1/config/revisions")?
+        .revisions)
 }
 
 fn fetch_text(client: &Client, revision: Option<u64>) -> Result<String, Failure> {
-    let query = revision.map(|number| format!("?revision={number}")).unwrap_or_default();
-    Ok(client.get::<ConfigText>(&format!("/v1/config{query}"))?.text)
+    let query = revision
+        .map(|number| format!("?revision={number}"))
+        .unwrap_or_default();
+    Ok(client
+        .get::<ConfigText>(&format!("/v1/config{query}"))?
+        .text)
 }
 
 fn refused(message: &str) -> Failure {
@@ -219,7 +292,11 @@ fn refused(message: &str) -> Failure {
 
 fn rolled_back(entry: &RevisionEntry) -> Failure {
     let reason = paint(PLAIN, entry.reason.as_deref().unwrap_or_default());
-    format!("revision {} was rolled back: {reason}. See `hamesh events`", entry.number).into()
+    format!(
+        "revision {} was rolled back: {reason}. See `hamesh events`",
+        entry.number
+    )
+    .into()
 }
 
 fn format_history(revisions: &[RevisionEntry]) -> String {
@@ -227,11 +304,26 @@ fn format_history(revisions: &[RevisionEntry]) -> String {
         return "no configuration has been applied; each node runs its local files".to_owned();
     }
     let rows = revisions.iter().map(|entry| {
-        let time = entry.time.with_timezone(&Local).format("%Y-%m-%d %H:%M:%S").to_string();
-        let state =
-            entry.reason.as_ref().map_or_else(|| entry.state.to_string(), |why| format!("{}: {why}", entry.state));
+        let time = entry
+            .time
+            .with_timezone(&Local)
+            .format("%Y-%m-%d %H:%M:%S")
+            .to_string();
+        let state = entry.reason.as_ref().map_or_else(
+            || entry.state.to_string(),
+            |why| format!("{}: {why}", entry.state),
+        );
         let digest = entry.digest.chars().take(DIGEST_CHARS).collect();
-        (PLAIN, [entry.number.to_string(), time, entry.author.clone(), digest, state])
+        (
+            PLAIN,
+            [
+                entry.number.to_string(),
+                time,
+                entry.author.clone(),
+                digest,
+                state,
+            ],
+        )
     });
     styled_table(["REVISION", "TIME", "AUTHOR", "SHA-256", "STATE"], rows)
 }

@@ -57,7 +57,14 @@ pub struct ServerArgs {
 
 impl ServiceCommand {
     pub fn run(self) -> Result<(), Failure> {
-        let (ServerArgs { service, server, daemon }, setting) = match self {
+        let (
+            ServerArgs {
+                service,
+                server,
+                daemon,
+            },
+            setting,
+        ) = match self {
             Self::List(options) => return list(&options),
             Self::Show { name, options } => return show(&name, &options),
             Self::Weight { server, weight } => (server, Some(RealServerOverride::Weight(weight))),
@@ -65,19 +72,42 @@ impl ServiceCommand {
             Self::Disable(server) => (server, Some(RealServerOverride::Disable)),
             Self::Enable(server) => (server, None),
         };
-        daemon.client()?.execute(&AdminCommand::OverrideServer { service, server, setting })
+        daemon.client()?.execute(&AdminCommand::OverrideServer {
+            service,
+            server,
+            setting,
+        })
     }
 }
 
 fn list(options: &QueryOptions) -> Result<(), Failure> {
     let client = options.daemon.client()?;
     if options.json {
-        println!("{}", serde_json::to_string_pretty(&client.status()?.services)?);
+        println!(
+            "{}",
+            serde_json::to_string_pretty(&client.status()?.services)?
+        );
         return Ok(());
     }
-    let mut table = new_table(["SERVICE", "VIP", "LISTEN", "PROTOCOL", "SCHEDULER", "UP", "QUORUM"]);
-    for ServiceStatus { name, vip, listen, protocol, scheduler, quorum, server_counts, .. } in
-        client.summary()?.services
+    let mut table = new_table([
+        "SERVICE",
+        "VIP",
+        "LISTEN",
+        "PROTOCOL",
+        "SCHEDULER",
+        "UP",
+        "QUORUM",
+    ]);
+    for ServiceStatus {
+        name,
+        vip,
+        listen,
+        protocol,
+        scheduler,
+        quorum,
+        server_counts,
+        ..
+    } in client.summary()?.services
     {
         let up = server_counts.up + server_counts.unknown;
         table.add_row([
@@ -98,7 +128,10 @@ fn show(name: &str, options: &QueryOptions) -> Result<(), Failure> {
     let services = options.daemon.client()?.status()?.services;
     let Some(service) = services.iter().find(|service| service.name == name) else {
         let names = services.iter().map(|service| &service.name);
-        return Err(Failure::new(ErrorCode::NotFound, NotFound::new("service", name, names)));
+        return Err(Failure::new(
+            ErrorCode::NotFound,
+            NotFound::new("service", name, names),
+        ));
     };
     if options.json {
         println!("{}", serde_json::to_string_pretty(service)?);
@@ -109,9 +142,22 @@ fn show(name: &str, options: &QueryOptions) -> Result<(), Failure> {
 }
 
 fn print_service(service: &ServiceStatus) {
-    let ServiceStatus { name, vip, listen, protocol, scheduler, .. } = service;
-    let quorum = if service.quorum { "server quorum met" } else { "SERVER QUORUM LOST" };
-    let vip = vip.as_ref().map_or_else(|| "standalone".to_owned(), |vip| format!("vip {vip}"));
+    let ServiceStatus {
+        name,
+        vip,
+        listen,
+        protocol,
+        scheduler,
+        ..
+    } = service;
+    let quorum = if service.quorum {
+        "server quorum met"
+    } else {
+        "SERVER QUORUM LOST"
+    };
+    let vip = vip
+        .as_ref()
+        .map_or_else(|| "standalone".to_owned(), |vip| format!("vip {vip}"));
     println!("service {name}   {protocol} {listen}   {vip}   {scheduler}   {quorum}");
     match &service.traffic {
         Some(traffic) => println!("active on this node: {}\n", format_traffic(traffic)),
@@ -120,17 +166,42 @@ fn print_service(service: &ServiceStatus) {
     if let Some(weight) = service.sorry_server_weight {
         println!("the sorry server is in use, with weight {weight}\n");
     }
-    let mut table = new_table(["SERVER", "WEIGHT", "STATE", "ACTIVE", "INACTIVE", "LATENCY", "OBSERVATIONS", "REASON"]);
+    let mut table = new_table([
+        "SERVER",
+        "WEIGHT",
+        "STATE",
+        "ACTIVE",
+        "INACTIVE",
+        "LATENCY",
+        "OBSERVATIONS",
+        "REASON",
+    ]);
     for server in &service.servers {
-        let ServerStatus { address, weight, state, admin_override, connections, observations, .. } = server;
+        let ServerStatus {
+            address,
+            weight,
+            state,
+            admin_override,
+            connections,
+            observations,
+            ..
+        } = server;
         table.add_row([
             address.to_string(),
             weight.to_string(),
-            admin_override.as_ref().map_or_else(|| state.to_string(), |setting| format!("{state}, {setting}")),
+            admin_override.as_ref().map_or_else(
+                || state.to_string(),
+                |setting| format!("{state}, {setting}"),
+            ),
             or_dash(connections.map(|connections| connections.active)),
             or_dash(connections.map(|connections| connections.inactive)),
             or_dash(server.response_ms.map(|ms| format!("{ms:.1} ms"))),
-            Vec::from_iter(observations.iter().map(|observation| format_observation(observation, *weight))).join(", "),
+            Vec::from_iter(
+                observations
+                    .iter()
+                    .map(|observation| format_observation(observation, *weight)),
+            )
+            .join(", "),
             format_reason(server),
         ]);
     }
@@ -138,17 +209,27 @@ fn print_service(service: &ServiceStatus) {
 }
 
 fn format_observation(observation: &ObservationStatus, agreed_weight: u32) -> String {
-    let ObservationStatus { director, state, weight, reason } = observation;
+    let ObservationStatus {
+        director,
+        state,
+        weight,
+        reason,
+    } = observation;
     match (reason, weight) {
         (Some(reason), _) => format!("{director} {state} ({reason})"),
-        (None, Some(weight)) if *weight != agreed_weight => format!("{director} {state} (weight {weight})"),
+        (None, Some(weight)) if *weight != agreed_weight => {
+            format!("{director} {state} (weight {weight})")
+        }
         (None, _) => format!("{director} {state}"),
     }
 }
 
 /// Shows the local check error. Also explains how the state was decided, unless all directors report the server as up.
 fn format_reason(server: &ServerStatus) -> String {
-    let all_up = server.observations.iter().all(|observation| observation.state == ServerState::Up);
+    let all_up = server
+        .observations
+        .iter()
+        .all(|observation| observation.state == ServerState::Up);
     match &server.reason {
         reason if all_up && server.state == ServerState::Up => reason.clone().unwrap_or_default(),
         Some(reason) => format!("{}: {reason}", server.explanation),
@@ -157,8 +238,19 @@ fn format_reason(server: &ServerStatus) -> String {
 }
 
 fn format_traffic(traffic: &Traffic) -> String {
-    let Traffic { connections, packets_in, packets_out, bytes_in, bytes_out } = traffic;
-    let received = format!("{connections} connections, {packets_in} packets ({bytes_in} bytes) received");
+    let Traffic {
+        connections,
+        packets_in,
+        packets_out,
+        bytes_in,
+        bytes_out,
+    } = traffic;
+    let received =
+        format!("{connections} connections, {packets_in} packets ({bytes_in} bytes) received");
     // With direct routing and tunnelling, replies bypass the director.
-    if *packets_out == 0 { received } else { format!("{received}, {packets_out} packets ({bytes_out} bytes) sent") }
+    if *packets_out == 0 {
+        received
+    } else {
+        format!("{received}, {packets_out} packets ({bytes_out} bytes) sent")
+    }
 }

@@ -52,10 +52,15 @@ pub struct InitArgs {
 }
 
 fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
-    let vip = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    let vip = text
+        .parse()
+        .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     let vip = vip.map_err(|_| "expected an address such as 192.0.2.10/24 or 2001:db8::10/64")?;
     // A /31 has neither address (RFC 3021).
-    if vip.addr().is_ipv4() && vip.prefix_len() < 31 && [vip.network(), vip.broadcast()].contains(&vip.addr()) {
+    if vip.addr().is_ipv4()
+        && vip.prefix_len() < 31
+        && [vip.network(), vip.broadcast()].contains(&vip.addr())
+    {
         return Err("expected a host address, not the network or broadcast address of the subnet");
     }
     Ok(vip)
@@ -64,9 +69,18 @@ fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
 fn check_unused(host: &Host, vip: IpAddr) -> anyhow::Result<()> {
     let advice = "Choose an unused address. To add this host to an existing cluster, use `hamesh join`. To take over \
                   from keepalived, use `hamesh migrate`";
-    ensure!(host.interface_with(vip).is_none(), "{vip} is already assigned to this host. {advice}");
-    match host.find_user_of(vip).with_context(|| format!("cannot probe the LAN for {vip}"))? {
-        Some(mac) => bail!("{vip} is in use by the host with the MAC address {}. {advice}", format_mac(mac)),
+    ensure!(
+        host.interface_with(vip).is_none(),
+        "{vip} is already assigned to this host. {advice}"
+    );
+    match host
+        .find_user_of(vip)
+        .with_context(|| format!("cannot probe the LAN for {vip}"))?
+    {
+        Some(mac) => bail!(
+            "{vip} is in use by the host with the MAC address {}. {advice}",
+            format_mac(mac)
+        ),
         None => Ok(()),
     }
 }
@@ -110,25 +124,50 @@ impl InitArgs {
             println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
             return Ok(());
         }
-        let token = provision::create_token(&Client::new(file.config.admin.socket.clone()), Role::Director)?;
-        println!("\nFailover needs a second director. A token admits one node and expires after an hour;");
+        let token = provision::create_token(
+            &Client::new(file.config.admin.socket.clone()),
+            Role::Director,
+        )?;
+        println!(
+            "\nFailover needs a second director. A token admits one node and expires after an hour;"
+        );
         println!("`hamesh token` creates another. On the next node, run:\n\n  hamesh join {token}");
         Ok(())
     }
 
     /// Returns the path and text of a missing `cluster.toml`. An existing configuration must have the requested VIPs.
-    fn draft_cluster_file<'a>(&self, host: &Host, config: &'a Config) -> anyhow::Result<Option<(&'a Path, String)>> {
-        let Some(missing) = config.cluster_file.as_ref().filter(|file| file.text.is_none()) else {
+    fn draft_cluster_file<'a>(
+        &self,
+        host: &Host,
+        config: &'a Config,
+    ) -> anyhow::Result<Option<(&'a Path, String)>> {
+        let Some(missing) = config
+            .cluster_file
+            .as_ref()
+            .filter(|file| file.text.is_none())
+        else {
             return files::check_vips(config, &self.vips, self.vrid).map(|()| None);
         };
         let path = missing.path.as_path();
-        ensure!(!self.vips.is_empty(), "there is no VIP to serve. Pass one with --vip, or create {}", path.display());
+        ensure!(
+            !self.vips.is_empty(),
+            "there is no VIP to serve. Pass one with --vip, or create {}",
+            path.display()
+        );
         let addresses = Vec::from_iter(self.vips.iter().map(IpNet::addr));
         let text = files::cluster_toml(&self.vips, self.vrid);
-        let interface = config.node.interface.as_deref().or_else(|| host.interface_for(&addresses));
-        let interface =
-            interface.with_context(|| format!("no subnet contains the VIP. Set `interface` in {NODE_FILE}"))?;
-        let node = NodeConfig { interface: Some(interface.to_owned()), ..config.node.clone() };
+        let interface = config
+            .node
+            .interface
+            .as_deref()
+            .or_else(|| host.interface_for(&addresses));
+        let interface = interface.with_context(|| {
+            format!("no subnet contains the VIP. Set `interface` in {NODE_FILE}")
+        })?;
+        let node = NodeConfig {
+            interface: Some(interface.to_owned()),
+            ..config.node.clone()
+        };
         ClusterConfig::from_toml(&text)?.resolve(&node)?;
         Ok(Some((path, text)))
     }
@@ -167,8 +206,9 @@ impl JoinArgs {
         provision::require_root()?;
         let (host, overrides) = (Host::inspect(&token.addresses), &self.node.overrides);
         let is_witness = token.role == Role::Witness;
-        if let Some(instance) =
-            self.instance.or_else(|| WitnessInstance::for_cluster(token.cluster).filter(|_| is_witness))
+        if let Some(instance) = self
+            .instance
+            .or_else(|| WitnessInstance::for_cluster(token.cluster).filter(|_| is_witness))
         {
             return join_as_instance(&instance, &host, overrides, &token);
         }
@@ -180,7 +220,10 @@ impl JoinArgs {
         let mut file = load()?;
         if !check_membership(&file.config.node, Some(&token), None)? {
             check_cluster_file_available(&file.config, &token)?;
-            println!("joining as {} with the address {}", file.config.node.name, file.config.node.address);
+            println!(
+                "joining as {} with the address {}",
+                file.config.node.name, file.config.node.address
+            );
             provision::join_cluster(&file.config, &token, true)?;
             // The copied file has the VIPs that determine the interface. `start_service` reports any errors in it.
             file = load().unwrap_or(file);
@@ -191,8 +234,12 @@ impl JoinArgs {
         match (start_service(file.config.node.role)?, self.pair) {
             (Some(_), Some(choice)) => choice.apply(&Client::new(file.config.admin.socket))?,
             (Some(status), None) => pair::offer_choices(&status),
-            (None, Some(_)) => println!("warning: --pair needs a running daemon. Start it, and then run `hamesh pair`"),
-            (None, None) => println!("if the cluster has only two directors, then run `hamesh pair`"),
+            (None, Some(_)) => println!(
+                "warning: --pair needs a running daemon. Start it, and then run `hamesh pair`"
+            ),
+            (None, None) => {
+                println!("if the cluster has only two directors, then run `hamesh pair`")
+            }
         }
         Ok(())
     }
@@ -205,9 +252,11 @@ fn join_as_instance(
     token: &JoinToken,
 ) -> Result<(), Failure> {
     if token.role != Role::Witness {
-        return Err("--instance is for witnesses. Create the token with `hamesh token --role witness`"
-            .to_owned()
-            .into());
+        return Err(
+            "--instance is for witnesses. Create the token with `hamesh token --role witness`"
+                .to_owned()
+                .into(),
+        );
     }
     let file = match NodeFile::load_from(instance.file(), overrides)? {
         Some(file) => file,
@@ -233,11 +282,23 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
     let config = config::load_for_join(path)?;
     if !check_membership(&config.node, Some(token), None)? {
         let joined = provision::join_cluster(&config, token, false)?;
-        if let Some(file) = config.cluster_file.filter(|file| file.text.is_none() && !joined.copied_cluster_file) {
-            println!("no configuration was copied: the token is from a witness or a node without a cluster.toml");
-            println!("copy cluster.toml from a director to {}", file.path.display());
+        if let Some(file) = config
+            .cluster_file
+            .filter(|file| file.text.is_none() && !joined.copied_cluster_file)
+        {
+            println!(
+                "no configuration was copied: the token is from a witness or a node without a cluster.toml"
+            );
+            println!(
+                "copy cluster.toml from a director to {}",
+                file.path.display()
+            );
         }
-        let is_pair = joined.members.values().map(|member| member.role).eq([Role::Director; 2]);
+        let is_pair = joined
+            .members
+            .values()
+            .map(|member| member.role)
+            .eq([Role::Director; 2]);
         if is_pair && !joined.has_tie_breaker && config.power_fencing.is_none() {
             pair::print_offer();
         }
@@ -245,14 +306,23 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
     // The copied file can refer to files that are missing on this node.
     match config::load(path) {
         Ok(_) => println!("\nnext: hamesh run --config {}", path.display()),
-        Err(errors) => println!("\n{errors}\nnext: fix these errors, then hamesh run --config {}", path.display()),
+        Err(errors) => println!(
+            "\n{errors}\nnext: fix these errors, then hamesh run --config {}",
+            path.display()
+        ),
     }
     Ok(())
 }
 
 /// A director without `cluster.toml` could join, but not start.
 fn check_cluster_file_available(config: &Config, token: &JoinToken) -> anyhow::Result<()> {
-    let Some(missing) = config.cluster_file.as_ref().filter(|file| file.text.is_none()) else { return Ok(()) };
+    let Some(missing) = config
+        .cluster_file
+        .as_ref()
+        .filter(|file| file.text.is_none())
+    else {
+        return Ok(());
+    };
     ensure!(
         token.config_hash.is_some() || config.node.role == Role::Witness,
         "the token is from a node without a cluster.toml to copy. If this host runs keepalived, use `hamesh migrate \
@@ -270,14 +340,25 @@ fn draft_node_file(
     new_vips: &[IpAddr],
 ) -> anyhow::Result<NodeFile> {
     if let Some(name) = &overrides.interface {
-        nix::net::if_::if_nametoindex(name.as_str()).with_context(|| format!("cannot use the interface {name}"))?;
+        nix::net::if_::if_nametoindex(name.as_str())
+            .with_context(|| format!("cannot use the interface {name}"))?;
     }
     // A witness sees all VIPs and depends on no interface. Errors in the file are reported with the draft.
-    let observer = NodeConfig { role: Role::Witness, ..NodeConfig::new("witness", SocketAddr::from(([0; 4], 1))) };
-    let existing = ClusterConfig::parse(Disk, Path::new(CLUSTER_FILE)).and_then(|cluster| cluster.resolve(&observer));
-    let vips = existing.map_or_else(|_| new_vips.to_vec(), |config| Vec::from_iter(config.vips()));
-    let source =
-        if token.is_some_and(|token| token.role == Role::Witness) { VipSource::None } else { VipSource::ClusterFile };
+    let observer = NodeConfig {
+        role: Role::Witness,
+        ..NodeConfig::new("witness", SocketAddr::from(([0; 4], 1)))
+    };
+    let existing = ClusterConfig::parse(Disk, Path::new(CLUSTER_FILE))
+        .and_then(|cluster| cluster.resolve(&observer));
+    let vips = existing.map_or_else(
+        |_| new_vips.to_vec(),
+        |config| Vec::from_iter(config.vips()),
+    );
+    let source = if token.is_some_and(|token| token.role == Role::Witness) {
+        VipSource::None
+    } else {
+        VipSource::ClusterFile
+    };
     NodeFile::draft(&host.detect_links(overrides, &vips, token)?, source)
 }
 
@@ -294,7 +375,9 @@ fn start_unit(unit: Unit<'_>, file: &Path) -> Result<Option<Status>, Failure> {
     let start = || {
         let config = config::load(file)?;
         if !unit.is_installed() {
-            println!("\nthis host has no systemd unit {unit}. Start the daemon with your service manager:");
+            println!(
+                "\nthis host has no systemd unit {unit}. Start the daemon with your service manager:"
+            );
             println!("\n  hamesh run --config {}\n", file.display());
             return Ok(None);
         }

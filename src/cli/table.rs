@@ -11,14 +11,25 @@ pub fn new_table<const N: usize>(header: [&str; N]) -> Table {
 }
 
 /// Renders a table with one line and one style per row.
-pub fn styled_table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = (Style, [String; N])>) -> String {
+pub fn styled_table<const N: usize>(
+    header: [&str; N],
+    rows: impl Iterator<Item = (Style, [String; N])>,
+) -> String {
     let (mut table, mut styles) = (new_table(header), vec![HEADING]);
     for (style, cells) in rows {
         table.add_row(cells.map(|cell| paint(PLAIN, cell.replace('\n', " "))));
         styles.push(style);
     }
-    table.column_iter_mut().for_each(|column| _ = column.set_padding((0, 2)));
-    Vec::from_iter(table.lines().zip(styles).map(|(line, style)| paint(style, line.trim_end()))).join("\n")
+    table
+        .column_iter_mut()
+        .for_each(|column| _ = column.set_padding((0, 2)));
+    Vec::from_iter(
+        table
+            .lines()
+            .zip(styles)
+            .map(|(line, style)| paint(style, line.trim_end())),
+    )
+    .join("\n")
 }
 
 pub fn yes_no(value: bool) -> String {

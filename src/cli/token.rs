@@ -66,20 +66,28 @@ impl TokenArgs {
         };
         match self.command {
             None => {
-                let command = AdminCommand::CreateToken { role, ttl: self.ttl, count: self.count };
+                let command = AdminCommand::CreateToken {
+                    role,
+                    ttl: self.ttl,
+                    count: self.count,
+                };
                 self.daemon.client()?.wait_for_startup().execute(&command)
             }
             Some(TokenCommand::List(options)) => list(&options),
-            Some(TokenCommand::Revoke { id, daemon }) => {
-                daemon.client()?.execute(&AdminCommand::RevokeToken { id: parse_id(&id)? })
-            }
+            Some(TokenCommand::Revoke { id, daemon }) => daemon
+                .client()?
+                .execute(&AdminCommand::RevokeToken { id: parse_id(&id)? }),
         }
     }
 }
 
 /// Accepts an ID or a token. A damaged token is an error, because the daemon would record its secret in an event.
 fn parse_id(text: &str) -> Result<String, JoinTokenError> {
-    if text.len() <= 16 { Ok(text.to_owned()) } else { Ok(JoinToken::parse(text)?.invitation.to_string()) }
+    if text.len() <= 16 {
+        Ok(text.to_owned())
+    } else {
+        Ok(JoinToken::parse(text)?.invitation.to_string())
+    }
 }
 
 fn list(options: &QueryOptions) -> Result<(), Failure> {
@@ -88,8 +96,19 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
         serde_json::to_string_pretty(&list)?
     } else {
         let rows = list.tokens.into_iter().map(|token| {
-            let expiry = token.expires_at.with_timezone(&Local).format("%Y-%m-%d %H:%M:%S");
-            (PLAIN, [token.id, token.role.to_string(), expiry.to_string(), token.remaining.to_string()])
+            let expiry = token
+                .expires_at
+                .with_timezone(&Local)
+                .format("%Y-%m-%d %H:%M:%S");
+            (
+                PLAIN,
+                [
+                    token.id,
+                    token.role.to_string(),
+                    expiry.to_string(),
+                    token.remaining.to_string(),
+                ],
+            )
         });
         styled_table(["ID", "ROLE", "EXPIRES", "REMAINING"], rows)
     };

@@ -29,24 +29,39 @@ pub fn run(options: &UpgradeOptions) -> Result<(), Failure> {
     let before = client.summary()?;
     client.call(&AdminCommand::Upgrade)?;
     let after = wait_for_restart(&client, &before, before.cluster.quorum)?;
-    println!("{} has restarted with version {} (previously {})", after.node, after.version, before.version);
+    println!(
+        "{} has restarted with version {} (previously {})",
+        after.node, after.version, before.version
+    );
     Ok(())
 }
 
 /// Waits until a later process than that of `before` responds and, if `needs_quorum`, has registered with the cluster.
-pub fn wait_for_restart(client: &Client, before: &Status, needs_quorum: bool) -> Result<Status, Failure> {
+pub fn wait_for_restart(
+    client: &Client,
+    before: &Status,
+    needs_quorum: bool,
+) -> Result<Status, Failure> {
     let deadline = Instant::now() + RESTART_TIMEOUT;
     loop {
         let (code, problem) = match client.summary() {
-            Err(_) => (ErrorCode::DaemonUnreachable, "the restarted daemon does not respond"),
-            Ok(status) if status.incarnation == before.incarnation => (ErrorCode::Failed, "the daemon did not restart"),
+            Err(_) => (
+                ErrorCode::DaemonUnreachable,
+                "the restarted daemon does not respond",
+            ),
+            Ok(status) if status.incarnation == before.incarnation => {
+                (ErrorCode::Failed, "the daemon did not restart")
+            }
             Ok(status) if needs_quorum && !is_registered(&status) => {
                 (ErrorCode::NoQuorum, "the restarted daemon has no quorum")
             }
             Ok(status) => return Ok(status),
         };
         if Instant::now() >= deadline {
-            return Err(Failure::new(code, format!("{problem}. See `journalctl -u hamesh`")));
+            return Err(Failure::new(
+                code,
+                format!("{problem}. See `journalctl -u hamesh`"),
+            ));
         }
         sleep(POLL_INTERVAL);
     }
@@ -54,5 +69,6 @@ pub fn wait_for_restart(client: &Client, before: &Status, needs_quorum: bool) ->
 
 fn is_registered(status: &Status) -> bool {
     let mut nodes = status.nodes.iter();
-    status.cluster.quorum && nodes.any(|node| node.name == status.node && node.incarnation == status.incarnation)
+    status.cluster.quorum
+        && nodes.any(|node| node.name == status.node && node.incarnation == status.incarnation)
 }

@@ -30,8 +30,12 @@ pub enum VipCommand {
 impl VipCommand {
     pub fn run(self) -> Result<(), Failure> {
         match self {
-            Self::Move { name, to, daemon } => daemon.client()?.execute(&AdminCommand::MoveVip { vip: name, to }),
-            Self::Unpin { name, daemon } => daemon.client()?.execute(&AdminCommand::UnpinVip { vip: name }),
+            Self::Move { name, to, daemon } => daemon
+                .client()?
+                .execute(&AdminCommand::MoveVip { vip: name, to }),
+            Self::Unpin { name, daemon } => daemon
+                .client()?
+                .execute(&AdminCommand::UnpinVip { vip: name }),
         }
     }
 }

@@ -36,14 +36,25 @@ pub struct Admission {
 
 impl Admission {
     /// The token becomes valid once its [`Command::Invite`] is committed.
-    pub fn generate_token(&self, role: Role, expires_at: WallTime) -> Result<JoinToken, CertificateError> {
+    pub fn generate_token(
+        &self,
+        role: Role,
+        expires_at: WallTime,
+    ) -> Result<JoinToken, CertificateError> {
         let record = &self.identity.record;
         let is_director = record.role == Role::Director;
         let (mut addresses, mut keys) = (Vec::new(), Vec::new());
         // This node is listed first, because it is known to be running.
         if is_director {
             let config = self.config.borrow().clone();
-            addresses.extend(config.node.address.links().iter().map(|link| self.mesh.address_of(link)));
+            addresses.extend(
+                config
+                    .node
+                    .address
+                    .links()
+                    .iter()
+                    .map(|link| self.mesh.address_of(link)),
+            );
             keys.push(self.identity.credentials().key.hash());
         }
         for (node, member) in &self.state().members {
@@ -51,18 +62,31 @@ impl Admission {
             if let Some((Role::Director, key)) = self.mesh.certified(*node)
                 && keys.len() < MAX_TOKEN_DIRECTORS
             {
-                addresses.extend(member.address.links().iter().map(|link| self.mesh.address_of(link)));
+                addresses.extend(
+                    member
+                        .address
+                        .links()
+                        .iter()
+                        .map(|link| self.mesh.address_of(link)),
+                );
                 keys.push(key);
             }
         }
         let mut token = JoinToken::generate(role, record.cluster, addresses, keys)?;
         if role == Role::Director {
-            token.secret = self.certificates.authority()?.director_secret(token.invitation, expires_at);
+            token.secret = self
+                .certificates
+                .authority()?
+                .director_secret(token.invitation, expires_at);
         }
         // A witness must not vouch for a configuration, because the file can name scripts that run as root.
         let text = self.cluster_toml();
         token.config_hash = (is_director && !text.is_empty()).then(|| sha256(text.as_bytes()));
-        if token.director_keys.is_empty() { Err(CertificateError::NoDirector) } else { Ok(token) }
+        if token.director_keys.is_empty() {
+            Err(CertificateError::NoDirector)
+        } else {
+            Ok(token)
+        }
     }
 }
 
@@ -79,7 +103,12 @@ impl Registrar for Admission {
         wall_now()
     }
 
-    fn probe_joiner(&self, link: usize, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), ConnectError>> {
+    fn probe_joiner(
+        &self,
+        link: usize,
+        address: SocketAddr,
+        key: KeyHash,
+    ) -> BoxFuture<'_, Result<(), ConnectError>> {
         Box::pin(self.mesh.probe_joiner(link, address, key))
     }
 
@@ -90,10 +119,26 @@ impl Registrar for Admission {
         at: WallTime,
     ) -> BoxFuture<'_, Result<NodeId, HandlerError>> {
         Box::pin(async move {
-            let outcome = self.proposer.propose(Command::Join { invitation, member, at }, QUORUM_TIMEOUT).await?;
-            let Outcome::Joined(node) = outcome else { return Err(RpcError::UnexpectedMessage.into()) };
+            let outcome = self
+                .proposer
+                .propose(
+                    Command::Join {
+                        invitation,
+                        member,
+                        at,
+                    },
+                    QUORUM_TIMEOUT,
+                )
+                .await?;
+            let Outcome::Joined(node) = outcome else {
+                return Err(RpcError::UnexpectedMessage.into());
+            };
             let mut view = self.raft.view();
-            timeout(QUORUM_TIMEOUT, view.wait_for(|view| view.state.members.contains_key(&node))).await??;
+            timeout(
+                QUORUM_TIMEOUT,
+                view.wait_for(|view| view.state.members.contains_key(&node)),
+            )
+            .await??;
             Ok(node)
         })
     }
@@ -103,6 +148,10 @@ impl Registrar for Admission {
     }
 
     fn cluster_toml(&self) -> String {
-        self.config.borrow().cluster_text().unwrap_or_default().to_owned()
+        self.config
+            .borrow()
+            .cluster_text()
+            .unwrap_or_default()
+            .to_owned()
     }
 }

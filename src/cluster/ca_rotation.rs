@@ -37,21 +37,43 @@ pub async fn rotate(certificates: &Certificates) -> Result<(), CaRotationError> 
     use CaRotationError::{Incomplete, NotStarted};
     certificates.ensure_director()?;
     let now = wall_now();
-    let authority = Authority::create(certificates.identity.record.cluster, now).map_err(CertificateError::from)?;
+    let authority = Authority::create(certificates.identity.record.cluster, now)
+        .map_err(CertificateError::from)?;
     let mut members = BTreeSet::from_iter(certificates.state().members.keys().copied());
     members.insert(certificates.identity.record.id);
-    let rotation = Rotation { certificates, ca: authority.certificate().to_vec(), members };
+    let rotation = Rotation {
+        certificates,
+        ca: authority.certificate().to_vec(),
+        members,
+    };
 
-    rotation.broadcast(|_| Ok(RotationStep::Probe)).await.map_err(NotStarted)?;
-    rotation.broadcast(|_| Ok(RotationStep::Trust)).await.map_err(Incomplete)?;
-    let signing_requests = rotation.broadcast(|_| Ok(RotationStep::Confirm)).await.map_err(Incomplete)?;
+    rotation
+        .broadcast(|_| Ok(RotationStep::Probe))
+        .await
+        .map_err(NotStarted)?;
+    rotation
+        .broadcast(|_| Ok(RotationStep::Trust))
+        .await
+        .map_err(Incomplete)?;
+    let signing_requests = rotation
+        .broadcast(|_| Ok(RotationStep::Confirm))
+        .await
+        .map_err(Incomplete)?;
     let install = |node| {
         let role = certificates.certified_role(node)?;
-        let certificate = authority.sign(&signing_requests[&node], node, role, now)?.to_vec();
-        Ok(RotationStep::Install { certificate, ca_key: authority.export_key(role) })
+        let certificate = authority
+            .sign(&signing_requests[&node], node, role, now)?
+            .to_vec();
+        Ok(RotationStep::Install {
+            certificate,
+            ca_key: authority.export_key(role),
+        })
     };
     rotation.broadcast(install).await.map_err(Incomplete)?;
-    rotation.broadcast(|_| Ok(RotationStep::Retire)).await.map_err(Incomplete)?;
+    rotation
+        .broadcast(|_| Ok(RotationStep::Retire))
+        .await
+        .map_err(Incomplete)?;
     Ok(())
 }
 
@@ -61,10 +83,16 @@ pub(super) async fn handle_step(
     CaRotationRequest { ca, members, step }: CaRotationRequest,
 ) -> Result<Vec<u8>, CertificateError> {
     let (state, cluster) = (certificates.state(), certificates.identity.record.cluster);
-    if let Some((_, member)) = state.members.iter().find(|(node, _)| !members.contains(node)) {
+    if let Some((_, member)) = state
+        .members
+        .iter()
+        .find(|(node, _)| !members.contains(node))
+    {
         return Err(CertificateError::MemberOmitted(member.name.clone()));
     }
-    certificates.update(move |credentials| Ok(step.apply(cluster, &ca.into(), credentials)?)).await?;
+    certificates
+        .update(move |credentials| Ok(step.apply(cluster, &ca.into(), credentials)?))
+        .await?;
     Ok(certificates.identity.credentials().key.signing_request()?)
 }
 
@@ -80,15 +108,27 @@ impl Rotation<'_> {
         &self,
         step_for: impl Fn(NodeId) -> Result<RotationStep, CertificateError>,
     ) -> Result<BTreeMap<NodeId, Vec<u8>>, String> {
-        let results = join_all(self.members.iter().map(|node| self.send_with_retries(*node, step_for(*node)))).await;
+        let results = join_all(
+            self.members
+                .iter()
+                .map(|node| self.send_with_retries(*node, step_for(*node))),
+        )
+        .await;
         let (mut replies, mut failures) = (BTreeMap::new(), Vec::new());
         for (&node, result) in self.members.iter().zip(results) {
             match result {
                 Ok(reply) => _ = replies.insert(node, reply),
-                Err(error) => failures.push(format!("{} ({error})", self.certificates.state().node_name(node))),
+                Err(error) => failures.push(format!(
+                    "{} ({error})",
+                    self.certificates.state().node_name(node)
+                )),
             }
         }
-        if failures.is_empty() { Ok(replies) } else { Err(failures.join(", ")) }
+        if failures.is_empty() {
+            Ok(replies)
+        } else {
+            Err(failures.join(", "))
+        }
     }
 
     async fn send_with_retries(
@@ -96,7 +136,11 @@ impl Rotation<'_> {
         node: NodeId,
         step: Result<RotationStep, CertificateError>,
     ) -> Result<Vec<u8>, CertificateError> {
-        let request = CaRotationRequest { ca: self.ca.clone(), members: self.members.clone(), step: step? };
+        let request = CaRotationRequest {
+            ca: self.ca.clone(),
+            members: self.members.clone(),
+            step: step?,
+        };
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             match self.send(node, request.clone()).await {
@@ -106,11 +150,19 @@ impl Rotation<'_> {
         }
     }
 
-    async fn send(&self, node: NodeId, request: CaRotationRequest) -> Result<Vec<u8>, CertificateError> {
+    async fn send(
+        &self,
+        node: NodeId,
+        request: CaRotationRequest,
+    ) -> Result<Vec<u8>, CertificateError> {
         if node == self.certificates.identity.record.id {
             return handle_step(self.certificates, request).await;
         }
-        let reply = self.certificates.rpc.request(node, &Request::RotateCa(request), STEP_TIMEOUT).await?;
+        let reply = self
+            .certificates
+            .rpc
+            .request(node, &Request::RotateCa(request), STEP_TIMEOUT)
+            .await?;
         if let Reply::CaRotated(signing_request) = reply {
             Ok(signing_request)
         } else {

@@ -42,7 +42,9 @@ pub enum CertificateError {
     RotatingCa,
     #[error("{0} is a member, but is not part of the rotation")]
     MemberOmitted(String),
-    #[error("the new certificate expires no later than the current one; check the clocks of the directors")]
+    #[error(
+        "the new certificate expires no later than the current one; check the clocks of the directors"
+    )]
     NotExtended,
     #[error(transparent)]
     Rotation(#[from] RotationError),
@@ -62,7 +64,9 @@ pub enum KeyRotationError {
     NoQuorum(ProposalError),
     #[error("cannot rotate the key: {0}")]
     Certificate(#[from] CertificateError),
-    #[error("this node uses a new key, but the old one may still be accepted: {0}. Run the command again")]
+    #[error(
+        "this node uses a new key, but the old one may still be accepted: {0}. Run the command again"
+    )]
     NotRegistered(ProposalError),
 }
 
@@ -78,7 +82,13 @@ pub struct Certificates {
 
 impl Certificates {
     pub fn new(identity: Arc<Identity>, data_dir: PathBuf, raft: Raft, rpc: RpcClient) -> Self {
-        Self { identity, data_dir, raft, rpc, rotating_key: Arc::default() }
+        Self {
+            identity,
+            data_dir,
+            raft,
+            rpc,
+            rotating_key: Arc::default(),
+        }
     }
 
     /// Returns the CA with its key. Fails during a CA rotation, which could miss the certificates that it issues.
@@ -88,7 +98,10 @@ impl Certificates {
         if credentials.is_rotating_ca() {
             return Err(CertificateError::RotatingCa);
         }
-        credentials.authority.clone().ok_or_else(|| CertificateError::NoCaKey(self.identity.record.name.clone()))
+        credentials
+            .authority
+            .clone()
+            .ok_or_else(|| CertificateError::NoCaKey(self.identity.record.name.clone()))
     }
 
     pub(super) fn ensure_director(&self) -> Result<(), CertificateError> {
@@ -108,8 +121,14 @@ impl Certificates {
     }
 
     /// Issues a certificate for the key in `request`, which must come from `node`.
-    pub fn sign(&self, node: NodeId, request: &[u8]) -> Result<CertificateDer<'static>, CertificateError> {
-        let certificate = self.authority()?.sign(request, node, self.certified_role(node)?, wall_now())?;
+    pub fn sign(
+        &self,
+        node: NodeId,
+        request: &[u8],
+    ) -> Result<CertificateDer<'static>, CertificateError> {
+        let certificate =
+            self.authority()?
+                .sign(request, node, self.certified_role(node)?, wall_now())?;
         tracing::info!(node = %self.state().node_name(node), "certificate issued");
         Ok(certificate)
     }
@@ -121,7 +140,8 @@ impl Certificates {
             {
                 tracing::warn!(%error, "cannot renew the node certificate; retrying");
             }
-            sleep(time_until_renewal(&self.identity).clamp(RENEWAL_RETRY_INTERVAL, CHECK_INTERVAL)).await;
+            sleep(time_until_renewal(&self.identity).clamp(RENEWAL_RETRY_INTERVAL, CHECK_INTERVAL))
+                .await;
         }
     }
 
@@ -131,7 +151,8 @@ impl Certificates {
         if expires_at(&certificate)? <= expires_at(&current.certificate)? {
             return Err(CertificateError::NotExtended);
         }
-        self.update(move |credentials| Ok(credentials.renew(certificate)?)).await?;
+        self.update(move |credentials| Ok(credentials.renew(certificate)?))
+            .await?;
         tracing::info!("node certificate renewed");
         Ok(())
     }
@@ -143,7 +164,10 @@ impl Certificates {
     pub async fn rotate_key(&self, proposer: &Proposer) -> Result<WallTime, KeyRotationError> {
         let _rotating = self.rotating_key.lock().await;
         let register = || {
-            let (node, key) = (self.identity.record.id, self.identity.credentials().key.hash());
+            let (node, key) = (
+                self.identity.record.id,
+                self.identity.credentials().key.hash(),
+            );
             proposer.propose(Command::ReplaceKey { node, key }, QUORUM_TIMEOUT)
         };
         // Completes an interrupted rotation. Repeated failures would otherwise discard the registered key's endorsement.
@@ -157,18 +181,26 @@ impl Certificates {
         let key = Arc::new(PrivateKey::generate()?);
         let certificate = self.obtain_certificate(&key).await?;
         let expiry = expires_at(&certificate)?;
-        self.update(move |credentials| Ok(credentials.replace_key(key, certificate)?)).await?;
+        self.update(move |credentials| Ok(credentials.replace_key(key, certificate)?))
+            .await?;
         Ok(expiry)
     }
 
-    async fn obtain_certificate(&self, key: &PrivateKey) -> Result<CertificateDer<'static>, CertificateError> {
+    async fn obtain_certificate(
+        &self,
+        key: &PrivateKey,
+    ) -> Result<CertificateDer<'static>, CertificateError> {
         let request = key.signing_request()?;
         if self.identity.credentials().authority.is_some() {
             return self.sign(self.identity.record.id, &request);
         }
         let (request, state) = (Request::Certificate(request), self.state());
         let mut last_error = CertificateError::NoDirector;
-        for &director in state.members.keys().filter(|node| self.rpc.mesh.is_director(**node)) {
+        for &director in state
+            .members
+            .keys()
+            .filter(|node| self.rpc.mesh.is_director(**node))
+        {
             match self.rpc.request(director, &request, SIGNING_TIMEOUT).await {
                 Ok(Reply::Certificate(certificate)) => return Ok(certificate.into()),
                 Ok(_) => last_error = RpcError::UnexpectedMessage.into(),
@@ -195,11 +227,18 @@ impl Certificates {
 /// Lets a director reconnect even if its certificate expired while it was stopped.
 pub fn renew_at_start(identity: &Identity, data_dir: &Path) {
     let (record, credentials) = (&identity.record, identity.credentials());
-    let Some(authority) = credentials.authority.as_ref().filter(|_| time_until_renewal(identity).is_zero()) else {
+    let Some(authority) = credentials
+        .authority
+        .as_ref()
+        .filter(|_| time_until_renewal(identity).is_zero())
+    else {
         return;
     };
     let certificate = authority.sign_own(&credentials.key, record.id, record.role, wall_now());
-    match certificate.map_err(IdentityError::from).and_then(|certificate| identity.renew(data_dir, certificate)) {
+    match certificate
+        .map_err(IdentityError::from)
+        .and_then(|certificate| identity.renew(data_dir, certificate))
+    {
         Ok(()) => tracing::info!("node certificate renewed"),
         Err(error) => tracing::error!(%error, "cannot renew the node certificate"),
     }

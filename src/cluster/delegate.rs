@@ -11,8 +11,11 @@ use tokio::task::JoinHandle;
 /// Further requests fail, and their senders retry.
 const MAX_PENDING_REQUESTS: usize = 64;
 
-type Spawner<Request, Reply> =
-    Box<dyn Fn(NodeId, Request, OwnedSemaphorePermit) -> JoinHandle<Result<Reply, HandlerError>> + Send + Sync>;
+type Spawner<Request, Reply> = Box<
+    dyn Fn(NodeId, Request, OwnedSemaphorePermit) -> JoinHandle<Result<Reply, HandlerError>>
+        + Send
+        + Sync,
+>;
 
 /// The handler of one kind of request. It belongs to a component that starts after the mesh.
 pub struct Delegate<Request, Reply> {
@@ -22,7 +25,10 @@ pub struct Delegate<Request, Reply> {
 
 impl<Request, Reply> Default for Delegate<Request, Reply> {
     fn default() -> Self {
-        Self { spawner: OnceLock::new(), slots: Arc::new(Semaphore::new(MAX_PENDING_REQUESTS)) }
+        Self {
+            spawner: OnceLock::new(),
+            slots: Arc::new(Semaphore::new(MAX_PENDING_REQUESTS)),
+        }
     }
 }
 
@@ -47,7 +53,11 @@ impl<Request: Send + 'static, Reply: Send + 'static> Delegate<Request, Reply> {
     /// Fails at once before [`Self::serve`], or if too many requests are pending.
     pub(super) async fn call(&self, from: NodeId, request: Request) -> Result<Reply, HandlerError> {
         let spawn = self.spawner.get().ok_or(RpcError::Starting)?;
-        let slot = self.slots.clone().try_acquire_owned().map_err(|_| "the node has too many pending requests")?;
+        let slot = self
+            .slots
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| "the node has too many pending requests")?;
         spawn(from, request, slot).await?
     }
 }

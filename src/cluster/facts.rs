@@ -34,14 +34,22 @@ pub fn publish_lagging(gossip: &Gossip, members: &BTreeSet<NodeId>) {
 
 /// Returns the members that do not follow the log, according to the facts of one node.
 pub fn lagging_members(facts: &NodeFacts) -> BTreeSet<NodeId> {
-    let ids = facts.values.get(LAGGING_KEY).and_then(|json| serde_json::from_str::<Vec<u64>>(json).ok());
+    let ids = facts
+        .values
+        .get(LAGGING_KEY)
+        .and_then(|json| serde_json::from_str::<Vec<u64>>(json).ok());
     ids.into_iter().flatten().map(NodeId).collect()
 }
 
 /// Publishes `config` for [`config_drift`], and deletes the sections that only `previous` had.
 pub fn publish_config(gossip: &Gossip, config: &Config, previous: Option<&Config>) {
     let facts = encode_config(config);
-    for key in previous.map(encode_config).unwrap_or_default().into_keys().filter(|key| !facts.contains_key(key)) {
+    for key in previous
+        .map(encode_config)
+        .unwrap_or_default()
+        .into_keys()
+        .filter(|key| !facts.contains_key(key))
+    {
         gossip.remove_fact(key);
     }
     for (key, value) in facts {
@@ -54,9 +62,18 @@ pub fn config_drift(facts: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<String, Nod
     let mut settings: BTreeMap<String, NodesByValue> = BTreeMap::new();
     for (node, facts) in facts.iter().filter(|(_, facts)| facts.alive) {
         for (key, json) in facts.values.iter() {
-            let Some(section) = key.strip_prefix(CONFIG_PREFIX) else { continue };
-            for (name, value) in serde_json::from_str::<BTreeMap<String, String>>(json).unwrap_or_default() {
-                settings.entry(format!("{section}.{name}")).or_default().entry(value).or_default().push(*node);
+            let Some(section) = key.strip_prefix(CONFIG_PREFIX) else {
+                continue;
+            };
+            for (name, value) in
+                serde_json::from_str::<BTreeMap<String, String>>(json).unwrap_or_default()
+            {
+                settings
+                    .entry(format!("{section}.{name}"))
+                    .or_default()
+                    .entry(value)
+                    .or_default()
+                    .push(*node);
             }
         }
     }
@@ -67,16 +84,23 @@ pub fn config_drift(facts: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<String, Nod
 /// Returns the mode that a node has published for `vip`. VRRP is the default, and is not published.
 pub fn published_mode(facts: &BTreeMap<NodeId, NodeFacts>, vip: &str) -> Option<VipMode> {
     let key = format!("{CONFIG_PREFIX}vip.{vip}");
-    facts.values().filter(|facts| facts.alive).find_map(|facts| {
-        let mut settings: serde_json::Value = serde_json::from_str(facts.values.get(&key)?).ok()?;
-        serde_json::from_value(settings.get_mut("mode")?.take()).ok()
-    })
+    facts
+        .values()
+        .filter(|facts| facts.alive)
+        .find_map(|facts| {
+            let mut settings: serde_json::Value =
+                serde_json::from_str(facts.values.get(&key)?).ok()?;
+            serde_json::from_value(settings.get_mut("mode")?.take()).ok()
+        })
 }
 
 /// Publishes the running `cluster.toml` for [`file_drift`]. This parses the text again, which can take a while.
 pub fn publish_digests(gossip: &Gossip, config: &Config) {
     match config.cluster_text() {
-        Some(text) => gossip.set_fact(DIGESTS_KEY, serde_json::json!(setting_digests(text, MAX_DIGESTS)).to_string()),
+        Some(text) => gossip.set_fact(
+            DIGESTS_KEY,
+            serde_json::json!(setting_digests(text, MAX_DIGESTS)).to_string(),
+        ),
         None => gossip.remove_fact(DIGESTS_KEY),
     }
 }
@@ -85,12 +109,19 @@ pub fn publish_digests(gossip: &Gossip, config: &Config) {
 pub fn file_drift(facts: &BTreeMap<NodeId, NodeFacts>) -> (Vec<Vec<NodeId>>, BTreeSet<String>) {
     let mut variants = BTreeMap::<&str, Vec<NodeId>>::new();
     for (node, facts) in facts.iter().filter(|(_, facts)| facts.alive) {
-        facts.values.get(DIGESTS_KEY).into_iter().for_each(|json| variants.entry(json).or_default().push(*node));
+        facts
+            .values
+            .get(DIGESTS_KEY)
+            .into_iter()
+            .for_each(|json| variants.entry(json).or_default().push(*node));
     }
-    let parse = |json: &&str| serde_json::from_str::<BTreeMap<String, String>>(json).unwrap_or_default();
+    let parse =
+        |json: &&str| serde_json::from_str::<BTreeMap<String, String>>(json).unwrap_or_default();
     let digests = Vec::from_iter(variants.keys().map(parse));
-    let differing =
-        digests.iter().flatten().filter(|(name, own)| digests.iter().any(|other| other.get(*name) != Some(*own)));
+    let differing = digests
+        .iter()
+        .flatten()
+        .filter(|(name, own)| digests.iter().any(|other| other.get(*name) != Some(*own)));
     let mut groups = Vec::from_iter(variants.into_values());
     groups.sort();
     (groups, differing.map(|(name, _)| name.clone()).collect())
@@ -116,7 +147,14 @@ fn encode_config(config: &Config) -> BTreeMap<String, String> {
         (format!("vip.{name}"), settings)
     });
     let sections = instances.chain([("lease".to_owned(), lease)]);
-    sections.map(|(name, values)| (format!("{CONFIG_PREFIX}{name}"), serde_json::json!(values).to_string())).collect()
+    sections
+        .map(|(name, values)| {
+            (
+                format!("{CONFIG_PREFIX}{name}"),
+                serde_json::json!(values).to_string(),
+            )
+        })
+        .collect()
 }
 
 fn encode_addresses(addresses: &[IpNet]) -> String {
@@ -125,7 +163,11 @@ fn encode_addresses(addresses: &[IpNet]) -> String {
         return text;
     }
     let [a, b, c, d, ..] = sha256(text.as_bytes());
-    format!("{} addresses (digest {:08x})", addresses.len(), u32::from_be_bytes([a, b, c, d]))
+    format!(
+        "{} addresses (digest {:08x})",
+        addresses.len(),
+        u32::from_be_bytes([a, b, c, d])
+    )
 }
 
 /// Nodes compare this text, so it must not change between versions.
@@ -142,7 +184,9 @@ mod tests {
 
     #[test]
     fn gossiped_durations_match_golden_values() {
-        let encoded = [10_500, 200_000, 1_000_000, 1_140_000].map(Duration::from_micros).map(encode_duration);
+        let encoded = [10_500, 200_000, 1_000_000, 1_140_000]
+            .map(Duration::from_micros)
+            .map(encode_duration);
         assert_eq!(encoded, ["10.5ms", "200ms", "1s", "1.14s"]);
     }
 }

@@ -20,10 +20,15 @@ pub fn lease_mode(group: &str, definition: &GroupDefinition) -> VipMode {
 
 /// The directors that announce the anycast VIP `vip`, ordered by name. Empty for the other modes.
 pub fn anycast_holders(state: &State, vip: &str) -> Vec<NodeId> {
-    state.anycast_groups(vip).filter_map(|(group, _)| state.holder_node(group)).collect()
+    state
+        .anycast_groups(vip)
+        .filter_map(|(group, _)| state.holder_node(group))
+        .collect()
 }
 
 /// Whether another director also holds a lease for the VIP of `group`, which is possible only with anycast.
 pub fn has_other_holder(state: &State, group: &str) -> bool {
-    state.anycast_groups(public_name(group)).any(|(other, lease)| other != group && lease.holder.is_some())
+    state
+        .anycast_groups(public_name(group))
+        .any(|(other, lease)| other != group && lease.holder.is_some())
 }

@@ -26,7 +26,9 @@ impl LogObserver for VoterObserver {
                     tracing::trace!(index = entry.index, ?command, "log entry appended");
                     self.notify(Event::Appended(entry.index, command));
                 }
-                EntryPayload::Membership(membership) => self.notify(Event::MembershipAppended(membership.clone())),
+                EntryPayload::Membership(membership) => {
+                    self.notify(Event::MembershipAppended(membership.clone()))
+                }
                 EntryPayload::Blank => {}
             }
         }

@@ -62,12 +62,28 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    pub fn new(node: NodeId, incarnation: u64, raft: Raft, rpc: RpcClient, grantor: Arc<Mutex<Grantor>>) -> Self {
-        Self { node, incarnation, raft, rpc, grantor }
+    pub fn new(
+        node: NodeId,
+        incarnation: u64,
+        raft: Raft,
+        rpc: RpcClient,
+        grantor: Arc<Mutex<Grantor>>,
+    ) -> Self {
+        Self {
+            node,
+            incarnation,
+            raft,
+            rpc,
+            grantor,
+        }
     }
 
     /// Waits until the leader has applied `command`, and retries failed attempts for `retry_for`.
-    pub async fn propose(&self, command: Command, retry_for: Duration) -> Result<Outcome, ProposalError> {
+    pub async fn propose(
+        &self,
+        command: Command,
+        retry_for: Duration,
+    ) -> Result<Outcome, ProposalError> {
         let deadline = Instant::now() + retry_for;
         let mut last_error = ProposalError::NoLeader;
         let mut redirect = None;
@@ -75,10 +91,25 @@ impl Proposer {
         let mut cursor = usize::from(fastrand::u8(..));
         loop {
             // A rejoining node receives no heartbeats, so its last known leader may be long gone.
-            let leader = self.raft.status().borrow().leader.filter(|_| self.rpc.mesh.log().fault.is_none());
-            if let Some(target) = redirect.take().or(leader).or_else(|| self.next_voter(&mut cursor)) {
+            let leader = self
+                .raft
+                .status()
+                .borrow()
+                .leader
+                .filter(|_| self.rpc.mesh.log().fault.is_none());
+            if let Some(target) = redirect
+                .take()
+                .or(leader)
+                .or_else(|| self.next_voter(&mut cursor))
+            {
                 match self.send(target, command.clone()).await {
-                    Ok(Reply::Refused(reason) | Reply::Applied { outcome: Outcome::Refused(reason), .. }) => {
+                    Ok(
+                        Reply::Refused(reason)
+                        | Reply::Applied {
+                            outcome: Outcome::Refused(reason),
+                            ..
+                        },
+                    ) => {
                         return Err(ProposalError::Refused(reason));
                     }
                     Ok(Reply::Applied { outcome, .. }) => return Ok(outcome),
@@ -109,22 +140,37 @@ impl Proposer {
         let result = if let Some(leadership) = leadership {
             self.log_grantor_command(&command);
             let proposal = self.raft.propose_under(leadership, command.clone());
-            timeout(GRANTOR_PROPOSAL_TIMEOUT, async { Ok(proposal.await?.outcome) }).await
+            timeout(GRANTOR_PROPOSAL_TIMEOUT, async {
+                Ok(proposal.await?.outcome)
+            })
+            .await
         } else {
             tracing::trace!(?command, "proposing");
-            timeout(HOLDER_PROPOSAL_TIMEOUT, self.propose(command.clone(), HOLDER_PROPOSAL_TIMEOUT)).await
+            timeout(
+                HOLDER_PROPOSAL_TIMEOUT,
+                self.propose(command.clone(), HOLDER_PROPOSAL_TIMEOUT),
+            )
+            .await
         };
         if let Err(error) = result.unwrap_or(Err(ProposalError::Timeout)) {
             tracing::debug!(?command, %error, "proposal failed");
         }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "other commands do not move a VIP")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other commands do not move a VIP"
+    )]
     fn log_grantor_command(&self, command: &Command) {
         let state = self.raft.view().borrow().state.clone();
         let owner = |sid: &SessionId| state.session_owner(*sid);
         let list = |grants: &[(GroupName, SessionId)]| {
-            Vec::from_iter(grants.iter().map(|(group, sid)| format!("{group}:{}", owner(sid)))).join(",")
+            Vec::from_iter(
+                grants
+                    .iter()
+                    .map(|(group, sid)| format!("{group}:{}", owner(sid))),
+            )
+            .join(",")
         };
         match command {
             Command::Fence { sid } => tracing::info!(node = %owner(sid), "fencing session"),
@@ -147,24 +193,38 @@ impl Proposer {
         }
         voters.remove(&self.node);
         *cursor += 1;
-        voters.iter().nth(cursor.checked_rem(voters.len())?).copied()
+        voters
+            .iter()
+            .nth(cursor.checked_rem(voters.len())?)
+            .copied()
     }
 
     async fn send(&self, target: NodeId, command: Command) -> Result<Reply, ProposalError> {
         if target == self.node {
             return self.propose_as_leader(self.node, command).await;
         }
-        Ok(self.rpc.request(target, &Request::Propose(command), self.attempt_timeout()).await?)
+        Ok(self
+            .rpc
+            .request(target, &Request::Propose(command), self.attempt_timeout())
+            .await?)
     }
 
     /// Grows while this node's disk is slow, because the voters' disks are probably slow too.
     fn attempt_timeout(&self) -> Duration {
         let disk = self.raft.disk_health();
-        if disk.fault.is_some() { ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT + disk.write_time * WRITES_PER_COMMIT }
+        if disk.fault.is_some() {
+            ATTEMPT_TIMEOUT
+        } else {
+            ATTEMPT_TIMEOUT + disk.write_time * WRITES_PER_COMMIT
+        }
     }
 
     /// Handles a proposal from another member, which may have no connection to the leader.
-    pub(super) async fn propose_or_forward(&self, origin: NodeId, command: Command) -> Result<Reply, ProposalError> {
+    pub(super) async fn propose_or_forward(
+        &self,
+        origin: NodeId,
+        command: Command,
+    ) -> Result<Reply, ProposalError> {
         let reply = self.propose_as_leader(origin, command.clone()).await?;
         // The leader accepts forwarded proposals only from voters.
         let is_voter = self.raft.view().borrow().membership.is_voter(self.node);
@@ -173,7 +233,11 @@ impl Proposer {
             && is_voter
         {
             let request = Request::Forwarded { origin, command };
-            return match self.rpc.request(leader, &request, self.attempt_timeout()).await {
+            return match self
+                .rpc
+                .request(leader, &request, self.attempt_timeout())
+                .await
+            {
                 Err(error @ RpcError::Remote(_)) => Err(error.into()),
                 forwarded => Ok(forwarded.unwrap_or(reply)),
             };
@@ -182,11 +246,17 @@ impl Proposer {
     }
 
     /// Authorises `command`, names the successors for the leases that it releases, and commits it.
-    pub(super) async fn propose_as_leader(&self, origin: NodeId, command: Command) -> Result<Reply, ProposalError> {
+    pub(super) async fn propose_as_leader(
+        &self,
+        origin: NodeId,
+        command: Command,
+    ) -> Result<Reply, ProposalError> {
         tracing::trace!(%origin, ?command, "proposal received");
         let status = self.raft.status().borrow().clone();
         let Some(leadership) = status.leading else {
-            return Ok(Reply::NotLeader(status.leader.filter(|leader| *leader != self.node)));
+            return Ok(Reply::NotLeader(
+                status.leader.filter(|leader| *leader != self.node),
+            ));
         };
         let view = self.raft.view().borrow().clone();
         let state = view.state.clone();
@@ -197,13 +267,17 @@ impl Proposer {
             return Err(ProposalError::StillConnected(state.node_name(origin)));
         }
         // A stopping follower may remove itself. The state refuses that while the node has a session.
-        let is_leaving = origin != self.node && matches!(command, Command::Remove { node } if node == origin);
+        let is_leaving =
+            origin != self.node && matches!(command, Command::Remove { node } if node == origin);
         if let Command::Remove { node } = command
             && let Some(member) = state.members.get(&node)
             && self.is_running(node)
             && !is_leaving
         {
-            return Ok(Reply::Refused(format!("{} is running; drain and stop it before removing it", member.name)));
+            return Ok(Reply::Refused(format!(
+                "{} is running; drain and stop it before removing it",
+                member.name
+            )));
         }
         if let Command::Join { member, .. } = &command
             && let Some(previous) = state.member_named(&member.name)
@@ -219,14 +293,27 @@ impl Proposer {
             }
         }
         let command = lock(&self.grantor).assign_successors(command);
-        match timeout(self.attempt_timeout(), self.raft.propose_under(leadership, command)).await {
+        match timeout(
+            self.attempt_timeout(),
+            self.raft.propose_under(leadership, command),
+        )
+        .await
+        {
             // Only an entry that follows the demotion allows the node to discard its log.
-            Ok(Ok(Applied { outcome: Outcome::Rejoining(..), .. })) if !is_demoted(&view, origin) => {
+            Ok(Ok(Applied {
+                outcome: Outcome::Rejoining(..),
+                ..
+            })) if !is_demoted(&view, origin) => {
                 Err(ProposalError::NotDemoted(state.node_name(origin)))
             }
-            Ok(Ok(applied)) => Ok(Reply::Applied { index: applied.index, outcome: applied.outcome }),
+            Ok(Ok(applied)) => Ok(Reply::Applied {
+                index: applied.index,
+                outcome: applied.outcome,
+            }),
             Ok(Err(ProposeError::NotLeader(leader))) => Ok(Reply::NotLeader(leader)),
-            Ok(Err(error @ ProposeError::NeedsNewerFormat(_))) => Ok(Reply::Refused(error.to_string())),
+            Ok(Err(error @ ProposeError::NeedsNewerFormat(_))) => {
+                Ok(Reply::Refused(error.to_string()))
+            }
             Ok(Err(error)) => Err(error.into()),
             Err(_) => Err(ProposalError::Timeout),
         }
@@ -234,26 +321,36 @@ impl Proposer {
 
     /// A member may change only its own registration, sessions and leases.
     fn is_authorised(&self, state: &State, origin: NodeId, command: &Command) -> bool {
-        let owns = |sid: &SessionId| state.sessions.get(sid).is_none_or(|session| session.node == origin);
+        let owns = |sid: &SessionId| {
+            state
+                .sessions
+                .get(sid)
+                .is_none_or(|session| session.node == origin)
+        };
         match command {
             Command::Register { node, .. }
             | Command::Rejoin { node, .. }
             | Command::AnnounceStop { node, .. }
             | Command::ReplaceKey { node, .. } => *node == origin,
             // If the node fails, its VIPs are unreachable for the duration of the promise.
-            Command::OpenSession { node, promise, .. } => *node == origin && *promise < MAX_LEASE_TTL * 2,
+            Command::OpenSession { node, promise, .. } => {
+                *node == origin && *promise < MAX_LEASE_TTL * 2
+            }
             Command::CloseSession { sid, .. }
             | Command::ShortenLease { sid, .. }
             | Command::DeclareCandidacy { sid, .. }
             | Command::WithdrawCandidacy { sid, .. }
             | Command::PrepareTransfer { sid, .. } => owns(sid),
             Command::Release { group, token, .. } => {
-                let mut grants = state.holder(group).into_iter().chain(state.successor(group));
+                let mut grants = state
+                    .holder(group)
+                    .into_iter()
+                    .chain(state.successor(group));
                 grants.all(|grant| grant.token != *token || owns(&grant.sid))
             }
-            Command::Amend { group, since, .. } => {
-                state.holder(group).is_none_or(|grant| grant.since != *since || owns(&grant.sid))
-            }
+            Command::Amend { group, since, .. } => state
+                .holder(group)
+                .is_none_or(|grant| grant.since != *since || owns(&grant.sid)),
             // Operators can run these on any node.
             Command::Invite { .. }
             | Command::RevokeInvitation { .. }
@@ -265,12 +362,17 @@ impl Proposer {
             | Command::OverrideRealServer { .. } => true,
             // Any member can meet another log, and a later epoch takes a VIP from nobody.
             Command::AdvanceEpoch { .. } => true,
-            Command::StartTrial(_) | Command::SetTieBreaker { .. } => {
-                state.members.get(&origin).is_some_and(|member| member.role == Role::Director)
-            }
+            Command::StartTrial(_) | Command::SetTieBreaker { .. } => state
+                .members
+                .get(&origin)
+                .is_some_and(|member| member.role == Role::Director),
             // The leader ends a trial, even if it is a witness.
             Command::EndTrial { .. } => {
-                origin == self.node || state.members.get(&origin).is_some_and(|member| member.role == Role::Director)
+                origin == self.node
+                    || state
+                        .members
+                        .get(&origin)
+                        .is_some_and(|member| member.role == Role::Director)
             }
             Command::Bootstrap { .. } => origin == self.node,
             // Reserved for the leader's grantor.
@@ -282,24 +384,49 @@ impl Proposer {
     ///
     /// A voter that cannot reach the original may forward the registration of a clone to the leader.
     fn evicts_connected_member(&self, state: &State, command: &Command) -> bool {
-        let (Command::Register { node, incarnation, address, .. } | Command::Rejoin { node, incarnation, address }) =
-            command
+        let (Command::Register {
+            node,
+            incarnation,
+            address,
+            ..
+        }
+        | Command::Rejoin {
+            node,
+            incarnation,
+            address,
+        }) = command
         else {
             return false;
         };
         let running = if *node == self.node {
             Some(self.incarnation)
         } else {
-            let connection = self.rpc.mesh.connectivity().borrow().get(node).and_then(|peer| peer.outgoing);
+            let connection = self
+                .rpc
+                .mesh
+                .connectivity()
+                .borrow()
+                .get(node)
+                .and_then(|peer| peer.outgoing);
             connection.map(|connection| connection.incarnation)
         };
         running.is_some_and(|running| running != *incarnation)
-            && state.members.get(node).is_some_and(|member| member.address != *address)
+            && state
+                .members
+                .get(node)
+                .is_some_and(|member| member.address != *address)
     }
 
     /// Whether `node` is this node or is connected to it.
     pub fn is_running(&self, node: NodeId) -> bool {
-        node == self.node || self.rpc.mesh.connectivity().borrow().get(&node).is_some_and(|peer| peer.is_up())
+        node == self.node
+            || self
+                .rpc
+                .mesh
+                .connectivity()
+                .borrow()
+                .get(&node)
+                .is_some_and(|peer| peer.is_up())
     }
 }
 
@@ -340,8 +467,18 @@ mod tests {
             async { drop(completed.await) }
         }));
         let mut submit = async |term: Option<u64>, sid| {
-            let leadership = term.map(|term| Leadership { term, node: NodeId(1) });
-            queue.send((leadership, Command::Fence { sid: SessionId(sid) })).unwrap();
+            let leadership = term.map(|term| Leadership {
+                term,
+                node: NodeId(1),
+            });
+            queue
+                .send((
+                    leadership,
+                    Command::Fence {
+                        sid: SessionId(sid),
+                    },
+                ))
+                .unwrap();
             tokio::task::yield_now().await;
             submissions.try_recv().ok()
         };

@@ -110,11 +110,23 @@ pub struct RpcClient {
 
 impl RpcClient {
     /// Returns [`Reply::Failed`] as [`RpcError::Remote`].
-    pub async fn request(&self, to: NodeId, request: &Request, timeout: Duration) -> Result<Reply, RpcError> {
+    pub async fn request(
+        &self,
+        to: NodeId,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<Reply, RpcError> {
         let body = WIRE.encode(self.mesh.format_level(to), request);
-        let bytes = self.mesh.call(to, MessageKind::Request, body, timeout).await?;
+        let bytes = self
+            .mesh
+            .call(to, MessageKind::Request, body, timeout)
+            .await?;
         let reply = WIRE.decode(&bytes, MAX_MESSAGE_BYTES)?;
-        if let Reply::Failed(reason) = reply { Err(RpcError::Remote(reason)) } else { Ok(reply) }
+        if let Reply::Failed(reason) = reply {
+            Err(RpcError::Remote(reason))
+        } else {
+            Ok(reply)
+        }
     }
 }
 
@@ -127,7 +139,10 @@ impl RaftTransport for RpcClient {
     ) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
         let client = self.clone();
         Box::pin(async move {
-            let reply = client.mesh.call(to, MessageKind::Raft, request, timeout).await;
+            let reply = client
+                .mesh
+                .call(to, MessageKind::Raft, request, timeout)
+                .await;
             reply.map_err(|error| Unreachable(error.to_string()))
         })
     }

@@ -72,7 +72,10 @@ impl MeshHandler for RpcServer {
                 MessageKind::Request => {
                     let (request, level) = WIRE.decode_request(&body, MAX_MESSAGE_BYTES)?;
                     let reply = handlers.handle_request(from, request).await;
-                    Ok(WIRE.encode(level, &reply.unwrap_or_else(|error| Reply::Failed(error.to_string()))))
+                    Ok(WIRE.encode(
+                        level,
+                        &reply.unwrap_or_else(|error| Reply::Failed(error.to_string())),
+                    ))
                 }
                 MessageKind::Gossip => Err(RpcError::UnexpectedMessage.into()),
             }
@@ -105,21 +108,35 @@ impl RpcHandlers {
                 Reply::Failed(format!("{} is not a voter", view.state.node_name(from)))
             }
             Request::Propose(command) => self.proposer.propose_or_forward(from, command).await?,
-            Request::Forwarded { origin, command } => self.proposer.propose_as_leader(origin, command).await?,
+            Request::Forwarded { origin, command } => {
+                self.proposer.propose_as_leader(origin, command).await?
+            }
             Request::RotateCa(_) if !self.rpc.mesh.is_director(from) => {
                 Reply::Failed(format!("{} is not a director", view.state.node_name(from)))
             }
             Request::RotateCa(request) => {
                 Reply::CaRotated(ca_rotation::handle_step(&self.certificates, request).await?)
             }
-            Request::Members => Reply::Members(MemberList { applied: view.applied, members: peers(&view.state) }),
-            Request::Certificate(request) => Reply::Certificate(self.certificates.sign(from, &request)?.to_vec()),
-            Request::Report => Reply::Report(self.delegates.report.call(from, ()).await?),
-            Request::Rollout(body) => Reply::Rollout(self.delegates.rollout.call(from, body).await?),
-            Request::History(body) => Reply::History(self.delegates.history.call(from, body).await?),
-            Request::Heartbeat => {
-                Reply::Heartbeat(self.power.answer_heartbeat().await.ok_or("the node is taking over")?)
+            Request::Members => Reply::Members(MemberList {
+                applied: view.applied,
+                members: peers(&view.state),
+            }),
+            Request::Certificate(request) => {
+                Reply::Certificate(self.certificates.sign(from, &request)?.to_vec())
             }
+            Request::Report => Reply::Report(self.delegates.report.call(from, ()).await?),
+            Request::Rollout(body) => {
+                Reply::Rollout(self.delegates.rollout.call(from, body).await?)
+            }
+            Request::History(body) => {
+                Reply::History(self.delegates.history.call(from, body).await?)
+            }
+            Request::Heartbeat => Reply::Heartbeat(
+                self.power
+                    .answer_heartbeat()
+                    .await
+                    .ok_or("the node is taking over")?,
+            ),
             Request::Relocate(address) => {
                 self.relocations.insert(from, address);
                 Reply::Relocations(self.relocations.list())

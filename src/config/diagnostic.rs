@@ -22,11 +22,17 @@ pub struct Span {
 
 impl Span {
     pub(super) fn at(file: &Arc<SourceFile>, range: Range<usize>) -> Self {
-        Self { file: file.clone(), range: Some(range) }
+        Self {
+            file: file.clone(),
+            range: Some(range),
+        }
     }
 
     pub(super) fn whole_file(file: &Arc<SourceFile>) -> Self {
-        Self { file: file.clone(), range: None }
+        Self {
+            file: file.clone(),
+            range: None,
+        }
     }
 
     pub(super) fn start(&self) -> Option<usize> {
@@ -35,7 +41,11 @@ impl Span {
 
     /// Returns the line and column of the start, both counted from 1. Columns count characters.
     pub fn line_column(&self) -> (usize, usize) {
-        let before = self.file.text.get(..self.start().unwrap_or(0)).unwrap_or_default();
+        let before = self
+            .file
+            .text
+            .get(..self.start().unwrap_or(0))
+            .unwrap_or_default();
         let line = before.rsplit('\n').next().unwrap_or_default();
         (before.matches('\n').count() + 1, line.chars().count() + 1)
     }
@@ -50,7 +60,10 @@ pub struct Spanned<T> {
 
 impl<T> Spanned<T> {
     pub fn map<U>(self, f: impl FnOnce(T) -> U) -> Spanned<U> {
-        Spanned { value: f(self.value), span: self.span }
+        Spanned {
+            value: f(self.value),
+            span: self.span,
+        }
     }
 }
 
@@ -100,7 +113,10 @@ impl Diagnostic {
     }
 
     pub(super) fn warning(span: &Span, message: impl Into<String>) -> Self {
-        Self { severity: Severity::Warning, ..Self::error(span, message) }
+        Self {
+            severity: Severity::Warning,
+            ..Self::error(span, message)
+        }
     }
 
     /// Returns true for a warning about a script that controls keepalived. Under hamesh such a script has no effect, so
@@ -112,54 +128,100 @@ impl Diagnostic {
     /// Returns `FILE:LINE:COLUMN: MESSAGE; HELP`. Unlike `Display`, it quotes no line.
     pub fn summary(&self) -> String {
         let (line, column) = self.span.line_column();
-        let position = if self.span.range.is_some() { format!(":{line}:{column}") } else { String::new() };
+        let position = if self.span.range.is_some() {
+            format!(":{line}:{column}")
+        } else {
+            String::new()
+        };
         // The replacement for a script repeats parts of that script.
-        let help = if self.blocks_migration { Some("see `hamesh config check`") } else { self.help.as_deref() };
+        let help = if self.blocks_migration {
+            Some("see `hamesh config check`")
+        } else {
+            self.help.as_deref()
+        };
         let help = help.map(|help| format!("; {help}")).unwrap_or_default();
-        format!("{}{position}: {}{help}", self.span.file.path.display(), self.message)
+        format!(
+            "{}{position}: {}{help}",
+            self.span.file.path.display(),
+            self.message
+        )
     }
 
     pub(super) fn blocking_migration(self) -> Self {
-        Self { blocks_migration: true, ..self }
+        Self {
+            blocks_migration: true,
+            ..self
+        }
     }
 
     pub(super) fn label(self, label: impl Into<String>) -> Self {
-        Self { label: Some(label.into()), ..self }
+        Self {
+            label: Some(label.into()),
+            ..self
+        }
     }
 
     pub(super) fn help(self, help: impl Into<String>) -> Self {
-        Self { help: Some(help.into()), ..self }
+        Self {
+            help: Some(help.into()),
+            ..self
+        }
     }
 
     /// Suggests the candidate that `word` is most likely a misspelling of, if there is one.
-    pub(super) fn did_you_mean<'a>(self, word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Self {
+    pub(super) fn did_you_mean<'a>(
+        self,
+        word: &str,
+        candidates: impl IntoIterator<Item = &'a str>,
+    ) -> Self {
         let (word, length) = (word.to_lowercase(), word.chars().count());
         let max_distance = length.max(3) / 3;
         // Compare lengths first, because the edit distance is expensive for very long words.
         let closest = candidates
             .into_iter()
             .filter(|candidate| candidate.chars().count().abs_diff(length) <= max_distance)
-            .map(|candidate| (strsim::osa_distance(&word, &candidate.to_lowercase()), candidate))
+            .map(|candidate| {
+                (
+                    strsim::osa_distance(&word, &candidate.to_lowercase()),
+                    candidate,
+                )
+            })
             .filter(|(distance, _)| *distance <= max_distance)
             .min();
-        Self { help: closest.map(|(_, candidate)| format!("did you mean `{candidate}`?")), ..self }
+        Self {
+            help: closest.map(|(_, candidate)| format!("did you mean `{candidate}`?")),
+            ..self
+        }
     }
 
     pub(super) fn related(self, span: &Span, label: impl Into<String>) -> Self {
-        Self { related: Some(Spanned { value: label.into(), span: span.clone() }), ..self }
+        Self {
+            related: Some(Spanned {
+                value: label.into(),
+                span: span.clone(),
+            }),
+            ..self
+        }
     }
 
     /// Marks a warning about a block that is still open at the end of the input.
     pub(super) fn unclosed_block(self) -> Self {
-        Self { is_unclosed_block: true, ..self }
+        Self {
+            is_unclosed_block: true,
+            ..self
+        }
     }
 
     /// Whether a partly written file would explain the problem: an unclosed block, or a last line that is incomplete.
     pub(super) fn suggests_truncation(&self) -> bool {
-        let rest = self.span.start().and_then(|start| self.span.file.text.get(start..));
+        let rest = self
+            .span
+            .start()
+            .and_then(|start| self.span.file.text.get(start..));
         // A warning that blocks migration usually points into a script, not into the configuration.
         let rest = rest.filter(|_| !self.blocks_migration);
-        self.is_unclosed_block || rest.is_some_and(|rest| !rest.contains('\n') && !rest.trim_end().ends_with('}'))
+        self.is_unclosed_block
+            || rest.is_some_and(|rest| !rest.contains('\n') && !rest.trim_end().ends_with('}'))
     }
 }
 
@@ -172,11 +234,25 @@ impl fmt::Display for Diagnostic {
         let title = level.primary_title(self.message.as_str());
         let mut group = match &self.span.range {
             Some(range) => {
-                let primary = Underline { range, kind: AnnotationKind::Primary, label: self.label.as_deref() };
-                let related = self.related.as_ref().and_then(|Spanned { value: label, span }| {
-                    let range = span.range.as_ref()?;
-                    Some((&span.file, Underline { range, kind: AnnotationKind::Context, label: Some(label) }))
-                });
+                let primary = Underline {
+                    range,
+                    kind: AnnotationKind::Primary,
+                    label: self.label.as_deref(),
+                };
+                let related = self
+                    .related
+                    .as_ref()
+                    .and_then(|Spanned { value: label, span }| {
+                        let range = span.range.as_ref()?;
+                        Some((
+                            &span.file,
+                            Underline {
+                                range,
+                                kind: AnnotationKind::Context,
+                                label: Some(label),
+                            },
+                        ))
+                    });
                 match related {
                     Some((file, related)) if Arc::ptr_eq(file, &self.span.file) => {
                         title.element(excerpt(file, &[primary, related]))
@@ -205,12 +281,21 @@ struct Underline<'a> {
 /// file would be slow for large files with many warnings.
 fn excerpt<'a>(file: &'a SourceFile, underlines: &[Underline<'a>]) -> Snippet<'a, Annotation<'a>> {
     let text = &file.text;
-    let first = underlines.iter().map(|underline| underline.range.start).min().unwrap_or_default();
-    let last = underlines.iter().map(|underline| underline.range.end).max().unwrap_or_default();
-    let Range { start, end } = enclosing_lines(text, &(first..last));
-    let annotations = underlines
+    let first = underlines
         .iter()
-        .map(|Underline { range, kind, label }| kind.span(range.start - start..range.end - start).label(*label));
+        .map(|underline| underline.range.start)
+        .min()
+        .unwrap_or_default();
+    let last = underlines
+        .iter()
+        .map(|underline| underline.range.end)
+        .max()
+        .unwrap_or_default();
+    let Range { start, end } = enclosing_lines(text, &(first..last));
+    let annotations = underlines.iter().map(|Underline { range, kind, label }| {
+        kind.span(range.start - start..range.end - start)
+            .label(*label)
+    });
     Snippet::source(redact_lines(text, start..end))
         .path(file.path.to_string_lossy())
         .line_start(text[..start].matches('\n').count() + 1)
@@ -250,7 +335,13 @@ pub struct ParseContext {
 impl ParseContext {
     pub fn new(files: impl FileSource + 'static) -> Self {
         let (diagnostics, included, fallback) = Default::default();
-        Self { files: Box::new(files), is_converting: false, diagnostics, included, fallback }
+        Self {
+            files: Box::new(files),
+            is_converting: false,
+            diagnostics,
+            included,
+            fallback,
+        }
     }
 
     pub fn read(&self, path: &Path) -> io::Result<Arc<SourceFile>> {
@@ -259,19 +350,29 @@ impl ParseContext {
 
     /// Reads up to `limit` bytes of a script. Returns `None` for a binary, or anything but a readable regular file.
     pub fn read_script(&self, path: &Path, limit: usize) -> Option<Arc<SourceFile>> {
-        self.files.kind(path).filter(|kind| matches!(kind, FileKind::File | FileKind::Executable))?;
-        let bytes = self.files.read_start(path, limit).ok().filter(|bytes| !bytes.contains(&0))?;
+        self.files
+            .kind(path)
+            .filter(|kind| matches!(kind, FileKind::File | FileKind::Executable))?;
+        let bytes = self
+            .files
+            .read_start(path, limit)
+            .ok()
+            .filter(|bytes| !bytes.contains(&0))?;
         Some(Arc::new(SourceFile::decode(path, &bytes)))
     }
 
     /// Reads a top-level file, and reports an error if that fails.
     pub fn open(&self, path: &Path) -> Option<Arc<SourceFile>> {
         let span = Span::whole_file(&Arc::new(SourceFile::decode(path, &[])));
-        self.read(path).inspect_err(|error| self.error(&span, format!("cannot read the file: {error}"))).ok()
+        self.read(path)
+            .inspect_err(|error| self.error(&span, format!("cannot read the file: {error}")))
+            .ok()
     }
 
     pub fn report(&self, mut diagnostic: Diagnostic) {
-        if let (Severity::Error, Some(fallback)) = (diagnostic.severity, self.fallback.borrow().as_ref()) {
+        if let (Severity::Error, Some(fallback)) =
+            (diagnostic.severity, self.fallback.borrow().as_ref())
+        {
             diagnostic.severity = Severity::Warning;
             diagnostic.message = format!("{}; {fallback}", diagnostic.message);
         }
@@ -327,7 +428,9 @@ impl ParseContext {
 
     /// Records an included file or pattern, so that a reload can detect that it has become empty.
     pub fn record_include(&self, path: &Path, has_content: bool) {
-        self.included.borrow_mut().insert(path.to_owned(), has_content);
+        self.included
+            .borrow_mut()
+            .insert(path.to_owned(), has_content);
     }
 
     pub fn included(&self) -> BTreeMap<PathBuf, bool> {
@@ -340,17 +443,28 @@ impl ParseContext {
     }
 
     /// Returns the errors if there are any, and otherwise the result of passing the warnings to `build`.
-    pub fn finish<T>(self, build: impl FnOnce(Vec<Diagnostic>) -> Option<T>) -> Result<T, ConfigErrors> {
+    pub fn finish<T>(
+        self,
+        build: impl FnOnce(Vec<Diagnostic>) -> Option<T>,
+    ) -> Result<T, ConfigErrors> {
         let mut diagnostics = self.diagnostics.into_inner();
         // Files are ordered by their first diagnostic.
         let mut file_order = BTreeMap::new();
         for (index, diagnostic) in diagnostics.iter().enumerate() {
-            file_order.entry(Arc::as_ptr(&diagnostic.span.file)).or_insert(index);
+            file_order
+                .entry(Arc::as_ptr(&diagnostic.span.file))
+                .or_insert(index);
         }
-        diagnostics.sort_by_key(|Diagnostic { span, .. }| (file_order[&Arc::as_ptr(&span.file)], span.start()));
+        diagnostics.sort_by_key(|Diagnostic { span, .. }| {
+            (file_order[&Arc::as_ptr(&span.file)], span.start())
+        });
         // Report a line only once even if `~SEQ` repeats it.
         diagnostics.dedup_by(|a, b| a.span == b.span && a.message == b.message);
-        let (errors, warnings): (Vec<_>, Vec<_>) = diagnostics.into_iter().partition(|d| d.severity == Severity::Error);
-        build(warnings).filter(|_| errors.is_empty()).ok_or(ConfigErrors(errors))
+        let (errors, warnings): (Vec<_>, Vec<_>) = diagnostics
+            .into_iter()
+            .partition(|d| d.severity == Severity::Error);
+        build(warnings)
+            .filter(|_| errors.is_empty())
+            .ok_or(ConfigErrors(errors))
     }
 }

@@ -14,13 +14,23 @@ pub enum FileFormat {
 
 impl FileFormat {
     pub fn detect(text: &str) -> Self {
-        let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', '!']));
-        let Some(first) = lines.clone().next() else { return Self::Node };
+        let mut lines = text
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with(['#', '!']));
+        let Some(first) = lines.clone().next() else {
+            return Self::Node;
+        };
         // TOML starts with a section or an assignment. keepalived uses `=` only in preprocessor lines and in blocks.
         let is_assignment = first.split('{').next().unwrap_or_default().contains('=');
         // keepalived skips stray text before its first block, such as a pasted shell prompt.
-        let starts_block =
-            |line: &str| !line.contains('=') && line.split([' ', '\t', '{']).next().is_some_and(is_top_level_block);
+        let starts_block = |line: &str| {
+            !line.contains('=')
+                && line
+                    .split([' ', '\t', '{'])
+                    .next()
+                    .is_some_and(is_top_level_block)
+        };
         if lines.clone().any(starts_block)
             || first.starts_with(['$', '@', '~'])
             || !(first.starts_with('[') || is_assignment)
@@ -28,8 +38,17 @@ impl FileFormat {
             return Self::Keepalived;
         }
         let is_node_key = |line: &str| {
-            matches!(line.trim_start_matches('[').split(['.', ']', '=', ' ']).next(), Some("node" | "admin"))
+            matches!(
+                line.trim_start_matches('[')
+                    .split(['.', ']', '=', ' '])
+                    .next(),
+                Some("node" | "admin")
+            )
         };
-        if lines.any(is_node_key) { Self::Node } else { Self::Cluster }
+        if lines.any(is_node_key) {
+            Self::Node
+        } else {
+            Self::Cluster
+        }
     }
 }

@@ -5,5 +5,9 @@ use nix::net::if_::if_nametoindex;
 
 /// Returns those of the [required interfaces](Config::required_interfaces) that this host lacks.
 pub fn missing_interfaces(config: &Config) -> Vec<(&str, &str)> {
-    config.required_interfaces().into_iter().filter(|(_, interface)| if_nametoindex(*interface).is_err()).collect()
+    config
+        .required_interfaces()
+        .into_iter()
+        .filter(|(_, interface)| if_nametoindex(*interface).is_err())
+        .collect()
 }

@@ -19,8 +19,12 @@ pub struct InterfaceAddress {
 
 /// Returns the first interface whose subnet contains one of `vips`. An assigned VIP does not count as a subnet.
 pub fn find_interface<'a>(addresses: &'a [InterfaceAddress], vips: &[IpAddr]) -> Option<&'a str> {
-    let mut fixed = addresses.iter().filter(|own| !vips.contains(&own.address.addr()));
-    fixed.find(|own| vips.iter().any(|vip| own.address.contains(vip))).map(|own| own.interface.as_str())
+    let mut fixed = addresses
+        .iter()
+        .filter(|own| !vips.contains(&own.address.addr()));
+    fixed
+        .find(|own| vips.iter().any(|vip| own.address.contains(vip)))
+        .map(|own| own.interface.as_str())
 }
 
 /// Lists the addresses in the kernel's order, without loopback and IPv6 link-local addresses.
@@ -29,13 +33,23 @@ pub(super) fn list_addresses() -> Vec<InterfaceAddress> {
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
         v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
     };
-    let entries = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|entry| {
-        let address = IpNet::with_netmask(ip(entry.address?)?, ip(entry.netmask?)?).ok()?;
-        // An IPv4 address is listed under its label, such as `eth0:1`.
-        Some(InterfaceAddress { interface: entry.interface_name.split(':').next()?.to_owned(), address })
-    });
-    let is_routable = |ip: IpAddr| !ip.is_loopback() && !matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
-    entries.filter(|own| is_routable(own.address.addr())).collect()
+    let entries = nix::ifaddrs::getifaddrs()
+        .into_iter()
+        .flatten()
+        .filter_map(|entry| {
+            let address = IpNet::with_netmask(ip(entry.address?)?, ip(entry.netmask?)?).ok()?;
+            // An IPv4 address is listed under its label, such as `eth0:1`.
+            Some(InterfaceAddress {
+                interface: entry.interface_name.split(':').next()?.to_owned(),
+                address,
+            })
+        });
+    let is_routable = |ip: IpAddr| {
+        !ip.is_loopback() && !matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local())
+    };
+    entries
+        .filter(|own| is_routable(own.address.addr()))
+        .collect()
 }
 
 #[cfg(test)]
@@ -44,9 +58,22 @@ mod tests {
 
     #[test]
     fn interface_is_selected_by_its_fixed_addresses() {
-        let addresses = [("eth0", "172.16.0.11/24"), ("vrrp.51", "10.0.0.100/24"), ("eth1", "10.0.0.11/24")]
-            .map(|(name, address)| InterfaceAddress { interface: name.into(), address: address.parse().unwrap() });
-        assert_eq!(find_interface(&addresses, &["10.0.0.100".parse().unwrap()]), Some("eth1"));
-        assert_eq!(find_interface(&addresses, &["192.0.2.10".parse().unwrap()]), None);
+        let addresses = [
+            ("eth0", "172.16.0.11/24"),
+            ("vrrp.51", "10.0.0.100/24"),
+            ("eth1", "10.0.0.11/24"),
+        ]
+        .map(|(name, address)| InterfaceAddress {
+            interface: name.into(),
+            address: address.parse().unwrap(),
+        });
+        assert_eq!(
+            find_interface(&addresses, &["10.0.0.100".parse().unwrap()]),
+            Some("eth1")
+        );
+        assert_eq!(
+            find_interface(&addresses, &["192.0.2.10".parse().unwrap()]),
+            None
+        );
     }
 }

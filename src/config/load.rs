@@ -29,7 +29,10 @@ impl ClusterConfig {
     /// Parses the `cluster.toml` at `path`. Fails on errors that do not depend on the node.
     pub fn parse(files: impl FileSource + 'static, path: &Path) -> Result<Self, ConfigErrors> {
         let cx = ParseContext::new(files);
-        let mut cluster = cx.open(path).map(|file| Self::from_file(&file, &cx)).unwrap_or_default();
+        let mut cluster = cx
+            .open(path)
+            .map(|file| Self::from_file(&file, &cx))
+            .unwrap_or_default();
         cluster.warnings = cx.diagnostics();
         validate(select_node(cluster.raw.clone(), None, &cx), &[], &cx);
         cx.finish(|_| Some(cluster))
@@ -48,13 +51,24 @@ impl ClusterConfig {
         let cx = ParseContext::new(MemoryFiles::default());
         // The node was not read from a file, so diagnostics have no line to point to.
         let span = Span::whole_file(&Arc::new(SourceFile::decode(Path::new("hamesh.toml"), &[])));
-        let listen = Vec::from_iter(node.address.listen().map(|value| Spanned { value, span: span.clone() }));
-        self.clone().into_config(Some(node.clone()), AdminConfig::default(), &listen, cx)
+        let listen = Vec::from_iter(node.address.listen().map(|value| Spanned {
+            value,
+            span: span.clone(),
+        }));
+        self.clone()
+            .into_config(Some(node.clone()), AdminConfig::default(), &listen, cx)
     }
 
     fn from_file(file: &Arc<SourceFile>, cx: &ParseContext) -> Self {
-        let cluster_file = ClusterFile { path: file.path.clone(), text: Some(file.text.clone()) };
-        Self { raw: toml::parse_cluster(file, cx), file: Some(cluster_file), warnings: Vec::new() }
+        let cluster_file = ClusterFile {
+            path: file.path.clone(),
+            text: Some(file.text.clone()),
+        };
+        Self {
+            raw: toml::parse_cluster(file, cx),
+            file: Some(cluster_file),
+            warnings: Vec::new(),
+        }
     }
 
     /// `node` is `None` if `[node]` is incomplete. Validation still runs, to report the remaining errors.
@@ -65,7 +79,9 @@ impl ClusterConfig {
         listen: &[Spanned<SocketAddr>],
         cx: ParseContext,
     ) -> Result<Config, ConfigErrors> {
-        self.warnings.into_iter().for_each(|warning| cx.report(warning));
+        self.warnings
+            .into_iter()
+            .for_each(|warning| cx.report(warning));
         let net_namespace = self.raw.net_namespace.clone();
         let validated = validate(select_node(self.raw, node.as_ref(), &cx), listen, &cx);
         let included = cx.included();
@@ -160,7 +176,10 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, Co
 ///
 /// A witness may write only to its data directory. The digest in the name lets a later edit take precedence.
 pub fn witness_copy(node: &NodeConfig, replaced: &str) -> PathBuf {
-    node.data_dir.join(format!("cluster-{}.toml", digest_of(replaced).abbreviated()))
+    node.data_dir.join(format!(
+        "cluster-{}.toml",
+        digest_of(replaced).abbreviated()
+    ))
 }
 
 /// The origin of the text of `cluster.toml`.
@@ -186,7 +205,9 @@ fn read_cluster(
         ClusterSource::Text(text) | ClusterSource::Trusted(Some(text)) => {
             return Ok(Arc::new(SourceFile::decode(path, text.as_bytes())));
         }
-        ClusterSource::File | ClusterSource::OptionalFile | ClusterSource::Trusted(None) => cx.read(path)?,
+        ClusterSource::File | ClusterSource::OptionalFile | ClusterSource::Trusted(None) => {
+            cx.read(path)?
+        }
     };
     let copy = witness.and_then(|node| cx.files.read(&witness_copy(node, &file.text)).ok());
     Ok(copy.map_or(file, |bytes| Arc::new(SourceFile::decode(path, &bytes))))
@@ -197,35 +218,58 @@ fn load_node(
     source: ClusterSource<'_>,
     cx: ParseContext,
 ) -> Result<Config, ConfigErrors> {
-    let Some(node) = file.and_then(|file| toml::parse_node(&file, &cx)) else { return cx.finish(|_| None) };
+    let Some(node) = file.and_then(|file| toml::parse_node(&file, &cx)) else {
+        return cx.finish(|_| None);
+    };
     let report_unreadable = |path: &Spanned<PathBuf>, error: io::Error| {
-        cx.error(&path.span, format!("cannot read {}: {error}", path.value.display()));
+        cx.error(
+            &path.span,
+            format!("cannot read {}: {error}", path.value.display()),
+        );
     };
     validate_node(&node, &cx);
     let mut cluster = ClusterConfig::default();
     if let Some(path) = &node.cluster {
         match read_cluster(&path.value, node.config.as_ref(), source, &cx) {
             Ok(file) => cluster = ClusterConfig::from_file(&file, &cx),
-            Err(error) if source == ClusterSource::OptionalFile && error.kind() == ErrorKind::NotFound => {
-                cluster.file = Some(ClusterFile { path: path.value.clone(), text: None });
+            Err(error)
+                if source == ClusterSource::OptionalFile && error.kind() == ErrorKind::NotFound =>
+            {
+                cluster.file = Some(ClusterFile {
+                    path: path.value.clone(),
+                    text: None,
+                });
             }
             Err(error) => report_unreadable(path, error),
         }
     }
     if let Some(instance) = cluster.raw.instances.first().filter(|_| node.guard) {
-        let error = Diagnostic::error(&instance.name.span, "guard mode does not support VIP groups in cluster.toml");
+        let error = Diagnostic::error(
+            &instance.name.span,
+            "guard mode does not support VIP groups in cluster.toml",
+        );
         cx.report(error.help("keep only `[lease]` in cluster.toml"));
     }
     if let Some(path) = &node.keepalived_config {
         let config_id = node.keepalived_id.as_deref();
         match cx.read(&path.value) {
-            Ok(file) => cluster.raw.merge(keepalived::parse(&file, config_id, node.guard, &cx), &path.span, &cx),
+            Ok(file) => cluster.raw.merge(
+                keepalived::parse(&file, config_id, node.guard, &cx),
+                &path.span,
+                &cx,
+            ),
             Err(error) => report_unreadable(path, error),
         }
     }
     validate_power_fencing(&node, &cx);
-    let power_fencing = node.power_fencing.map(|raw| toml::load_power_fencing(raw, &cx));
+    let power_fencing = node
+        .power_fencing
+        .map(|raw| toml::load_power_fencing(raw, &cx));
     let admin = toml::load_credentials(node.admin, &cx);
     let uses_keepalived_conf = node.keepalived_config.is_some();
-    Ok(Config { power_fencing, uses_keepalived_conf, ..cluster.into_config(node.config, admin, &node.listen, cx)? })
+    Ok(Config {
+        power_fencing,
+        uses_keepalived_conf,
+        ..cluster.into_config(node.config, admin, &node.listen, cx)?
+    })
 }

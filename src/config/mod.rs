@@ -36,7 +36,10 @@ pub use convert::convert;
 pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
 pub use host::missing_interfaces;
 pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
-pub use load::{ClusterConfig, check, load, load_draft, load_for_join, load_from, load_node_settings, witness_copy};
+pub use load::{
+    ClusterConfig, check, load, load_draft, load_for_join, load_from, load_node_settings,
+    witness_copy,
+};
 pub use program::ProgramError;
 pub(crate) use redact::redact_lines;
 pub use schema::*;

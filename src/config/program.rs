@@ -43,11 +43,27 @@ impl Program {
     /// Looks up `name` and `user`, which defaults to the user of this process. Can block on LDAP or NFS.
     ///
     /// With `protect_root`, a program that another user could replace is refused if it would run as root.
-    pub fn resolve(name: &str, user: Option<&str>, protect_root: bool) -> Result<Self, ProgramError> {
-        let (uid, gid) = user.map(find_user).transpose()?.unwrap_or((Uid::effective(), Gid::effective()));
+    pub fn resolve(
+        name: &str,
+        user: Option<&str>,
+        protect_root: bool,
+    ) -> Result<Self, ProgramError> {
+        let (uid, gid) = user
+            .map(find_user)
+            .transpose()?
+            .unwrap_or((Uid::effective(), Gid::effective()));
         let name = find_program(name)?;
-        let path = if protect_root && uid.is_root() { check_root_only(&name)? } else { name.clone() };
-        Ok(Self { name, path, uid, gid })
+        let path = if protect_root && uid.is_root() {
+            check_root_only(&name)?
+        } else {
+            name.clone()
+        };
+        Ok(Self {
+            name,
+            path,
+            uid,
+            gid,
+        })
     }
 
     /// Checks that the permission bits let the account reach and execute the file. ACLs are not considered.
@@ -81,17 +97,30 @@ pub(crate) fn find_program(name: &str) -> Result<PathBuf, ProgramError> {
     }
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/sbin:/usr/bin:/sbin:/bin".into());
     let mut candidates = std::env::split_paths(&path).map(|directory| directory.join(name));
-    let is_program = |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
-    candidates.find(is_program).ok_or_else(|| ProgramError::NotInPath(name.to_owned()))
+    let is_program = |path: &PathBuf| {
+        path.metadata()
+            .is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0)
+    };
+    candidates
+        .find(is_program)
+        .ok_or_else(|| ProgramError::NotInPath(name.to_owned()))
 }
 
 /// Resolves `USER` or `USER:GROUP`. The default is the user's primary group.
 pub(crate) fn find_user(text: &str) -> Result<(Uid, Gid), ProgramError> {
-    let (name, group) = text.split_once(':').map_or((text, None), |(name, group)| (name, Some(group)));
+    let (name, group) = text
+        .split_once(':')
+        .map_or((text, None), |(name, group)| (name, Some(group)));
     let failed = |error: nix::Error| ProgramError::Lookup(text.to_owned(), error.into());
-    let user = User::from_name(name).map_err(failed)?.ok_or_else(|| ProgramError::UnknownUser(name.to_owned()))?;
-    let Some(name) = group else { return Ok((user.uid, user.gid)) };
-    let group = Group::from_name(name).map_err(failed)?.ok_or_else(|| ProgramError::UnknownGroup(name.to_owned()))?;
+    let user = User::from_name(name)
+        .map_err(failed)?
+        .ok_or_else(|| ProgramError::UnknownUser(name.to_owned()))?;
+    let Some(name) = group else {
+        return Ok((user.uid, user.gid));
+    };
+    let group = Group::from_name(name)
+        .map_err(failed)?
+        .ok_or_else(|| ProgramError::UnknownGroup(name.to_owned()))?;
     Ok((user.uid, group.gid))
 }
 
@@ -101,8 +130,10 @@ pub(crate) fn find_user(text: &str) -> Result<(Uid, Gid), ProgramError> {
 fn check_root_only(program: &Path) -> Result<PathBuf, ProgramError> {
     let failed = |error| ProgramError::NotRunnable(program.into(), error);
     let resolve = |path: &Path| path.canonicalize().map_err(failed);
-    let (directory, name) =
-        program.parent().zip(program.file_name()).ok_or_else(|| failed(io::ErrorKind::IsADirectory.into()))?;
+    let (directory, name) = program
+        .parent()
+        .zip(program.file_name())
+        .ok_or_else(|| failed(io::ErrorKind::IsADirectory.into()))?;
     let (resolved, path) = (resolve(program)?, resolve(directory)?.join(name));
     for part in resolved.ancestors().chain(path.ancestors()) {
         let metadata = part.metadata().map_err(failed)?;

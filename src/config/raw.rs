@@ -5,9 +5,9 @@
 
 use super::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use super::schema::{
-    AddressOptions, AdminConfig, BfdConfig, HealthConfig, InstanceConfig, InstanceNotify, IpvsConfig, LeaseProfile,
-    NodeConfig, NotifyConfig, RealServerConfig, ServiceConfig, StaticConfig, Track, TrackScript, TrackTarget,
-    UpDownDelays, VipMode,
+    AddressOptions, AdminConfig, BfdConfig, HealthConfig, InstanceConfig, InstanceNotify,
+    IpvsConfig, LeaseProfile, NodeConfig, NotifyConfig, RealServerConfig, ServiceConfig,
+    StaticConfig, Track, TrackScript, TrackTarget, UpDownDelays, VipMode,
 };
 use crate::model::ipvs::{Forwarding, ServiceKey};
 use crate::model::route::Routing;
@@ -83,21 +83,36 @@ impl RawConfig {
     /// Adds a `keepalived.conf` to a `cluster.toml`. Conflicts are reported at `span`.
     pub fn merge(&mut self, other: Self, span: &Span, cx: &ParseContext) {
         let report_conflict = |subject: &str, help: &str| {
-            let message = format!("{subject} is configured in both cluster.toml and keepalived.conf");
+            let message =
+                format!("{subject} is configured in both cluster.toml and keepalived.conf");
             cx.report(Diagnostic::error(span, message).help(help));
         };
-        for name in other.scripts.keys().filter(|name| self.scripts.contains_key(*name)) {
+        for name in other
+            .scripts
+            .keys()
+            .filter(|name| self.scripts.contains_key(*name))
+        {
             report_conflict(&format!("script `{name}`"), "rename one of them");
         }
         for RawBfd { name, .. } in &other.bfd {
-            if self.bfd.iter().any(|session| session.name.value == name.value) {
-                report_conflict(&format!("BFD session `{}`", name.value), "rename one of them");
+            if self
+                .bfd
+                .iter()
+                .any(|session| session.name.value == name.value)
+            {
+                report_conflict(
+                    &format!("BFD session `{}`", name.value),
+                    "rename one of them",
+                );
             }
         }
         if self.notify == NotifyConfig::default() {
             self.notify = other.notify;
         } else if other.notify != NotifyConfig::default() {
-            report_conflict("notification", "keep the global notification settings in one file");
+            report_conflict(
+                "notification",
+                "keep the global notification settings in one file",
+            );
         }
         if self.ipvs == IpvsConfig::default() {
             self.ipvs = other.ipvs;
@@ -171,16 +186,23 @@ impl RawInstance {
     }
 
     pub fn find_address(&self, ip: IpAddr) -> Option<&Spanned<IpNet>> {
-        self.all_addresses().find(|address| address.value.addr() == ip)
+        self.all_addresses()
+            .find(|address| address.value.addr() == ip)
     }
 
     /// Returns the family of the first address, unicast peer or multicast group. The default is IPv4.
     pub fn family(&self) -> Family {
         let address = self.addresses.first().map(|first| first.value.addr());
         let address = address.or(self.advertised_only.first().copied());
-        let peer = self.unicast.as_ref().and_then(|unicast| Some(unicast.value.peers.first()?.address));
+        let peer = self
+            .unicast
+            .as_ref()
+            .and_then(|unicast| Some(unicast.value.peers.first()?.address));
         let multicast = self.multicast.as_ref().map(|group| group.value);
-        address.or(peer).or(multicast).map_or(Family::V4, Family::of)
+        address
+            .or(peer)
+            .or(multicast)
+            .map_or(Family::V4, Family::of)
     }
 
     /// Returns the name of the virtual MAC interface. The default is the same as in keepalived.
@@ -189,19 +211,29 @@ impl RawInstance {
         if !name.is_empty() {
             return Some(name.clone());
         }
-        let prefix = if self.family() == Family::V6 { "vrrp6" } else { "vrrp" };
+        let prefix = if self.family() == Family::V6 {
+            "vrrp6"
+        } else {
+            "vrrp"
+        };
         Some(format!("{prefix}.{}", self.vrid.as_ref()?.value))
     }
 
     /// Returns true for the instance's `interface` and for the virtual MAC interface on top of it.
     fn is_primary_interface(&self, name: &str) -> bool {
-        self.interface.as_ref().is_some_and(|primary| primary.value == name)
+        self.interface
+            .as_ref()
+            .is_some_and(|primary| primary.value == name)
             || self.vmac_name().as_deref() == Some(name)
     }
 
     /// Returns the `dev` of an address, unless that is the primary interface.
     pub fn secondary_interface(&self, address: IpAddr) -> Option<&String> {
-        self.address_options.get(&address)?.device.as_ref().filter(|device| !self.is_primary_interface(device))
+        self.address_options
+            .get(&address)?
+            .device
+            .as_ref()
+            .filter(|device| !self.is_primary_interface(device))
     }
 
     /// Makes the instance enter FAULT while `interface` is down. The primary interface is left to `track_primary`.
@@ -209,8 +241,16 @@ impl RawInstance {
         if self.is_primary_interface(interface) {
             return;
         }
-        let required = Track { target: TrackTarget::Interface(interface.to_owned()), weight: 0, reverse: false };
-        match self.track.iter_mut().find(|track| track.target == required.target) {
+        let required = Track {
+            target: TrackTarget::Interface(interface.to_owned()),
+            weight: 0,
+            reverse: false,
+        };
+        match self
+            .track
+            .iter_mut()
+            .find(|track| track.target == required.target)
+        {
             Some(track) => *track = required,
             None => self.track.push(required),
         }
@@ -221,7 +261,10 @@ impl RawInstance {
         let mut effective = self.address_options.clone();
         effective.retain(|address, options| {
             if self.secondary_interface(*address).is_none() {
-                *options = AddressOptions { attributes: options.attributes, ..AddressOptions::default() };
+                *options = AddressOptions {
+                    attributes: options.attributes,
+                    ..AddressOptions::default()
+                };
             }
             *options != AddressOptions::default()
         });
@@ -230,7 +273,9 @@ impl RawInstance {
 
     pub fn build(mut self) -> Option<(String, InstanceConfig)> {
         let route_interfaces: Vec<String> = self.routing.tracked_interfaces().cloned().collect();
-        route_interfaces.iter().for_each(|interface| self.require_interface(interface));
+        route_interfaces
+            .iter()
+            .for_each(|interface| self.require_interface(interface));
         let instance = InstanceConfig {
             mode: self.mode,
             withdrawal_delay: self.withdrawal_delay,
@@ -244,8 +289,16 @@ impl RawInstance {
             vrid: self.vrid?.value,
             version: self.version,
             interval: self.interval.value,
-            addresses: self.addresses.into_iter().map(|address| address.value).collect(),
-            excluded: self.excluded.into_iter().map(|address| address.value).collect(),
+            addresses: self
+                .addresses
+                .into_iter()
+                .map(|address| address.value)
+                .collect(),
+            excluded: self
+                .excluded
+                .into_iter()
+                .map(|address| address.value)
+                .collect(),
             advertised_only: self.advertised_only,
             priority: self.priority,
             accept: self.accept,
@@ -257,7 +310,10 @@ impl RawInstance {
             localnode: self.localnode,
             source: self.source.map(|source| source.value),
             track_src_ip: self.track_src_ip,
-            multicast: self.multicast.filter(|_| self.unicast.is_none()).map(|group| group.value),
+            multicast: self
+                .multicast
+                .filter(|_| self.unicast.is_none())
+                .map(|group| group.value),
             unicast: self.unicast.map(|unicast| unicast.value),
             timing: self.timing,
             garp_group: self.garp_group,
@@ -312,10 +368,17 @@ impl RawService {
     /// Returns an IPVS key for each listen address and firewall mark.
     pub fn keys(&self) -> Vec<Spanned<ServiceKey>> {
         let default_family = self.default_mark_family();
-        let address_key = |address: SocketAddr| ServiceKey::Address(self.config.protocol, address.into());
-        let mark_key = |(mark, family): Mark| ServiceKey::Mark(mark, family.unwrap_or(default_family));
-        let addresses = self.listen.iter().map(|address| address.clone().map(address_key));
-        addresses.chain(self.mark.iter().map(|mark| mark.clone().map(mark_key))).collect()
+        let address_key =
+            |address: SocketAddr| ServiceKey::Address(self.config.protocol, address.into());
+        let mark_key =
+            |(mark, family): Mark| ServiceKey::Mark(mark, family.unwrap_or(default_family));
+        let addresses = self
+            .listen
+            .iter()
+            .map(|address| address.clone().map(address_key));
+        addresses
+            .chain(self.mark.iter().map(|mark| mark.clone().map(mark_key)))
+            .collect()
     }
 
     /// Keeps the listen addresses and firewall marks whose key passes `keep`.
@@ -328,18 +391,31 @@ impl RawService {
 
     /// Iterates over the real servers, followed by the sorry server.
     pub fn destinations(&self) -> impl Iterator<Item = (SocketAddr, Forwarding, &Span)> {
-        let servers = self.servers.iter().map(|server| (server.value.address, server.value.forwarding, &server.span));
-        servers.chain(self.sorry_server.iter().map(|sorry| (sorry.value.0, sorry.value.1, &sorry.span)))
+        let servers = self
+            .servers
+            .iter()
+            .map(|server| (server.value.address, server.value.forwarding, &server.span));
+        servers.chain(
+            self.sorry_server
+                .iter()
+                .map(|sorry| (sorry.value.0, sorry.value.1, &sorry.span)),
+        )
     }
 
     /// Infers the family of firewall marks. Tunnelled servers are the last resort, because a tunnel can cross families.
     fn default_mark_family(&self) -> Family {
-        let untunnelled = self.destinations().find(|(_, forwarding, _)| !matches!(forwarding, Forwarding::Tunnel(_)));
+        let untunnelled = self
+            .destinations()
+            .find(|(_, forwarding, _)| !matches!(forwarding, Forwarding::Tunnel(_)));
         untunnelled
             .map(|(address, ..)| address)
             .or_else(|| Some(self.listen.first()?.value))
             // As in keepalived, IPv4 wins if the tunnelled servers are mixed.
-            .or_else(|| self.destinations().map(|(address, ..)| address).min_by_key(SocketAddr::is_ipv6))
+            .or_else(|| {
+                self.destinations()
+                    .map(|(address, ..)| address)
+                    .min_by_key(SocketAddr::is_ipv6)
+            })
             .map_or(Family::V4, |address| Family::of(address.ip()))
     }
 
@@ -349,7 +425,16 @@ impl RawService {
         servers.extend(self.servers.into_iter().map(|server| server.value));
         let sorry_server = self.sorry_server.map(|sorry| sorry.value);
         let vip = self.vip.map(|vip| vip.value);
-        (self.name.value, ServiceConfig { vip, listen, servers, sorry_server, ..self.config })
+        (
+            self.name.value,
+            ServiceConfig {
+                vip,
+                listen,
+                servers,
+                sorry_server,
+                ..self.config
+            },
+        )
     }
 }
 
@@ -366,13 +451,19 @@ pub fn dedup_servers(
         let address = server.value.address;
         let is_new = addresses.insert(address);
         if !is_new {
-            cx.report(diagnostic(&server.span, format!("server `{address}` is listed twice")));
+            cx.report(diagnostic(
+                &server.span,
+                format!("server `{address}` is listed twice"),
+            ));
         }
         is_new
     };
     let mut unique: Vec<Spanned<RealServerConfig>> = Vec::new();
     for mut server in servers.filter(is_new) {
-        if let Some(previous) = unique.last().filter(|previous| previous.value.checks == server.value.checks) {
+        if let Some(previous) = unique
+            .last()
+            .filter(|previous| previous.value.checks == server.value.checks)
+        {
             server.value.checks = previous.value.checks.clone();
         }
         unique.push(server);

@@ -26,20 +26,32 @@ pub fn redact_lines(text: &str, range: Range<usize>) -> String {
 /// Hides the words that `message` quotes in backticks, if `span` of `text` touches a secret.
 pub(super) fn redact_message(message: String, text: &str, span: &Range<usize>) -> String {
     let overlaps = |secret: &Range<usize>| secret.start < span.end && span.start < secret.end;
-    if !message.contains('`') || !find_secrets(text, enclosing_lines(text, span)).iter().any(overlaps) {
+    if !message.contains('`')
+        || !find_secrets(text, enclosing_lines(text, span))
+            .iter()
+            .any(overlaps)
+    {
         return message;
     }
 
     // The secret may itself contain a backtick, so everything between the outermost two is hidden.
     let (before, rest) = message.split_once('`').unwrap_or_default();
     let (quoted, after) = rest.rsplit_once('`').unwrap_or((rest, ""));
-    if quoted.split('`').step_by(2).all(is_public) { message } else { format!("{before}`***`{after}") }
+    if quoted.split('`').step_by(2).all(is_public) {
+        message
+    } else {
+        format!("{before}`***`{after}")
+    }
 }
 
 /// Extends `range` to whole lines, without the last line break.
 pub(super) fn enclosing_lines(text: &str, range: &Range<usize>) -> Range<usize> {
-    let start = text[..range.start].rfind('\n').map_or(0, |newline| newline + 1);
-    let end = text[range.end..].find('\n').map_or(text.len(), |newline| range.end + newline);
+    let start = text[..range.start]
+        .rfind('\n')
+        .map_or(0, |newline| newline + 1);
+    let end = text[range.end..]
+        .find('\n')
+        .map_or(text.len(), |newline| range.end + newline);
     start..end
 }
 
@@ -60,13 +72,16 @@ fn find_secrets(text: &str, lines: Range<usize>) -> Vec<Range<usize>> {
             if word.is_empty() || word == "{" || word == "}" {
                 // `authentication = { ... }` in TOML only names files.
                 in_secret_block &= word != "}" && (follows_keyword || piece != "=");
-            } else if follows_keyword || (in_secret_block && !is_public(word) && !is_password_keyword(word)) {
+            } else if follows_keyword
+                || (in_secret_block && !is_public(word) && !is_password_keyword(word))
+            {
                 secrets.push(start..start + word.len());
                 in_secret_block &= !word.ends_with('}');
             } else {
                 is_comment |= word.starts_with(['#', '!']);
                 follows_keyword = is_password_keyword(word);
-                in_secret_block |= !is_comment && SECRET_BLOCKS.contains(&piece.trim_end().trim_end_matches('{'));
+                in_secret_block |=
+                    !is_comment && SECRET_BLOCKS.contains(&piece.trim_end().trim_end_matches('{'));
             }
         }
     }
@@ -78,8 +93,16 @@ fn find_secrets(text: &str, lines: Range<usize>) -> Vec<Range<usize>> {
 fn open_block_start(text: &str, position: usize) -> Option<usize> {
     let after_brace = text[..position].rfind('}').map_or(0, |brace| brace + 1);
     let unclosed = &text[after_brace..position];
-    let keyword = SECRET_BLOCKS.iter().filter_map(|block| unclosed.find(block)).min()?;
-    Some(after_brace + unclosed[..keyword].rfind('\n').map_or(0, |newline| newline + 1))
+    let keyword = SECRET_BLOCKS
+        .iter()
+        .filter_map(|block| unclosed.find(block))
+        .min()?;
+    Some(
+        after_brace
+            + unclosed[..keyword]
+                .rfind('\n')
+                .map_or(0, |newline| newline + 1),
+    )
 }
 
 fn is_public(word: &str) -> bool {
@@ -87,8 +110,15 @@ fn is_public(word: &str) -> bool {
 }
 
 fn is_password_keyword(word: &str) -> bool {
-    let word = word.rsplit(['{', '.', '#', '!', '$']).next().unwrap_or(word).to_ascii_lowercase();
-    PASSWORD_KEYWORDS.iter().any(|keyword| word.strip_prefix(keyword).is_some_and(|rest| matches!(rest, "" | "s")))
+    let word = word
+        .rsplit(['{', '.', '#', '!', '$'])
+        .next()
+        .unwrap_or(word)
+        .to_ascii_lowercase();
+    PASSWORD_KEYWORDS.iter().any(|keyword| {
+        word.strip_prefix(keyword)
+            .is_some_and(|rest| matches!(rest, "" | "s"))
+    })
 }
 
 #[cfg(test)]
@@ -105,9 +135,18 @@ mod tests {
                 "authentication {\nauth_type PASS\n*****\n}\npriority 5",
             ),
             ("auth_hmac {\nkey 1 abc\n}", "auth_hmac {\nkey * ***\n}"),
-            ("authentication = { password = 'abc' }", "authentication = { password = ***** }"),
-            ("authentication = { pass_file = 'a' }", "authentication = { pass_file = 'a' }"),
-            ("# no authentication\npassword_file = 'a'", "# no authentication\npassword_file = 'a'"),
+            (
+                "authentication = { password = 'abc' }",
+                "authentication = { password = ***** }",
+            ),
+            (
+                "authentication = { pass_file = 'a' }",
+                "authentication = { pass_file = 'a' }",
+            ),
+            (
+                "# no authentication\npassword_file = 'a'",
+                "# no authentication\npassword_file = 'a'",
+            ),
         ] {
             assert_eq!(redact_lines(text, 0..text.len()), expected);
         }

@@ -14,18 +14,28 @@ pub fn setting_digests(text: &str, limit: usize) -> BTreeMap<String, String> {
     let root = text.parse::<Table>().unwrap_or_default();
     let mut settings = Vec::from_iter(root.iter().map(|(name, value)| (name.clone(), value)));
     for _ in 1..MAX_DEPTH {
-        let expanded = Vec::from_iter(settings.iter().flat_map(|(name, value)| expand(name, value)));
+        let expanded = Vec::from_iter(
+            settings
+                .iter()
+                .flat_map(|(name, value)| expand(name, value)),
+        );
         if expanded.len() > limit {
             break;
         }
         settings = expanded;
     }
-    settings.into_iter().map(|(name, value)| (name, digest_of(&value.to_string()).abbreviated())).collect()
+    settings
+        .into_iter()
+        .map(|(name, value)| (name, digest_of(&value.to_string()).abbreviated()))
+        .collect()
 }
 
 fn expand<'a>(name: &str, value: &'a Value) -> Vec<(String, &'a Value)> {
     match value.as_table() {
-        Some(table) => table.iter().map(|(key, value)| (format!("{name}.{key}"), value)).collect(),
+        Some(table) => table
+            .iter()
+            .map(|(key, value)| (format!("{name}.{key}"), value))
+            .collect(),
         None => vec![(name.to_owned(), value)],
     }
 }
@@ -33,39 +43,67 @@ fn expand<'a>(name: &str, value: &'a Value) -> Vec<(String, &'a Value)> {
 /// Returns the names of the `[vip.NAME]` sections.
 pub fn vip_names(text: &str) -> BTreeSet<String> {
     let root = text.parse::<Table>().unwrap_or_default();
-    root.get("vip").and_then(Value::as_table).into_iter().flat_map(Table::keys).cloned().collect()
+    root.get("vip")
+        .and_then(Value::as_table)
+        .into_iter()
+        .flat_map(Table::keys)
+        .cloned()
+        .collect()
 }
 
 /// Returns each pair of a VIP and a node name in its `priority` table.
 pub fn priority_names(text: &str) -> Vec<(String, String)> {
     let root = text.parse::<Table>().unwrap_or_default();
-    let vips = root.get("vip").and_then(Value::as_table).into_iter().flatten();
-    let tables = vips.filter_map(|(vip, section)| Some((vip, section.get("priority")?.as_table()?)));
-    tables.flat_map(|(vip, table)| table.keys().map(move |node| (vip.clone(), node.clone()))).collect()
+    let vips = root
+        .get("vip")
+        .and_then(Value::as_table)
+        .into_iter()
+        .flatten();
+    let tables =
+        vips.filter_map(|(vip, section)| Some((vip, section.get("priority")?.as_table()?)));
+    tables
+        .flat_map(|(vip, table)| table.keys().map(move |node| (vip.clone(), node.clone())))
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const TEXT: &str = "[vip.web]\nvrid = 1\npriority = { lb1 = 200, lb2 = 100 }\n[vip.db]\npriority = 50\n";
+    const TEXT: &str =
+        "[vip.web]\nvrid = 1\npriority = { lb1 = 200, lb2 = 100 }\n[vip.db]\npriority = 50\n";
 
     #[test]
     fn digests_depend_on_values_only() {
         let reordered = "[vip.db] # comment\npriority=50\n[vip.web]\npriority.lb2 = 100\npriority.lb1 = 200\nvrid = 1";
         assert_eq!(setting_digests(TEXT, 10), setting_digests(reordered, 10));
-        let (old, new) = (setting_digests(TEXT, 10), setting_digests(&TEXT.replace("200", "201"), 10));
-        assert_eq!(Vec::from_iter(old.keys().filter(|name| old[*name] != new[*name])), ["vip.web.priority"]);
+        let (old, new) = (
+            setting_digests(TEXT, 10),
+            setting_digests(&TEXT.replace("200", "201"), 10),
+        );
+        assert_eq!(
+            Vec::from_iter(old.keys().filter(|name| old[*name] != new[*name])),
+            ["vip.web.priority"]
+        );
     }
 
     #[test]
     fn many_settings_are_digested_by_section() {
-        assert_eq!(Vec::from_iter(setting_digests(TEXT, 2).into_keys()), ["vip.db", "vip.web"]);
-        assert_eq!(Vec::from_iter(setting_digests(TEXT, 1).into_keys()), ["vip"]);
+        assert_eq!(
+            Vec::from_iter(setting_digests(TEXT, 2).into_keys()),
+            ["vip.db", "vip.web"]
+        );
+        assert_eq!(
+            Vec::from_iter(setting_digests(TEXT, 1).into_keys()),
+            ["vip"]
+        );
     }
 
     #[test]
     fn shared_priority_names_no_node() {
-        assert_eq!(priority_names(TEXT), [("web".into(), "lb1".into()), ("web".into(), "lb2".into())]);
+        assert_eq!(
+            priority_names(TEXT),
+            [("web".into(), "lb1".into()), ("web".into(), "lb2".into())]
+        );
     }
 }

@@ -10,16 +10,22 @@ use hamesh_raft::command::{Role, anycast_group};
 /// Applies the values for `node`. For a witness or `None`, the result has no priorities and no static settings.
 pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseContext) -> RawConfig {
     let Some(node) = node.filter(|node| node.role == Role::Director) else {
-        raw.instances.iter_mut().for_each(|instance| instance.priority = None);
+        raw.instances
+            .iter_mut()
+            .for_each(|instance| instance.priority = None);
         raw.statics = StaticConfig::default();
         return raw;
     };
     for instance in &mut raw.instances {
         select_interface(instance, node, cx);
         instance.priority = node_priority(instance, node, cx);
-        instance.anycast_group =
-            (instance.mode == VipMode::Anycast).then(|| anycast_group(&instance.name.value, &node.name));
-        instance.source = instance.overrides.source.remove(&node.name).or(instance.source.take());
+        instance.anycast_group = (instance.mode == VipMode::Anycast)
+            .then(|| anycast_group(&instance.name.value, &node.name));
+        instance.source = instance
+            .overrides
+            .source
+            .remove(&node.name)
+            .or(instance.source.take());
     }
     for session in &mut raw.bfd {
         if let Some(source) = std::mem::take(&mut session.node_sources).get(&node.name) {
@@ -36,37 +42,78 @@ pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseCont
 
 /// Replaces `interface = "auto"` with the node's interface, or else with the interface in the subnet of the VIPs.
 fn select_interface(instance: &mut RawInstance, node: &NodeConfig, cx: &ParseContext) {
-    let Some(interface) = instance.interface.as_mut().filter(|name| name.value == AUTO_INTERFACE) else { return };
-    let vips = Vec::from_iter(instance.addresses.iter().map(|address| address.value.addr()));
+    let Some(interface) = instance
+        .interface
+        .as_mut()
+        .filter(|name| name.value == AUTO_INTERFACE)
+    else {
+        return;
+    };
+    let vips = Vec::from_iter(
+        instance
+            .addresses
+            .iter()
+            .map(|address| address.value.addr()),
+    );
     let in_subnet = || find_interface(&cx.files.interface_addresses(), &vips).map(str::to_owned);
     if let Some(name) = node.interface.clone().or_else(in_subnet) {
         interface.value = name;
     } else {
-        let error = Diagnostic::error(&interface.span, "no interface of this host is in the subnet of the VIPs");
+        let error = Diagnostic::error(
+            &interface.span,
+            "no interface of this host is in the subnet of the VIPs",
+        );
         cx.report(error.help("set `interface` in [node] of hamesh.toml"));
     }
 }
 
 /// Returns the node's priority plus the weight of its rack. An address owner keeps priority 255.
 fn node_priority(instance: &RawInstance, node: &NodeConfig, cx: &ParseContext) -> Option<u8> {
-    let priority = instance.overrides.priority.get(&node.name).copied().or(instance.priority)?;
-    let Some(weight) = instance.overrides.rack_weight.get(&node.rack).filter(|_| priority != OWNER_PRIORITY) else {
+    let priority = instance
+        .overrides
+        .priority
+        .get(&node.name)
+        .copied()
+        .or(instance.priority)?;
+    let Some(weight) = instance
+        .overrides
+        .rack_weight
+        .get(&node.rack)
+        .filter(|_| priority != OWNER_PRIORITY)
+    else {
         return Some(priority);
     };
     let sum = i16::from(priority) + weight.value;
-    u8::try_from(sum).ok().filter(|sum| (1..OWNER_PRIORITY).contains(sum)).or_else(|| {
-        let message = format!("the weight of rack `{}` changes this node's priority to {sum}", node.rack);
-        cx.reject(Diagnostic::error(&weight.span, message).help("the result must be between 1 and 254"))
-    })
+    u8::try_from(sum)
+        .ok()
+        .filter(|sum| (1..OWNER_PRIORITY).contains(sum))
+        .or_else(|| {
+            let message = format!(
+                "the weight of rack `{}` changes this node's priority to {sum}",
+                node.rack
+            );
+            cx.reject(
+                Diagnostic::error(&weight.span, message)
+                    .help("the result must be between 1 and 254"),
+            )
+        })
 }
 
 /// A missing priority may be a misspelled node name. It may also be intended, so one warning covers all instances.
 fn warn_missing_priorities(instances: &[RawInstance], node: &str, cx: &ParseContext) {
-    let mut missing = instances.iter().filter(|instance| instance.priority.is_none());
+    let mut missing = instances
+        .iter()
+        .filter(|instance| instance.priority.is_none());
     let Some(first) = missing.next() else { return };
     let affected = match missing.count() {
         0 => format!("`{}` and will never hold it", first.name.value),
-        more => format!("`{}` and {more} more, and will never hold them", first.name.value),
+        more => format!(
+            "`{}` and {more} more, and will never hold them",
+            first.name.value
+        ),
     };
-    cx.warn(&first.name.span, format!("this node, `{node}`, has no priority for {affected}"));
+    cx.warn(
+        &first.name.span,
+        format!("this node, `{node}`, has no priority for {affected}"),
+    );
 }

@@ -46,63 +46,116 @@ enum Query {
 impl ConfigSnapshot {
     /// An empty snapshot for the `hamesh.toml` at `node_file`. `cluster_text` replaces the contents of `cluster.toml`.
     pub fn new(node_file: &Path, cluster_text: Option<String>) -> Self {
-        Self { node_file: node_file.into(), cluster_text, results: Arc::default(), locate: None }
+        Self {
+            node_file: node_file.into(),
+            cluster_text,
+            results: Arc::default(),
+            locate: None,
+        }
     }
 
     /// Loads the configuration in the supervisor, which fills the snapshot.
     ///
     /// On a witness, this ignores revisions. They come from the daemon, and could name any file for root to read.
     pub fn load_privileged(&self) -> Result<Config, ConfigErrors> {
-        load_with_source(self.clone(), Path::new(&self.node_file), ClusterSource::Trusted(self.cluster_text.as_deref()))
+        load_with_source(
+            self.clone(),
+            Path::new(&self.node_file),
+            ClusterSource::Trusted(self.cluster_text.as_deref()),
+        )
     }
 
     /// Loads the configuration in the daemon. A file that the snapshot lacks is read from the path that `locate` returns.
     pub fn load_unprivileged(&self, locate: fn(&Path) -> PathBuf) -> Result<Config, ConfigErrors> {
-        let source = self.cluster_text.as_deref().map_or(ClusterSource::File, ClusterSource::Text);
-        load_with_source(Self { locate: Some(locate), ..self.clone() }, Path::new(&self.node_file), source)
+        let source = self
+            .cluster_text
+            .as_deref()
+            .map_or(ClusterSource::File, ClusterSource::Text);
+        load_with_source(
+            Self {
+                locate: Some(locate),
+                ..self.clone()
+            },
+            Path::new(&self.node_file),
+            source,
+        )
     }
 
     /// Returns a file whose contents have changed since the load. `cluster_file` is the path of `cluster.toml`. Blocks.
     pub fn find_edited_file(&self, cluster_file: Option<&Path>) -> Option<PathBuf> {
         let read_result = |(query, result): (&Query, &Arc<[u8]>)| {
-            if let Query::Read(path) = query { Some((PathBuf::from(path), result.clone())) } else { None }
+            if let Query::Read(path) = query {
+                Some((PathBuf::from(path), result.clone()))
+            } else {
+                None
+            }
         };
-        let results =
-            Vec::from_iter(self.results.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(read_result));
+        let results = Vec::from_iter(
+            self.results
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .iter()
+                .filter_map(read_result),
+        );
         let files = results.iter().filter_map(|(path, result)| {
-            Some((path.as_path(), bincode::deserialize::<Result<&[u8], SerialError>>(result).ok()?.ok()?))
+            Some((
+                path.as_path(),
+                bincode::deserialize::<Result<&[u8], SerialError>>(result)
+                    .ok()?
+                    .ok()?,
+            ))
         });
         let is_edited = |&(path, loaded): &(&Path, &[u8])| {
-            let is_same =
-                |now: Vec<u8>| now == loaded || SourceFile::decode(path, &now) == SourceFile::decode(path, loaded);
+            let is_same = |now: Vec<u8>| {
+                now == loaded || SourceFile::decode(path, &now) == SourceFile::decode(path, loaded)
+            };
             // A FIFO or a device cannot be read again.
             Disk.kind(path) != Some(FileKind::Other) && !Disk.read(path).is_ok_and(is_same)
         };
         let cluster_file = cluster_file.zip(self.cluster_text.as_deref().map(str::as_bytes));
-        cluster_file.into_iter().chain(files).find(is_edited).map(|(path, _)| path.to_owned())
+        cluster_file
+            .into_iter()
+            .chain(files)
+            .find(is_edited)
+            .map(|(path, _)| path.to_owned())
     }
 
-    fn cached<T: Serialize + DeserializeOwned>(&self, query: Query, look_up: impl FnOnce() -> T) -> T {
+    fn cached<T: Serialize + DeserializeOwned>(
+        &self,
+        query: Query,
+        look_up: impl FnOnce() -> T,
+    ) -> T {
         let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
-        results.get(&query).and_then(|bytes| bincode::deserialize(bytes).ok()).unwrap_or_else(|| {
-            let result = look_up();
-            results.extend(bincode::serialize(&result).map(|bytes| (query, bytes.into())));
-            result
-        })
+        results
+            .get(&query)
+            .and_then(|bytes| bincode::deserialize(bytes).ok())
+            .unwrap_or_else(|| {
+                let result = look_up();
+                results.extend(bincode::serialize(&result).map(|bytes| (query, bytes.into())));
+                result
+            })
     }
 
-    fn cached_read(&self, query: Query, read: impl FnOnce() -> io::Result<Vec<u8>>) -> io::Result<Vec<u8>> {
+    fn cached_read(
+        &self,
+        query: Query,
+        read: impl FnOnce() -> io::Result<Vec<u8>>,
+    ) -> io::Result<Vec<u8>> {
         Ok(self.cached(query, || read().map_err(|error| SerialError::from(&error)))?)
     }
 }
 
 impl FileSource for ConfigSnapshot {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        self.cached_read(Query::Read(path.into()), || Disk.read(&self.locate.unwrap_or(Path::to_path_buf)(path)))
+        self.cached_read(Query::Read(path.into()), || {
+            Disk.read(&self.locate.unwrap_or(Path::to_path_buf)(path))
+        })
     }
 
     fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
-        self.cached_read(Query::ReadStart(path.into(), limit), || Disk.read_start(path, limit))
+        self.cached_read(Query::ReadStart(path.into(), limit), || {
+            Disk.read_start(path, limit)
+        })
     }
 
     fn kind(&self, path: &Path) -> Option<FileKind> {
@@ -114,7 +167,10 @@ impl FileSource for ConfigSnapshot {
     }
 
     fn canonical(&self, path: &Path) -> PathBuf {
-        self.cached(Query::Canonical(path.into()), || Disk.canonical(path).into_os_string()).into()
+        self.cached(Query::Canonical(path.into()), || {
+            Disk.canonical(path).into_os_string()
+        })
+        .into()
     }
 
     fn short_host_name(&self) -> String {
@@ -129,7 +185,12 @@ impl FileSource for ConfigSnapshot {
         self.cached(Query::UserExists(name.into()), || Disk.user_exists(name))
     }
 
-    fn find_program(&self, name: &str, user: Option<&str>, protect_root: bool) -> Result<PathBuf, ProgramError> {
+    fn find_program(
+        &self,
+        name: &str,
+        user: Option<&str>,
+        protect_root: bool,
+    ) -> Result<PathBuf, ProgramError> {
         let query = Query::Program(name.into(), user.map(Into::into), protect_root);
         self.cached(query, || Disk.find_program(name, user, protect_root))
     }
@@ -148,7 +209,11 @@ mod tests {
     fn snapshot_detects_edits_and_outlasts_the_files() {
         let dir = tempfile::tempdir().unwrap();
         let node_file = dir.path().join("hamesh.toml");
-        fs::write(&node_file, "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\nkeepalived_config = 'k.conf'").unwrap();
+        fs::write(
+            &node_file,
+            "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\nkeepalived_config = 'k.conf'",
+        )
+        .unwrap();
         fs::write(dir.path().join("k.conf"), "include *.vrrp\n").unwrap();
         let instance = "vrrp_instance web {\ninterface eth0\nvirtual_router_id 1\nnotify_master /bin/true\n\
                         notify_backup /no/such/script\nvirtual_ipaddress {\n203.0.113.10/24\n}\n}\n";
@@ -157,10 +222,14 @@ mod tests {
         let snapshot = ConfigSnapshot::new(&node_file, None);
         let original = snapshot.load_privileged().unwrap();
         assert!(original.instances.contains_key("web"));
-        let copy: ConfigSnapshot = bincode::deserialize(&bincode::serialize(&snapshot).unwrap()).unwrap();
+        let copy: ConfigSnapshot =
+            bincode::deserialize(&bincode::serialize(&snapshot).unwrap()).unwrap();
         assert_eq!(snapshot.find_edited_file(None), None);
         fs::write(dir.path().join("web.vrrp"), "").unwrap();
-        assert_eq!(snapshot.find_edited_file(None), Some(dir.path().join("web.vrrp")));
+        assert_eq!(
+            snapshot.find_edited_file(None),
+            Some(dir.path().join("web.vrrp"))
+        );
         drop(dir);
         assert_eq!(copy.load_unprivileged(Path::to_path_buf).unwrap(), original);
     }

@@ -41,7 +41,12 @@ pub trait FileSource {
     /// Returns the path of a program, if `user` can run it. `user` is `USER[:GROUP]` and defaults to the current user.
     ///
     /// With `protect_root`, fails if root would run a program that another user could replace.
-    fn find_program(&self, name: &str, _user: Option<&str>, _protect_root: bool) -> Result<PathBuf, ProgramError> {
+    fn find_program(
+        &self,
+        name: &str,
+        _user: Option<&str>,
+        _protect_root: bool,
+    ) -> Result<PathBuf, ProgramError> {
         Ok(name.into())
     }
     /// Lists the host's addresses, which resolve `interface = "auto"`.
@@ -73,12 +78,18 @@ impl FileSource for Disk {
         let expected = file.metadata()?.len().min(MAX_FILE_BYTES);
         let mut bytes = Vec::with_capacity(expected.try_into().unwrap_or_default());
         let length = file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
-        if length as u64 > MAX_FILE_BYTES { Err(ErrorKind::FileTooLarge.into()) } else { Ok(bytes) }
+        if length as u64 > MAX_FILE_BYTES {
+            Err(ErrorKind::FileTooLarge.into())
+        } else {
+            Ok(bytes)
+        }
     }
 
     fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        File::open(path)?.take(limit as u64).read_to_end(&mut bytes)?;
+        File::open(path)?
+            .take(limit as u64)
+            .read_to_end(&mut bytes)?;
         Ok(bytes)
     }
 
@@ -92,7 +103,12 @@ impl FileSource for Disk {
     }
 
     fn list(&self, directory: &Path) -> Vec<OsString> {
-        fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.file_name()).collect()
+        fs::read_dir(directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.file_name())
+            .collect()
     }
 
     fn canonical(&self, path: &Path) -> PathBuf {
@@ -100,7 +116,13 @@ impl FileSource for Disk {
     }
 
     fn short_host_name(&self) -> String {
-        rustix::system::uname().nodename().to_string_lossy().split('.').next().unwrap_or_default().to_owned()
+        rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .split('.')
+            .next()
+            .unwrap_or_default()
+            .to_owned()
     }
 
     fn env_var(&self, name: &str) -> Option<String> {
@@ -115,7 +137,12 @@ impl FileSource for Disk {
         matches!(nix::unistd::User::from_name(name), Ok(Some(_)))
     }
 
-    fn find_program(&self, name: &str, user: Option<&str>, protect_root: bool) -> Result<PathBuf, ProgramError> {
+    fn find_program(
+        &self,
+        name: &str,
+        user: Option<&str>,
+        protect_root: bool,
+    ) -> Result<PathBuf, ProgramError> {
         let program = Program::resolve(name, user, protect_root)?;
         program.check_executable().map(|()| program.name)
     }
@@ -127,13 +154,21 @@ pub struct MemoryFiles(BTreeMap<PathBuf, Vec<u8>>);
 
 impl<P: AsRef<Path>, C: Into<Vec<u8>>> FromIterator<(P, C)> for MemoryFiles {
     fn from_iter<I: IntoIterator<Item = (P, C)>>(files: I) -> Self {
-        Self(files.into_iter().map(|(path, contents)| (normalise(path.as_ref()), contents.into())).collect())
+        Self(
+            files
+                .into_iter()
+                .map(|(path, contents)| (normalise(path.as_ref()), contents.into()))
+                .collect(),
+        )
     }
 }
 
 impl FileSource for MemoryFiles {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        self.0.get(&normalise(path)).cloned().ok_or_else(|| ErrorKind::NotFound.into())
+        self.0
+            .get(&normalise(path))
+            .cloned()
+            .ok_or_else(|| ErrorKind::NotFound.into())
     }
 
     fn kind(&self, path: &Path) -> Option<FileKind> {
@@ -145,8 +180,11 @@ impl FileSource for MemoryFiles {
 
     fn list(&self, directory: &Path) -> Vec<OsString> {
         let directory = normalise(directory);
-        let names: BTreeSet<_> =
-            self.0.keys().filter_map(|path| path.strip_prefix(&directory).ok()?.iter().next()).collect();
+        let names: BTreeSet<_> = self
+            .0
+            .keys()
+            .filter_map(|path| path.strip_prefix(&directory).ok()?.iter().next())
+            .collect();
         names.into_iter().map(OsString::from).collect()
     }
 
@@ -158,7 +196,10 @@ impl FileSource for MemoryFiles {
 /// Removes `.` and `..` without accessing the file system.
 fn normalise(path: &Path) -> PathBuf {
     let mut normalised = PathBuf::new();
-    for component in path.components().filter(|component| *component != Component::CurDir) {
+    for component in path
+        .components()
+        .filter(|component| *component != Component::CurDir)
+    {
         if component == Component::ParentDir && normalised.file_name().is_some() {
             normalised.pop();
         } else {
@@ -185,7 +226,10 @@ impl SourceFile {
             text += chunk.valid();
             text.extend(chunk.invalid().iter().copied().map(char::from));
         }
-        Self { path: path.to_owned(), text }
+        Self {
+            path: path.to_owned(),
+            text,
+        }
     }
 
     /// Resolves `path` relative to this file's directory.

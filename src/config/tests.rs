@@ -51,7 +51,10 @@ fn load_cluster(text: &str) -> Config {
 
 /// Loads a `keepalived.conf` on the node `lb1`.
 fn load_conf(text: &str) -> Config {
-    let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
+    let node = NODE.replace(
+        "cluster = \"cluster.toml\"",
+        "keepalived_config = \"k.conf\"",
+    );
     load_files(&[("hamesh.toml", &node), ("k.conf", text)])
 }
 
@@ -63,11 +66,28 @@ fn diagnostics(files: Files<'_>) -> String {
         Err(errors) => errors.iter().cloned().collect(),
     };
     let mut text = String::new();
-    for Diagnostic { severity, span, message, help, .. } in &output {
+    for Diagnostic {
+        severity,
+        span,
+        message,
+        help,
+        ..
+    } in &output
+    {
         let (line, column) = span.line_column();
-        let severity = if *severity == Severity::Warning { "warning: " } else { "" };
-        let help = help.as_ref().map(|help| format!(" / {help}")).unwrap_or_default();
-        text += &format!("{}:{line}:{column}: {severity}{message}{help}\n", span.file.path.display());
+        let severity = if *severity == Severity::Warning {
+            "warning: "
+        } else {
+            ""
+        };
+        let help = help
+            .as_ref()
+            .map(|help| format!(" / {help}"))
+            .unwrap_or_default();
+        text += &format!(
+            "{}:{line}:{column}: {severity}{message}{help}\n",
+            span.file.path.display()
+        );
     }
     text.replace(&dir, "")
 }
@@ -80,7 +100,10 @@ fn deploy_examples_are_valid() {
     assert_eq!(config.node.role, Role::Director);
     assert_eq!(config.node.data_dir, Path::new("/var/lib/hamesh"));
     assert_eq!(config.admin.socket, Path::new("/run/hamesh/hamesh.sock"));
-    assert_eq!(config.admin.metrics, Some("127.0.0.1:9746".parse().unwrap()));
+    assert_eq!(
+        config.admin.metrics,
+        Some("127.0.0.1:9746".parse().unwrap())
+    );
     assert_eq!(config.lease, LeaseProfile::default());
     let web = InstanceConfig {
         mode: VipMode::Vrrp,
@@ -132,17 +155,31 @@ fn deploy_examples_are_valid_when_uncommented() {
         });
         uncommented.collect::<Vec<_>>().join("\n")
     };
-    let cluster = uncomment(include_str!("../../deploy/cluster.toml")).replace("version = 3", "version = 2");
+    let cluster =
+        uncomment(include_str!("../../deploy/cluster.toml")).replace("version = 3", "version = 2");
     let cluster = cluster.replace("checksum = \"plain\"", "");
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &cluster), ("web.pass", "hunter22\n")]);
+    let config = load_files(&[
+        ("hamesh.toml", NODE),
+        ("cluster.toml", &cluster),
+        ("web.pass", "hunter22\n"),
+    ]);
     let web = &config.instances["web"];
     assert!(web.nopreempt);
     assert_eq!(web.auth, Auth::Pass(Password::truncated("hunter22")));
-    assert_eq!(web.legacy_peers, LegacyPeers::Only(vec![IpAddr::from([10, 0, 0, 21])]));
+    assert_eq!(
+        web.legacy_peers,
+        LegacyPeers::Only(vec![IpAddr::from([10, 0, 0, 21])])
+    );
     let service = &config.services["web"];
     assert_eq!((service.servers.len(), service.scheduler), (2, "wrr"));
     assert_eq!(service.servers[1].checks[0].fall, 3);
-    assert_eq!(config.health, HealthConfig { observers: 3, min_agreement: 2 });
+    assert_eq!(
+        config.health,
+        HealthConfig {
+            observers: 3,
+            min_agreement: 2
+        }
+    );
     assert_eq!(config.warnings, []);
 }
 
@@ -258,20 +295,32 @@ error: `lease.profile` cannot be "defualt"
 
 #[test]
 fn unreadable_file_is_named_in_error() {
-    let error = load(Path::new("/nonexistent/hamesh.toml")).unwrap_err().to_string();
+    let error = load(Path::new("/nonexistent/hamesh.toml"))
+        .unwrap_err()
+        .to_string();
     let expected = "error: cannot read the file: No such file or directory (os error 2)\n--> /nonexistent/hamesh.toml";
     assert_eq!(error, expected);
-    let (result, dir) = in_temp_dir(&[("hamesh.toml", NODE)], |dir| load(&dir.join("hamesh.toml")));
+    let (result, dir) = in_temp_dir(&[("hamesh.toml", NODE)], |dir| {
+        load(&dir.join("hamesh.toml"))
+    });
     let text = result.unwrap_err().to_string().replace(&dir, "");
-    assert!(text.starts_with("error: cannot read cluster.toml: No such file"), "{text}");
+    assert!(
+        text.starts_with("error: cannot read cluster.toml: No such file"),
+        "{text}"
+    );
     assert!(text.contains("--> hamesh.toml:4:11"), "{text}");
 }
 
 #[test]
 fn joining_node_accepts_missing_cluster_file() {
-    let (config, dir) = in_temp_dir(&[("hamesh.toml", NODE)], |dir| load_for_join(&dir.join("hamesh.toml")));
+    let (config, dir) = in_temp_dir(&[("hamesh.toml", NODE)], |dir| {
+        load_for_join(&dir.join("hamesh.toml"))
+    });
     let config = config.unwrap();
-    let file = ClusterFile { path: Path::new(&dir).join("cluster.toml"), text: None };
+    let file = ClusterFile {
+        path: Path::new(&dir).join("cluster.toml"),
+        text: None,
+    };
     assert_eq!(config.cluster_file, Some(file));
     assert!(config.instances.is_empty());
     let files = [("hamesh.toml", NODE), ("cluster.toml", "[vip.web]\n")];
@@ -282,8 +331,13 @@ fn joining_node_accepts_missing_cluster_file() {
 #[test]
 fn node_settings_load_despite_invalid_cluster_file() {
     let files = [("hamesh.toml", NODE), ("cluster.toml", "[vip.web\n")];
-    let (settings, _) = in_temp_dir(&files, |dir| load_node_settings(&dir.join("hamesh.toml")).unwrap());
-    assert_eq!((settings.0.name.as_str(), settings.1.socket.as_path()), ("lb1", Path::new("/run/hamesh/hamesh.sock")));
+    let (settings, _) = in_temp_dir(&files, |dir| {
+        load_node_settings(&dir.join("hamesh.toml")).unwrap()
+    });
+    assert_eq!(
+        (settings.0.name.as_str(), settings.1.socket.as_path()),
+        ("lb1", Path::new("/run/hamesh/hamesh.sock"))
+    );
 }
 
 #[test]
@@ -293,15 +347,22 @@ fn syntax_errors_have_locations() {
         "hamesh.toml:1:6: unclosed table, expected `]`\n"
     );
     assert_eq!(
-        diagnostics(&[("hamesh.toml", NODE), ("cluster.toml", "[lease]\nprofile = vm\n")]),
+        diagnostics(&[
+            ("hamesh.toml", NODE),
+            ("cluster.toml", "[lease]\nprofile = vm\n")
+        ]),
         "cluster.toml:2:11: string values must be quoted, expected literal string\n"
     );
-    assert_eq!(diagnostics(&[("hamesh.toml", "")]), "hamesh.toml:1:1: section [node] is missing\n");
+    assert_eq!(
+        diagnostics(&[("hamesh.toml", "")]),
+        "hamesh.toml:1:1: section [node] is missing\n"
+    );
 }
 
 #[test]
 fn invalid_node_settings_are_rejected() {
-    let node = |lines: &str| diagnostics(&[("hamesh.toml", &format!("[node]\n{lines}\n")), ("c", WEB)]);
+    let node =
+        |lines: &str| diagnostics(&[("hamesh.toml", &format!("[node]\n{lines}\n")), ("c", WEB)]);
     let valid = "name = \"w\"\nlisten = \"[fd00::1]:7112\"\nrole = \"witness\"\n";
     assert_eq!(node(valid), "");
     assert_eq!(
@@ -314,8 +375,15 @@ fn invalid_node_settings_are_rejected() {
          for example cluster = \"/etc/hamesh/cluster.toml\"\n"
     );
     let role = "name = \"a\"\nlisten = \"10.0.0.1:1\"\nrole = \"witnes\"\ncluster = \"c\"";
-    assert_eq!(node(role), "hamesh.toml:4:8: `node.role` cannot be \"witnes\" / did you mean `witness`?\n");
-    let listen = |address: &str| node(&format!("name = \"a\"\nrole = \"witness\"\nlisten = \"{address}\""));
+    assert_eq!(
+        node(role),
+        "hamesh.toml:4:8: `node.role` cannot be \"witnes\" / did you mean `witness`?\n"
+    );
+    let listen = |address: &str| {
+        node(&format!(
+            "name = \"a\"\nrole = \"witness\"\nlisten = \"{address}\""
+        ))
+    };
     assert_eq!(
         listen("10.0.0.1"),
         "hamesh.toml:4:10: `node.listen` is not an address and port / for example \"10.0.0.11:7112\"\n"
@@ -328,18 +396,37 @@ fn invalid_node_settings_are_rejected() {
         listen("10.0.0.1:65535"),
         "hamesh.toml:4:10: `node.listen` cannot have port 65535 / lease traffic uses the next port: use 1 to 65534\n"
     );
-    let links = |lines: &str| node(&format!("name = \"a\"\nrole = \"witness\"\nlisten = {lines}"));
+    let links = |lines: &str| {
+        node(&format!(
+            "name = \"a\"\nrole = \"witness\"\nlisten = {lines}"
+        ))
+    };
     for (lines, expected) in [
         ("[]", "a value or a non-empty list"),
         ("['10.0.0.1:1', '10.0.0.1:3']", "has `10.0.0.1` twice"),
-        ("['10.0.0.1:1', '10.1.0.1:1', '10.2.0.1:1', '10.3.0.1:1', '10.4.0.1:1']", "more than 4 addresses"),
-        ("['10.0.0.1:1', '10.1.0.1:1']\nadvertise = 'a.example:1'", "differ in length"),
-        ("'10.0.0.1:1'\nadvertise = 'a.example'", "is not an address or host name with a port"),
-        ("'10.0.0.1:1'\nadvertise = 'a.example:0'", "`node.advertise` cannot have port 0"),
+        (
+            "['10.0.0.1:1', '10.1.0.1:1', '10.2.0.1:1', '10.3.0.1:1', '10.4.0.1:1']",
+            "more than 4 addresses",
+        ),
+        (
+            "['10.0.0.1:1', '10.1.0.1:1']\nadvertise = 'a.example:1'",
+            "differ in length",
+        ),
+        (
+            "'10.0.0.1:1'\nadvertise = 'a.example'",
+            "is not an address or host name with a port",
+        ),
+        (
+            "'10.0.0.1:1'\nadvertise = 'a.example:0'",
+            "`node.advertise` cannot have port 0",
+        ),
     ] {
         assert!(links(lines).contains(expected), "{}", links(lines));
     }
-    let socket = format!("{valid}[admin]\nsocket = \"/{}\"\nmetrics = \"localhost\"", "x".repeat(107));
+    let socket = format!(
+        "{valid}[admin]\nsocket = \"/{}\"\nmetrics = \"localhost\"",
+        "x".repeat(107)
+    );
     assert_eq!(
         node(&socket),
         "hamesh.toml:6:10: the socket path must have 1 to 107 bytes, but has 108\n\

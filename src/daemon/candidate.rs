@@ -18,7 +18,9 @@ impl Candidate {
     /// Reads the files again. `cluster_text` replaces the contents of `cluster.toml`.
     pub async fn load(cluster_text: Option<String>) -> io::Result<Result<Self, ConfigErrors>> {
         let mut connection = privsep::connect().await?;
-        let snapshot: ConfigSnapshot = connection.call(&Request::LoadConfig { cluster_text }).await?;
+        let snapshot: ConfigSnapshot = connection
+            .call(&Request::LoadConfig { cluster_text })
+            .await?;
         let config = main_thread::run(move || parse_snapshot(&snapshot)).await?;
         Ok(config.map(|config| Self { config, connection }))
     }
@@ -29,8 +31,13 @@ impl Candidate {
     }
 
     /// Makes the supervisor run these tracking scripts once. A script that takes too long has no outcome.
-    pub async fn run_track_scripts(&mut self, names: BTreeSet<String>) -> io::Result<BTreeMap<String, Outcome>> {
-        self.connection.call(&ReloadStep::RunTrackScripts(names)).await
+    pub async fn run_track_scripts(
+        &mut self,
+        names: BTreeSet<String>,
+    ) -> io::Result<BTreeMap<String, Outcome>> {
+        self.connection
+            .call(&ReloadStep::RunTrackScripts(names))
+            .await
     }
 }
 

@@ -61,26 +61,47 @@ impl Cluster {
         could_restore_vip: VipCheck,
     ) -> Result<Self> {
         let config = config_updates.borrow().clone();
-        let (node, address, dir) = (identity.record.id, &config.node.address, &config.node.data_dir);
+        let (node, address, dir) = (
+            identity.record.id,
+            &config.node.address,
+            &config.node.data_dir,
+        );
         data_dir::check_log_origin(dir, &store, &identity.record)?;
-        let incarnation = incarnation::next(&identity.credentials().key, store.incarnation(), fastrand::u16(..));
+        let incarnation = incarnation::next(
+            &identity.credentials().key,
+            store.incarnation(),
+            fastrand::u16(..),
+        );
         store.save_incarnation(incarnation)?;
 
         let server = Arc::new(RpcServer::default());
         let stored_state = registration::replay_membership(&store);
-        let known = registration::last_known_members(node, &store, &stored_state, read_members(dir)?);
-        let mesh = Mesh::bind(address, identity.clone(), incarnation, ConnectionTiming::MESH, server.clone())?;
+        let known =
+            registration::last_known_members(node, &store, &stored_state, read_members(dir)?);
+        let mesh = Mesh::bind(
+            address,
+            identity.clone(),
+            incarnation,
+            ConnectionTiming::MESH,
+            server.clone(),
+        )?;
 
         // The only member may be a snapshot from before the others joined. It cannot contact them, so it waits for them.
-        let may_have_unknown_peers =
-            stored_state.members.len() == 1 && !restart::is_restarted_in_place() && !has_lease_record(&config);
+        let may_have_unknown_peers = stored_state.members.len() == 1
+            && !restart::is_restarted_in_place()
+            && !has_lease_record(&config);
         let refusals = RefusalHandler {
             identity: identity.clone(),
             incarnation,
             data_dir: dir.clone(),
             store: store.clone(),
             mesh: mesh.clone(),
-            registers_at: Instant::now() + if may_have_unknown_peers { DIAL_WAIT } else { Duration::ZERO },
+            registers_at: Instant::now()
+                + if may_have_unknown_peers {
+                    DIAL_WAIT
+                } else {
+                    Duration::ZERO
+                },
         };
         refusals.publish_log(&stored_state, &store.latest_membership(), 0);
         mesh.set_members(known.members.clone());
@@ -93,16 +114,38 @@ impl Cluster {
         let voter = Arc::new(Mutex::new(Voter::new(node, started)));
         let grantor = Arc::new(Mutex::new(Grantor::new(started, config.lease.damping)));
         let observer = Arc::new(VoterObserver(voter.clone()));
-        let raft = Raft::start(node, store, config.lease.raft, Arc::new(rpc.clone()), observer).await?;
+        let raft = Raft::start(
+            node,
+            store,
+            config.lease.raft,
+            Arc::new(rpc.clone()),
+            observer,
+        )
+        .await?;
 
         let members = raft.view().borrow().state.members.keys().copied().collect();
         let (cluster_id, transport) = (identity.record.cluster.to_string(), Arc::new(mesh.clone()));
-        let gossip = Gossip::start(node, incarnation, &cluster_id, members, transport, hamesh_gossip::INTERVAL).await?;
+        let gossip = Gossip::start(
+            node,
+            incarnation,
+            &cluster_id,
+            members,
+            transport,
+            hamesh_gossip::INTERVAL,
+        )
+        .await?;
         gossip.set_fact(facts::VERSION_KEY, env!("CARGO_PKG_VERSION"));
         facts::publish_config(&gossip, &config, None);
 
-        let proposer = Proposer::new(node, incarnation, raft.clone(), rpc.clone(), grantor.clone());
-        let certificates = Certificates::new(identity.clone(), dir.clone(), raft.clone(), rpc.clone());
+        let proposer = Proposer::new(
+            node,
+            incarnation,
+            raft.clone(),
+            rpc.clone(),
+            grantor.clone(),
+        );
+        let certificates =
+            Certificates::new(identity.clone(), dir.clone(), raft.clone(), rpc.clone());
         let admission = Admission {
             identity: identity.clone(),
             config: config_updates.clone(),
@@ -111,7 +154,13 @@ impl Cluster {
             proposer: proposer.clone(),
             certificates: certificates.clone(),
         };
-        let power = PowerHandle::start(node, config_updates.clone(), raft.clone(), rpc.clone(), could_restore_vip)?;
+        let power = PowerHandle::start(
+            node,
+            config_updates.clone(),
+            raft.clone(),
+            rpc.clone(),
+            could_restore_vip,
+        )?;
         let relocations = Relocations::default();
         let delegates = Arc::new(Delegates::default());
         server.enable(RpcHandlers {
@@ -130,7 +179,9 @@ impl Cluster {
             delegates: delegates.clone(),
         });
         if data_dir::needs_bootstrap(dir, node) {
-            registration::bootstrap(&raft, &identity, &config.node).await.context("cannot bootstrap the cluster")?;
+            registration::bootstrap(&raft, &identity, &config.node)
+                .await
+                .context("cannot bootstrap the cluster")?;
             data_dir::finish_bootstrap(dir)?;
         }
 
@@ -143,7 +194,10 @@ impl Cluster {
             relocations.clone(),
             known,
         ));
-        tokio::spawn(peer_list::reset_backoff_on_reconnect(mesh.clone(), raft.clone()));
+        tokio::spawn(peer_list::reset_backoff_on_reconnect(
+            mesh.clone(),
+            raft.clone(),
+        ));
         tokio::spawn(certificates.renew_when_due());
         Ok(Self {
             node,

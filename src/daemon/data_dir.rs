@@ -24,8 +24,13 @@ const FIRST_MEMBER: NodeId = NodeId(1);
 
 /// Makes the next start create a new cluster.
 pub fn request_bootstrap(data_dir: &Path) -> Result<()> {
-    create_private_directory(data_dir).with_context(|| format!("cannot create {}", data_dir.display()))?;
-    Ok(write_atomically(&data_dir.join(BOOTSTRAP_MARKER), b"", 0o600)?)
+    create_private_directory(data_dir)
+        .with_context(|| format!("cannot create {}", data_dir.display()))?;
+    Ok(write_atomically(
+        &data_dir.join(BOOTSTRAP_MARKER),
+        b"",
+        0o600,
+    )?)
 }
 
 /// A node that has joined ignores the marker of an interrupted `hamesh init`.
@@ -62,9 +67,12 @@ pub fn archive(data_dir: &Path, name: &str, kept: &str) -> Result<PathBuf> {
         fs::create_dir_all(&archive)?;
         let mut entries = fs::read_dir(data_dir)?.collect::<io::Result<Vec<_>>>()?;
         entries.retain(|entry| entry.file_name() != kept && entry.path().is_file());
-        entries.iter().try_for_each(|entry| fs::rename(entry.path(), archive.join(entry.file_name())))
+        entries
+            .iter()
+            .try_for_each(|entry| fs::rename(entry.path(), archive.join(entry.file_name())))
     };
-    move_files().with_context(|| format!("cannot move the node's files to {}", archive.display()))?;
+    move_files()
+        .with_context(|| format!("cannot move the node's files to {}", archive.display()))?;
     Ok(archive)
 }
 
@@ -101,7 +109,9 @@ pub(super) fn open_store(data_dir: &Path, record: &NodeRecord) -> Result<Store> 
 
     // The store of a node that has just been created is empty too.
     if store.incarnation() == 0 {
-        let last_start = read_members(data_dir)?.get(&record.id).map_or(0, |own| own.incarnation);
+        let last_start = read_members(data_dir)?
+            .get(&record.id)
+            .map_or(0, |own| own.incarnation);
         let is_former_founder = record.id == FIRST_MEMBER && !needs_bootstrap(data_dir, record.id);
         if last_start > 0 || is_former_founder || damaged.exists() {
             store.save_status(LogStatus::Unusable(LogFault::Lost))?;
@@ -134,14 +144,20 @@ pub(super) fn check_log_origin(data_dir: &Path, store: &Store, record: &NodeReco
 }
 
 fn has_other_log(store: &Store, record: &NodeRecord) -> bool {
-    store.log_origin().is_some_and(|origin| origin != record.log_origin)
+    store
+        .log_origin()
+        .is_some_and(|origin| origin != record.log_origin)
 }
 
 /// Disables this data directory and returns the error to exit with.
 ///
 /// Otherwise a clone could replace the original while that restarts, and an excluded node could serve while it is cut off.
 pub(super) fn record_refusal(data_dir: &Path, reason: impl Display) -> anyhow::Error {
-    if let Err(error) = write_atomically(&data_dir.join(REFUSED_MARKER), reason.to_string().as_bytes(), 0o600) {
+    if let Err(error) = write_atomically(
+        &data_dir.join(REFUSED_MARKER),
+        reason.to_string().as_bytes(),
+        0o600,
+    ) {
         tracing::error!(%error, "cannot record the refusal; do not start this node again");
     }
     refusal_error(reason).into()
@@ -149,7 +165,9 @@ pub(super) fn record_refusal(data_dir: &Path, reason: impl Display) -> anyhow::E
 
 /// Returns the error with which the daemon exits, if the cluster has refused this directory for good.
 pub fn read_refusal(data_dir: &Path) -> Option<DaemonError> {
-    fs::read_to_string(data_dir.join(REFUSED_MARKER)).ok().map(refusal_error)
+    fs::read_to_string(data_dir.join(REFUSED_MARKER))
+        .ok()
+        .map(refusal_error)
 }
 
 /// Lets the daemon start again after a refusal.

@@ -26,7 +26,9 @@ impl DaemonError {
         match self {
             Self::Refused(reason) => Self::Refused(map(reason)),
             Self::Unusable(error) => Self::Unusable(anyhow::Error::msg(map(format!("{error:#}")))),
-            Self::Transient(error) => Self::Transient(anyhow::Error::msg(map(format!("{error:#}")))),
+            Self::Transient(error) => {
+                Self::Transient(anyhow::Error::msg(map(format!("{error:#}"))))
+            }
         }
     }
 }
@@ -46,8 +48,17 @@ fn is_permanent(error: &anyhow::Error) -> bool {
     use FailoverError::{Gate, GuardUnsupported, OtherMaster};
     use IdentityError::{Corrupt, Exposed, NotAMember};
     error.is::<ConfigErrors>()
-        || matches!(error.downcast_ref(), Some(NotAMember(_) | Exposed { .. } | Corrupt { .. }))
-        || matches!(error.downcast_ref(), Some(StoreError::UnsupportedVersion { .. }))
-        || matches!(error.downcast_ref(), Some(OtherMaster(_) | GuardUnsupported | Gate(GateError::NoNfTables)))
+        || matches!(
+            error.downcast_ref(),
+            Some(NotAMember(_) | Exposed { .. } | Corrupt { .. })
+        )
+        || matches!(
+            error.downcast_ref(),
+            Some(StoreError::UnsupportedVersion { .. })
+        )
+        || matches!(
+            error.downcast_ref(),
+            Some(OtherMaster(_) | GuardUnsupported | Gate(GateError::NoNfTables))
+        )
         || matches!(error.downcast_ref(), Some(Gate(GateError::Io { source, .. })) if source.kind() == PermissionDenied)
 }

@@ -30,13 +30,17 @@ pub enum FormatError {
 
 /// Whether a daemon started this process to validate an upgrade. Fails if this binary cannot replace that daemon.
 pub fn is_upgrade_check() -> Result<bool, FormatError> {
-    let Ok(text) = env::var(VARIABLE) else { return Ok(false) };
+    let Ok(text) = env::var(VARIABLE) else {
+        return Ok(false);
+    };
     check_level(text.parse().map_err(|_| FormatError::Invalid(text))?).map(|()| true)
 }
 
 /// Returns the refusal if that is the error output of a failed check. Unlike other errors, it never quotes a file.
 pub fn refusal_in(stderr: &str) -> Option<&str> {
-    stderr.strip_prefix("hamesh: ").filter(|message| message.starts_with(REFUSAL_PREFIX))
+    stderr
+        .strip_prefix("hamesh: ")
+        .filter(|message| message.starts_with(REFUSAL_PREFIX))
 }
 
 fn check_level(level: FormatLevel) -> Result<(), FormatError> {
@@ -57,7 +61,10 @@ mod tests {
     fn only_supported_levels_pass() {
         let (below, above) = (LEVELS.oldest - 1, LEVELS.newest + 1);
         assert_eq!(check_level(below), Err(FormatError::BinaryTooNew(below)));
-        assert_eq!([LEVELS.oldest, LEVELS.newest].map(check_level), [Ok(()), Ok(())]);
+        assert_eq!(
+            [LEVELS.oldest, LEVELS.newest].map(check_level),
+            [Ok(()), Ok(())]
+        );
         assert_eq!(check_level(above), Err(FormatError::BinaryTooOld(above)));
     }
 }

@@ -51,8 +51,13 @@ const HELD_VIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the daemon, as a child of the supervisor, until it is stopped or fails. A restart in place does not return.
 pub fn run(ipvs: IpvsMode) -> Result<(), DaemonError> {
-    let result = run_process(ipvs).map_err(|error| DaemonError::from(error).map_message(privsep::restore_paths));
-    result.inspect_err(|error| drop(privsep::call_blocking::<()>(&Request::Failed(error.to_string()))))
+    let result = run_process(ipvs)
+        .map_err(|error| DaemonError::from(error).map_message(privsep::restore_paths));
+    result.inspect_err(|error| {
+        drop(privsep::call_blocking::<()>(&Request::Failed(
+            error.to_string(),
+        )))
+    })
 }
 
 fn run_process(ipvs: IpvsMode) -> Result<()> {
@@ -64,24 +69,50 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     let confinement = give_up_privileges(&startup)?;
     let (config, follows_crash) = (parse_snapshot(&startup.config)?, startup.follows_crash);
     drop(startup);
-    main_thread::serve("lifecycle", || run_confined(config, confinement, follows_crash, ipvs))?
+    main_thread::serve("lifecycle", || {
+        run_confined(config, confinement, follows_crash, ipvs)
+    })?
 }
 
-fn run_confined(config: Arc<Config>, confinement: Confinement, follows_crash: bool, ipvs: IpvsMode) -> Result<()> {
+fn run_confined(
+    config: Arc<Config>,
+    confinement: Confinement,
+    follows_crash: bool,
+    ipvs: IpvsMode,
+) -> Result<()> {
     let log = logging::init();
     if confinement == Confinement::StillRoot {
-        tracing::warn!("the daemon keeps user ID 0, because this container or namespace permits no other user");
+        tracing::warn!(
+            "the daemon keeps user ID 0, because this container or namespace permits no other user"
+        );
     }
     prepare_data_dir(&config.node.data_dir);
     // Startup can resume a lease, so even an early SIGTERM must lead to a handover.
-    let Signals { mut exit, hangup, dump } = Signals::install()?;
+    let Signals {
+        mut exit,
+        hangup,
+        dump,
+    } = Signals::install()?;
     // A second worker would be woken for almost every packet.
-    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
     runtime.spawn(ignore_dump_requests(dump));
     runtime.spawn(privsep::exchange_heartbeats());
     let reports = ReportWriter::connect()?;
-    let result = runtime.block_on(run_node(config, follows_crash, ipvs, reports, &mut exit, hangup));
-    if result.as_ref().is_err_and(|error| error.is::<RestartRequired>()) {
+    let result = runtime.block_on(run_node(
+        config,
+        follows_crash,
+        ipvs,
+        reports,
+        &mut exit,
+        hangup,
+    ));
+    if result
+        .as_ref()
+        .is_err_and(|error| error.is::<RestartRequired>())
+    {
         drop(log);
         std::process::exit(RESTART_EXIT_CODE.into());
     }
@@ -102,14 +133,23 @@ fn run_confined(config: Arc<Config>, confinement: Confinement, follows_crash: bo
 }
 
 /// Must precede the first thread, and any parsing.
-fn give_up_privileges(Startup { role, data_dir, runtime_dir, .. }: &Startup) -> Result<Confinement> {
+fn give_up_privileges(
+    Startup {
+        role,
+        data_dir,
+        runtime_dir,
+        ..
+    }: &Startup,
+) -> Result<Confinement> {
     let data_dir = Path::new(data_dir);
     // A mistyped data_dir must not give some other directory to the daemon.
     if !data_dir.join(RECORD_FILE).try_exists().unwrap_or(true) {
         return Err(IdentityError::NotAMember(data_dir.to_owned()).into());
     }
     let confinement = privsep::confine(*role, data_dir, runtime_dir.as_ref());
-    Ok(confinement.context("cannot give up privileges").map_err(DaemonError::Unusable)?)
+    Ok(confinement
+        .context("cannot give up privileges")
+        .map_err(DaemonError::Unusable)?)
 }
 
 /// Another user could otherwise lock the Raft store, and so prevent the next start.
@@ -138,7 +178,11 @@ async fn run_node(
         failover::check_no_other_master(&config).await?;
     }
     // A lease that could be resumed would expire during the script.
-    if is_director && !follows_crash && !restart::is_restarted_in_place() && !failover::has_lease_record(&config) {
+    if is_director
+        && !follows_crash
+        && !restart::is_restarted_in_place()
+        && !failover::has_lease_record(&config)
+    {
         tokio::select! {
             () = notify::run_lifecycle_script("startup", config.notify.startup.as_ref()) => {}
             () = signals.stop.recv() => return Ok(None),
@@ -162,7 +206,10 @@ async fn run_node(
         tokio::spawn(privsep::call::<()>(&Request::Stopping));
     }
     daemon.monitor_task.abort();
-    daemon.history.history().record_stop(request.as_ref().err().map(ToString::to_string));
+    daemon
+        .history
+        .history()
+        .record_stop(request.as_ref().err().map(ToString::to_string));
     if request.is_ok() {
         // The VIPs stay up here while the successor starts.
         daemon.membership.wait_for_successor().await;
@@ -254,16 +301,30 @@ impl Daemon {
             Some(log) => log.store.clone(),
             None => data_dir::open_store(&initial.node.data_dir, &identity.record)?,
         };
-        let cluster = Cluster::start(started, identity, store, config.clone(), lvs.clone(), could_restore_vip).await?;
+        let cluster = Cluster::start(
+            started,
+            identity,
+            store,
+            config.clone(),
+            lvs.clone(),
+            could_restore_vip,
+        )
+        .await?;
         let notify = NotifyClient::connect(&initial.node.name).await?;
         let bfd = Bfd::start(&initial.bfd)?;
         let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone()));
-        let membership =
-            MembershipManager::new(cluster.node, cluster.raft.clone(), &cluster.mesh, failover.lease_peers());
+        let membership = MembershipManager::new(
+            cluster.node,
+            cluster.raft.clone(),
+            &cluster.mesh,
+            failover.lease_peers(),
+        );
 
         // Reading the stored events takes time, so the lease thread is already running.
         let history_task = HistoryTask::start(cluster.connect_history(config.clone()));
-        let history_task = history_task.await.context("cannot start the history thread")?;
+        let history_task = history_task
+            .await
+            .context("cannot start the history thread")?;
         let history = history_task.history().clone();
         if let Some(log) = new_log {
             history.record(log.event);
@@ -282,17 +343,24 @@ impl Daemon {
                 lvs: lvs.clone(),
                 notifications: notify.clone(),
                 history: history.clone(),
-                on_path_degraded: Box::new(move |instance, degraded| director.set_path_degraded(instance, degraded)),
-                on_services_ready: Box::new(move |instance| anycast_director.set_services_ready(instance)),
+                on_path_degraded: Box::new(move |instance, degraded| {
+                    director.set_path_degraded(instance, degraded)
+                }),
+                on_services_ready: Box::new(move |instance| {
+                    anycast_director.set_services_ready(instance)
+                }),
             })?);
             let director = failover.clone();
             trackers = track::start(TrackInputs {
                 config: config.clone(),
                 interfaces: failover.interface_states(),
                 bfd: bfd.status(),
-                report: Box::new(move |instance, effect| director.set_track_effect(instance, effect)),
+                report: Box::new(move |instance, effect| {
+                    director.set_track_effect(instance, effect)
+                }),
             })?;
-            host_check::start(config.clone(), findings_sender).context("cannot start the host-check thread")?;
+            host_check::start(config.clone(), findings_sender)
+                .context("cannot start the host-check thread")?;
         }
 
         let (rejected, reload_rejected) = watch::channel(false);
@@ -316,8 +384,14 @@ impl Daemon {
             power: cluster.power.clone(),
             history: history.clone(),
         });
-        cluster.delegates.report.serve(history_task.runtime(), collector.clone(), survey::respond);
-        let monitor_task = history_task.runtime().spawn(monitor::run(collector.clone(), history_task.follows_crash()));
+        cluster
+            .delegates
+            .report
+            .serve(history_task.runtime(), collector.clone(), survey::respond);
+        let monitor_task = history_task.runtime().spawn(monitor::run(
+            collector.clone(),
+            history_task.follows_crash(),
+        ));
         let reloader = Arc::new(Reloader {
             config: config_sender,
             rejected,
@@ -361,8 +435,12 @@ impl Daemon {
             rollout: rollout.clone(),
         });
 
-        let admin_thread = thread::spawn("admin", pending).context("cannot start the admin thread")?;
-        cluster.delegates.rollout.serve(&admin_thread, rollout.clone(), Rollout::respond);
+        let admin_thread =
+            thread::spawn("admin", pending).context("cannot start the admin thread")?;
+        cluster
+            .delegates
+            .rollout
+            .serve(&admin_thread, rollout.clone(), Rollout::respond);
         let api = ApiServer::start(&admin_thread, collector, commands)?;
         // This must be the last fallible step: exiting with an armed watchdog would reset the machine.
         if let Some(device) = &initial.node.watchdog {
@@ -373,7 +451,8 @@ impl Daemon {
             membership_task: tokio::spawn(membership.clone().run()),
             trackers,
             lease_thread_exit: tokio::spawn(exited),
-            reload_task: admin_thread.spawn(async move { tokio::join!(reloads, rollout::run(&rollout)).0 }),
+            reload_task: admin_thread
+                .spawn(async move { tokio::join!(reloads, rollout::run(&rollout)).0 }),
             config,
             cluster,
             membership,
@@ -390,11 +469,27 @@ impl Daemon {
 
     /// Registers the node and reports readiness, while waiting for a signal or a fatal error.
     async fn wait_for_exit(&mut self, signals: &mut ExitSignals) -> Result<ExitRequest> {
-        let Cluster { node, incarnation, ref raft, ref proposer, ref power, ref refusals, .. } = self.cluster;
+        let Cluster {
+            node,
+            incarnation,
+            ref raft,
+            ref proposer,
+            ref power,
+            ref refusals,
+            ..
+        } = self.cluster;
         let settings = self.config.borrow().node.clone();
-        let readiness = tokio::spawn(readiness::report_ready(node, incarnation, raft.view(), self.failover.clone()));
-        let restart_accepted =
-            restart::wait_for_request(&mut signals.restart, &mut self.restart_requests, &self.reloader);
+        let readiness = tokio::spawn(readiness::report_ready(
+            node,
+            incarnation,
+            raft.view(),
+            self.failover.clone(),
+        ));
+        let restart_accepted = restart::wait_for_request(
+            &mut signals.restart,
+            &mut self.restart_requests,
+            &self.reloader,
+        );
         let request = tokio::select! {
             () = signals.stop.recv() => Ok(ExitRequest::Stop),
             restart = restart_accepted => Ok(ExitRequest::Restart(restart)),
@@ -461,7 +556,13 @@ impl Daemon {
             return;
         }
         self.membership.resign().await;
-        let Cluster { node, ref raft, ref proposer, ref mesh, .. } = self.cluster;
+        let Cluster {
+            node,
+            ref raft,
+            ref proposer,
+            ref mesh,
+            ..
+        } = self.cluster;
         match deregister(raft, proposer, mesh, node).await {
             Ok(()) => {
                 tracing::info!("left the cluster");
@@ -493,7 +594,11 @@ fn vip_check(failover: Failover, config: watch::Receiver<Arc<Config>>) -> VipChe
         let config = config.borrow().clone();
         Box::pin(async move {
             let status = failover.current_status().await;
-            status.is_some_and(|status| status.director.could_restore_vip(LeaseInstant::now(), &config))
+            status.is_some_and(|status| {
+                status
+                    .director
+                    .could_restore_vip(LeaseInstant::now(), &config)
+            })
         })
     })
 }
@@ -501,20 +606,35 @@ fn vip_check(failover: Failover, config: watch::Receiver<Arc<Config>>) -> VipChe
 /// Returns Raft's fatal error once this node serves no VIP. A failed disk is not fatal, because the store retries.
 async fn wait_for_raft_failure(cluster: &Cluster, failover: &Failover) -> String {
     let mut status = cluster.raft.status();
-    let cause = status.wait_for(|status| status.fatal.is_some()).await.ok().and_then(|status| status.fatal.clone());
+    let cause = status
+        .wait_for(|status| status.fatal.is_some())
+        .await
+        .ok()
+        .and_then(|status| status.fatal.clone());
     let cause = cause.unwrap_or_else(|| "its task exited".to_owned());
     cluster.gossip.set_fact(RAFT_ERROR_KEY, cause.clone());
     tracing::error!(%cause, "Raft has stopped; this node keeps its VIPs but cannot vote. Restart it");
-    while failover.status().await.director.instances.values().any(|instance| instance.gate_open) {
+    while failover
+        .status()
+        .await
+        .director
+        .instances
+        .values()
+        .any(|instance| instance.gate_open)
+    {
         sleep(HELD_VIP_POLL_INTERVAL).await;
     }
     cause
 }
 
 fn open_watchdog(device: &Path) -> Result<Watchdog> {
-    let (descriptor, _) = privsep::request_descriptor(&Request::OpenWatchdog).with_context(|| {
-        format!("cannot open the watchdog {} (its driver must be loaded and the device unused)", device.display())
-    })?;
+    let (descriptor, _) =
+        privsep::request_descriptor(&Request::OpenWatchdog).with_context(|| {
+            format!(
+                "cannot open the watchdog {} (its driver must be loaded and the device unused)",
+                device.display()
+            )
+        })?;
     tracing::info!(device = %device.display(), "watchdog armed");
     Ok(Watchdog::new(descriptor.into()))
 }

@@ -20,7 +20,10 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Starts the log thread.
 pub fn init() -> LogGuard {
-    let (style, filter) = (Style::from_environment(), env::var(FILTER_VARIABLE).ok().map(EnvFilter::try_new));
+    let (style, filter) = (
+        Style::from_environment(),
+        env::var(FILTER_VARIABLE).ok().map(EnvFilter::try_new),
+    );
     let (queue, guard) = non_blocking(io::stderr(), style);
     let (filter, filter_error) = match filter.transpose() {
         Ok(filter) => (filter, None),
@@ -30,15 +33,23 @@ pub fn init() -> LogGuard {
     if let Some(error) = filter_error {
         tracing::warn!(%error, "{FILTER_VARIABLE} is invalid; using the default filter");
     }
-    if let Some(value) = env::var(FORMAT_VARIABLE).ok().filter(|value| !["text", "json"].contains(&value.as_str())) {
-        tracing::warn!(value, "{FORMAT_VARIABLE} is neither `text` nor `json`; using text");
+    if let Some(value) = env::var(FORMAT_VARIABLE)
+        .ok()
+        .filter(|value| !["text", "json"].contains(&value.as_str()))
+    {
+        tracing::warn!(
+            value,
+            "{FORMAT_VARIABLE} is neither `text` nor `json`; using text"
+        );
     }
     guard
 }
 
 /// Prints the error that ends the daemon, with the format and priority of a log line. Blocks until it is written.
 pub fn print_fatal_error(message: &str) {
-    io::stderr().write_all(&Style::from_environment().format(Level::ERROR, message)).ok();
+    io::stderr()
+        .write_all(&Style::from_environment().format(Level::ERROR, message))
+        .ok();
 }
 
 #[derive(Clone, Copy, Default)]
@@ -51,7 +62,8 @@ struct Style {
 impl Style {
     fn from_environment() -> Self {
         // systemd.exec(5): the variable is inherited even if stderr has been redirected since.
-        let stderr = rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
+        let stderr =
+            rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
         Self {
             json: env::var(FORMAT_VARIABLE).is_ok_and(|format| format == "json"),
             journal: stderr.is_ok_and(|stderr| env::var("JOURNAL_STREAM") == Ok(stderr)),
@@ -78,15 +90,24 @@ impl Style {
             Level::INFO => b"<6>",
             _ => b"<7>",
         };
-        text.split_inclusive(|byte| *byte == b'\n').flat_map(|line| [prefix, line]).collect::<Vec<_>>().concat()
+        text.split_inclusive(|byte| *byte == b'\n')
+            .flat_map(|line| [prefix, line])
+            .collect::<Vec<_>>()
+            .concat()
     }
 }
 
 fn dispatch(style: Style, filter: Option<EnvFilter>, queue: NonBlocking) -> Dispatch {
     // The module of a line is useful only for writing a filter.
-    let builder = tracing_subscriber::fmt().with_ansi(false).with_target(filter.is_some());
+    let builder = tracing_subscriber::fmt()
+        .with_ansi(false)
+        .with_target(filter.is_some());
     let filter = filter.unwrap_or_else(|| EnvFilter::new(DEFAULT_FILTER));
-    let builder = builder.with_env_filter(filter).with_writer(EventWriter { queue, style, level: Level::INFO });
+    let builder = builder.with_env_filter(filter).with_writer(EventWriter {
+        queue,
+        style,
+        level: Level::INFO,
+    });
     match style {
         Style { json: true, .. } => builder.json().flatten_event(true).into(),
         Style { journal: true, .. } => builder.without_time().into(),
@@ -111,13 +132,18 @@ impl MakeWriter<'_> for EventWriter {
     }
 
     fn make_writer_for(&self, event: &Metadata<'_>) -> Self {
-        Self { level: *event.level(), ..self.clone() }
+        Self {
+            level: *event.level(),
+            ..self.clone()
+        }
     }
 }
 
 impl Write for EventWriter {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        self.queue.write_all(&self.style.add_priority(self.level, text)).map(|()| text.len())
+        self.queue
+            .write_all(&self.style.add_priority(self.level, text))
+            .map(|()| text.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -127,8 +153,16 @@ impl Write for EventWriter {
 
 fn non_blocking(output: impl Write + Send + 'static, style: Style) -> (NonBlocking, LogGuard) {
     let dropped = Arc::new(OnceLock::new());
-    let builder = NonBlockingBuilder::default().lossy(true).buffered_lines_limit(MAX_QUEUED_LINES).thread_name("log");
-    let (writer, guard) = builder.finish(LossReporter { output, style, dropped: dropped.clone(), reported: 0 });
+    let builder = NonBlockingBuilder::default()
+        .lossy(true)
+        .buffered_lines_limit(MAX_QUEUED_LINES)
+        .thread_name("log");
+    let (writer, guard) = builder.finish(LossReporter {
+        output,
+        style,
+        dropped: dropped.clone(),
+        reported: 0,
+    });
     dropped.get_or_init(|| writer.error_counter());
     (writer, LogGuard(Some(guard)))
 }
@@ -161,8 +195,12 @@ impl<W: Write> Write for LossReporter<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let dropped = self.dropped.get().map_or(0, ErrorCounter::dropped_lines);
         if dropped > self.reported {
-            let message = format!("log lines dropped: queue full count={}", dropped - self.reported);
-            self.output.write_all(&self.style.format(Level::WARN, &message))?;
+            let message = format!(
+                "log lines dropped: queue full count={}",
+                dropped - self.reported
+            );
+            self.output
+                .write_all(&self.style.format(Level::WARN, &message))?;
             self.reported = dropped;
         }
         self.output.write(line)
@@ -192,17 +230,36 @@ mod tests {
 
     #[test]
     fn journal_lines_have_a_priority_and_no_timestamp() {
-        let output = log_two_events(Style { journal: true, json: false });
-        assert_eq!(output, "<6> INFO claimed vip=web token=7\n<3>ERROR rejected error=first\n<3>second\n");
+        let output = log_two_events(Style {
+            journal: true,
+            json: false,
+        });
+        assert_eq!(
+            output,
+            "<6> INFO claimed vip=web token=7\n<3>ERROR rejected error=first\n<3>second\n"
+        );
     }
 
     #[test]
     fn json_has_one_object_per_line_with_typed_fields() {
-        let style = Style { journal: false, json: true };
-        let output = log_two_events(style) + str::from_utf8(&style.format(Level::ERROR, "a\nb")).unwrap();
-        let lines: Vec<serde_json::Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-        assert_eq!(Vec::from_iter(lines.iter().map(|line| &line["message"])), ["claimed", "rejected", "a\nb"]);
-        assert_eq!(Vec::from_iter(lines.iter().map(|line| &line["level"])), ["INFO", "ERROR", "ERROR"]);
+        let style = Style {
+            journal: false,
+            json: true,
+        };
+        let output =
+            log_two_events(style) + str::from_utf8(&style.format(Level::ERROR, "a\nb")).unwrap();
+        let lines: Vec<serde_json::Value> = output
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect();
+        assert_eq!(
+            Vec::from_iter(lines.iter().map(|line| &line["message"])),
+            ["claimed", "rejected", "a\nb"]
+        );
+        assert_eq!(
+            Vec::from_iter(lines.iter().map(|line| &line["level"])),
+            ["INFO", "ERROR", "ERROR"]
+        );
         assert!(lines.iter().all(|line| line["timestamp"].is_string()));
         assert_eq!(lines[0]["token"], 7);
     }
@@ -212,9 +269,11 @@ mod tests {
         let (reader, pipe) = io::pipe().unwrap();
         let (mut log, guard) = non_blocking(pipe, Style::default());
         // This line exceeds the capacity of the pipe.
-        log.write_all(format!("{}\n", "x".repeat(2 << 20)).as_bytes()).unwrap();
+        log.write_all(format!("{}\n", "x".repeat(2 << 20)).as_bytes())
+            .unwrap();
         for number in 0..MAX_QUEUED_LINES * 2 {
-            log.write_all(format!("line {number}\n").as_bytes()).unwrap();
+            log.write_all(format!("line {number}\n").as_bytes())
+                .unwrap();
         }
         drop((guard, log));
         let output = io::read_to_string(reader).unwrap();
@@ -229,7 +288,9 @@ mod tests {
         log.write_all(b"stopping\n").unwrap();
         let start = Instant::now();
         drop(guard);
-        assert!(rustix::io::ioctl_fionread(&reader).unwrap() > 0 || start.elapsed() >= FLUSH_TIMEOUT);
+        assert!(
+            rustix::io::ioctl_fionread(&reader).unwrap() > 0 || start.elapsed() >= FLUSH_TIMEOUT
+        );
         assert_eq!(io::read_to_string(reader).unwrap(), "stopping\n");
     }
 }

@@ -13,7 +13,12 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Reports readiness once this node participates in the cluster, or after [`QUORUM_TIMEOUT`].
-pub async fn report_ready(node: NodeId, incarnation: u64, view: watch::Receiver<ClusterView>, failover: Failover) {
+pub async fn report_ready(
+    node: NodeId,
+    incarnation: u64,
+    view: watch::Receiver<ClusterView>,
+    failover: Failover,
+) {
     let participating = async {
         while !is_participating(node, incarnation, &view, &failover).await {
             sleep(POLL_INTERVAL).await;
@@ -34,12 +39,22 @@ async fn is_participating(
     failover: &Failover,
 ) -> bool {
     let state = view.borrow().state.clone();
-    let Some(member) = state.members.get(&node).filter(|member| member.incarnation == incarnation) else {
+    let Some(member) = state
+        .members
+        .get(&node)
+        .filter(|member| member.incarnation == incarnation)
+    else {
         return false;
     };
     let status = failover.status().await;
     match member.role {
-        Role::Director => status.director.lease_remaining.is_some_and(|lease| !lease.is_zero()),
-        Role::Witness => state.sessions.values().all(|session| status.lease_peers.contains(&session.node)),
+        Role::Director => status
+            .director
+            .lease_remaining
+            .is_some_and(|lease| !lease.is_zero()),
+        Role::Witness => state
+            .sessions
+            .values()
+            .all(|session| status.lease_peers.contains(&session.node)),
     }
 }

@@ -8,7 +8,9 @@ use crate::cluster::power_fencing::record as power_record;
 use crate::config::Config;
 use crate::history::{EventKind, NewEvent, Severity};
 use crate::kernel::files::write_atomically;
-use crate::mesh::pki::identity::{Identity, NodeRecord, Peer, peers, read_members, write_members, write_record};
+use crate::mesh::pki::identity::{
+    Identity, NodeRecord, Peer, peers, read_members, write_members, write_record,
+};
 use crate::mesh::wall_now;
 use anyhow::{Context, Result};
 use hamesh_fencing::power::{Record, Stage};
@@ -60,7 +62,8 @@ pub(super) fn is_requested(data_dir: &Path) -> bool {
 pub(super) async fn recover(config: &Config) -> Result<NewLog> {
     let data_dir = &config.node.data_dir;
     let marker = data_dir.join(RECOVER_MARKER);
-    let names = fs::read_to_string(&marker).with_context(|| format!("cannot read {}", marker.display()))?;
+    let names =
+        fs::read_to_string(&marker).with_context(|| format!("cannot read {}", marker.display()))?;
     let excluded = BTreeSet::from_iter(names.lines().map(str::to_owned));
 
     data_dir::clear_refusal(data_dir)?;
@@ -75,18 +78,41 @@ pub(super) async fn recover(config: &Config) -> Result<NewLog> {
 
     // The operator has confirmed what a fence agent otherwise would.
     if let Some(stored) = power_record::load(data_dir)? {
-        power_record::store(data_dir, Some(Record { stage: Stage::Cleared, ..stored.record }))?;
+        power_record::store(
+            data_dir,
+            Some(Record {
+                stage: Stage::Cleared,
+                ..stored.record
+            }),
+        )?;
     }
     remove_marker(data_dir, RECOVER_MARKER)?;
 
     tracing::warn!(epoch = epoch.counter, ?excluded, "cluster recovered");
-    let message = format!("recovered the cluster as its only voter (epoch {})", epoch.counter);
-    let event = NewEvent::new(EventKind::Node, "cluster_recovered", Severity::Warning, &record.name, message);
-    Ok(NewLog { store, is_takeover: false, event })
+    let message = format!(
+        "recovered the cluster as its only voter (epoch {})",
+        epoch.counter
+    );
+    let event = NewEvent::new(
+        EventKind::Node,
+        "cluster_recovered",
+        Severity::Warning,
+        &record.name,
+        message,
+    );
+    Ok(NewLog {
+        store,
+        is_takeover: false,
+        event,
+    })
 }
 
 /// The lock on `store` shows that no other process of this node is running.
-pub(super) fn read_last_state(config: &Config, identity: &Identity, store: &Store) -> Result<LastState> {
+pub(super) fn read_last_state(
+    config: &Config,
+    identity: &Identity,
+    store: &Store,
+) -> Result<LastState> {
     let (index, mut state) = store.latest_state();
     if store.is_catching_up() || !state.members.contains_key(&identity.record.id) {
         state = rebuild_state(config, identity)?;
@@ -97,9 +123,28 @@ pub(super) fn read_last_state(config: &Config, identity: &Identity, store: &Stor
 /// The state of a node without a complete log. Only the members are known, from `members.toml`.
 fn rebuild_state(config: &Config, identity: &Identity) -> Result<State> {
     let mut members = BTreeMap::new();
-    for (node, Peer { name, role, address, key, .. }) in read_members(&config.node.data_dir)? {
+    for (
+        node,
+        Peer {
+            name,
+            role,
+            address,
+            key,
+            ..
+        },
+    ) in read_members(&config.node.data_dir)?
+    {
         // Each member registers its rack when it starts.
-        members.insert(node, NewMember { name, role, rack: config.node.rack.clone(), address, key });
+        members.insert(
+            node,
+            NewMember {
+                name,
+                role,
+                rack: config.node.rack.clone(),
+                address,
+                key,
+            },
+        );
     }
 
     let record = &identity.record;
@@ -111,7 +156,10 @@ fn rebuild_state(config: &Config, identity: &Identity) -> Result<State> {
         key: identity.credentials().key.hash(),
     };
     members.insert(record.id, own);
-    Ok(State::from_members(Cluster::new(record.cluster, record.cluster_name.clone(), record.epoch), members))
+    Ok(State::from_members(
+        Cluster::new(record.cluster, record.cluster_name.clone(), record.epoch),
+        members,
+    ))
 }
 
 /// A marker that reappeared after a power failure would undo everything that has happened since.
@@ -131,10 +179,16 @@ pub fn begin_epoch(
     last: &LastState,
     excluded: &BTreeSet<String>,
 ) -> Result<ClusterEpoch> {
-    let epoch = record.current_epoch(&last.state).next(last.last_token(), wall_now());
-    let excluded = excluded.iter().filter_map(|name| last.state.member_named(name)).collect();
+    let epoch = record
+        .current_epoch(&last.state)
+        .next(last.last_token(), wall_now());
+    let excluded = excluded
+        .iter()
+        .filter_map(|name| last.state.member_named(name))
+        .collect();
     let state = last.state.recovered(record.id, &excluded, epoch);
-    let state = state.with_context(|| format!("{} is not a member according to its own state", record.name))?;
+    let state = state
+        .with_context(|| format!("{} is not a member according to its own state", record.name))?;
 
     write_members(data_dir, &peers(&state))?;
     store.replace(state, epoch.first_token, record.id)?;

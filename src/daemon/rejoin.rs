@@ -83,22 +83,38 @@ impl RefusalHandler {
     /// Returns the voters for the handshake. `None` while the log is unusable or being replaced, or the voters are changing.
     fn summarize(&self, membership: &Membership) -> Option<VoterSummary> {
         let is_current = membership.index >= self.store.status().votes_from();
-        if is_current { membership.summary() } else { None }
+        if is_current {
+            membership.summary()
+        } else {
+            None
+        }
     }
 
     /// Gives the members time to refuse this process. After a change of address, also probes the previous one.
     ///
     /// Must finish before Raft starts. A clone of the only voter could grant itself leases, and so could the nodes that
     /// a forced recovery has left behind. The error can be a [`RestartRequired`].
-    pub(super) async fn check_start(&self, node: &NodeConfig, members: &BTreeMap<NodeId, Peer>) -> Result<()> {
-        let registered = members.get(&self.identity.record.id).into_iter().flat_map(|own| own.address.links());
-        let vacated =
-            Vec::from_iter(registered.filter(|link| node.address.listen().all(|listen| listen != link.listen)));
+    pub(super) async fn check_start(
+        &self,
+        node: &NodeConfig,
+        members: &BTreeMap<NodeId, Peer>,
+    ) -> Result<()> {
+        let registered = members
+            .get(&self.identity.record.id)
+            .into_iter()
+            .flat_map(|own| own.address.links());
+        let vacated = Vec::from_iter(
+            registered.filter(|link| node.address.listen().all(|listen| listen != link.listen)),
+        );
         for link in &vacated {
             tracing::info!(previous = %link.advertise, address = %node.address, "address changed; probing the previous address");
         }
 
-        let limit = if vacated.is_empty() { FIRST_CONTACT_TIMEOUT } else { PROBE_DURATION };
+        let limit = if vacated.is_empty() {
+            FIRST_CONTACT_TIMEOUT
+        } else {
+            PROBE_DURATION
+        };
         let mut contact = std::pin::pin!(self.mesh.contact_members(&vacated, limit));
         let mut refusals = self.mesh.refused_by();
         let mut refused_peers = self.mesh.refused();
@@ -126,12 +142,21 @@ impl RefusalHandler {
 
     /// A witness cannot disable a director. But a director that has moved, and that no member accepts, may be a clone.
     fn check_not_reported_as_clone(&self) -> Result<()> {
-        if self.mesh.connectivity().borrow().values().any(|peer| peer.outgoing.is_some()) {
+        if self
+            .mesh
+            .connectivity()
+            .borrow()
+            .values()
+            .any(|peer| peer.outgoing.is_some())
+        {
             return Ok(());
         }
         for refusal in self.mesh.refused_by().borrow().values() {
             if let HandshakeRefusal::Duplicate { .. } = refusal.reason {
-                bail!("a witness reports that {}. Stop one of the two processes", refusal.reason);
+                bail!(
+                    "a witness reports that {}. Stop one of the two processes",
+                    refusal.reason
+                );
             }
         }
         Ok(())
@@ -169,9 +194,14 @@ impl RefusalHandler {
             };
             match self.judge(&mut judge, situation) {
                 Some(Verdict::Overrule(other)) => {
-                    tracing::warn!(epoch = other.counter, "a director has begun another epoch; overruling it");
+                    tracing::warn!(
+                        epoch = other.counter,
+                        "a director has begun another epoch; overruling it"
+                    );
                     let current = self.mesh.log().summary.epoch;
-                    if let Err(error) = advance_epoch(proposer, current.later(other), other.first_token).await {
+                    if let Err(error) =
+                        advance_epoch(proposer, current.later(other), other.first_token).await
+                    {
                         tracing::debug!(%error, "cannot advance the epoch");
                     }
                     sleep(RETRY_INTERVAL).await;
@@ -208,8 +238,16 @@ impl RefusalHandler {
             return 0;
         }
 
-        let is_registered = view.state.members.get(&node).is_some_and(|own| own.incarnation == self.incarnation);
-        if is_registered && view.effective.is_quorum(&members) { members.len() } else { 0 }
+        let is_registered = view
+            .state
+            .members
+            .get(&node)
+            .is_some_and(|own| own.incarnation == self.incarnation);
+        if is_registered && view.effective.is_quorum(&members) {
+            members.len()
+        } else {
+            0
+        }
     }
 
     fn judge(&self, judge: &mut RefusalJudge, situation: Situation) -> Option<Verdict> {
@@ -237,7 +275,9 @@ impl RefusalHandler {
     fn fault_of(&self, verdict: &Verdict) -> Option<LogFault> {
         match verdict {
             Verdict::Follow(_) => Some(LogFault::Superseded),
-            Verdict::Rejoin { .. } => Some(self.store.status().fault().unwrap_or(LogFault::Reverted)),
+            Verdict::Rejoin { .. } => {
+                Some(self.store.status().fault().unwrap_or(LogFault::Reverted))
+            }
             Verdict::GiveUpVote => Some(LogFault::Reverted),
             Verdict::Stop(_) | Verdict::Renumber { .. } | Verdict::Overrule(_) => None,
         }
@@ -250,26 +290,47 @@ impl RefusalHandler {
             self.save_status(LogStatus::Unusable(fault)).await?;
         }
 
-        let Self { identity, data_dir, store, .. } = self.clone();
+        let Self {
+            identity,
+            data_dir,
+            store,
+            ..
+        } = self.clone();
         let write = move || match verdict {
             Verdict::Stop(refusal) => Err(data_dir::record_refusal(&data_dir, refusal)),
             Verdict::Follow(log) => {
-                tracing::warn!(epoch = log.epoch.counter, "following a director into a newer epoch");
-                let record = NodeRecord { log_origin: log.origin, epoch: log.epoch, ..identity.record.clone() };
+                tracing::warn!(
+                    epoch = log.epoch.counter,
+                    "following a director into a newer epoch"
+                );
+                let record = NodeRecord {
+                    log_origin: log.origin,
+                    epoch: log.epoch,
+                    ..identity.record.clone()
+                };
                 Ok(write_record(&data_dir, &record)?)
             }
             Verdict::Rejoin { known } | Verdict::Renumber { known } => {
-                tracing::warn!(known, "a member has seen a start that the data directory lacks");
+                tracing::warn!(
+                    known,
+                    "a member has seen a start that the data directory lacks"
+                );
                 Ok(store.save_incarnation(known.max(store.incarnation()))?)
             }
             Verdict::GiveUpVote => {
-                tracing::warn!("a director has a change of the voters that the data directory lacks");
+                tracing::warn!(
+                    "a director has a change of the voters that the data directory lacks"
+                );
                 Ok(())
             }
             Verdict::Overrule(_) => Ok(()),
         };
         spawn_blocking(write).await??;
-        Ok(if fault.is_some() { RestartRequired::EndingLeases } else { RestartRequired::KeepingLeases })
+        Ok(if fault.is_some() {
+            RestartRequired::EndingLeases
+        } else {
+            RestartRequired::KeepingLeases
+        })
     }
 
     async fn save_status(&self, status: LogStatus) -> Result<()> {
@@ -298,7 +359,8 @@ impl RefusalHandler {
         tracing::warn!(reason = %fault, "rejoining the cluster; this node neither votes nor serves meanwhile");
         let demotion = async {
             // A sole voter may have issued tokens between the revert and its detection.
-            let was_sole_voter = fault == LogFault::Reverted && self.store.latest_membership().voters() == [id].into();
+            let was_sole_voter = fault == LogFault::Reverted
+                && self.store.latest_membership().voters() == [id].into();
             if fault == LogFault::Diverged || was_sole_voter {
                 self.preserve_tokens(proposer).await;
             }
@@ -318,7 +380,13 @@ impl RefusalHandler {
 
         self.save_status(status).await?;
         let message = format!("discarded its log to rejoin the cluster, because {fault}");
-        history.record(NewEvent::new(EventKind::Node, "node_rejoined", Severity::Warning, &node.name, message));
+        history.record(NewEvent::new(
+            EventKind::Node,
+            "node_rejoined",
+            Severity::Warning,
+            &node.name,
+            message,
+        ));
         Ok(RestartRequired::EndingLeases)
     }
 

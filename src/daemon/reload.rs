@@ -34,15 +34,21 @@ enum ReloadError {
     Disruptive(#[from] DisruptiveChange),
     #[error("the new configuration has no VIP group; to give up all VIPs, drain or stop this node")]
     NoGroups,
-    #[error("the new configuration has no VIP group and no service; to remove all services, stop this node")]
+    #[error(
+        "the new configuration has no VIP group and no service; to remove all services, stop this node"
+    )]
     NoServices,
-    #[error("{0} is empty or missing and may be truncated; put a comment line in it if this is intended")]
+    #[error(
+        "{0} is empty or missing and may be truncated; put a comment line in it if this is intended"
+    )]
     EmptiedFile(PathBuf),
     #[error("the new text is empty")]
     EmptyText,
     #[error("the file may be truncated; correct this problem and reload again:\n{}", .0.summary())]
     Truncated(Box<Diagnostic>),
-    #[error("the sync group of vip.{0} cannot change while this node holds it; restart hamesh to apply the change")]
+    #[error(
+        "the sync group of vip.{0} cannot change while this node holds it; restart hamesh to apply the change"
+    )]
     HeldSyncGroup(GroupName),
     #[error(transparent)]
     Supervisor(#[from] io::Error),
@@ -76,7 +82,11 @@ pub struct Reloader {
 
 impl Reloader {
     /// Handles `hamesh reload` and SIGHUP, one at a time.
-    pub async fn run(self: Arc<Self>, mut requests: mpsc::Receiver<ReloadRequest>, mut hangup: Signal) {
+    pub async fn run(
+        self: Arc<Self>,
+        mut requests: mpsc::Receiver<ReloadRequest>,
+        mut hangup: Signal,
+    ) {
         loop {
             let client = tokio::select! {
                 Some(client) = requests.recv() => Some(client),
@@ -88,11 +98,19 @@ impl Reloader {
             match &result {
                 Ok(changes) => {
                     tracing::info!(changes, "configuration reloaded");
-                    self.record("config_reloaded", Severity::Info, format!("reloaded its configuration: {changes}"));
+                    self.record(
+                        "config_reloaded",
+                        Severity::Info,
+                        format!("reloaded its configuration: {changes}"),
+                    );
                 }
                 Err(error) => {
                     tracing::error!(%error, "reload rejected; the running configuration stays in effect");
-                    self.record("reload_rejected", Severity::Warning, format!("rejected a reload: {error}"));
+                    self.record(
+                        "reload_rejected",
+                        Severity::Warning,
+                        format!("rejected a reload: {error}"),
+                    );
                 }
             }
             if let Some(client) = client {
@@ -103,7 +121,13 @@ impl Reloader {
 
     /// Adds an event about this node's configuration to the history.
     pub fn record(&self, code: &str, severity: Severity, message: String) {
-        self.history.record(NewEvent::new(EventKind::Config, code, severity, self.history.node_name(), message));
+        self.history.record(NewEvent::new(
+            EventKind::Config,
+            code,
+            severity,
+            self.history.node_name(),
+            message,
+        ));
     }
 
     /// Returns a summary of the changes.
@@ -115,14 +139,21 @@ impl Reloader {
     }
 
     /// Returns the running configuration, and a valid new one. `cluster_text` replaces the contents of `cluster.toml`.
-    async fn load(&self, cluster_text: Option<String>) -> Result<(Arc<Config>, Candidate), ReloadError> {
+    async fn load(
+        &self,
+        cluster_text: Option<String>,
+    ) -> Result<(Arc<Config>, Candidate), ReloadError> {
         let candidate = Candidate::load(cluster_text).await??;
         let old = self.config.borrow().clone();
         self.validate(&old, &candidate.config).await?;
         Ok((old, candidate))
     }
 
-    async fn activate(&self, old: Arc<Config>, mut candidate: Candidate) -> Result<String, ReloadError> {
+    async fn activate(
+        &self,
+        old: Arc<Config>,
+        mut candidate: Candidate,
+    ) -> Result<String, ReloadError> {
         let new = candidate.config.clone();
         candidate.perform(ReloadStep::Prepare).await?;
         let bfd_setup = self.bfd.prepare(&new.bfd)?;
@@ -155,21 +186,32 @@ impl Reloader {
         }
         self.check_nothing_is_taken(old, new).await?;
         // The instance would need a new lease, which would interrupt its traffic.
-        match self.held_instances(old).await.into_iter().find(|name| diff::sync_group_changed(old, new, name)) {
+        match self
+            .held_instances(old)
+            .await
+            .into_iter()
+            .find(|name| diff::sync_group_changed(old, new, name))
+        {
             Some(name) => Err(ReloadError::HeldSyncGroup(name)),
             None => Ok(()),
         }
     }
 
     /// Fails if `new` adds an address, a device or an IPVS service that exists and that hamesh did not create.
-    pub async fn check_nothing_is_taken(&self, old: &Arc<Config>, new: &Arc<Config>) -> Result<(), FailoverError> {
+    pub async fn check_nothing_is_taken(
+        &self,
+        old: &Arc<Config>,
+        new: &Arc<Config>,
+    ) -> Result<(), FailoverError> {
         failover::check_nothing_is_taken(old, new).await?;
         if new.node.role != Role::Director || self.lvs.is_disabled() {
             return Ok(());
         }
 
         let (old, new) = (old.clone(), new.clone());
-        let taken = spawn_blocking(move || find_taken_service(&old, &new)).await.unwrap_or_default();
+        let taken = spawn_blocking(move || find_taken_service(&old, &new))
+            .await
+            .unwrap_or_default();
         taken.map_or(Ok(()), |key| Err(LvsError::ServiceTaken(key).into()))
     }
 
@@ -177,9 +219,20 @@ impl Reloader {
     pub async fn held_instances(&self, config: &Config) -> Vec<GroupName> {
         let status = self.failover.status().await;
         let state = self.raft.view().borrow().state.clone();
-        let is_served = |name: &str| status.director.instances.get(name).is_some_and(|instance| instance.gate_open);
+        let is_served = |name: &str| {
+            status
+                .director
+                .instances
+                .get(name)
+                .is_some_and(|instance| instance.gate_open)
+        };
         let is_granted = |name: &str| state.holder_node(config.group_of(name)) == Some(self.node);
-        config.instances.keys().filter(|name| is_served(name) || is_granted(name)).cloned().collect()
+        config
+            .instances
+            .keys()
+            .filter(|name| is_served(name) || is_granted(name))
+            .cloned()
+            .collect()
     }
 }
 
@@ -191,8 +244,13 @@ impl Reload for Reloader {
             }
             let (old, mut candidate) = self.load(Some(text)).await?;
             check_complete(&old, &candidate.config)?;
-            let scripts = candidate.run_track_scripts(new_scripts(&old, &candidate.config)).await?;
-            Ok(Checked { config: candidate.config, scripts })
+            let scripts = candidate
+                .run_track_scripts(new_scripts(&old, &candidate.config))
+                .await?;
+            Ok(Checked {
+                config: candidate.config,
+                scripts,
+            })
         })
     }
 
@@ -200,7 +258,12 @@ impl Reload for Reloader {
         Box::pin(async move {
             let _exclusive = self.exclusive.lock().await;
             // A rollback may have to remove the only VIP, so only the files on disk are checked for completeness.
-            let running = self.config.borrow().cluster_text().unwrap_or_default().to_owned();
+            let running = self
+                .config
+                .borrow()
+                .cluster_text()
+                .unwrap_or_default()
+                .to_owned();
             if let Ok((old, reread)) = self.load(Some(running)).await {
                 check_complete(&old, &reread.config)?;
             }

@@ -48,11 +48,15 @@ pub enum RestartError {
     Taken(#[from] FailoverError),
     #[error("lease.ttl has changed while this node holds VIPs; use `systemctl restart hamesh`")]
     LeaseTtlChanged,
-    #[error("vip.{0} has changed while this node holds it; reload first, or use `systemctl restart hamesh`")]
+    #[error(
+        "vip.{0} has changed while this node holds it; reload first, or use `systemctl restart hamesh`"
+    )]
     HeldInstanceChanged(GroupName),
     #[error("vip.{0} is waiting for an address that another group still holds; retry later")]
     AddressPending(GroupName),
-    #[error("this node cannot write its Raft log, so it might not start again. Repair the disk first")]
+    #[error(
+        "this node cannot write its Raft log, so it might not start again. Repair the disk first"
+    )]
     DiskFailed,
     #[error("the disk is too slow to restart before the leases end. Run `hamesh node drain` first")]
     DiskSlow,
@@ -62,7 +66,8 @@ impl RestartError {
     /// Omits the output of `hamesh config check`, which quotes the configuration and may contain a password.
     fn summary(&self) -> String {
         if let Self::CheckFailed { status, stderr } = self {
-            let hidden = || format!("`hamesh config check` failed ({status}); run it to see the errors");
+            let hidden =
+                || format!("`hamesh config check` failed ({status}); run it to see the errors");
             return format_check::refusal_in(stderr).map_or_else(hidden, str::to_owned);
         }
         self.to_string()
@@ -89,7 +94,10 @@ pub(super) async fn wait_for_request(
             Some(request) = requests.recv() => Some(request),
             _ = signal.recv() => None,
         };
-        let result = if let Some(excluded) = request.as_ref().and_then(|request| request.recover_without.as_ref()) {
+        let result = if let Some(excluded) = request
+            .as_ref()
+            .and_then(|request| request.recover_without.as_ref())
+        {
             recovery::request(&reloader.config.borrow().node.data_dir, excluded)
                 .map(|()| Restart::Daemon)
                 .map_err(Into::into)
@@ -98,10 +106,17 @@ pub(super) async fn wait_for_request(
         };
         if let Err(error) = &result {
             tracing::error!(%error, "restart rejected; the daemon keeps running");
-            reloader.record("restart_rejected", Severity::Warning, format!("rejected a restart: {}", error.summary()));
+            reloader.record(
+                "restart_rejected",
+                Severity::Warning,
+                format!("rejected a restart: {}", error.summary()),
+            );
         }
         if let Some(request) = request {
-            request.reply.send(result.as_ref().map(drop).map_err(RestartError::summary)).ok();
+            request
+                .reply
+                .send(result.as_ref().map(drop).map_err(RestartError::summary))
+                .ok();
         }
         if let Ok(restart) = result {
             return restart;
@@ -122,8 +137,12 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
         None | Some(DisruptiveChange::Restart(_) | DisruptiveChange::LeaseTtl) => {}
         Some(change) => return Err(change.into()),
     }
-    let current_ports =
-        Vec::from_iter(old.node.address.listen().flat_map(|mesh| [mesh.port(), lease_address(mesh).port()]));
+    let current_ports = Vec::from_iter(
+        old.node
+            .address
+            .listen()
+            .flat_map(|mesh| [mesh.port(), lease_address(mesh).port()]),
+    );
     for endpoint in [|mesh| mesh, lease_address] {
         let mut addresses = Vec::from_iter(new.node.address.listen().map(endpoint));
         // This process has these ports, so only the IP address can be tested.
@@ -131,7 +150,8 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
             .iter_mut()
             .filter(|address| current_ports.contains(&address.port()))
             .for_each(|address| address.set_port(0));
-        bind_links(&addresses).map_err(|(address, error)| RestartError::Bind(address.ip(), error))?;
+        bind_links(&addresses)
+            .map_err(|(address, error)| RestartError::Bind(address.ip(), error))?;
     }
     let socket_check = candidate.perform(ReloadStep::CheckAdminSocket).await;
     socket_check.map_err(|error| ListenError::Admin(new.admin.socket.clone(), error))?;
@@ -154,14 +174,21 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
         if is_too_slow {
             return Err(RestartError::DiskSlow);
         }
-        let change = new.local_instance(&name).map(|instance| InstanceChange::between(&old.instances[&name], instance));
-        if !matches!(change, Some(InstanceChange::Unchanged | InstanceChange::InPlace))
-            || diff::sync_group_changed(&old, &new, &name)
+        let change = new
+            .local_instance(&name)
+            .map(|instance| InstanceChange::between(&old.instances[&name], instance));
+        if !matches!(
+            change,
+            Some(InstanceChange::Unchanged | InstanceChange::InPlace)
+        ) || diff::sync_group_changed(&old, &new, &name)
         {
             return Err(RestartError::HeldInstanceChanged(name));
         }
         let group = new.group_of(&name);
-        if state.holder(group).is_some_and(|grant| Some(&grant.definition) != lease_definition(&new, group).as_ref()) {
+        if state
+            .holder(group)
+            .is_some_and(|grant| Some(&grant.definition) != lease_definition(&new, group).as_ref())
+        {
             return Err(RestartError::AddressPending(name));
         }
     }

@@ -33,11 +33,27 @@ impl Signals {
         // tokio's handlers are global, so the streams keep working with later runtimes.
         let runtime = Builder::new_current_thread().enable_io().build()?;
         let _context = runtime.enter();
-        let (terminate, interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-        let (dump, restart) = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
+        let (terminate, interrupt) = (
+            signal(SignalKind::terminate())?,
+            signal(SignalKind::interrupt())?,
+        );
+        let (dump, restart) = (
+            signal(SignalKind::user_defined1())?,
+            signal(SignalKind::user_defined2())?,
+        );
         let hangup = signal(SignalKind::hangup())?;
         handled_signals().thread_unblock()?;
-        Ok(Self { exit: ExitSignals { stop: StopSignals { terminate, interrupt }, restart }, hangup, dump })
+        Ok(Self {
+            exit: ExitSignals {
+                stop: StopSignals {
+                    terminate,
+                    interrupt,
+                },
+                restart,
+            },
+            hangup,
+            dump,
+        })
     }
 }
 

@@ -31,7 +31,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Carries out each takeover that the tie-breaker allows. Returns when one needs a new log, which the next process begins.
 ///
 /// The only voter keeps its log, and just moves it to the new epoch.
-pub(super) async fn follow_tie_breaker(cluster: &Cluster, failover: &Failover, data_dir: &Path, history: &History) {
+pub(super) async fn follow_tie_breaker(
+    cluster: &Cluster,
+    failover: &Failover,
+    data_dir: &Path,
+    history: &History,
+) {
     let mut takeover = failover.takeover();
     loop {
         let Ok(Some(epoch)) = takeover.wait_for(Option::is_some).await.map(|epoch| *epoch) else {
@@ -40,17 +45,30 @@ pub(super) async fn follow_tie_breaker(cluster: &Cluster, failover: &Failover, d
 
         let view = cluster.raft.view().borrow().clone();
         if view.effective.is_quorum(&[cluster.node].into()) && cluster.mesh.log().fault.is_none() {
-            let command = Command::AdvanceEpoch { epoch, foreign_token: FencingToken(epoch.first_token - 1) };
+            let command = Command::AdvanceEpoch {
+                epoch,
+                foreign_token: FencingToken(epoch.first_token - 1),
+            };
             match cluster.proposer.propose(command, PROPOSAL_TIMEOUT).await {
-                Ok(_) => history.record(takeover_event(&view.state, cluster.node, Evidence::TieBreaker, epoch)),
+                Ok(_) => history.record(takeover_event(
+                    &view.state,
+                    cluster.node,
+                    Evidence::TieBreaker,
+                    epoch,
+                )),
                 Err(error) => tracing::debug!(%error, "cannot advance the epoch; retrying"),
             }
         } else {
             let marker = data_dir.join(MARKER);
-            match spawn_blocking(move || write_atomically(&marker, b"", 0o600)).await.map_err(io::Error::from).flatten()
+            match spawn_blocking(move || write_atomically(&marker, b"", 0o600))
+                .await
+                .map_err(io::Error::from)
+                .flatten()
             {
                 Ok(()) => return,
-                Err(error) => tracing::error!(%error, "cannot store the decision to take over; retrying"),
+                Err(error) => {
+                    tracing::error!(%error, "cannot store the decision to take over; retrying")
+                }
             }
         }
         sleep(RETRY_INTERVAL).await;
@@ -70,7 +88,9 @@ enum Evidence {
 pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
     let data_dir = &config.node.data_dir;
     let evidence = match power_record::load(data_dir)? {
-        Some(stored) if stored.record.stage == Stage::PeerOff => Evidence::PowerOff(stored.current()?),
+        Some(stored) if stored.record.stage == Stage::PeerOff => {
+            Evidence::PowerOff(stored.current()?)
+        }
         _ if data_dir.join(MARKER).exists() => Evidence::TieBreaker,
         _ => return Ok(None),
     };
@@ -91,7 +111,14 @@ pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
     {
         // The peer may have taken over while this machine was off. The log may already have been replaced.
         if let Some(cluster) = &state.cluster {
-            write_record(data_dir, &NodeRecord { log_origin: cluster.log_origin, epoch: cluster.epoch, ..record })?;
+            write_record(
+                data_dir,
+                &NodeRecord {
+                    log_origin: cluster.log_origin,
+                    epoch: cluster.epoch,
+                    ..record
+                },
+            )?;
         }
         return power_record::store(data_dir, Some(power)).map(|()| None);
     }
@@ -101,27 +128,64 @@ pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
     }
 
     let peer = state.peer_of(record.id).unwrap_or(record.id);
-    let epoch = takeover_epoch(record.current_epoch(state), last.last_token(), wall_now(), record.id, peer);
-    let continued = state.continued(epoch).context("the state names no cluster")?;
+    let epoch = takeover_epoch(
+        record.current_epoch(state),
+        last.last_token(),
+        wall_now(),
+        record.id,
+        peer,
+    );
+    let continued = state
+        .continued(epoch)
+        .context("the state names no cluster")?;
     store.replace(continued, epoch.first_token, record.id)?;
     write_record(data_dir, &record.in_new_log(epoch))?;
     match evidence {
-        Evidence::PowerOff(power) => power_record::store(data_dir, Some(Record { stage: Stage::Cleared, ..power }))?,
+        Evidence::PowerOff(power) => power_record::store(
+            data_dir,
+            Some(Record {
+                stage: Stage::Cleared,
+                ..power
+            }),
+        )?,
         Evidence::TieBreaker => remove_marker(data_dir, MARKER)?,
     }
 
     let event = takeover_event(state, record.id, evidence, epoch);
-    Ok(Some(NewLog { store, is_takeover: true, event }))
+    Ok(Some(NewLog {
+        store,
+        is_takeover: true,
+        event,
+    }))
 }
 
 /// Logs a takeover by `node`, and returns its event.
-fn takeover_event(state: &State, node: NodeId, evidence: Evidence, epoch: ClusterEpoch) -> NewEvent {
+fn takeover_event(
+    state: &State,
+    node: NodeId,
+    evidence: Evidence,
+    epoch: ClusterEpoch,
+) -> NewEvent {
     let peer = state.node_name(state.peer_of(node).unwrap_or(node));
     let (code, reason) = match evidence {
         Evidence::PowerOff(_) => ("peer_fenced", "the fence agent reports as off"),
         Evidence::TieBreaker => ("peer_silent", "was silent while the tie-breaker answered"),
     };
-    tracing::warn!(peer, epoch = epoch.counter, cause = code, "took over from the peer");
-    let message = format!("took over from {peer}, which {reason} (epoch {})", epoch.counter);
-    NewEvent::new(EventKind::Node, code, Severity::Warning, &state.node_name(node), message)
+    tracing::warn!(
+        peer,
+        epoch = epoch.counter,
+        cause = code,
+        "took over from the peer"
+    );
+    let message = format!(
+        "took over from {peer}, which {reason} (epoch {})",
+        epoch.counter
+    );
+    NewEvent::new(
+        EventKind::Node,
+        code,
+        Severity::Warning,
+        &state.node_name(node),
+        message,
+    )
 }

@@ -61,7 +61,10 @@ enum Stage {
 
 impl Stage {
     fn is_claiming(self) -> bool {
-        matches!(self, Self::ProgrammingIpvs(_) | Self::AddingAddresses(_) | Self::Ready)
+        matches!(
+            self,
+            Self::ProgrammingIpvs(_) | Self::AddingAddresses(_) | Self::Ready
+        )
     }
 }
 
@@ -85,10 +88,21 @@ impl Activations {
         token: FencingToken,
         open: &[GroupDefinition],
     ) {
-        let gate_open = instances.in_group(group).all(|instance| open.contains(instance.definition()));
-        self.groups.insert(group.to_owned(), Activation { token, stage: Stage::Resumed, gate_open });
+        let gate_open = instances
+            .in_group(group)
+            .all(|instance| open.contains(instance.definition()));
+        self.groups.insert(
+            group.to_owned(),
+            Activation {
+                token,
+                stage: Stage::Resumed,
+                gate_open,
+            },
+        );
         if !instances.config().node.guard {
-            instances.in_group(group).for_each(|instance| addresses.adopt(instance));
+            instances
+                .in_group(group)
+                .for_each(|instance| addresses.adopt(instance));
         }
     }
 
@@ -107,7 +121,8 @@ impl Activations {
             return self.fail(cx, instances, group, token, ClaimError::DefinitionMismatch);
         }
         let services = instances.services(group);
-        let programming = (!services.is_empty()).then(|| cx.start(Operation::EnableServices(services)));
+        let programming =
+            (!services.is_empty()).then(|| cx.start(Operation::EnableServices(services)));
         let stage = match programming {
             Some(id) if !self.is_open(group) => Stage::ProgrammingIpvs(id),
             Some(_) | None => Self::add_addresses(cx, instances, addresses, group),
@@ -116,7 +131,12 @@ impl Activations {
     }
 
     /// Claim, step 2: adds the addresses and routes. In guard mode keepalived does that.
-    fn add_addresses(cx: &mut Context, instances: &Instances, addresses: &mut Addresses, group: &str) -> Stage {
+    fn add_addresses(
+        cx: &mut Context,
+        instances: &Instances,
+        addresses: &mut Addresses,
+        group: &str,
+    ) -> Stage {
         if instances.config().node.guard {
             return Stage::Ready;
         }
@@ -133,12 +153,21 @@ impl Activations {
         result: &Result<(), HostError>,
     ) {
         let waiting = [Stage::ProgrammingIpvs(id), Stage::AddingAddresses(id)];
-        let found = self.groups.iter().find(|(_, activation)| waiting.contains(&activation.stage));
-        let Some((group, &Activation { token, stage, .. })) = found else { return };
+        let found = self
+            .groups
+            .iter()
+            .find(|(_, activation)| waiting.contains(&activation.stage));
+        let Some((group, &Activation { token, stage, .. })) = found else {
+            return;
+        };
         let group = &group.clone();
         let next = match result {
-            Err(error) => return self.fail(cx, instances, group, token, ClaimError::Host(error.clone())),
-            Ok(()) if stage == Stage::ProgrammingIpvs(id) => Self::add_addresses(cx, instances, addresses, group),
+            Err(error) => {
+                return self.fail(cx, instances, group, token, ClaimError::Host(error.clone()));
+            }
+            Ok(()) if stage == Stage::ProgrammingIpvs(id) => {
+                Self::add_addresses(cx, instances, addresses, group)
+            }
             Ok(()) => Stage::Ready,
         };
         self.set_stage(group, token, next);
@@ -147,11 +176,15 @@ impl Activations {
     /// Claim, step 3: opens the gate. A gate transaction is expensive, so groups that are adding addresses at the same
     /// time share one. The holder limits their number.
     pub(super) fn open_ready(&mut self, cx: &mut Context, instances: &Instances) {
-        let is_adding = |activation: &Activation| matches!(activation.stage, Stage::AddingAddresses(_));
+        let is_adding =
+            |activation: &Activation| matches!(activation.stage, Stage::AddingAddresses(_));
         if !std::mem::take(&mut self.may_open) || self.groups.values().any(is_adding) {
             return;
         }
-        let ready = self.groups.iter().filter(|(_, activation)| activation.stage == Stage::Ready);
+        let ready = self
+            .groups
+            .iter()
+            .filter(|(_, activation)| activation.stage == Stage::Ready);
         let holds = ready.map(|(group, activation)| hold(instances, group, activation.token));
         let (exempt, holds): (Vec<_>, Vec<_>) = holds.partition(bypasses_gate);
         for hold in exempt {
@@ -172,10 +205,23 @@ impl Activations {
     ) {
         let Hold { group, token, .. } = hold;
         if let Err(error) = result {
-            return self.fail(cx, instances, &group, token, ClaimError::Host(error.clone()));
+            return self.fail(
+                cx,
+                instances,
+                &group,
+                token,
+                ClaimError::Host(error.clone()),
+            );
         }
         tracing::info!(%group, %token, "group claimed");
-        self.groups.insert(group.clone(), Activation { token, stage: Stage::Active, gate_open: true });
+        self.groups.insert(
+            group.clone(),
+            Activation {
+                token,
+                stage: Stage::Active,
+                gate_open: true,
+            },
+        );
         self.failures.remove(&group);
         for subject in subjects(instances, &group) {
             cx.emit(Action::LeaseChanged(LeaseEvent::Acquired(subject, token.0)));
@@ -184,7 +230,14 @@ impl Activations {
         cx.push_holder_event(holder::Event::Claimed(group, token));
     }
 
-    fn fail(&mut self, cx: &mut Context, instances: &Instances, group: &str, token: FencingToken, error: ClaimError) {
+    fn fail(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        group: &str,
+        token: FencingToken,
+        error: ClaimError,
+    ) {
         tracing::error!(%group, %token, %error, "claim failed");
         self.failures.insert(group.to_owned(), (cx.now(), error));
         self.release(cx, instances, group, token);
@@ -193,14 +246,24 @@ impl Activations {
 
     /// Releases the group if its claim is still in progress. The holder would wait for the claim, and the kernel may hang.
     pub(super) fn cancel_claim(&mut self, cx: &mut Context, instances: &Instances, group: &str) {
-        if let Some(&Activation { token, .. }) = self.groups.get(group).filter(|entry| entry.stage.is_claiming()) {
+        if let Some(&Activation { token, .. }) = self
+            .groups
+            .get(group)
+            .filter(|entry| entry.stage.is_claiming())
+        {
             tracing::info!(%group, %token, "claim cancelled");
             self.release(cx, instances, group, token);
         }
     }
 
     /// As [`Self::release_all`], for one group.
-    pub(super) fn release(&mut self, cx: &mut Context, instances: &Instances, group: &str, token: FencingToken) {
+    pub(super) fn release(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        group: &str,
+        token: FencingToken,
+    ) {
         self.release_all(cx, instances, &[(group.to_owned(), token)]);
     }
 
@@ -228,12 +291,18 @@ impl Activations {
         cx: &mut Context,
         instances: &Instances,
         addresses: &mut Addresses,
-        Hold { group, token, definitions }: &Hold,
+        Hold {
+            group,
+            token,
+            definitions,
+        }: &Hold,
         result: &Result<(), HostError>,
     ) -> ReleaseOutcome {
         let stage = self.groups.remove(group).map(|activation| activation.stage);
         cx.emit(Action::DisableServices(instances.services(group)));
-        instances.in_group(group).for_each(|instance| addresses.remove(instance.name()));
+        instances
+            .in_group(group)
+            .for_each(|instance| addresses.remove(instance.name()));
         instances.broadcast(cx, group, &router::Event::Revoked);
         if let Err(error) = result {
             tracing::error!(%group, %token, %error, "cannot close the gate; letting the lease expire");
@@ -244,7 +313,11 @@ impl Activations {
             return ReleaseOutcome::CloseFailed;
         }
         tracing::info!(%group, %token, "group released");
-        if stage == Some(Stage::Failed) { ReleaseOutcome::ClaimFailed } else { ReleaseOutcome::Released }
+        if stage == Some(Stage::Failed) {
+            ReleaseOutcome::ClaimFailed
+        } else {
+            ReleaseOutcome::Released
+        }
     }
 
     /// Extends the gate's deadline, which all groups share.
@@ -271,7 +344,11 @@ impl Activations {
         addresses.on_renewed(cx, had_expired);
         if had_expired {
             // The expired gate may have dropped announcements.
-            for (group, _) in self.groups.iter().filter(|(_, activation)| activation.stage == Stage::Active) {
+            for (group, _) in self
+                .groups
+                .iter()
+                .filter(|(_, activation)| activation.stage == Stage::Active)
+            {
                 instances.broadcast(cx, group, &router::Event::Announce);
             }
         }
@@ -285,7 +362,12 @@ impl Activations {
     }
 
     /// Follows a reload that gave an instance its first IPVS service, or removed its last.
-    pub(super) fn update_services(&self, cx: &mut Context, instance: &Instance, has_services: bool) {
+    pub(super) fn update_services(
+        &self,
+        cx: &mut Context,
+        instance: &Instance,
+        has_services: bool,
+    ) {
         let services = vec![ServiceGroup::Instance(instance.name().clone())];
         if !has_services {
             cx.emit(Action::DisableServices(services));
@@ -295,7 +377,14 @@ impl Activations {
     }
 
     fn set_stage(&mut self, group: &str, token: FencingToken, stage: Stage) {
-        self.groups.insert(group.to_owned(), Activation { token, stage, gate_open: self.is_open(group) });
+        self.groups.insert(
+            group.to_owned(),
+            Activation {
+                token,
+                stage,
+                gate_open: self.is_open(group),
+            },
+        );
         self.may_open = true;
     }
 
@@ -309,21 +398,37 @@ impl Activations {
     }
 
     pub(super) fn is_open(&self, group: &str) -> bool {
-        self.groups.get(group).is_some_and(|activation| activation.gate_open)
+        self.groups
+            .get(group)
+            .is_some_and(|activation| activation.gate_open)
     }
 
     /// The group's entry in the gate, if its claim is complete.
     pub(super) fn active_hold(&self, instances: &Instances, group: &str) -> Option<Hold> {
-        let activation = self.groups.get(group).filter(|activation| activation.stage == Stage::Active)?;
+        let activation = self
+            .groups
+            .get(group)
+            .filter(|activation| activation.stage == Stage::Active)?;
         Some(hold(instances, group, activation.token))
     }
 
-    pub(super) fn warnings(&self, now: LeaseInstant, instances: &Instances) -> Vec<DirectorWarning> {
+    pub(super) fn warnings(
+        &self,
+        now: LeaseInstant,
+        instances: &Instances,
+    ) -> Vec<DirectorWarning> {
         let recent = self.failures.iter().filter(|(group, (failed_at, _))| {
-            now.since(*failed_at) < holder::MAX_PREEMPTION_BACKOFF && instances.in_group(group).next().is_some()
+            now.since(*failed_at) < holder::MAX_PREEMPTION_BACKOFF
+                && instances.in_group(group).next().is_some()
         });
-        let failures = recent.map(|(group, (_, error))| DirectorWarning::ClaimFailed(group.clone(), error.clone()));
-        self.arm_error.clone().map(DirectorWarning::ArmFailed).into_iter().chain(failures).collect()
+        let failures = recent
+            .map(|(group, (_, error))| DirectorWarning::ClaimFailed(group.clone(), error.clone()));
+        self.arm_error
+            .clone()
+            .map(DirectorWarning::ArmFailed)
+            .into_iter()
+            .chain(failures)
+            .collect()
     }
 }
 
@@ -334,12 +439,25 @@ pub(super) fn bypasses_gate(hold: &Hold) -> bool {
 }
 
 fn hold(instances: &Instances, group: &str, token: FencingToken) -> Hold {
-    let definitions = instances.in_group(group).map(|instance| instance.definition().clone()).collect();
-    Hold { group: group.to_owned(), token, definitions }
+    let definitions = instances
+        .in_group(group)
+        .map(|instance| instance.definition().clone())
+        .collect();
+    Hold {
+        group: group.to_owned(),
+        token,
+        definitions,
+    }
 }
 
 /// The subjects of the notifications that depend on the group's lease.
 fn subjects(instances: &Instances, group: &str) -> impl Iterator<Item = Subject> {
-    let sync_group = instances.in_group(group).find_map(|instance| instance.config().sync_group.clone());
-    instances.names_in_group(group).into_iter().map(Subject::Instance).chain(sync_group.map(Subject::SyncGroup))
+    let sync_group = instances
+        .in_group(group)
+        .find_map(|instance| instance.config().sync_group.clone());
+    instances
+        .names_in_group(group)
+        .into_iter()
+        .map(Subject::Instance)
+        .chain(sync_group.map(Subject::SyncGroup))
 }

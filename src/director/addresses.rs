@@ -74,13 +74,18 @@ impl Addresses {
 
     /// Records the instance's addresses as installed, so they are refreshed and later removed. Does not add them.
     pub(super) fn adopt(&mut self, instance: &Instance) {
-        self.installed.insert(instance.name().clone(), instance.address_set());
+        self.installed
+            .insert(instance.name().clone(), instance.address_set());
         if !instance.config().uses_vrrp() {
             self.announced.insert(instance.name().clone());
         }
     }
 
-    pub(super) fn add<'a>(&mut self, cx: &mut Context, instances: impl Iterator<Item = &'a Instance>) -> OperationId {
+    pub(super) fn add<'a>(
+        &mut self,
+        cx: &mut Context,
+        instances: impl Iterator<Item = &'a Instance>,
+    ) -> OperationId {
         let mut all = AddressSet::default();
         for instance in instances {
             let set = instance.address_set();
@@ -102,13 +107,21 @@ impl Addresses {
     /// ones are removed.
     pub(super) fn update(&mut self, cx: &mut Context, instance: &Instance) {
         let new = instance.address_set();
-        let Some(installed) = self.installed.get_mut(instance.name()).filter(|old| **old != new) else { return };
+        let Some(installed) = self
+            .installed
+            .get_mut(instance.name())
+            .filter(|old| **old != new)
+        else {
+            return;
+        };
         let mut old = std::mem::replace(installed, new.clone());
 
         // The kernel cannot change the prefix or peer of an IPv6 address, and rejects a second route to a destination.
         let mut conflicting = old.clone();
         retain_addresses(&mut conflicting, |interface, old| {
-            let differs = |new: &Vip| (new.prefix_len, new.attributes.peer) != (old.prefix_len, old.attributes.peer);
+            let differs = |new: &Vip| {
+                (new.prefix_len, new.attributes.peer) != (old.prefix_len, old.attributes.peer)
+            };
             old.address.is_ipv6() && find(&new, interface, old).is_some_and(differs)
         });
         // Deleting an address silently clears the source of its routes, so in that case all routes are replaced.
@@ -123,9 +136,25 @@ impl Addresses {
         self.queue_removal(instance.name(), old);
     }
 
-    fn queue_removal(&mut self, name: &str, AddressSet { placements, routing }: AddressSet) {
+    fn queue_removal(
+        &mut self,
+        name: &str,
+        AddressSet {
+            placements,
+            routing,
+        }: AddressSet,
+    ) {
         // Routes are queued separately, because only a remaining address has to stay behind the gate.
-        for set in [AddressSet { routing, placements: Vec::new() }, AddressSet { placements, routing: Vec::new() }] {
+        for set in [
+            AddressSet {
+                routing,
+                placements: Vec::new(),
+            },
+            AddressSet {
+                placements,
+                routing: Vec::new(),
+            },
+        ] {
             let is_retrying = |queued: &Removal| queued.retry_at.is_some() && queued.set == set;
             if !set.is_empty() && !self.removals.iter().any(is_retrying) {
                 self.removals.push(Removal {
@@ -142,11 +171,17 @@ impl Addresses {
     /// Returns the lifetime for addresses that are set now, and schedules a refresh before it ends.
     fn assign_lifetime(&mut self, cx: &Context) -> Duration {
         let may_linger = self.persistent_gate && self.announced.is_empty();
-        let count = if may_linger { self.installed.values().map(count_addresses).sum() } else { 0 };
+        let count = if may_linger {
+            self.installed.values().map(count_addresses).sum()
+        } else {
+            0
+        };
         let scaled = LIFETIME_PER_ADDRESS.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
         let lifetime = scaled.min(MAX_LIFETIME).max(self.lease_duration);
         self.shortest_lifetime = self.shortest_lifetime.min(lifetime);
-        self.refresh_after = self.refresh_after.earlier(cx.now() + (lifetime / 2).max(MIN_REFRESH_INTERVAL));
+        self.refresh_after = self
+            .refresh_after
+            .earlier(cx.now() + (lifetime / 2).max(MIN_REFRESH_INTERVAL));
         lifetime + self.lease_extension
     }
 
@@ -155,11 +190,18 @@ impl Addresses {
         if after_gap {
             self.refresh_after = cx.now();
         }
-        if self.installed.is_empty() || self.refresh.is_some() || !cx.now().reached(self.refresh_after) {
+        if self.installed.is_empty()
+            || self.refresh.is_some()
+            || !cx.now().reached(self.refresh_after)
+        {
             return;
         }
         let lifetime = self.assign_lifetime(cx);
-        let placements = self.installed.values().flat_map(|set| set.placements.clone()).collect();
+        let placements = self
+            .installed
+            .values()
+            .flat_map(|set| set.placements.clone())
+            .collect();
         self.refresh = Some(cx.start(Operation::RefreshAddresses(placements, lifetime)));
         self.refresh_after = cx.now() + (self.shortest_lifetime / 2).max(MIN_REFRESH_INTERVAL);
         self.shortest_lifetime = lifetime - self.lease_extension;
@@ -170,16 +212,31 @@ impl Addresses {
         self.unverified.insert(interface);
     }
 
-    pub(super) fn on_completed(&mut self, cx: &Context, id: OperationId, result: &Result<(), HostError>) {
+    pub(super) fn on_completed(
+        &mut self,
+        cx: &Context,
+        id: OperationId,
+        result: &Result<(), HostError>,
+    ) {
         self.refresh.take_if(|refresh| *refresh == id);
         self.restore.take_if(|restore| *restore == id);
-        let Some(position) = self.removals.iter().position(|removal| removal.operation == Some(id)) else { return };
+        let Some(position) = self
+            .removals
+            .iter()
+            .position(|removal| removal.operation == Some(id))
+        else {
+            return;
+        };
         let mut removal = self.removals.remove(position);
         if let Err(error) = result {
             if removal.error.replace(error.clone()).is_none() {
                 tracing::error!(instance = %removal.instance, %error, "address removal failed; retrying");
             }
-            self.removals.push(Removal { operation: None, retry_at: Some(cx.now() + RETRY_INTERVAL), ..removal });
+            self.removals.push(Removal {
+                operation: None,
+                retry_at: Some(cx.now() + RETRY_INTERVAL),
+                ..removal
+            });
         }
     }
 
@@ -191,14 +248,23 @@ impl Addresses {
         if !self.unverified.is_empty() && self.restore.is_none() {
             self.restore(cx);
         }
-        let mut running = self.removals.iter().filter(|removal| removal.operation.is_some()).count();
+        let mut running = self
+            .removals
+            .iter()
+            .filter(|removal| removal.operation.is_some())
+            .count();
         self.removals.retain_mut(|removal| {
             cx.take_expired(&mut removal.retry_at);
-            if removal.operation.is_some() || removal.retry_at.is_some() || running >= MAX_CONCURRENT_REMOVALS {
+            if removal.operation.is_some()
+                || removal.retry_at.is_some()
+                || running >= MAX_CONCURRENT_REMOVALS
+            {
                 return true;
             }
             // Any instance may have claimed some of the addresses since the removal was queued.
-            self.installed.values().for_each(|in_use| subtract(&mut removal.set, in_use));
+            self.installed
+                .values()
+                .for_each(|in_use| subtract(&mut removal.set, in_use));
             if removal.set.is_empty() {
                 return false;
             }
@@ -212,45 +278,83 @@ impl Addresses {
         let unverified = std::mem::take(&mut self.unverified);
         // One entry per interface, because each entry costs an address dump.
         let mut merged = BTreeMap::new();
-        for Placement { interface, vips } in self.installed.values().flat_map(|set| &set.placements) {
+        for Placement { interface, vips } in self.installed.values().flat_map(|set| &set.placements)
+        {
             if unverified.contains(&interface.name) {
-                let empty = || Placement { interface: interface.clone(), vips: Vec::new() };
-                merged.entry(interface.index).or_insert_with(empty).vips.extend(vips);
+                let empty = || Placement {
+                    interface: interface.clone(),
+                    vips: Vec::new(),
+                };
+                merged
+                    .entry(interface.index)
+                    .or_insert_with(empty)
+                    .vips
+                    .extend(vips);
             }
         }
         // The kernel sends no event when it drops a route together with the address that reached its gateway.
-        let routing = self.installed.values().flat_map(|set| set.routing.clone()).collect();
-        let set = AddressSet { placements: merged.into_values().collect(), routing };
+        let routing = self
+            .installed
+            .values()
+            .flat_map(|set| set.routing.clone())
+            .collect();
+        let set = AddressSet {
+            placements: merged.into_values().collect(),
+            routing,
+        };
         if !set.is_empty() {
-            self.restore = Some(cx.start(Operation::RestoreAddresses(set, self.assign_lifetime(cx))));
+            self.restore =
+                Some(cx.start(Operation::RestoreAddresses(set, self.assign_lifetime(cx))));
         }
     }
 
     /// Retries the failed removals immediately.
     pub(super) fn retry_removals(&mut self) {
-        self.removals.iter_mut().for_each(|removal| (removal.retry_at, removal.error) = (None, None));
+        self.removals
+            .iter_mut()
+            .for_each(|removal| (removal.retry_at, removal.error) = (None, None));
     }
 
     /// The result of removing the addresses, or `None` until each queued removal has been attempted.
     pub(super) fn removal_result(&self) -> Option<Result<(), HostError>> {
-        let addresses = self.removals.iter().find(|removal| !removal.set.placements.is_empty());
-        let result = addresses.and_then(|removal| removal.error.clone()).map_or(Ok(()), Err);
-        self.removals.iter().all(|removal| removal.error.is_some()).then_some(result)
+        let addresses = self
+            .removals
+            .iter()
+            .find(|removal| !removal.set.placements.is_empty());
+        let result = addresses
+            .and_then(|removal| removal.error.clone())
+            .map_or(Ok(()), Err);
+        self.removals
+            .iter()
+            .all(|removal| removal.error.is_some())
+            .then_some(result)
     }
 
     pub(super) fn failed_removals(&self, name: &str) -> usize {
-        let failed = self.removals.iter().filter(|removal| removal.error.is_some() && removal.instance == name);
+        let failed = self
+            .removals
+            .iter()
+            .filter(|removal| removal.error.is_some() && removal.instance == name);
         failed.map(|removal| count_addresses(&removal.set)).sum()
     }
 }
 
 fn count_addresses(set: &AddressSet) -> usize {
-    set.placements.iter().map(|placement| placement.vips.len()).sum()
+    set.placements
+        .iter()
+        .map(|placement| placement.vips.len())
+        .sum()
 }
 
 fn find<'a>(set: &'a AddressSet, interface: &Interface, vip: &Vip) -> Option<&'a Vip> {
-    let placement = set.placements.iter().find(|placement| placement.interface.index == interface.index)?;
-    placement.vips.iter().find(|other| other.is_same_address(vip))
+    let placement = set
+        .placements
+        .iter()
+        .find(|placement| placement.interface.index == interface.index)?;
+    placement
+        .vips
+        .iter()
+        .find(|other| other.is_same_address(vip))
 }
 
 fn retain_addresses(set: &mut AddressSet, keep: impl Fn(&Interface, &Vip) -> bool) {
@@ -263,7 +367,10 @@ fn retain_addresses(set: &mut AddressSet, keep: impl Fn(&Interface, &Vip) -> boo
 fn subtract(set: &mut AddressSet, other: &AddressSet) {
     retain_addresses(set, |interface, vip| find(other, interface, vip).is_none());
     set.routing.retain_mut(|routing| {
-        other.routing.iter().for_each(|other| *routing = routing.without(other));
+        other
+            .routing
+            .iter()
+            .for_each(|other| *routing = routing.without(other));
         !routing.is_empty()
     });
 }

@@ -19,12 +19,21 @@ pub(super) struct AdvertChannel {
 }
 
 impl AdvertChannel {
-    pub(super) fn new(cx: &Context, config: &InstanceConfig, saved_lists: Option<AddressLists>) -> Self {
+    pub(super) fn new(
+        cx: &Context,
+        config: &InstanceConfig,
+        saved_lists: Option<AddressLists>,
+    ) -> Self {
         let codec = config.advert_format();
         let mut address_lists = saved_lists.unwrap_or_else(|| AddressLists::new(&codec.addresses));
         address_lists.set_local(cx.now(), &codec.addresses);
         let hmac = config.hmac.clone().map(HmacAuthenticator::new);
-        Self { codec, ah: ah_authenticator(cx, config), hmac, address_lists }
+        Self {
+            codec,
+            ah: ah_authenticator(cx, config),
+            hmac,
+            address_lists,
+        }
     }
 
     /// Applies a new configuration and keeps the replay protection state.
@@ -37,7 +46,8 @@ impl AdvertChannel {
             (hmac, settings) => *hmac = settings.map(HmacAuthenticator::new),
         }
         self.codec = config.advert_format();
-        self.address_lists.set_local(cx.now(), &self.codec.addresses);
+        self.address_lists
+            .set_local(cx.now(), &self.codec.addresses);
     }
 
     pub(super) fn address_lists(&self) -> &AddressLists {
@@ -59,59 +69,123 @@ impl AdvertChannel {
         config: &InstanceConfig,
         packet: &VrrpPacket,
     ) -> Result<Advert, Discard> {
-        let VrrpPacket { header, payload, .. } = packet;
+        let VrrpPacket {
+            header, payload, ..
+        } = packet;
         if header.destination.is_multicast() && header.destination != config.multicast_group() {
             return Err(Discard::Destination);
         }
         // This precedes authentication, so that a routed copy cannot use up the sequence number of the original.
         self.codec.validate_header(header)?;
         match (&mut self.ah, &packet.ah_ip_header, &mut self.hmac) {
-            (Some(ah), Some(ip_header), _) => self.codec.decode(ah.verify(ip_header, payload, header)?, header),
+            (Some(ah), Some(ip_header), _) => self
+                .codec
+                .decode(ah.verify(ip_header, payload, header)?, header),
             (Some(_), None, _) => Err(Discard::AuthType(0)),
             (None, Some(_), _) => Err(Discard::AuthType(2)),
-            (None, None, Some(hmac)) => {
-                self.codec.decode(&hmac.verify(Timestamp::at(cx.unix_time()), payload, header)?, header)
-            }
+            (None, None, Some(hmac)) => self.codec.decode(
+                &hmac.verify(Timestamp::at(cx.unix_time()), payload, header)?,
+                header,
+            ),
             (None, None, None) => self.codec.decode(payload, header),
         }
     }
 
-    pub(super) fn send(&mut self, cx: &mut Context, config: &InstanceConfig, source: IpAddr, priority: u8) {
+    pub(super) fn send(
+        &mut self,
+        cx: &mut Context,
+        config: &InstanceConfig,
+        source: IpAddr,
+        priority: u8,
+    ) {
         let Some(unicast) = &config.unicast else {
             // Priority 0 is sent after the gate has closed the virtual MAC device.
-            let vmac = config.virtual_mac.as_ref().filter(|_| priority > 0 && !config.vmac_xmit_base);
-            let header = IpHeader { source, destination: config.multicast_group(), ttl: TTL };
-            return self.send_to(cx, config, vmac.unwrap_or(&config.interface), header, priority);
+            let vmac = config
+                .virtual_mac
+                .as_ref()
+                .filter(|_| priority > 0 && !config.vmac_xmit_base);
+            let header = IpHeader {
+                source,
+                destination: config.multicast_group(),
+                ttl: TTL,
+            };
+            return self.send_to(
+                cx,
+                config,
+                vmac.unwrap_or(&config.interface),
+                header,
+                priority,
+            );
         };
         // All peers receive the same sequence numbers.
         let ah = self.ah.clone();
         for destination in unicast.destinations(source) {
             self.ah.clone_from(&ah);
-            self.send_to(cx, config, &config.interface, IpHeader { source, destination, ttl: unicast.ttl }, priority);
+            self.send_to(
+                cx,
+                config,
+                &config.interface,
+                IpHeader {
+                    source,
+                    destination,
+                    ttl: unicast.ttl,
+                },
+                priority,
+            );
         }
     }
 
-    fn send_to(&mut self, cx: &mut Context, config: &InstanceConfig, interface: &str, header: IpHeader, priority: u8) {
-        let IpHeader { source, destination, ttl } = header;
+    fn send_to(
+        &mut self,
+        cx: &mut Context,
+        config: &InstanceConfig,
+        interface: &str,
+        header: IpHeader,
+        priority: u8,
+    ) {
+        let IpHeader {
+            source,
+            destination,
+            ttl,
+        } = header;
         // keepalived ignores an advertisement whose address list differs from its own, so each known list gets a copy.
-        let alternates = self.address_lists.alternates(cx.now()).filter(|_| !config.legacy_peers.is_empty());
-        let alternates: Vec<_> =
-            alternates.map(|list| AdvertCodec { addresses: list.to_vec(), ..self.codec.clone() }).collect();
+        let alternates = self
+            .address_lists
+            .alternates(cx.now())
+            .filter(|_| !config.legacy_peers.is_empty());
+        let alternates: Vec<_> = alternates
+            .map(|list| AdvertCodec {
+                addresses: list.to_vec(),
+                ..self.codec.clone()
+            })
+            .collect();
         for codec in std::iter::once(&self.codec).chain(&alternates) {
             let mut bytes = codec.encode(priority, source, destination);
             if let Some(hmac) = &mut self.hmac {
                 bytes = hmac.sign(Timestamp::at(cx.unix_time()), bytes, source, destination);
             }
-            if let (Some(ah), IpAddr::V4(source), IpAddr::V4(destination)) = (&mut self.ah, source, destination) {
+            if let (Some(ah), IpAddr::V4(source), IpAddr::V4(destination)) =
+                (&mut self.ah, source, destination)
+            {
                 bytes = ah.sign(source, destination, ttl, &bytes);
             }
             let (interface, ah) = (interface.to_owned(), self.ah.is_some());
-            cx.emit(Action::Advertise(Advertisement { interface, header, ah, bytes }));
+            cx.emit(Action::Advertise(Advertisement {
+                interface,
+                header,
+                ah,
+                bytes,
+            }));
         }
     }
 }
 
 fn ah_authenticator(cx: &Context, config: &InstanceConfig) -> Option<AhAuthenticator> {
-    let Auth::Ah(key) = config.auth else { return None };
-    Some(AhAuthenticator::new(key, ah::initial_sequence(cx.unix_time())))
+    let Auth::Ah(key) = config.auth else {
+        return None;
+    };
+    Some(AhAuthenticator::new(
+        key,
+        ah::initial_sequence(cx.unix_time()),
+    ))
 }

@@ -47,7 +47,11 @@ pub(super) struct AnycastFallback {
 
 impl AnycastFallback {
     pub(super) fn new(cx: &Context) -> Self {
-        Self { groups: BTreeSet::new(), poll_at: None, claim_after: cx.now() + START_DELAY }
+        Self {
+            groups: BTreeSet::new(),
+            poll_at: None,
+            claim_after: cx.now() + START_DELAY,
+        }
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
@@ -74,7 +78,9 @@ impl AnycastFallback {
     /// Releases the group if it is served without a lease.
     pub(super) fn release(&self, parts: &mut Parts<'_>, group: &str) {
         if self.groups.contains(group) {
-            parts.activations.release(parts.cx, parts.instances, group, UNFENCED_TOKEN);
+            parts
+                .activations
+                .release(parts.cx, parts.instances, group, UNFENCED_TOKEN);
         }
     }
 
@@ -117,37 +123,82 @@ impl AnycastFallback {
         }
 
         // The addresses must outlast the renewals, even before the session has ended.
-        if configured.iter().any(|group| parts.activations.contains(group)) {
+        if configured
+            .iter()
+            .any(|group| parts.activations.contains(group))
+        {
             parts.cx.emit(Action::AllowRefresh(now + VALIDITY));
             parts.addresses.on_renewed(parts.cx, false);
         }
         // This deadline applies to the scripts of all groups.
-        if !self.groups.is_empty() && parts.activations.groups().iter().all(|group| self.groups.contains(group)) {
-            parts.cx.emit(Action::LeaseChanged(LeaseEvent::Renewed(now + VALIDITY)));
+        if !self.groups.is_empty()
+            && parts
+                .activations
+                .groups()
+                .iter()
+                .all(|group| self.groups.contains(group))
+        {
+            parts
+                .cx
+                .emit(Action::LeaseChanged(LeaseEvent::Renewed(now + VALIDITY)));
         }
     }
 
     fn claim(&mut self, parts: &mut Parts<'_>, group: &str) {
-        let Some(instance) = parts.instances.in_group(group).next() else { return };
+        let Some(instance) = parts.instances.in_group(group).next() else {
+            return;
+        };
         tracing::warn!(instance = %instance.name(), "serving the anycast VIP without a lease");
         let definition = instance.definition().clone();
         self.groups.insert(group.to_owned());
-        parts.activations.claim(parts.cx, parts.instances, parts.addresses, group, UNFENCED_TOKEN, &definition);
+        parts.activations.claim(
+            parts.cx,
+            parts.instances,
+            parts.addresses,
+            group,
+            UNFENCED_TOKEN,
+            &definition,
+        );
     }
 }
 
 /// Whether the instance is healthy, and the last known state gives no reason to refuse it a grant.
-fn may_serve(Parts { instances, holder, cluster, node, is_stopping, .. }: &Parts<'_>, group: &str) -> bool {
-    let Some(instance) = instances.in_group(group).next() else { return false };
+fn may_serve(
+    Parts {
+        instances,
+        holder,
+        cluster,
+        node,
+        is_stopping,
+        ..
+    }: &Parts<'_>,
+    group: &str,
+) -> bool {
+    let Some(instance) = instances.in_group(group).next() else {
+        return false;
+    };
     let is_ready = instance.config().serves_without_quorum
         && instance.router().status().candidate
         && !instances.retiring().contains(instance.name());
-    let is_in_service = !is_stopping && cluster.members.get(node).is_some_and(|member| !member.drained);
-    if !is_ready || !is_in_service || holder.live_session().is_some_and(|sid| cluster.must_withdraw(group, sid)) {
+    let is_in_service = !is_stopping
+        && cluster
+            .members
+            .get(node)
+            .is_some_and(|member| !member.drained);
+    if !is_ready
+        || !is_in_service
+        || holder
+            .live_session()
+            .is_some_and(|sid| cluster.must_withdraw(group, sid))
+    {
         return false;
     }
 
     let holders = cluster.held_addresses();
     let mut addresses = instance.definition().addresses.iter();
-    addresses.all(|address| holders.get(address).is_none_or(|other| may_share_addresses(group, other)))
+    addresses.all(|address| {
+        holders
+            .get(address)
+            .is_none_or(|other| may_share_addresses(group, other))
+    })
 }

@@ -35,23 +35,46 @@ struct Port {
 }
 
 impl Attachment {
-    pub(super) fn new(config: &InstanceConfig, guard_mode: bool, links: &Links, last_link: &Link) -> Self {
+    pub(super) fn new(
+        config: &InstanceConfig,
+        guard_mode: bool,
+        links: &Links,
+        last_link: &Link,
+    ) -> Self {
         let primary = links.usable(&config.interface);
-        let link = primary.cloned().unwrap_or_else(|| Link { up: false, ..last_link.clone() });
+        let link = primary.cloned().unwrap_or_else(|| Link {
+            up: false,
+            ..last_link.clone()
+        });
         let vmac = config.virtual_mac.as_ref().filter(|_| !guard_mode);
         let device = primary.and(links.usable(vmac.unwrap_or(&config.interface)));
         let primary_address = primary_address(config, &link).filter(|_| config.uses_vrrp());
         let has_source = primary_address.is_some() || !config.uses_vrrp();
         let status = match device {
-            Some(device) if has_source && ((link.up && device.up) || !config.track_primary) => InterfaceStatus::Up,
+            Some(device) if has_source && ((link.up && device.up) || !config.track_primary) => {
+                InterfaceStatus::Up
+            }
             Some(_) => InterfaceStatus::Down,
             None => InterfaceStatus::Absent,
         };
         let port = |name: &str, device: &Link, is_vmac: bool| {
-            let vips =
-                config.addresses_on(name).map(|vip| if is_vmac { vip } else { device.without_duplicate_route(vip) });
-            let placement = Placement { interface: device.interface.clone(), vips: vips.collect() };
-            Port { placement, mac: device.mac, forwards_ipv6: device.forwards_ipv6, configured_name: name.to_owned() }
+            let vips = config.addresses_on(name).map(|vip| {
+                if is_vmac {
+                    vip
+                } else {
+                    device.without_duplicate_route(vip)
+                }
+            });
+            let placement = Placement {
+                interface: device.interface.clone(),
+                vips: vips.collect(),
+            };
+            Port {
+                placement,
+                mac: device.mac,
+                forwards_ipv6: device.forwards_ipv6,
+                configured_name: name.to_owned(),
+            }
         };
         let mut ports = Vec::from_iter(device.map(|device| Port {
             mac: config.virtual_mac().map(|(_, mac)| mac).or(link.mac),
@@ -61,8 +84,16 @@ impl Attachment {
         let mut unavailable = Vec::new();
         let is_up = |name| links.usable(name).is_some_and(|link| link.up);
         for name in config.secondary_interfaces() {
-            let parent = config.macvlans().into_iter().find(|device| device.name == name).map(|device| device.parent);
-            ports.extend(links.usable(name).map(|device| port(name, device, parent.is_some())));
+            let parent = config
+                .macvlans()
+                .into_iter()
+                .find(|device| device.name == name)
+                .map(|device| device.parent);
+            ports.extend(
+                links
+                    .usable(name)
+                    .map(|device| port(name, device, parent.is_some())),
+            );
             // Some drivers do not propagate a carrier loss to their macvlan devices.
             let up = is_up(name) && parent.is_none_or(is_up);
             if !up && !config.is_untracked_interface(name) {
@@ -71,8 +102,17 @@ impl Attachment {
         }
         ports.retain(|port| !port.placement.vips.is_empty());
         let assigned = primary_address.filter(|address| link.own_addresses.contains(address));
-        let probe_address = assigned.or(link.primary_address(config.family)).or(primary_address);
-        Self { link, status, primary_address, probe_address, unavailable, ports }
+        let probe_address = assigned
+            .or(link.primary_address(config.family))
+            .or(primary_address);
+        Self {
+            link,
+            status,
+            primary_address,
+            probe_address,
+            unavailable,
+            ports,
+        }
     }
 
     pub(super) fn is_up(&self) -> bool {
@@ -80,12 +120,21 @@ impl Attachment {
     }
 
     pub(super) fn placements(&self) -> Vec<Placement> {
-        self.ports.iter().map(|port| port.placement.clone()).collect()
+        self.ports
+            .iter()
+            .map(|port| port.placement.clone())
+            .collect()
     }
 
     /// True if hosts may have cached an outdated MAC address for a VIP.
     pub(super) fn mac_differs_from(&self, previous: &Self) -> bool {
-        let macs = |attachment: &Self| attachment.ports.iter().map(|port| port.mac).collect::<Vec<_>>();
+        let macs = |attachment: &Self| {
+            attachment
+                .ports
+                .iter()
+                .map(|port| port.mac)
+                .collect::<Vec<_>>()
+        };
         macs(self) != macs(previous)
     }
 
@@ -97,15 +146,27 @@ impl Attachment {
                 interface: port.placement.interface.name.clone(),
                 // The loopback device has an all-zero address.
                 mac: port.mac.filter(|mac| *mac != [0; 6])?,
-                addresses: addresses.filter(|address| Family::of(*address) == family).collect(),
+                addresses: addresses
+                    .filter(|address| Family::of(*address) == family)
+                    .collect(),
                 router: port.forwards_ipv6,
                 rounds,
                 interval: config.timing.garp.interval,
-                queue: config.garp_group.as_ref().unwrap_or(&port.configured_name).clone(),
+                queue: config
+                    .garp_group
+                    .as_ref()
+                    .unwrap_or(&port.configured_name)
+                    .clone(),
             })
         };
-        let bursts = self.ports.iter().flat_map(|port| [Family::V4, Family::V6].map(|family| burst(port, family)));
-        bursts.flatten().filter(|burst| rounds > 0 && !burst.addresses.is_empty()).collect()
+        let bursts = self
+            .ports
+            .iter()
+            .flat_map(|port| [Family::V4, Family::V6].map(|family| burst(port, family)));
+        bursts
+            .flatten()
+            .filter(|burst| rounds > 0 && !burst.addresses.is_empty())
+            .collect()
     }
 }
 
@@ -114,6 +175,12 @@ fn primary_address(config: &InstanceConfig, link: &Link) -> Option<IpAddr> {
     if let Some(source) = config.source {
         return (!config.track_src_ip || link.own_addresses.contains(&source)).then_some(source);
     }
-    let mut peers = config.unicast.iter().flat_map(|unicast| &unicast.peers).map(|peer| peer.address);
-    peers.find(|peer| link.own_addresses.contains(peer)).or(link.primary_address(config.family))
+    let mut peers = config
+        .unicast
+        .iter()
+        .flat_map(|unicast| &unicast.peers)
+        .map(|peer| peer.address);
+    peers
+        .find(|peer| link.own_addresses.contains(peer))
+        .or(link.primary_address(config.family))
 }

@@ -41,17 +41,40 @@ impl Conflicts {
         self.probe_at.get_or_insert(cx.now() + MIN_INTERVAL);
     }
 
-    pub(super) fn receive(&mut self, cx: &Context, instances: &Instances, peers: &Peers, packet: &NeighbourPacket) {
+    pub(super) fn receive(
+        &mut self,
+        cx: &Context,
+        instances: &Instances,
+        peers: &Peers,
+        packet: &NeighbourPacket,
+    ) {
         let NeighbourPacket { address, mac, .. } = *packet;
-        if let Some(instance) = instances.with_vip(&packet.interface, address).filter(|instance| instance.is_master())
-            && !peers.director_macs(instance).chain(instance.attachment().link.mac).any(|known| known == mac)
+        if let Some(instance) = instances
+            .with_vip(&packet.interface, address)
+            .filter(|instance| instance.is_master())
+            && !peers
+                .director_macs(instance)
+                .chain(instance.attachment().link.mac)
+                .any(|known| known == mac)
         {
-            self.suspect = Some(SuspectedConflict { instance: instance.name().clone(), address, mac });
+            self.suspect = Some(SuspectedConflict {
+                instance: instance.name().clone(),
+                address,
+                mac,
+            });
             self.verify_at.get_or_insert(cx.now() + MIN_INTERVAL);
         }
     }
 
-    pub(super) fn defend(&mut self, cx: &mut Context, SuspectedConflict { instance, address, mac }: SuspectedConflict) {
+    pub(super) fn defend(
+        &mut self,
+        cx: &mut Context,
+        SuspectedConflict {
+            instance,
+            address,
+            mac,
+        }: SuspectedConflict,
+    ) {
         if self.detector.record(cx.now(), &instance, address, mac) {
             if self.detector.should_log(cx.now(), address, mac) {
                 tracing::warn!(%instance, %address, mac = %format_mac(mac), "address conflict detected; announcing the VIP");
@@ -82,22 +105,38 @@ impl Conflicts {
 
     fn probe_next(&mut self, cx: &mut Context, instances: &Instances) {
         if self.pass.is_empty() {
-            for instance in instances.iter().filter(|instance| instance.is_master() && instance.config().uses_vrrp()) {
+            for instance in instances
+                .iter()
+                .filter(|instance| instance.is_master() && instance.config().uses_vrrp())
+            {
                 let config = instance.config();
-                let vips = config.addresses_on(&config.interface).map(|vip| vip.address);
+                let vips = config
+                    .addresses_on(&config.interface)
+                    .map(|vip| vip.address);
                 let vips = vips.filter(|address| Family::of(*address) == config.family);
-                self.pass.extend(vips.map(|address| (instance.name().clone(), address)));
+                self.pass
+                    .extend(vips.map(|address| (instance.name().clone(), address)));
             }
             let count = u32::try_from(self.pass.len()).unwrap_or(u32::MAX);
             self.interval = MIN_INTERVAL.max(PASS_DURATION / count.max(1));
         }
-        let Some((name, address)) = self.pass.pop() else { return };
+        let Some((name, address)) = self.pass.pop() else {
+            return;
+        };
         self.probe_at = Some(cx.now() + self.interval);
         if let Some(instance) = instances.get(&name).filter(|instance| instance.is_master())
-            && let (Some(mac), Some(source)) = (instance.attachment().link.mac, instance.attachment().probe_address)
+            && let (Some(mac), Some(source)) = (
+                instance.attachment().link.mac,
+                instance.attachment().probe_address,
+            )
         {
             let interface = instance.config().interface.clone();
-            cx.emit(Action::Probe { interface, mac, source, target: Probe { address, mac: None } });
+            cx.emit(Action::Probe {
+                interface,
+                mac,
+                source,
+                target: Probe { address, mac: None },
+            });
         }
     }
 }

@@ -47,14 +47,21 @@ pub(super) fn replay_to_new_directors(
     before: &State,
     after: &State,
 ) {
-    let has_new_session =
-        after.sessions.iter().any(|(sid, new)| new.node != node && !before.sessions.contains_key(sid));
+    let has_new_session = after
+        .sessions
+        .iter()
+        .any(|(sid, new)| new.node != node && !before.sessions.contains_key(sid));
     if !has_new_session {
         return;
     }
 
-    let open = activations.groups().into_iter().filter(|group| activations.is_open(group));
-    let services: Vec<_> = open.flat_map(|group| instances.synchronised_services(&group)).collect();
+    let open = activations
+        .groups()
+        .into_iter()
+        .filter(|group| activations.is_open(group));
+    let services: Vec<_> = open
+        .flat_map(|group| instances.synchronised_services(&group))
+        .collect();
     if !services.is_empty() {
         cx.start(Operation::ReplayConnections(services));
     }

@@ -34,7 +34,9 @@ impl Context {
 
     /// Clears `timer` and returns true if it has expired.
     pub(super) fn take_expired(&self, timer: &mut Option<LeaseInstant>) -> bool {
-        timer.take_if(|deadline| self.now.reached(*deadline)).is_some()
+        timer
+            .take_if(|deadline| self.now.reached(*deadline))
+            .is_some()
     }
 
     pub(super) fn emit(&mut self, action: Action) {
@@ -85,7 +87,9 @@ impl Context {
             }
             matches!(event, holder::Event::Campaign(group, _) if resigned.contains(group))
         });
-        self.holder_events.drain(..end.unwrap_or(self.holder_events.len())).collect()
+        self.holder_events
+            .drain(..end.unwrap_or(self.holder_events.len()))
+            .collect()
     }
 
     pub(super) fn push_router_event(&mut self, instance: &str, event: router::Event) {
@@ -106,7 +110,9 @@ impl Context {
 }
 
 /// The first of the timers that are running.
-pub(super) fn earliest(timers: impl IntoIterator<Item = Option<LeaseInstant>>) -> Option<LeaseInstant> {
+pub(super) fn earliest(
+    timers: impl IntoIterator<Item = Option<LeaseInstant>>,
+) -> Option<LeaseInstant> {
     timers.into_iter().flatten().reduce(LeaseInstant::earlier)
 }
 
@@ -120,12 +126,31 @@ mod tests {
     #[test]
     fn campaign_after_resignation_starts_a_new_batch() {
         let campaign = |group: &str| {
-            let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses: Vec::new() };
-            Campaign(group.to_owned(), Candidate { definition, priority: 100, preempt: true })
+            let definition = GroupDefinition {
+                family: Family::V4,
+                vrid: 1,
+                addresses: Vec::new(),
+            };
+            Campaign(
+                group.to_owned(),
+                Candidate {
+                    definition,
+                    priority: 100,
+                    preempt: true,
+                },
+            )
         };
         let resign = |group: &str| Resign(group.to_owned());
         let mut cx = Context::default();
-        for event in [campaign("a"), resign("a"), campaign("b"), Tick, campaign("a"), resign("b"), campaign("b")] {
+        for event in [
+            campaign("a"),
+            resign("a"),
+            campaign("b"),
+            Tick,
+            campaign("a"),
+            resign("b"),
+            campaign("b"),
+        ] {
             cx.push_holder_event(event);
         }
         assert_eq!([(); 4].map(|()| cx.take_holder_batch().len()), [4, 2, 1, 0]);

@@ -37,22 +37,37 @@ impl GateOptions {
         }
         let config = instances.config();
         // During a reload both the running and the new addresses are covered.
-        let configured = config.instances.values().filter(|instance| instance.priority.is_some());
-        let rejecting =
-            instances.iter().map(Instance::config).chain(configured).filter(|config| !config.accepts_packets());
-        let no_accept: BTreeSet<_> = rejecting.flat_map(|config| config.definition().addresses).collect();
+        let configured = config
+            .instances
+            .values()
+            .filter(|instance| instance.priority.is_some());
+        let rejecting = instances
+            .iter()
+            .map(Instance::config)
+            .chain(configured)
+            .filter(|config| !config.accepts_packets());
+        let no_accept: BTreeSet<_> = rejecting
+            .flat_map(|config| config.definition().addresses)
+            .collect();
         // A guarded keepalived installs its own rules.
         if !config.node.guard && self.no_accept.as_ref() != Some(&no_accept) {
             cx.fence(FenceOp::SetNoAccept(no_accept.iter().copied().collect()));
             self.no_accept = Some(no_accept);
         }
 
-        let real_servers = instances.iter().filter(|instance| instance.config().localnode);
-        let directors: BTreeSet<_> = real_servers.flat_map(|instance| peers.director_macs(instance)).collect();
+        let real_servers = instances
+            .iter()
+            .filter(|instance| instance.config().localnode);
+        let directors: BTreeSet<_> = real_servers
+            .flat_map(|instance| peers.director_macs(instance))
+            .collect();
         let localnode = (localnode_addresses(config), directors);
         // An adopted gate keeps its list of directors until gossip provides one.
         if !peers.links().groups.is_empty() && self.localnode.as_ref() != Some(&localnode) {
-            cx.fence(FenceOp::SetLocalnode(localnode.0.clone(), localnode.1.iter().copied().collect()));
+            cx.fence(FenceOp::SetLocalnode(
+                localnode.0.clone(),
+                localnode.1.iter().copied().collect(),
+            ));
             self.localnode = Some(localnode);
         }
     }
@@ -60,7 +75,10 @@ impl GateOptions {
     pub(super) fn on_written(&mut self, cx: &Context, result: Result<(), HostError>) {
         if let Err(error) = result {
             tracing::error!(%error, "cannot apply `accept` or `localnode` to the gate; retrying");
-            *self = Self { update_at: Some(cx.now() + RETRY_INTERVAL), ..Self::default() };
+            *self = Self {
+                update_at: Some(cx.now() + RETRY_INTERVAL),
+                ..Self::default()
+            };
         }
     }
 }

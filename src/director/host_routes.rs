@@ -24,7 +24,12 @@ use hamesh_raft::state::{Grant, State};
 use std::collections::BTreeMap;
 
 /// Withdraws the host routes of a claimed group. Its addresses keep working until it is released.
-pub(super) fn withdraw(cx: &mut Context, instances: &mut Instances, addresses: &mut Addresses, group: &str) {
+pub(super) fn withdraw(
+    cx: &mut Context,
+    instances: &mut Instances,
+    addresses: &mut Addresses,
+    group: &str,
+) {
     for name in instances.names_in_group(group) {
         if let Some(instance) = instances.set_route_stage(&name, RouteStage::Withdrawn) {
             tracing::info!(instance = %name, "host routes withdrawn");
@@ -62,9 +67,12 @@ impl IncomingRoutes {
                 return false;
             }
             // The successor becomes the holder if the previous holder's session ends.
-            let mut grants =
-                group.into_iter().flat_map(|group| [state.successor(group), state.holder(group)]).flatten();
-            let is_pending = grants.any(|grant| grant.token == *token && may_claim(instances, name, grant, session));
+            let mut grants = group
+                .into_iter()
+                .flat_map(|group| [state.successor(group), state.holder(group)])
+                .flatten();
+            let is_pending = grants
+                .any(|grant| grant.token == *token && may_claim(instances, name, grant, session));
             if !is_pending {
                 addresses.remove(name);
             }
@@ -73,7 +81,11 @@ impl IncomingRoutes {
         if !std::mem::take(&mut self.state_changed) {
             return;
         }
-        for (group, grant) in state.groups.iter().filter_map(|(name, group)| Some((name, group.successor.as_ref()?))) {
+        for (group, grant) in state
+            .groups
+            .iter()
+            .filter_map(|(name, group)| Some((name, group.successor.as_ref()?)))
+        {
             for name in instances.names_in_group(group) {
                 if !self.tokens.contains_key(&name)
                     && !activations.contains(group)

@@ -127,14 +127,27 @@ pub(super) struct RouterEffects {
 
 impl Instance {
     /// Returns `None` if the instance has no priority on this node.
-    pub(super) fn new(cx: &Context, name: &str, config: &Config, links: &Links, inherited: Inherited) -> Option<Self> {
+    pub(super) fn new(
+        cx: &Context,
+        name: &str,
+        config: &Config,
+        links: &Links,
+        inherited: Inherited,
+    ) -> Option<Self> {
         let instance_config = config.local_instance(name)?;
-        let attachment =
-            Attachment::new(instance_config, config.node.guard, links, &Link::absent(&instance_config.interface));
+        let attachment = Attachment::new(
+            instance_config,
+            config.node.guard,
+            links,
+            &Link::absent(&instance_config.interface),
+        );
         let parameters = router_parameters(instance_config, attachment.primary_address)?;
         let pending = !instance_config.track.is_empty() && !inherited.resumed;
         let services_pending = !inherited.resumed
-            && config.services.values().any(|service| service.anycast && service.vip.as_deref() == Some(name));
+            && config
+                .services
+                .values()
+                .any(|service| service.anycast && service.vip.as_deref() == Some(name));
         let mut instance = Self {
             name: name.to_owned(),
             config: instance_config.clone(),
@@ -148,7 +161,11 @@ impl Instance {
                 path_degraded: false,
                 keepalived_master: None,
             },
-            router: if config.node.guard { Router::new_guard(parameters) } else { Router::new(parameters) },
+            router: if config.node.guard {
+                Router::new_guard(parameters)
+            } else {
+                Router::new(parameters)
+            },
             adverts: AdvertChannel::new(cx, instance_config, inherited.address_lists),
             last_source: attachment.primary_address,
             attachment,
@@ -181,18 +198,24 @@ impl Instance {
 
     /// Applies a configuration for the same virtual router. The VRRP state is kept.
     pub(super) fn reconfigure(&mut self, cx: &mut Context, config: InstanceConfig) {
-        let Some(parameters) = router_parameters(&config, self.last_source) else { return };
+        let Some(parameters) = router_parameters(&config, self.last_source) else {
+            return;
+        };
         if config.track.is_empty() || config.priority != self.config.priority {
             self.tracking.priority = parameters.priority;
         }
         if config.track.is_empty() {
             (self.tracking.fault, self.tracking.pending) = (false, false);
         }
-        self.router.reconfigure(Parameters { priority: self.priority(), ..parameters });
+        self.router.reconfigure(Parameters {
+            priority: self.priority(),
+            ..parameters
+        });
         self.adverts.reconfigure(cx, &config);
         self.received.log_limiter.reset();
         (self.definition, self.config) = (config.definition(), config);
-        self.rejected.retain(|address, _| self.definition.addresses.contains(address));
+        self.rejected
+            .retain(|address, _| self.definition.addresses.contains(address));
         cx.push_router_event(&self.name, router::Event::Announce);
     }
 
@@ -252,17 +275,24 @@ impl Instance {
 
     /// The addresses and routes that the host needs while the instance is MASTER.
     pub(super) fn address_set(&self) -> AddressSet {
-        let (mut placements, mut routing) = (self.attachment.placements(), self.config.routing.clone());
+        let (mut placements, mut routing) =
+            (self.attachment.placements(), self.config.routing.clone());
         match self.stage {
             RouteStage::Incoming => routing = Routing::default(),
             RouteStage::Serving => {}
             // The address is the announcement. Routing daemons ignore a `local` route, which also delivers packets.
             RouteStage::Withdrawn => {
                 placements.clear();
-                routing.routes.splice(..0, self.definition.addresses.iter().copied().map(Route::local));
+                routing.routes.splice(
+                    ..0,
+                    self.definition.addresses.iter().copied().map(Route::local),
+                );
             }
         }
-        AddressSet { placements, routing: Vec::from_iter(Some(routing).filter(|routing| !routing.is_empty())) }
+        AddressSet {
+            placements,
+            routing: Vec::from_iter(Some(routing).filter(|routing| !routing.is_empty())),
+        }
     }
 
     pub(super) fn route_stage(&self) -> RouteStage {
@@ -274,17 +304,23 @@ impl Instance {
     }
 
     /// `transfer_ready_at` is the arrival of the previous holder's `TransferReady` for this token.
-    pub(super) fn begin_claim(&mut self, token: FencingToken, transfer_ready_at: Option<LeaseInstant>) {
+    pub(super) fn begin_claim(
+        &mut self,
+        token: FencingToken,
+        transfer_ready_at: Option<LeaseInstant>,
+    ) {
         if let Some(at) = transfer_ready_at {
             self.failover_timer.on_resigned(at);
         }
         self.rejected.clear();
-        (self.token, self.stage, self.received.last_member_advert) = (Some(token), RouteStage::Serving, None);
+        (self.token, self.stage, self.received.last_member_advert) =
+            (Some(token), RouteStage::Serving, None);
     }
 
     /// Returns true if the attachment has changed.
     pub(super) fn update_links(&mut self, cx: &mut Context, links: &Links) -> bool {
-        let attachment = Attachment::new(&self.config, self.is_guard(), links, &self.attachment.link);
+        let attachment =
+            Attachment::new(&self.config, self.is_guard(), links, &self.attachment.link);
         if let Some(source) = attachment.primary_address {
             self.router.set_source(source);
             self.last_source = Some(source);
@@ -293,7 +329,12 @@ impl Instance {
             cx.push_router_event(&self.name, router::Event::Announce);
         }
         // A director that has the addresses retries them with each refresh.
-        if attachment != self.attachment && matches!(self.router.state(), State::Backup { .. } | State::Fault { .. }) {
+        if attachment != self.attachment
+            && matches!(
+                self.router.state(),
+                State::Backup { .. } | State::Fault { .. }
+            )
+        {
             self.rejected.clear();
         }
         std::mem::replace(&mut self.attachment, attachment) != self.attachment
@@ -319,7 +360,11 @@ impl Instance {
 
     pub(super) fn rejection_warning(&self) -> Option<DirectorWarning> {
         let error = self.rejected.values().next()?.clone();
-        Some(DirectorWarning::AddressesRejected { instance: self.name.clone(), count: self.rejected.len(), error })
+        Some(DirectorWarning::AddressesRejected {
+            instance: self.name.clone(),
+            count: self.rejected.len(),
+            error,
+        })
     }
 
     pub(super) fn yields(&self) -> bool {
@@ -338,12 +383,16 @@ impl Instance {
             (self.tracking.fault, "tracker"),
             (self.tracking.services_pending, "services_pending"),
         ];
-        faults.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+        faults
+            .into_iter()
+            .find_map(|(applies, reason)| applies.then_some(reason))
     }
 
     /// Whether a VIP on the primary interface is in one of that interface's own subnets.
     pub(super) fn is_in_vip_subnet(&self) -> bool {
-        self.config.addresses_on(&self.config.interface).any(|vip| self.attachment.link.is_in_subnet(vip.address))
+        self.config
+            .addresses_on(&self.config.interface)
+            .any(|vip| self.attachment.link.is_in_subnet(vip.address))
     }
 
     pub(super) fn off_lan(&self) -> Option<NodeId> {
@@ -365,13 +414,25 @@ impl Instance {
 
     /// The advertised priority. The address owner always uses 255 (RFC 9568 section 5.2.4).
     pub(super) fn priority(&self) -> u8 {
-        let Tracking { priority, path_degraded, .. } = self.tracking;
-        if path_degraded && priority != OWNER_PRIORITY { 1 } else { priority }
+        let Tracking {
+            priority,
+            path_degraded,
+            ..
+        } = self.tracking;
+        if path_degraded && priority != OWNER_PRIORITY {
+            1
+        } else {
+            priority
+        }
     }
 
     /// The priority as a candidate for the lease. With 0 the leader moves the lease even if no candidate preempts.
     pub(super) fn candidate_priority(&self) -> u8 {
-        if self.tracking.path_degraded || self.yields { 0 } else { self.priority() }
+        if self.tracking.path_degraded || self.yields {
+            0
+        } else {
+            self.priority()
+        }
     }
 
     pub(super) fn is_tracking_pending(&self) -> bool {
@@ -388,7 +449,9 @@ impl Instance {
 
     pub(super) fn apply_track_effect(&mut self, cx: &mut Context, effect: TrackEffect) {
         // A provisional result must not lower the priority of a resumed MASTER.
-        if self.config.track.is_empty() || (matches!(effect, TrackEffect::Provisional(_)) && !self.tracking.pending) {
+        if self.config.track.is_empty()
+            || (matches!(effect, TrackEffect::Provisional(_)) && !self.tracking.pending)
+        {
             return;
         }
         self.update_tracking(cx, |tracking| {
@@ -405,51 +468,94 @@ impl Instance {
         update(&mut self.tracking);
         self.router.set_priority(self.priority());
         if self.priority() != previous && self.router.state() != State::Init {
-            let kind = if self.is_master() { EventKind::MasterPriority } else { EventKind::BackupPriority };
+            let kind = if self.is_master() {
+                EventKind::MasterPriority
+            } else {
+                EventKind::BackupPriority
+            };
             self.notify(cx, kind);
         }
     }
 
     /// Adopts the state and priority of the guarded keepalived. Returns true if the priority has changed.
-    pub(super) fn follow_keepalived(&mut self, cx: &mut Context, adverts: &[ObservedAdvertisement]) -> bool {
+    pub(super) fn follow_keepalived(
+        &mut self,
+        cx: &mut Context,
+        adverts: &[ObservedAdvertisement],
+    ) -> bool {
         let config = &self.config;
         let own = adverts.iter().filter(|advert| {
             (advert.family, advert.vrid) == (config.family, config.vrid)
-                && (advert.device == config.interface || Some(&advert.device) == config.virtual_mac.as_ref())
+                && (advert.device == config.interface
+                    || Some(&advert.device) == config.virtual_mac.as_ref())
         });
         // The extra interval lets another keepalived become MASTER before this host stops serving.
         let timeout = config.interval * (u32::from(config.timing.down_timer_adverts) + 1);
-        let master = own.min_by_key(|advert| advert.age).filter(|advert| advert.age < timeout && advert.priority > 0);
+        let master = own
+            .min_by_key(|advert| advert.age)
+            .filter(|advert| advert.age < timeout && advert.priority > 0);
         if self.tracking.keepalived_master.replace(master.is_some()) != Some(master.is_some()) {
-            cx.push_router_event(&self.name, router::Event::KeepalivedMaster(master.is_some()));
+            cx.push_router_event(
+                &self.name,
+                router::Event::KeepalivedMaster(master.is_some()),
+            );
         }
         let previous = self.tracking.priority;
-        self.tracking.priority = master.map(|advert| advert.priority).or(config.priority).unwrap_or(previous);
+        self.tracking.priority = master
+            .map(|advert| advert.priority)
+            .or(config.priority)
+            .unwrap_or(previous);
         self.router.set_priority(self.priority());
         self.tracking.priority != previous
     }
 
     /// Validates a packet and queues it for the router. Returns true if it has a new address list to save.
-    pub(super) fn receive(&mut self, cx: &mut Context, packet: &VrrpPacket, from_member: bool) -> bool {
+    pub(super) fn receive(
+        &mut self,
+        cx: &mut Context,
+        packet: &VrrpPacket,
+        from_member: bool,
+    ) -> bool {
         let (now, source) = (cx.now(), packet.header.source);
-        let decoded = self.adverts.decode(cx, &self.config, packet).and_then(|advert| {
-            // Yielding to a router that has none of the VIPs would leave them without an owner.
-            let unrelated = !from_member && are_disjoint(&self.definition.addresses, &advert.addresses);
-            if unrelated { Err(Discard::DisjointAddresses) } else { Ok(advert) }
-        });
+        let decoded = self
+            .adverts
+            .decode(cx, &self.config, packet)
+            .and_then(|advert| {
+                // Yielding to a router that has none of the VIPs would leave them without an owner.
+                let unrelated =
+                    !from_member && are_disjoint(&self.definition.addresses, &advert.addresses);
+                if unrelated {
+                    Err(Discard::DisjointAddresses)
+                } else {
+                    Ok(advert)
+                }
+            });
         let advert = match decoded {
             Ok(advert) => advert,
             Err(reason) => {
-                *self.received.discard_counts.entry(reason.name()).or_default() += 1;
+                *self
+                    .received
+                    .discard_counts
+                    .entry(reason.name())
+                    .or_default() += 1;
                 self.received.recent_discards.record(now, source, reason);
-                if self.received.log_limiter.allow(now, (source, reason.name())) {
+                if self
+                    .received
+                    .log_limiter
+                    .allow(now, (source, reason.name()))
+                {
                     tracing::warn!(instance = %self.name, %source, reason = reason.name(), "VRRP packet discarded");
                 }
                 return false;
             }
         };
         // RFC 9568 section 7.1 only requires a mismatch to be logged.
-        if !self.adverts.has_same_addresses(&advert) && self.received.log_limiter.allow(now, (source, "address_list")) {
+        if !self.adverts.has_same_addresses(&advert)
+            && self
+                .received
+                .log_limiter
+                .allow(now, (source, "address_list"))
+        {
             tracing::warn!(instance = %self.name, %source, received = %format_addresses(&advert.addresses), configured = %format_addresses(&self.definition.addresses),
                 "advertisement has a different address list");
         }
@@ -468,9 +574,17 @@ impl Instance {
                 (false, _) => self.failover_timer = FailoverTimer::Idle,
             }
         }
-        let learned =
-            !from_member && self.config.legacy_peers.accepts(source) && self.adverts.learn_addresses(cx, &advert);
-        cx.push_router_event(&self.name, router::Event::AdvertisementReceived { advert, source, member: from_member });
+        let learned = !from_member
+            && self.config.legacy_peers.accepts(source)
+            && self.adverts.learn_addresses(cx, &advert);
+        cx.push_router_event(
+            &self.name,
+            router::Event::AdvertisementReceived {
+                advert,
+                source,
+                member: from_member,
+            },
+        );
         learned
     }
 
@@ -481,7 +595,12 @@ impl Instance {
         event: router::Event,
         failovers: &mut FailoverDurations,
     ) -> RouterEffects {
-        let external_source = if let router::Event::AdvertisementReceived { advert, source, member: false } = &event {
+        let external_source = if let router::Event::AdvertisementReceived {
+            advert,
+            source,
+            member: false,
+        } = &event
+        {
             (advert.priority > 0).then_some(*source)
         } else {
             None
@@ -502,7 +621,10 @@ impl Instance {
             }
         }
         let started_listening = after.awaits_member() && !before.awaits_member();
-        let mut effects = RouterEffects { started_listening, ..RouterEffects::default() };
+        let mut effects = RouterEffects {
+            started_listening,
+            ..RouterEffects::default()
+        };
         if let Some(source) = external_source {
             self.record_external_master(cx, source, was_master);
             effects.defended = was_master && self.is_master();
@@ -510,8 +632,12 @@ impl Instance {
         for action in actions {
             match action {
                 router::Action::RequestLease => effects.campaign = true,
-                router::Action::WithdrawRequest | router::Action::ReleaseLease => effects.release_lease = true,
-                router::Action::SendAdvert => self.advertise(cx, self.attachment.primary_address, self.priority()),
+                router::Action::WithdrawRequest | router::Action::ReleaseLease => {
+                    effects.release_lease = true
+                }
+                router::Action::SendAdvert => {
+                    self.advertise(cx, self.attachment.primary_address, self.priority())
+                }
                 router::Action::SendPriorityZero => self.advertise(cx, self.last_source, 0),
                 router::Action::Announce(rounds) => {
                     for announcement in self.attachment.announcements(&self.config, rounds) {
@@ -530,12 +656,22 @@ impl Instance {
     }
 
     fn record_external_master(&mut self, cx: &mut Context, source: IpAddr, was_master: bool) {
-        let Some(external) = self.router.status().external_master.filter(|external| external.source == source) else {
+        let Some(external) = self
+            .router
+            .status()
+            .external_master
+            .filter(|external| external.source == source)
+        else {
             return;
         };
         let now = cx.now();
         self.received.external_masters.record(now, source, external);
-        if was_master && self.received.log_limiter.allow(now, (source, "second_master")) {
+        if was_master
+            && self
+                .received
+                .log_limiter
+                .allow(now, (source, "second_master"))
+        {
             tracing::warn!(instance = %self.name, %source, "a router outside the cluster also advertises as MASTER");
         }
         // A flood causes about one notification per advertisement interval.
@@ -564,12 +700,28 @@ impl Instance {
     }
 
     pub(super) fn notify(&self, cx: &mut Context, kind: EventKind) {
-        self.notify_for(cx, Subject::Instance(self.name.clone()), kind, self.priority());
+        self.notify_for(
+            cx,
+            Subject::Instance(self.name.clone()),
+            kind,
+            self.priority(),
+        );
     }
 
-    pub(super) fn notify_for(&self, cx: &mut Context, subject: Subject, kind: EventKind, priority: u8) {
+    pub(super) fn notify_for(
+        &self,
+        cx: &mut Context,
+        subject: Subject,
+        kind: EventKind,
+        priority: u8,
+    ) {
         let token = self.token.map(|token| token.0);
-        cx.emit(Action::Notify(Event { subject, kind, priority, token }));
+        cx.emit(Action::Notify(Event {
+            subject,
+            kind,
+            priority,
+            token,
+        }));
     }
 
     /// The status, without the fields that depend on other parts of the director.

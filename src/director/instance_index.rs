@@ -33,13 +33,24 @@ impl InstanceIndex {
         let (name, config) = (instance.name(), instance.config());
         let members = self.groups.entry(instance.group().to_owned()).or_default();
         // The order matters, because the first instance determines the VRID of the group's lease.
-        let predecessors: BTreeSet<_> = instance.group_members().iter().take_while(|member| *member != name).collect();
+        let predecessors: BTreeSet<_> = instance
+            .group_members()
+            .iter()
+            .take_while(|member| *member != name)
+            .collect();
         members.insert(
-            members.iter().rposition(|member| predecessors.contains(member)).map_or(0, |last| last + 1),
+            members
+                .iter()
+                .rposition(|member| predecessors.contains(member))
+                .map_or(0, |last| last + 1),
             name.clone(),
         );
         for interface in interfaces(config) {
-            self.interfaces.entry(interface.to_owned()).or_default().users.insert(name.clone());
+            self.interfaces
+                .entry(interface.to_owned())
+                .or_default()
+                .users
+                .insert(name.clone());
         }
         self.interfaces
             .entry(config.interface.clone())
@@ -47,7 +58,8 @@ impl InstanceIndex {
             .owners
             .extend(keys(config).map(|key| (key, name.clone())));
         if config.serves_without_quorum {
-            self.served_without_quorum.insert(instance.group().to_owned());
+            self.served_without_quorum
+                .insert(instance.group().to_owned());
         }
     }
 
@@ -55,17 +67,21 @@ impl InstanceIndex {
         let (name, config) = (instance.name(), instance.config());
         if let Some((group, mut members)) = self.groups.remove_entry(instance.group()) {
             members.retain(|member| member != name);
-            self.groups.extend((!members.is_empty()).then_some((group, members)));
+            self.groups
+                .extend((!members.is_empty()).then_some((group, members)));
         }
         for interface in interfaces(config) {
-            let Some((interface, mut index)) = self.interfaces.remove_entry(interface) else { continue };
+            let Some((interface, mut index)) = self.interfaces.remove_entry(interface) else {
+                continue;
+            };
             index.users.remove(name);
             for key in keys(config) {
                 if index.owners.get(&key) == Some(name) {
                     index.owners.remove(&key);
                 }
             }
-            self.interfaces.extend((!index.users.is_empty()).then_some((interface, index)));
+            self.interfaces
+                .extend((!index.users.is_empty()).then_some((interface, index)));
         }
         self.served_without_quorum.remove(instance.group());
     }
@@ -76,7 +92,10 @@ impl InstanceIndex {
 
     /// The instances that depend on an interface.
     pub(super) fn users_of(&self, interface: &str) -> BTreeSet<InstanceName> {
-        self.interfaces.get(interface).map(|index| index.users.clone()).unwrap_or_default()
+        self.interfaces
+            .get(interface)
+            .map(|index| index.users.clone())
+            .unwrap_or_default()
     }
 
     pub(super) fn find(&self, interface: &str, key: Key) -> Option<&InstanceName> {
@@ -89,10 +108,17 @@ impl InstanceIndex {
 }
 
 fn interfaces(config: &InstanceConfig) -> impl Iterator<Item = &str> {
-    config.macvlans().into_iter().map(|device| device.name).chain(config.required_interfaces())
+    config
+        .macvlans()
+        .into_iter()
+        .map(|device| device.name)
+        .chain(config.required_interfaces())
 }
 
 fn keys(config: &InstanceConfig) -> impl Iterator<Item = Key> {
-    let vips = config.addresses_on(&config.interface).map(|vip| Key::Vip(vip.address));
-    vips.chain([Key::Vrid(config.family, config.vrid)]).filter(|_| config.uses_vrrp())
+    let vips = config
+        .addresses_on(&config.interface)
+        .map(|vip| Key::Vip(vip.address));
+    vips.chain([Key::Vrid(config.family, config.vrid)])
+        .filter(|_| config.uses_vrrp())
 }

@@ -68,9 +68,18 @@ impl Instances {
         mut saved_lists: BTreeMap<InstanceName, AddressLists>,
     ) -> Self {
         let instances = config.instances.keys().filter_map(|name| {
-            let (resumed, address_lists) = (is_resumed(config.group_of(name)), saved_lists.remove(name));
-            let inherited = Inherited { resumed, mode, address_lists, replaced: None };
-            Some((name.clone(), Instance::new(cx, name, &config, links, inherited)?))
+            let (resumed, address_lists) =
+                (is_resumed(config.group_of(name)), saved_lists.remove(name));
+            let inherited = Inherited {
+                resumed,
+                mode,
+                address_lists,
+                replaced: None,
+            };
+            Some((
+                name.clone(),
+                Instance::new(cx, name, &config, links, inherited)?,
+            ))
         });
         let instances = instances.collect();
         let mut this = Self {
@@ -88,7 +97,9 @@ impl Instances {
             failovers: FailoverDurations::default(),
             transfer_ready: None,
         };
-        this.instances.values().for_each(|instance| this.index.insert(instance));
+        this.instances
+            .values()
+            .for_each(|instance| this.index.insert(instance));
         for group in &BTreeSet::from_iter(this.iter().map(|instance| instance.group().to_owned())) {
             this.update_availability(cx, group, is_resumed(group));
         }
@@ -108,7 +119,10 @@ impl Instances {
     }
 
     pub(super) fn in_group(&self, group: &str) -> impl Iterator<Item = &Instance> + use<'_> {
-        self.index.in_group(group).iter().filter_map(|name| self.get(name))
+        self.index
+            .in_group(group)
+            .iter()
+            .filter_map(|name| self.get(name))
     }
 
     pub(super) fn names_in_group(&self, group: &str) -> Vec<InstanceName> {
@@ -126,7 +140,9 @@ impl Instances {
 
     /// The minimum time between two runs of a task that visits every instance.
     pub(super) fn min_pass_interval(&self) -> Duration {
-        MIN_PASS_INTERVAL.max(PASS_INTERVAL_PER_INSTANCE * u32::try_from(self.instances.len()).unwrap_or(u32::MAX))
+        MIN_PASS_INTERVAL.max(
+            PASS_INTERVAL_PER_INSTANCE * u32::try_from(self.instances.len()).unwrap_or(u32::MAX),
+        )
     }
 
     /// Returns true if an instance's configuration, attachment or availability has changed since the last call.
@@ -143,26 +159,45 @@ impl Instances {
             cx.push_router_event(&name, router::Event::Tick);
         }
         if cx.take_expired(&mut self.save_at) {
-            let lists = self.iter().map(|instance| (instance.name().clone(), instance.address_lists().clone()));
+            let lists = self
+                .iter()
+                .map(|instance| (instance.name().clone(), instance.address_lists().clone()));
             cx.emit(Action::SaveAddressLists(lists.collect()));
         }
     }
 
     pub(super) fn receive(&mut self, cx: &mut Context, packet: &VrrpPacket, peers: &PeerLinks) {
         let source = packet.header.source;
-        let vrid =
-            if packet.ah_ip_header.is_some() { ah::vrid(&packet.payload) } else { advert::vrid(&packet.payload) };
-        let name = vrid.and_then(|vrid| self.index.find(&packet.interface, Key::Vrid(Family::of(source), vrid)));
-        let Some(instance) = name.and_then(|name| self.instances.get_mut(name)) else { return };
-        let member = peers.of_instance(instance.name()).any(|(_, peer)| peer.address == Some(source));
+        let vrid = if packet.ah_ip_header.is_some() {
+            ah::vrid(&packet.payload)
+        } else {
+            advert::vrid(&packet.payload)
+        };
+        let name = vrid.and_then(|vrid| {
+            self.index
+                .find(&packet.interface, Key::Vrid(Family::of(source), vrid))
+        });
+        let Some(instance) = name.and_then(|name| self.instances.get_mut(name)) else {
+            return;
+        };
+        let member = peers
+            .of_instance(instance.name())
+            .any(|(_, peer)| peer.address == Some(source));
         if instance.receive(cx, packet, member) {
             self.save_at.get_or_insert(cx.now() + SAVE_DELAY);
         }
     }
 
     /// Runs one router and applies the result to its group.
-    pub(super) fn handle(&mut self, cx: &mut Context, name: &str, event: router::Event) -> RouterEffects {
-        let Some(instance) = self.instances.get_mut(name) else { return RouterEffects::default() };
+    pub(super) fn handle(
+        &mut self,
+        cx: &mut Context,
+        name: &str,
+        event: router::Event,
+    ) -> RouterEffects {
+        let Some(instance) = self.instances.get_mut(name) else {
+            return RouterEffects::default();
+        };
         // A resumed instance is about to be MASTER again, and an unavailable one is about to enter FAULT.
         let transient = matches!(event, router::Event::Start { resumed } if resumed || !instance.is_available());
         let effects = instance.handle(cx, event, &mut self.failovers);
@@ -191,12 +226,16 @@ impl Instances {
 
     /// Queues an event for every router of `group`.
     pub(super) fn broadcast(&self, cx: &mut Context, group: &str, event: &router::Event) {
-        self.in_group(group).for_each(|instance| cx.push_router_event(instance.name(), event.clone()));
+        self.in_group(group)
+            .for_each(|instance| cx.push_router_event(instance.name(), event.clone()));
     }
 
     /// Requests the group's lease, or updates the request, if all of its instances are candidates.
     pub(super) fn campaign(&self, cx: &mut Context, group: &str) {
-        let routers = || self.in_group(group).map(|instance| instance.router().status());
+        let routers = || {
+            self.in_group(group)
+                .map(|instance| instance.router().status())
+        };
         let names = self.names_in_group(group);
         if routers().all(|router| router.candidate)
             && !names.iter().any(|name| self.retiring.contains(name))
@@ -209,7 +248,11 @@ impl Instances {
                 && routers().all(|router| router.preempts || router.preempt_delay_pending);
             cx.push_holder_event(holder::Event::Campaign(
                 group.to_owned(),
-                Candidate { definition, priority, preempt },
+                Candidate {
+                    definition,
+                    priority,
+                    preempt,
+                },
             ));
             self.update_withdrawal_delay(cx, group);
         }
@@ -225,13 +268,19 @@ impl Instances {
     }
 
     pub(super) fn configured_withdrawal_delay(&self, group: &str) -> Duration {
-        self.in_group(group).map(|instance| instance.config().withdrawal_delay).max().unwrap_or_default()
+        self.in_group(group)
+            .map(|instance| instance.config().withdrawal_delay)
+            .max()
+            .unwrap_or_default()
     }
 
     /// The instances of `group` that use IPVS.
     pub(super) fn services(&self, group: &str) -> Vec<ServiceGroup> {
         let names = self.names_in_group(group).into_iter();
-        names.filter(|name| self.config.uses_ipvs(name)).map(ServiceGroup::Instance).collect()
+        names
+            .filter(|name| self.config.uses_ipvs(name))
+            .map(ServiceGroup::Instance)
+            .collect()
     }
 
     /// The services whose connections the next holder needs. Anycast directors find a connection's server by its hash.
@@ -244,9 +293,13 @@ impl Instances {
 
     /// Moves the group's routers into or out of FAULT, and starts the new ones.
     fn update_availability(&mut self, cx: &mut Context, group: &str, resumed: bool) {
-        let fault = self.in_group(group).find_map(|instance| Some((instance.name().clone(), instance.fault_reason()?)));
+        let fault = self
+            .in_group(group)
+            .find_map(|instance| Some((instance.name().clone(), instance.fault_reason()?)));
         for name in self.names_in_group(group) {
-            let Some(instance) = self.instances.get_mut(&name) else { continue };
+            let Some(instance) = self.instances.get_mut(&name) else {
+                continue;
+            };
             match (instance.set_available(fault.is_none()), &fault) {
                 (Some(true), None) | (Some(false), Some(_)) => continue,
                 (Some(false), None) => cx.push_router_event(&name, router::Event::LinkUp),
@@ -273,16 +326,31 @@ impl Instances {
         }
     }
 
-    fn update_groups_of<'a>(&mut self, cx: &mut Context, names: impl IntoIterator<Item = &'a InstanceName>) {
-        let groups: BTreeSet<_> =
-            names.into_iter().filter_map(|name| Some(self.get(name)?.group().to_owned())).collect();
+    fn update_groups_of<'a>(
+        &mut self,
+        cx: &mut Context,
+        names: impl IntoIterator<Item = &'a InstanceName>,
+    ) {
+        let groups: BTreeSet<_> = names
+            .into_iter()
+            .filter_map(|name| Some(self.get(name)?.group().to_owned()))
+            .collect();
         groups.iter().for_each(|group| self.update_group(cx, group));
     }
 
     /// Applies the new state of an interface. Returns the instances whose attachment has changed.
-    pub(super) fn update_link(&mut self, cx: &mut Context, interface: &str, links: &Links) -> BTreeSet<InstanceName> {
+    pub(super) fn update_link(
+        &mut self,
+        cx: &mut Context,
+        interface: &str,
+        links: &Links,
+    ) -> BTreeSet<InstanceName> {
         let mut names = self.index.users_of(interface);
-        names.retain(|name| self.instances.get_mut(name).is_some_and(|instance| instance.update_links(cx, links)));
+        names.retain(|name| {
+            self.instances
+                .get_mut(name)
+                .is_some_and(|instance| instance.update_links(cx, links))
+        });
         self.update_groups_of(cx, &names);
         self.changed |= !names.is_empty();
         names
@@ -290,21 +358,32 @@ impl Instances {
 
     pub(super) fn set_track_effect(&mut self, cx: &mut Context, name: &str, effect: TrackEffect) {
         self.track_effects.insert(name.to_owned(), effect);
-        self.update_tracking(cx, name, |instance, cx| instance.apply_track_effect(cx, effect));
+        self.update_tracking(cx, name, |instance, cx| {
+            instance.apply_track_effect(cx, effect)
+        });
     }
 
     pub(super) fn set_services_ready(&mut self, cx: &mut Context, name: &str) {
         self.update_tracking(cx, name, |instance, _| instance.set_services_ready());
     }
 
-    fn update_tracking(&mut self, cx: &mut Context, name: &str, update: impl FnOnce(&mut Instance, &mut Context)) {
-        let Some(instance) = self.instances.get_mut(name) else { return };
+    fn update_tracking(
+        &mut self,
+        cx: &mut Context,
+        name: &str,
+        update: impl FnOnce(&mut Instance, &mut Context),
+    ) {
+        let Some(instance) = self.instances.get_mut(name) else {
+            return;
+        };
         let (was_pending, group) = (instance.is_tracking_pending(), instance.group().to_owned());
         update(instance, cx);
         self.update_group(cx, &group);
         if was_pending && !self.in_group(&group).any(Instance::is_available) {
             // The routers are already in FAULT, so no state change will trigger the notification.
-            self.names_in_group(&group).iter().for_each(|name| self.notify_state(cx, name, &group));
+            self.names_in_group(&group)
+                .iter()
+                .for_each(|name| self.notify_state(cx, name, &group));
         }
     }
 
@@ -316,8 +395,15 @@ impl Instances {
         }
     }
 
-    pub(super) fn set_off_lan(&mut self, cx: &mut Context, name: &InstanceName, director_on_lan: Option<NodeId>) {
-        self.instances.entry(name.clone()).and_modify(|instance| instance.set_off_lan(director_on_lan));
+    pub(super) fn set_off_lan(
+        &mut self,
+        cx: &mut Context,
+        name: &InstanceName,
+        director_on_lan: Option<NodeId>,
+    ) {
+        self.instances
+            .entry(name.clone())
+            .and_modify(|instance| instance.set_off_lan(director_on_lan));
         self.update_groups_of(cx, [name]);
     }
 
@@ -329,11 +415,17 @@ impl Instances {
     }
 
     pub(super) fn set_yields(&mut self, cx: &mut Context, name: &InstanceName, yields: bool) {
-        self.instances.entry(name.clone()).and_modify(|instance| instance.set_yields(yields));
+        self.instances
+            .entry(name.clone())
+            .and_modify(|instance| instance.set_yields(yields));
         self.update_groups_of(cx, [name]);
     }
 
-    pub(super) fn follow_keepalived(&mut self, cx: &mut Context, adverts: &[ObservedAdvertisement]) {
+    pub(super) fn follow_keepalived(
+        &mut self,
+        cx: &mut Context,
+        adverts: &[ObservedAdvertisement],
+    ) {
         let mut changed = BTreeSet::new();
         for instance in self.instances.values_mut() {
             if instance.follow_keepalived(cx, adverts) {
@@ -348,19 +440,30 @@ impl Instances {
     }
 
     pub(super) fn on_transfer_ready(&mut self, cx: &Context, token: FencingToken) {
-        self.transfer_ready = self.transfer_ready.filter(|(known, _)| *known == token).or(Some((token, cx.now())));
+        self.transfer_ready = self
+            .transfer_ready
+            .filter(|(known, _)| *known == token)
+            .or(Some((token, cx.now())));
     }
 
     pub(super) fn begin_claim(&mut self, group: &str, token: FencingToken) {
-        let ready_at = self.transfer_ready.filter(|(ready, _)| *ready == token).map(|(_, at)| at);
+        let ready_at = self
+            .transfer_ready
+            .filter(|(ready, _)| *ready == token)
+            .map(|(_, at)| at);
         for name in self.names_in_group(group) {
-            self.instances.entry(name).and_modify(|instance| instance.begin_claim(token, ready_at));
+            self.instances
+                .entry(name)
+                .and_modify(|instance| instance.begin_claim(token, ready_at));
         }
     }
 
     /// Returns the instance, whose [`Instance::address_set`] has changed, unless it uses VRRP.
     pub(super) fn set_route_stage(&mut self, name: &str, stage: RouteStage) -> Option<&Instance> {
-        let instance = self.instances.get_mut(name).filter(|instance| !instance.config().uses_vrrp())?;
+        let instance = self
+            .instances
+            .get_mut(name)
+            .filter(|instance| !instance.config().uses_vrrp())?;
         instance.set_route_stage(stage);
         Some(instance)
     }
@@ -375,10 +478,17 @@ impl Instances {
         if self.notifications_muted || self.in_group(group).any(Instance::is_tracking_pending) {
             return;
         }
-        self.instances.entry(name.to_owned()).and_modify(|instance| instance.notify_state(cx));
-        if let Some(instance) = self.instances.get(name).filter(|instance| instance.config().sync_group.is_some())
+        self.instances
+            .entry(name.to_owned())
+            .and_modify(|instance| instance.notify_state(cx));
+        if let Some(instance) = self
+            .instances
+            .get(name)
+            .filter(|instance| instance.config().sync_group.is_some())
             && let Some(kind) = instance.notified_state()
-            && self.in_group(group).all(|other| other.notified_state() == Some(kind))
+            && self
+                .in_group(group)
+                .all(|other| other.notified_state() == Some(kind))
             && self.notified_sync_states.insert(group.to_owned(), kind) != Some(kind)
         {
             instance.notify_for(cx, Subject::SyncGroup(group.to_owned()), kind, 0);
@@ -387,7 +497,11 @@ impl Instances {
 
     /// Sets the configuration that the following methods move the instances to. Returns the previous one.
     pub(super) fn set_config(&mut self, config: Arc<Config>) -> Arc<Config> {
-        self.track_effects.retain(|name, _| config.local_instance(name).is_some_and(|config| !config.track.is_empty()));
+        self.track_effects.retain(|name, _| {
+            config
+                .local_instance(name)
+                .is_some_and(|config| !config.track.is_empty())
+        });
         self.changed = true;
         std::mem::replace(&mut self.config, config)
     }
@@ -444,7 +558,12 @@ impl Instances {
             let same_router = self.config.local_instance(name)?.definition() == *old.definition();
             same_router.then(|| old.address_lists().clone())
         });
-        let inherited = Inherited { resumed: false, mode: StartMode::InPlace, address_lists, replaced };
+        let inherited = Inherited {
+            resumed: false,
+            mode: StartMode::InPlace,
+            address_lists,
+            replaced,
+        };
         if let Some(instance) = Instance::new(cx, name, &self.config, links, inherited) {
             self.index.insert(&instance);
             self.instances.insert(name.to_owned(), instance);
@@ -462,7 +581,9 @@ impl Instances {
         (self.changed, self.save_at) = (true, Some(cx.now()));
         for name in names {
             self.retiring.remove(name);
-            let Some(instance) = self.instances.get_mut(name) else { continue };
+            let Some(instance) = self.instances.get_mut(name) else {
+                continue;
+            };
             instance.update_links(cx, links);
             match self.track_effects.get(name) {
                 Some(&TrackEffect::Provisional(priority)) if !is_claimed(instance.group()) => {

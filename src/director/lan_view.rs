@@ -42,7 +42,8 @@ impl<'a> LanView<'a> {
     pub fn port_to(self, host: IpAddr) -> Option<LanPort> {
         let has_host = |instance: &&Instance| {
             let config = instance.config();
-            let is_on_link = config.is_beside_vips(host) || instance.attachment().link.is_in_subnet(host);
+            let is_on_link =
+                config.is_beside_vips(host) || instance.attachment().link.is_in_subnet(host);
             config.family == Family::of(host) && is_on_link
         };
         self.vrrp_instances().filter(has_host).find_map(port_of)
@@ -53,15 +54,29 @@ impl<'a> LanView<'a> {
         let index = turn.checked_rem(self.vrrp_instances().count())?;
         let instance = self.vrrp_instances().nth(index)?;
         let config = instance.config();
-        let mut vips = config.addresses_on(&config.interface).map(|vip| vip.address);
-        Some((vips.find(|vip| Family::of(*vip) == config.family)?, port_of(instance)?))
+        let mut vips = config
+            .addresses_on(&config.interface)
+            .map(|vip| vip.address);
+        Some((
+            vips.find(|vip| Family::of(*vip) == config.family)?,
+            port_of(instance)?,
+        ))
     }
 
     /// Whether `packet` maps a VIP to the peer. While the peer's MAC address is unknown, any host may be the peer.
     pub fn is_vip_of_peer(self, packet: &NeighbourPacket) -> bool {
-        let Some(instance) = self.instances.with_vip(&packet.interface, packet.address) else { return false };
-        let is_known = self.peers.others(instance).any(|(_, peer)| peer.mac.is_some());
-        !is_known || self.peers.director_macs(instance).any(|mac| mac == packet.mac)
+        let Some(instance) = self.instances.with_vip(&packet.interface, packet.address) else {
+            return false;
+        };
+        let is_known = self
+            .peers
+            .others(instance)
+            .any(|(_, peer)| peer.mac.is_some());
+        !is_known
+            || self
+                .peers
+                .director_macs(instance)
+                .any(|mac| mac == packet.mac)
     }
 
     /// The time of the peer's last advertisement. While its address is unknown, any router may be the peer.
@@ -69,14 +84,26 @@ impl<'a> LanView<'a> {
         // The source address of a guarded keepalived may differ from the published one.
         let is_guard = self.instances.config().node.guard;
         let advertised_at = |instance: &Instance| {
-            let is_known = !is_guard && self.peers.others(instance).any(|(_, peer)| peer.address.is_some());
-            if is_known { instance.last_member_advert() } else { instance.last_remote_advert() }
+            let is_known = !is_guard
+                && self
+                    .peers
+                    .others(instance)
+                    .any(|(_, peer)| peer.address.is_some());
+            if is_known {
+                instance.last_member_advert()
+            } else {
+                instance.last_remote_advert()
+            }
         };
-        self.vrrp_instances().filter_map(advertised_at).reduce(LeaseInstant::later)
+        self.vrrp_instances()
+            .filter_map(advertised_at)
+            .reduce(LeaseInstant::later)
     }
 
     fn vrrp_instances(self) -> impl Iterator<Item = &'a Instance> {
-        self.instances.iter().filter(|instance| instance.config().uses_vrrp())
+        self.instances
+            .iter()
+            .filter(|instance| instance.config().uses_vrrp())
     }
 }
 

@@ -29,7 +29,10 @@ pub struct ActionSequence {
 impl ActionSequence {
     /// Wraps the result of one call to the holder.
     pub fn new(actions: Vec<holder::Action>) -> Self {
-        Self { actions: actions.into(), ..Self::default() }
+        Self {
+            actions: actions.into(),
+            ..Self::default()
+        }
     }
 
     /// Notes that the lease record could not be replaced. Returns the event for the holder.
@@ -57,8 +60,12 @@ impl Iterator for ActionSequence {
         use holder::Action::*;
         let failed = self.record_failed || self.gate_failed;
         std::iter::from_fn(|| self.actions.pop_front()).find(|action| match action {
-            Arm(_) | Claim(..) | Amend(..) | SendTransferReady(..) | Propose(_) | Relay(..) => !failed,
-            CloseGate | Withdraw(_) | Unclaim(..) | WriteRecord(_) | SendRenew(..) | Stopped => true,
+            Arm(_) | Claim(..) | Amend(..) | SendTransferReady(..) | Propose(_) | Relay(..) => {
+                !failed
+            }
+            CloseGate | Withdraw(_) | Unclaim(..) | WriteRecord(_) | SendRenew(..) | Stopped => {
+                true
+            }
         })
     }
 }
@@ -75,7 +82,13 @@ pub(super) struct Leases {
 impl Leases {
     pub(super) fn new(cx: &Context, holder: Holder) -> Self {
         let (sequence, resigned) = Default::default();
-        Self { tick_at: holder.next_deadline(cx.now()), holder, sequence, resigned, query_at: None }
+        Self {
+            tick_at: holder.next_deadline(cx.now()),
+            holder,
+            sequence,
+            resigned,
+            query_at: None,
+        }
     }
 
     pub(super) fn holder(&self) -> &Holder {
@@ -115,7 +128,10 @@ impl Leases {
     /// Takes the [`holder::Action::Unclaim`]s that are next in line, so that they can share a gate transaction.
     pub(super) fn next_unclaims(&mut self) -> impl Iterator<Item = (GroupName, FencingToken)> {
         std::iter::from_fn(|| {
-            let holder::Action::Unclaim(group, token) = self.sequence.actions.front()?.clone() else { return None };
+            let holder::Action::Unclaim(group, token) = self.sequence.actions.front()?.clone()
+            else {
+                return None;
+            };
             self.sequence.actions.pop_front();
             Some((group, token))
         })
@@ -154,8 +170,13 @@ impl Leases {
         if !cx.take_expired(&mut self.query_at) {
             return;
         }
-        let waiting = instances.iter().filter(|instance| instance.router().state().awaits_member());
-        for (voters, query) in self.holder.holder_queries(waiting.map(|instance| instance.group())) {
+        let waiting = instances
+            .iter()
+            .filter(|instance| instance.router().state().awaits_member());
+        for (voters, query) in self
+            .holder
+            .holder_queries(waiting.map(|instance| instance.group()))
+        {
             self.query_at = Some(cx.now() + HOLDER_QUERY_INTERVAL);
             cx.emit(Action::Send(voters, Message::SessionQuery(query)));
         }
@@ -169,10 +190,18 @@ impl Leases {
         peers: &PeerLinks,
         report: &SessionReport,
     ) {
-        for instance in instances.iter().filter(|instance| instance.router().state().awaits_member()) {
+        for instance in instances
+            .iter()
+            .filter(|instance| instance.router().state().awaits_member())
+        {
             if let Some(holder) = self.holder.confirm_holder(instance.group(), report) {
-                let source = peers.get(instance.name(), holder.node).and_then(|peer| peer.address);
-                cx.push_router_event(instance.name(), router::Event::HolderConfirmed { holder, source });
+                let source = peers
+                    .get(instance.name(), holder.node)
+                    .and_then(|peer| peer.address);
+                cx.push_router_event(
+                    instance.name(),
+                    router::Event::HolderConfirmed { holder, source },
+                );
             }
         }
     }

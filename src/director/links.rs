@@ -73,7 +73,8 @@ impl Links {
         links.require(cx, &[config], config.instances.values());
         for link in open {
             if let Some(entry) = links.entries.get_mut(&link.interface.name) {
-                (entry.link, entry.reported, entry.usable, entry.stage) = (Some(link), true, true, Stage::Open);
+                (entry.link, entry.reported, entry.usable, entry.stage) =
+                    (Some(link), true, true, Stage::Open);
             }
         }
         links
@@ -81,7 +82,11 @@ impl Links {
 
     /// The interface, if it exists, is attached to the gate and has sockets.
     pub(super) fn usable(&self, name: &str) -> Option<&Link> {
-        self.entries.get(name).filter(|entry| entry.usable)?.link.as_ref()
+        self.entries
+            .get(name)
+            .filter(|entry| entry.usable)?
+            .link
+            .as_ref()
     }
 
     /// Sets the required interfaces: those that `configs` expect to exist, and the virtual MAC devices of `running`.
@@ -95,15 +100,28 @@ impl Links {
         let configured = || configs.iter().flat_map(|config| config.instances.values());
         let mut specs = specs_of(configured(), guard_mode);
         specs.retain(|_, spec| spec.vmac.is_none());
-        specs.extend(specs_of(running, guard_mode).into_iter().filter(|(_, spec)| spec.vmac.is_some()));
+        specs.extend(
+            specs_of(running, guard_mode)
+                .into_iter()
+                .filter(|(_, spec)| spec.vmac.is_some()),
+        );
 
         let tracked = configured()
             .flat_map(|instance| &instance.track)
-            .filter_map(|track| if let TrackTarget::Interface(name) = &track.target { Some(name) } else { None });
+            .filter_map(|track| {
+                if let TrackTarget::Interface(name) = &track.target {
+                    Some(name)
+                } else {
+                    None
+                }
+            });
         let watched = LinkWatchSet {
             names: specs.keys().chain(tracked).cloned().collect(),
             vips: configs.iter().flat_map(|config| config.vips()).collect(),
-            delays: configs.iter().flat_map(|config| config.link_delays()).collect(),
+            delays: configs
+                .iter()
+                .flat_map(|config| config.link_delays())
+                .collect(),
         };
         self.set_specs(cx, specs);
         if watched != self.watched || self.entries.values().any(|entry| !entry.reported) {
@@ -129,7 +147,10 @@ impl Links {
         for (name, spec) in specs {
             let entry = self.entries.entry(name).or_default();
             if entry.obsolete || entry.spec.vmac != spec.vmac {
-                *entry = Entry { spec, ..Entry::default() };
+                *entry = Entry {
+                    spec,
+                    ..Entry::default()
+                };
             } else if entry.spec != spec {
                 entry.spec = spec;
                 entry.restart();
@@ -140,7 +161,9 @@ impl Links {
 
     /// Records a report from the link monitor.
     pub(super) fn update(&mut self, cx: &mut Context, name: &str, link: Option<Link>) {
-        let Some(entry) = self.entries.get_mut(name).filter(|entry| !entry.obsolete) else { return };
+        let Some(entry) = self.entries.get_mut(name).filter(|entry| !entry.obsolete) else {
+            return;
+        };
         let index = |link: &Option<Link>| link.as_ref().map(|link| link.interface.index);
         let removed = entry.link.is_some() && index(&entry.link) != index(&link);
         if removed || entry.stage != Stage::Open {
@@ -152,7 +175,13 @@ impl Links {
         }
         self.gate_stale |= entry.usable;
         for (other, entry) in self.entries.iter_mut().filter(|(_, entry)| !entry.obsolete) {
-            if other == name || entry.spec.vmac.as_ref().is_some_and(|(parent, _)| parent == name) {
+            if other == name
+                || entry
+                    .spec
+                    .vmac
+                    .as_ref()
+                    .is_some_and(|(parent, _)| parent == name)
+            {
                 cx.emit(Action::CloseSockets(other.clone()));
                 entry.usable = false;
                 entry.restart();
@@ -169,11 +198,19 @@ impl Links {
         if !cx.take_expired(&mut self.next_poll) {
             return;
         }
-        let waiting = self.entries.iter().filter(|(_, entry)| matches!(entry.stage, Stage::Idle | Stage::Created));
-        let parent_of = |entry: &Entry| Some(self.usable(&entry.spec.vmac.as_ref()?.0)?.interface.clone());
-        let waiting: Vec<_> = waiting.map(|(name, entry)| (name.clone(), parent_of(entry))).collect();
+        let waiting = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| matches!(entry.stage, Stage::Idle | Stage::Created));
+        let parent_of =
+            |entry: &Entry| Some(self.usable(&entry.spec.vmac.as_ref()?.0)?.interface.clone());
+        let waiting: Vec<_> = waiting
+            .map(|(name, entry)| (name.clone(), parent_of(entry)))
+            .collect();
         for (name, parent) in waiting {
-            let Some(entry) = self.entries.get_mut(&name) else { continue };
+            let Some(entry) = self.entries.get_mut(&name) else {
+                continue;
+            };
             cx.take_expired(&mut entry.retry_at);
             if entry.stage == Stage::Created && entry.link.is_some() {
                 (entry.stage, entry.retry_at) = (Stage::AttachingGate, None);
@@ -189,7 +226,10 @@ impl Links {
             }
         }
         if std::mem::take(&mut self.gate_stale)
-            || self.entries.values().any(|entry| entry.stage == Stage::AttachingGate)
+            || self
+                .entries
+                .values()
+                .any(|entry| entry.stage == Stage::AttachingGate)
         {
             cx.fence(FenceOp::RefreshInterfaces);
         }
@@ -197,12 +237,19 @@ impl Links {
     }
 
     pub(super) fn on_gate_refreshed(&mut self, cx: &mut Context, result: &Result<(), HostError>) {
-        for (name, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.stage == Stage::AttachingGate) {
+        for (name, entry) in self
+            .entries
+            .iter_mut()
+            .filter(|(_, entry)| entry.stage == Stage::AttachingGate)
+        {
             if let Err(error) = result {
                 entry.fail(cx.now(), name, error);
                 self.next_poll = Some(cx.now());
             } else if let Some(link) = &entry.link {
-                entry.stage = Stage::Opening(cx.start(Operation::OpenLink(link.interface.clone(), entry.spec.clone())));
+                entry.stage = Stage::Opening(cx.start(Operation::OpenLink(
+                    link.interface.clone(),
+                    entry.spec.clone(),
+                )));
             }
         }
     }
@@ -215,7 +262,10 @@ impl Links {
         result: &Result<(), HostError>,
     ) -> Option<String> {
         let stages = [Stage::Creating(id), Stage::Opening(id), Stage::Deleting(id)];
-        let (name, entry) = self.entries.iter_mut().find(|(_, entry)| stages.contains(&entry.stage))?;
+        let (name, entry) = self
+            .entries
+            .iter_mut()
+            .find(|(_, entry)| stages.contains(&entry.stage))?;
         let name = name.clone();
         self.next_poll = Some(cx.now());
         if let Err(error) = result {
@@ -235,9 +285,14 @@ impl Links {
 
     /// The result of opening those interfaces of `config` that exist, or `None` while that is in progress.
     pub(super) fn open_result(&self, config: &Config) -> Option<Result<(), HostError>> {
-        let names = config.instances.values().flat_map(InstanceConfig::required_interfaces);
+        let names = config
+            .instances
+            .values()
+            .flat_map(InstanceConfig::required_interfaces);
         let entries = names.filter_map(|name| self.entries.get(name));
-        outcome(entries.filter(|entry| !entry.reported || (entry.link.is_some() && entry.stage != Stage::Open)))
+        outcome(entries.filter(|entry| {
+            !entry.reported || (entry.link.is_some() && entry.stage != Stage::Open)
+        }))
     }
 
     /// The result of deleting the obsolete virtual MAC devices, or `None` while that is in progress.
@@ -247,7 +302,9 @@ impl Links {
 }
 
 fn outcome<'a>(mut unfinished: impl Iterator<Item = &'a Entry>) -> Option<Result<(), HostError>> {
-    unfinished.next().map_or(Some(Ok(())), |entry| entry.error.clone().map(Err))
+    unfinished
+        .next()
+        .map_or(Some(Ok(())), |entry| entry.error.clone().map(Err))
 }
 
 /// The interfaces that `config` needs, by name.
@@ -255,7 +312,10 @@ pub fn link_specs(config: &Config) -> BTreeMap<String, LinkSpec> {
     specs_of(config.instances.values(), config.node.guard)
 }
 
-fn specs_of<'a>(instances: impl Iterator<Item = &'a InstanceConfig>, guard_mode: bool) -> BTreeMap<String, LinkSpec> {
+fn specs_of<'a>(
+    instances: impl Iterator<Item = &'a InstanceConfig>,
+    guard_mode: bool,
+) -> BTreeMap<String, LinkSpec> {
     let mut specs: BTreeMap<&str, LinkSpec> = BTreeMap::new();
     for instance in instances {
         for name in instance.required_interfaces() {
@@ -266,19 +326,37 @@ fn specs_of<'a>(instances: impl Iterator<Item = &'a InstanceConfig>, guard_mode:
         }
         // In guard mode keepalived creates the devices.
         for device in instance.macvlans().into_iter().filter(|_| !guard_mode) {
-            specs.entry(device.name).or_default().vmac = Some((device.parent.to_owned(), device.mac));
+            specs.entry(device.name).or_default().vmac =
+                Some((device.parent.to_owned(), device.mac));
         }
-        let families_on = |name| instance.addresses_on(name).map(|vip| Family::of(vip.address));
+        let families_on = |name| {
+            instance
+                .addresses_on(name)
+                .map(|vip| Family::of(vip.address))
+        };
         for name in instance.secondary_interfaces() {
-            specs.entry(name).or_default().families.extend(families_on(name));
+            specs
+                .entry(name)
+                .or_default()
+                .families
+                .extend(families_on(name));
         }
-        for name in instance.virtual_mac.iter().filter(|_| !guard_mode).chain([&instance.interface]) {
+        for name in instance
+            .virtual_mac
+            .iter()
+            .filter(|_| !guard_mode)
+            .chain([&instance.interface])
+        {
             let spec = specs.entry(name).or_default();
-            spec.families.extend(families_on(&instance.interface).chain([instance.family]));
+            spec.families
+                .extend(families_on(&instance.interface).chain([instance.family]));
             spec.multicast_groups.insert(instance.multicast_group());
             spec.ah |= matches!(instance.auth, Auth::Ah(_));
             spec.localnode |= instance.localnode && *name == instance.interface;
         }
     }
-    specs.into_iter().map(|(name, spec)| (name.to_owned(), spec)).collect()
+    specs
+        .into_iter()
+        .map(|(name, spec)| (name.to_owned(), spec))
+        .collect()
 }

@@ -37,11 +37,14 @@ mod tests;
 mod timer_queue;
 
 pub use action::{
-    Action, AddressSet, Advertisement, Announcement, FenceOp, Hold, HostError, LinkSpec, LinkWatchSet, OffLanVerdicts,
-    Operation, OperationId, Placement, ReloadError, SuspectedConflict,
+    Action, AddressSet, Advertisement, Announcement, FenceOp, Hold, HostError, LinkSpec,
+    LinkWatchSet, OffLanVerdicts, Operation, OperationId, Placement, ReloadError,
+    SuspectedConflict,
 };
 pub use event::{Event, KnownRevision, LanId, NeighbourPacket, VrrpPacket};
-pub use groups::{lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services};
+pub use groups::{
+    lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services,
+};
 pub use instance::StartMode;
 pub use lan_view::{LanPort, LanView};
 pub use leases::ActionSequence;
@@ -49,7 +52,8 @@ pub use links::link_specs;
 pub use peer_links::{PeerLinkState, PeerLinks};
 pub use reconfiguration::InstanceChange;
 pub use status::{
-    ClaimError, DirectorStatus, DirectorWarning, FailoverDurations, InstanceStatus, InterfaceStatus, TransitionCounts,
+    ClaimError, DirectorStatus, DirectorWarning, FailoverDurations, InstanceStatus,
+    InterfaceStatus, TransitionCounts,
 };
 
 use crate::config::Config;
@@ -155,10 +159,19 @@ enum Phase {
 impl Director {
     /// Starts the VRRP instances. `unix_time` is the wall clock, as the time since the Unix epoch.
     pub fn new(now: LeaseInstant, unix_time: Duration, setup: Setup) -> Self {
-        let Setup { identity, timing, config, resumed, .. } = setup;
+        let Setup {
+            identity,
+            timing,
+            config,
+            resumed,
+            ..
+        } = setup;
         let mut cx = Context::default();
         cx.set_time(now, unix_time);
-        let grants: BTreeMap<_, _> = resumed.iter().flat_map(|record| record.grants.clone()).collect();
+        let grants: BTreeMap<_, _> = resumed
+            .iter()
+            .flat_map(|record| record.grants.clone())
+            .collect();
         let standalone = StandaloneServices::new(&config, resumed.is_some());
         let holder = match resumed {
             Some(record) => Holder::resume(now, identity, timing, config.lease.damping, record),
@@ -166,11 +179,24 @@ impl Director {
         };
         let links = Links::new(&mut cx, &config, setup.links);
         let is_resumed = |group: &str| grants.contains_key(group);
-        let instances = Instances::start(&mut cx, config, &links, is_resumed, setup.mode, setup.address_lists);
+        let instances = Instances::start(
+            &mut cx,
+            config,
+            &links,
+            is_resumed,
+            setup.mode,
+            setup.address_lists,
+        );
         let mut addresses = Addresses::new(timing.ttl, setup.persistent_gate);
         let mut activations = Activations::default();
         for (group, token) in &grants {
-            activations.resume(&instances, &mut addresses, group, *token, &setup.open_definitions);
+            activations.resume(
+                &instances,
+                &mut addresses,
+                group,
+                *token,
+                &setup.open_definitions,
+            );
         }
         Self {
             node: identity.node,
@@ -221,14 +247,27 @@ impl Director {
         result: Result<(), HostError>,
     ) {
         self.cx.set_time(now, unix_time);
-        let Self { cx, instances, leases, activations, addresses, .. } = self;
+        let Self {
+            cx,
+            instances,
+            leases,
+            activations,
+            addresses,
+            ..
+        } = self;
         match op {
             FenceOp::WriteRecord(_) => leases.on_record_written(cx, result),
-            FenceOp::Arm(deadline) => activations.on_armed(cx, instances, addresses, deadline, result),
-            FenceOp::Open(holds) => {
-                holds.into_iter().for_each(|hold| activations.on_opened(cx, instances, hold, &result));
+            FenceOp::Arm(deadline) => {
+                activations.on_armed(cx, instances, addresses, deadline, result)
             }
-            FenceOp::Close(holds) => holds.into_iter().for_each(|hold| self.on_closed(hold, &result)),
+            FenceOp::Open(holds) => {
+                holds
+                    .into_iter()
+                    .for_each(|hold| activations.on_opened(cx, instances, hold, &result));
+            }
+            FenceOp::Close(holds) => holds
+                .into_iter()
+                .for_each(|hold| self.on_closed(hold, &result)),
             FenceOp::CloseAll => leases.on_gate_closed(cx, result),
             FenceOp::Amend { after, .. } => {
                 if result.is_err() {
@@ -238,19 +277,35 @@ impl Director {
             }
             FenceOp::Configure(_) => {
                 self.reconfigure(|reload, parts| reload.on_gate_configured(parts, result));
-                self.standalone.set_config(&mut self.cx, self.instances.config());
+                self.standalone
+                    .set_config(&mut self.cx, self.instances.config());
             }
             FenceOp::RefreshInterfaces => self.links.on_gate_refreshed(cx, &result),
-            FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode(..) => self.gate_options.on_written(cx, result),
+            FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode(..) => {
+                self.gate_options.on_written(cx, result)
+            }
         }
     }
 
     fn on_closed(&mut self, hold: Hold, result: &Result<(), HostError>) {
-        let Self { cx, instances, leases, activations, addresses, .. } = self;
+        let Self {
+            cx,
+            instances,
+            leases,
+            activations,
+            addresses,
+            ..
+        } = self;
         match activations.on_closed(cx, instances, addresses, &hold, result) {
-            outcome if bypasses_gate(&hold) => self.anycast_fallback.on_released(cx, &hold.group, outcome),
-            ReleaseOutcome::Released => cx.push_holder_event(holder::Event::Unclaimed(hold.group, hold.token)),
-            ReleaseOutcome::ClaimFailed => cx.push_holder_event(holder::Event::ClaimFailed(hold.group, hold.token)),
+            outcome if bypasses_gate(&hold) => {
+                self.anycast_fallback.on_released(cx, &hold.group, outcome)
+            }
+            ReleaseOutcome::Released => {
+                cx.push_holder_event(holder::Event::Unclaimed(hold.group, hold.token))
+            }
+            ReleaseOutcome::ClaimFailed => {
+                cx.push_holder_event(holder::Event::ClaimFailed(hold.group, hold.token))
+            }
             ReleaseOutcome::CloseFailed => leases.on_close_failed(cx),
         }
     }
@@ -268,15 +323,25 @@ impl Director {
             self.anycast_fallback.next_deadline(),
             self.poll_keepalived_at,
         ];
-        let timers = timers.into_iter().chain(self.instances.next_deadlines()).chain(self.conflicts.next_deadlines());
+        let timers = timers
+            .into_iter()
+            .chain(self.instances.next_deadlines())
+            .chain(self.conflicts.next_deadlines());
         earliest(timers).filter(|_| self.shutdown != Some(Shutdown::Finished))
     }
 
     /// When the lease next needs attention. A caller that limits its CPU use must still poll by then.
     pub fn lease_deadline(&self) -> Option<LeaseInstant> {
-        let is_urgent = |event: &Event| !matches!(event, Event::Tick | Event::Packet(_) | Event::Neighbour(_));
-        let busy = self.inputs.iter().any(is_urgent) || self.cx.has_holder_events() || self.phase == Phase::Holder;
-        if busy && !self.is_idle() { Some(self.cx.now()) } else { self.leases.holder_deadline() }
+        let is_urgent =
+            |event: &Event| !matches!(event, Event::Tick | Event::Packet(_) | Event::Neighbour(_));
+        let busy = self.inputs.iter().any(is_urgent)
+            || self.cx.has_holder_events()
+            || self.phase == Phase::Holder;
+        if busy && !self.is_idle() {
+            Some(self.cx.now())
+        } else {
+            self.leases.holder_deadline()
+        }
     }
 
     /// The lease holder, for inspection.
@@ -286,13 +351,18 @@ impl Director {
 
     /// The director's knowledge of its LANs, for the tie-breaker.
     pub fn lan_view(&self) -> LanView<'_> {
-        LanView { instances: &self.instances, peers: &self.peers }
+        LanView {
+            instances: &self.instances,
+            peers: &self.peers,
+        }
     }
 
     /// Takes a snapshot. The cost is linear in the number of instances.
     pub fn status(&self, now: LeaseInstant) -> DirectorStatus {
         let lease = self.holder().status(now);
-        let lease_valid = lease.remaining.is_some_and(|remaining| !remaining.is_zero());
+        let lease_valid = lease
+            .remaining
+            .is_some_and(|remaining| !remaining.is_zero());
         let instances = self.instances.iter().map(|instance| {
             let (name, open) = (instance.name(), self.activations.is_open(instance.group()));
             let status = InstanceStatus {
@@ -304,8 +374,15 @@ impl Director {
             (name.clone(), status)
         });
         let mut warnings = self.activations.warnings(now, &self.instances);
-        warnings.extend(self.reconfiguration.warnings(self.instances.config(), &self.cluster));
-        warnings.extend(self.instances.iter().filter_map(|instance| instance.rejection_warning()));
+        warnings.extend(
+            self.reconfiguration
+                .warnings(self.instances.config(), &self.cluster),
+        );
+        warnings.extend(
+            self.instances
+                .iter()
+                .filter_map(|instance| instance.rejection_warning()),
+        );
         DirectorStatus {
             session: lease.sid,
             lease_remaining: lease.remaining,
@@ -316,7 +393,8 @@ impl Director {
     }
 
     fn is_idle(&self) -> bool {
-        let has_work = !self.inputs.is_empty() || self.cx.has_holder_events() || self.cx.has_router_events();
+        let has_work =
+            !self.inputs.is_empty() || self.cx.has_holder_events() || self.cx.has_router_events();
         (self.phase == Phase::Idle && !has_work) || self.shutdown == Some(Shutdown::Finished)
     }
 
@@ -337,25 +415,39 @@ impl Director {
                     return Phase::Holder;
                 }
                 let resigned = self.leases.take_resigned();
-                for group in if self.shutdown.is_some() { self.activations.groups() } else { resigned } {
-                    self.activations.cancel_claim(&mut self.cx, &self.instances, &group);
+                for group in if self.shutdown.is_some() {
+                    self.activations.groups()
+                } else {
+                    resigned
+                } {
+                    self.activations
+                        .cancel_claim(&mut self.cx, &self.instances, &group);
                 }
                 Phase::OpenGate
             }
             Phase::OpenGate => {
                 self.activations.open_ready(&mut self.cx, &self.instances);
                 self.instances.poll_timers(&mut self.cx);
-                Phase::Routers { budget: ROUTER_BATCH }
+                Phase::Routers {
+                    budget: ROUTER_BATCH,
+                }
             }
             Phase::Routers { budget: 0 } => Phase::Maintenance,
             Phase::Routers { budget } => {
-                let Some((name, event)) = self.cx.pop_router_event() else { return Phase::Maintenance };
+                let Some((name, event)) = self.cx.pop_router_event() else {
+                    return Phase::Maintenance;
+                };
                 self.run_router(&name, event);
                 Phase::Routers { budget: budget - 1 }
             }
             Phase::Maintenance => {
                 // Each task can create work for the others, so they repeat until none has an action.
-                for task in [Self::poll_host, Self::poll_reload, Self::poll_anycast, Self::poll_lan] {
+                for task in [
+                    Self::poll_host,
+                    Self::poll_reload,
+                    Self::poll_anycast,
+                    Self::poll_lan,
+                ] {
                     task(self);
                     if self.cx.has_actions() {
                         return Phase::Maintenance;
@@ -367,7 +459,14 @@ impl Director {
     }
 
     fn dispatch(&mut self, event: Event) {
-        let Self { cx, instances, activations, addresses, peers, .. } = self;
+        let Self {
+            cx,
+            instances,
+            activations,
+            addresses,
+            peers,
+            ..
+        } = self;
         match event {
             Event::Tick => {}
             Event::Completed(id, result) => {
@@ -391,8 +490,16 @@ impl Director {
                 peers.invalidate();
                 self.incoming_routes.invalidate();
                 self.leases.schedule_holder_query(cx);
-                self.outdated.update(cx, instances, self.leases.holder(), &state);
-                replay_to_new_directors(cx, instances, activations, self.node, &self.cluster, &state);
+                self.outdated
+                    .update(cx, instances, self.leases.holder(), &state);
+                replay_to_new_directors(
+                    cx,
+                    instances,
+                    activations,
+                    self.node,
+                    &self.cluster,
+                    &state,
+                );
                 self.cluster = state.clone();
                 cx.push_holder_event(holder::Event::Applied(index, state, membership));
             }
@@ -419,7 +526,8 @@ impl Director {
             Event::Reload(config) => self.reconfiguration.request(cx, config),
             Event::Revision(known) => {
                 self.outdated.set_known(known);
-                self.outdated.update(cx, instances, self.leases.holder(), &self.cluster);
+                self.outdated
+                    .update(cx, instances, self.leases.holder(), &self.cluster);
             }
             Event::Stop => {
                 self.shutdown.get_or_insert(Shutdown::HandingOver);
@@ -438,13 +546,22 @@ impl Director {
                 instances.on_transfer_ready(cx, token);
                 cx.push_holder_event(holder::Event::TransferReady(from, token));
             }
-            Message::SessionReport(report) => self.leases.confirm_holders(cx, instances, self.peers.links(), &report),
-            Message::Renew(_) | Message::SessionQuery(_) | Message::Relay(_) | Message::Ping(_) | Message::Pong(_) => {}
+            Message::SessionReport(report) => {
+                self.leases
+                    .confirm_holders(cx, instances, self.peers.links(), &report)
+            }
+            Message::Renew(_)
+            | Message::SessionQuery(_)
+            | Message::Relay(_)
+            | Message::Ping(_)
+            | Message::Pong(_) => {}
         }
     }
 
     fn on_link_changed(&mut self, interface: String) {
-        let changed = self.instances.update_link(&mut self.cx, &interface, &self.links);
+        let changed = self
+            .instances
+            .update_link(&mut self.cx, &interface, &self.links);
         for instance in changed.iter().filter_map(|name| self.instances.get(name)) {
             self.addresses.update(&mut self.cx, instance);
         }
@@ -452,12 +569,25 @@ impl Director {
     }
 
     fn perform(&mut self, action: holder::Action) {
-        let Self { cx, instances, activations, addresses, .. } = self;
+        let Self {
+            cx,
+            instances,
+            activations,
+            addresses,
+            ..
+        } = self;
         match action {
-            holder::Action::SendRenew(voters, renew) => cx.emit(Action::Send(voters, Message::Renew(renew))),
-            holder::Action::Relay(voters, proposals) => cx.emit(Action::Send(voters, Message::Relay(proposals))),
+            holder::Action::SendRenew(voters, renew) => {
+                cx.emit(Action::Send(voters, Message::Renew(renew)))
+            }
+            holder::Action::Relay(voters, proposals) => {
+                cx.emit(Action::Send(voters, Message::Relay(proposals)))
+            }
             holder::Action::SendTransferReady(successor, token) => {
-                cx.emit(Action::Send([successor].into(), Message::TransferReady(token)));
+                cx.emit(Action::Send(
+                    [successor].into(),
+                    Message::TransferReady(token),
+                ));
             }
             holder::Action::Propose(command) => cx.emit(Action::Propose(command)),
             holder::Action::WriteRecord(record) => cx.fence(FenceOp::WriteRecord(record)),
@@ -478,18 +608,28 @@ impl Director {
                 self.replays.on_withdraw(cx, instances, &group);
             }
             holder::Action::Unclaim(group, token) => {
-                let groups = Vec::from_iter([(group, token)].into_iter().chain(self.leases.next_unclaims()));
+                let groups = Vec::from_iter(
+                    [(group, token)]
+                        .into_iter()
+                        .chain(self.leases.next_unclaims()),
+                );
                 self.unclaim(groups);
             }
             holder::Action::CloseGate => {
                 if !activations.groups().is_empty() {
-                    tracing::warn!("lease lost: no quorum renewed it in time, or the leader revoked it");
+                    tracing::warn!(
+                        "lease lost: no quorum renewed it in time, or the leader revoked it"
+                    );
                 }
                 activations.close_all(cx);
                 self.standalone.set_leased(cx, false);
             }
             holder::Action::Stopped => {
-                self.shutdown = Some(Shutdown::after_handover(cx, addresses, instances.config().node.guard));
+                self.shutdown = Some(Shutdown::after_handover(
+                    cx,
+                    addresses,
+                    instances.config().node.guard,
+                ));
             }
         }
     }
@@ -503,7 +643,8 @@ impl Director {
             }
         }
         if !released.is_empty() {
-            self.activations.release_all(&mut self.cx, &self.instances, &released);
+            self.activations
+                .release_all(&mut self.cx, &self.instances, &released);
         }
     }
 
@@ -517,16 +658,35 @@ impl Director {
             self.leases.schedule_holder_query(cx);
         }
         if effects.release_lease
-            && let Some(group) = instances.get(name).map(|instance| instance.group().to_owned())
+            && let Some(group) = instances
+                .get(name)
+                .map(|instance| instance.group().to_owned())
         {
             self.with_anycast(|fallback, parts| fallback.release(parts, &group));
         }
     }
 
     fn poll_host(&mut self) {
-        let Self { cx, instances, addresses, activations, .. } = self;
-        let session = self.leases.holder().live_session().filter(|_| self.shutdown.is_none());
-        self.incoming_routes.poll(cx, instances, addresses, activations, &self.cluster, session);
+        let Self {
+            cx,
+            instances,
+            addresses,
+            activations,
+            ..
+        } = self;
+        let session = self
+            .leases
+            .holder()
+            .live_session()
+            .filter(|_| self.shutdown.is_none());
+        self.incoming_routes.poll(
+            cx,
+            instances,
+            addresses,
+            activations,
+            &self.cluster,
+            session,
+        );
         // Queued holder events may complete a handover, which is more urgent than removing addresses.
         if !self.cx.has_holder_events() {
             self.addresses.poll(&mut self.cx);
@@ -548,7 +708,12 @@ impl Director {
     }
 
     fn poll_lan(&mut self) {
-        let Self { cx, instances, peers, .. } = self;
+        let Self {
+            cx,
+            instances,
+            peers,
+            ..
+        } = self;
         if instances.take_changed() {
             peers.invalidate();
             self.gate_options.invalidate(cx);
@@ -564,7 +729,10 @@ impl Director {
         }
     }
 
-    fn with_anycast<T>(&mut self, step: impl FnOnce(&mut AnycastFallback, &mut anycast_fallback::Parts<'_>) -> T) -> T {
+    fn with_anycast<T>(
+        &mut self,
+        step: impl FnOnce(&mut AnycastFallback, &mut anycast_fallback::Parts<'_>) -> T,
+    ) -> T {
         let mut parts = anycast_fallback::Parts {
             cx: &mut self.cx,
             instances: &mut self.instances,
@@ -579,8 +747,25 @@ impl Director {
     }
 
     fn reconfigure(&mut self, step: impl FnOnce(&mut Reconfiguration, &mut Parts<'_>)) {
-        let Self { cx, instances, links, addresses, activations, .. } = self;
+        let Self {
+            cx,
+            instances,
+            links,
+            addresses,
+            activations,
+            ..
+        } = self;
         let holder = self.leases.holder();
-        step(&mut self.reconfiguration, &mut Parts { cx, holder, instances, links, addresses, activations });
+        step(
+            &mut self.reconfiguration,
+            &mut Parts {
+                cx,
+                holder,
+                instances,
+                links,
+                addresses,
+                activations,
+            },
+        );
     }
 }

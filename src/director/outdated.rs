@@ -26,10 +26,19 @@ impl OutdatedGroups {
     }
 
     /// Call this before the holder receives `state`.
-    pub(super) fn update(&mut self, cx: &mut Context, instances: &mut Instances, holder: &Holder, state: &State) {
+    pub(super) fn update(
+        &mut self,
+        cx: &mut Context,
+        instances: &mut Instances,
+        holder: &Holder,
+        state: &State,
+    ) {
         let Some(known) = &self.known else { return };
         let was_behind = self.is_behind;
-        self.is_behind = state.revisions.current().is_some_and(|current| current.number > known.number);
+        self.is_behind = state
+            .revisions
+            .current()
+            .is_some_and(|current| current.number > known.number);
 
         // Without a session the log may be replaying, so a holder in an earlier state proves nothing.
         let mut withheld = if !self.is_behind {
@@ -37,7 +46,10 @@ impl OutdatedGroups {
         } else if was_behind && holder.live_session().is_some() {
             instances.withheld().clone()
         } else {
-            instances.iter().map(|instance| instance.group().to_owned()).collect()
+            instances
+                .iter()
+                .map(|instance| instance.group().to_owned())
+                .collect()
         };
         withheld.retain(|group| state.holder(group).is_none() && !holder.has_claim(group));
         instances.set_withheld(cx, withheld);
@@ -47,6 +59,13 @@ impl OutdatedGroups {
 /// The groups that consist of `removed` instances only.
 fn removed_groups(instances: &Instances, removed: &BTreeSet<InstanceName>) -> BTreeSet<GroupName> {
     let affected = removed.iter().filter_map(|name| instances.get(name));
-    let emptied = affected.filter(|instance| instance.group_members().iter().all(|member| removed.contains(member)));
-    emptied.map(|instance| instance.group().to_owned()).collect()
+    let emptied = affected.filter(|instance| {
+        instance
+            .group_members()
+            .iter()
+            .all(|member| removed.contains(member))
+    });
+    emptied
+        .map(|instance| instance.group().to_owned())
+        .collect()
 }

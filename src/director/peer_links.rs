@@ -55,14 +55,20 @@ pub struct PeerLinks {
 
 impl PeerLinks {
     /// Extracts the link states from each node's gossip keys. Values that do not parse are ignored.
-    pub fn from_gossip<'a>(nodes: impl Iterator<Item = (NodeId, &'a BTreeMap<String, Arc<str>>)>) -> Self {
+    pub fn from_gossip<'a>(
+        nodes: impl Iterator<Item = (NodeId, &'a BTreeMap<String, Arc<str>>)>,
+    ) -> Self {
         let mut links = Self::default();
         for (node, values) in nodes {
             for (key, value) in values {
                 if let Some(instance) = key.strip_prefix(PeerLinkState::KEY_PREFIX)
                     && let Ok(state) = serde_json::from_str(value)
                 {
-                    links.groups.entry(instance.to_owned()).or_default().insert(node, state);
+                    links
+                        .groups
+                        .entry(instance.to_owned())
+                        .or_default()
+                        .insert(node, state);
                 }
             }
         }
@@ -74,9 +80,18 @@ impl PeerLinks {
         let mut reports: BTreeMap<_, BTreeMap<_, LanReachability>> = BTreeMap::new();
         for (instance, states) in &self.groups {
             for (node, state) in states {
-                let report = if state.up { state.reachability } else { LanReachability::Isolated };
-                let group = reports.entry(state.lease.as_ref().unwrap_or(instance).clone()).or_default();
-                group.entry(*node).and_modify(|worst| *worst = report.min(*worst)).or_insert(report);
+                let report = if state.up {
+                    state.reachability
+                } else {
+                    LanReachability::Isolated
+                };
+                let group = reports
+                    .entry(state.lease.as_ref().unwrap_or(instance).clone())
+                    .or_default();
+                group
+                    .entry(*node)
+                    .and_modify(|worst| *worst = report.min(*worst))
+                    .or_insert(report);
             }
         }
         reports
@@ -84,12 +99,16 @@ impl PeerLinks {
 
     /// The instances that any director runs under the lease of `group`.
     pub fn instances_of(&self, group: &str) -> impl Iterator<Item = &InstanceName> {
-        self.groups.keys().filter(move |instance| self.group_of(instance) == group)
+        self.groups
+            .keys()
+            .filter(move |instance| self.group_of(instance) == group)
     }
 
     /// The sync group that a director reports for `instance`, or else the instance itself.
     pub fn group_of<'a>(&'a self, instance: &'a str) -> &'a str {
-        self.of_instance(instance).find_map(|(_, state)| state.lease.as_deref()).unwrap_or(instance)
+        self.of_instance(instance)
+            .find_map(|(_, state)| state.lease.as_deref())
+            .unwrap_or(instance)
     }
 
     /// The link state that `node` reports for `instance`.
@@ -97,8 +116,15 @@ impl PeerLinks {
         self.groups.get(instance)?.get(&node)
     }
 
-    pub(super) fn of_instance(&self, instance: &str) -> impl Iterator<Item = (NodeId, &PeerLinkState)> + use<'_> {
-        self.groups.get(instance).into_iter().flatten().map(|(node, state)| (*node, state))
+    pub(super) fn of_instance(
+        &self,
+        instance: &str,
+    ) -> impl Iterator<Item = (NodeId, &PeerLinkState)> + use<'_> {
+        self.groups
+            .get(instance)
+            .into_iter()
+            .flatten()
+            .map(|(node, state)| (*node, state))
     }
 
     /// Fills in addresses from `previous`. Gossip forgets a node that fails or restarts, but its advertisements must still
@@ -147,12 +173,24 @@ mod tests {
     }
 
     fn links<const N: usize>(states: [(&str, PeerLinkState); N]) -> PeerLinks {
-        PeerLinks { groups: states.map(|(name, state)| (name.to_owned(), [(LB1, state)].into())).into() }
+        PeerLinks {
+            groups: states
+                .map(|(name, state)| (name.to_owned(), [(LB1, state)].into()))
+                .into(),
+        }
     }
 
     #[test]
     fn node_missing_from_gossip_keeps_its_address() {
-        let with_address = |address| links([("web", PeerLinkState { address, ..state(Holder, true) })]);
+        let with_address = |address| {
+            links([(
+                "web",
+                PeerLinkState {
+                    address,
+                    ..state(Holder, true)
+                },
+            )])
+        };
         let address_in = |links: &PeerLinks| links.get("web", LB1).unwrap().address;
         let [first, second] = [1, 9].map(|host| Some(IpAddr::from([10, 0, 0, host])));
         let failed = PeerLinks::default().with_addresses_from(&with_address(first));
@@ -160,15 +198,22 @@ mod tests {
         assert_eq!(failed.lan_reports()["edge"][&LB1], Isolated);
         let restarted = with_address(None).with_addresses_from(&failed);
         assert_eq!(address_in(&restarted), first);
-        assert_eq!(address_in(&with_address(second).with_addresses_from(&restarted)), second);
+        assert_eq!(
+            address_in(&with_address(second).with_addresses_from(&restarted)),
+            second
+        );
     }
 
     #[test]
     fn sync_group_reports_its_worst_lan() {
-        let report = |inside, outside| links([("in", inside), ("out", outside)]).lan_reports()["edge"][&LB1];
+        let report =
+            |inside, outside| links([("in", inside), ("out", outside)]).lan_reports()["edge"][&LB1];
         assert_eq!(report(state(Holder, true), state(Holder, true)), Holder);
         assert_eq!(report(state(Majority, true), state(Holder, true)), Majority);
         assert_eq!(report(state(Holder, true), state(Majority, true)), Majority);
-        assert_eq!(report(state(Majority, true), state(Holder, false)), Isolated);
+        assert_eq!(
+            report(state(Majority, true), state(Holder, false)),
+            Isolated
+        );
     }
 }

@@ -43,15 +43,29 @@ struct Lan {
 impl Peers {
     pub(super) fn new(node: NodeId, off_lan: OffLanVerdicts) -> Self {
         let (links, lans, vips, published, next_publication) = Default::default();
-        Self { node, links, lans, vips, off_lan, published, stale: true, next_publication }
+        Self {
+            node,
+            links,
+            lans,
+            vips,
+            off_lan,
+            published,
+            stale: true,
+            next_publication,
+        }
     }
 
     pub(super) fn links(&self) -> &PeerLinks {
         &self.links
     }
 
-    pub(super) fn others(&self, instance: &Instance) -> impl Iterator<Item = (NodeId, &PeerLinkState)> + use<'_> {
-        self.links.of_instance(instance.name()).filter(|(node, _)| *node != self.node)
+    pub(super) fn others(
+        &self,
+        instance: &Instance,
+    ) -> impl Iterator<Item = (NodeId, &PeerLinkState)> + use<'_> {
+        self.links
+            .of_instance(instance.name())
+            .filter(|(node, _)| *node != self.node)
     }
 
     /// The MAC addresses from which other directors send on the instance's LAN, including the virtual MAC.
@@ -63,9 +77,15 @@ impl Peers {
 
     pub(super) fn update(&mut self, cx: &mut Context, links: PeerLinks, state: &State) {
         for name in links.groups.keys() {
-            let was_cut_off = |node| self.links.get(name, node).is_some_and(|old| !old.reaches_holder());
+            let was_cut_off = |node| {
+                self.links
+                    .get(name, node)
+                    .is_some_and(|old| !old.reaches_holder())
+            };
             // Hosts near a director that has been reconnected may have outdated neighbour entries.
-            if links.of_instance(name).any(|(node, new)| node != self.node && new.reaches_holder() && was_cut_off(node))
+            if links
+                .of_instance(name)
+                .any(|(node, new)| node != self.node && new.reaches_holder() && was_cut_off(node))
             {
                 cx.push_router_event(name, router::Event::Announce);
             }
@@ -75,7 +95,10 @@ impl Peers {
     }
 
     pub(super) fn forget_removed_nodes(&mut self, state: &State) {
-        self.links.groups.values_mut().for_each(|peers| peers.retain(|node, _| !state.was_removed(*node)));
+        self.links
+            .groups
+            .values_mut()
+            .for_each(|peers| peers.retain(|node, _| !state.was_removed(*node)));
         self.invalidate();
     }
 
@@ -86,11 +109,24 @@ impl Peers {
 
     pub(super) fn set_probe_targets(&mut self, targets: BTreeMap<LanId, ProbeTargets>) {
         for (id, targets) in targets {
-            self.lans.entry(id).or_default().monitor.set_targets(targets);
+            self.lans
+                .entry(id)
+                .or_default()
+                .monitor
+                .set_targets(targets);
         }
     }
 
-    pub(super) fn receive(&mut self, NeighbourPacket { interface, address, mac, reply_to, .. }: NeighbourPacket) {
+    pub(super) fn receive(
+        &mut self,
+        NeighbourPacket {
+            interface,
+            address,
+            mac,
+            reply_to,
+            ..
+        }: NeighbourPacket,
+    ) {
         if !self.vips.contains(&address)
             && let Some(lan) = self.lans.get_mut(&(interface, Family::of(address)))
         {
@@ -120,14 +156,28 @@ impl Peers {
 
     fn send_probes(&mut self, cx: &mut Context) {
         for ((interface, _), lan) in &mut self.lans {
-            if lan.monitor.next_deadline().is_some_and(|deadline| cx.now().reached(deadline)) {
-                for target in lan.monitor.poll(cx.now()).into_iter().filter(|probe| !self.vips.contains(&probe.address))
+            if lan
+                .monitor
+                .next_deadline()
+                .is_some_and(|deadline| cx.now().reached(deadline))
+            {
+                for target in lan
+                    .monitor
+                    .poll(cx.now())
+                    .into_iter()
+                    .filter(|probe| !self.vips.contains(&probe.address))
                 {
                     if let (Some(mac), Some(source)) = (lan.mac, lan.source) {
-                        cx.emit(Action::Probe { interface: interface.clone(), mac, source, target });
+                        cx.emit(Action::Probe {
+                            interface: interface.clone(),
+                            mac,
+                            source,
+                            target,
+                        });
                     }
                 }
-                let was_healthy = std::mem::replace(&mut lan.healthy, lan.monitor.reaches_all_peers());
+                let was_healthy =
+                    std::mem::replace(&mut lan.healthy, lan.monitor.reaches_all_peers());
                 self.stale |= !(was_healthy && lan.healthy);
             }
             if lan.monitor.take_scan_request() {
@@ -141,12 +191,26 @@ impl Peers {
         self.vips = instances.config().vips();
         let is_fixed = |address: &IpAddr| !self.vips.contains(address);
         let mut lans: BTreeMap<LanId, (Lan, BTreeMap<_, _>)> = BTreeMap::new();
-        for instance in instances.iter().filter(|instance| instance.config().uses_vrrp()) {
+        for instance in instances
+            .iter()
+            .filter(|instance| instance.config().uses_vrrp())
+        {
             let (lan, peers) = lans.entry(lan_id(instance)).or_default();
-            lan.source = lan.source.or(instance.attachment().probe_address.filter(is_fixed));
+            lan.source = lan
+                .source
+                .or(instance.attachment().probe_address.filter(is_fixed));
             lan.mac = instance.attachment().link.mac;
-            for (node, peer) in self.others(instance).filter(|(_, peer)| peer.address.is_some()) {
-                peers.insert(PeerPort { node, mac: peer.mac }, peer.probe_address.or(peer.address).filter(is_fixed));
+            for (node, peer) in self
+                .others(instance)
+                .filter(|(_, peer)| peer.address.is_some())
+            {
+                peers.insert(
+                    PeerPort {
+                        node,
+                        mac: peer.mac,
+                    },
+                    peer.probe_address.or(peer.address).filter(is_fixed),
+                );
             }
             if let Some(holder) = self.remote_holder(instance, state) {
                 peers.entry(holder).or_default();
@@ -156,12 +220,22 @@ impl Peers {
         for (id, (lan, peers)) in lans {
             let mut monitor = previous.remove(&id).unwrap_or_default().monitor;
             monitor.set_peers(&peers);
-            self.lans.insert(id, Lan { healthy: monitor.reaches_all_peers(), monitor, ..lan });
+            self.lans.insert(
+                id,
+                Lan {
+                    healthy: monitor.reaches_all_peers(),
+                    monitor,
+                    ..lan
+                },
+            );
         }
     }
 
     fn publish(&mut self, cx: &mut Context, instances: &Instances, state: &State) {
-        for (name, _) in self.published.extract_if(.., |name, _| instances.get(name).is_none()) {
+        for (name, _) in self
+            .published
+            .extract_if(.., |name, _| instances.get(name).is_none())
+        {
             cx.emit(Action::Publish(name, None));
         }
         for instance in instances.iter() {
@@ -170,7 +244,9 @@ impl Peers {
                 interface: instance.config().interface.clone(),
                 up: instance.is_available(),
                 address: attachment.primary_address,
-                probe_address: attachment.probe_address.filter(|address| Some(*address) != attachment.primary_address),
+                probe_address: attachment
+                    .probe_address
+                    .filter(|address| Some(*address) != attachment.primary_address),
                 mac: attachment.link.mac,
                 in_vip_subnet: (attachment.link.up && instance.config().uses_vrrp())
                     .then(|| instance.is_in_vip_subnet()),
@@ -179,7 +255,8 @@ impl Peers {
                 rejected: NonZeroUsize::new(instance.rejected_count()),
             };
             if self.published.get(instance.name()) != Some(&current) {
-                self.published.insert(instance.name().clone(), current.clone());
+                self.published
+                    .insert(instance.name().clone(), current.clone());
                 cx.emit(Action::Publish(instance.name().clone(), Some(current)));
             }
         }
@@ -190,7 +267,8 @@ impl Peers {
     fn update_yielding(&self, cx: &mut Context, instances: &mut Instances, state: &State) {
         let mut changes = Vec::new();
         for instance in instances.iter() {
-            let yields = instance.rejected_count() > 0 && self.has_better_candidate(instances, instance, state);
+            let yields = instance.rejected_count() > 0
+                && self.has_better_candidate(instances, instance, state);
             if yields != instance.yields() {
                 changes.push((instance.name().clone(), yields));
             }
@@ -200,32 +278,52 @@ impl Peers {
         }
     }
 
-    fn has_better_candidate(&self, instances: &Instances, instance: &Instance, state: &State) -> bool {
+    fn has_better_candidate(
+        &self,
+        instances: &Instances,
+        instance: &Instance,
+        state: &State,
+    ) -> bool {
         let group = instance.group();
-        let rejected_here: usize = instances.in_group(group).map(Instance::rejected_count).sum();
+        let rejected_here: usize = instances
+            .in_group(group)
+            .map(Instance::rejected_count)
+            .sum();
         let rejected_on = |node| -> usize {
-            let reports = instances.in_group(group).filter_map(|member| self.links.get(member.name(), node)?.rejected);
-            reports.map(NonZeroUsize::get).fold(0, usize::saturating_add)
+            let reports = instances
+                .in_group(group)
+                .filter_map(|member| self.links.get(member.name(), node)?.rejected);
+            reports
+                .map(NonZeroUsize::get)
+                .fold(0, usize::saturating_add)
         };
         let can_take_over = |node| {
-            let candidate =
-                state.candidate_on(group, node).and_then(|sid| state.groups.get(group)?.candidates.get(&sid));
+            let candidate = state
+                .candidate_on(group, node)
+                .and_then(|sid| state.groups.get(group)?.candidates.get(&sid));
             let is_drained = state.members.get(&node).is_none_or(|member| member.drained);
             !is_drained && candidate.is_some_and(|candidate| candidate.priority > 0)
         };
-        self.others(instance).any(|(node, peer)| peer.up && can_take_over(node) && rejected_on(node) < rejected_here)
+        self.others(instance)
+            .any(|(node, peer)| peer.up && can_take_over(node) && rejected_on(node) < rejected_here)
     }
 
     fn update_off_lan(&mut self, cx: &mut Context, instances: &mut Instances, state: &State) {
         let (mut verdicts, mut changes) = (OffLanVerdicts::new(), Vec::new());
         for instance in instances.iter() {
             let vip = instance.definition().addresses.first().copied();
-            let previous = vip.and_then(|vip| self.off_lan.get(&vip).copied()).filter(|node| !state.was_removed(*node));
+            let previous = vip
+                .and_then(|vip| self.off_lan.get(&vip).copied())
+                .filter(|node| !state.was_removed(*node));
             let verdict = self.find_director_on_vip_lan(instance, previous);
             verdicts.extend(vip.zip(verdict));
-            changes.extend((verdict != instance.off_lan()).then(|| (instance.name().clone(), verdict)));
+            changes.extend(
+                (verdict != instance.off_lan()).then(|| (instance.name().clone(), verdict)),
+            );
         }
-        changes.into_iter().for_each(|(name, verdict)| instances.set_off_lan(cx, &name, verdict));
+        changes
+            .into_iter()
+            .for_each(|(name, verdict)| instances.set_off_lan(cx, &name, verdict));
         if verdicts != self.off_lan {
             self.off_lan.clone_from(&verdicts);
             cx.emit(Action::SaveOffLan(verdicts));
@@ -237,18 +335,35 @@ impl Peers {
     /// VIPs outside the interface's subnets are common, so that alone proves nothing. Another director must have the
     /// VIPs' subnet, and must share neither a subnet nor a link with this one. The `previous` result stands until there
     /// is evidence against it, because it matters most while that director is down.
-    fn find_director_on_vip_lan(&self, instance: &Instance, previous: Option<NodeId>) -> Option<NodeId> {
-        let lan = self.lans.get(&lan_id(instance)).filter(|_| instance.config().uses_vrrp())?;
+    fn find_director_on_vip_lan(
+        &self,
+        instance: &Instance,
+        previous: Option<NodeId>,
+    ) -> Option<NodeId> {
+        let lan = self
+            .lans
+            .get(&lan_id(instance))
+            .filter(|_| instance.config().uses_vrrp())?;
         if instance.is_in_vip_subnet() {
             return None;
         }
-        let has_left =
-            |node| self.links.get(instance.name(), node).is_some_and(|peer| peer.in_vip_subnet == Some(false));
+        let has_left = |node| {
+            self.links
+                .get(instance.name(), node)
+                .is_some_and(|peer| peer.in_vip_subnet == Some(false))
+        };
         let mut found = previous.filter(|node| !has_left(*node));
         for (node, peer) in self.others(instance) {
             if peer.in_vip_subnet.unwrap_or(previous == Some(node)) {
-                let same_subnet = peer.address.is_some_and(|address| instance.attachment().link.is_in_subnet(address));
-                match same_subnet.then_some(true).or(lan.monitor.shares_link(PeerPort { node, mac: peer.mac })) {
+                let same_subnet = peer
+                    .address
+                    .is_some_and(|address| instance.attachment().link.is_in_subnet(address));
+                match same_subnet
+                    .then_some(true)
+                    .or(lan.monitor.shares_link(PeerPort {
+                        node,
+                        mac: peer.mac,
+                    })) {
                     Some(true) => return None,
                     Some(false) => found = found.or(Some(node)),
                     None => {}
@@ -258,28 +373,57 @@ impl Peers {
         found
     }
 
-    fn reachability(&self, now: LeaseInstant, instance: &Instance, state: &State) -> LanReachability {
+    fn reachability(
+        &self,
+        now: LeaseInstant,
+        instance: &Instance,
+        state: &State,
+    ) -> LanReachability {
         if !instance.config().uses_vrrp() {
             return LanReachability::Routed;
         }
-        let Some(lan) = self.lans.get(&lan_id(instance)) else { return LanReachability::Unknown };
-        let Some(holder) = self.remote_holder(instance, state) else { return lan.monitor.own_report() };
-        let standbys = self.others(instance).filter(|(node, peer)| peer.up && *node != holder.node);
+        let Some(lan) = self.lans.get(&lan_id(instance)) else {
+            return LanReachability::Unknown;
+        };
+        let Some(holder) = self.remote_holder(instance, state) else {
+            return lan.monitor.own_report();
+        };
+        let standbys = self
+            .others(instance)
+            .filter(|(node, peer)| peer.up && *node != holder.node);
         lan.monitor.standby_report(StandbyView {
             holder,
-            standbys: &standbys.map(|(node, peer)| PeerPort { node, mac: peer.mac }).collect::<Vec<_>>(),
-            advert_age: instance.last_member_advert().map(|received| now.since(received)),
+            standbys: &standbys
+                .map(|(node, peer)| PeerPort {
+                    node,
+                    mac: peer.mac,
+                })
+                .collect::<Vec<_>>(),
+            advert_age: instance
+                .last_member_advert()
+                .map(|received| now.since(received)),
             advert_interval: instance.config().interval,
         })
     }
 
     /// The holder of the instance's group, unless it is this node.
     fn remote_holder(&self, instance: &Instance, state: &State) -> Option<PeerPort> {
-        let node = state.holder_node(instance.group()).filter(|holder| *holder != self.node)?;
-        Some(PeerPort { node, mac: self.links.get(instance.name(), node).and_then(|peer| peer.mac) })
+        let node = state
+            .holder_node(instance.group())
+            .filter(|holder| *holder != self.node)?;
+        Some(PeerPort {
+            node,
+            mac: self
+                .links
+                .get(instance.name(), node)
+                .and_then(|peer| peer.mac),
+        })
     }
 }
 
 fn lan_id(instance: &Instance) -> LanId {
-    (instance.config().interface.clone(), instance.config().family)
+    (
+        instance.config().interface.clone(),
+        instance.config().family,
+    )
 }

@@ -51,18 +51,30 @@ impl InstanceChange {
         fn identity(config: &InstanceConfig) -> impl PartialEq {
             // The virtual MAC device needs a socket for each family before it can announce an address.
             let dual_stack_vmac = config.virtual_mac.is_some()
-                && config.addresses_on(&config.interface).any(|vip| Family::of(vip.address) != config.family);
+                && config
+                    .addresses_on(&config.interface)
+                    .any(|vip| Family::of(vip.address) != config.family);
             let router = (config.mode, &config.interface, config.family, config.vrid);
-            (router, config.macvlans(), dual_stack_vmac, &config.sync_group)
+            (
+                router,
+                config.macvlans(),
+                dual_stack_vmac,
+                &config.sync_group,
+            )
         }
         if old == new {
             return Self::Unchanged;
         }
         let (before, after) = (old.definition().addresses, new.definition().addresses);
-        let mut kept = after.iter().filter(|address| before.binary_search(address).is_ok());
+        let mut kept = after
+            .iter()
+            .filter(|address| before.binary_search(address).is_ok());
         if identity(old) != identity(new) {
             Self::Replace
-        } else if kept.clone().any(|address| old.interface_of(*address) != new.interface_of(*address)) {
+        } else if kept
+            .clone()
+            .any(|address| old.interface_of(*address) != new.interface_of(*address))
+        {
             Self::Readdress
         } else if before == after {
             Self::InPlace
@@ -76,7 +88,9 @@ impl InstanceChange {
     /// Compares a running instance with `config`. Creation and deletion count as [`Self::Replace`].
     fn of(instances: &Instances, name: &str, config: &Config) -> Self {
         match (instances.get(name), config.local_instance(name)) {
-            (Some(old), Some(new)) if old.group_members() == local_instances(config, old.group()) => {
+            (Some(old), Some(new))
+                if old.group_members() == local_instances(config, old.group()) =>
+            {
                 Self::between(old.config(), new)
             }
             (None, None) => Self::Unchanged,
@@ -122,7 +136,10 @@ enum Stage {
 
 impl Reconfiguration {
     pub(super) fn request(&mut self, cx: &Context, config: Arc<Config>) {
-        self.requests.push_back(Request { config, deadline: cx.now() + PREPARE_TIMEOUT });
+        self.requests.push_back(Request {
+            config,
+            deadline: cx.now() + PREPARE_TIMEOUT,
+        });
     }
 
     /// Rejects all requests and abandons the reload in progress.
@@ -133,7 +150,10 @@ impl Reconfiguration {
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        earliest([self.requests.front().map(|request| request.deadline), self.update_local_routes_at])
+        earliest([
+            self.requests.front().map(|request| request.deadline),
+            self.update_local_routes_at,
+        ])
     }
 
     /// Takes the next step. The holder must have no queued events, so that its claims are up to date.
@@ -145,16 +165,25 @@ impl Reconfiguration {
         let waiting = parts.instances.retiring().union(&self.amending);
         let released: Vec<_> = {
             let busy_groups = LazyCell::new(|| {
-                parts.cx.busy_routers().filter_map(|name| Some(parts.instances.get(name)?.group())).collect()
+                parts
+                    .cx
+                    .busy_routers()
+                    .filter_map(|name| Some(parts.instances.get(name)?.group()))
+                    .collect()
             });
-            waiting.filter(|name| is_released(parts, &busy_groups, name)).cloned().collect()
+            waiting
+                .filter(|name| is_released(parts, &busy_groups, name))
+                .cloned()
+                .collect()
         };
         if !released.is_empty() {
             self.update_instances(parts, &released);
         }
         if matches!(self.stage, Stage::Draining(_)) && self.is_drained(parts) {
             self.set_stage(parts, Stage::Idle);
-            parts.cx.fence(FenceOp::Configure(vec![parts.instances.config().clone()]));
+            parts
+                .cx
+                .fence(FenceOp::Configure(vec![parts.instances.config().clone()]));
         } else if !parts.cx.has_holder_events()
             && let Err(error) = self.prepare(parts)
         {
@@ -164,8 +193,13 @@ impl Reconfiguration {
 
     /// Step 1.
     fn prepare(&mut self, parts: &mut Parts<'_>) -> Result<(), ReloadError> {
-        let Some(request) = self.requests.front() else { return Ok(()) };
-        let (config, timed_out) = (request.config.clone(), parts.cx.now().reached(request.deadline));
+        let Some(request) = self.requests.front() else {
+            return Ok(());
+        };
+        let (config, timed_out) = (
+            request.config.clone(),
+            parts.cx.now().reached(request.deadline),
+        );
         match self.stage {
             Stage::Draining(_) if timed_out => return Err(ReloadError::CleanupPending),
             Stage::Draining(_) => return Ok(()),
@@ -173,9 +207,14 @@ impl Reconfiguration {
             Stage::Idle => self.set_stage(parts, Stage::Preparing(config.clone())),
             Stage::Preparing(_) => {}
         }
-        let Some(opened) = parts.links.open_result(&config) else { return Ok(()) };
+        let Some(opened) = parts.links.open_result(&config) else {
+            return Ok(());
+        };
         opened.map_err(ReloadError::Host)?;
-        parts.cx.fence(FenceOp::Configure(vec![parts.instances.config().clone(), config]));
+        parts.cx.fence(FenceOp::Configure(vec![
+            parts.instances.config().clone(),
+            config,
+        ]));
         Ok(())
     }
 
@@ -187,11 +226,17 @@ impl Reconfiguration {
         parts.cx.emit(Action::ReloadFinished(Err(error)));
     }
 
-    pub(super) fn on_gate_configured(&mut self, parts: &mut Parts<'_>, result: Result<(), HostError>) {
+    pub(super) fn on_gate_configured(
+        &mut self,
+        parts: &mut Parts<'_>,
+        result: Result<(), HostError>,
+    ) {
         match (&self.stage, result) {
             (Stage::Preparing(config), Ok(())) => self.apply(parts, &config.clone()),
             (Stage::Preparing(_), Err(error)) => self.reject(parts, ReloadError::Host(error)),
-            (_, Err(error)) => tracing::warn!(%error, "the gate blocks the removed addresses until the next reload"),
+            (_, Err(error)) => {
+                tracing::warn!(%error, "the gate blocks the removed addresses until the next reload")
+            }
             (_, Ok(())) => {}
         }
     }
@@ -202,11 +247,17 @@ impl Reconfiguration {
         for instance in parts.instances.iter() {
             let has_services = config.uses_ipvs(instance.name());
             // IPVS does not start until the first service is configured.
-            if has_services != previous.uses_ipvs(instance.name()) || (has_services && previous.services.is_empty()) {
-                parts.activations.update_services(parts.cx, instance, has_services);
+            if has_services != previous.uses_ipvs(instance.name())
+                || (has_services && previous.services.is_empty())
+            {
+                parts
+                    .activations
+                    .update_services(parts.cx, instance, has_services);
             }
             if config.ipvs.sync.is_some() || previous.ipvs.sync.is_some() {
-                parts.instances.update_withdrawal_delay(parts.cx, instance.group());
+                parts
+                    .instances
+                    .update_withdrawal_delay(parts.cx, instance.group());
             }
         }
         if localnode_addresses(&previous) != localnode_addresses(config) {
@@ -215,17 +266,29 @@ impl Reconfiguration {
         self.stage = Stage::Draining(previous);
 
         let mut immediate = Vec::new();
-        let names: BTreeSet<_> =
-            parts.instances.iter().map(Instance::name).chain(config.instances.keys()).cloned().collect();
+        let names: BTreeSet<_> = parts
+            .instances
+            .iter()
+            .map(Instance::name)
+            .chain(config.instances.keys())
+            .cloned()
+            .collect();
         for name in names {
             let group = config.group_of(&name);
             match InstanceChange::of(parts.instances, &name, config) {
                 InstanceChange::Unchanged if !self.amending.contains(&name) => {}
                 InstanceChange::Unchanged | InstanceChange::InPlace => immediate.push(name),
-                InstanceChange::Amend | InstanceChange::Readdress if !parts.holder.has_claim(group) => {
+                InstanceChange::Amend | InstanceChange::Readdress
+                    if !parts.holder.has_claim(group) =>
+                {
                     immediate.push(name);
                 }
-                InstanceChange::Amend if parts.activations.active_hold(parts.instances, group).is_some() => {
+                InstanceChange::Amend
+                    if parts
+                        .activations
+                        .active_hold(parts.instances, group)
+                        .is_some() =>
+                {
                     self.amending.insert(name);
                 }
                 InstanceChange::Amend | InstanceChange::Readdress | InstanceChange::Replace => {
@@ -234,7 +297,11 @@ impl Reconfiguration {
             }
         }
         self.update_instances(parts, &immediate);
-        let amended: BTreeSet<_> = self.amending.iter().map(|name| config.group_of(name).to_owned()).collect();
+        let amended: BTreeSet<_> = self
+            .amending
+            .iter()
+            .map(|name| config.group_of(name).to_owned())
+            .collect();
         for group in amended {
             let hold = parts.activations.active_hold(parts.instances, &group);
             if let Some(open) = hold.and_then(|hold| merge_definitions(hold.definitions)) {
@@ -248,12 +315,17 @@ impl Reconfiguration {
     /// Gives the instances their full new configuration.
     fn update_instances(&mut self, parts: &mut Parts<'_>, names: &[InstanceName]) {
         let config = parts.instances.config().clone();
-        let old_groups: BTreeSet<_> =
-            names.iter().filter_map(|name| Some(parts.instances.get(name)?.group().to_owned())).collect();
+        let old_groups: BTreeSet<_> = names
+            .iter()
+            .filter_map(|name| Some(parts.instances.get(name)?.group().to_owned()))
+            .collect();
         for name in names {
             self.amending.remove(name);
             match config.local_instance(name) {
-                Some(new) if InstanceChange::of(parts.instances, name, &config) != InstanceChange::Replace => {
+                Some(new)
+                    if InstanceChange::of(parts.instances, name, &config)
+                        != InstanceChange::Replace =>
+                {
                     parts.instances.reconfigure(parts.cx, name, new.clone());
                 }
                 Some(_) | None => parts.instances.replace(parts.cx, name, parts.links),
@@ -262,20 +334,39 @@ impl Reconfiguration {
         self.require_links(parts);
         finish_update(parts, names);
         // An instance that has left a sync group may have kept the remaining ones from requesting the lease.
-        old_groups.iter().for_each(|group| parts.instances.update_group(parts.cx, group));
+        old_groups
+            .iter()
+            .for_each(|group| parts.instances.update_group(parts.cx, group));
     }
 
     /// Changes an active group to those of its configured addresses that are in `allowed`. The gate changes first.
     pub(super) fn amend(&mut self, parts: &mut Parts<'_>, group: &str, allowed: &GroupDefinition) {
-        let Some(hold) = parts.activations.active_hold(parts.instances, group) else { return };
+        let Some(hold) = parts.activations.active_hold(parts.instances, group) else {
+            return;
+        };
         let names = parts.instances.names_in_group(group);
-        if names.iter().any(|name| parts.instances.retiring().contains(name)) {
+        if names
+            .iter()
+            .any(|name| parts.instances.retiring().contains(name))
+        {
             // The whole group is about to be released.
-            return names.iter().for_each(|name| parts.instances.retire(parts.cx, name));
+            return names
+                .iter()
+                .for_each(|name| parts.instances.retire(parts.cx, name));
         }
-        let configs = names.iter().filter_map(|name| parts.instances.config().local_instance(name));
-        let definitions = configs.map(|config| config.restricted_to(allowed).definition()).collect();
-        let (before, after) = (hold.definitions, Hold { definitions, ..hold });
+        let configs = names
+            .iter()
+            .filter_map(|name| parts.instances.config().local_instance(name));
+        let definitions = configs
+            .map(|config| config.restricted_to(allowed).definition())
+            .collect();
+        let (before, after) = (
+            hold.definitions,
+            Hold {
+                definitions,
+                ..hold
+            },
+        );
         if before == after.definitions {
             self.on_amended(parts, &after, &Ok(()));
         } else {
@@ -283,16 +374,27 @@ impl Reconfiguration {
         }
     }
 
-    pub(super) fn on_amended(&mut self, parts: &mut Parts<'_>, hold: &Hold, result: &Result<(), HostError>) {
+    pub(super) fn on_amended(
+        &mut self,
+        parts: &mut Parts<'_>,
+        hold: &Hold,
+        result: &Result<(), HostError>,
+    ) {
         let names = parts.instances.names_in_group(&hold.group);
         if let Err(error) = result {
             tracing::error!(group = %hold.group, %error, "cannot change the gate's addresses; letting the lease expire");
-            return names.iter().for_each(|name| parts.instances.retire(parts.cx, name));
+            return names
+                .iter()
+                .for_each(|name| parts.instances.retire(parts.cx, name));
         }
         let mut changed = Vec::new();
         for (name, open) in names.into_iter().zip(&hold.definitions) {
-            let Some(running) = parts.instances.get(&name).map(Instance::config) else { continue };
-            let Some(target) = parts.instances.config().local_instance(&name) else { continue };
+            let Some(running) = parts.instances.get(&name).map(Instance::config) else {
+                continue;
+            };
+            let Some(target) = parts.instances.config().local_instance(&name) else {
+                continue;
+            };
             let mut next = target.restricted_to(open);
             if next == *target {
                 self.amending.remove(&name);
@@ -313,8 +415,16 @@ impl Reconfiguration {
         parts.instances.campaign(parts.cx, &hold.group);
     }
 
-    pub(super) fn on_completed(&mut self, cx: &Context, id: OperationId, result: &Result<(), HostError>) {
-        if self.local_routes_update.take_if(|update| *update == id).is_some()
+    pub(super) fn on_completed(
+        &mut self,
+        cx: &Context,
+        id: OperationId,
+        result: &Result<(), HostError>,
+    ) {
+        if self
+            .local_routes_update
+            .take_if(|update| *update == id)
+            .is_some()
             && let Err(error) = result
         {
             tracing::error!(%error, "cannot update the routes for `localnode`; retrying");
@@ -342,16 +452,25 @@ impl Reconfiguration {
             Stage::Idle => &[current],
             Stage::Preparing(other) | Stage::Draining(other) => &[other, current],
         };
-        parts.links.require(parts.cx, configs, parts.instances.iter().map(Instance::config));
+        parts.links.require(
+            parts.cx,
+            configs,
+            parts.instances.iter().map(Instance::config),
+        );
     }
 
     pub(super) fn warnings(&self, config: &Config, state: &State) -> Vec<DirectorWarning> {
         let mut warnings = Vec::new();
         let holders = LazyCell::new(|| state.held_addresses());
         for name in &self.amending {
-            for address in config.local_instance(name).into_iter().flat_map(|config| config.definition().addresses) {
-                if let Some(&holder) =
-                    holders.get(&address).filter(|holder| !may_share_addresses(holder, config.group_of(name)))
+            for address in config
+                .local_instance(name)
+                .into_iter()
+                .flat_map(|config| config.definition().addresses)
+            {
+                if let Some(&holder) = holders
+                    .get(&address)
+                    .filter(|holder| !may_share_addresses(holder, config.group_of(name)))
                 {
                     warnings.push(DirectorWarning::AddressInUse {
                         address,
@@ -368,14 +487,23 @@ impl Reconfiguration {
 /// True if neither the old nor the new group of the instance is claimed, and their routers have no queued events.
 fn is_released(parts: &Parts<'_>, busy_groups: &BTreeSet<&str>, name: &str) -> bool {
     let old_group = parts.instances.get(name).map(Instance::group);
-    let mut groups = old_group.into_iter().chain([parts.instances.config().group_of(name)]);
+    let mut groups = old_group
+        .into_iter()
+        .chain([parts.instances.config().group_of(name)]);
     // The holder does not know about an anycast group that is served without a lease.
-    let is_still_served = |group| parts.instances.retiring().contains(name) && parts.activations.contains(group);
-    !groups.any(|group| parts.holder.has_claim(group) || is_still_served(group) || busy_groups.contains(group))
+    let is_still_served =
+        |group| parts.instances.retiring().contains(name) && parts.activations.contains(group);
+    !groups.any(|group| {
+        parts.holder.has_claim(group) || is_still_served(group) || busy_groups.contains(group)
+    })
 }
 
 fn finish_update(parts: &mut Parts<'_>, names: &[InstanceName]) {
-    parts.instances.finish_update(parts.cx, names, parts.links, |group| parts.holder.has_claim(group));
+    parts
+        .instances
+        .finish_update(parts.cx, names, parts.links, |group| {
+            parts.holder.has_claim(group)
+        });
     for instance in names.iter().filter_map(|name| parts.instances.get(name)) {
         parts.addresses.update(parts.cx, instance);
     }

@@ -17,9 +17,15 @@ pub(super) enum Shutdown {
 
 impl Shutdown {
     /// The stage that follows once the holder has released all groups.
-    pub(super) fn after_handover(cx: &mut Context, addresses: &mut Addresses, guard_mode: bool) -> Self {
+    pub(super) fn after_handover(
+        cx: &mut Context,
+        addresses: &mut Addresses,
+        guard_mode: bool,
+    ) -> Self {
         if guard_mode {
-            tracing::info!("gate left closed because keepalived may be MASTER; `hamesh guard --off` removes it");
+            tracing::info!(
+                "gate left closed because keepalived may be MASTER; `hamesh guard --off` removes it"
+            );
             cx.emit(Action::Stopped { remove_gate: false });
             return Self::Finished;
         }
@@ -56,7 +62,9 @@ impl Shutdown {
         if let Err(error) = result {
             tracing::error!(%error, "cleanup failed and the gate still blocks the VIPs; run `hamesh guard --off`");
         }
-        cx.emit(Action::Stopped { remove_gate: result.is_ok() });
+        cx.emit(Action::Stopped {
+            remove_gate: result.is_ok(),
+        });
         *self = Self::Finished;
     }
 }

@@ -16,7 +16,10 @@ pub(super) struct StandaloneServices {
 impl StandaloneServices {
     /// A `resumed` session keeps the services of the previous process.
     pub(super) fn new(config: &Config, resumed: bool) -> Self {
-        Self { configured: config.standalone_services().next().is_some(), leased: resumed }
+        Self {
+            configured: config.standalone_services().next().is_some(),
+            leased: resumed,
+        }
     }
 
     /// Call this after each renewal, and at the end of the session.

@@ -32,11 +32,19 @@ pub struct DirectorStatus {
 impl DirectorStatus {
     /// Whether this director could serve an instance that no other router has advertised for two intervals.
     pub fn could_restore_vip(&self, now: LeaseInstant, config: &Config) -> bool {
-        self.instances.iter().any(|(name, InstanceStatus { vrrp, .. })| {
-            let interval = config.instances.get(name).map(|instance| instance.interval).unwrap_or_default();
-            let is_served = vrrp.advertised_at.is_some_and(|time| now.since(time) < interval * 2);
-            matches!(vrrp.state.kind(), StateKind::Backup | StateKind::Claiming) && !is_served
-        })
+        self.instances
+            .iter()
+            .any(|(name, InstanceStatus { vrrp, .. })| {
+                let interval = config
+                    .instances
+                    .get(name)
+                    .map(|instance| instance.interval)
+                    .unwrap_or_default();
+                let is_served = vrrp
+                    .advertised_at
+                    .is_some_and(|time| now.since(time) < interval * 2);
+                matches!(vrrp.state.kind(), StateKind::Backup | StateKind::Claiming) && !is_served
+            })
     }
 }
 

@@ -43,16 +43,27 @@ impl TimerQueue {
 
     /// No timer expires before this instant.
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        self.slots.keys().next().map(|&(with_suspend, raw)| LeaseInstant::from_parts(with_suspend, raw))
+        self.slots
+            .keys()
+            .next()
+            .map(|&(with_suspend, raw)| LeaseInstant::from_parts(with_suspend, raw))
     }
 
     pub(super) fn take_expired(&mut self, now: LeaseInstant) -> Vec<InstanceName> {
         let mut expired = Vec::new();
-        while self.next_deadline().is_some_and(|deadline| now.reached(deadline))
+        while self
+            .next_deadline()
+            .is_some_and(|deadline| now.reached(deadline))
             && let Some((slot, names)) = self.slots.pop_first()
         {
             for name in names {
-                let Some(timer) = self.timers.get_mut(&name).filter(|timer| timer.slot == Some(slot)) else { continue };
+                let Some(timer) = self
+                    .timers
+                    .get_mut(&name)
+                    .filter(|timer| timer.slot == Some(slot))
+                else {
+                    continue;
+                };
                 timer.slot = None;
                 match timer.deadline {
                     Some(deadline) if now.reached(deadline) => expired.push(name),
@@ -73,7 +84,10 @@ mod tests {
     }
 
     fn after_suspend(suspended: u64, millis: u64) -> LeaseInstant {
-        LeaseInstant::from_parts(Duration::from_millis(millis + suspended), Duration::from_millis(millis))
+        LeaseInstant::from_parts(
+            Duration::from_millis(millis + suspended),
+            Duration::from_millis(millis),
+        )
     }
 
     #[test]
@@ -100,12 +114,20 @@ mod tests {
         assert_eq!(timers.take_expired(at(39)), ["a"]);
         assert!(timers.take_expired(at(40)).is_empty());
         timers.set("a", Some(at(39)));
-        assert_eq!(timers.take_expired(at(41)), ["a"], "the same deadline was set again");
+        assert_eq!(
+            timers.take_expired(at(41)),
+            ["a"],
+            "the same deadline was set again"
+        );
         timers.set("a", Some(at(60)));
         timers.set("a", Some(at(50)));
         assert_eq!(timers.take_expired(at(50)), ["a"]);
         timers.set("a", Some(at(60)));
-        assert_eq!(timers.take_expired(at(60)), ["a"], "the slot lists the timer twice");
+        assert_eq!(
+            timers.take_expired(at(60)),
+            ["a"],
+            "the slot lists the timer twice"
+        );
         assert_eq!(timers.next_deadline(), None);
     }
 

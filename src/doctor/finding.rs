@@ -53,29 +53,51 @@ pub struct Finding {
 
 impl Finding {
     pub fn ok(message: impl ToString) -> Self {
-        Self { outcome: Outcome::Ok, message: message.to_string(), fix: None, command: None }
+        Self {
+            outcome: Outcome::Ok,
+            message: message.to_string(),
+            fix: None,
+            command: None,
+        }
     }
 
     pub fn skipped(reason: impl ToString) -> Self {
-        Self { outcome: Outcome::Skipped, ..Self::ok(reason) }
+        Self {
+            outcome: Outcome::Skipped,
+            ..Self::ok(reason)
+        }
     }
 
     pub fn warning(message: impl ToString, fix: impl ToString) -> Self {
-        Self { outcome: Outcome::Warning, fix: Some(fix.to_string()), ..Self::ok(message) }
+        Self {
+            outcome: Outcome::Warning,
+            fix: Some(fix.to_string()),
+            ..Self::ok(message)
+        }
     }
 
     pub fn failed(message: impl ToString, fix: impl ToString) -> Self {
-        Self { outcome: Outcome::Failed, ..Self::warning(message, fix) }
+        Self {
+            outcome: Outcome::Failed,
+            ..Self::warning(message, fix)
+        }
     }
 
     pub fn with_command(self, command: impl ToString) -> Self {
-        Self { command: Some(command.to_string()), ..self }
+        Self {
+            command: Some(command.to_string()),
+            ..self
+        }
     }
 }
 
 /// Returns `findings`, or a pass with `message` if there are none.
 pub fn or_ok(findings: Vec<Finding>, message: impl ToString) -> Vec<Finding> {
-    if findings.is_empty() { vec![Finding::ok(message)] } else { findings }
+    if findings.is_empty() {
+        vec![Finding::ok(message)]
+    } else {
+        findings
+    }
 }
 
 /// Joins the first three items, and counts the others.
@@ -86,6 +108,12 @@ pub fn abbreviate<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
 /// Quotes `word` for a POSIX shell, if it needs that.
 pub fn quote(word: impl ToString) -> String {
     let word = word.to_string();
-    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-=".contains(c));
-    if is_plain { word } else { format!("'{}'", word.replace('\'', r"'\''")) }
+    let is_plain = word
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/._-=".contains(c));
+    if is_plain {
+        word
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
 }

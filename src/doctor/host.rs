@@ -36,44 +36,83 @@ pub fn check_interfaces(config: &Config) -> Vec<Finding> {
             Ok(_) if unassigned.contains(&listen) => "no interface has this address".to_owned(),
             Ok(_) => continue,
         };
-        let fix = "Assign the address to an interface, or correct `node.listen` and run `hamesh upgrade`";
-        findings.push(Finding::failed(format!("cannot listen on {listen}: {cause}"), fix));
+        let fix =
+            "Assign the address to an interface, or correct `node.listen` and run `hamesh upgrade`";
+        findings.push(Finding::failed(
+            format!("cannot listen on {listen}: {cause}"),
+            fix,
+        ));
     }
     let flags: BTreeMap<_, _> = match getifaddrs() {
-        Ok(entries) => entries.map(|entry| (entry.interface_name, entry.flags)).collect(),
-        Err(error) => return vec![Finding::skipped(format!("cannot list the interfaces: {error}"))],
+        Ok(entries) => entries
+            .map(|entry| (entry.interface_name, entry.flags))
+            .collect(),
+        Err(error) => {
+            return vec![Finding::skipped(format!(
+                "cannot list the interfaces: {error}"
+            ))];
+        }
     };
     let mut users: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (vip, interface) in config.required_interfaces().into_iter().filter(|_| config.node.role == Role::Director) {
+    for (vip, interface) in config
+        .required_interfaces()
+        .into_iter()
+        .filter(|_| config.node.role == Role::Director)
+    {
         users.entry(interface).or_default().push(vip);
     }
     for (interface, vips) in &users {
-        let failed = |state, fix| Finding::failed(format!("{interface} {state} ({})", abbreviate(vips)), fix);
+        let failed = |state, fix| {
+            Finding::failed(format!("{interface} {state} ({})", abbreviate(vips)), fix)
+        };
         findings.extend(match flags.get(*interface) {
             // An alternative name is not in the list.
             None if if_nametoindex(*interface).is_ok() => None,
-            None => Some(failed("does not exist", "Create it, or correct the name in the configuration")),
-            Some(flags) if !flags.contains(InterfaceFlags::IFF_UP) => {
-                Some(failed("is down", "Set it up").with_command(format!("ip link set {} up", quote(interface))))
-            }
-            Some(flags) if !flags.contains(InterfaceFlags::IFF_RUNNING) => {
-                Some(failed("has no carrier", "Check its cable and its switch port"))
-            }
+            None => Some(failed(
+                "does not exist",
+                "Create it, or correct the name in the configuration",
+            )),
+            Some(flags) if !flags.contains(InterfaceFlags::IFF_UP) => Some(
+                failed("is down", "Set it up")
+                    .with_command(format!("ip link set {} up", quote(interface))),
+            ),
+            Some(flags) if !flags.contains(InterfaceFlags::IFF_RUNNING) => Some(failed(
+                "has no carrier",
+                "Check its cable and its switch port",
+            )),
             Some(_) => None,
         });
     }
-    let listen = Vec::from_iter(config.node.address.listen().map(|address| address.ip().to_string()));
-    or_ok(findings, format!("up: {}", abbreviate(listen.iter().map(String::as_str).chain(users.into_keys()))))
+    let listen = Vec::from_iter(
+        config
+            .node
+            .address
+            .listen()
+            .map(|address| address.ip().to_string()),
+    );
+    or_ok(
+        findings,
+        format!(
+            "up: {}",
+            abbreviate(listen.iter().map(String::as_str).chain(users.into_keys()))
+        ),
+    )
 }
 
 pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
     // Only the daemon times its writes.
     let measured = status.and_then(|status| {
-        let mut own = status.problems.iter().filter(|problem| problem.node.as_ref() == Some(&status.node));
+        let mut own = status
+            .problems
+            .iter()
+            .filter(|problem| problem.node.as_ref() == Some(&status.node));
         own.find(|problem| [DISK_FAILED, DISK_SLOW].contains(&problem.code.as_str()))
     });
     if let Some(problem) = measured {
-        let (message, fix) = (problem.message.clone(), problem.advice.clone().unwrap_or_default());
+        let (message, fix) = (
+            problem.message.clone(),
+            problem.advice.clone().unwrap_or_default(),
+        );
         return if problem.code == DISK_FAILED {
             Finding::failed(message, fix)
         } else {
@@ -85,11 +124,16 @@ pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
     let disk = match statfs(data_dir) {
         Ok(disk) => disk,
         Err(nix::Error::ENOENT) => {
-            return Finding::failed(format!("{name} does not exist"), "Run `hamesh init` or `hamesh join`");
+            return Finding::failed(
+                format!("{name} does not exist"),
+                "Run `hamesh init` or `hamesh join`",
+            );
         }
         Err(error) => return Finding::skipped(format!("cannot inspect {name}: {error}")),
     };
-    let free = disk.blocks_available().saturating_mul(u64::try_from(disk.block_size()).unwrap_or(0));
+    let free = disk
+        .blocks_available()
+        .saturating_mul(u64::try_from(disk.block_size()).unwrap_or(0));
     let space = format!("{name} has {} MiB free", free / MIB);
     let make_room = "Free space on its file system. Only the Raft log has reserved space";
     if disk.flags().contains(FsFlags::ST_RDONLY) {
@@ -98,12 +142,18 @@ pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
     } else if free < MIN_FREE_BYTES {
         Finding::failed(space, make_room)
     } else if disk.files() > 0 && disk.files_free() == 0 {
-        Finding::failed(format!("{name} has no free inodes"), "Delete unused files on its file system")
+        Finding::failed(
+            format!("{name} has no free inodes"),
+            "Delete unused files on its file system",
+        )
     } else if free < LOW_FREE_BYTES {
         Finding::warning(space, make_room)
     } else if disk.filesystem_type() == TMPFS_MAGIC {
         let fix = "Stop hamesh, move the directory to a disk, and set `node.data_dir`";
-        Finding::warning(format!("{name} is on a tmpfs, so a reboot erases this node's keys and votes"), fix)
+        Finding::warning(
+            format!("{name} is on a tmpfs, so a reboot erases this node's keys and votes"),
+            fix,
+        )
     } else {
         Finding::ok(space)
     }
@@ -112,47 +162,72 @@ pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
 /// Runs the checks that the daemon repeats in the background.
 pub fn check_fencing(config: &Config) -> Vec<Finding> {
     if !matches!(Gate::is_supported(), Ok(true)) {
-        return vec![Finding::skipped("cannot read the nftables rules, which needs root and nf_tables")];
+        return vec![Finding::skipped(
+            "cannot read the nftables rules, which needs root and nf_tables",
+        )];
     }
     let mut found = BTreeSet::new();
     let runtime = Builder::new_current_thread().enable_all().build();
-    let result =
-        runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(host_check::check(config, &mut found)));
-    let findings = found.iter().map(|finding| Finding::warning(finding.to_string(), finding.advice()));
-    or_ok(findings.chain(result.err().map(Finding::skipped)).collect(), "no host setting bypasses the gate")
+    let result = runtime
+        .map_err(Into::into)
+        .and_then(|runtime| runtime.block_on(host_check::check(config, &mut found)));
+    let findings = found
+        .iter()
+        .map(|finding| Finding::warning(finding.to_string(), finding.advice()));
+    or_ok(
+        findings.chain(result.err().map(Finding::skipped)).collect(),
+        "no host setting bypasses the gate",
+    )
 }
 
 pub fn check_keepalived(config: &Config) -> Vec<Finding> {
     // With the mount option `hidepid`, a user sees only its own processes.
     if let Err(error) = fs::metadata("/proc/1/cmdline") {
-        return vec![Finding::skipped(format!("cannot list the processes of other users: {error}"))];
+        return vec![Finding::skipped(format!(
+            "cannot list the processes of other users: {error}"
+        ))];
     }
     let running = Keepalived::running_in_this_namespace();
     if config.node.guard {
-        let stopped = Finding::failed("keepalived does not run, so this guard serves no VIP", "Start it");
+        let stopped = Finding::failed(
+            "keepalived does not run, so this guard serves no VIP",
+            "Start it",
+        );
         let finding = stopped.with_command("systemctl start keepalived");
-        return vec![if running.is_empty() { finding } else { Finding::ok("runs under this guard") }];
+        return vec![if running.is_empty() {
+            finding
+        } else {
+            Finding::ok("runs under this guard")
+        }];
     }
     let vips = config.vips();
     let stop = |finding: Finding| finding.with_command("systemctl disable --now keepalived");
     let fix = "Stop and disable keepalived, or remove these VIPs from its file";
-    let findings = running.iter().filter(|keepalived| !keepalived.checkers_only).map(|keepalived| {
-        let process = format!("keepalived (PID {})", keepalived.pid.unwrap_or_default());
-        stop(match shared_vips(&keepalived.config_file, &vips) {
-            Some(shared) => Finding::failed(format!("{process} also manages {shared}"), fix),
-            None => Finding::warning(
-                format!("{process} runs beside hamesh"),
-                "Make sure that they share no VIP, VRID or virtual service, or stop keepalived",
-            ),
-        })
-    });
+    let findings = running
+        .iter()
+        .filter(|keepalived| !keepalived.checkers_only)
+        .map(|keepalived| {
+            let process = format!("keepalived (PID {})", keepalived.pid.unwrap_or_default());
+            stop(match shared_vips(&keepalived.config_file, &vips) {
+                Some(shared) => Finding::failed(format!("{process} also manages {shared}"), fix),
+                None => Finding::warning(
+                    format!("{process} runs beside hamesh"),
+                    "Make sure that they share no VIP, VRID or virtual service, or stop keepalived",
+                ),
+            })
+        });
     let mut findings = Vec::from_iter(findings);
     if running.is_empty()
         && KEEPALIVED.is_installed()
         && KEEPALIVED.is_enabled()
-        && let Some(shared) = Keepalived::find().ok().and_then(|stopped| shared_vips(&stopped.config_file, &vips))
+        && let Some(shared) = Keepalived::find()
+            .ok()
+            .and_then(|stopped| shared_vips(&stopped.config_file, &vips))
     {
-        findings.push(stop(Finding::warning(format!("keepalived starts at the next boot, and manages {shared}"), fix)));
+        findings.push(stop(Finding::warning(
+            format!("keepalived starts at the next boot, and manages {shared}"),
+            fix,
+        )));
     }
     or_ok(findings, "does not compete with hamesh")
 }
@@ -160,8 +235,12 @@ pub fn check_keepalived(config: &Config) -> Vec<Finding> {
 /// Lists the `vips` that a keepalived.conf mentions, if it is readable and mentions any.
 fn shared_vips(file: &Path, vips: &BTreeSet<IpAddr>) -> Option<String> {
     let text = fs::read_to_string(file).ok()?;
-    let lines = text.lines().filter_map(|line| line.split(['#', '!']).next());
-    let mentioned = lines.flat_map(|line| line.split([' ', '\t', '/', '{', '}'])).filter_map(|word| word.parse().ok());
+    let lines = text
+        .lines()
+        .filter_map(|line| line.split(['#', '!']).next());
+    let mentioned = lines
+        .flat_map(|line| line.split([' ', '\t', '/', '{', '}']))
+        .filter_map(|word| word.parse().ok());
     let shared = BTreeSet::from_iter(mentioned.filter(|address: &IpAddr| vips.contains(address)));
     (!shared.is_empty()).then(|| abbreviate(shared))
 }

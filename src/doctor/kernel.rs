@@ -40,13 +40,28 @@ fn list_features(config: &Config, status: Option<&Status>, modules: &Modules) ->
     let mut features = Vec::new();
     let mut add = |module: &str, needed_by, query: &dyn Fn() -> Option<bool>| {
         let listed = modules.contains(module);
-        let available = if listed == Some(true) { listed } else { query().or(listed) };
-        features.push(Feature { module: module.to_owned(), needed_by, available });
+        let available = if listed == Some(true) {
+            listed
+        } else {
+            query().or(listed)
+        };
+        features.push(Feature {
+            module: module.to_owned(),
+            needed_by,
+            available,
+        });
         available
     };
-    let mut gates = status.iter().flat_map(|status| &status.vips).map(|vip| vip.gate);
+    let mut gates = status
+        .iter()
+        .flat_map(|status| &status.vips)
+        .map(|vip| vip.gate);
     let has_gate = gates.any(|gate| matches!(gate, GateState::Open | GateState::Closed));
-    add("nf_tables", "fences the VIPs", &|| has_gate.then_some(true).or_else(|| Gate::is_supported().ok()));
+    add("nf_tables", "fences the VIPs", &|| {
+        has_gate
+            .then_some(true)
+            .or_else(|| Gate::is_supported().ok())
+    });
 
     // In guard mode, keepalived programs IPVS and creates the interfaces.
     if config.node.guard {
@@ -56,15 +71,27 @@ fn list_features(config: &Config, status: Option<&Status>, modules: &Modules) ->
         Ok(_) => Some(true),
         Err(error) => (error.kind() == ErrorKind::NotFound).then_some(false),
     };
-    if !config.services.is_empty() && add("ip_vs", "the services need", &query_ipvs) != Some(false) {
-        for scheduler in BTreeSet::from_iter(config.services.values().map(|service| service.scheduler)) {
-            add(&format!("ip_vs_{scheduler}"), "a service needs as its scheduler", &|| None);
+    if !config.services.is_empty() && add("ip_vs", "the services need", &query_ipvs) != Some(false)
+    {
+        for scheduler in
+            BTreeSet::from_iter(config.services.values().map(|service| service.scheduler))
+        {
+            add(
+                &format!("ip_vs_{scheduler}"),
+                "a service needs as its scheduler",
+                &|| None,
+            );
         }
     }
-    let local = config.instances.values().filter(|instance| instance.priority.is_some());
+    let local = config
+        .instances
+        .values()
+        .filter(|instance| instance.priority.is_some());
     let macvlans = Vec::from_iter(local.flat_map(InstanceConfig::macvlans));
     if !macvlans.is_empty() {
-        let exists = macvlans.iter().any(|device| if_nametoindex(device.name).is_ok());
+        let exists = macvlans
+            .iter()
+            .any(|device| if_nametoindex(device.name).is_ok());
         add("macvlan", "`virtual_mac` needs", &|| exists.then_some(true));
     }
     features
@@ -78,9 +105,16 @@ struct Modules {
 
 impl Modules {
     fn read() -> Self {
-        let release = rustix::system::uname().release().to_string_lossy().into_owned();
+        let release = rustix::system::uname()
+            .release()
+            .to_string_lossy()
+            .into_owned();
         let read = |name| fs::read_to_string(format!("/lib/modules/{release}/{name}")).ok();
-        Self { lists: read("modules.builtin").zip(read("modules.dep")).map(|(built_in, files)| built_in + &files) }
+        Self {
+            lists: read("modules.builtin")
+                .zip(read("modules.dep"))
+                .map(|(built_in, files)| built_in + &files),
+        }
     }
 
     fn contains(&self, module: &str) -> Option<bool> {
@@ -88,7 +122,11 @@ impl Modules {
             return Some(true);
         }
         let file = format!("/{module}.ko");
-        Some(self.lists.as_ref()?.lines().any(|line| line.split(':').next().is_some_and(|path| path.contains(&file))))
+        Some(self.lists.as_ref()?.lines().any(|line| {
+            line.split(':')
+                .next()
+                .is_some_and(|path| path.contains(&file))
+        }))
     }
 }
 
@@ -98,9 +136,13 @@ mod tests {
 
     #[test]
     fn module_is_found_by_its_whole_name() {
-        let lists = "kernel/net/built_in.ko\nkernel/net/lvs_wrr.ko.xz: kernel/net/dependency.ko.xz\n";
-        let modules = Modules { lists: Some(lists.to_owned()) };
-        let found = ["built_in", "lvs_wrr", "lvs", "wrr", "dependency"].map(|module| modules.contains(module));
+        let lists =
+            "kernel/net/built_in.ko\nkernel/net/lvs_wrr.ko.xz: kernel/net/dependency.ko.xz\n";
+        let modules = Modules {
+            lists: Some(lists.to_owned()),
+        };
+        let found = ["built_in", "lvs_wrr", "lvs", "wrr", "dependency"]
+            .map(|module| modules.contains(module));
         assert_eq!(found, [true, true, false, false, false].map(Some));
         assert_eq!(Modules { lists: None }.contains("lvs"), None);
     }

@@ -33,7 +33,10 @@ pub fn check_cluster(status: &Status, survey: impl Fn() -> Result<Survey, String
     findings.insert(Check::Quorum, quorum::check(status));
     match survey() {
         Ok(first) => findings.extend([
-            (Check::Network, network::check_paths(&status.node, &status.nodes, &first, probe::probe)),
+            (
+                Check::Network,
+                network::check_paths(&status.node, &status.nodes, &first, probe::probe),
+            ),
             (Check::Clocks, network::check_clocks(&status.node, &first)),
             (Check::Vrrp, vrrp::check(&first, survey)),
         ]),
@@ -44,12 +47,24 @@ pub fn check_cluster(status: &Status, survey: impl Fn() -> Result<Survey, String
 
 /// Reports the checks of [`check_cluster`] as skipped.
 pub fn skip_cluster(reason: &str) -> Findings {
-    skip(&[Check::Health, Check::Quorum, Check::Network, Check::Clocks, Check::Vrrp], reason)
+    skip(
+        &[
+            Check::Health,
+            Check::Quorum,
+            Check::Network,
+            Check::Clocks,
+            Check::Vrrp,
+        ],
+        reason,
+    )
 }
 
 /// Checks this host. `status` is that of its daemon, if the daemon responds.
 pub fn check_host(config: &Config, status: Option<&Status>) -> Findings {
-    let mut findings = Findings::from([(Check::Disk, vec![host::check_disk(&config.node.data_dir, status)])]);
+    let mut findings = Findings::from([(
+        Check::Disk,
+        vec![host::check_disk(&config.node.data_dir, status)],
+    )]);
     if config.node.role == Role::Witness {
         findings.insert(Check::Interfaces, host::check_interfaces(config));
         return findings;
@@ -66,26 +81,46 @@ pub fn check_host(config: &Config, status: Option<&Status>) -> Findings {
         ]),
         Err(error) => findings.extend(skip(&NAMESPACE_CHECKS, &error.to_string())),
     }
-    findings.extend(config.power_fencing.iter().map(|settings| (Check::Power, vec![power::check(settings, status)])));
+    findings.extend(
+        config
+            .power_fencing
+            .iter()
+            .map(|settings| (Check::Power, vec![power::check(settings, status)])),
+    );
     findings
 }
 
 /// Reports the checks of [`check_host`] as skipped.
 pub fn skip_host(reason: &str) -> Findings {
-    skip(&[&[Check::Scripts, Check::Disk], &NAMESPACE_CHECKS[..]].concat(), reason)
+    skip(
+        &[&[Check::Scripts, Check::Disk], &NAMESPACE_CHECKS[..]].concat(),
+        reason,
+    )
 }
 
 /// The host checks that must run in the daemon's network namespace.
-const NAMESPACE_CHECKS: [Check; 5] =
-    [Check::Interfaces, Check::Kernel, Check::Sysctls, Check::Fencing, Check::Keepalived];
+const NAMESPACE_CHECKS: [Check; 5] = [
+    Check::Interfaces,
+    Check::Kernel,
+    Check::Sysctls,
+    Check::Fencing,
+    Check::Keepalived,
+];
 
 fn skip(checks: &[Check], reason: &str) -> Findings {
-    checks.iter().map(|check| (*check, vec![Finding::skipped(reason)])).collect()
+    checks
+        .iter()
+        .map(|check| (*check, vec![Finding::skipped(reason)]))
+        .collect()
 }
 
 fn check_health(status: &Status) -> Finding {
     let worst = status.problems.first();
-    let message = format!("{}: {}", status.health, worst.map(ToString::to_string).unwrap_or_default());
+    let message = format!(
+        "{}: {}",
+        status.health,
+        worst.map(ToString::to_string).unwrap_or_default()
+    );
     let fix = "Run `hamesh status` to list all problems";
     match status.health {
         Health::Ok => Finding::ok("the daemon reports no problem"),

@@ -21,26 +21,48 @@ pub fn check_paths(
     probe: impl Fn(SocketAddr, SocketAddr) -> ProbeResult + Sync,
 ) -> Vec<Finding> {
     let Some(local) = nodes.iter().find(|node| node.name == local) else {
-        return vec![Finding::skipped("this node has not received the list of members yet")];
+        return vec![Finding::skipped(
+            "this node has not received the list of members yet",
+        )];
     };
     let disconnected = |node: &NodeStatus, is_up: fn(&PeerReport) -> bool| {
         let is_down = |from: &str, to: &str| {
-            survey.report(from).and_then(|report| report.peers.get(to)).is_some_and(|peer| !is_up(peer))
+            survey
+                .report(from)
+                .and_then(|report| report.peers.get(to))
+                .is_some_and(|peer| !is_up(peer))
         };
-        let others = nodes.iter().filter(|other| is_down(&node.name, &other.name) || is_down(&other.name, &node.name));
+        let others = nodes
+            .iter()
+            .filter(|other| is_down(&node.name, &other.name) || is_down(&other.name, &node.name));
         Vec::from_iter(others.map(|other| other.name.as_str()))
     };
     let mut findings = Vec::new();
 
     // An unreachable node is reported once per link, with all the nodes that cannot reach it.
     let local_breaks = disconnected(local, |peer| peer.mesh);
-    let (unreachable, reachable): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| local_breaks.contains(&&*node.name));
+    let (unreachable, reachable): (Vec<_>, Vec<_>) = nodes
+        .iter()
+        .partition(|node| local_breaks.contains(&&*node.name));
     thread::scope(|scope| {
-        let (probe, paths) = (&probe, unreachable.iter().flat_map(|node| link_addresses(local, node)));
-        let probes = paths.map(|(node, source, address)| (node, address, scope.spawn(move || probe(source, address))));
+        let (probe, paths) = (
+            &probe,
+            unreachable
+                .iter()
+                .flat_map(|node| link_addresses(local, node)),
+        );
+        let probes = paths.map(|(node, source, address)| {
+            (node, address, scope.spawn(move || probe(source, address)))
+        });
         for (node, address, result) in Vec::from_iter(probes) {
             let result = result.join().unwrap_or(ProbeResult::Silent);
-            findings.push(diagnose_unreachable(local, node, address, &disconnected(node, |peer| peer.mesh), result));
+            findings.push(diagnose_unreachable(
+                local,
+                node,
+                address,
+                &disconnected(node, |peer| peer.mesh),
+                result,
+            ));
         }
     });
 
@@ -50,27 +72,53 @@ pub fn check_paths(
     }
     let lease_breaks = |node: &NodeStatus| disconnected(node, |peer| peer.lease || !peer.mesh);
     for (node, peers) in group_breaks(&reachable, lease_breaks) {
-        findings.push(blocked_port("lease", lease_address(node.address).port(), node, &peers));
+        findings.push(blocked_port(
+            "lease",
+            lease_address(node.address).port(),
+            node,
+            &peers,
+        ));
     }
 
-    for node in survey.nodes.iter().filter(|node| !local_breaks.contains(&node.name.as_str())) {
-        findings.extend(node.error.as_ref().map(|error| Finding::skipped(format!("{}: {error}", node.name))));
+    for node in survey
+        .nodes
+        .iter()
+        .filter(|node| !local_breaks.contains(&node.name.as_str()))
+    {
+        findings.extend(
+            node.error
+                .as_ref()
+                .map(|error| Finding::skipped(format!("{}: {error}", node.name))),
+        );
     }
     match nodes.len() {
         1 => vec![Finding::skipped("the cluster has no other member")],
-        count => or_ok(findings, format!("all {count} members reach each other on both ports")),
+        count => or_ok(
+            findings,
+            format!("all {count} members reach each other on both ports"),
+        ),
     }
 }
 
 /// Returns `node` with the source and the destination of a probe, for each of its links that has a known address.
-fn link_addresses<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<(&'a NodeStatus, SocketAddr, SocketAddr)> {
+fn link_addresses<'a>(
+    local: &NodeStatus,
+    node: &'a NodeStatus,
+) -> Vec<(&'a NodeStatus, SocketAddr, SocketAddr)> {
     let others = node.links.iter().skip(1).filter_map(|link| {
         let address = link.address.to_socket_addrs().ok()?.min()?;
         // The status has only the first local address, so the routing table selects the others.
-        let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let any: IpAddr = if address.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
         Some((node, SocketAddr::new(any, 0), address))
     });
-    [(node, local.address, node.address)].into_iter().chain(others).collect()
+    [(node, local.address, node.address)]
+        .into_iter()
+        .chain(others)
+        .collect()
 }
 
 /// Assigns each broken path among `nodes` to the end with more broken paths, which is the likely cause.
@@ -86,20 +134,32 @@ fn group_breaks<'a>(
             (*node, peers)
         });
         let worst = candidates.rev().max_by_key(|(_, peers)| peers.len());
-        let Some((node, peers)) = worst.filter(|(_, peers)| !peers.is_empty()) else { return groups };
+        let Some((node, peers)) = worst.filter(|(_, peers)| !peers.is_empty()) else {
+            return groups;
+        };
         remaining.retain(|other| other.name != node.name);
         groups.push((node, peers));
     }
 }
 
 fn blocked_port(kind: &str, port: u16, node: &NodeStatus, peers: &[&str]) -> Finding {
-    let message = format!("the {kind} port is blocked between {} and {}", node.name, abbreviate(peers));
-    let fix = format!("Allow UDP {port} in both directions, on these nodes and between them. With nftables");
+    let message = format!(
+        "the {kind} port is blocked between {} and {}",
+        node.name,
+        abbreviate(peers)
+    );
+    let fix = format!(
+        "Allow UDP {port} in both directions, on these nodes and between them. With nftables"
+    );
     Finding::failed(message, fix).with_command(accept_ports(node))
 }
 
 fn accept_ports(node: &NodeStatus) -> String {
-    let ports = format!("{}-{}", node.address.port(), lease_address(node.address).port());
+    let ports = format!(
+        "{}-{}",
+        node.address.port(),
+        lease_address(node.address).port()
+    );
     format!("nft insert rule inet filter input udp dport {ports} accept")
 }
 
@@ -112,7 +172,13 @@ fn diagnose_unreachable(
 ) -> Finding {
     let (name, mtu) = (&node.name, required_mtu(address));
     let failed = |cause: &str, fix: String| {
-        Finding::failed(format!("{name} ({address}) is unreachable from {}: {cause}", abbreviate(from)), fix)
+        Finding::failed(
+            format!(
+                "{name} ({address}) is unreachable from {}: {cause}",
+                abbreviate(from)
+            ),
+            fix,
+        )
     };
     let raise_mtu = format!("Raise the MTU of every link between the nodes to at least {mtu}");
     match probe {
@@ -148,20 +214,40 @@ pub fn check_clocks(local: &str, survey: &Survey) -> Vec<Finding> {
     for node in &others {
         let Some(report) = &node.report else { continue };
         let (ahead, behind) = (report.time - node.completed, node.requested - report.time);
-        let (skew, direction) = if ahead > behind { (ahead, "ahead of") } else { (behind, "behind") };
+        let (skew, direction) = if ahead > behind {
+            (ahead, "ahead of")
+        } else {
+            (behind, "behind")
+        };
         if skew > MAX_CLOCK_SKEW {
             let seconds = skew.as_seconds_f64();
-            let message = format!("the clock of {} is {seconds:.1} s {direction} that of {local}", node.name);
-            let fix =
-                "Synchronise both with NTP. Leases are safe, but event times, joins and certificates depend on it";
+            let message = format!(
+                "the clock of {} is {seconds:.1} s {direction} that of {local}",
+                node.name
+            );
+            let fix = "Synchronise both with NTP. Leases are safe, but event times, joins and certificates depend on it";
             findings.push(Finding::warning(message, fix).with_command("timedatectl set-ntp true"));
         }
     }
-    let missing = Vec::from_iter(others.iter().filter(|node| node.report.is_none()).map(|node| &node.name));
+    let missing = Vec::from_iter(
+        others
+            .iter()
+            .filter(|node| node.report.is_none())
+            .map(|node| &node.name),
+    );
     if others.is_empty() {
         findings.push(Finding::skipped("the cluster has no other member"));
     } else if !missing.is_empty() {
-        findings.push(Finding::skipped(format!("no report from {}", abbreviate(missing))));
+        findings.push(Finding::skipped(format!(
+            "no report from {}",
+            abbreviate(missing)
+        )));
     }
-    or_ok(findings, format!("all clocks are within {} s of this node's", MAX_CLOCK_SKEW.num_seconds()))
+    or_ok(
+        findings,
+        format!(
+            "all clocks are within {} s of this node's",
+            MAX_CLOCK_SKEW.num_seconds()
+        ),
+    )
 }

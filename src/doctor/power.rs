@@ -15,14 +15,26 @@ pub fn check(config: &PowerFencingConfig, status: Option<&Status>) -> Finding {
         Err(error) => return Finding::skipped(error),
     };
     let (agent, peer) = (&config.status.command, &config.peer);
-    let is_running = status.is_some_and(|status| status.nodes.iter().any(|node| node.name == *peer && node.reachable));
+    let is_running = status.is_some_and(|status| {
+        status
+            .nodes
+            .iter()
+            .any(|node| node.name == *peer && node.reachable)
+    });
     match runtime.block_on(agent::read_power(config)) {
         Ok(Power::On) => Finding::ok(format!("{agent} reports {peer} as on")),
-        Ok(Power::Off) if is_running => {
-            Finding::failed(format!("{agent} reports {peer} as off, but it is running"), CHECK_OPTIONS)
-        }
-        Ok(Power::Off) => Finding::warning(format!("{agent} reports {peer} as off"), format!("Power on {peer}")),
+        Ok(Power::Off) if is_running => Finding::failed(
+            format!("{agent} reports {peer} as off, but it is running"),
+            CHECK_OPTIONS,
+        ),
+        Ok(Power::Off) => Finding::warning(
+            format!("{agent} reports {peer} as off"),
+            format!("Power on {peer}"),
+        ),
         Err(error) if error.output().is_empty() => Finding::failed(error, CHECK_OPTIONS),
-        Err(error) => Finding::failed(format!("{error}, output: {}", error.output()), CHECK_OPTIONS),
+        Err(error) => Finding::failed(
+            format!("{error}, output: {}", error.output()),
+            CHECK_OPTIONS,
+        ),
     }
 }

@@ -42,7 +42,11 @@ pub fn probe(local: SocketAddr, peer: SocketAddr) -> ProbeResult {
         let socket = UdpSocket::bind((local.ip(), 0))?;
         socket.connect(peer)?;
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        let mtu = if peer.is_ipv4() { ip_mtu(&socket) } else { ipv6_mtu(&socket) }?;
+        let mtu = if peer.is_ipv4() {
+            ip_mtu(&socket)
+        } else {
+            ipv6_mtu(&socket)
+        }?;
         Ok(if mtu < required_mtu(peer) {
             ProbeResult::RouteMtu(mtu)
         } else if responds(&socket, FULL_SIZE)? {
@@ -54,7 +58,11 @@ pub fn probe(local: SocketAddr, peer: SocketAddr) -> ProbeResult {
         })
     };
     run().unwrap_or_else(|error| {
-        if error.kind() == ErrorKind::ConnectionRefused { ProbeResult::Refused } else { ProbeResult::Error(error) }
+        if error.kind() == ErrorKind::ConnectionRefused {
+            ProbeResult::Refused
+        } else {
+            ProbeResult::Error(error)
+        }
     })
 }
 

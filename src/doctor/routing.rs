@@ -10,20 +10,33 @@ const DAEMONS: [(&str, &str); 2] = [("zebra", "FRR"), ("bird", "BIRD")];
 
 /// Returns no finding if this node announces no host routes.
 pub fn check(config: &Config) -> Vec<Finding> {
-    let is_routed = |instance: &InstanceConfig| !instance.uses_vrrp() && instance.priority.is_some();
-    let vips = Vec::from_iter(config.instances.iter().filter(|(_, instance)| is_routed(instance)));
+    let is_routed =
+        |instance: &InstanceConfig| !instance.uses_vrrp() && instance.priority.is_some();
+    let vips = Vec::from_iter(
+        config
+            .instances
+            .iter()
+            .filter(|(_, instance)| is_routed(instance)),
+    );
     if vips.is_empty() {
         return Vec::new();
     }
     let mut findings = vec![match find_daemon() {
         Ok(Some(suite)) => Finding::ok(format!("{suite} runs")),
         Ok(None) => Finding::warning(
-            format!("neither FRR nor BIRD runs, so routers may not learn {}", abbreviate(vips.iter().map(|vip| vip.0))),
+            format!(
+                "neither FRR nor BIRD runs, so routers may not learn {}",
+                abbreviate(vips.iter().map(|vip| vip.0))
+            ),
             "Start a routing daemon that exports the VIP addresses on `lo`",
         ),
         Err(error) => Finding::skipped(format!("cannot list the processes: {error}")),
     }];
-    let untracked = abbreviate(vips.iter().filter(|(_, instance)| instance.track.is_empty()).map(|(name, _)| name));
+    let untracked = abbreviate(
+        vips.iter()
+            .filter(|(_, instance)| instance.track.is_empty())
+            .map(|(name, _)| name),
+    );
     if !untracked.is_empty() {
         findings.push(Finding::warning(
             format!("nothing is tracked for {untracked}, so this node keeps its lease while its BGP session is down"),

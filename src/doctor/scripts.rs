@@ -17,69 +17,137 @@ pub fn check(config: &Config, status: Option<&Status>) -> Vec<Finding> {
     // Thousands of real servers can share one program.
     let mut programs: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
     for (section, command) in list_commands(config) {
-        let Some(name) = command.argv.first() else { continue };
-        programs.entry((name, command.user.as_deref(), command.rules.protects_root())).or_default().insert(section);
+        let Some(name) = command.argv.first() else {
+            continue;
+        };
+        programs
+            .entry((name, command.user.as_deref(), command.rules.protects_root()))
+            .or_default()
+            .insert(section);
     }
     if programs.is_empty() {
         return vec![Finding::ok("none is configured")];
     }
-    let findings = programs.iter().filter_map(|((name, user, protects_root), sections)| {
-        let finding = check_program(name, *user, *protects_root).err()?;
-        Some(Finding { message: format!("{}: {}", abbreviate(sections), finding.message), ..finding })
-    });
+    let findings = programs
+        .iter()
+        .filter_map(|((name, user, protects_root), sections)| {
+            let finding = check_program(name, *user, *protects_root).err()?;
+            Some(Finding {
+                message: format!("{}: {}", abbreviate(sections), finding.message),
+                ..finding
+            })
+        });
     let mut findings = Vec::from_iter(findings);
     match status {
         Some(status) => findings.extend(failing_trackers(config, status)),
         None if config.scripts.is_empty() => {}
-        None => findings.push(Finding::skipped("the results of tracked scripts need the daemon")),
+        None => findings.push(Finding::skipped(
+            "the results of tracked scripts need the daemon",
+        )),
     }
-    or_ok(findings, "all scripts are executable, and no tracked script is failing")
+    or_ok(
+        findings,
+        "all scripts are executable, and no tracked script is failing",
+    )
 }
 
 /// Returns every command with the section that configures it.
 fn list_commands(config: &Config) -> Vec<(String, &ScriptCommand)> {
     fn check_command(check: &Check) -> Option<&ScriptCommand> {
-        if let Probe::Script { command, .. } = &check.probe { Some(command) } else { None }
+        if let Probe::Script { command, .. } = &check.probe {
+            Some(command)
+        } else {
+            None
+        }
     }
     let mut commands = Vec::new();
-    commands.extend(config.scripts.iter().map(|(name, script)| (format!("track_script.{name}"), &script.command)));
-    for (name, instance) in config.instances.iter().filter(|(_, instance)| instance.priority.is_some()) {
-        commands.extend(instance.notify.scripts.values().map(|command| (format!("vip.{name}"), command)));
+    commands.extend(
+        config
+            .scripts
+            .iter()
+            .map(|(name, script)| (format!("track_script.{name}"), &script.command)),
+    );
+    for (name, instance) in config
+        .instances
+        .iter()
+        .filter(|(_, instance)| instance.priority.is_some())
+    {
+        commands.extend(
+            instance
+                .notify
+                .scripts
+                .values()
+                .map(|command| (format!("vip.{name}"), command)),
+        );
     }
     for (name, group) in &config.sync_groups {
-        commands.extend(group.notify.scripts.values().map(|command| (format!("sync.{name}"), command)));
+        commands.extend(
+            group
+                .notify
+                .scripts
+                .values()
+                .map(|command| (format!("sync.{name}"), command)),
+        );
     }
     for (name, service) in &config.services {
-        let servers = service
-            .servers
-            .iter()
-            .flat_map(|server| server.checks.iter().filter_map(check_command).chain(server.notify_scripts()));
-        let all = servers.chain(&service.quorum_up).chain(&service.quorum_down);
+        let servers = service.servers.iter().flat_map(|server| {
+            server
+                .checks
+                .iter()
+                .filter_map(check_command)
+                .chain(server.notify_scripts())
+        });
+        let all = servers
+            .chain(&service.quorum_up)
+            .chain(&service.quorum_down);
         commands.extend(all.map(|command| (format!("service.{name}"), command)));
     }
-    let lifecycle = config.notify.startup.iter().chain(&config.notify.shutdown).map(|script| &script.command);
-    let readers = config.notify.fifos.iter().filter_map(|fifo| fifo.script.as_ref());
-    commands.extend(lifecycle.chain(readers).map(|command| ("notify".to_owned(), command)));
+    let lifecycle = config
+        .notify
+        .startup
+        .iter()
+        .chain(&config.notify.shutdown)
+        .map(|script| &script.command);
+    let readers = config
+        .notify
+        .fifos
+        .iter()
+        .filter_map(|fifo| fifo.script.as_ref());
+    commands.extend(
+        lifecycle
+            .chain(readers)
+            .map(|command| ("notify".to_owned(), command)),
+    );
     commands
 }
 
 fn check_program(name: &str, user: Option<&str>, protects_root: bool) -> Result<(), Finding> {
     let is_root = Uid::effective().is_root();
     // Another user has neither the daemon's PATH nor its access to directories.
-    let is_visible = |path: &Path| !path.metadata().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    let is_visible = |path: &Path| {
+        !path
+            .metadata()
+            .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+    };
     if !is_root && !find_program(name).is_ok_and(|path| is_visible(&path)) {
         return Err(Finding::skipped(format!("only root can check {name}")));
     }
     // The daemon starts scripts as root by default, so test for root even if another user runs `hamesh doctor`.
     let user = user.or((!is_root).then_some("root"));
     let program = Program::resolve(name, user, protects_root).map_err(|error| describe(&error))?;
-    program.check_executable().map_err(|error| describe(&error))?;
+    program
+        .check_executable()
+        .map_err(|error| describe(&error))?;
     check_interpreter(&program.path)?;
     // Without keepalived's `enable_script_security`, an insecure script does run.
     match Program::resolve(name, user, true) {
         Err(ProgramError::InsecurePath(part)) => {
-            let message = format!("{name} runs as root, but other users can change {}", part.display());
-            Err(Finding::warning(message, "Let only root change it").with_command(restrict_to_root(&part)))
+            let message = format!(
+                "{name} runs as root, but other users can change {}",
+                part.display()
+            );
+            Err(Finding::warning(message, "Let only root change it")
+                .with_command(restrict_to_root(&part)))
         }
         Ok(_) | Err(_) => Ok(()),
     }
@@ -88,19 +156,34 @@ fn check_program(name: &str, user: Option<&str>, protects_root: bool) -> Result<
 fn describe(error: &ProgramError) -> Finding {
     match error {
         ProgramError::InsecurePath(part) => {
-            let message = format!("hamesh does not run it as root, because other users can change {}", part.display());
-            Finding::failed(message, "Set `user` for the script, or let only root change it")
-                .with_command(restrict_to_root(part))
+            let message = format!(
+                "hamesh does not run it as root, because other users can change {}",
+                part.display()
+            );
+            Finding::failed(
+                message,
+                "Set `user` for the script, or let only root change it",
+            )
+            .with_command(restrict_to_root(part))
         }
-        ProgramError::NotRunnable(path, cause) if cause.kind() == ErrorKind::PermissionDenied && path.is_file() => {
-            Finding::failed(error, "Make it executable, and its directories accessible, for the script's user")
-                .with_command(format!("chmod a+rx {}", quote(path.display())))
+        ProgramError::NotRunnable(path, cause)
+            if cause.kind() == ErrorKind::PermissionDenied && path.is_file() =>
+        {
+            Finding::failed(
+                error,
+                "Make it executable, and its directories accessible, for the script's user",
+            )
+            .with_command(format!("chmod a+rx {}", quote(path.display())))
         }
-        ProgramError::NotRunnable(..) | ProgramError::NotInPath(_) => {
-            Finding::failed(error, "Install the program, or correct its path in the configuration")
-        }
+        ProgramError::NotRunnable(..) | ProgramError::NotInPath(_) => Finding::failed(
+            error,
+            "Install the program, or correct its path in the configuration",
+        ),
         ProgramError::UnknownUser(_) | ProgramError::UnknownGroup(_) | ProgramError::Lookup(..) => {
-            Finding::failed(error, "Create the account, or correct `user` in the configuration")
+            Finding::failed(
+                error,
+                "Create the account, or correct `user` in the configuration",
+            )
         }
     }
 }
@@ -115,9 +198,17 @@ fn check_interpreter(script: &Path) -> Result<(), Finding> {
         .and_then(|file| file.take(MAX_INTERPRETER_LINE).read_to_end(&mut start))
         .map_err(|error| Finding::skipped(format!("cannot read {name}: {error}")))?;
     let start = String::from_utf8_lossy(&start);
-    let Some(line) = start.strip_prefix("#!").and_then(|text| text.split('\n').next()) else { return Ok(()) };
+    let Some(line) = start
+        .strip_prefix("#!")
+        .and_then(|text| text.split('\n').next())
+    else {
+        return Ok(());
+    };
     if line.ends_with('\r') {
-        let finding = Finding::failed(format!("{name} has DOS line endings"), "Remove the carriage returns");
+        let finding = Finding::failed(
+            format!("{name} has DOS line endings"),
+            "Remove the carriage returns",
+        );
         return Err(finding.with_command(format!(r"sed -i 's/\r$//' {}", quote(name))));
     }
     let words = Vec::from_iter(line.split_whitespace());
@@ -130,7 +221,10 @@ fn check_interpreter(script: &Path) -> Result<(), Finding> {
         return Ok(());
     }
     let message = format!("{name} needs the interpreter {interpreter}, which does not exist");
-    Err(Finding::failed(message, "Install the interpreter, or correct the script's first line"))
+    Err(Finding::failed(
+        message,
+        "Install the interpreter, or correct the script's first line",
+    ))
 }
 
 fn failing_trackers(config: &Config, status: &Status) -> Vec<Finding> {
@@ -138,11 +232,17 @@ fn failing_trackers(config: &Config, status: &Status) -> Vec<Finding> {
         let object = format!("script {name}");
         let mut trackers = status.vips.iter().flat_map(|vip| &vip.track);
         let tracker = trackers.find(|tracker| tracker.object == object && tracker.failing)?;
-        let message =
-            format!("track_script.{name} is failing: {}", tracker.reason.as_deref().unwrap_or("no success yet"));
+        let message = format!(
+            "track_script.{name} is failing: {}",
+            tracker.reason.as_deref().unwrap_or("no success yet")
+        );
         let command = Vec::from_iter(script.command.argv.iter().map(quote)).join(" ");
         let fix = format!("Repair the service that it tests. To see its output, run `{command}`");
-        Some(if tracker.fault { Finding::failed(message, fix) } else { Finding::warning(message, fix) })
+        Some(if tracker.fault {
+            Finding::failed(message, fix)
+        } else {
+            Finding::warning(message, fix)
+        })
     });
     findings.collect()
 }

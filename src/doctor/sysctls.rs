@@ -27,13 +27,24 @@ pub fn check(config: &Config) -> Vec<Finding> {
     let (vips, mut fixed) = (config.vips(), Disk.interface_addresses());
     fixed.retain(|own| !vips.contains(&own.address.addr()));
     let mut findings = check_forwarding(config);
-    let local = Vec::from_iter(config.instances.values().filter(|instance| instance.priority.is_some()));
+    let local = Vec::from_iter(
+        config
+            .instances
+            .values()
+            .filter(|instance| instance.priority.is_some()),
+    );
     for interface in BTreeSet::from_iter(local.iter().map(|instance| instance.interface.as_str())) {
-        let on_interface = local.iter().copied().filter(|instance| instance.interface == interface);
-        let has_ipv6 = on_interface
-            .clone()
-            .any(|instance| instance.family == Family::V6 || instance.addresses.iter().any(|vip| vip.addr().is_ipv6()));
-        let v4 = Vec::from_iter(on_interface.filter(|instance| instance.uses_vrrp() && instance.family == Family::V4));
+        let on_interface = local
+            .iter()
+            .copied()
+            .filter(|instance| instance.interface == interface);
+        let has_ipv6 = on_interface.clone().any(|instance| {
+            instance.family == Family::V6
+                || instance.addresses.iter().any(|vip| vip.addr().is_ipv6())
+        });
+        let v4 = Vec::from_iter(
+            on_interface.filter(|instance| instance.uses_vrrp() && instance.family == Family::V4),
+        );
         if !v4.is_empty() {
             findings.extend(check_reverse_path(interface, &fixed));
             findings.extend(check_arp(interface, &v4));
@@ -45,17 +56,30 @@ pub fn check(config: &Config) -> Vec<Finding> {
         }
     }
     findings.extend(check_nonlocal_bind(&vips));
-    or_ok(findings, "forwarding, rp_filter, ARP and nonlocal_bind suit the configuration")
+    or_ok(
+        findings,
+        "forwarding, rp_filter, ARP and nonlocal_bind suit the configuration",
+    )
 }
 
 fn check_forwarding(config: &Config) -> Vec<Finding> {
-    let settings = [(Family::V4, "ipv4/ip_forward"), (Family::V6, "ipv6/conf/all/forwarding")];
-    let disabled = settings.into_iter().filter(|(family, _)| !sysctl::is_forwarding_enabled(*family));
+    let settings = [
+        (Family::V4, "ipv4/ip_forward"),
+        (Family::V6, "ipv6/conf/all/forwarding"),
+    ];
+    let disabled = settings
+        .into_iter()
+        .filter(|(family, _)| !sysctl::is_forwarding_enabled(*family));
     let findings = disabled.filter_map(|(family, setting)| {
-        let affected = config.services.iter().filter(|(_, service)| service.uses_nat(family));
+        let affected = config
+            .services
+            .iter()
+            .filter(|(_, service)| service.uses_nat(family));
         let services = abbreviate(affected.map(|(name, _)| format!("service.{name}")));
-        let message = format!("IP forwarding is disabled, which drops the replies of NAT for {services}");
-        (!services.is_empty()).then(|| Finding::failed(message, PERSIST).with_command(set(&[setting], 1)))
+        let message =
+            format!("IP forwarding is disabled, which drops the replies of NAT for {services}");
+        (!services.is_empty())
+            .then(|| Finding::failed(message, PERSIST).with_command(set(&[setting], 1)))
     });
     findings.collect()
 }
@@ -66,13 +90,19 @@ fn check_reverse_path(interface: &str, fixed: &[InterfaceAddress]) -> Option<Fin
         return None;
     }
     let is_own = |ip: IpAddr| fixed.iter().any(|own| own.address.addr() == ip);
-    let mut subnets = fixed.iter().filter(|own| own.interface == interface && own.address.addr().is_ipv4());
+    let mut subnets = fixed
+        .iter()
+        .filter(|own| own.interface == interface && own.address.addr().is_ipv4());
     subnets.find_map(|own| {
         let neighbour = own.address.hosts().find(|host| !is_own(*host))?;
         let source = source_address(SocketAddr::new(neighbour, 1))?;
-        let route = fixed.iter().find(|other| other.address.addr() == source && other.address.contains(&neighbour))?;
+        let route = fixed
+            .iter()
+            .find(|other| other.address.addr() == source && other.address.contains(&neighbour))?;
         let (subnet, other) = (own.address.trunc(), &route.interface);
-        let message = format!("strict rp_filter drops packets from {subnet} on {interface}: its route uses {other}");
+        let message = format!(
+            "strict rp_filter drops packets from {subnet} on {interface}: its route uses {other}"
+        );
         let command = set(&[&format!("ipv4/conf/{interface}/rp_filter")], 2);
         (other != interface).then(|| Finding::failed(message, PERSIST).with_command(command))
     })
@@ -80,23 +110,36 @@ fn check_reverse_path(interface: &str, fixed: &[InterfaceAddress]) -> Option<Fin
 
 fn check_arp(interface: &str, instances: &[&InstanceConfig]) -> Vec<Finding> {
     let failed = |message: String, devices: &[&str], name: &str, value| {
-        let settings = ["all"].iter().chain(devices).map(|device| format!("ipv4/conf/{device}/{name}"));
+        let settings = ["all"]
+            .iter()
+            .chain(devices)
+            .map(|device| format!("ipv4/conf/{device}/{name}"));
         let wrong = Vec::from_iter(settings.filter(|setting| read(setting) > Some(value)));
         Finding::failed(message, PERSIST).with_command(set(&wrong, value))
     };
     let mut findings = Vec::new();
-    let is_host_address = |instance: &&InstanceConfig| instance.addresses.iter().any(|vip| vip.prefix_len() == 32);
+    let is_host_address =
+        |instance: &&InstanceConfig| instance.addresses.iter().any(|vip| vip.prefix_len() == 32);
     // 2 replies only to senders in the subnet of the VIP, and 8 never replies.
     let arp_ignore = effective(interface, "arp_ignore");
     if arp_ignore == 8 || arp_ignore == 2 && instances.iter().any(is_host_address) {
-        let message = format!("arp_ignore = {arp_ignore} suppresses the ARP replies for the VIPs on {interface}");
+        let message = format!(
+            "arp_ignore = {arp_ignore} suppresses the ARP replies for the VIPs on {interface}"
+        );
         findings.push(failed(message, &[interface], "arp_ignore", 1));
     }
     // The route to a neighbour uses the parent, so the filter suppresses the replies of the macvlan.
-    let mut devices = Vec::from_iter(instances.iter().filter_map(|instance| instance.virtual_mac.as_deref()));
+    let mut devices = Vec::from_iter(
+        instances
+            .iter()
+            .filter_map(|instance| instance.virtual_mac.as_deref()),
+    );
     devices.retain(|device| effective(device, "arp_filter") != 0);
     if !devices.is_empty() {
-        let message = format!("arp_filter suppresses the ARP replies for the VIPs on {}", abbreviate(&devices));
+        let message = format!(
+            "arp_filter suppresses the ARP replies for the VIPs on {}",
+            abbreviate(&devices)
+        );
         devices.push("default");
         findings.push(failed(message, &devices, "arp_filter", 0));
     }
@@ -108,43 +151,78 @@ fn check_nonlocal_bind(vips: &BTreeSet<IpAddr>) -> Vec<Finding> {
         Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
         Err(_) => vec![PathBuf::from(path)],
     };
-    let findings = PROXY_CONFIGS.into_iter().flat_map(|path| list(Path::new(path))).filter_map(|file| {
-        let text = fs::read_to_string(&file).ok()?;
-        let (vip, setting) = listen_addresses(&text).filter(|address| vips.contains(address)).find_map(|vip| {
-            let setting = if vip.is_ipv4() { "ipv4/ip_nonlocal_bind" } else { "ipv6/ip_nonlocal_bind" };
-            (read(setting) == Some(0)).then_some((vip, setting))
-        })?;
-        let message = format!("{} binds the VIP {vip}, which fails on a standby", file.display());
-        Some(Finding::warning(message, PERSIST).with_command(set(&[setting], 1)))
-    });
+    let findings = PROXY_CONFIGS
+        .into_iter()
+        .flat_map(|path| list(Path::new(path)))
+        .filter_map(|file| {
+            let text = fs::read_to_string(&file).ok()?;
+            let (vip, setting) = listen_addresses(&text)
+                .filter(|address| vips.contains(address))
+                .find_map(|vip| {
+                    let setting = if vip.is_ipv4() {
+                        "ipv4/ip_nonlocal_bind"
+                    } else {
+                        "ipv6/ip_nonlocal_bind"
+                    };
+                    (read(setting) == Some(0)).then_some((vip, setting))
+                })?;
+            let message = format!(
+                "{} binds the VIP {vip}, which fails on a standby",
+                file.display()
+            );
+            Some(Finding::warning(message, PERSIST).with_command(set(&[setting], 1)))
+        });
     findings.collect()
 }
 
 /// Returns the addresses in `bind` and `listen` lines. HAProxy's `transparent` option needs no sysctl.
 fn listen_addresses(text: &str) -> impl Iterator<Item = IpAddr> {
-    let lines = text.lines().filter(|line| !line.contains(" transparent")).filter_map(|line| {
-        let mut words = line.split_whitespace();
-        words.next().filter(|keyword| ["bind", "listen"].contains(keyword)).and(words.next())
-    });
-    lines.flat_map(|list| list.trim_end_matches(';').split(',')).filter_map(|address| {
-        let host = address.rsplit_once(':').map_or(address, |(host, _port)| host);
-        host.trim_matches(['[', ']']).parse().ok()
-    })
+    let lines = text
+        .lines()
+        .filter(|line| !line.contains(" transparent"))
+        .filter_map(|line| {
+            let mut words = line.split_whitespace();
+            words
+                .next()
+                .filter(|keyword| ["bind", "listen"].contains(keyword))
+                .and(words.next())
+        });
+    lines
+        .flat_map(|list| list.trim_end_matches(';').split(','))
+        .filter_map(|address| {
+            let host = address
+                .rsplit_once(':')
+                .map_or(address, |(host, _port)| host);
+            host.trim_matches(['[', ']']).parse().ok()
+        })
 }
 
 /// The kernel uses the larger of an interface's IPv4 setting and that of `all`.
 fn effective(interface: &str, name: &str) -> u32 {
-    ["all", interface].iter().filter_map(|device| read(&format!("ipv4/conf/{device}/{name}"))).max().unwrap_or(0)
+    ["all", interface]
+        .iter()
+        .filter_map(|device| read(&format!("ipv4/conf/{device}/{name}")))
+        .max()
+        .unwrap_or(0)
 }
 
 fn read(setting: &str) -> Option<u32> {
-    fs::read_to_string(format!("/proc/sys/net/{setting}")).ok()?.trim().parse().ok()
+    fs::read_to_string(format!("/proc/sys/net/{setting}"))
+        .ok()?
+        .trim()
+        .parse()
+        .ok()
 }
 
 /// Returns the command that changes `settings`. In a sysctl name, a slash stands for a dot in an interface name.
 fn set(settings: &[impl AsRef<str>], value: u32) -> String {
     let assignments = settings.iter().map(|setting| {
-        let parts = Vec::from_iter(setting.as_ref().split('/').map(|part| part.replace('.', "/")));
+        let parts = Vec::from_iter(
+            setting
+                .as_ref()
+                .split('/')
+                .map(|part| part.replace('.', "/")),
+        );
         quote(format!("net.{}={value}", parts.join(".")))
     });
     format!("sysctl -w {}", Vec::from_iter(assignments).join(" "))
@@ -164,6 +242,9 @@ mod tests {
 
     #[test]
     fn dot_in_an_interface_name_becomes_a_slash() {
-        assert_eq!(set(&["ipv4/conf/eth0.10/rp_filter"], 2), "sysctl -w net.ipv4.conf.eth0/10.rp_filter=2");
+        assert_eq!(
+            set(&["ipv4/conf/eth0.10/rp_filter"], 2),
+            "sysctl -w net.ipv4.conf.eth0/10.rp_filter=2"
+        );
     }
 }

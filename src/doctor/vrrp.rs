@@ -37,7 +37,9 @@ enum Delivery {
 pub fn check(first: &Survey, survey: impl Fn() -> Result<Survey, String>) -> Vec<Finding> {
     let (mut pending, mut results) = (list_paths(first), Vec::new());
     if pending.is_empty() {
-        return vec![Finding::skipped("no VRRP VIP has both a holder and a standby")];
+        return vec![Finding::skipped(
+            "no VRRP VIP has both a holder and a standby",
+        )];
     }
     let start = Instant::now();
     while !pending.is_empty() {
@@ -58,22 +60,44 @@ pub fn check(first: &Survey, survey: impl Fn() -> Result<Survey, String>) -> Vec
     // One finding covers all instances between the same two interfaces.
     let mut groups: BTreeMap<_, Vec<&AdvertPath<'_>>> = BTreeMap::new();
     for (path, delivery) in &results {
-        let key = (path.holder, path.standby, &path.receiver.interface, path.crosses_subnets(), delivery);
+        let key = (
+            path.holder,
+            path.standby,
+            &path.receiver.interface,
+            path.crosses_subnets(),
+            delivery,
+        );
         groups.entry(key).or_default().push(path);
     }
     let findings = groups.into_iter().filter_map(|((.., delivery), paths)| {
         paths[0].diagnose(delivery, &abbreviate(paths.iter().map(|path| path.vip)))
     });
-    or_ok(findings.collect(), "every standby receives its holder's advertisements")
+    or_ok(
+        findings.collect(),
+        "every standby receives its holder's advertisements",
+    )
 }
 
 fn list_paths(survey: &Survey) -> Vec<AdvertPath<'_>> {
     let mut paths = Vec::new();
     for (holder, report) in survey.reports() {
-        for (vip, sender) in report.instances.iter().filter(|(_, instance)| instance.master) {
+        for (vip, sender) in report
+            .instances
+            .iter()
+            .filter(|(_, instance)| instance.master)
+        {
             paths.extend(survey.reports().filter_map(|(standby, report)| {
-                let receiver = report.instances.get(vip).filter(|instance| !instance.master)?;
-                Some(AdvertPath { vip, holder, standby, sender, receiver })
+                let receiver = report
+                    .instances
+                    .get(vip)
+                    .filter(|instance| !instance.master)?;
+                Some(AdvertPath {
+                    vip,
+                    holder,
+                    standby,
+                    sender,
+                    receiver,
+                })
             }));
         }
     }
@@ -84,19 +108,33 @@ impl AdvertPath<'_> {
     /// Returns `None` if it is too early for a result.
     fn delivery(&self, latest: &Survey, elapsed: Duration) -> Option<Delivery> {
         let instance = |node| latest.report(node)?.instances.get(self.vip);
-        let (Some(_), Some(receiver)) = (instance(self.holder).filter(|sender| sender.master), instance(self.standby))
-        else {
-            return Some(Delivery::Unknown("the holder or the standby changed during the test"));
+        let (Some(_), Some(receiver)) = (
+            instance(self.holder).filter(|sender| sender.master),
+            instance(self.standby),
+        ) else {
+            return Some(Delivery::Unknown(
+                "the holder or the standby changed during the test",
+            ));
         };
-        let timeout = Duration::from_millis(self.sender.interval_ms) * MISSED_ADVERTS + MAX_REPORT_AGE;
+        let timeout =
+            Duration::from_millis(self.sender.interval_ms) * MISSED_ADVERTS + MAX_REPORT_AGE;
         if receiver.received.is_none() {
-            Some(Delivery::Unknown("a guard cannot observe advertisements on keepalived's virtual MAC interface"))
+            Some(Delivery::Unknown(
+                "a guard cannot observe advertisements on keepalived's virtual MAC interface",
+            ))
         } else if receiver.received != self.receiver.received {
             Some(Delivery::Received)
         } else if elapsed >= timeout {
-            Some(receiver.discarded.clone().map_or(Delivery::Missing, Delivery::Discarded))
+            Some(
+                receiver
+                    .discarded
+                    .clone()
+                    .map_or(Delivery::Missing, Delivery::Discarded),
+            )
         } else {
-            (elapsed >= MAX_WAIT).then_some(Delivery::Unknown("the advertisement interval is too long for this test"))
+            (elapsed >= MAX_WAIT).then_some(Delivery::Unknown(
+                "the advertisement interval is too long for this test",
+            ))
         }
     }
 
@@ -110,8 +148,17 @@ impl AdvertPath<'_> {
     }
 
     fn diagnose(&self, delivery: &Delivery, vips: &str) -> Option<Finding> {
-        let Self { holder, standby, sender, receiver, .. } = self;
-        let missing = format!("{standby} receives no advertisements from {holder} on {} ({vips})", receiver.interface);
+        let Self {
+            holder,
+            standby,
+            sender,
+            receiver,
+            ..
+        } = self;
+        let missing = format!(
+            "{standby} receives no advertisements from {holder} on {} ({vips})",
+            receiver.interface
+        );
         let subnets = format!(
             "{holder} is in {} and {standby} in {}",
             abbreviate(&sender.subnets),
@@ -125,9 +172,15 @@ impl AdvertPath<'_> {
                 format!("{same_lan}, unless a notify script moves the VIP's route"),
             ),
             Delivery::Received => return None,
-            Delivery::Missing if self.crosses_subnets() => Finding::failed(format!("{missing}: {subnets}"), same_lan),
+            Delivery::Missing if self.crosses_subnets() => {
+                Finding::failed(format!("{missing}: {subnets}"), same_lan)
+            }
             Delivery::Missing => {
-                let protocol = if sender.ah { libc::IPPROTO_AH } else { i32::from(PROTOCOL) };
+                let protocol = if sender.ah {
+                    libc::IPPROTO_AH
+                } else {
+                    i32::from(PROTOCOL)
+                };
                 let network = if sender.unicast {
                     format!("that `unicast.peers` on {holder} lists {standby}")
                 } else {
@@ -137,14 +190,19 @@ impl AdvertPath<'_> {
                     "Check {network}. Allow IP protocol {protocol} out of {holder} and into {standby}. With nftables, \
                      on {standby}"
                 );
-                Finding::failed(missing, fix)
-                    .with_command(format!("nft insert rule inet filter input meta l4proto {protocol} accept"))
+                Finding::failed(missing, fix).with_command(format!(
+                    "nft insert rule inet filter input meta l4proto {protocol} accept"
+                ))
             }
             Delivery::Discarded(reason) => Finding::failed(
                 format!("{standby} discards the advertisements for {vips} {reason}"),
-                format!("Make the VRRP settings and passwords equal on {holder} and {standby}, and reload both"),
+                format!(
+                    "Make the VRRP settings and passwords equal on {holder} and {standby}, and reload both"
+                ),
             ),
-            Delivery::Unknown(reason) => Finding::skipped(format!("{holder} to {standby} ({vips}): {reason}")),
+            Delivery::Unknown(reason) => {
+                Finding::skipped(format!("{holder} to {standby} ({vips}): {reason}"))
+            }
         })
     }
 }

@@ -25,7 +25,9 @@ pub(super) fn remove_own_gate(gate: Gate) -> Result<(), FailoverError> {
 pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
     let mut ruleset = Gate::acquire()?;
     let record = RecordFile::in_directory(&config.admin.runtime_dir());
-    record.write(None).map_err(FailoverError::io("delete the lease record"))?;
+    record
+        .write(None)
+        .map_err(FailoverError::io("delete the lease record"))?;
     if config.node.guard {
         return Ok(());
     }
@@ -36,7 +38,10 @@ pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
     let removed = addresses.remove_everywhere(&Vec::from_iter(vips)).await;
     let routes = Routes::new(links);
     let removed = removed.and(routes.set_local(&localnode_addresses(config)).await);
-    Ok(routes.remove_all_except(&config.statics.routing).await.and(removed)?)
+    Ok(routes
+        .remove_all_except(&config.statics.routing)
+        .await
+        .and(removed)?)
 }
 
 /// Removes the gate of a daemon that no longer runs, after its addresses and NAT mappings.
@@ -47,7 +52,10 @@ pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
     let mut ruleset = Gate::acquire()?;
     let mut released = BTreeSet::from_iter(ruleset.stale_addresses(&[])?);
     let devices = ruleset.stale_devices(&GateConfig::default())?;
-    let runtime = Builder::new_current_thread().enable_io().build().map_err(FailoverError::io("create a runtime"))?;
+    let runtime = Builder::new_current_thread()
+        .enable_io()
+        .build()
+        .map_err(FailoverError::io("create a runtime"))?;
     runtime.block_on(async {
         let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
         // This also finds the addresses of a gate that has been flushed.
@@ -71,5 +79,7 @@ pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
 }
 
 fn delete_nat_mappings(vips: &BTreeSet<IpAddr>) -> Result<(), FailoverError> {
-    gate::delete_nat_mappings(vips).map(drop).map_err(FailoverError::io("delete the NAT mappings of the VIPs"))
+    gate::delete_nat_mappings(vips)
+        .map(drop)
+        .map_err(FailoverError::io("delete the NAT mappings of the VIPs"))
 }

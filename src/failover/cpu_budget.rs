@@ -39,7 +39,8 @@ impl CpuBudget {
         let elapsed = now.since(started);
         let cost = elapsed * 100 / work.share();
         // Lease work is never paused, so limit the debt that it adds.
-        self.balanced_at = (self.balanced_at.later(started) + cost).earlier(now + MAX_BURST + (cost - elapsed));
+        self.balanced_at =
+            (self.balanced_at.later(started) + cost).earlier(now + MAX_BURST + (cost - elapsed));
     }
 
     /// How long further VRRP work must wait.
@@ -82,6 +83,9 @@ mod tests {
     #[test]
     fn timers_get_most_of_a_core_but_not_all() {
         let (_, worked) = work_for(MAX_BURST * 100, Work::Timers);
-        assert!((MAX_BURST * 85..MAX_BURST * 87).contains(&worked), "{worked:?}");
+        assert!(
+            (MAX_BURST * 85..MAX_BURST * 87).contains(&worked),
+            "{worked:?}"
+        );
     }
 }

@@ -35,7 +35,9 @@ pub enum FailoverError {
          it from {device} first"
     )]
     AddressTaken { address: IpAddr, device: String },
-    #[error("the interface {0} already exists and hamesh did not create it. Give the virtual MAC device another name")]
+    #[error(
+        "the interface {0} already exists and hamesh did not create it. Give the virtual MAC device another name"
+    )]
     DeviceTaken(String),
     #[error(
         "guard mode needs Linux 5.16 or newer: this kernel cannot block keepalived's gratuitous ARP. keepalived is left \

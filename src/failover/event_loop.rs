@@ -78,8 +78,12 @@ impl EventLoop {
         lease_peers: watch::Sender<BTreeSet<NodeId>>,
     ) -> Result<Self, FailoverError> {
         let address = handles.config.borrow().node.address.clone();
-        let (endpoint, datagrams) =
-            LeaseEndpoint::bind(&address, handles.identity.clone(), handles.incarnation, ConnectionTiming::LEASE)?;
+        let (endpoint, datagrams) = LeaseEndpoint::bind(
+            &address,
+            handles.identity.clone(),
+            handles.incarnation,
+            ConnectionTiming::LEASE,
+        )?;
         handles.mesh.attach(&endpoint);
         Ok(Self {
             lease_connectivity: endpoint.connectivity(),
@@ -150,16 +154,25 @@ impl EventLoop {
     /// The heartbeats also wake the thread often enough to feed a watchdog.
     fn timeout(&self, now: LeaseInstant) -> Duration {
         let timeouts = [
-            self.leases.next_deadline().map(|deadline| now.until(deadline)),
-            self.executor.as_ref().and_then(|executor| executor.timeout(now)),
+            self.leases
+                .next_deadline()
+                .map(|deadline| now.until(deadline)),
+            self.executor
+                .as_ref()
+                .and_then(|executor| executor.timeout(now)),
             Some(now.until(self.next_view_at)).filter(|remaining| !remaining.is_zero()),
         ];
-        timeouts.into_iter().flatten().fold(self.reports.timeout(now), Ord::min)
+        timeouts
+            .into_iter()
+            .flatten()
+            .fold(self.reports.timeout(now), Ord::min)
     }
 
     /// True if a session has ended and the gate could not be closed. The watchdog is then left to reset the machine.
     fn is_gate_stuck(&self) -> bool {
-        self.executor.as_ref().is_some_and(|executor| executor.director().holder().is_closing_gate())
+        self.executor
+            .as_ref()
+            .is_some_and(|executor| executor.director().holder().is_closing_gate())
     }
 
     fn send_to_director(&mut self, event: Event) {
@@ -192,28 +205,41 @@ impl EventLoop {
         if self.view.has_changed().unwrap_or(false) {
             self.on_view();
         }
-        self.leases.run_grantor(grantor::Event::LeadershipChanged(leadership));
+        self.leases
+            .run_grantor(grantor::Event::LeadershipChanged(leadership));
         self.on_replication();
     }
 
     fn on_replication(&mut self) {
-        let ReplicationStatus { last_log_index, applied, matched, mut responsive } =
-            self.replication.borrow_and_update().clone();
+        let ReplicationStatus {
+            last_log_index,
+            applied,
+            matched,
+            mut responsive,
+        } = self.replication.borrow_and_update().clone();
         responsive.insert(self.leases.node());
-        self.leases.run_grantor(grantor::Event::ReachableNodes(responsive));
-        self.leases.run_grantor(grantor::Event::Progress(LogProgress { appended: last_log_index, applied, matched }));
+        self.leases
+            .run_grantor(grantor::Event::ReachableNodes(responsive));
+        self.leases
+            .run_grantor(grantor::Event::Progress(LogProgress {
+                appended: last_log_index,
+                applied,
+                matched,
+            }));
     }
 
     fn on_connectivity(&mut self) {
         let connected = PeerConnectivity::connected_peers(&self.lease_connectivity.borrow());
-        self.lease_peers.send_if_modified(|peers| std::mem::replace(peers, connected) != *peers);
+        self.lease_peers
+            .send_if_modified(|peers| std::mem::replace(peers, connected) != *peers);
     }
 
     fn on_command(&mut self, command: Command) {
         match command {
             Command::Event(event) => {
                 if let Event::Peers(links) = &event {
-                    self.leases.run_grantor(grantor::Event::LanReports(links.lan_reports()));
+                    self.leases
+                        .run_grantor(grantor::Event::LanReports(links.lan_reports()));
                 }
                 self.send_to_director(event);
             }
@@ -240,13 +266,16 @@ impl EventLoop {
     fn status(&self) -> FailoverStatus {
         let (now, executor) = (LeaseInstant::now(), self.executor.as_ref());
         FailoverStatus {
-            director: executor.map(|executor| executor.director().status(now)).unwrap_or_default(),
+            director: executor
+                .map(|executor| executor.director().status(now))
+                .unwrap_or_default(),
             gate: executor.map(Executor::gate_status),
             tie_breaker: executor.and_then(|executor| executor.tie_breaker_status(now)),
             lease_peers: self.lease_peers.borrow().clone(),
             losses: self.leases.losses(now),
             dropped_adverts: executor.map_or(0, |executor| executor.packets().dropped_adverts()),
-            dropped_neighbour_packets: executor.map_or(0, |executor| executor.packets().dropped_neighbour_packets()),
+            dropped_neighbour_packets: executor
+                .map_or(0, |executor| executor.packets().dropped_neighbour_packets()),
         }
     }
 }

@@ -15,8 +15,8 @@ use super::tie_breaker::{Parts, TieBreakerDriver};
 use super::tx::Transmitter;
 use crate::config::Config;
 use crate::director::{
-    Action, Director, Event, FenceOp, OffLanVerdicts, Operation, OperationId, PeerLinkState, ReloadError, Setup,
-    StartMode,
+    Action, Director, Event, FenceOp, OffLanVerdicts, Operation, OperationId, PeerLinkState,
+    ReloadError, Setup, StartMode,
 };
 use crate::lvs::Lvs;
 use crate::mesh::wall_now;
@@ -81,7 +81,11 @@ impl Executor {
         outputs: Outputs,
     ) -> Result<Self, FailoverError> {
         let (response_sender, responses) = mpsc::unbounded_channel();
-        let netlink = Netlink::start(config.node.guard, response_sender.clone(), outputs.interface_states.clone());
+        let netlink = Netlink::start(
+            config.node.guard,
+            response_sender.clone(),
+            outputs.interface_states.clone(),
+        );
         let (ttl, gate) = (config.lease.ttl, host.gate.as_ref());
         let off_lan = off_lan_file::open(&config.node.data_dir);
         let tie_breaker = TieBreakerDriver::new(handles, config.clone(), outputs.takeover.clone());
@@ -111,7 +115,8 @@ impl Executor {
             tie_breaker,
             preempted: true,
             budget: CpuBudget::default(),
-            gate_driver: GateDriver::new(host.gate, host.record_file).map_err(FailoverError::io("monitor the gate"))?,
+            gate_driver: GateDriver::new(host.gate, host.record_file)
+                .map_err(FailoverError::io("monitor the gate"))?,
             netlink: netlink.map_err(FailoverError::io("start the netlink thread"))?,
             response_sender,
             responses,
@@ -155,22 +160,44 @@ impl Executor {
     }
 
     /// Handles a datagram from a member. `message` is `None` if the voter or the grantor has consumed it.
-    pub(super) fn on_datagram(&mut self, leases: &LeaseService, from: NodeId, message: Option<Message>) {
-        self.with_tie_breaker(leases, |driver, parts| driver.on_datagram(parts, from, message.as_ref()));
+    pub(super) fn on_datagram(
+        &mut self,
+        leases: &LeaseService,
+        from: NodeId,
+        message: Option<Message>,
+    ) {
+        self.with_tie_breaker(leases, |driver, parts| {
+            driver.on_datagram(parts, from, message.as_ref())
+        });
         if let Some(message) = message {
             self.handle_event(Event::Message(from, message));
         }
     }
 
-    fn with_tie_breaker(&mut self, leases: &LeaseService, step: impl FnOnce(&mut TieBreakerDriver, Parts<'_>)) {
-        step(&mut self.tie_breaker, Parts { leases, lan: self.director.lan_view(), transmitter: &self.transmitter });
+    fn with_tie_breaker(
+        &mut self,
+        leases: &LeaseService,
+        step: impl FnOnce(&mut TieBreakerDriver, Parts<'_>),
+    ) {
+        step(
+            &mut self.tie_breaker,
+            Parts {
+                leases,
+                lan: self.director.lan_view(),
+                transmitter: &self.transmitter,
+            },
+        );
     }
 
     pub(super) fn handle_event(&mut self, event: Event) {
         self.director.handle_event(event);
     }
 
-    pub(super) fn reload(&mut self, config: Arc<Config>, reply: oneshot::Sender<Result<(), ReloadError>>) {
+    pub(super) fn reload(
+        &mut self,
+        config: Arc<Config>,
+        reply: oneshot::Sender<Result<(), ReloadError>>,
+    ) {
         self.reload_replies.push_back(reply);
         self.handle_event(Event::Reload(config));
     }
@@ -183,13 +210,27 @@ impl Executor {
 
     /// The time until [`Self::run_slice`] has work to do. The CPU budget never postpones lease work.
     pub(super) fn timeout(&self, now: LeaseInstant) -> Option<Duration> {
-        let director = if self.preempted { Some(now) } else { self.director.next_deadline() };
-        let work = director.into_iter().chain(self.announcer.next_deadline()).map(|deadline| now.until(deadline)).min();
+        let director = if self.preempted {
+            Some(now)
+        } else {
+            self.director.next_deadline()
+        };
+        let work = director
+            .into_iter()
+            .chain(self.announcer.next_deadline())
+            .map(|deadline| now.until(deadline))
+            .min();
         let pause = self.budget.required_pause(now);
         // Packets may arrive during a pause, so its end is a deadline too.
         let work = if pause.is_zero() { work } else { Some(pause) };
-        let lease_work = self.director.lease_deadline().into_iter().chain(self.tie_breaker.next_deadline());
-        work.into_iter().chain(lease_work.map(|deadline| now.until(deadline))).min()
+        let lease_work = self
+            .director
+            .lease_deadline()
+            .into_iter()
+            .chain(self.tie_breaker.next_deadline());
+        work.into_iter()
+            .chain(lease_work.map(|deadline| now.until(deadline)))
+            .min()
     }
 
     /// Waits for one input from the kernel or the LAN. Cancel safe.
@@ -224,9 +265,12 @@ impl Executor {
             self.handle_response(response);
         }
         let started = LeaseInstant::now();
-        let is_due =
-            |now: LeaseInstant, deadline: Option<LeaseInstant>| deadline.is_some_and(|deadline| now.reached(deadline));
-        if !self.budget.required_pause(started).is_zero() && !is_due(started, self.director.lease_deadline()) {
+        let is_due = |now: LeaseInstant, deadline: Option<LeaseInstant>| {
+            deadline.is_some_and(|deadline| now.reached(deadline))
+        };
+        if !self.budget.required_pause(started).is_zero()
+            && !is_due(started, self.director.lease_deadline())
+        {
             return;
         }
         for packet in self.packets.take_batch() {
@@ -257,7 +301,8 @@ impl Executor {
             });
             now = LeaseInstant::now();
         }
-        self.budget.charge(self.packets.take_work(), started, LeaseInstant::now());
+        self.budget
+            .charge(self.packets.take_work(), started, LeaseInstant::now());
     }
 
     fn perform(&mut self, action: Action, leases: &LeaseService, reports: &mut ReportWriter) {
@@ -270,18 +315,26 @@ impl Executor {
                 if let (FenceOp::Arm(deadline), Ok(())) = (&op, &result) {
                     self.netlink.set_lease_deadline(*deadline);
                 }
-                self.director.complete_fence(LeaseInstant::now(), wall_now(), op, result);
+                self.director
+                    .complete_fence(LeaseInstant::now(), wall_now(), op, result);
             }
             Action::Start(id, operation) => self.start(id, operation),
             Action::DisableServices(groups) => {
-                groups.into_iter().for_each(|group| self.outputs.lvs.disable(group));
+                groups
+                    .into_iter()
+                    .for_each(|group| self.outputs.lvs.disable(group));
                 kill_point("release", 3);
             }
             Action::WatchLinks(set) => self.netlink.watch_links(set),
             Action::CloseSockets(interface) => self.replace_sockets(interface, None),
             Action::Advertise(advertisement) => self.transmitter.advertise(advertisement),
             Action::Announce(announcement) => self.announcer.push(announcement),
-            Action::Probe { interface, mac, source, target } => self.transmitter.probe(&interface, mac, source, target),
+            Action::Probe {
+                interface,
+                mac,
+                source,
+                target,
+            } => self.transmitter.probe(&interface, mac, source, target),
             Action::VerifyConflict(suspect) => self.netlink.send(Request::VerifyConflict(suspect)),
             Action::ScanNeighbours => self.outputs.scan_requests.notify_one(),
             Action::PollKeepalived => {
@@ -295,16 +348,30 @@ impl Executor {
                 }
             }
             Action::Propose(command) => leases.propose(None, command),
-            Action::Publish(instance, state) => drop(self.outputs.link_states.send((instance, state))),
+            Action::Publish(instance, state) => {
+                drop(self.outputs.link_states.send((instance, state)))
+            }
             Action::AllowRefresh(deadline) => self.netlink.set_lease_deadline(deadline),
             Action::Notify(event) => reports.send(&Report::Event(event)),
             Action::LeaseChanged(event) => reports.send(&Report::Lease(event)),
-            Action::SaveAddressLists(lists) => self.address_list_file.write(self.gate_driver.format_level(), &lists),
+            Action::SaveAddressLists(lists) => self
+                .address_list_file
+                .write(self.gate_driver.format_level(), &lists),
             Action::SaveOffLan(verdicts) => drop(self.off_lan.send_replace(verdicts)),
-            Action::ReloadFinished(result) => drop(self.reload_replies.pop_front().map(|reply| reply.send(result))),
+            Action::ReloadFinished(result) => drop(
+                self.reload_replies
+                    .pop_front()
+                    .map(|reply| reply.send(result)),
+            ),
             Action::Stopped { remove_gate } => {
                 if let Some(reply) = self.stop_reply.take() {
-                    reply.send(if remove_gate { self.gate_driver.take_gate() } else { None }).ok();
+                    reply
+                        .send(if remove_gate {
+                            self.gate_driver.take_gate()
+                        } else {
+                            None
+                        })
+                        .ok();
                 }
             }
         }
@@ -313,13 +380,19 @@ impl Executor {
     fn start(&mut self, id: OperationId, operation: Operation) {
         let lvs = self.outputs.lvs.clone();
         match &operation {
-            Operation::EnableServices(groups) => return self.complete_after(id, lvs.enable(groups.clone())),
+            Operation::EnableServices(groups) => {
+                return self.complete_after(id, lvs.enable(groups.clone()));
+            }
             Operation::ReplayConnections(groups) => {
                 return self.complete_after(id, lvs.replay_connections(groups.clone()));
             }
-            Operation::ShutDownIpvs => return self.complete_after(id, async move { lvs.shut_down().await }),
+            Operation::ShutDownIpvs => {
+                return self.complete_after(id, async move { lvs.shut_down().await });
+            }
             Operation::AddAddresses(..) => kill_point("claim", 1),
-            Operation::OpenLink(interface, _) => drop(self.opening.insert(interface.name.clone(), id)),
+            Operation::OpenLink(interface, _) => {
+                drop(self.opening.insert(interface.name.clone(), id))
+            }
             Operation::RemoveAddresses(_)
             | Operation::RefreshAddresses(..)
             | Operation::RestoreAddresses(..)
@@ -330,11 +403,17 @@ impl Executor {
         self.netlink.send(Request::Perform(id, operation));
     }
 
-    fn complete_after(&self, id: OperationId, operation: impl Future<Output = ()> + Send + 'static) {
+    fn complete_after(
+        &self,
+        id: OperationId,
+        operation: impl Future<Output = ()> + Send + 'static,
+    ) {
         let responses = self.response_sender.clone();
         tokio::spawn(async move {
             operation.await;
-            responses.send(Response::Event(Event::Completed(id, Ok(())))).ok();
+            responses
+                .send(Response::Event(Event::Completed(id, Ok(()))))
+                .ok();
         });
     }
 
@@ -342,7 +421,10 @@ impl Executor {
         self.opening.remove(&interface);
         let mut old_readers = self.readers.remove(&interface).unwrap_or_default();
         if let Some(sockets) = &sockets {
-            self.readers.insert(interface.clone(), self.packets.spawn_readers(&interface, sockets));
+            self.readers.insert(
+                interface.clone(),
+                self.packets.spawn_readers(&interface, sockets),
+            );
         }
         if let Some(old) = self.transmitter.replace_sockets(interface, sockets) {
             tokio::spawn(async move {

@@ -23,8 +23,14 @@ pub async fn check_nothing_is_taken(old: &Config, new: &Config) -> Result<(), Fa
     let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
 
     let known = BTreeSet::from_iter(local_instances(old).flat_map(InstanceConfig::macvlans));
-    for device in local_instances(new).flat_map(InstanceConfig::macvlans).filter(|device| !known.contains(device)) {
-        if links.is_name_taken(device.name, device.parent, device.mac).await? {
+    for device in local_instances(new)
+        .flat_map(InstanceConfig::macvlans)
+        .filter(|device| !known.contains(device))
+    {
+        if links
+            .is_name_taken(device.name, device.parent, device.mac)
+            .await?
+        {
             return Err(FailoverError::DeviceTaken(device.name.to_owned()));
         }
     }
@@ -35,24 +41,36 @@ pub async fn check_nothing_is_taken(old: &Config, new: &Config) -> Result<(), Fa
     }
     for (index, AssignedAddress { vip, origin, .. }) in addresses.find_everywhere(&added).await? {
         // An error means that the device has just been deleted.
-        let Ok(device) = if_indextoname(index) else { continue };
+        let Ok(device) = if_indextoname(index) else {
+            continue;
+        };
         let device = device.to_string_lossy().into_owned();
         if origin == Origin::Foreign && !is_deliberate_copy(new, vip, &device) {
-            return Err(FailoverError::AddressTaken { address: vip.address, device });
+            return Err(FailoverError::AddressTaken {
+                address: vip.address,
+                device,
+            });
         }
     }
     Ok(())
 }
 
 fn local_instances(config: &Config) -> impl Iterator<Item = &InstanceConfig> {
-    config.instances.values().filter(|instance| instance.priority.is_some())
+    config
+        .instances
+        .values()
+        .filter(|instance| instance.priority.is_some())
 }
 
 /// Real servers with direct routing, and kube-proxy, put a VIP as a host address on a device of their own.
 fn is_deliberate_copy(config: &Config, copy: Vip, device: &str) -> bool {
-    let is_configured_there =
-        |instance: &InstanceConfig| instance.addresses_on(device).any(|vip| vip.address == copy.address);
-    copy.network() == IpNet::from(copy.address) && !config.instances.values().any(is_configured_there)
+    let is_configured_there = |instance: &InstanceConfig| {
+        instance
+            .addresses_on(device)
+            .any(|vip| vip.address == copy.address)
+    };
+    copy.network() == IpNet::from(copy.address)
+        && !config.instances.values().any(is_configured_there)
 }
 
 /// Selects the `vips` that a keepalived has left among the `assigned` addresses of one interface.
@@ -64,14 +82,24 @@ pub(super) fn left_by_keepalived(
     vips: &BTreeSet<IpAddr>,
     sends_adverts: bool,
 ) -> Vec<Vip> {
-    let scope =
-        |address: IpAddr| (Family::of(address), matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local()));
-    let (copies, others): (Vec<&AssignedAddress>, Vec<_>) =
-        assigned.iter().partition(|found| vips.contains(&found.vip.address));
+    let scope = |address: IpAddr| {
+        (
+            Family::of(address),
+            matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local()),
+        )
+    };
+    let (copies, others): (Vec<&AssignedAddress>, Vec<_>) = assigned
+        .iter()
+        .partition(|found| vips.contains(&found.vip.address));
     let own_scopes = BTreeSet::from_iter(others.iter().map(|found| scope(found.vip.address)));
 
-    let permanent = copies.into_iter().filter(|found| found.lifetime.is_none()).map(|found| found.vip);
-    permanent.filter(|vip| !sends_adverts || own_scopes.contains(&scope(vip.address))).collect()
+    let permanent = copies
+        .into_iter()
+        .filter(|found| found.lifetime.is_none())
+        .map(|found| found.vip);
+    permanent
+        .filter(|vip| !sends_adverts || own_scopes.contains(&scope(vip.address)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -88,21 +116,51 @@ mod tests {
             ip("addr add 10.8.0.1/24 dev br9 valid_lft 3600 preferred_lft 3600");
             ip("addr add 10.9.0.50/32 dev lo");
             let config = |address: &str, extra: &str| {
-                resolve_config(&format!("[vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['{address}']\n{extra}"))
+                resolve_config(&format!(
+                    "[vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['{address}']\n{extra}"
+                ))
             };
             let old = config("10.9.0.100/24", "");
 
             for (address, extra, refusal) in [
                 ("10.9.0.101/24", "virtual_mac = true", None),
                 ("10.9.0.50/24", "", None),
-                ("10.9.0.1/32", "", Some("10.9.0.1 is this host's own address on eth0")),
-                ("10.8.0.1/24", "", Some("10.8.0.1 is this host's own address on br9")),
-                ("10.9.0.100/24", "virtual_mac = 'br9'", Some("the interface br9 already exists")),
-                ("10.9.0.101/24 dev br9@eth0", "", Some("the interface br9 already exists")),
+                (
+                    "10.9.0.1/32",
+                    "",
+                    Some("10.9.0.1 is this host's own address on eth0"),
+                ),
+                (
+                    "10.8.0.1/24",
+                    "",
+                    Some("10.8.0.1 is this host's own address on br9"),
+                ),
+                (
+                    "10.9.0.100/24",
+                    "virtual_mac = 'br9'",
+                    Some("the interface br9 already exists"),
+                ),
+                (
+                    "10.9.0.101/24 dev br9@eth0",
+                    "",
+                    Some("the interface br9 already exists"),
+                ),
             ] {
-                let error = check_nothing_is_taken(&old, &config(address, extra)).await.err().map(|e| e.to_string());
-                assert_eq!(error.is_some(), refusal.is_some(), "{address} {extra}: {error:?}");
-                assert!(error.zip(refusal).is_none_or(|(error, refusal)| error.starts_with(refusal)), "{address}");
+                let error = check_nothing_is_taken(&old, &config(address, extra))
+                    .await
+                    .err()
+                    .map(|e| e.to_string());
+                assert_eq!(
+                    error.is_some(),
+                    refusal.is_some(),
+                    "{address} {extra}: {error:?}"
+                );
+                assert!(
+                    error
+                        .zip(refusal)
+                        .is_none_or(|(error, refusal)| error.starts_with(refusal)),
+                    "{address}"
+                );
             }
         });
     }
@@ -111,7 +169,12 @@ mod tests {
     fn last_address_of_the_vrrp_interface_is_not_a_leftover() {
         let permanent = |host: u8| {
             let vip = Vip::new([10, 0, 0, host].into(), 24);
-            AssignedAddress { vip, origin: Origin::Foreign, usable: true, lifetime: None }
+            AssignedAddress {
+                vip,
+                origin: Origin::Foreign,
+                usable: true,
+                lifetime: None,
+            }
         };
         let (own, copy) = (permanent(1), permanent(100));
         let vips = BTreeSet::from([copy.vip.address]);

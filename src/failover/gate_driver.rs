@@ -52,10 +52,12 @@ struct MonitoredGate {
 
 impl GateDriver {
     pub(super) fn new(gate: Option<Gate>, record: RecordFile) -> io::Result<Self> {
-        let status = gate.as_ref().map_or(GateStatus::Disabled, |gate| GateStatus::Enabled {
-            persistent: gate.is_persistent(),
-            fences_packet_sockets: gate.fences_packet_sockets(),
-        });
+        let status = gate
+            .as_ref()
+            .map_or(GateStatus::Disabled, |gate| GateStatus::Enabled {
+                persistent: gate.is_persistent(),
+                fences_packet_sockets: gate.fences_packet_sockets(),
+            });
         Ok(Self {
             gate: gate.map(MonitoredGate::new).transpose()?,
             status,
@@ -106,10 +108,15 @@ impl GateDriver {
                 kill_point("release", 2);
             }
             FenceOp::CloseAll => self.update(Gate::close)?,
-            FenceOp::Amend { before, after } => self.update(|gate| gate.amend(before, &after.definitions))?,
+            FenceOp::Amend { before, after } => {
+                self.update(|gate| gate.amend(before, &after.definitions))?
+            }
             FenceOp::Configure(configs) => {
                 let configs: Vec<&Config> = configs.iter().map(AsRef::as_ref).collect();
-                let definitions: Vec<_> = configs.iter().flat_map(|config| config.definitions()).collect();
+                let definitions: Vec<_> = configs
+                    .iter()
+                    .flat_map(|config| config.definitions())
+                    .collect();
                 self.update(|gate| gate.reconfigure(&definitions, &gate_config(&configs)))?;
             }
             FenceOp::RefreshInterfaces => self.update(Gate::interfaces_changed)?,
@@ -121,15 +128,21 @@ impl GateDriver {
         Ok(())
     }
 
-    fn update(&mut self, change: impl FnOnce(&mut Gate) -> Result<(), GateError>) -> Result<(), HostError> {
-        self.gate.as_mut().map_or(Ok(()), |monitored| change(&mut monitored.gate).map_err(HostError::new))
+    fn update(
+        &mut self,
+        change: impl FnOnce(&mut Gate) -> Result<(), GateError>,
+    ) -> Result<(), HostError> {
+        self.gate.as_mut().map_or(Ok(()), |monitored| {
+            change(&mut monitored.gate).map_err(HostError::new)
+        })
     }
 
     /// Before Linux 5.16 the gate does not see announcements, so the lease is checked here before each one.
     pub(super) fn may_announce(&self, address: IpAddr) -> bool {
         match &self.gate {
             Some(MonitoredGate { gate, .. }) => {
-                gate.fences_packet_sockets() || is_open(gate.held(), self.armed_until, LeaseInstant::now(), address)
+                gate.fences_packet_sockets()
+                    || is_open(gate.held(), self.armed_until, LeaseInstant::now(), address)
             }
             None => self.status == GateStatus::Disabled,
         }
@@ -137,7 +150,9 @@ impl GateDriver {
 
     pub(super) fn keepalived_adverts(&mut self) -> Option<Vec<ObservedAdvertisement>> {
         let adverts = self.gate.as_mut()?.gate.observed_advertisements();
-        adverts.inspect_err(|error| tracing::warn!(%error, "cannot read keepalived's advertisements")).ok()
+        adverts
+            .inspect_err(|error| tracing::warn!(%error, "cannot read keepalived's advertisements"))
+            .ok()
     }
 
     pub(super) fn take_gate(&mut self) -> Option<Gate> {
@@ -146,7 +161,13 @@ impl GateDriver {
 
     /// Waits for one external change that affects the gate, and handles it. Cancel safe.
     pub(super) async fn maintain(&mut self) {
-        let Some(MonitoredGate { gate, clock_step, ruleset, repair_at }) = &mut self.gate else {
+        let Some(MonitoredGate {
+            gate,
+            clock_step,
+            ruleset,
+            repair_at,
+        }) = &mut self.gate
+        else {
             return std::future::pending().await;
         };
         let ruleset_event = async {
@@ -175,7 +196,8 @@ impl MonitoredGate {
     fn new(gate: Gate) -> io::Result<Self> {
         let subscribe = || {
             let monitor = RulesetMonitor::new()?;
-            register_descriptor(monitor.as_fd().try_clone_to_owned()?).map(|descriptor| (monitor, descriptor))
+            register_descriptor(monitor.as_fd().try_clone_to_owned()?)
+                .map(|descriptor| (monitor, descriptor))
         };
         Ok(Self {
             clock_step: register_descriptor(gate.wall_clock().try_clone_to_owned()?)?,
@@ -195,8 +217,12 @@ fn repair(gate: &mut Gate) -> Option<Instant> {
         Err(error) => Err(error),
     };
     match result {
-        Ok(()) => tracing::warn!("gate restored after another process changed the nftables ruleset"),
-        Err(GateError::Late) => tracing::warn!("gate restored; it stays closed until the next renewal"),
+        Ok(()) => {
+            tracing::warn!("gate restored after another process changed the nftables ruleset")
+        }
+        Err(GateError::Late) => {
+            tracing::warn!("gate restored; it stays closed until the next renewal")
+        }
         Err(error) => {
             tracing::error!(%error, "cannot restore the gate; retrying");
             return Some(Instant::now() + REPAIR_RETRY_INTERVAL);
@@ -206,10 +232,18 @@ fn repair(gate: &mut Gate) -> Option<Instant> {
 }
 
 fn definitions(holds: &[Hold]) -> Vec<GroupDefinition> {
-    holds.iter().flat_map(|hold| hold.definitions.clone()).collect()
+    holds
+        .iter()
+        .flat_map(|hold| hold.definitions.clone())
+        .collect()
 }
 
-fn is_open(held: &[GroupDefinition], deadline: LeaseInstant, now: LeaseInstant, address: IpAddr) -> bool {
+fn is_open(
+    held: &[GroupDefinition],
+    deadline: LeaseInstant,
+    now: LeaseInstant,
+    address: IpAddr,
+) -> bool {
     !now.reached(deadline) && held.iter().any(|group| group.addresses.contains(&address))
 }
 
@@ -217,8 +251,10 @@ fn is_open(held: &[GroupDefinition], deadline: LeaseInstant, now: LeaseInstant, 
 pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
     let guard_mode = configs.iter().any(|config| config.node.guard);
     let instances = || configs.iter().flat_map(|config| config.instances.values());
-    let interfaces: BTreeSet<_> =
-        instances().filter(|instance| instance.uses_vrrp()).flat_map(InstanceConfig::required_interfaces).collect();
+    let interfaces: BTreeSet<_> = instances()
+        .filter(|instance| instance.uses_vrrp())
+        .flat_map(InstanceConfig::required_interfaces)
+        .collect();
     let (mut service_marks, mut service_endpoints) = (BTreeSet::new(), BTreeSet::new());
     for service in configs.iter().flat_map(|config| leased_services(config)) {
         for key in &service.listen {
@@ -232,9 +268,14 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
             }
         }
     }
-    let virtual_macs = instances().filter(|instance| instance.priority.is_some()).flat_map(|instance| {
-        instance.macvlans().into_iter().map(|device| (instance.definition(), device.name.to_owned()))
-    });
+    let virtual_macs = instances()
+        .filter(|instance| instance.priority.is_some())
+        .flat_map(|instance| {
+            instance
+                .macvlans()
+                .into_iter()
+                .map(|device| (instance.definition(), device.name.to_owned()))
+        });
     GateConfig {
         mesh_endpoints: configs
             .iter()
@@ -252,7 +293,10 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
 
 fn leased_services(config: &Config) -> impl Iterator<Item = &ServiceConfig> {
     config.services.values().filter(|service| {
-        let instance = service.vip.as_ref().and_then(|vip| config.instances.get(vip));
+        let instance = service
+            .vip
+            .as_ref()
+            .and_then(|vip| config.instances.get(vip));
         !instance.is_some_and(|instance| instance.serves_without_quorum)
     })
 }
@@ -262,7 +306,11 @@ fn exempt_addresses<'a>(instances: impl Iterator<Item = &'a InstanceConfig>) -> 
     let mut exempt = BTreeSet::new();
     let mut fenced = BTreeSet::new();
     for instance in instances {
-        let addresses = if instance.serves_without_quorum { &mut exempt } else { &mut fenced };
+        let addresses = if instance.serves_without_quorum {
+            &mut exempt
+        } else {
+            &mut fenced
+        };
         addresses.extend(instance.definition().addresses);
     }
     &exempt - &fenced
@@ -276,7 +324,11 @@ mod tests {
     #[test]
     fn only_held_addresses_are_announced_and_only_until_the_deadline() {
         let [vip, released] = [10, 11].map(|host| IpAddr::from([10, 9, 0, host]));
-        let held = [GroupDefinition { family: Family::V4, vrid: 1, addresses: vec![vip] }];
+        let held = [GroupDefinition {
+            family: Family::V4,
+            vrid: 1,
+            addresses: vec![vip],
+        }];
         let now = LeaseInstant::default();
         let deadline = now + Duration::from_secs(1);
         assert!(is_open(&held, deadline, now, vip));

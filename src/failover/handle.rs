@@ -47,8 +47,11 @@ pub async fn recover(
 ) -> Result<Recovered, FailoverError> {
     let (commands, command_receiver) = mpsc::unbounded_channel();
     let (link_state_sender, link_states) = mpsc::unbounded_channel();
-    let (interface_states, lease_peers, scan_requests) =
-        (watch::Sender::default(), watch::Sender::default(), Arc::default());
+    let (interface_states, lease_peers, scan_requests) = (
+        watch::Sender::default(),
+        watch::Sender::default(),
+        Arc::default(),
+    );
     let takeover = watch::Sender::default();
     let failover = Failover {
         takeover: takeover.subscribe(),
@@ -69,7 +72,8 @@ pub async fn recover(
         scan_requests: Arc::clone(&scan_requests),
         takeover,
     };
-    let ((prepared_sender, prepared), (exit_sender, exit)) = (oneshot::channel(), oneshot::channel());
+    let ((prepared_sender, prepared), (exit_sender, exit)) =
+        (oneshot::channel(), oneshot::channel());
     let run = async move || {
         let host = match config.node.role {
             Role::Director => Some(prepare_host(&config, &outputs.lvs).await?),
@@ -77,25 +81,39 @@ pub async fn recover(
         };
         let (handles_sender, handles) = oneshot::channel();
         prepared_sender.send(handles_sender).ok();
-        let Ok(handles) = handles.await else { return Ok(()) };
-        let executor = host.map(|host| Executor::new(host, config, mode, &handles, outputs)).transpose()?;
-        EventLoop::new(handles, executor, reports, command_receiver, lease_peers)?.run().await;
+        let Ok(handles) = handles.await else {
+            return Ok(());
+        };
+        let executor = host
+            .map(|host| Executor::new(host, config, mode, &handles, outputs))
+            .transpose()?;
+        EventLoop::new(handles, executor, reports, command_receiver, lease_peers)?
+            .run()
+            .await;
         Ok(())
     };
-    let thread = std::thread::Builder::new().name("lease".to_owned()).spawn(move || {
-        privsep::enable_realtime(realtime::LEASE_THREAD_PRIORITY);
-        let runtime = Builder::new_current_thread()
-            .max_blocking_threads(1)
-            .enable_all()
-            .build()
-            .map_err(FailoverError::io("create a runtime"));
-        if let Err(error) = runtime.and_then(|runtime| runtime.block_on(run())) {
-            exit_sender.send(error).ok();
-        }
-    });
+    let thread = std::thread::Builder::new()
+        .name("lease".to_owned())
+        .spawn(move || {
+            privsep::enable_realtime(realtime::LEASE_THREAD_PRIORITY);
+            let runtime = Builder::new_current_thread()
+                .max_blocking_threads(1)
+                .enable_all()
+                .build()
+                .map_err(FailoverError::io("create a runtime"));
+            if let Err(error) = runtime.and_then(|runtime| runtime.block_on(run())) {
+                exit_sender.send(error).ok();
+            }
+        });
     thread.map_err(FailoverError::io("start the lease thread"))?;
     match prepared.await {
-        Ok(handles) => Ok(Recovered { failover, handles, exit, link_states, scan_requests }),
+        Ok(handles) => Ok(Recovered {
+            failover,
+            handles,
+            exit,
+            link_states,
+            scan_requests,
+        }),
         Err(_) => Err(exit.await.unwrap_or(FailoverError::Stopped)),
     }
 }
@@ -119,11 +137,21 @@ impl Recovered {
     pub fn start(self, handles: ClusterHandles) -> (Failover, impl Future<Output = FailoverError>) {
         let failover = self.failover.clone();
         let scanner = Scanner::new(handles.node, handles.config.clone(), handles.gossip.clone());
-        tokio::spawn(scanner.run(self.scan_requests, move |targets| failover.send_event(Event::ProbeTargets(targets))));
-        tokio::spawn(publish_link_states(handles.gossip.clone(), self.link_states));
-        tokio::spawn(forward_peer_links(handles.gossip.clone(), self.failover.clone()));
+        tokio::spawn(scanner.run(self.scan_requests, move |targets| {
+            failover.send_event(Event::ProbeTargets(targets))
+        }));
+        tokio::spawn(publish_link_states(
+            handles.gossip.clone(),
+            self.link_states,
+        ));
+        tokio::spawn(forward_peer_links(
+            handles.gossip.clone(),
+            self.failover.clone(),
+        ));
         self.handles.send(handles).ok();
-        (self.failover, async move { self.exit.await.unwrap_or(FailoverError::Stopped) })
+        (self.failover, async move {
+            self.exit.await.unwrap_or(FailoverError::Stopped)
+        })
     }
 }
 
@@ -141,7 +169,8 @@ async fn publish_link_states(
 }
 
 async fn forward_peer_links(gossip: Gossip, failover: Failover) {
-    let (mut facts, mut parsed, mut forwarded) = (gossip.facts(), BTreeMap::new(), PeerLinks::default());
+    let (mut facts, mut parsed, mut forwarded) =
+        (gossip.facts(), BTreeMap::new(), PeerLinks::default());
     facts.mark_changed();
     while facts.changed().await.is_ok() {
         let live = live_facts(&facts.borrow_and_update());
@@ -182,7 +211,9 @@ impl Failover {
     /// Switches the director to `config`. Instances that have to release their lease first change afterwards.
     /// After an error, the director keeps the previous configuration.
     pub async fn reload(&self, config: Arc<Config>) -> Result<(), FailoverError> {
-        Ok(self.request(|reply| Command::Reload(config, reply)).await??)
+        Ok(self
+            .request(|reply| Command::Reload(config, reply))
+            .await??)
     }
 
     /// Returns a snapshot that is newer than this call, or the previous one if the lease thread does not respond.
@@ -199,10 +230,18 @@ impl Failover {
     /// Returns a snapshot and whether it is current. Concurrent callers share one.
     async fn refresh_status(&self) -> (Arc<FailoverStatus>, bool) {
         let called_at = Instant::now();
-        let StatusCache { requested_at, pending, answered, status } = &mut *self.status_cache.lock().await;
+        let StatusCache {
+            requested_at,
+            pending,
+            answered,
+            status,
+        } = &mut *self.status_cache.lock().await;
         if *pending || *requested_at <= called_at {
             let instances = u32::try_from(status.director.instances.len()).unwrap_or(u32::MAX);
-            sleep_until(*requested_at + MIN_STATUS_INTERVAL + STATUS_INTERVAL_PER_INSTANCE * instances).await;
+            sleep_until(
+                *requested_at + MIN_STATUS_INTERVAL + STATUS_INTERVAL_PER_INSTANCE * instances,
+            )
+            .await;
             (*requested_at, *pending, *answered) = (Instant::now(), true, false);
             if let Ok(Ok(snapshot)) = timeout(STATUS_TIMEOUT, self.request(Command::Status)).await {
                 (*status, *answered) = (Arc::new(snapshot), true);
@@ -254,7 +293,8 @@ impl Failover {
 
     /// Hands over all groups, cleans up the host and removes the gate. Failures are logged.
     pub async fn stop(&self) {
-        self.stop_with(|gate| tokio::task::block_in_place(|| remove_own_gate(gate))).await;
+        self.stop_with(|gate| tokio::task::block_in_place(|| remove_own_gate(gate)))
+            .await;
     }
 
     /// Like [`Self::stop`], but leaves the closed gate in place.
@@ -280,7 +320,10 @@ impl Failover {
         self.commands.send(Command::Event(event)).ok();
     }
 
-    async fn request<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, FailoverError> {
+    async fn request<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Result<T, FailoverError> {
         let (reply, response) = oneshot::channel();
         self.commands.send(command(reply)).ok();
         response.await.map_err(|_| FailoverError::Stopped)

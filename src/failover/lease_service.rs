@@ -43,7 +43,11 @@ pub(super) struct LeaseService {
 
 impl LeaseService {
     pub(super) fn new(endpoint: LeaseEndpoint, cluster: ClusterHandles) -> Self {
-        Self { endpoint, cluster, grantor_deadline: None }
+        Self {
+            endpoint,
+            cluster,
+            grantor_deadline: None,
+        }
     }
 
     pub(super) fn node(&self) -> NodeId {
@@ -69,7 +73,9 @@ impl LeaseService {
             Message::SessionReport(report) if report.round != STANDBY_ROUND => {
                 self.run_grantor(grantor::Event::ReportReceived(*from, report));
             }
-            Message::Relay(proposals) => self.run_grantor(grantor::Event::Relayed(*from, proposals)),
+            Message::Relay(proposals) => {
+                self.run_grantor(grantor::Event::Relayed(*from, proposals))
+            }
             Message::SessionReport(_)
             | Message::Ack(_)
             | Message::TransferReady(_)
@@ -85,24 +91,35 @@ impl LeaseService {
             let bytes = WIRE.encode(self.endpoint.format_level(*node), message);
             log_send_error(self.endpoint.send(*node, bytes.into()));
         }
-        recipients.get(&self.cluster.node).and_then(|node| self.run_voter(*node, message))
+        recipients
+            .get(&self.cluster.node)
+            .and_then(|node| self.run_voter(*node, message))
     }
 
     fn run_voter(&self, from: NodeId, message: &Message) -> Option<Message> {
         let mut voter = lock(&self.cluster.voter);
         // The clock is read under the lock, after the message was received (rule "atomic promise").
         let actions = voter.handle(LeaseInstant::now(), voter::Event::Received(from, message));
-        actions.into_iter().map(|voter::Action::Reply(reply)| reply).next()
+        actions
+            .into_iter()
+            .map(|voter::Action::Reply(reply)| reply)
+            .next()
     }
 
     /// See [`voter::Event::PromisesUntil`].
     pub(super) fn limit_promises(&self, deadline: LeaseInstant) {
-        lock(&self.cluster.voter).handle(LeaseInstant::now(), voter::Event::PromisesUntil(deadline));
+        lock(&self.cluster.voter)
+            .handle(LeaseInstant::now(), voter::Event::PromisesUntil(deadline));
     }
 
     /// Whether this node is connected to `node` on the mesh port.
     pub(super) fn is_on_mesh(&self, node: NodeId) -> bool {
-        self.cluster.mesh.connectivity().borrow().get(&node).is_some_and(|peer| peer.outgoing.is_some())
+        self.cluster
+            .mesh
+            .connectivity()
+            .borrow()
+            .get(&node)
+            .is_some_and(|peer| peer.outgoing.is_some())
     }
 
     /// Whether the node could store a new epoch.
@@ -112,7 +129,10 @@ impl LeaseService {
 
     pub(super) fn apply(&mut self, view: &ClusterView) {
         self.endpoint.set_peers(crate::mesh::peers(&view.state));
-        self.run_grantor(grantor::Event::Applied(view.state.clone(), view.membership.clone()));
+        self.run_grantor(grantor::Event::Applied(
+            view.state.clone(),
+            view.membership.clone(),
+        ));
     }
 
     pub(super) fn run_grantor(&mut self, event: grantor::Event) {
@@ -121,11 +141,17 @@ impl LeaseService {
             let actions = lock(&self.cluster.grantor).handle(LeaseInstant::now(), event);
             for action in actions {
                 match action {
-                    grantor::Action::Propose(leadership, command) => self.propose(Some(leadership), command),
+                    grantor::Action::Propose(leadership, command) => {
+                        self.propose(Some(leadership), command)
+                    }
                     grantor::Action::SendQuery(voters, query) => {
-                        if let Some(Message::SessionReport(report)) = self.send(&voters, &Message::SessionQuery(query))
+                        if let Some(Message::SessionReport(report)) =
+                            self.send(&voters, &Message::SessionQuery(query))
                         {
-                            events.push_back(grantor::Event::ReportReceived(self.cluster.node, report));
+                            events.push_back(grantor::Event::ReportReceived(
+                                self.cluster.node,
+                                report,
+                            ));
                         }
                     }
                 }
@@ -139,13 +165,19 @@ impl LeaseService {
     }
 
     pub(super) fn poll_timer(&mut self, now: LeaseInstant) {
-        if self.grantor_deadline.is_some_and(|deadline| now.reached(deadline)) {
+        if self
+            .grantor_deadline
+            .is_some_and(|deadline| now.reached(deadline))
+        {
             let activities = lock(&self.cluster.voter).activities(LeaseInstant::now());
             self.run_grantor(grantor::Event::Tick(activities));
         }
     }
 
-    pub(super) fn losses(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
+    pub(super) fn losses(
+        &self,
+        now: LeaseInstant,
+    ) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
         lock(&self.cluster.grantor).all_losses(now)
     }
 }

@@ -30,7 +30,11 @@ pub(super) async fn run(
     // The interfaces to look up, or `None` for all.
     let mut affected: Option<BTreeSet<String>> = None;
     loop {
-        let LinkWatchSet { names, vips, delays } = watched.borrow().clone();
+        let LinkWatchSet {
+            names,
+            vips,
+            delays,
+        } = watched.borrow().clone();
         let (vips, mut failed) = (Vec::from_iter(vips), false);
         debounce = Debounce::new(&delays).with_state_of(debounce);
         indices.retain(|name, _| names.contains(name));
@@ -54,17 +58,25 @@ pub(super) async fn run(
                 }
             }
         }
-        let debounce_ends = debounce.next_deadline().map(|deadline| LeaseInstant::now().until(deadline));
-        let timeout = debounce_ends.into_iter().chain(failed.then_some(RETRY_INTERVAL)).min();
+        let debounce_ends = debounce
+            .next_deadline()
+            .map(|deadline| LeaseInstant::now().until(deadline));
+        let timeout = debounce_ends
+            .into_iter()
+            .chain(failed.then_some(RETRY_INTERVAL))
+            .min();
         let first = tokio::select! {
             biased;
             changed = watched.changed() => changed.ok().map(|()| LinkChange::Overrun),
             () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => Some(LinkChange::Overrun),
             change = monitor.next() => change,
         };
-        let Some(first) = first else { return tracing::debug!("link monitor stopped") };
+        let Some(first) = first else {
+            return tracing::debug!("link monitor stopped");
+        };
         sleep(EVENT_BATCH_WINDOW).await;
-        let changes: Vec<_> = std::iter::successors(Some(first), |_| monitor.next().now_or_never()?).collect();
+        let changes: Vec<_> =
+            std::iter::successors(Some(first), |_| monitor.next().now_or_never()?).collect();
         let was_removed = |index| changes.contains(&LinkChange::Removed(index));
         for (name, _) in indices.extract_if(.., |_, index| index.is_some_and(was_removed)) {
             debounce.remove(&name);
@@ -77,7 +89,11 @@ pub(super) async fn run(
                 .find(|(_, index)| index.map(LinkChange::Address) == Some(*change))
                 .map(|(name, _)| name.clone())
         };
-        affected = if failed { None } else { changes.iter().map(interface_of).collect() };
+        affected = if failed {
+            None
+        } else {
+            changes.iter().map(interface_of).collect()
+        };
     }
 }
 
@@ -91,11 +107,18 @@ mod tests {
     use tokio::time::timeout;
 
     fn watch_interface(name: &str, links: Links) -> mpsc::UnboundedReceiver<Option<Link>> {
-        let watched = watch::Sender::new(LinkWatchSet { names: [name.to_owned()].into(), ..LinkWatchSet::default() });
-        let (monitor, (sender, reports)) = (LinkMonitor::start().unwrap(), mpsc::unbounded_channel());
-        tokio::spawn(
-            async move { run(monitor, links, watched.subscribe(), move |_, link| drop(sender.send(link))).await },
-        );
+        let watched = watch::Sender::new(LinkWatchSet {
+            names: [name.to_owned()].into(),
+            ..LinkWatchSet::default()
+        });
+        let (monitor, (sender, reports)) =
+            (LinkMonitor::start().unwrap(), mpsc::unbounded_channel());
+        tokio::spawn(async move {
+            run(monitor, links, watched.subscribe(), move |_, link| {
+                drop(sender.send(link))
+            })
+            .await
+        });
         reports
     }
 
@@ -112,7 +135,11 @@ mod tests {
             let mut reports = watch_interface("eth0", links);
             reports.recv().await.expect("the initial state");
             addresses.set(&eth0, &vips, LONG_LIFETIME).await.unwrap();
-            assert!(timeout(EVENT_BATCH_WINDOW * 20, reports.recv()).await.is_err());
+            assert!(
+                timeout(EVENT_BATCH_WINDOW * 20, reports.recv())
+                    .await
+                    .is_err()
+            );
             ip("addr del 10.9.1.1/32 dev eth0");
             assert_eq!(reports.recv().await.unwrap().unwrap().interface, eth0);
         });
@@ -122,7 +149,9 @@ mod tests {
     #[ignore = "needs network namespaces"]
     fn failed_lookup_is_not_reported_as_a_missing_interface() {
         // The connection ends with its runtime.
-        let closed = tokio::runtime::Runtime::new().unwrap().block_on(async { link::connect().unwrap().0 });
+        let closed = tokio::runtime::Runtime::new()
+            .unwrap()
+            .block_on(async { link::connect().unwrap().0 });
         with_veth_pair(async |_| {
             let mut reports = watch_interface("eth0", closed);
             ip("link set eth0 mtu 1400");

@@ -7,7 +7,8 @@ use super::error::FailoverError;
 use super::link_monitor;
 use super::sockets::LinkSockets;
 use crate::director::{
-    AddressSet, Event, HostError, LinkWatchSet, Operation, OperationId, Placement, SuspectedConflict,
+    AddressSet, Event, HostError, LinkWatchSet, Operation, OperationId, Placement,
+    SuspectedConflict,
 };
 use crate::kernel::address::Addresses;
 use crate::kernel::link::{self, LinkMonitor, Links};
@@ -66,11 +67,18 @@ impl Netlink {
                         }
                         changed
                     });
-                    responses.send(Response::Event(Event::Link(name, link))).ok();
+                    responses
+                        .send(Response::Event(Event::Link(name, link)))
+                        .ok();
                 };
                 // A netlink socket supports one dump at a time, so the monitor has its own.
                 let (links, _) = link::connect()?;
-                tokio::spawn(link_monitor::run(LinkMonitor::start()?, links, handle.watched.subscribe(), report));
+                tokio::spawn(link_monitor::run(
+                    LinkMonitor::start()?,
+                    links,
+                    handle.watched.subscribe(),
+                    report,
+                ));
                 ready.send(Ok(handle)).ok();
                 worker.run().await;
                 io::Result::Ok(())
@@ -116,9 +124,13 @@ impl Worker {
         lease_runtime: Handle,
         responses: mpsc::UnboundedSender<Response>,
     ) -> io::Result<(Netlink, Self)> {
-        let ((links, addresses), (sender, requests)) = (link::connect()?, mpsc::unbounded_channel());
-        let handle =
-            Netlink { requests: sender, watched: watch::Sender::default(), lease_deadline: watch::Sender::default() };
+        let ((links, addresses), (sender, requests)) =
+            (link::connect()?, mpsc::unbounded_channel());
+        let handle = Netlink {
+            requests: sender,
+            watched: watch::Sender::default(),
+            lease_deadline: watch::Sender::default(),
+        };
         let (lease_deadline, refresh) = (handle.lease_deadline.subscribe(), Refresh::default());
         let rejected = BTreeSet::new();
         let worker = Self {
@@ -141,7 +153,9 @@ impl Worker {
                 && let Some(placement) = self.refresh.remaining.pop()
             {
                 if self.is_lease_valid()
-                    && let Err(error) = self.refresh_addresses(&placement, self.refresh.lifetime).await
+                    && let Err(error) = self
+                        .refresh_addresses(&placement, self.refresh.lifetime)
+                        .await
                 {
                     tracing::error!(%error, "address refresh failed");
                 }
@@ -150,10 +164,16 @@ impl Worker {
             match self.requests.recv().await {
                 Some(Request::Perform(id, operation)) => {
                     let result = self.perform(id, operation).await.map_err(HostError::new);
-                    self.responses.send(Response::Event(Event::Completed(id, result))).ok();
+                    self.responses
+                        .send(Response::Event(Event::Completed(id, result)))
+                        .ok();
                 }
-                Some(Request::VerifyConflict(suspect)) if !is_local_mac(suspect.mac).unwrap_or(false) => {
-                    self.responses.send(Response::Event(Event::Conflict(suspect))).ok();
+                Some(Request::VerifyConflict(suspect))
+                    if !is_local_mac(suspect.mac).unwrap_or(false) =>
+                {
+                    self.responses
+                        .send(Response::Event(Event::Conflict(suspect)))
+                        .ok();
                 }
                 Some(Request::VerifyConflict(_)) => {}
                 None => return,
@@ -165,7 +185,11 @@ impl Worker {
         !LeaseInstant::now().reached(*self.lease_deadline.borrow())
     }
 
-    async fn perform(&mut self, id: OperationId, operation: Operation) -> Result<(), FailoverError> {
+    async fn perform(
+        &mut self,
+        id: OperationId,
+        operation: Operation,
+    ) -> Result<(), FailoverError> {
         match operation {
             Operation::AddAddresses(set, lifetime) => {
                 let added = self.add_addresses(&set.placements, lifetime).await;
@@ -179,11 +203,17 @@ impl Worker {
                 }
                 for placement in &set.placements {
                     self.refresh.exclude(placement);
-                    result = result.and(self.addresses.remove(&placement.interface, &placement.vips).await);
+                    result = result.and(
+                        self.addresses
+                            .remove(&placement.interface, &placement.vips)
+                            .await,
+                    );
                 }
                 result?;
             }
-            Operation::RefreshAddresses(placements, lifetime) => self.refresh.restart(placements, lifetime),
+            Operation::RefreshAddresses(placements, lifetime) => {
+                self.refresh.restart(placements, lifetime)
+            }
             Operation::RestoreAddresses(..) if !self.is_lease_valid() => {}
             Operation::RestoreAddresses(set, lifetime) => {
                 for placement in &set.placements {
@@ -193,8 +223,14 @@ impl Worker {
                 }
                 self.add_routes(&set).await;
             }
-            Operation::SetLocalRoutes(addresses) => Routes::new(self.links.clone()).set_local(&addresses).await?,
-            Operation::CreateVmac { name, parent, mac } => drop(self.links.ensure_macvlan(&name, &parent, mac).await?),
+            Operation::SetLocalRoutes(addresses) => {
+                Routes::new(self.links.clone())
+                    .set_local(&addresses)
+                    .await?
+            }
+            Operation::CreateVmac { name, parent, mac } => {
+                drop(self.links.ensure_macvlan(&name, &parent, mac).await?)
+            }
             Operation::DeleteVmac(name) => self.links.remove(&name).await?,
             Operation::OpenLink(interface, spec) => {
                 if spec.vmac.is_some() {
@@ -202,22 +238,35 @@ impl Worker {
                 }
                 let _runtime = self.lease_runtime.enter();
                 let sockets = LinkSockets::open(&interface, &spec, self.guard_mode)?;
-                self.responses.send(Response::Opened(id, interface.name, sockets)).ok();
+                self.responses
+                    .send(Response::Opened(id, interface.name, sockets))
+                    .ok();
             }
             // The executor sends these to the IPVS thread.
-            Operation::EnableServices(_) | Operation::ReplayConnections(_) | Operation::ShutDownIpvs => {}
+            Operation::EnableServices(_)
+            | Operation::ReplayConnections(_)
+            | Operation::ShutDownIpvs => {}
         }
         Ok(())
     }
 
     /// Reports rejected addresses with an event, and fails for them only if none is left.
-    async fn add_addresses(&mut self, placements: &[Placement], lifetime: Duration) -> Result<(), KernelError> {
+    async fn add_addresses(
+        &mut self,
+        placements: &[Placement],
+        lifetime: Duration,
+    ) -> Result<(), KernelError> {
         let mut rejections = Vec::new();
         for Placement { interface, vips } in placements {
             rejections.extend(self.addresses.set(interface, vips, lifetime).await?);
         }
 
-        let addresses = Vec::from_iter(placements.iter().flat_map(|placement| &placement.vips).map(|vip| vip.address));
+        let addresses = Vec::from_iter(
+            placements
+                .iter()
+                .flat_map(|placement| &placement.vips)
+                .map(|vip| vip.address),
+        );
         if rejections.len() == addresses.len() {
             return rejections.pop().map_or(Ok(()), |(_, error)| Err(error));
         }
@@ -229,8 +278,15 @@ impl Worker {
         Ok(())
     }
 
-    async fn refresh_addresses(&mut self, placement: &Placement, lifetime: Duration) -> Result<(), KernelError> {
-        let rejections = self.addresses.set(&placement.interface, &placement.vips, lifetime).await?;
+    async fn refresh_addresses(
+        &mut self,
+        placement: &Placement,
+        lifetime: Duration,
+    ) -> Result<(), KernelError> {
+        let rejections = self
+            .addresses
+            .set(&placement.interface, &placement.vips, lifetime)
+            .await?;
         self.report_rejections(placement.vips.iter().map(|vip| vip.address), rejections);
         Ok(())
     }
@@ -245,14 +301,19 @@ impl Worker {
         let mut changes = BTreeMap::new();
         for address in attempted {
             let error = rejections.remove(&address);
-            let has_changed =
-                if error.is_some() { self.rejected.insert(address) } else { self.rejected.remove(&address) };
+            let has_changed = if error.is_some() {
+                self.rejected.insert(address)
+            } else {
+                self.rejected.remove(&address)
+            };
             if has_changed {
                 changes.insert(address, error.map(HostError::new));
             }
         }
         if !changes.is_empty() {
-            self.responses.send(Response::Event(Event::Rejections(changes))).ok();
+            self.responses
+                .send(Response::Event(Event::Rejections(changes)))
+                .ok();
         }
     }
 
@@ -267,15 +328,30 @@ impl Worker {
 
     async fn restore(
         &self,
-        Placement { interface, mut vips }: Placement,
+        Placement {
+            interface,
+            mut vips,
+        }: Placement,
         lifetime: Duration,
     ) -> Result<(), KernelError> {
-        let assigned: BTreeSet<_> =
-            self.addresses.list(&interface).await?.iter().map(|address| address.vip.identity()).collect();
-        vips.retain(|vip| !assigned.contains(&vip.identity()) && !self.rejected.contains(&vip.address));
-        let Some(first) = vips.first() else { return Ok(()) };
+        let assigned: BTreeSet<_> = self
+            .addresses
+            .list(&interface)
+            .await?
+            .iter()
+            .map(|address| address.vip.identity())
+            .collect();
+        vips.retain(|vip| {
+            !assigned.contains(&vip.identity()) && !self.rejected.contains(&vip.address)
+        });
+        let Some(first) = vips.first() else {
+            return Ok(());
+        };
         tracing::warn!(interface = interface.name, count = vips.len(), %first, "restoring deleted addresses");
-        self.addresses.set(&interface, &vips, lifetime).await.map(drop)
+        self.addresses
+            .set(&interface, &vips, lifetime)
+            .await
+            .map(drop)
     }
 }
 
@@ -290,16 +366,28 @@ struct Refresh {
 impl Refresh {
     /// Continues where an unfinished refresh stopped, so that the last addresses cannot starve.
     fn restart(&mut self, mut placements: Vec<Placement>, lifetime: Duration) {
-        if let Some(next) = placements.iter().position(|placement| Some(placement) == self.remaining.last()) {
+        if let Some(next) = placements
+            .iter()
+            .position(|placement| Some(placement) == self.remaining.last())
+        {
             placements.rotate_left(next + 1);
         }
-        *self = Self { remaining: placements, lifetime };
+        *self = Self {
+            remaining: placements,
+            lifetime,
+        };
     }
 
     /// Keeps the refresh from adding addresses again after their removal.
     fn exclude(&mut self, removed: &Placement) {
-        for placement in self.remaining.iter_mut().filter(|placement| placement.interface == removed.interface) {
-            placement.vips.retain(|vip| !removed.vips.iter().any(|other| other.is_same_address(vip)));
+        for placement in self
+            .remaining
+            .iter_mut()
+            .filter(|placement| placement.interface == removed.interface)
+        {
+            placement
+                .vips
+                .retain(|vip| !removed.vips.iter().any(|other| other.is_same_address(vip)));
         }
     }
 }
@@ -319,8 +407,13 @@ mod tests {
 
     /// One placement for each of `count` addresses.
     fn placements(interface: &Interface, count: u32) -> Vec<Placement> {
-        let vips = (0..count).map(|number| Vip::new(Ipv4Addr::from(0x0a09_0100 + number).into(), 32));
-        vips.map(|vip| Placement { interface: interface.clone(), vips: vec![vip] }).collect()
+        let vips =
+            (0..count).map(|number| Vip::new(Ipv4Addr::from(0x0a09_0100 + number).into(), 32));
+        vips.map(|vip| Placement {
+            interface: interface.clone(),
+            vips: vec![vip],
+        })
+        .collect()
     }
 
     struct Fixture {
@@ -334,7 +427,13 @@ mod tests {
         with_veth_pair(async |_| {
             let (sender, responses) = mpsc::unbounded_channel();
             let (netlink, worker) = Worker::new(false, Handle::current(), sender).unwrap();
-            let eth0 = worker.links.get("eth0", &[]).await.unwrap().unwrap().interface;
+            let eth0 = worker
+                .links
+                .get("eth0", &[])
+                .await
+                .unwrap()
+                .unwrap()
+                .interface;
             netlink.set_lease_deadline(LeaseInstant::now() + LONG_LIFETIME);
             tokio::select! {
                 () = worker.run() => panic!("the worker stopped"),
@@ -345,28 +444,50 @@ mod tests {
 
     impl Fixture {
         fn set(&self, count: u32) -> AddressSet {
-            AddressSet { placements: placements(&self.eth0, count), routing: Vec::new() }
+            AddressSet {
+                placements: placements(&self.eth0, count),
+                routing: Vec::new(),
+            }
         }
 
         async fn perform(&mut self, operation: Operation) {
-            self.netlink.send(Request::Perform(OperationId(0), operation));
-            assert!(matches!(self.responses.recv().await, Some(Response::Event(Event::Completed(_, Ok(()))))));
+            self.netlink
+                .send(Request::Perform(OperationId(0), operation));
+            assert!(matches!(
+                self.responses.recv().await,
+                Some(Response::Event(Event::Completed(_, Ok(()))))
+            ));
         }
 
         async fn start_refresh(&mut self, count: u32) {
-            self.perform(Operation::RefreshAddresses(placements(&self.eth0, count), 2 * LONG_LIFETIME)).await;
+            self.perform(Operation::RefreshAddresses(
+                placements(&self.eth0, count),
+                2 * LONG_LIFETIME,
+            ))
+            .await;
         }
 
         /// Blocks the worker while it lists the test's addresses.
         fn assigned(&self) -> Vec<AssignedAddress> {
             let list = async { link::connect().unwrap().1.list(&self.eth0).await.unwrap() };
-            let run = || Builder::new_current_thread().enable_all().build().unwrap().block_on(list);
+            let run = || {
+                Builder::new_current_thread()
+                    .enable_all()
+                    .build()
+                    .unwrap()
+                    .block_on(list)
+            };
             let all = thread::scope(|scope| scope.spawn(run).join().unwrap());
-            all.into_iter().filter(|address| address.vip.prefix_len == 32).collect()
+            all.into_iter()
+                .filter(|address| address.vip.prefix_len == 32)
+                .collect()
         }
 
         fn count_refreshed(&self) -> usize {
-            self.assigned().iter().filter(|address| address.lifetime > Some(LONG_LIFETIME * 3 / 2)).count()
+            self.assigned()
+                .iter()
+                .filter(|address| address.lifetime > Some(LONG_LIFETIME * 3 / 2))
+                .count()
         }
     }
 
@@ -374,9 +495,11 @@ mod tests {
     #[ignore = "needs network namespaces"]
     fn deleted_address_is_restored() {
         with_worker(async |mut test| {
-            test.perform(Operation::AddAddresses(test.set(3), LONG_LIFETIME)).await;
+            test.perform(Operation::AddAddresses(test.set(3), LONG_LIFETIME))
+                .await;
             ip("addr del 10.9.1.1/32 dev eth0");
-            test.perform(Operation::RestoreAddresses(test.set(3), LONG_LIFETIME)).await;
+            test.perform(Operation::RestoreAddresses(test.set(3), LONG_LIFETIME))
+                .await;
             assert_eq!(test.assigned().len(), 3);
         });
     }
@@ -387,7 +510,8 @@ mod tests {
         with_worker(async |mut test| {
             test.netlink.set_lease_deadline(LeaseInstant::now());
             test.start_refresh(1).await;
-            test.perform(Operation::RestoreAddresses(test.set(1), LONG_LIFETIME)).await;
+            test.perform(Operation::RestoreAddresses(test.set(1), LONG_LIFETIME))
+                .await;
             assert!(test.assigned().is_empty());
         });
     }
@@ -396,13 +520,18 @@ mod tests {
     #[ignore = "needs network namespaces"]
     fn long_refresh_continues_across_renewals() {
         with_worker(async |mut test| {
-            test.perform(Operation::AddAddresses(test.set(4000), LONG_LIFETIME)).await;
+            test.perform(Operation::AddAddresses(test.set(4000), LONG_LIFETIME))
+                .await;
             let first_deadline = LeaseInstant::now() + SECOND;
             test.netlink.set_lease_deadline(first_deadline);
             test.start_refresh(4000).await;
-            test.netlink.set_lease_deadline(LeaseInstant::now() + LONG_LIFETIME);
+            test.netlink
+                .set_lease_deadline(LeaseInstant::now() + LONG_LIFETIME);
             thread::sleep(LeaseInstant::now().until(first_deadline) + SECOND / 100);
-            wait_until("all addresses are refreshed", async || test.count_refreshed() == 4000).await;
+            wait_until("all addresses are refreshed", async || {
+                test.count_refreshed() == 4000
+            })
+            .await;
         });
     }
 
@@ -410,11 +539,18 @@ mod tests {
     #[ignore = "needs network namespaces"]
     fn removal_overtakes_a_refresh_and_is_not_undone() {
         with_worker(async |mut test| {
-            test.perform(Operation::AddAddresses(test.set(1000), LONG_LIFETIME)).await;
+            test.perform(Operation::AddAddresses(test.set(1000), LONG_LIFETIME))
+                .await;
             test.start_refresh(1000).await;
             test.perform(Operation::RemoveAddresses(test.set(1))).await;
-            assert!(test.count_refreshed() < 999, "the removal waited for the refresh");
-            wait_until("the other addresses are refreshed", async || test.count_refreshed() == 999).await;
+            assert!(
+                test.count_refreshed() < 999,
+                "the removal waited for the refresh"
+            );
+            wait_until("the other addresses are refreshed", async || {
+                test.count_refreshed() == 999
+            })
+            .await;
             test.perform(Operation::RemoveAddresses(test.set(0))).await;
             assert_eq!(test.assigned().len(), 999);
         });
@@ -422,7 +558,13 @@ mod tests {
 
     #[test]
     fn restarted_refresh_continues_at_the_same_address() {
-        let all = placements(&Interface { index: 1, name: "eth0".to_owned() }, 4);
+        let all = placements(
+            &Interface {
+                index: 1,
+                name: "eth0".to_owned(),
+            },
+            4,
+        );
         let mut refresh = Refresh::default();
         refresh.restart(all.clone(), SECOND);
         assert_eq!(refresh.remaining, all);

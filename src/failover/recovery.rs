@@ -55,28 +55,49 @@ pub async fn check_no_other_master(config: &Config) -> Result<(), FailoverError>
         return Ok(());
     }
     let (_, addresses) = link::connect().map_err(FailoverError::netlink)?;
-    let assigned = addresses.find_everywhere(&Vec::from_iter(config.vips())).await?;
-    let foreign = assigned.into_iter().find(|(_, address)| address.origin != Origin::Vip && address.lifetime.is_none());
-    foreign.map_or(Ok(()), |(_, address)| Err(FailoverError::OtherMaster(address.vip)))
+    let assigned = addresses
+        .find_everywhere(&Vec::from_iter(config.vips()))
+        .await?;
+    let foreign = assigned
+        .into_iter()
+        .find(|(_, address)| address.origin != Origin::Vip && address.lifetime.is_none());
+    foreign.map_or(Ok(()), |(_, address)| {
+        Err(FailoverError::OtherMaster(address.vip))
+    })
 }
 
 /// True if any process in this network namespace has a raw VRRP socket.
 fn has_vrrp_socket() -> bool {
     // For raw sockets the port column holds the IP protocol. VRRP is 112, or 0x70.
-    let is_vrrp = |line: &str| line.split_whitespace().nth(1).is_some_and(|local| local.ends_with(":0070"));
+    let is_vrrp = |line: &str| {
+        line.split_whitespace()
+            .nth(1)
+            .is_some_and(|local| local.ends_with(":0070"))
+    };
     let files = ["/proc/thread-self/net/raw", "/proc/thread-self/net/raw6"];
-    files.iter().filter_map(|file| fs::read_to_string(file).ok()).any(|text| text.lines().any(is_vrrp))
+    files
+        .iter()
+        .filter_map(|file| fs::read_to_string(file).ok())
+        .any(|text| text.lines().any(is_vrrp))
 }
 
 /// Whether a previous daemon has left a session that this one may be able to resume.
 pub fn has_lease_record(config: &Config) -> bool {
-    matches!(RecordFile::in_directory(&privsep::reachable_path(&config.admin.runtime_dir())).read(), Ok(Some(_)))
+    matches!(
+        RecordFile::in_directory(&privsep::reachable_path(&config.admin.runtime_dir())).read(),
+        Ok(Some(_))
+    )
 }
 
-pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedHost, FailoverError> {
+pub(super) async fn prepare_host(
+    config: &Config,
+    lvs: &Lvs,
+) -> Result<PreparedHost, FailoverError> {
     let directory = privsep::reachable_path(&config.admin.runtime_dir());
     let record_file = RecordFile::in_directory(&directory);
-    let record = record_file.read().map_err(FailoverError::io("read the lease record"))?;
+    let record = record_file
+        .read()
+        .map_err(FailoverError::io("read the lease record"))?;
     let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
 
     // A static address may be the primary address of an interface. `StaticNetwork` logs and retries the failures.
@@ -85,7 +106,12 @@ pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedH
     let (specs, vips) = (link_specs(config), Vec::from_iter(config.vips()));
     let mut existing = BTreeMap::new();
     for (name, _) in specs.iter().filter(|(_, spec)| spec.vmac.is_none()) {
-        existing.extend(links.get(name, &vips).await?.map(|link| (name.as_str(), link)));
+        existing.extend(
+            links
+                .get(name, &vips)
+                .await?
+                .map(|link| (name.as_str(), link)),
+        );
     }
     for (name, spec) in &specs {
         if let Some((parent, mac)) = &spec.vmac
@@ -93,7 +119,16 @@ pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedH
         {
             let interface = links.ensure_macvlan(name, &parent.interface, *mac).await?;
             let (mac, forwards_ipv6) = (Some(*mac), parent.forwards_ipv6);
-            existing.insert(name, Link { interface, mac, up: true, forwards_ipv6, ..Link::absent(name) });
+            existing.insert(
+                name,
+                Link {
+                    interface,
+                    mac,
+                    up: true,
+                    forwards_ipv6,
+                    ..Link::absent(name)
+                },
+            );
         }
     }
 
@@ -102,39 +137,82 @@ pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedH
         (None, None)
     } else {
         let (gate, resumed) = take_over_gate(config, record, &links, &addresses).await?;
-        (Some(if config.node.guard { require_egress_hook(gate)? } else { gate }), resumed)
+        (
+            Some(if config.node.guard {
+                require_egress_hook(gate)?
+            } else {
+                gate
+            }),
+            resumed,
+        )
     };
     match &resumed {
         Some(record) => tracing::info!(groups = record.grants.len(), "resuming the session"),
-        None => record_file.write(None).map_err(FailoverError::io("delete the lease record"))?,
+        None => record_file
+            .write(None)
+            .map_err(FailoverError::io("delete the lease record"))?,
     }
     let grants = resumed.iter().flat_map(|record| &record.grants);
-    let kept: BTreeSet<_> = grants.flat_map(|(group, _)| config.instances_of(group)).collect();
-    Routes::new(links.clone()).set_local(&localnode_addresses(config)).await?;
-    lvs.start(config, resumed.iter().flat_map(|record| director::resumed_services(config, record)).collect())?;
+    let kept: BTreeSet<_> = grants
+        .flat_map(|(group, _)| config.instances_of(group))
+        .collect();
+    Routes::new(links.clone())
+        .set_local(&localnode_addresses(config))
+        .await?;
+    lvs.start(
+        config,
+        resumed
+            .iter()
+            .flat_map(|record| director::resumed_services(config, record))
+            .collect(),
+    )?;
 
     let mut routing = config.statics.routing.clone();
     let mut stale: BTreeMap<&str, BTreeSet<IpAddr>> = BTreeMap::new();
     for (name, instance) in &config.instances {
         if kept.contains(name) {
-            routing.routes.extend(instance.routing.routes.iter().cloned());
+            routing
+                .routes
+                .extend(instance.routing.routes.iter().cloned());
             routing.rules.extend(instance.routing.rules.iter().cloned());
         } else {
-            for interface in instance.macvlans().iter().map(|device| device.name).chain(instance.required_interfaces())
+            for interface in instance
+                .macvlans()
+                .iter()
+                .map(|device| device.name)
+                .chain(instance.required_interfaces())
             {
-                stale.entry(interface).or_default().extend(instance.definition().addresses);
+                stale
+                    .entry(interface)
+                    .or_default()
+                    .extend(instance.definition().addresses);
             }
         }
     }
-    let kept_addresses = resumed.as_ref().map(|record| director::resumed_addresses(config, record)).unwrap_or_default();
+    let kept_addresses = resumed
+        .as_ref()
+        .map(|record| director::resumed_addresses(config, record))
+        .unwrap_or_default();
     let mut open_links = Vec::new();
     for (name, link) in existing {
         if !config.node.guard {
             // An earlier configuration may have put any VIP on this interface.
-            let is_stale = |address| vips.binary_search(&address).is_ok() && !kept_addresses.contains(&(name, address));
+            let is_stale = |address| {
+                vips.binary_search(&address).is_ok() && !kept_addresses.contains(&(name, address))
+            };
             let inherited = stale.get(name).filter(|_| config.uses_keepalived_conf);
-            let sends_adverts = config.instances.values().any(|instance| instance.interface == name);
-            remove_stale_addresses(&addresses, &link.interface, is_stale, inherited, sends_adverts).await?;
+            let sends_adverts = config
+                .instances
+                .values()
+                .any(|instance| instance.interface == name);
+            remove_stale_addresses(
+                &addresses,
+                &link.interface,
+                is_stale,
+                inherited,
+                sends_adverts,
+            )
+            .await?;
         }
         // A virtual MAC device must not send anything before the gate is in place.
         if specs[name].vmac.is_some() {
@@ -145,7 +223,13 @@ pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedH
     }
     Routes::new(links).remove_all_except(&routing).await?;
     let address_list_file = AddressListFile(directory.join("address-lists"));
-    Ok(PreparedHost { gate, resumed, record_file, address_list_file, links: open_links })
+    Ok(PreparedHost {
+        gate,
+        resumed,
+        record_file,
+        address_list_file,
+        links: open_links,
+    })
 }
 
 /// Adopts the existing gate and returns its record if the session can be resumed. Otherwise installs a closed gate.
@@ -165,7 +249,10 @@ async fn take_over_gate(
             addresses.remove_everywhere(&stale).await?;
         }
         for device in ruleset.stale_devices(&gate_config)? {
-            tracing::info!(device, "removing a virtual MAC device that is no longer configured");
+            tracing::info!(
+                device,
+                "removing a virtual MAC device that is no longer configured"
+            );
             links.remove(&device).await?;
         }
     }
@@ -210,13 +297,17 @@ pub(super) fn gate_id(existing: Option<GateId>) -> Result<GateId, FailoverError>
 }
 
 pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N], FailoverError> {
-    authority::random().map_err(io::Error::other).map_err(FailoverError::io("generate an identifier"))
+    authority::random()
+        .map_err(io::Error::other)
+        .map_err(FailoverError::io("generate an identifier"))
 }
 
 async fn lock_ruleset() -> Result<LockedRuleset, GateError> {
     for _ in 0..LOCK_RETRIES {
         match Gate::acquire() {
-            Err(GateError::Locked | GateError::Owned(_)) => tokio::time::sleep(LOCK_RETRY_INTERVAL).await,
+            Err(GateError::Locked | GateError::Owned(_)) => {
+                tokio::time::sleep(LOCK_RETRY_INTERVAL).await
+            }
             result => return result,
         }
     }
@@ -232,10 +323,17 @@ async fn remove_stale_addresses(
     sends_adverts: bool,
 ) -> Result<(), FailoverError> {
     let assigned = addresses.list(interface).await?;
-    let mut vips = inherited.map(|vips| left_by_keepalived(&assigned, vips, sends_adverts)).unwrap_or_default();
+    let mut vips = inherited
+        .map(|vips| left_by_keepalived(&assigned, vips, sends_adverts))
+        .unwrap_or_default();
     addresses.adopt(interface, vips.iter().copied());
 
-    vips.extend(assigned.iter().filter(|found| found.origin.is_own_vip()).map(|found| found.vip));
+    vips.extend(
+        assigned
+            .iter()
+            .filter(|found| found.origin.is_own_vip())
+            .map(|found| found.vip),
+    );
     vips.retain(|vip| is_stale(vip.address));
     if let Some(first) = vips.first() {
         tracing::info!(interface = interface.name, count = vips.len(), %first, "removing addresses of the previous run");
@@ -258,8 +356,8 @@ impl AddressListFile {
 
     pub(super) fn write(&self, level: FormatLevel, lists: &BTreeMap<InstanceName, AddressLists>) {
         let temporary = self.0.with_extension("new");
-        if let Err(error) =
-            fs::write(&temporary, RECORD.encode(level, lists)).and_then(|()| fs::rename(&temporary, &self.0))
+        if let Err(error) = fs::write(&temporary, RECORD.encode(level, lists))
+            .and_then(|()| fs::rename(&temporary, &self.0))
         {
             tracing::warn!(path = %self.0.display(), %error, "cannot save the peers' address lists");
         }

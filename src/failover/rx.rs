@@ -48,7 +48,11 @@ struct Queue {
 impl Default for Queue {
     fn default() -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        Self { sender, receiver, dropped: Arc::default() }
+        Self {
+            sender,
+            receiver,
+            dropped: Arc::default(),
+        }
     }
 }
 
@@ -84,13 +88,19 @@ impl PacketQueues {
 
     pub(super) fn take_batch(&mut self) -> impl Iterator<Item = Event> {
         let queues = [&mut self.adverts, &mut self.neighbours].into_iter();
-        let packets = queues.flat_map(|queue| std::iter::from_fn(|| queue.receiver.try_recv().ok()).take(PACKET_BATCH));
+        let packets = queues.flat_map(|queue| {
+            std::iter::from_fn(|| queue.receiver.try_recv().ok()).take(PACKET_BATCH)
+        });
         packets.inspect(|_| self.has_delivered = true)
     }
 
     /// The kind of work that the time since the previous call is charged as.
     pub(super) fn take_work(&mut self) -> Work {
-        if std::mem::take(&mut self.has_delivered) { Work::ReceivedPackets } else { Work::Timers }
+        if std::mem::take(&mut self.has_delivered) {
+            Work::ReceivedPackets
+        } else {
+            Work::Timers
+        }
     }
 
     pub(super) fn dropped_adverts(&self) -> u64 {
@@ -116,7 +126,14 @@ impl Reader {
     fn new(interface: &str, queue: &Queue) -> Self {
         let (sender, dropped) = (queue.sender.clone(), queue.dropped.clone());
         let now = Instant::now();
-        Self { interface: interface.into(), sender, dropped, idle_since: now, window_start: now, packets_in_window: 0 }
+        Self {
+            interface: interface.into(),
+            sender,
+            dropped,
+            idle_since: now,
+            window_start: now,
+            packets_in_window: 0,
+        }
     }
 
     /// After a single packet, a pause would only add a wake-up.
@@ -139,7 +156,11 @@ impl Reader {
             };
             let packet = received.map(|packet| VrrpPacket {
                 interface: self.interface.clone(),
-                header: IpHeader { source: packet.source, destination: packet.destination, ttl: packet.ttl },
+                header: IpHeader {
+                    source: packet.source,
+                    destination: packet.destination,
+                    ttl: packet.ttl,
+                },
                 ah_ip_header: ah.then(|| packet.header.to_vec()),
                 payload: packet.payload.to_vec(),
             });

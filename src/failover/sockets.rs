@@ -25,7 +25,11 @@ impl LinkSockets {
     /// Registers the sockets with the current runtime. Except in guard mode, also sets the interface's sysctls.
     ///
     /// These calls can wait for the kernel's RTNL lock, so a running lease thread must not make them.
-    pub(super) fn open(interface: &Interface, spec: &LinkSpec, guard_mode: bool) -> Result<Self, FailoverError> {
+    pub(super) fn open(
+        interface: &Interface,
+        spec: &LinkSpec,
+        guard_mode: bool,
+    ) -> Result<Self, FailoverError> {
         let name = &interface.name;
         if !guard_mode && !spec.families.is_empty() {
             sysctl::promote_secondaries(name)?;
@@ -34,16 +38,24 @@ impl LinkSockets {
             sysctl::restrict_arp_replies(name)?;
             sysctl::restrict_arp_source(name)?;
         }
-        let mut sockets = Self { send_only: spec.vmac.is_some(), ..Self::default() };
+        let mut sockets = Self {
+            send_only: spec.vmac.is_some(),
+            ..Self::default()
+        };
         for &family in &spec.families {
-            let socket = NeighbourSocket::open(name, family)
-                .map_err(FailoverError::io(format!("open an ARP or NDP socket on {name}")))?;
+            let socket = NeighbourSocket::open(name, family).map_err(FailoverError::io(
+                format!("open an ARP or NDP socket on {name}"),
+            ))?;
             sockets.neighbour.insert(family, Arc::new(socket));
             let open = |encapsulation| {
                 open_vrrp(interface, spec, family, encapsulation)
                     .map_err(FailoverError::io(format!("open a VRRP socket on {name}")))
             };
-            if spec.multicast_groups.iter().any(|group| Family::of(*group) == family) {
+            if spec
+                .multicast_groups
+                .iter()
+                .any(|group| Family::of(*group) == family)
+            {
                 sockets.vrrp.insert(family, open(Encapsulation::Plain)?);
             }
             if spec.ah && family == Family::V4 {
@@ -69,7 +81,11 @@ fn open_vrrp(
         return VrrpSocket::open_send_only(interface, family, encapsulation).map(Arc::new);
     }
     let socket = VrrpSocket::open(interface, family, encapsulation)?;
-    for group in spec.multicast_groups.iter().filter(|group| Family::of(**group) == family) {
+    for group in spec
+        .multicast_groups
+        .iter()
+        .filter(|group| Family::of(**group) == family)
+    {
         socket.join(*group)?;
     }
     Ok(Arc::new(socket))

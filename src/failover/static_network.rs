@@ -35,7 +35,10 @@ impl StaticNetwork {
                 }
             });
         }
-        Self { config: config.clone(), task }
+        Self {
+            config: config.clone(),
+            task,
+        }
     }
 
     /// Switches to `config`, and removes the entries that it no longer contains. Failures are logged.
@@ -57,18 +60,31 @@ impl StaticNetwork {
 }
 
 /// Adds the entries that are missing, and returns all failures.
-pub(super) async fn add_missing(config: &StaticConfig, links: &Links, addresses: &Addresses) -> Vec<FailoverError> {
+pub(super) async fn add_missing(
+    config: &StaticConfig,
+    links: &Links,
+    addresses: &Addresses,
+) -> Vec<FailoverError> {
     let mut errors = Vec::new();
     for (name, vips) in &config.addresses {
         let added = async {
-            let absent =
-                || FailoverError::io(format!("find interface {name}"))(io::Error::from_raw_os_error(libc::ENODEV));
+            let absent = || {
+                FailoverError::io(format!("find interface {name}"))(io::Error::from_raw_os_error(
+                    libc::ENODEV,
+                ))
+            };
             let link = links.get(name, &[]).await?.ok_or_else(absent)?;
             Ok::<_, FailoverError>(addresses.add_static(&link.interface, vips).await?)
         };
         errors.extend(added.await.err());
     }
-    errors.extend(Routes::new(links.clone()).set(&config.routing).await.err().map(KernelError::into));
+    errors.extend(
+        Routes::new(links.clone())
+            .set(&config.routing)
+            .await
+            .err()
+            .map(KernelError::into),
+    );
     errors
 }
 
@@ -76,12 +92,20 @@ async fn maintain(config: StaticConfig) -> io::Result<()> {
     let (mut monitor, (links, addresses)) = (LinkMonitor::start()?, link::connect()?);
     let mut logged = Vec::new();
     loop {
-        let errors: Vec<_> = add_missing(&config, &links, &addresses).await.iter().map(ToString::to_string).collect();
+        let errors: Vec<_> = add_missing(&config, &links, &addresses)
+            .await
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         for error in errors.iter().filter(|error| !logged.contains(*error)) {
             tracing::warn!(%error, "static address or route not added; retrying");
         }
         logged = errors;
-        let limit = if logged.is_empty() { Duration::MAX } else { RETRY_INTERVAL };
+        let limit = if logged.is_empty() {
+            Duration::MAX
+        } else {
+            RETRY_INTERVAL
+        };
         if let Ok(None) = timeout(limit, monitor.next()).await {
             return Err(ErrorKind::BrokenPipe.into());
         }
@@ -93,10 +117,16 @@ async fn maintain(config: StaticConfig) -> io::Result<()> {
 /// Attempts every removal, and returns the first failure.
 async fn remove_obsolete(old: &StaticConfig, new: &StaticConfig) -> Result<(), FailoverError> {
     let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
-    let mut result = Routes::new(links.clone()).remove(&old.routing.without(&new.routing)).await;
+    let mut result = Routes::new(links.clone())
+        .remove(&old.routing.without(&new.routing))
+        .await;
     for (name, vips) in &old.addresses {
         let mut obsolete = vips.clone();
-        obsolete.retain(|vip| new.addresses.get(name).is_none_or(|kept| !kept.contains(vip)));
+        obsolete.retain(|vip| {
+            new.addresses
+                .get(name)
+                .is_none_or(|kept| !kept.contains(vip))
+        });
         if let Ok(Some(link)) = links.get(name, &[]).await {
             result = result.and(addresses.remove_static(&link.interface, &obsolete).await);
         }

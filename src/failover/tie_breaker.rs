@@ -82,11 +82,16 @@ impl TieBreakerDriver {
 
     pub(super) fn on_view(&mut self, parts: Parts<'_>, view: &ClusterView) {
         let previous = self.view.replace(view.clone());
-        let (Some(address), Some(peer)) = (view.state.active_tie_breaker(), view.state.peer_of(self.node)) else {
+        let (Some(address), Some(peer)) = (
+            view.state.active_tie_breaker(),
+            view.state.peer_of(self.node),
+        ) else {
             self.active = None;
             return self.publish(parts);
         };
-        let Some(conditions) = self.conditions(parts, peer) else { return };
+        let Some(conditions) = self.conditions(parts, peer) else {
+            return;
+        };
 
         if let Some(active) = &mut self.active {
             active.address = address;
@@ -96,27 +101,54 @@ impl TieBreakerDriver {
             let now = LeaseInstant::now();
             // If the tie-breaker is newer than this process, the peer has had no time to take over.
             let is_new = previous.is_some_and(|previous| self.is_registered(&previous.state));
-            let mandate =
-                if is_new { Some(Mandate { confirmed_at: now, pending_epoch: None }) } else { self.file.mandate };
+            let mandate = if is_new {
+                Some(Mandate {
+                    confirmed_at: now,
+                    pending_epoch: None,
+                })
+            } else {
+                self.file.mandate
+            };
             let machine = TieBreaker::new(now, conditions, mandate);
-            self.active = Some(Active { machine, address, peer, port: None, vip_probes: 0 });
+            self.active = Some(Active {
+                machine,
+                address,
+                peer,
+                port: None,
+                vip_probes: 0,
+            });
         }
         self.publish(parts);
     }
 
     fn is_registered(&self, state: &State) -> bool {
-        state.members.get(&self.node).is_some_and(|own| own.incarnation == self.incarnation)
+        state
+            .members
+            .get(&self.node)
+            .is_some_and(|own| own.incarnation == self.incarnation)
     }
 
     fn conditions(&self, parts: Parts<'_>, peer: NodeId) -> Option<Conditions> {
-        let ClusterView { state, applied, effective, .. } = self.view.as_ref()?;
+        let ClusterView {
+            state,
+            applied,
+            effective,
+            ..
+        } = self.view.as_ref()?;
         let epoch = state.cluster.as_ref()?.epoch;
         // A drained node takes over too, so that the operator can undrain it.
-        let could_take_over = || parts.lan.has_available_instance() && parts.leases.has_working_disk();
+        let could_take_over =
+            || parts.lan.has_available_instance() && parts.leases.has_working_disk();
 
         Some(Conditions {
             epoch,
-            next_epoch: takeover_epoch(epoch, state.token_at(*applied).0, wall_now(), self.node, peer),
+            next_epoch: takeover_epoch(
+                epoch,
+                state.token_at(*applied).0,
+                wall_now(),
+                self.node,
+                peer,
+            ),
             has_lower_id: self.node < peer,
             is_sole_voter: effective.is_quorum(&[self.node].into()),
             can_serve: parts.lan.is_serving() || could_take_over(),
@@ -126,9 +158,18 @@ impl TieBreakerDriver {
     }
 
     /// Handles any datagram from a member. `message` is `None` if the voter or the grantor has consumed it.
-    pub(super) fn on_datagram(&mut self, parts: Parts<'_>, from: NodeId, message: Option<&Message>) {
+    pub(super) fn on_datagram(
+        &mut self,
+        parts: Parts<'_>,
+        from: NodeId,
+        message: Option<&Message>,
+    ) {
         let now = LeaseInstant::now();
-        let machine = self.active.as_mut().filter(|active| active.peer == from).map(|active| &mut active.machine);
+        let machine = self
+            .active
+            .as_mut()
+            .filter(|active| active.peer == from)
+            .map(|active| &mut active.machine);
         if let Some(Message::Ping(ping)) = message {
             // The peer may have applied the tie-breaker first.
             if machine.is_none_or(|machine| machine.on_ping(now)) {
@@ -149,15 +190,24 @@ impl TieBreakerDriver {
     }
 
     pub(super) fn on_neighbour(&mut self, lan: LanView<'_>, packet: &NeighbourPacket) {
-        let Some(Active { machine, address, port: Some(port), .. }) = &mut self.active else { return };
+        let Some(Active {
+            machine,
+            address,
+            port: Some(port),
+            ..
+        }) = &mut self.active
+        else {
+            return;
+        };
         // Some switches and bonds return a host's own broadcasts.
         if packet.mac == port.mac {
             return;
         }
 
         let now = LeaseInstant::now();
-        let is_answer =
-            packet.address == *address && packet.reply_to == Some(port.source) && packet.interface == port.interface;
+        let is_answer = packet.address == *address
+            && packet.reply_to == Some(port.source)
+            && packet.interface == port.interface;
         if let Some(beacon) = packet.tag.and_then(|tag| Beacon::decode(tag, self.cluster)) {
             machine.on_beacon(now, beacon);
         } else if lan.is_vip_of_peer(packet) {
@@ -183,21 +233,33 @@ impl TieBreakerDriver {
     }
 
     fn send_round(&mut self, parts: Parts<'_>, now: LeaseInstant, conditions: Conditions) {
-        let Some(active) = &mut self.active else { return };
+        let Some(active) = &mut self.active else {
+            return;
+        };
         active.machine.set_conditions(conditions);
         let round = active.machine.poll(now);
 
         // Without the mesh port no VIP can move, so the two must act as if they were apart.
         if round.ping && parts.leases.is_on_mesh(active.peer) {
-            let ping = Ping { incarnation: self.incarnation, sent_at: now };
-            parts.leases.send(&[active.peer].into(), &Message::Ping(ping));
+            let ping = Ping {
+                incarnation: self.incarnation,
+                sent_at: now,
+            };
+            parts
+                .leases
+                .send(&[active.peer].into(), &Message::Ping(ping));
         }
 
         if round.probe_vip
             && let Some((address, port)) = parts.lan.vip_to_probe(active.vip_probes)
         {
             active.vip_probes = active.vip_probes.wrapping_add(1);
-            parts.transmitter.probe(&port.interface, port.mac, port.source, reachability::Probe { address, mac: None });
+            parts.transmitter.probe(
+                &port.interface,
+                port.mac,
+                port.source,
+                reachability::Probe { address, mac: None },
+            );
         }
 
         let tag = match round.probe {
@@ -222,8 +284,13 @@ impl TieBreakerDriver {
         }
 
         let stage = self.status(LeaseInstant::now()).map(|status| status.stage);
-        let pending = if let Some(Stage::TakingOver(epoch)) = stage { Some(epoch) } else { None };
-        self.takeover.send_if_modified(|current| std::mem::replace(current, pending) != pending);
+        let pending = if let Some(Stage::TakingOver(epoch)) = stage {
+            Some(epoch)
+        } else {
+            None
+        };
+        self.takeover
+            .send_if_modified(|current| std::mem::replace(current, pending) != pending);
     }
 }
 
@@ -246,9 +313,17 @@ impl MandateFile {
     fn open(config: &Config) -> Self {
         let path = privsep::reachable_path(&config.admin.runtime_dir()).join("mandate.json");
         let boot_id = boot_id().unwrap_or_default();
-        let stored = fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<StoredMandate>(&bytes).ok());
-        let mandate = stored.filter(|stored| stored.boot_id == boot_id).map(|stored| stored.mandate);
-        Self { path, boot_id, mandate }
+        let stored = fs::read(&path)
+            .ok()
+            .and_then(|bytes| serde_json::from_slice::<StoredMandate>(&bytes).ok());
+        let mandate = stored
+            .filter(|stored| stored.boot_id == boot_id)
+            .map(|stored| stored.mandate);
+        Self {
+            path,
+            boot_id,
+            mandate,
+        }
     }
 
     fn write(&mut self, mandate: Mandate) {
@@ -263,7 +338,13 @@ impl MandateFile {
 
     fn replace(&self, mandate: Mandate) -> io::Result<()> {
         let temporary = self.path.with_extension("new");
-        fs::write(&temporary, serde_json::to_vec(&StoredMandate { boot_id: self.boot_id.clone(), mandate })?)?;
+        fs::write(
+            &temporary,
+            serde_json::to_vec(&StoredMandate {
+                boot_id: self.boot_id.clone(),
+                mandate,
+            })?,
+        )?;
         fs::rename(&temporary, &self.path)
     }
 }

@@ -14,9 +14,13 @@ use tokio::task::spawn_blocking;
 /// Why an address cannot be the tie-breaker.
 #[derive(Debug, thiserror::Error)]
 pub enum TieBreakerError {
-    #[error("a tie-breaker needs a director with a VIP in the mode `vrrp`. Use a witness or power fencing instead")]
+    #[error(
+        "a tie-breaker needs a director with a VIP in the mode `vrrp`. Use a witness or power fencing instead"
+    )]
     NoLan,
-    #[error("this node has no gateway on the LAN of a VIP. Name the address of a router, switch or other host there")]
+    #[error(
+        "this node has no gateway on the LAN of a VIP. Name the address of a router, switch or other host there"
+    )]
     NoGateway,
     #[error("{0} belongs to the cluster. Choose a host that stays up when either director fails")]
     OwnAddress(IpAddr),
@@ -42,7 +46,10 @@ pub async fn choose_tie_breaker(
     requested: Option<IpAddr>,
     members: &MemberAddresses,
 ) -> Result<IpAddr, TieBreakerError> {
-    let instances = config.instances.values().filter(|instance| instance.priority.is_some() && instance.uses_vrrp());
+    let instances = config
+        .instances
+        .values()
+        .filter(|instance| instance.priority.is_some() && instance.uses_vrrp());
     let instances = Vec::from_iter(instances);
     if instances.is_empty() {
         return Err(TieBreakerError::NoLan);
@@ -53,17 +60,31 @@ pub async fn choose_tie_breaker(
         Some(address) => address,
         None => find_gateway(&instances, &vips).await?,
     };
-    let own = spawn_blocking(|| Disk.interface_addresses()).await.map_err(io::Error::from)?;
-    if vips.contains(&address) || members.ips.contains(&address) || own.iter().any(|own| own.address.addr() == address)
+    let own = spawn_blocking(|| Disk.interface_addresses())
+        .await
+        .map_err(io::Error::from)?;
+    if vips.contains(&address)
+        || members.ips.contains(&address)
+        || own.iter().any(|own| own.address.addr() == address)
     {
         return Err(TieBreakerError::OwnAddress(address));
     }
 
-    let instance = instances.iter().find(|instance| is_on_lan(instance, &own, address));
-    let interface = instance.ok_or(TieBreakerError::OffLan(address))?.interface.clone();
-    let mut sources = own.iter().filter(|own| own.interface == interface).map(|own| own.address.addr());
+    let instance = instances
+        .iter()
+        .find(|instance| is_on_lan(instance, &own, address));
+    let interface = instance
+        .ok_or(TieBreakerError::OffLan(address))?
+        .interface
+        .clone();
+    let mut sources = own
+        .iter()
+        .filter(|own| own.interface == interface)
+        .map(|own| own.address.addr());
     // An interface with only a link-local address cannot be checked here. `hamesh status` reports the result later.
-    let Some(source) = sources.find(|own| Family::of(*own) == Family::of(address) && !vips.contains(own)) else {
+    let Some(source) =
+        sources.find(|own| Family::of(*own) == Family::of(address) && !vips.contains(own))
+    else {
         return Ok(address);
     };
 
@@ -76,12 +97,18 @@ pub async fn choose_tie_breaker(
     }
 }
 
-async fn find_gateway(instances: &[&InstanceConfig], vips: &BTreeSet<IpAddr>) -> Result<IpAddr, TieBreakerError> {
+async fn find_gateway(
+    instances: &[&InstanceConfig],
+    vips: &BTreeSet<IpAddr>,
+) -> Result<IpAddr, TieBreakerError> {
     let (links, _) = link::connect()?;
-    let tables = NeighbourTables::read(&links).await.map_err(io::Error::other)?;
+    let tables = NeighbourTables::read(&links)
+        .await
+        .map_err(io::Error::other)?;
     for (interface, gateway) in tables.gateways {
-        let is_on_lan =
-            instances.iter().any(|instance| instance.interface == interface && instance.family == Family::of(gateway));
+        let is_on_lan = instances.iter().any(|instance| {
+            instance.interface == interface && instance.family == Family::of(gateway)
+        });
         if is_on_lan && !vips.contains(&gateway) {
             return Ok(gateway);
         }
@@ -91,6 +118,8 @@ async fn find_gateway(instances: &[&InstanceConfig], vips: &BTreeSet<IpAddr>) ->
 
 /// As [`crate::director::LanView::port_to`].
 fn is_on_lan(instance: &InstanceConfig, own: &[InterfaceAddress], host: IpAddr) -> bool {
-    let is_in_subnet = own.iter().any(|own| own.interface == instance.interface && own.address.contains(&host));
+    let is_in_subnet = own
+        .iter()
+        .any(|own| own.interface == instance.interface && own.address.contains(&host));
     instance.family == Family::of(host) && (is_in_subnet || instance.is_beside_vips(host))
 }

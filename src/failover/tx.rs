@@ -31,7 +31,11 @@ struct Batch {
 
 impl Transmitter {
     /// Sets or removes the sockets of an interface, and returns the previous ones.
-    pub(super) fn replace_sockets(&mut self, interface: String, sockets: Option<LinkSockets>) -> Option<LinkSockets> {
+    pub(super) fn replace_sockets(
+        &mut self,
+        interface: String,
+        sockets: Option<LinkSockets>,
+    ) -> Option<LinkSockets> {
         match sockets {
             Some(sockets) => self.sockets.insert(interface, sockets),
             None => self.sockets.remove(&interface),
@@ -39,41 +43,92 @@ impl Transmitter {
     }
 
     /// Sends an advertisement, at the latest in the next [`Self::flush`].
-    pub(super) fn advertise(&mut self, Advertisement { interface, header, ah, bytes }: Advertisement) {
+    pub(super) fn advertise(
+        &mut self,
+        Advertisement {
+            interface,
+            header,
+            ah,
+            bytes,
+        }: Advertisement,
+    ) {
         if let (true, IpAddr::V4(destination)) = (ah, header.destination) {
-            let socket = self.sockets.get(&interface).and_then(|sockets| sockets.ah.as_ref());
-            if let Some(Err(error)) = socket.map(|socket| socket.send_with_ip_header(destination, &bytes)) {
+            let socket = self
+                .sockets
+                .get(&interface)
+                .and_then(|sockets| sockets.ah.as_ref());
+            if let Some(Err(error)) =
+                socket.map(|socket| socket.send_with_ip_header(destination, &bytes))
+            {
                 log_send_error(&interface, header.destination, &error);
             }
-        } else if let Some(batch) =
-            self.batches.iter_mut().find(|batch| batch.header == header && batch.interface == interface)
+        } else if let Some(batch) = self
+            .batches
+            .iter_mut()
+            .find(|batch| batch.header == header && batch.interface == interface)
         {
             batch.packets.push(bytes);
         } else {
-            self.batches.push(Batch { interface, header, packets: vec![bytes] });
+            self.batches.push(Batch {
+                interface,
+                header,
+                packets: vec![bytes],
+            });
         }
     }
 
     pub(super) fn flush(&mut self) {
-        for Batch { interface, header: IpHeader { source, destination, ttl }, packets } in self.batches.drain(..) {
-            let Some(socket) = self.sockets.get(&interface).and_then(|sockets| sockets.vrrp.get(&Family::of(source)))
+        for Batch {
+            interface,
+            header:
+                IpHeader {
+                    source,
+                    destination,
+                    ttl,
+                },
+            packets,
+        } in self.batches.drain(..)
+        {
+            let Some(socket) = self
+                .sockets
+                .get(&interface)
+                .and_then(|sockets| sockets.vrrp.get(&Family::of(source)))
             else {
                 continue;
             };
             let mut remaining = &packets[..];
             while !remaining.is_empty() {
-                let sent = socket.send(source, destination, ttl, &remaining[..remaining.len().min(SEND_BATCH)]);
+                let sent = socket.send(
+                    source,
+                    destination,
+                    ttl,
+                    &remaining[..remaining.len().min(SEND_BATCH)],
+                );
                 // An error applies to the first packet only.
-                remaining =
-                    &remaining[sent.inspect_err(|error| log_send_error(&interface, destination, error)).unwrap_or(1)..];
+                remaining = &remaining[sent
+                    .inspect_err(|error| log_send_error(&interface, destination, error))
+                    .unwrap_or(1)..];
             }
         }
     }
 
     /// Sends one packet of a burst. Returns false if it was dropped.
-    pub(super) fn announce(&self, Announcement { interface, mac, router, .. }: &Announcement, address: IpAddr) -> bool {
-        let Some(socket) = self.neighbour_socket(interface, address) else { return false };
-        let Err(error) = socket.announce(*mac, address, *router) else { return true };
+    pub(super) fn announce(
+        &self,
+        Announcement {
+            interface,
+            mac,
+            router,
+            ..
+        }: &Announcement,
+        address: IpAddr,
+    ) -> bool {
+        let Some(socket) = self.neighbour_socket(interface, address) else {
+            return false;
+        };
+        let Err(error) = socket.announce(*mac, address, *router) else {
+            return true;
+        };
         // A packet socket reports both a full queue and a closed gate as ENOBUFS.
         if error.raw_os_error() != Some(libc::ENOBUFS) {
             tracing::warn!(interface, %address, %error, "announcement not sent");
@@ -82,21 +137,39 @@ impl Transmitter {
     }
 
     pub(super) fn probe(&self, interface: &str, mac: Mac, source: IpAddr, target: Probe) {
-        let Some(socket) = self.neighbour_socket(interface, source) else { return };
+        let Some(socket) = self.neighbour_socket(interface, source) else {
+            return;
+        };
         if let Err(error) = socket.probe(mac, source, target.mac, target.address) {
             tracing::debug!(interface, address = %target.address, %error, "probe not sent");
         }
     }
 
-    pub(super) fn tagged_probe(&self, LanPort { interface, mac, source }: &LanPort, address: IpAddr, tag: Tag) {
-        let Some(socket) = self.neighbour_socket(interface, *source) else { return };
+    pub(super) fn tagged_probe(
+        &self,
+        LanPort {
+            interface,
+            mac,
+            source,
+        }: &LanPort,
+        address: IpAddr,
+        tag: Tag,
+    ) {
+        let Some(socket) = self.neighbour_socket(interface, *source) else {
+            return;
+        };
         if let Err(error) = socket.tagged_probe(*mac, *source, address, tag) {
             tracing::debug!(interface, %address, %error, "probe not sent");
         }
     }
 
     fn neighbour_socket(&self, interface: &str, address: IpAddr) -> Option<&NeighbourSocket> {
-        Some(self.sockets.get(interface)?.neighbour.get(&Family::of(address))?)
+        Some(
+            self.sockets
+                .get(interface)?
+                .neighbour
+                .get(&Family::of(address))?,
+        )
     }
 }
 

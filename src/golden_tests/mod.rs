@@ -30,31 +30,51 @@ const ADVICE: &str = "see tests/formats/README.md";
 
 /// Returns the contents of the golden file `name`. `actual` is its text according to this build.
 fn golden_file(name: &str, actual: &str) -> String {
-    if let Some(path) = env::var_os(WRITE_VARIABLE).map(|directory| Path::new(&directory).join(name))
+    if let Some(path) =
+        env::var_os(WRITE_VARIABLE).map(|directory| Path::new(&directory).join(name))
         && !path.exists()
     {
         fs::write(path, actual).unwrap();
     }
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/golden").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/formats/golden")
+        .join(name);
     fs::read_to_string(path).unwrap_or_default()
 }
 
 fn assert_golden(files: impl IntoIterator<Item = (String, String)>) {
     // All files are written before the first failure.
-    let files = Vec::from_iter(files.into_iter().map(|(name, actual)| (golden_file(&name, &actual), actual, name)));
+    let files = Vec::from_iter(
+        files
+            .into_iter()
+            .map(|(name, actual)| (golden_file(&name, &actual), actual, name)),
+    );
     for (expected, actual, name) in files {
-        for (number, (expected, actual)) in (1..).zip(expected.split('\n').zip(actual.split('\n'))) {
-            assert_eq!(actual, expected, "{name} differs in line {number}; {ADVICE}");
+        for (number, (expected, actual)) in (1..).zip(expected.split('\n').zip(actual.split('\n')))
+        {
+            assert_eq!(
+                actual, expected,
+                "{name} differs in line {number}; {ADVICE}"
+            );
         }
-        assert_eq!(actual.len(), expected.len(), "{name} differs at its end; {ADVICE}");
+        assert_eq!(
+            actual.len(),
+            expected.len(),
+            "{name} differs at its end; {ADVICE}"
+        );
     }
 }
 
 /// Compares each version of `format` with its file. `sections` produce the text of one type each.
 fn assert_format(format: Format, sections: &[(&str, Section)]) {
     assert_golden(format.versions.iter().map(|&version| {
-        let text = sections.iter().map(|(title, section)| format!("# {title}\n{}", section(format, version)));
-        (format!("{}-{version}.txt", format.name.replace(' ', "-")), text.collect())
+        let text = sections
+            .iter()
+            .map(|(title, section)| format!("# {title}\n{}", section(format, version)));
+        (
+            format!("{}-{version}.txt", format.name.replace(' ', "-")),
+            text.collect(),
+        )
     }));
 }
 
@@ -64,9 +84,18 @@ type Section = fn(Format, u8) -> String;
 fn section<T: Serialize + DeserializeOwned>(format: Format, version: u8) -> String {
     let lines = samples::<T>(version).into_iter().map(|(layout, value)| {
         let bytes = format.encode(version, &value);
-        let decoded: T = format.decode(&bytes, bytes.len()).unwrap_or_else(|error| panic!("{layout}: {error}"));
-        assert_eq!(format.encode(LEVELS.newest, &decoded), format.encode(LEVELS.newest, &value), "{layout}");
-        format!("{layout}\n    {}\n", String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))))
+        let decoded: T = format
+            .decode(&bytes, bytes.len())
+            .unwrap_or_else(|error| panic!("{layout}: {error}"));
+        assert_eq!(
+            format.encode(LEVELS.newest, &decoded),
+            format.encode(LEVELS.newest, &value),
+            "{layout}"
+        );
+        format!(
+            "{layout}\n    {}\n",
+            String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")))
+        )
     });
     lines.collect()
 }
@@ -82,9 +111,18 @@ fn wire_format_matches_golden_files() {
             ("cluster request", section::<rpc::Request>),
             ("cluster reply", section::<rpc::Reply>),
             ("rollout request", section::<rollout::message::Request>),
-            ("rollout reply: check", section::<rollout::message::NodeCheck>),
-            ("rollout reply: running", section::<rollout::message::RunningText>),
-            ("rollout reply: report", section::<rollout::message::NodeReport>),
+            (
+                "rollout reply: check",
+                section::<rollout::message::NodeCheck>,
+            ),
+            (
+                "rollout reply: running",
+                section::<rollout::message::RunningText>,
+            ),
+            (
+                "rollout reply: report",
+                section::<rollout::message::NodeReport>,
+            ),
         ],
     );
 }
@@ -106,7 +144,10 @@ fn log_format_matches_golden_files() {
 fn lease_record_format_matches_golden_files() {
     assert_format(
         RECORD,
-        &[("lease record", section::<LeaseRecord>), ("address lists", section::<BTreeMap<String, AddressLists>>)],
+        &[
+            ("lease record", section::<LeaseRecord>),
+            ("address lists", section::<BTreeMap<String, AddressLists>>),
+        ],
     );
 }
 
@@ -141,13 +182,18 @@ fn token_section(_: Format, _: u8) -> String {
 #[test]
 fn json_of_golden_files_is_still_read() {
     fn check<T: Serialize + DeserializeOwned>(name: &str) -> bool {
-        let lines =
-            samples::<T>(FIRST_LEVEL).into_iter().map(|(_, value)| serde_json::to_string(&value).unwrap() + "\n");
+        let lines = samples::<T>(FIRST_LEVEL)
+            .into_iter()
+            .map(|(_, value)| serde_json::to_string(&value).unwrap() + "\n");
         let (name, actual) = (format!("{name}.jsonl"), String::from_iter(lines));
         let golden = golden_file(&name, &actual);
         for line in golden.lines() {
-            let value: T = serde_json::from_str(line).unwrap_or_else(|error| panic!("{name}: {error}; {ADVICE}"));
-            let (new, old) = (serde_json::to_value(value).unwrap(), serde_json::from_str(line).unwrap());
+            let value: T = serde_json::from_str(line)
+                .unwrap_or_else(|error| panic!("{name}: {error}; {ADVICE}"));
+            let (new, old) = (
+                serde_json::to_value(value).unwrap(),
+                serde_json::from_str(line).unwrap(),
+            );
             assert!(extends(&new, &old), "{name}: {old} became {new}; {ADVICE}");
         }
         // Older builds reject a new variant, which has a sample of its own.
@@ -160,15 +206,18 @@ fn json_of_golden_files_is_still_read() {
         check::<Backup>("backup"),
         check::<PeerLinkState>("gossip-link"),
     ];
-    assert_eq!(has_same_variants, [true; 5], "a JSON enum has changed; {ADVICE}");
+    assert_eq!(
+        has_same_variants, [true; 5],
+        "a JSON enum has changed; {ADVICE}"
+    );
 }
 
 /// Whether `new` equals `old` except for additional fields.
 fn extends(new: &Value, old: &Value) -> bool {
     match (new, old) {
-        (Value::Object(new), Value::Object(old)) => {
-            old.iter().all(|(key, old)| new.get(key).is_some_and(|new| extends(new, old)))
-        }
+        (Value::Object(new), Value::Object(old)) => old
+            .iter()
+            .all(|(key, old)| new.get(key).is_some_and(|new| extends(new, old))),
         (Value::Array(new), Value::Array(old)) => {
             new.len() == old.len() && new.iter().zip(old).all(|(new, old)| extends(new, old))
         }

@@ -2,7 +2,9 @@
 
 use hamesh_raft::codec::with_version;
 use serde::de::value::{Error, U32Deserializer};
-use serde::de::{DeserializeOwned, DeserializeSeed, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor};
+use serde::de::{
+    DeserializeOwned, DeserializeSeed, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor,
+};
 use serde::{Deserializer, de};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,18 +17,34 @@ pub fn samples<T: DeserializeOwned>(version: u8) -> Vec<(String, T)> {
     let (mut samples, mut known) = (Vec::new(), BTreeSet::new());
     let mut pending = VecDeque::from([BTreeMap::new()]);
     while let Some(choices) = pending.pop_front() {
-        let mut sampler = Sampler { choices, ..Sampler::default() };
+        let mut sampler = Sampler {
+            choices,
+            ..Sampler::default()
+        };
         let value = match with_version(version, || T::deserialize(&mut sampler)) {
             Ok(value) => value,
             Err(error) if error.to_string().starts_with("needs format level") => continue,
             Err(error) => {
-                panic!("cannot generate the field `{}` of {}: {error}", sampler.field, std::any::type_name::<T>())
+                panic!(
+                    "cannot generate the field `{}` of {}: {error}",
+                    sampler.field,
+                    std::any::type_name::<T>()
+                )
             }
         };
-        for (id, variants) in sampler.enums.into_iter().filter(|(id, _)| known.insert(*id)) {
-            pending.extend(
-                (1..variants).map(|variant| sampler.choices.clone().into_iter().chain([(id, variant)]).collect()),
-            );
+        for (id, variants) in sampler
+            .enums
+            .into_iter()
+            .filter(|(id, _)| known.insert(*id))
+        {
+            pending.extend((1..variants).map(|variant| {
+                sampler
+                    .choices
+                    .clone()
+                    .into_iter()
+                    .chain([(id, variant)])
+                    .collect()
+            }));
         }
         samples.push((sampler.layout, value));
     }
@@ -60,7 +78,11 @@ impl Sampler {
         names: &[&'static str],
         visitor: V,
     ) -> Result<(V::Value, Vec<String>), Error> {
-        let mut elements = Elements { sampler: self, names, layouts: Vec::new() };
+        let mut elements = Elements {
+            sampler: self,
+            names,
+            layouts: Vec::new(),
+        };
         Ok((visitor.visit_seq(&mut elements)?, elements.layouts))
     }
 }
@@ -126,7 +148,11 @@ impl<'de> Deserializer<'de> for &mut Sampler {
         Ok(value)
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -136,11 +162,18 @@ impl<'de> Deserializer<'de> for &mut Sampler {
         Ok(value)
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_tuple<V: Visitor<'de>>(
+        self,
+        length: usize,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         let (value, layouts) = self.elements(&vec![""; length], visitor)?;
         let is_array = length > 2 && layouts.iter().all(|layout| *layout == layouts[0]);
-        self.layout =
-            if is_array { format!("[{}; {length}]", layouts[0]) } else { format!("({})", layouts.join(", ")) };
+        self.layout = if is_array {
+            format!("[{}; {length}]", layouts[0])
+        } else {
+            format!("({})", layouts.join(", "))
+        };
         Ok(value)
     }
 
@@ -154,7 +187,11 @@ impl<'de> Deserializer<'de> for &mut Sampler {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let mut entry = Elements { sampler: &mut *self, names: &["", ""], layouts: Vec::new() };
+        let mut entry = Elements {
+            sampler: &mut *self,
+            names: &["", ""],
+            layouts: Vec::new(),
+        };
         let value = visitor.visit_map(&mut entry)?;
         self.layout = format!("[{}]", entry.layouts.join(" => "));
         Ok(value)
@@ -180,8 +217,13 @@ impl<'de> Deserializer<'de> for &mut Sampler {
         let id = (name, variants[0]);
         self.enums.push((id, variants.len()));
         let index = self.choices.get(&id).copied().unwrap_or(0);
-        let value = visitor.visit_enum(Variant { sampler: &mut *self, index })?;
-        self.layout = format!("{} {}", variants[index], self.layout).trim_end().to_owned();
+        let value = visitor.visit_enum(Variant {
+            sampler: &mut *self,
+            index,
+        })?;
+        self.layout = format!("{} {}", variants[index], self.layout)
+            .trim_end()
+            .to_owned();
         Ok(value)
     }
 }
@@ -196,8 +238,13 @@ struct Elements<'a> {
 impl<'de> SeqAccess<'de> for Elements<'_> {
     type Error = Error;
 
-    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
-        let Some(&name) = self.names.split_off_first() else { return Ok(None) };
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Error> {
+        let Some(&name) = self.names.split_off_first() else {
+            return Ok(None);
+        };
         if !name.is_empty() {
             self.sampler.field = name;
         }
@@ -214,7 +261,10 @@ impl<'de> SeqAccess<'de> for Elements<'_> {
 impl<'de> MapAccess<'de> for Elements<'_> {
     type Error = Error;
 
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Error> {
         self.next_element_seed(seed)
     }
 
@@ -233,7 +283,12 @@ impl<'de> EnumAccess<'de> for Variant<'_> {
     type Variant = Self;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Error> {
-        Ok((seed.deserialize(U32Deserializer::<Error>::new(self.index.try_into().unwrap()))?, self))
+        Ok((
+            seed.deserialize(U32Deserializer::<Error>::new(
+                self.index.try_into().unwrap(),
+            ))?,
+            self,
+        ))
     }
 }
 
@@ -252,7 +307,11 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
         self.sampler.deserialize_tuple(length, visitor)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Error> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         self.sampler.deserialize_struct("", fields, visitor)
     }
 }
@@ -271,7 +330,23 @@ fn samples_cover_the_nested_variants_of_a_version() {
         },
         Added(#[serde(deserialize_with = "Since::<2>::require")] bool),
     }
-    let layouts = |version| Vec::from_iter(samples::<Outer>(version).into_iter().map(|(layout, _)| layout));
-    assert_eq!(layouts(1), ["Empty", "Nested {result: Ok u8?}", "Nested {result: Err str?}"]);
-    assert_eq!(layouts(2)[1..3], ["Nested {added: u8, result: Ok u8?}", "Added bool"]);
+    let layouts = |version| {
+        Vec::from_iter(
+            samples::<Outer>(version)
+                .into_iter()
+                .map(|(layout, _)| layout),
+        )
+    };
+    assert_eq!(
+        layouts(1),
+        [
+            "Empty",
+            "Nested {result: Ok u8?}",
+            "Nested {result: Err str?}"
+        ]
+    );
+    assert_eq!(
+        layouts(2)[1..3],
+        ["Nested {added: u8, result: Ok u8?}", "Added bool"]
+    );
 }

@@ -57,22 +57,40 @@ pub(super) struct ServerEntry<'a> {
 
 impl<'a> ServiceEntry<'a> {
     pub(super) fn servers(self) -> impl Iterator<Item = ServerEntry<'a>> {
-        self.config.servers.iter().enumerate().scan(self.targets, |remaining, (index, config)| {
-            Some(ServerEntry { index, config, targets: remaining.split_off(..config.checks.len())? })
-        })
+        self.config
+            .servers
+            .iter()
+            .enumerate()
+            .scan(self.targets, |remaining, (index, config)| {
+                Some(ServerEntry {
+                    index,
+                    config,
+                    targets: remaining.split_off(..config.checks.len())?,
+                })
+            })
     }
 }
 
 impl Catalog {
     pub(super) fn new(config: Arc<Config>) -> Self {
         let (mut targets, mut target_indices) = (Vec::new(), BTreeMap::new());
-        let (mut services, mut uses, mut factory) = (Vec::new(), Vec::new(), TargetFactory::default());
+        let (mut services, mut uses, mut factory) =
+            (Vec::new(), Vec::new(), TargetFactory::default());
         let mut instance_targets = BTreeMap::<InstanceName, Vec<TargetIndex>>::new();
         for (index, (name, service)) in config.services.iter().enumerate() {
             let mut used = Vec::new();
-            for (id, target) in service.servers.iter().flat_map(|server| factory.create_targets(server)) {
+            for (id, target) in service
+                .servers
+                .iter()
+                .flat_map(|server| factory.create_targets(server))
+            {
                 let target = *target_indices.entry(id).or_insert_with(|| {
-                    targets.push(TargetEntry { id, target, holder_only: true, standalone: false });
+                    targets.push(TargetEntry {
+                        id,
+                        target,
+                        holder_only: true,
+                        standalone: false,
+                    });
                     targets.len() - 1
                 });
                 targets[target].standalone |= service.vip.is_none();
@@ -81,16 +99,28 @@ impl Catalog {
                 used.push(target);
             }
             if let Some(instance) = &service.vip {
-                instance_targets.entry(instance.clone()).or_default().extend(&used);
+                instance_targets
+                    .entry(instance.clone())
+                    .or_default()
+                    .extend(&used);
             }
             services.push((name.clone(), used.into()));
         }
         targets.shrink_to_fit();
         sort_unique(&mut uses);
         instance_targets.values_mut().for_each(sort_unique);
-        let is_bfd = |index: &TargetIndex| matches!(targets[*index].target.check.probe, Probe::Bfd(_));
+        let is_bfd =
+            |index: &TargetIndex| matches!(targets[*index].target.check.probe, Probe::Bfd(_));
         let bfd_targets = (0..targets.len()).filter(is_bfd).collect();
-        Self { config, services, targets, target_indices, uses, instance_targets, bfd_targets }
+        Self {
+            config,
+            services,
+            targets,
+            target_indices,
+            uses,
+            instance_targets,
+            bfd_targets,
+        }
     }
 
     pub(super) fn settings(&self) -> HealthConfig {
@@ -103,7 +133,12 @@ impl Catalog {
 
     pub(super) fn service(&self, index: ServiceIndex) -> ServiceEntry<'_> {
         let (name, targets) = &self.services[index];
-        ServiceEntry { index, name, config: &self.config.services[name], targets }
+        ServiceEntry {
+            index,
+            name,
+            config: &self.config.services[name],
+            targets,
+        }
     }
 
     pub(super) fn services(&self) -> impl Iterator<Item = ServiceEntry<'_>> {
@@ -111,7 +146,13 @@ impl Catalog {
     }
 
     pub(super) fn find_service(&self, name: &str) -> Option<ServiceEntry<'_>> {
-        Some(self.service(self.services.binary_search_by_key(&name, |(name, _)| name).ok()?))
+        Some(
+            self.service(
+                self.services
+                    .binary_search_by_key(&name, |(name, _)| name)
+                    .ok()?,
+            ),
+        )
     }
 
     pub(super) fn targets(&self) -> &[TargetEntry] {
@@ -124,18 +165,28 @@ impl Catalog {
 
     /// All targets in the order of their IDs, which is unrelated to their addresses.
     pub(super) fn targets_by_id(&self) -> impl Iterator<Item = (TargetIndex, &TargetEntry)> {
-        self.target_indices.values().map(|index| (*index, &self.targets[*index]))
+        self.target_indices
+            .values()
+            .map(|index| (*index, &self.targets[*index]))
     }
 
     /// The services that use `target`.
-    pub(super) fn services_of(&self, target: TargetIndex) -> impl Iterator<Item = ServiceEntry<'_>> {
+    pub(super) fn services_of(
+        &self,
+        target: TargetIndex,
+    ) -> impl Iterator<Item = ServiceEntry<'_>> {
         let following = &self.uses[self.uses.partition_point(|(other, _)| *other < target)..];
-        following.iter().take_while(move |(other, _)| *other == target).map(|(_, service)| self.service(*service))
+        following
+            .iter()
+            .take_while(move |(other, _)| *other == target)
+            .map(|(_, service)| self.service(*service))
     }
 
     /// The targets of all services of `instance`, without repetitions.
     pub(super) fn targets_of(&self, instance: &str) -> &[TargetIndex] {
-        self.instance_targets.get(instance).map_or(&[], Vec::as_slice)
+        self.instance_targets
+            .get(instance)
+            .map_or(&[], Vec::as_slice)
     }
 
     pub(super) fn bfd_targets(&self) -> &[TargetIndex] {
@@ -157,14 +208,28 @@ impl TargetFactory {
         if !self.checks.iter().map(Arc::as_ref).eq(server.checks.iter()) {
             self.checks = server.checks.iter().cloned().map(Arc::new).collect();
         }
-        let targets = self.checks.clone().into_iter().map(|check| Target::new(server.address, check));
-        targets.map(|target| (self.identify(&target), target)).collect()
+        let targets = self
+            .checks
+            .clone()
+            .into_iter()
+            .map(|check| Target::new(server.address, check));
+        targets
+            .map(|target| (self.identify(&target), target))
+            .collect()
     }
 
     fn identify(&mut self, target: &Target) -> TargetId {
         let (first, options) = (target.id(0), &target.check.connect);
-        let next_index = self.source_indices.range((first, None, 0)..).take_while(|((id, ..), _)| *id == first).count();
-        match *self.source_indices.entry((first, options.source, options.source_port)).or_insert(next_index) {
+        let next_index = self
+            .source_indices
+            .range((first, None, 0)..)
+            .take_while(|((id, ..), _)| *id == first)
+            .count();
+        match *self
+            .source_indices
+            .entry((first, options.source, options.source_port))
+            .or_insert(next_index)
+        {
             0 => first,
             index => target.id(index),
         }

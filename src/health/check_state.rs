@@ -48,14 +48,22 @@ impl CheckState {
 
     /// `None` until the first success, `fall` consecutive failures, or excessive loss.
     pub(super) fn state(&self) -> Option<TargetState> {
-        if self.excessive_loss().is_some() { Some(TargetState::Down) } else { self.state }
+        if self.excessive_loss().is_some() {
+            Some(TargetState::Down)
+        } else {
+            self.state
+        }
     }
 
     /// Returns the number of failures and the window size if the loss limit is exceeded.
     fn excessive_loss(&self) -> Option<(u32, u8)> {
-        let LossPolicy { window, max_failures } = self.check.loss?;
+        let LossPolicy {
+            window,
+            max_failures,
+        } = self.check.loss?;
         let failures = (self.history & !(u128::MAX << window)).count_ones();
-        (self.result_count >= window && failures > u32::from(max_failures)).then_some((failures, window))
+        (self.result_count >= window && failures > u32::from(max_failures))
+            .then_some((failures, window))
     }
 
     /// Whether probes were attempted, but none could run.
@@ -70,19 +78,35 @@ impl CheckState {
 
     /// The error that took the target down. Unlike [`Self::last_error`] it is stable, which avoids gossip updates.
     pub(super) fn down_reason(&self) -> Option<&str> {
-        self.down_reason.as_deref().filter(|_| self.state() == Some(TargetState::Down))
+        self.down_reason
+            .as_deref()
+            .filter(|_| self.state() == Some(TargetState::Down))
     }
 
     /// The adjustment from the latest success, and the reduction for slow responses.
     pub(super) fn weight(&self) -> ObservedWeight {
-        let percent = self.check.slow.filter(|_| self.is_slow).map_or(100, |slow| slow.weight_percent);
-        ObservedWeight { adjustment: self.adjustment, percent }
+        let percent = self
+            .check
+            .slow
+            .filter(|_| self.is_slow)
+            .map_or(100, |slow| slow.weight_percent);
+        ObservedWeight {
+            adjustment: self.adjustment,
+            percent,
+        }
     }
 
     /// The result as other directors receive it. A target that is down has no weight.
     pub(super) fn observation(&self) -> Option<Observation> {
         let state = self.state()?;
-        Some(if state == TargetState::Up { Observation { state, weight: self.weight() } } else { state.into() })
+        Some(if state == TargetState::Up {
+            Observation {
+                state,
+                weight: self.weight(),
+            }
+        } else {
+            state.into()
+        })
     }
 
     /// The duration of the latest successful probe.
@@ -128,10 +152,20 @@ impl CheckState {
 
     /// Records a result. Returns whether the state, the weight or [`Self::was_always_skipped`] has changed.
     pub(super) fn record(&mut self, now: Duration, report: CheckReport) -> bool {
-        let (state, weight, always_skipped) = (self.state(), self.weight(), self.was_always_skipped());
-        let slow = self.check.slow.filter(|slow| report.elapsed > slow.threshold);
+        let (state, weight, always_skipped) =
+            (self.state(), self.weight(), self.was_always_skipped());
+        let slow = self
+            .check
+            .slow
+            .filter(|slow| report.elapsed > slow.threshold);
         let result = match (report.result, slow) {
-            (CheckResult::Up(_), Some(SlowPolicy { threshold, weight_percent: 0 })) => {
+            (
+                CheckResult::Up(_),
+                Some(SlowPolicy {
+                    threshold,
+                    weight_percent: 0,
+                }),
+            ) => {
                 let (elapsed, limit) = (report.elapsed.as_millis(), threshold.as_millis());
                 CheckResult::Down(format!("response took {elapsed}ms, limit is {limit}ms"))
             }
@@ -143,8 +177,16 @@ impl CheckState {
         };
         let (observed, required) = match result {
             CheckResult::Up(adjustment) => {
-                (self.last_error, self.adjustment, self.response_time) = (None, adjustment, Some(report.elapsed));
-                (TargetState::Up, if self.state.is_none() { 1 } else { self.check.rise })
+                (self.last_error, self.adjustment, self.response_time) =
+                    (None, adjustment, Some(report.elapsed));
+                (
+                    TargetState::Up,
+                    if self.state.is_none() {
+                        1
+                    } else {
+                        self.check.rise
+                    },
+                )
             }
             CheckResult::Down(error) => {
                 self.last_error = Some(error.into());
@@ -158,14 +200,28 @@ impl CheckState {
         };
         self.history = self.history << 1 | u128::from(observed == TargetState::Down);
         self.result_count = self.result_count.saturating_add(1);
-        if let Some((failures, window)) = self.excessive_loss().filter(|_| observed == TargetState::Up) {
+        if let Some((failures, window)) = self
+            .excessive_loss()
+            .filter(|_| observed == TargetState::Up)
+        {
             self.last_error = Some(format!("{failures} of the last {window} probes failed").into());
         }
-        self.streak = if self.state == Some(observed) { 0 } else { self.streak + 1 };
+        self.streak = if self.state == Some(observed) {
+            0
+        } else {
+            self.streak + 1
+        };
         if self.streak >= required {
             (self.state, self.streak) = (Some(observed), 0);
         }
-        self.schedule_next(now, if self.streak > 0 { self.check.retry_interval } else { self.check.interval });
+        self.schedule_next(
+            now,
+            if self.streak > 0 {
+                self.check.retry_interval
+            } else {
+                self.check.interval
+            },
+        );
         if state != self.state() {
             self.down_reason.clone_from(&self.last_error);
         }
@@ -173,15 +229,29 @@ impl CheckState {
     }
 
     fn record_speed(&mut self, is_slow: bool) {
-        self.slow_streak = if is_slow == self.is_slow { 0 } else { self.slow_streak + 1 };
-        if self.slow_streak >= if is_slow { self.check.fall } else { self.check.rise } {
+        self.slow_streak = if is_slow == self.is_slow {
+            0
+        } else {
+            self.slow_streak + 1
+        };
+        if self.slow_streak
+            >= if is_slow {
+                self.check.fall
+            } else {
+                self.check.rise
+            }
+        {
             (self.is_slow, self.slow_streak) = (is_slow, 0);
         }
     }
 
     /// The interval runs from the start of the previous probe. Missed probes are not made up.
     fn schedule_next(&mut self, now: Duration, interval: Duration) {
-        self.next_probe = self.probe_started.take().map_or(now, |started| started + interval).max(now);
+        self.next_probe = self
+            .probe_started
+            .take()
+            .map_or(now, |started| started + interval)
+            .max(now);
     }
 }
 
@@ -196,8 +266,16 @@ mod tests {
     }
 
     fn settings() -> Check {
-        let slow = Some(SlowPolicy { threshold: ms(800), weight_percent: 0 });
-        Check { interval: ms(2_000), retry_interval: ms(500), slow, ..fixtures::check(Probe::Tcp) }
+        let slow = Some(SlowPolicy {
+            threshold: ms(800),
+            weight_percent: 0,
+        });
+        Check {
+            interval: ms(2_000),
+            retry_interval: ms(500),
+            slow,
+            ..fixtures::check(Probe::Tcp)
+        }
     }
 
     fn check() -> CheckState {
@@ -205,11 +283,17 @@ mod tests {
     }
 
     fn success() -> CheckReport {
-        CheckReport { result: CheckResult::Up(WeightAdjustment::Configured), elapsed: ms(1) }
+        CheckReport {
+            result: CheckResult::Up(WeightAdjustment::Configured),
+            elapsed: ms(1),
+        }
     }
 
     fn failure() -> CheckReport {
-        CheckReport { result: CheckResult::Down("refused".to_owned()), elapsed: ms(1) }
+        CheckReport {
+            result: CheckResult::Down("refused".to_owned()),
+            elapsed: ms(1),
+        }
     }
 
     /// Records successes (`+`) and failures (`-`), and returns the state after each.
@@ -229,9 +313,17 @@ mod tests {
 
     #[test]
     fn state_changes_after_consecutive_results() {
-        assert_eq!(play(&mut check(), "+-+--+---"), "uuuuuuuud", "a success resets the count");
+        assert_eq!(
+            play(&mut check(), "+-+--+---"),
+            "uuuuuuuud",
+            "a success resets the count"
+        );
         assert_eq!(play(&mut check(), "---+-++"), "??ddddu");
-        assert_eq!(play(&mut check(), "--+"), "??u", "the first success is enough");
+        assert_eq!(
+            play(&mut check(), "--+"),
+            "??u",
+            "the first success is enough"
+        );
     }
 
     #[test]
@@ -249,14 +341,24 @@ mod tests {
             "uses the retry interval"
         );
         check.start_probe(ms(2_600));
-        assert_eq!(check.next_probe(), None, "a running probe delays the next one");
+        assert_eq!(
+            check.next_probe(),
+            None,
+            "a running probe delays the next one"
+        );
         check.record(ms(9_000), success());
-        assert_eq!((check.next_probe(), check.last_error()), (Some(ms(9_000)), None));
+        assert_eq!(
+            (check.next_probe(), check.last_error()),
+            (Some(ms(9_000)), None)
+        );
     }
 
     #[test]
     fn intermittent_loss_takes_target_down() {
-        let loss = Some(LossPolicy { window: 6, max_failures: 2 });
+        let loss = Some(LossPolicy {
+            window: 6,
+            max_failures: 2,
+        });
         let mut check = CheckState::new(Check { loss, ..settings() }.into(), ms(0));
         assert_eq!(play(&mut check, "+-+-+-"), "uuuuud", "three of six");
         assert_eq!(check.last_error(), Some("refused"));
@@ -269,22 +371,46 @@ mod tests {
     fn slow_response_counts_as_failure() {
         let mut check = check();
         for _ in 0..3 {
-            check.record(ms(0), CheckReport { elapsed: ms(801), ..success() });
+            check.record(
+                ms(0),
+                CheckReport {
+                    elapsed: ms(801),
+                    ..success()
+                },
+            );
         }
         assert_eq!(
             (check.state(), check.last_error()),
-            (Some(TargetState::Down), Some("response took 801ms, limit is 800ms"))
+            (
+                Some(TargetState::Down),
+                Some("response took 801ms, limit is 800ms")
+            )
         );
-        check.record(ms(0), CheckReport { elapsed: ms(800), ..success() });
+        check.record(
+            ms(0),
+            CheckReport {
+                elapsed: ms(800),
+                ..success()
+            },
+        );
         assert_eq!(check.last_error(), None);
     }
 
     #[test]
     fn consecutive_slow_responses_reduce_weight() {
-        let slow = Some(SlowPolicy { threshold: ms(800), weight_percent: 40 });
+        let slow = Some(SlowPolicy {
+            threshold: ms(800),
+            weight_percent: 40,
+        });
         let mut check = CheckState::new(Check { slow, ..settings() }.into(), ms(0));
         let mut response_time = |millis| {
-            let changed = check.record(ms(0), CheckReport { elapsed: ms(millis), ..success() });
+            let changed = check.record(
+                ms(0),
+                CheckReport {
+                    elapsed: ms(millis),
+                    ..success()
+                },
+            );
             (check.weight().percent, changed)
         };
         assert_eq!(
@@ -292,9 +418,18 @@ mod tests {
             [(100, true), (100, false), (100, false)],
             "up, but not yet slow"
         );
-        assert_eq!([900, 900, 900].map(&mut response_time), [(100, false), (100, false), (40, true)]);
-        assert_eq!([100, 900, 100, 100].map(&mut response_time), [(40, false), (40, false), (40, false), (100, true)]);
-        assert_eq!((check.state(), check.last_error()), (Some(TargetState::Up), None));
+        assert_eq!(
+            [900, 900, 900].map(&mut response_time),
+            [(100, false), (100, false), (40, true)]
+        );
+        assert_eq!(
+            [100, 900, 100, 100].map(&mut response_time),
+            [(40, false), (40, false), (40, false), (100, true)]
+        );
+        assert_eq!(
+            (check.state(), check.last_error()),
+            (Some(TargetState::Up), None)
+        );
     }
 
     #[test]
@@ -303,20 +438,40 @@ mod tests {
         assert_eq!(play(&mut check, "+--"), "uuu");
         for _ in 0..5 {
             check.start_probe(ms(0));
-            let skipped = CheckReport { result: CheckResult::Skipped("no socket".to_owned()), elapsed: ms(0) };
+            let skipped = CheckReport {
+                result: CheckResult::Skipped("no socket".to_owned()),
+                elapsed: ms(0),
+            };
             assert!(!check.record(ms(0), skipped));
         }
-        assert_eq!((check.state(), check.last_error()), (Some(TargetState::Up), Some("no socket")));
-        assert_eq!(play(&mut check, "-"), "d", "skipped probes do not reset the count");
+        assert_eq!(
+            (check.state(), check.last_error()),
+            (Some(TargetState::Up), Some("no socket"))
+        );
+        assert_eq!(
+            play(&mut check, "-"),
+            "d",
+            "skipped probes do not reset the count"
+        );
     }
 
     #[test]
     fn weight_change_is_reported() {
         let mut check = check();
-        let report = |adjustment| CheckReport { result: CheckResult::Up(adjustment), elapsed: ms(3) };
-        let changes = [WeightAdjustment::Absolute(7), WeightAdjustment::Absolute(7), WeightAdjustment::Relative(-1)]
-            .map(|adjustment| check.record(ms(0), report(adjustment)));
+        let report = |adjustment| CheckReport {
+            result: CheckResult::Up(adjustment),
+            elapsed: ms(3),
+        };
+        let changes = [
+            WeightAdjustment::Absolute(7),
+            WeightAdjustment::Absolute(7),
+            WeightAdjustment::Relative(-1),
+        ]
+        .map(|adjustment| check.record(ms(0), report(adjustment)));
         assert_eq!(changes, [true, false, true]);
-        assert_eq!((check.weight().adjustment, check.response_time()), (WeightAdjustment::Relative(-1), Some(ms(3))));
+        assert_eq!(
+            (check.weight().adjustment, check.response_time()),
+            (WeightAdjustment::Relative(-1), Some(ms(3)))
+        );
     }
 }

@@ -88,7 +88,12 @@ impl HealthChecker {
             probes: JoinSet::new(),
         };
         thread::spawn("checks", move || driver.run(shutdown_rx))?;
-        Ok(Self { monitor, durations, lvs, shutdown })
+        Ok(Self {
+            monitor,
+            durations,
+            lvs,
+            shutdown,
+        })
     }
 
     /// Returns the state of all services, including the IPVS counters. See [`HealthMonitor::status`].
@@ -103,7 +108,12 @@ impl HealthChecker {
     }
 
     /// See [`HealthMonitor::service_page`].
-    pub fn service_page(&self, name: &str, query: &ServerQuery, names: &NodeNames) -> Option<ServicePage> {
+    pub fn service_page(
+        &self,
+        name: &str,
+        query: &ServerQuery,
+        names: &NodeNames,
+    ) -> Option<ServicePage> {
         let stats = self.lvs.status().stats;
         lock(&self.monitor).service_page(name, query, names, &stats)
     }
@@ -111,7 +121,9 @@ impl HealthChecker {
     /// Queues the final notifications of the services with `omega`. Waits for at most one second.
     pub async fn shutdown(&self) {
         let (done, completion) = oneshot::channel();
-        if self.shutdown.try_send(done).is_err() || timeout(SHUTDOWN_TIMEOUT, completion).await.is_err() {
+        if self.shutdown.try_send(done).is_err()
+            || timeout(SHUTDOWN_TIMEOUT, completion).await.is_err()
+        {
             tracing::warn!("cannot send shutdown notifications for real servers");
         }
     }
@@ -134,7 +146,9 @@ impl Driver {
         self.handles.bfd.mark_changed();
         self.apply_cluster_state().await;
         loop {
-            let delay = lock(&self.monitor).next_deadline().map(|deadline| LeaseInstant::now().wait_time(deadline));
+            let delay = lock(&self.monitor)
+                .next_deadline()
+                .map(|deadline| LeaseInstant::now().wait_time(deadline));
             tokio::select! {
                 Some(result) = self.probes.join_next() => {
                     self.complete_probe(result).await;
@@ -164,8 +178,16 @@ impl Driver {
     }
 
     fn start_probes(&mut self) {
-        for (id, Target { address, check }) in self.due.drain(..PROBE_BATCH_SIZE.min(self.due.len())) {
-            self.probes.spawn(async move { (id, check.probe.type_name(), probe::run(address, &check).await) });
+        for (id, Target { address, check }) in
+            self.due.drain(..PROBE_BATCH_SIZE.min(self.due.len()))
+        {
+            self.probes.spawn(async move {
+                (
+                    id,
+                    check.probe.type_name(),
+                    probe::run(address, &check).await,
+                )
+            });
         }
     }
 
@@ -190,33 +212,55 @@ impl Driver {
             CheckResult::Down(_) => "down",
             CheckResult::Skipped(_) => "skipped",
         };
-        lock(&self.durations).entry([check_type, result]).or_default().record(report.elapsed);
+        lock(&self.durations)
+            .entry([check_type, result])
+            .or_default()
+            .record(report.elapsed);
     }
 
     async fn apply_cluster_state(&mut self) {
         // A borrow of the view blocks Raft, so it must end before this thread waits for the monitor's lock.
         let state = self.handles.view.borrow_and_update().state.clone();
         let config = self.config.clone();
-        let groups = state.groups.keys().filter(|group| state.holder_node(group) == Some(self.handles.node));
-        let held = groups.flat_map(|group| config.instances_of(group)).collect();
-        self.dispatch(Event::Overrides(state.server_overrides.clone())).await;
+        let groups = state
+            .groups
+            .keys()
+            .filter(|group| state.holder_node(group) == Some(self.handles.node));
+        let held = groups
+            .flat_map(|group| config.instances_of(group))
+            .collect();
+        self.dispatch(Event::Overrides(state.server_overrides.clone()))
+            .await;
         self.dispatch(Event::HeldInstances(held)).await;
         // A state without this node's session can be too old to list the announcing directors and the overrides.
         if state.has_session(self.handles.node) {
-            let local = config.instances.iter().filter(|(_, instance)| instance.priority.is_some());
+            let local = config
+                .instances
+                .iter()
+                .filter(|(_, instance)| instance.priority.is_some());
             let anycast = local.filter(|(_, instance)| instance.mode == VipMode::Anycast);
-            let anycast =
-                anycast.map(|(name, _)| (name.clone(), anycast_holders(&state, name).into_iter().collect())).collect();
+            let anycast = anycast
+                .map(|(name, _)| {
+                    (
+                        name.clone(),
+                        anycast_holders(&state, name).into_iter().collect(),
+                    )
+                })
+                .collect();
             self.dispatch(Event::AnycastInstances(anycast)).await;
         }
     }
 
     async fn apply_bfd_state(&mut self) {
         let sessions = self.handles.bfd.borrow_and_update().clone();
-        let results = sessions.into_iter().filter_map(|SessionStatus { name, up, reason, .. }| match up? {
-            true => Some((name, CheckResult::Up(WeightAdjustment::Configured))),
-            false => Some((name, CheckResult::Down(reason.unwrap_or_default()))),
-        });
+        let results = sessions.into_iter().filter_map(
+            |SessionStatus {
+                 name, up, reason, ..
+             }| match up? {
+                true => Some((name, CheckResult::Up(WeightAdjustment::Configured))),
+                false => Some((name, CheckResult::Down(reason.unwrap_or_default()))),
+            },
+        );
         self.dispatch(Event::BfdSessions(results.collect())).await;
     }
 
@@ -224,10 +268,16 @@ impl Driver {
     /// servers is in effect, or the first of an anycast VIP's holders, or else the first director that has a lease session.
     fn is_responsible_for(&self, vip: Option<&str>) -> bool {
         let (state, config) = (self.handles.view.borrow().state.clone(), &self.config);
-        let holder = vip
-            .and_then(|vip| anycast_holders(&state, vip).into_iter().min().or(state.holder_node(config.group_of(vip))));
+        let holder = vip.and_then(|vip| {
+            anycast_holders(&state, vip)
+                .into_iter()
+                .min()
+                .or(state.holder_node(config.group_of(vip)))
+        });
         let first = || state.sessions.values().map(|session| session.node).min();
-        holder.or_else(first).is_none_or(|node| node == self.handles.node)
+        holder
+            .or_else(first)
+            .is_none_or(|node| node == self.handles.node)
     }
 
     async fn dispatch(&mut self, event: Event) {
@@ -237,7 +287,9 @@ impl Driver {
                 Action::RunCheck(id, target) => self.due.push_back((id, target)),
                 Action::Publish(key, Some(value)) => self.handles.gossip.set_fact(key, value),
                 Action::Publish(key, None) => self.handles.gossip.remove_fact(key),
-                Action::Notify(change) => self.handles.notifications.send_service_change(change).await,
+                Action::Notify(change) => {
+                    self.handles.notifications.send_service_change(change).await
+                }
                 Action::Changed(change) if self.is_responsible_for(change.vip.as_deref()) => {
                     self.handles.history.record(describe(change));
                 }
@@ -259,13 +311,39 @@ impl Driver {
     }
 }
 
-fn describe(HealthChange { service, vip, server, up, reason }: HealthChange) -> NewEvent {
-    let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+fn describe(
+    HealthChange {
+        service,
+        vip,
+        server,
+        up,
+        reason,
+    }: HealthChange,
+) -> NewEvent {
+    let reason = reason
+        .map(|reason| format!(": {reason}"))
+        .unwrap_or_default();
     let (code, severity, message) = match (server, up) {
-        (Some(server), true) => ("server_up", Severity::Info, format!("real server {server} is up")),
-        (Some(server), false) => ("server_down", Severity::Warning, format!("real server {server} is down{reason}")),
-        (None, true) => ("service_up", Severity::Info, "has enough healthy real servers".to_owned()),
-        (None, false) => ("service_down", Severity::Critical, "has too few healthy real servers".to_owned()),
+        (Some(server), true) => (
+            "server_up",
+            Severity::Info,
+            format!("real server {server} is up"),
+        ),
+        (Some(server), false) => (
+            "server_down",
+            Severity::Warning,
+            format!("real server {server} is down{reason}"),
+        ),
+        (None, true) => (
+            "service_up",
+            Severity::Info,
+            "has enough healthy real servers".to_owned(),
+        ),
+        (None, false) => (
+            "service_down",
+            Severity::Critical,
+            "has too few healthy real servers".to_owned(),
+        ),
     };
     NewEvent::new(EventKind::Server, code, severity, &service, message).with_vips(vip)
 }

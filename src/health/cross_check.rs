@@ -78,7 +78,10 @@ impl CrossChecks {
             }
             self.sent.entry(*target).or_insert_with(|| {
                 self.last_number += 1;
-                SentRequest { number: self.last_number, replied_at: None }
+                SentRequest {
+                    number: self.last_number,
+                    replied_at: None,
+                }
             });
         }
     }
@@ -95,11 +98,17 @@ impl CrossChecks {
         let mut previous = std::mem::take(&mut self.received);
         for (peer, facts) in peers {
             for (target, number) in parse_list(facts, REQUESTS_KEY) {
-                let known = previous.remove(&(target, *peer)).filter(|request| request.number == number);
+                let known = previous
+                    .remove(&(target, *peer))
+                    .filter(|request| request.number == number);
                 if known.is_none() {
                     to_probe.push(target);
                 }
-                let request = known.unwrap_or(ReceivedRequest { number, arrived_at: now, is_reached: false });
+                let request = known.unwrap_or(ReceivedRequest {
+                    number,
+                    arrived_at: now,
+                    is_reached: false,
+                });
                 self.received.insert((target, *peer), request);
             }
         }
@@ -119,16 +128,26 @@ impl CrossChecks {
 
     /// Whether a request or a reply for `target` has arrived after `time`.
     pub(super) fn has_message_after(&self, target: TargetId, time: Duration) -> bool {
-        let replied_at = self.sent.get(&target).and_then(|request| request.replied_at);
-        let requests = self.received.range((target, NodeId(0))..=(target, NodeId(u64::MAX)));
-        let mut arrivals = requests.map(|(_, request)| request.arrived_at).chain(replied_at);
+        let replied_at = self
+            .sent
+            .get(&target)
+            .and_then(|request| request.replied_at);
+        let requests = self
+            .received
+            .range((target, NodeId(0))..=(target, NodeId(u64::MAX)));
+        let mut arrivals = requests
+            .map(|(_, request)| request.arrived_at)
+            .chain(replied_at);
         arrivals.any(|arrival| arrival > time)
     }
 
     /// Records a successful probe that began at `started`. Returns whether it answers a request.
     pub(super) fn record_success(&mut self, target: TargetId, started: Duration) -> bool {
         let mut has_answered = false;
-        for (_, request) in self.received.range_mut((target, NodeId(0))..=(target, NodeId(u64::MAX))) {
+        for (_, request) in self
+            .received
+            .range_mut((target, NodeId(0))..=(target, NodeId(u64::MAX)))
+        {
             if !request.is_reached && request.arrived_at <= started {
                 request.is_reached = true;
                 has_answered = true;
@@ -139,7 +158,10 @@ impl CrossChecks {
 
     /// Records a failed probe that began at `started`. Returns whether it confirms the failure.
     pub(super) fn record_failure(&mut self, target: TargetId, started: Duration) -> bool {
-        let replied_at = self.sent.get(&target).and_then(|request| request.replied_at);
+        let replied_at = self
+            .sent
+            .get(&target)
+            .and_then(|request| request.replied_at);
         if replied_at.is_none_or(|replied_at| started < replied_at) {
             return false;
         }
@@ -155,17 +177,30 @@ impl CrossChecks {
     /// Returns the facts that have changed since the last call. `None` deletes the key.
     pub(super) fn take_changes(&mut self) -> Vec<(String, Option<String>)> {
         let mut facts = BTreeMap::<String, String>::new();
-        let mut append = |key, target, number| facts.entry(key).or_default().push_str(&format!("{target}:{number};"));
+        let mut append = |key, target, number| {
+            facts
+                .entry(key)
+                .or_default()
+                .push_str(&format!("{target}:{number};"))
+        };
         for (target, request) in &self.sent {
             append(REQUESTS_KEY.to_owned(), target, request.number);
         }
-        for ((target, peer), request) in self.received.iter().filter(|(_, request)| request.is_reached) {
+        for ((target, peer), request) in self
+            .received
+            .iter()
+            .filter(|(_, request)| request.is_reached)
+        {
             append(replies_key(*peer), target, request.number);
         }
 
         let keys: BTreeSet<&String> = facts.keys().chain(self.published.keys()).collect();
-        let changed = keys.into_iter().filter(|key| facts.get(*key) != self.published.get(*key));
-        let changes = changed.map(|key| (key.clone(), facts.get(key).cloned())).collect();
+        let changed = keys
+            .into_iter()
+            .filter(|key| facts.get(*key) != self.published.get(*key));
+        let changes = changed
+            .map(|key| (key.clone(), facts.get(key).cloned()))
+            .collect();
         self.published = facts;
         changes
     }
@@ -176,7 +211,10 @@ fn parse_list(facts: &Facts, key: &str) -> impl Iterator<Item = (TargetId, u64)>
     let entries = facts.get(key).into_iter().flat_map(|list| list.split(';'));
     entries.take(MAX_REQUESTS).filter_map(|entry| {
         let (target, number) = entry.split_once(':')?;
-        Some((TargetId(u64::from_str_radix(target, 16).ok()?), number.parse().ok()?))
+        Some((
+            TargetId(u64::from_str_radix(target, 16).ok()?),
+            number.parse().ok()?,
+        ))
     })
 }
 
@@ -194,7 +232,10 @@ mod tests {
 
     fn facts_of(node: NodeId, checks: &mut CrossChecks) -> BTreeMap<NodeId, Arc<Facts>> {
         checks.take_changes();
-        let facts = checks.published.iter().map(|(key, fact)| (key.clone(), fact.as_str().into()));
+        let facts = checks
+            .published
+            .iter()
+            .map(|(key, fact)| (key.clone(), fact.as_str().into()));
         [(node, Arc::new(facts.collect()))].into()
     }
 
@@ -204,12 +245,18 @@ mod tests {
         director.request(&[TARGET].into());
         assert!(!director.record_failure(TARGET, at(1)));
 
-        assert_eq!(peer.receive(at(2), PEER, &facts_of(DIRECTOR, &mut director)), [TARGET]);
+        assert_eq!(
+            peer.receive(at(2), PEER, &facts_of(DIRECTOR, &mut director)),
+            [TARGET]
+        );
         assert!(!peer.record_success(TARGET, at(1)));
         assert!(peer.has_message_after(TARGET, at(1)));
         assert!(peer.record_success(TARGET, at(3)));
 
-        assert_eq!(director.receive(at(4), DIRECTOR, &facts_of(PEER, &mut peer)), [TARGET]);
+        assert_eq!(
+            director.receive(at(4), DIRECTOR, &facts_of(PEER, &mut peer)),
+            [TARGET]
+        );
         assert!(!director.record_failure(TARGET, at(3)));
         assert!(director.record_failure(TARGET, at(4)));
         assert!(director.is_confirmed(TARGET));
@@ -224,7 +271,10 @@ mod tests {
 
         director.cancel(TARGET);
         director.request(&[TARGET].into());
-        assert_eq!(director.receive(at(2), DIRECTOR, &facts_of(PEER, &mut peer)), []);
+        assert_eq!(
+            director.receive(at(2), DIRECTOR, &facts_of(PEER, &mut peer)),
+            []
+        );
         assert!(!director.record_failure(TARGET, at(3)));
     }
 

@@ -5,7 +5,8 @@
 //! here. Append a new field only if it differs from its default, to preserve existing identifiers.
 
 use crate::config::{
-    BodyPattern, Check, ConnectOptions, HttpProbe, HttpVersion, LossPolicy, Probe, SlowPolicy, TlsFiles, UdpReply,
+    BodyPattern, Check, ConnectOptions, HttpProbe, HttpVersion, LossPolicy, Probe, SlowPolicy,
+    TlsFiles, UdpReply,
 };
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -14,18 +15,50 @@ use std::time::Duration;
 
 /// `source_index` distinguishes checks that differ only in their source address or port.
 pub(super) fn encode_target(address: SocketAddr, check: &Check, source_index: usize) -> String {
-    let Check { probe, connect, interval, retry_interval, timeout, warmup: _, fall, rise, slow, loss } = check;
+    let Check {
+        probe,
+        connect,
+        interval,
+        retry_interval,
+        timeout,
+        warmup: _,
+        fall,
+        rise,
+        slow,
+        loss,
+    } = check;
     // The target's address already includes the destination overrides. The source differs between directors.
-    let ConnectOptions { address: _, port: _, source: _, source_port: _, interface, mark, timeout: connect_timeout } =
-        connect;
+    let ConnectOptions {
+        address: _,
+        port: _,
+        source: _,
+        source_port: _,
+        interface,
+        mark,
+        timeout: connect_timeout,
+    } = connect;
     json!([
         address.to_string(),
         encode_probe(probe),
         [interface, mark, connect_timeout.map(encode_duration)],
-        [encode_duration(*interval), encode_duration(*retry_interval), encode_duration(*timeout)],
+        [
+            encode_duration(*interval),
+            encode_duration(*retry_interval),
+            encode_duration(*timeout)
+        ],
         [fall, rise],
-        slow.map(|SlowPolicy { threshold, weight_percent }| (encode_duration(threshold), weight_percent)),
-        loss.map(|LossPolicy { window, max_failures }| (window, max_failures)),
+        slow.map(
+            |SlowPolicy {
+                 threshold,
+                 weight_percent,
+             }| (encode_duration(threshold), weight_percent)
+        ),
+        loss.map(
+            |LossPolicy {
+                 window,
+                 max_failures,
+             }| (window, max_failures)
+        ),
         source_index,
     ])
     .to_string()
@@ -36,31 +69,59 @@ fn encode_probe(probe: &Probe) -> Value {
         Probe::Tcp => json!(["tcp"]),
         Probe::Http(http) => encode_http(http),
         Probe::Udp { payload, reply } => {
-            let reply = reply.as_ref().map(|UdpReply { prefix, length }| (prefix, length.start(), length.end()));
+            let reply = reply
+                .as_ref()
+                .map(|UdpReply { prefix, length }| (prefix, length.start(), length.end()));
             json!(["udp", payload, reply])
         }
         Probe::Dns { name, record } => json!(["dns", name, *record as u16]),
         Probe::Smtp { helo } => json!(["smtp", helo]),
         Probe::Ping => json!(["ping"]),
-        Probe::Script { command, dynamic } => json!(["script", command.argv, command.user, dynamic]),
-        Probe::File { path, weight, reverse } => json!(["file", path.to_string_lossy(), weight, reverse]),
+        Probe::Script { command, dynamic } => {
+            json!(["script", command.argv, command.user, dynamic])
+        }
+        Probe::File {
+            path,
+            weight,
+            reverse,
+        } => json!(["file", path.to_string_lossy(), weight, reverse]),
         Probe::Process(name) => json!(["process", name]),
         Probe::Bfd(session) => json!(["bfd", session]),
     }
 }
 
-fn encode_http(HttpProbe { path, host, version, status, digest, regex, no_regex, tls }: &HttpProbe) -> Value {
+fn encode_http(
+    HttpProbe {
+        path,
+        host,
+        version,
+        status,
+        digest,
+        regex,
+        no_regex,
+        tls,
+    }: &HttpProbe,
+) -> Value {
     let version = match version {
         HttpVersion::Http10 => "1.0",
         HttpVersion::Http10Close => "1.0C",
         HttpVersion::Http11 => "1.1",
     };
-    let status: Vec<_> = status.iter().map(|range| (range.start(), range.end())).collect();
+    let status: Vec<_> = status
+        .iter()
+        .map(|range| (range.start(), range.end()))
+        .collect();
     let patterns = [regex, no_regex].map(|pattern| pattern.as_ref().map(BodyPattern::as_str));
     let tls = tls.as_ref().map(|tls| {
         let TlsFiles { ca, client } = &tls.files;
-        let client = client.as_ref().map(|(certificate, key)| (certificate.to_string_lossy(), key.to_string_lossy()));
-        json!([tls.server_name, ca.as_deref().map(Path::to_string_lossy), client])
+        let client = client
+            .as_ref()
+            .map(|(certificate, key)| (certificate.to_string_lossy(), key.to_string_lossy()));
+        json!([
+            tls.server_name,
+            ca.as_deref().map(Path::to_string_lossy),
+            client
+        ])
     });
     json!(["http", path, host, version, status, digest, patterns, tls])
 }
@@ -93,7 +154,10 @@ mod tests {
             slow: None,
             loss: None,
         };
-        let plain = Target { address: "10.0.0.1:80".parse().unwrap(), check: check.clone().into() };
+        let plain = Target {
+            address: "10.0.0.1:80".parse().unwrap(),
+            check: check.clone().into(),
+        };
         assert_eq!(
             encode_target(plain.address, &plain.check, 0),
             r#"["10.0.0.1:80",["tcp"],[null,null,null],[[2,0],[0,500000000],[1,0]],[3,2],null,null,0]"#
@@ -109,12 +173,24 @@ mod tests {
             ..ConnectOptions::default()
         };
         let (slow, loss) = (
-            Some(SlowPolicy { threshold: ms(800), weight_percent: 40 }),
-            Some(LossPolicy { window: 10, max_failures: 4 }),
+            Some(SlowPolicy {
+                threshold: ms(800),
+                weight_percent: 40,
+            }),
+            Some(LossPolicy {
+                window: 10,
+                max_failures: 4,
+            }),
         );
         let full = Target {
             address: "[2001:db8::1]:443".parse().unwrap(),
-            check: Check { connect, slow, loss, ..check }.into(),
+            check: Check {
+                connect,
+                slow,
+                loss,
+                ..check
+            }
+            .into(),
         };
         assert_eq!(full.id(1).0, 0x91D8_47B6_022E_0960);
     }
@@ -131,38 +207,81 @@ mod tests {
             no_regex: None,
             tls: None,
         };
-        let mut tls = TlsConfig::load(Some("sni".into()), TlsFiles::default(), &crate::config::Disk).unwrap();
-        tls.files = TlsFiles { ca: Some("/ca".into()), client: Some(("/crt".into(), "/key".into())) };
-        let https = HttpProbe { host: Some("h".into()), tls: Some(tls), ..http(HttpVersion::Http11) };
+        let mut tls = TlsConfig::load(
+            Some("sni".into()),
+            TlsFiles::default(),
+            &crate::config::Disk,
+        )
+        .unwrap();
+        tls.files = TlsFiles {
+            ca: Some("/ca".into()),
+            client: Some(("/crt".into(), "/key".into())),
+        };
+        let https = HttpProbe {
+            host: Some("h".into()),
+            tls: Some(tls),
+            ..http(HttpVersion::Http11)
+        };
         let matching = HttpProbe {
             regex: BodyPattern::new("\"ü\\d").ok(),
             no_regex: BodyPattern::new("no").ok(),
             ..http(HttpVersion::Http10)
         };
-        let digest = HttpProbe { digest: Some([1; 16]), ..http(HttpVersion::Http10Close) };
-        let reply = Some(UdpReply { prefix: "0X".into(), length: 1..=9 });
+        let digest = HttpProbe {
+            digest: Some([1; 16]),
+            ..http(HttpVersion::Http10Close)
+        };
+        let reply = Some(UdpReply {
+            prefix: "0X".into(),
+            length: 1..=9,
+        });
         for (probe, expected) in [
             (
                 Probe::Http(https),
                 r#"["http","/","h","1.1",[[200,299]],null,[null,null],["sni","/ca",["/crt","/key"]]]"#,
             ),
-            (Probe::Http(matching), r#"["http","/",null,"1.0",[[200,299]],null,["\"ü\\d","no"],null]"#),
+            (
+                Probe::Http(matching),
+                r#"["http","/",null,"1.0",[[200,299]],null,["\"ü\\d","no"],null]"#,
+            ),
             (
                 Probe::Http(digest),
                 r#"["http","/",null,"1.0C",[[200,299]],[1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1],[null,null],null]"#,
             ),
-            (Probe::Udp { payload: Some(vec![0, 255]), reply }, r#"["udp",[0,255],["0X",1,9]]"#),
-            (Probe::Dns { name: "example.org".into(), record: DnsRecordType::Aaaa }, r#"["dns","example.org",28]"#),
+            (
+                Probe::Udp {
+                    payload: Some(vec![0, 255]),
+                    reply,
+                },
+                r#"["udp",[0,255],["0X",1,9]]"#,
+            ),
+            (
+                Probe::Dns {
+                    name: "example.org".into(),
+                    record: DnsRecordType::Aaaa,
+                },
+                r#"["dns","example.org",28]"#,
+            ),
             (Probe::Smtp { helo: "lb".into() }, r#"["smtp","lb"]"#),
             (Probe::Ping, r#"["ping"]"#),
             (
                 Probe::Script {
-                    command: ScriptCommand { user: Some("u".into()), ..ScriptCommand::new(["/a", "b c"]) },
+                    command: ScriptCommand {
+                        user: Some("u".into()),
+                        ..ScriptCommand::new(["/a", "b c"])
+                    },
                     dynamic: true,
                 },
                 r#"["script",["/a","b c"],"u",true]"#,
             ),
-            (Probe::File { path: "/f".into(), weight: -2, reverse: false }, r#"["file","/f",-2,false]"#),
+            (
+                Probe::File {
+                    path: "/f".into(),
+                    weight: -2,
+                    reverse: false,
+                },
+                r#"["file","/f",-2,false]"#,
+            ),
             (Probe::Process("nginx".into()), r#"["process","nginx"]"#),
             (Probe::Bfd("uplink".into()), r#"["bfd","uplink"]"#),
         ] {

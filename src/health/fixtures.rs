@@ -12,15 +12,32 @@ use std::time::Duration;
 pub(super) fn check(probe: Probe) -> Check {
     let [interval, retry_interval, timeout, warmup] = [Duration::from_secs(1); 4];
     let connect = ConnectOptions::default();
-    Check { probe, connect, interval, retry_interval, timeout, warmup, fall: 3, rise: 2, slow: None, loss: None }
+    Check {
+        probe,
+        connect,
+        interval,
+        retry_interval,
+        timeout,
+        warmup,
+        fall: 3,
+        rise: 2,
+        slow: None,
+        loss: None,
+    }
 }
 
 /// A service with real servers from 10.0.5.1 upwards, without checks.
 pub(super) fn service(servers: u8) -> ServiceConfig {
-    let server = |n| RealServerConfig { address: ([10, 0, 5, n], 80).into(), ..RealServerConfig::default() };
+    let server = |n| RealServerConfig {
+        address: ([10, 0, 5, n], 80).into(),
+        ..RealServerConfig::default()
+    };
     ServiceConfig {
         vip: Some("web".to_owned()),
-        listen: vec![ServiceKey::Address(Protocol::Tcp, SocketAddr::from(([203, 0, 113, 10], 80)).into())],
+        listen: vec![ServiceKey::Address(
+            Protocol::Tcp,
+            SocketAddr::from(([203, 0, 113, 10], 80)).into(),
+        )],
         scheduler: "rr",
         servers: (1..=servers).map(server).collect(),
         quorum: 1,
@@ -30,5 +47,8 @@ pub(super) fn service(servers: u8) -> ServiceConfig {
 
 /// A configuration that has only these services.
 pub(super) fn config(services: &BTreeMap<String, ServiceConfig>) -> Arc<Config> {
-    Arc::new(Config { services: services.clone(), ..Arc::unwrap_or_clone(resolve_config("")) })
+    Arc::new(Config {
+        services: services.clone(),
+        ..Arc::unwrap_or_clone(resolve_config(""))
+    })
 }

@@ -27,6 +27,7 @@ pub use checker::{CheckDurations, HealthChecker, HealthHandles};
 pub use hamesh_gossip::observation::WeightAdjustment;
 pub use monitor::{Action, Event, HealthChange, HealthMonitor};
 pub use status::{
-    NodeNames, ObservationStatus, ServerCounts, ServerQuery, ServerState, ServerStatus, ServicePage, ServiceStatus,
+    NodeNames, ObservationStatus, ServerCounts, ServerQuery, ServerState, ServerStatus,
+    ServicePage, ServiceStatus,
 };
 pub use target::{CheckReport, CheckResult, Target};

@@ -9,7 +9,8 @@ use super::cross_check::CrossChecks;
 use super::peers::{HEARTBEAT_INTERVAL, HEARTBEAT_KEY, ObservationChange, Peers};
 use super::policy::{Evaluation, ServerInput, ServicePolicy};
 use super::status::{
-    NodeNames, ObservationStatus, ServerQuery, ServerState, ServerStatus, ServicePage, ServiceStatus, describe_override,
+    NodeNames, ObservationStatus, ServerQuery, ServerState, ServerStatus, ServicePage,
+    ServiceStatus, describe_override,
 };
 use super::target::{CheckReport, CheckResult, Target};
 use super::verdict::{Tally, Verdict, combine_states, combine_weights};
@@ -154,7 +155,11 @@ struct Changed {
 impl Changed {
     fn everything(catalog: &Catalog) -> Self {
         let (targets, services) = (0..catalog.targets().len(), 0..catalog.service_count());
-        Self { assignment: true, targets: targets.collect(), services: services.collect() }
+        Self {
+            assignment: true,
+            targets: targets.collect(),
+            services: services.collect(),
+        }
     }
 }
 
@@ -220,7 +225,10 @@ impl HealthMonitor {
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         let now = now.since(self.started);
         let mut actions = Vec::new();
-        let urgent = matches!(event, Event::Configure(..) | Event::HeldInstances(_) | Event::Overrides(_));
+        let urgent = matches!(
+            event,
+            Event::Configure(..) | Event::HeldInstances(_) | Event::Overrides(_)
+        );
         match event {
             Event::Gossip(nodes) => self.update_peers(now, nodes),
             Event::Configure(config) => {
@@ -243,11 +251,18 @@ impl HealthMonitor {
             Event::BfdSessions(sessions) => self.update_bfd(now, sessions),
             Event::Tick => {
                 self.expire_peers(now);
-                self.needs_evaluation |= self.policy_deadline.is_some_and(|deadline| now >= deadline);
+                self.needs_evaluation |=
+                    self.policy_deadline.is_some_and(|deadline| now >= deadline);
             }
             Event::Stop => {
-                let omega = self.catalog.services().zip(&self.policies).filter(|(service, _)| service.config.omega);
-                let changes = omega.flat_map(|(service, policy)| policy.service_removed(service.name, service.config));
+                let omega = self
+                    .catalog
+                    .services()
+                    .zip(&self.policies)
+                    .filter(|(service, _)| service.config.omega);
+                let changes = omega.flat_map(|(service, policy)| {
+                    policy.service_removed(service.name, service.config)
+                });
                 return changes.map(Action::Notify).collect();
             }
         }
@@ -278,7 +293,8 @@ impl HealthMonitor {
         let deadlines = [
             self.schedule.first().map(|(due, _)| *due),
             (self.catalog.service_count() > 0).then_some(self.next_heartbeat),
-            self.policy_deadline.map(|deadline| deadline.max(self.next_evaluation)),
+            self.policy_deadline
+                .map(|deadline| deadline.max(self.next_evaluation)),
             self.needs_evaluation.then_some(self.next_evaluation),
         ];
         Some(self.started + deadlines.into_iter().flatten().min()?)
@@ -294,19 +310,34 @@ impl HealthMonitor {
         self.schedule.clear();
         for (entry, check) in old.targets().iter().zip(old_checks) {
             if let Some(index) = self.catalog.find_target(entry.id) {
-                self.schedule.extend(check.as_ref().and_then(CheckState::next_probe).map(|due| (due, index)));
+                self.schedule.extend(
+                    check
+                        .as_ref()
+                        .and_then(CheckState::next_probe)
+                        .map(|due| (due, index)),
+                );
                 self.checks[index] = check;
             } else {
                 self.published_results.set(entry.id, None, None);
             }
         }
-        self.tallies = targets.iter().map(|entry| self.peers.observations(entry.id).collect()).collect();
+        self.tallies = targets
+            .iter()
+            .map(|entry| self.peers.observations(entry.id).collect())
+            .collect();
 
         let (mut removed_servers, mut removed_services) = (Vec::new(), Vec::new());
         let policies = vec![ServicePolicy::default(); self.catalog.service_count()];
-        for (old, mut policy) in old.services().zip(mem::replace(&mut self.policies, policies)) {
+        for (old, mut policy) in old
+            .services()
+            .zip(mem::replace(&mut self.policies, policies))
+        {
             if let Some(new) = self.catalog.find_service(old.name) {
-                removed_servers.extend(policy.servers_removed(old.name, old.config, &new.config.servers));
+                removed_servers.extend(policy.servers_removed(
+                    old.name,
+                    old.config,
+                    &new.config.servers,
+                ));
                 policy.reconfigure(old.config, new.config);
                 self.policies[new.index] = policy;
             } else {
@@ -317,8 +348,10 @@ impl HealthMonitor {
         self.unready = self.anycast.keys().cloned().collect();
         self.service_deadlines.clear();
         self.local_failures.clear();
-        self.cross_checks.retain(|id| self.catalog.find_target(id).is_some());
-        (self.desired, self.changed, self.needs_evaluation) = (None, Changed::everything(&self.catalog), true);
+        self.cross_checks
+            .retain(|id| self.catalog.find_target(id).is_some());
+        (self.desired, self.changed, self.needs_evaluation) =
+            (None, Changed::everything(&self.catalog), true);
         [removed_servers, removed_services].concat()
     }
 
@@ -353,8 +386,16 @@ impl HealthMonitor {
     }
 
     fn count_observations(&mut self, now: Duration, changes: Vec<ObservationChange>) {
-        for ObservationChange { node, target, old, new } in changes {
-            let Some(target) = self.catalog.find_target(target) else { continue };
+        for ObservationChange {
+            node,
+            target,
+            old,
+            new,
+        } in changes
+        {
+            let Some(target) = self.catalog.find_target(target) else {
+                continue;
+            };
             if let Some(observation) = old {
                 self.tallies[target].remove(node, observation);
             }
@@ -362,11 +403,13 @@ impl HealthMonitor {
                 self.tallies[target].add(node, observation);
             }
             // A director trusts only its own result, so it verifies a peer's report without waiting for the interval.
-            if [old, new].map(|observation| Some(observation?.state)) == [TargetState::Up, TargetState::Down].map(Some)
+            if [old, new].map(|observation| Some(observation?.state))
+                == [TargetState::Up, TargetState::Down].map(Some)
                 && let Some(check) = &mut self.checks[target]
             {
                 check.suspect_failure(now);
-                self.schedule.extend(check.next_probe().map(|due| (due, target)));
+                self.schedule
+                    .extend(check.next_probe().map(|due| (due, target)));
             }
             self.mark_target(target);
         }
@@ -376,8 +419,14 @@ impl HealthMonitor {
         let old = mem::replace(&mut self.anycast, anycast);
         self.needs_evaluation |= old != self.anycast;
         if !old.keys().eq(self.anycast.keys()) {
-            self.unready.retain(|instance| self.anycast.contains_key(instance));
-            self.unready.extend(self.anycast.keys().filter(|instance| !old.contains_key(*instance)).cloned());
+            self.unready
+                .retain(|instance| self.anycast.contains_key(instance));
+            self.unready.extend(
+                self.anycast
+                    .keys()
+                    .filter(|instance| !old.contains_key(*instance))
+                    .cloned(),
+            );
             self.changed = Changed::everything(&self.catalog);
         }
     }
@@ -385,10 +434,15 @@ impl HealthMonitor {
     fn update_overrides(&mut self, overrides: Overrides) {
         let old = mem::take(&mut self.overrides);
         for ((name, server), admin_override) in overrides {
-            self.overrides.entry(name).or_default().insert(server, admin_override);
+            self.overrides
+                .entry(name)
+                .or_default()
+                .insert(server, admin_override);
         }
-        let changed =
-            old.keys().chain(self.overrides.keys()).filter(|name| old.get(*name) != self.overrides.get(*name));
+        let changed = old
+            .keys()
+            .chain(self.overrides.keys())
+            .filter(|name| old.get(*name) != self.overrides.get(*name));
         for service in changed.filter_map(|name| self.catalog.find_service(name)) {
             self.changed.services.insert(service.index);
             self.needs_evaluation = true;
@@ -398,20 +452,38 @@ impl HealthMonitor {
     /// Derives the actions that follow from the changed inputs.
     fn evaluate(&mut self, now: Duration, actions: &mut Vec<Action>) {
         (self.needs_evaluation, self.next_evaluation) = (false, now + EVALUATION_INTERVAL);
-        let Changed { assignment, mut targets, mut services } = mem::take(&mut self.changed);
+        let Changed {
+            assignment,
+            mut targets,
+            mut services,
+        } = mem::take(&mut self.changed);
         if assignment {
             targets.extend(self.assign_targets(now));
         }
         for target in targets {
-            services.extend(self.catalog.services_of(target).map(|service| service.index));
+            services.extend(
+                self.catalog
+                    .services_of(target)
+                    .map(|service| service.index),
+            );
             self.encode_result(target);
             self.update_local_failures(target);
         }
-        services.extend(self.service_deadlines.iter().filter(|(_, due)| now >= **due).map(|(service, _)| *service));
+        services.extend(
+            self.service_deadlines
+                .iter()
+                .filter(|(_, due)| now >= **due)
+                .map(|(service, _)| *service),
+        );
         self.evaluate_services(now, services, actions);
         self.update_degraded_paths(actions);
         self.update_readiness(actions);
-        for (key, fact) in self.published_results.take_changes().into_iter().chain(self.cross_checks.take_changes()) {
+        for (key, fact) in self
+            .published_results
+            .take_changes()
+            .into_iter()
+            .chain(self.cross_checks.take_changes())
+        {
             actions.push(Action::Publish(key, fact));
         }
     }
@@ -420,14 +492,22 @@ impl HealthMonitor {
     fn assign_targets(&mut self, now: Duration) -> Vec<TargetIndex> {
         // A director that gave up a VIP because of a degraded path keeps probing its targets. Otherwise the path would
         // appear to have recovered, and the director would take the VIP back.
-        let instances = self.held.iter().chain(&self.degraded).chain(self.anycast.keys());
-        let held_targets: BTreeSet<_> = instances.flat_map(|instance| self.catalog.targets_of(instance)).collect();
+        let instances = self
+            .held
+            .iter()
+            .chain(&self.degraded)
+            .chain(self.anycast.keys());
+        let held_targets: BTreeSet<_> = instances
+            .flat_map(|instance| self.catalog.targets_of(instance))
+            .collect();
         let directors = self.peers.nodes().chain([self.node]).collect();
         let (mut stopped, mut started_as_holder) = (Vec::new(), 0);
         for (slot, (index, entry)) in (0..WARMUP_SLOTS).cycle().zip(self.catalog.targets_by_id()) {
             let held = held_targets.contains(&index);
-            let is_observer =
-                || observers(entry.id, &directors, self.catalog.settings().observers).contains(&self.node);
+            let is_observer = || {
+                observers(entry.id, &directors, self.catalog.settings().observers)
+                    .contains(&self.node)
+            };
             let assigned = held
                 || entry.standalone
                 || (!entry.holder_only && (entry.target.runs_on_every_director() || is_observer()));
@@ -449,8 +529,13 @@ impl HealthMonitor {
 
     fn encode_result(&mut self, target: TargetIndex) {
         let entry = &self.catalog.targets()[target];
-        let check = self.checks[target].as_ref().filter(|_| !entry.target.is_local());
-        let (observation, reason) = (check.and_then(CheckState::observation), check.and_then(CheckState::down_reason));
+        let check = self.checks[target]
+            .as_ref()
+            .filter(|_| !entry.target.is_local());
+        let (observation, reason) = (
+            check.and_then(CheckState::observation),
+            check.and_then(CheckState::down_reason),
+        );
         self.published_results.set(entry.id, observation, reason);
     }
 
@@ -463,9 +548,20 @@ impl HealthMonitor {
         }
 
         let is_confirmed = self.cross_checks.is_confirmed(id);
-        for instance in self.catalog.services_of(target).filter_map(|service| service.config.vip.as_ref()) {
-            if is_confirmed || self.verdict(target, self.anycast.contains_key(instance)).fails_only_here {
-                self.local_failures.entry(instance.clone()).or_default().insert(target);
+        for instance in self
+            .catalog
+            .services_of(target)
+            .filter_map(|service| service.config.vip.as_ref())
+        {
+            if is_confirmed
+                || self
+                    .verdict(target, self.anycast.contains_key(instance))
+                    .fails_only_here
+            {
+                self.local_failures
+                    .entry(instance.clone())
+                    .or_default()
+                    .insert(target);
             } else if let Some(failures) = self.local_failures.get_mut(instance) {
                 failures.remove(&target);
                 if failures.is_empty() {
@@ -475,13 +571,25 @@ impl HealthMonitor {
         }
     }
 
-    fn evaluate_services(&mut self, now: Duration, services: BTreeSet<ServiceIndex>, actions: &mut Vec<Action>) {
+    fn evaluate_services(
+        &mut self,
+        now: Duration,
+        services: BTreeSet<ServiceIndex>,
+        actions: &mut Vec<Action>,
+    ) {
         let mut updates = DesiredServices::new();
         for index in services {
             let table = self.evaluate_service(now, index, actions);
             let group = self.catalog.service(index).config.group();
-            let current = self.desired.as_ref().and_then(|desired| desired.get(&group));
-            if current.is_none_or(|current| table.iter().any(|(key, service)| current.get(key) != Some(service))) {
+            let current = self
+                .desired
+                .as_ref()
+                .and_then(|desired| desired.get(&group));
+            if current.is_none_or(|current| {
+                table
+                    .iter()
+                    .any(|(key, service)| current.get(key) != Some(service))
+            }) {
                 updates.entry(group).or_default().extend(table);
             }
         }
@@ -500,23 +608,45 @@ impl HealthMonitor {
     }
 
     /// Reports the changes of a service and its servers, and returns its IPVS services.
-    fn evaluate_service(&mut self, now: Duration, index: ServiceIndex, actions: &mut Vec<Action>) -> Table {
+    fn evaluate_service(
+        &mut self,
+        now: Duration,
+        index: ServiceIndex,
+        actions: &mut Vec<Action>,
+    ) -> Table {
         let service @ ServiceEntry { name, config, .. } = self.catalog.service(index);
-        let inputs: Vec<_> = service.servers().map(|server| self.server_input(service, server)).collect();
+        let inputs: Vec<_> = service
+            .servers()
+            .map(|server| self.server_input(service, server))
+            .collect();
         let had_quorum = self.policies[index].has_quorum();
-        let Evaluation { table, changes, changed_servers, deadline } =
-            self.policies[index].evaluate(now, name, config, &inputs);
+        let Evaluation {
+            table,
+            changes,
+            changed_servers,
+            deadline,
+        } = self.policies[index].evaluate(now, name, config, &inputs);
         actions.extend(changes.into_iter().map(Action::Notify));
         let change = |server, up, reason| {
-            Action::Changed(HealthChange { service: name.to_owned(), vip: config.vip.clone(), server, up, reason })
+            Action::Changed(HealthChange {
+                service: name.to_owned(),
+                vip: config.vip.clone(),
+                server,
+                up,
+                reason,
+            })
         };
         let policy = &self.policies[index];
-        for server in service.servers().filter(|server| changed_servers.contains(&server.index)) {
+        for server in service
+            .servers()
+            .filter(|server| changed_servers.contains(&server.index))
+        {
             let is_down = policy.is_down(server.index);
             let reason = is_down.then(|| self.failure_reason(server)).flatten();
             actions.push(change(Some(server.config.address), !is_down, reason));
         }
-        actions.extend((policy.has_quorum() != had_quorum).then(|| change(None, !had_quorum, None)));
+        actions
+            .extend((policy.has_quorum() != had_quorum).then(|| change(None, !had_quorum, None)));
         match deadline {
             Some(deadline) => self.service_deadlines.insert(index, deadline),
             None => self.service_deadlines.remove(&index),
@@ -528,7 +658,9 @@ impl HealthMonitor {
     fn failure_reason(&self, server: ServerEntry<'_>) -> Option<String> {
         let results = self.results_by_director(server);
         let mut local_first = results.get(&self.node).into_iter().chain(results.values());
-        local_first.find_map(|results| results.reason).map(str::to_owned)
+        local_first
+            .find_map(|results| results.reason)
+            .map(str::to_owned)
     }
 
     /// A path is suspected if a quarter of an instance's targets fail only here, and degraded once cross-checks have
@@ -558,7 +690,10 @@ impl HealthMonitor {
         self.cross_checks.request(&suspected_targets);
 
         for instance in degraded.symmetric_difference(&self.degraded) {
-            actions.push(Action::PathDegraded(instance.clone(), degraded.contains(instance)));
+            actions.push(Action::PathDegraded(
+                instance.clone(),
+                degraded.contains(instance),
+            ));
         }
         if mem::replace(&mut self.degraded, degraded) != self.degraded {
             self.mark_assignment();
@@ -571,11 +706,20 @@ impl HealthMonitor {
         let has_result = |check: &CheckState| check.state().is_some() || check.was_always_skipped();
         let is_ready = |instance: &InstanceName| {
             let mut announcers = self.anycast.get(instance).into_iter().flatten();
-            let has_peer_results = announcers.all(|node| *node == self.node || self.peers.contains(*node));
-            let mut checks = self.catalog.targets_of(instance).iter().map(|target| self.checks[*target].as_ref());
+            let has_peer_results =
+                announcers.all(|node| *node == self.node || self.peers.contains(*node));
+            let mut checks = self
+                .catalog
+                .targets_of(instance)
+                .iter()
+                .map(|target| self.checks[*target].as_ref());
             checks.all(|check| has_peer_results && check.is_some_and(has_result))
         };
-        actions.extend(self.unready.extract_if(.., is_ready).map(Action::ServicesReady));
+        actions.extend(
+            self.unready
+                .extract_if(.., is_ready)
+                .map(Action::ServicesReady),
+        );
     }
 
     fn publish_heartbeat(&mut self, now: Duration, actions: &mut Vec<Action>) {
@@ -586,17 +730,25 @@ impl HealthMonitor {
         // A node without a heartbeat is not chosen as an observer.
         let heartbeat = (self.catalog.service_count() > 0).then_some(self.heartbeat);
         if mem::replace(&mut self.published_heartbeat, heartbeat) != heartbeat {
-            actions.push(Action::Publish(HEARTBEAT_KEY.to_owned(), heartbeat.map(|count| count.to_string())));
+            actions.push(Action::Publish(
+                HEARTBEAT_KEY.to_owned(),
+                heartbeat.map(|count| count.to_string()),
+            ));
         }
     }
 
     /// Records a result and schedules the next probe.
     fn record_result(&mut self, now: Duration, target: TargetIndex, report: CheckReport) {
-        let Some(check) = &mut self.checks[target] else { return };
+        let Some(check) = &mut self.checks[target] else {
+            return;
+        };
         let was_rising = check.is_rising();
-        let started = check.probe_started().filter(|_| !matches!(report.result, CheckResult::Skipped(_)));
+        let started = check
+            .probe_started()
+            .filter(|_| !matches!(report.result, CheckResult::Skipped(_)));
         let changed = check.record(now, report);
-        self.schedule.extend(check.next_probe().map(|due| (due, target)));
+        self.schedule
+            .extend(check.next_probe().map(|due| (due, target)));
 
         // A target that stops rising needs a new cross-check.
         if changed || was_rising != check.is_rising() {
@@ -609,7 +761,9 @@ impl HealthMonitor {
 
     /// Passes the result of the probe that began at `started` to the cross-checks.
     fn advance_cross_checks(&mut self, now: Duration, target: TargetIndex, started: Duration) {
-        let Some(check) = &self.checks[target] else { return };
+        let Some(check) = &self.checks[target] else {
+            return;
+        };
         let id = self.catalog.targets()[target].id;
         let measured_at = started.saturating_sub(self.result_age(target));
 
@@ -635,14 +789,19 @@ impl HealthMonitor {
         let due = now + self.result_age(target);
         if let Some(check) = &mut self.checks[target] {
             check.probe_by(due);
-            self.schedule.extend(check.next_probe().map(|due| (due, target)));
+            self.schedule
+                .extend(check.next_probe().map(|due| (due, target)));
         }
     }
 
     /// How old a result can be when its probe starts. A BFD check only reads the state of a session.
     fn result_age(&self, target: TargetIndex) -> Duration {
         let check = &self.catalog.targets()[target].target.check;
-        if matches!(check.probe, Probe::Bfd(_)) { check.interval } else { Duration::ZERO }
+        if matches!(check.probe, Probe::Bfd(_)) {
+            check.interval
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Applies changed BFD results immediately.
@@ -654,7 +813,14 @@ impl HealthMonitor {
                 && self.bfd_sessions.get(name) != Some(result)
             {
                 check.start_probe(now);
-                self.record_result(now, target, CheckReport { result: result.clone(), elapsed: Duration::ZERO });
+                self.record_result(
+                    now,
+                    target,
+                    CheckReport {
+                        result: result.clone(),
+                        elapsed: Duration::ZERO,
+                    },
+                );
             }
         }
         self.bfd_sessions = sessions;
@@ -663,15 +829,29 @@ impl HealthMonitor {
     fn start_due_checks(&mut self, now: Duration, actions: &mut Vec<Action>) {
         while let Some(&(due, index)) = self.schedule.first().filter(|(due, _)| *due <= now) {
             self.schedule.pop_first();
-            let Some(check) = self.checks[index].as_mut().filter(|check| check.next_probe() == Some(due)) else {
+            let Some(check) = self.checks[index]
+                .as_mut()
+                .filter(|check| check.next_probe() == Some(due))
+            else {
                 continue;
             };
             check.start_probe(now);
             let entry = &self.catalog.targets()[index];
             if let Probe::Bfd(name) = &entry.target.check.probe {
                 let starting = || CheckResult::Skipped("the BFD session is starting".to_owned());
-                let result = self.bfd_sessions.get(name).cloned().unwrap_or_else(starting);
-                self.record_result(now, index, CheckReport { result, elapsed: Duration::ZERO });
+                let result = self
+                    .bfd_sessions
+                    .get(name)
+                    .cloned()
+                    .unwrap_or_else(starting);
+                self.record_result(
+                    now,
+                    index,
+                    CheckReport {
+                        result,
+                        elapsed: Duration::ZERO,
+                    },
+                );
             } else {
                 actions.push(Action::RunCheck(entry.id, entry.target.clone()));
             }
@@ -681,27 +861,38 @@ impl HealthMonitor {
     /// Combines the results for all targets of a server.
     fn server_input(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> ServerInput {
         let (configured, anycast) = (server.config.weight, service.config.anycast);
-        let weights: Vec<_> =
-            server.targets.iter().map(|target| self.target_weight(*target, configured, anycast)).collect();
+        let weights: Vec<_> = server
+            .targets
+            .iter()
+            .map(|target| self.target_weight(*target, configured, anycast))
+            .collect();
         let overrides = self.overrides.get(service.name);
         ServerInput {
             state: self.combined_state(server, anycast),
             weight: combine_weights(configured, &weights),
-            admin_override: overrides.and_then(|overrides| overrides.get(&server.config.address)).copied(),
+            admin_override: overrides
+                .and_then(|overrides| overrides.get(&server.config.address))
+                .copied(),
         }
     }
 
     fn combined_state(&self, server: ServerEntry<'_>, anycast: bool) -> Option<TargetState> {
         // A script that no director can run must not keep the server's state unknown.
-        combine_states(server.targets.iter().filter_map(|target| match self.verdict(*target, anycast).state {
-            None if self.is_unrunnable_script(*target) => None,
-            state => Some(state),
+        combine_states(server.targets.iter().filter_map(|target| {
+            match self.verdict(*target, anycast).state {
+                None if self.is_unrunnable_script(*target) => None,
+                state => Some(state),
+            }
         }))
     }
 
     fn is_unrunnable_script(&self, target: TargetIndex) -> bool {
-        self.local_check(target).is_some_and(CheckState::was_always_skipped)
-            && matches!(self.catalog.targets()[target].target.check.probe, Probe::Script { .. })
+        self.local_check(target)
+            .is_some_and(CheckState::was_always_skipped)
+            && matches!(
+                self.catalog.targets()[target].target.check.probe,
+                Probe::Script { .. }
+            )
     }
 
     fn local_check(&self, target: TargetIndex) -> Option<&CheckState> {
@@ -729,19 +920,31 @@ impl HealthMonitor {
         if anycast {
             return self.cluster_tally(target).majority_weight(configured);
         }
-        let local = self.local_check(target).filter(|check| check.state().is_some()).map(CheckState::weight);
-        local.unwrap_or_else(|| self.tallies[target].agreed_weight(configured, self.catalog.settings().min_agreement))
+        let local = self
+            .local_check(target)
+            .filter(|check| check.state().is_some())
+            .map(CheckState::weight);
+        local.unwrap_or_else(|| {
+            self.tallies[target].agreed_weight(configured, self.catalog.settings().min_agreement)
+        })
     }
 
     /// Returns the state of all services, with their counters taken from `stats`.
     ///
     /// Without `servers`, the real servers are only counted, which is much cheaper.
-    pub fn status(&self, names: &NodeNames, stats: &TableStats, servers: bool) -> Vec<ServiceStatus> {
+    pub fn status(
+        &self,
+        names: &NodeNames,
+        stats: &TableStats,
+        servers: bool,
+    ) -> Vec<ServiceStatus> {
         let service_status = |service| {
             let listed = ServiceEntry::servers(service).take_while(|_| servers);
             self.service_status(
                 service,
-                listed.map(|server| self.server_status(service, server, names)).collect(),
+                listed
+                    .map(|server| self.server_status(service, server, names))
+                    .collect(),
                 stats,
             )
         };
@@ -761,14 +964,22 @@ impl HealthMonitor {
         for server in service.servers() {
             let state = self.server_state(service, server);
             if query.matches(server.config.address, state) {
-                let is_reported_down = server.targets.iter().any(|target| self.is_reported_down(*target));
+                let is_reported_down = server
+                    .targets
+                    .iter()
+                    .any(|target| self.is_reported_down(*target));
                 matches.push(((state != ServerState::Down, !is_reported_down), server));
             }
         }
         matches.sort_by_key(|(rank, _)| *rank);
         let page = matches.iter().skip(query.offset).take(query.limit);
-        let servers = page.map(|(_, server)| self.server_status(service, *server, names)).collect();
-        Some(ServicePage { service: self.service_status(service, servers, stats), matched: matches.len() })
+        let servers = page
+            .map(|(_, server)| self.server_status(service, *server, names))
+            .collect();
+        Some(ServicePage {
+            service: self.service_status(service, servers, stats),
+            matched: matches.len(),
+        })
     }
 
     fn service_status(
@@ -777,22 +988,51 @@ impl HealthMonitor {
         servers: Vec<ServerStatus>,
         stats: &TableStats,
     ) -> ServiceStatus {
-        let ServiceEntry { index, name, config, .. } = service;
-        let counts = service.servers().map(|server| self.server_state(service, server)).collect();
-        let sorry_weight = config.sorry_server.and_then(|(address, _)| self.effective_weight(config, address));
-        ServiceStatus::new(name, config, self.policies[index].has_quorum(), sorry_weight, counts, servers, stats)
+        let ServiceEntry {
+            index,
+            name,
+            config,
+            ..
+        } = service;
+        let counts = service
+            .servers()
+            .map(|server| self.server_state(service, server))
+            .collect();
+        let sorry_weight = config
+            .sorry_server
+            .and_then(|(address, _)| self.effective_weight(config, address));
+        ServiceStatus::new(
+            name,
+            config,
+            self.policies[index].has_quorum(),
+            sorry_weight,
+            counts,
+            servers,
+            stats,
+        )
     }
 
-    fn server_status(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>, names: &NodeNames) -> ServerStatus {
+    fn server_status(
+        &self,
+        service: ServiceEntry<'_>,
+        server: ServerEntry<'_>,
+        names: &NodeNames,
+    ) -> ServerStatus {
         let (address, configured) = (server.config.address, server.config.weight);
         let input = self.server_input(service, server);
         let results = self.results_by_director(server);
-        let checks = || server.targets.iter().filter_map(|target| self.local_check(*target));
+        let checks = || {
+            server
+                .targets
+                .iter()
+                .filter_map(|target| self.local_check(*target))
+        };
         let response_time = checks().filter_map(CheckState::response_time).max();
         let observations = results.iter().map(|(node, results)| ObservationStatus {
             director: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
             state: results.state(),
-            weight: (results.state() == ServerState::Up).then(|| combine_weights(configured, &results.weights)),
+            weight: (results.state() == ServerState::Up)
+                .then(|| combine_weights(configured, &results.weights)),
             reason: results.reason.map(str::to_owned),
         });
         ServerStatus {
@@ -814,8 +1054,14 @@ impl HealthMonitor {
     }
 
     fn server_state(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> ServerState {
-        let assumed = || self.policies[service.index].is_down(server.index).then_some(TargetState::Down);
-        self.combined_state(server, service.config.anycast).or_else(assumed).into()
+        let assumed = || {
+            self.policies[service.index]
+                .is_down(server.index)
+                .then_some(TargetState::Down)
+        };
+        self.combined_state(server, service.config.anycast)
+            .or_else(assumed)
+            .into()
     }
 
     /// Whether any director reports the target as down.
@@ -825,11 +1071,18 @@ impl HealthMonitor {
     }
 
     fn effective_weight(&self, service: &ServiceConfig, address: SocketAddr) -> Option<u32> {
-        let desired = self.desired.as_ref()?.get(&service.group())?.get(service.listen.first()?)?;
+        let desired = self
+            .desired
+            .as_ref()?
+            .get(&service.group())?
+            .get(service.listen.first()?)?;
         Some(desired.servers.get(&address.into())?.weight)
     }
 
-    fn results_by_director<'a>(&'a self, server: ServerEntry<'_>) -> BTreeMap<NodeId, DirectorResults<'a>> {
+    fn results_by_director<'a>(
+        &'a self,
+        server: ServerEntry<'_>,
+    ) -> BTreeMap<NodeId, DirectorResults<'a>> {
         let mut directors = BTreeMap::<NodeId, DirectorResults<'a>>::new();
         let mut add = |node, state, weight, reason| {
             let results = directors.entry(node).or_default();
@@ -840,11 +1093,18 @@ impl HealthMonitor {
         for &target in server.targets {
             let id = self.catalog.targets()[target].id;
             for (node, Observation { state, weight }) in self.peers.observations(id) {
-                let reason = (state == TargetState::Down).then(|| self.peers.failure_reason(node, id)).flatten();
+                let reason = (state == TargetState::Down)
+                    .then(|| self.peers.failure_reason(node, id))
+                    .flatten();
                 add(node, Some(state), weight, reason);
             }
             if let Some(check) = self.local_check(target) {
-                add(self.node, check.state(), check.weight(), check.down_reason().or(check.last_error()));
+                add(
+                    self.node,
+                    check.state(),
+                    check.weight(),
+                    check.down_reason().or(check.last_error()),
+                );
             }
         }
         directors
@@ -856,34 +1116,73 @@ impl HealthMonitor {
             return self.explain_state(server, &BTreeMap::new());
         }
         let checks = server.targets.iter().map(|target| {
-            let Verdict { state, fails_only_here } = self.verdict(*target, true);
-            (state == Some(TargetState::Down), fails_only_here, self.cluster_tally(*target).counts())
+            let Verdict {
+                state,
+                fails_only_here,
+            } = self.verdict(*target, true);
+            (
+                state == Some(TargetState::Down),
+                fails_only_here,
+                self.cluster_tally(*target).counts(),
+            )
         });
         let (is_down, fails_only_here, (down, total)) = checks.max().unwrap_or_default();
         let up = total - down;
         match (is_down, fails_only_here) {
             (true, _) => format!("down on {down} of {total} directors; the majority decides"),
-            (false, true) => format!("down here, but up on {up} of {total} directors: check the network path"),
+            (false, true) => {
+                format!("down here, but up on {up} of {total} directors: check the network path")
+            }
             (false, false) => format!("up on {up} of {total} directors; the majority decides"),
         }
     }
 
-    fn explain_state(&self, server: ServerEntry<'_>, results: &BTreeMap<NodeId, DirectorResults<'_>>) -> String {
-        let peers = results.iter().filter(|(node, _)| **node != self.node).map(|(_, results)| results.state());
-        let (total, down) = (peers.clone().count(), peers.filter(|state| *state == ServerState::Down).count());
-        let (up, required) = (total - down, self.catalog.settings().min_agreement.min(total));
-        match results.get(&self.node).map_or(ServerState::Unknown, DirectorResults::state) {
+    fn explain_state(
+        &self,
+        server: ServerEntry<'_>,
+        results: &BTreeMap<NodeId, DirectorResults<'_>>,
+    ) -> String {
+        let peers = results
+            .iter()
+            .filter(|(node, _)| **node != self.node)
+            .map(|(_, results)| results.state());
+        let (total, down) = (
+            peers.clone().count(),
+            peers.filter(|state| *state == ServerState::Down).count(),
+        );
+        let (up, required) = (
+            total - down,
+            self.catalog.settings().min_agreement.min(total),
+        );
+        match results
+            .get(&self.node)
+            .map_or(ServerState::Unknown, DirectorResults::state)
+        {
             _ if server.targets.is_empty() => "no checks configured".to_owned(),
-            ServerState::Down if server.targets.iter().any(|target| self.verdict(*target, false).fails_only_here) => {
-                format!("down here, but up on {up} of {total} other directors: check the network path")
+            ServerState::Down
+                if server
+                    .targets
+                    .iter()
+                    .any(|target| self.verdict(*target, false).fails_only_here) =>
+            {
+                format!(
+                    "down here, but up on {up} of {total} other directors: check the network path"
+                )
             }
-            ServerState::Up if down > 0 => format!("up here, but down on {down} of {total} other directors"),
+            ServerState::Up if down > 0 => {
+                format!("up here, but down on {down} of {total} other directors")
+            }
             ServerState::Up | ServerState::Down => "checked by this director".to_owned(),
             ServerState::Unknown if total == 0 => {
-                format!("no result yet: assumed {}", if server.config.alpha { "down" } else { "up" })
+                format!(
+                    "no result yet: assumed {}",
+                    if server.config.alpha { "down" } else { "up" }
+                )
             }
             ServerState::Unknown => {
-                format!("no local result; down on {down} of {total} other directors ({required} required)")
+                format!(
+                    "no local result; down on {down} of {total} other directors ({required} required)"
+                )
             }
         }
     }

@@ -34,15 +34,28 @@ pub(super) struct ObservationChange {
 }
 
 impl Peer {
-    fn decode(&mut self, node: NodeId, facts: Arc<Facts>) -> impl Iterator<Item = ObservationChange> {
+    fn decode(
+        &mut self,
+        node: NodeId,
+        facts: Arc<Facts>,
+    ) -> impl Iterator<Item = ObservationChange> {
         let changes = self.results.update(facts).into_iter();
-        changes.map(move |(target, old)| ObservationChange { node, target, old, new: self.results.get(target) })
+        changes.map(move |(target, old)| ObservationChange {
+            node,
+            target,
+            old,
+            new: self.results.get(target),
+        })
     }
 }
 
 impl Peers {
     /// Applies the facts of all other live nodes.
-    pub(super) fn update(&mut self, now: Duration, mut nodes: BTreeMap<NodeId, Arc<Facts>>) -> Vec<ObservationChange> {
+    pub(super) fn update(
+        &mut self,
+        now: Duration,
+        mut nodes: BTreeMap<NodeId, Arc<Facts>>,
+    ) -> Vec<ObservationChange> {
         nodes.retain(|_, facts| facts.contains_key(HEARTBEAT_KEY));
         let mut changes = Vec::new();
         for (node, mut peer) in self.0.extract_if(.., |node, _| !nodes.contains_key(node)) {
@@ -57,7 +70,11 @@ impl Peers {
                 peer.expires = now + HEARTBEAT_TIMEOUT;
             }
             peer.facts = facts.clone();
-            let current = if now < peer.expires { facts } else { Arc::default() };
+            let current = if now < peer.expires {
+                facts
+            } else {
+                Arc::default()
+            };
             changes.extend(peer.decode(node, current));
         }
         changes
@@ -66,7 +83,9 @@ impl Peers {
     /// Discards expired observations.
     pub(super) fn expire(&mut self, now: Duration) -> Vec<ObservationChange> {
         let expired = self.0.iter_mut().filter(|(_, peer)| now >= peer.expires);
-        expired.flat_map(|(node, peer)| peer.decode(*node, Arc::default())).collect()
+        expired
+            .flat_map(|(node, peer)| peer.decode(*node, Arc::default()))
+            .collect()
     }
 
     /// The other directors that run health checks.
@@ -79,7 +98,9 @@ impl Peers {
     }
 
     pub(super) fn observations(&self, id: TargetId) -> impl Iterator<Item = (NodeId, Observation)> {
-        self.0.iter().filter_map(move |(node, peer)| Some((*node, peer.results.get(id)?)))
+        self.0
+            .iter()
+            .filter_map(move |(node, peer)| Some((*node, peer.results.get(id)?)))
     }
 
     /// The error that took the target down on `node`.

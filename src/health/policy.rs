@@ -65,16 +65,28 @@ impl ServicePolicy {
         let infer = |server: &RealServerConfig| {
             let entry = programmed.servers.get(&server.address.into());
             let up = entry.is_some_and(|entry| entry.weight > 0 || !server.inhibit_on_failure);
-            Some(ServerHistory { up, has_result: true, ..ServerHistory::default() })
+            Some(ServerHistory {
+                up,
+                has_result: true,
+                ..ServerHistory::default()
+            })
         };
         self.servers = service.servers.iter().map(infer).collect();
     }
 
     /// Follows a reload from `old` to `new`. The servers that remain keep their state.
     pub(super) fn reconfigure(&mut self, old: &ServiceConfig, new: &ServiceConfig) {
-        let histories: BTreeMap<SocketAddr, _> =
-            old.servers.iter().map(|server| server.address).zip(&self.servers).collect();
-        self.servers = new.servers.iter().map(|server| **histories.get(&server.address)?).collect();
+        let histories: BTreeMap<SocketAddr, _> = old
+            .servers
+            .iter()
+            .map(|server| server.address)
+            .zip(&self.servers)
+            .collect();
+        self.servers = new
+            .servers
+            .iter()
+            .map(|server| **histories.get(&server.address)?)
+            .collect();
     }
 
     pub(super) fn has_quorum(&self) -> bool {
@@ -95,19 +107,27 @@ impl ServicePolicy {
         inputs: &[ServerInput],
     ) -> Evaluation {
         let (mut changes, changed_servers) = self.update_servers(now, name, service, inputs);
-        let available =
-            inputs.iter().enumerate().filter(|(index, input)| !is_withdrawn(input) && !self.is_down(*index));
+        let available = inputs
+            .iter()
+            .enumerate()
+            .filter(|(index, input)| !is_withdrawn(input) && !self.is_down(*index));
         // If this many servers fail at once, the check is probably broken, so all of them stay in the pool.
         let fail_open = available.clone().count() < service.min_up;
-        let total_weight = available.map(|(_, input)| u64::from(full_weight(input))).sum();
+        let total_weight = available
+            .map(|(_, input)| u64::from(full_weight(input)))
+            .sum();
         changes.extend(self.update_quorum(name, service, total_weight, fail_open));
         let use_sorry_server = service.sorry_server.is_some() && !self.has_quorum();
 
         let mut pool = BTreeMap::new();
         let mut deadline = None;
         let expires_flows = service.protocol == ipvs::Protocol::Udp && !service.one_packet;
-        let mut eviction = ipvs::Eviction { expires_flows, ..ipvs::Eviction::default() };
-        for ((server, input), history) in service.servers.iter().zip(inputs).zip(&mut self.servers) {
+        let mut eviction = ipvs::Eviction {
+            expires_flows,
+            ..ipvs::Eviction::default()
+        };
+        for ((server, input), history) in service.servers.iter().zip(inputs).zip(&mut self.servers)
+        {
             let Some(history) = history else { continue };
             let failed = !history.up && !fail_open;
             history.failed_since = failed.then(|| history.failed_since.unwrap_or(now));
@@ -122,12 +142,14 @@ impl ServicePolicy {
                 continue;
             }
 
-            let (weight, next_change) = if input.admin_override == Some(RealServerOverride::Disable) {
+            let (weight, next_change) = if input.admin_override == Some(RealServerOverride::Disable)
+            {
                 continue;
             } else if let Some(since) = history.draining_since {
                 let end = service.drain.map(|timeout| since + timeout);
                 // Persistence would keep sending clients to a failed server, even at weight 0.
-                let strands_clients = failed && !server.inhibit_on_failure && service.persistence.is_some();
+                let strands_clients =
+                    failed && !server.inhibit_on_failure && service.persistence.is_some();
                 if strands_clients || end.is_some_and(|end| now >= end) {
                     continue;
                 }
@@ -137,8 +159,15 @@ impl ServicePolicy {
                     continue;
                 }
                 (0, None)
-            } else if let Some(start) = history.restored_at.filter(|start| now < *start + service.slow_start) {
-                let weight = slow_start_weight(full_weight(input), now.saturating_sub(start), service.slow_start);
+            } else if let Some(start) = history
+                .restored_at
+                .filter(|start| now < *start + service.slow_start)
+            {
+                let weight = slow_start_weight(
+                    full_weight(input),
+                    now.saturating_sub(start),
+                    service.slow_start,
+                );
                 (weight, Some(now + service.slow_start / SLOW_START_STEPS))
             } else {
                 (full_weight(input), None)
@@ -153,22 +182,41 @@ impl ServicePolicy {
                 }
             }
 
-            let RealServerConfig { forwarding, upper_threshold, lower_threshold, .. } = *server;
+            let RealServerConfig {
+                forwarding,
+                upper_threshold,
+                lower_threshold,
+                ..
+            } = *server;
             pool.insert(
                 server.address.into(),
-                ipvs::RealServer { forwarding, weight, upper_threshold, lower_threshold },
+                ipvs::RealServer {
+                    forwarding,
+                    weight,
+                    upper_threshold,
+                    lower_threshold,
+                },
             );
         }
         if let Some((address, forwarding)) = service.sorry_server {
             if use_sorry_server {
                 eviction.failed_servers.remove(&address.into());
-                pool.insert(address.into(), ipvs::RealServer::new(forwarding, sorry_server_weight(service)));
+                pool.insert(
+                    address.into(),
+                    ipvs::RealServer::new(forwarding, sorry_server_weight(service)),
+                );
             } else if service.sorry_server_inhibit {
                 // The sorry server may also be a regular server, which then keeps its weight.
-                pool.entry(address.into()).or_insert(ipvs::RealServer::new(forwarding, 0));
+                pool.entry(address.into())
+                    .or_insert(ipvs::RealServer::new(forwarding, 0));
             }
         }
-        Evaluation { table: table(service, Arc::new(pool), &eviction), changes, changed_servers, deadline }
+        Evaluation {
+            table: table(service, Arc::new(pool), &eviction),
+            changes,
+            changed_servers,
+            deadline,
+        }
     }
 
     fn update_quorum(
@@ -191,13 +239,24 @@ impl ServicePolicy {
         };
         // keepalived prints `+` and `<=` in both directions.
         let threshold = if up { upper } else { lower };
-        Some(quorum_change(name, service, up, || format!("{summary} {quorum}+{hysteresis}={threshold} <= {weight}")))
+        Some(quorum_change(name, service, up, || {
+            format!("{summary} {quorum}+{hysteresis}={threshold} <= {weight}")
+        }))
     }
 
     /// Returns the "down" notifications for the healthy servers and the quorum of a service that ends.
-    pub(super) fn service_removed(&self, name: &str, service: &ServiceConfig) -> Vec<ServiceChange> {
-        let quorum = self.has_quorum().then(|| quorum_change(name, service, false, || SHUTDOWN_REASON.to_owned()));
-        self.servers_removed(name, service, &[]).into_iter().chain(quorum).collect()
+    pub(super) fn service_removed(
+        &self,
+        name: &str,
+        service: &ServiceConfig,
+    ) -> Vec<ServiceChange> {
+        let quorum = self
+            .has_quorum()
+            .then(|| quorum_change(name, service, false, || SHUTDOWN_REASON.to_owned()));
+        self.servers_removed(name, service, &[])
+            .into_iter()
+            .chain(quorum)
+            .collect()
     }
 
     /// Returns the "down" notifications for the healthy servers that are not in `remaining`.
@@ -207,11 +266,17 @@ impl ServicePolicy {
         service: &ServiceConfig,
         remaining: &[RealServerConfig],
     ) -> Vec<ServiceChange> {
-        let remaining: BTreeSet<SocketAddr> = remaining.iter().map(|server| server.address).collect();
-        let up =
-            service.servers.iter().zip(&self.servers).filter(|(_, history)| history.is_some_and(|history| history.up));
+        let remaining: BTreeSet<SocketAddr> =
+            remaining.iter().map(|server| server.address).collect();
+        let up = service
+            .servers
+            .iter()
+            .zip(&self.servers)
+            .filter(|(_, history)| history.is_some_and(|history| history.up));
         let removed = up.filter(|(server, _)| !remaining.contains(&server.address));
-        removed.map(|(server, _)| server_change(name, service, server, false, SHUTDOWN_REASON)).collect()
+        removed
+            .map(|(server, _)| server_change(name, service, server, false, SHUTDOWN_REASON))
+            .collect()
     }
 
     /// Updates the history of each server, and returns the notifications and the servers that changed state.
@@ -228,10 +293,17 @@ impl ServicePolicy {
         self.servers.resize(service.servers.len(), None);
         for (index, (server, input)) in service.servers.iter().zip(inputs).enumerate() {
             let result = input.state.map(|state| state == TargetState::Up);
-            let initial = ServerHistory { up: result.unwrap_or(!server.alpha), ..ServerHistory::default() };
+            let initial = ServerHistory {
+                up: result.unwrap_or(!server.alpha),
+                ..ServerHistory::default()
+            };
             let history = self.servers[index].get_or_insert(initial);
             // A reload that removes all checks resets the server to its initial state.
-            let up = result.unwrap_or(if server.checks.is_empty() { !server.alpha } else { history.up });
+            let up = result.unwrap_or(if server.checks.is_empty() {
+                !server.alpha
+            } else {
+                history.up
+            });
             let changed = up != history.up;
             if changed {
                 history.up = up;
@@ -245,12 +317,21 @@ impl ServicePolicy {
                 changed_servers.insert(index);
             }
             if changed || (first_result && (server.alpha || !up)) {
-                let text = if up { "CHECK succeed on service" } else { "CHECK failed on service" };
+                let text = if up {
+                    "CHECK succeed on service"
+                } else {
+                    "CHECK failed on service"
+                };
                 changes.push(server_change(name, service, server, up, text));
             }
-            match (input.admin_override == Some(RealServerOverride::Drain), history.draining_since) {
+            match (
+                input.admin_override == Some(RealServerOverride::Drain),
+                history.draining_since,
+            ) {
                 (true, None) => history.draining_since = Some(now),
-                (false, Some(_)) => (history.draining_since, history.restored_at) = (None, Some(now)),
+                (false, Some(_)) => {
+                    (history.draining_since, history.restored_at) = (None, Some(now))
+                }
                 (true, Some(_)) | (false, None) => {}
             }
         }
@@ -258,10 +339,25 @@ impl ServicePolicy {
     }
 }
 
-fn quorum_change(name: &str, service: &ServiceConfig, up: bool, text: impl FnOnce() -> String) -> ServiceChange {
-    let script = if up { &service.quorum_up } else { &service.quorum_down };
+fn quorum_change(
+    name: &str,
+    service: &ServiceConfig,
+    up: bool,
+    text: impl FnOnce() -> String,
+) -> ServiceChange {
+    let script = if up {
+        &service.quorum_up
+    } else {
+        &service.quorum_down
+    };
     let mail = service.mail.then(text);
-    ServiceChange { service: service.keepalived_name(name), server: None, up, script: script.clone(), mail }
+    ServiceChange {
+        service: service.keepalived_name(name),
+        server: None,
+        up,
+        script: script.clone(),
+        mail,
+    }
 }
 
 fn server_change(
@@ -271,14 +367,28 @@ fn server_change(
     up: bool,
     text: &str,
 ) -> ServiceChange {
-    let script = if up { server.notify_up.as_deref() } else { server.notify_down.as_deref() };
-    let title = config::keepalived_endpoint(service.protocol, server.address.ip(), server.address.port());
+    let script = if up {
+        server.notify_up.as_deref()
+    } else {
+        server.notify_down.as_deref()
+    };
+    let title =
+        config::keepalived_endpoint(service.protocol, server.address.ip(), server.address.port());
     let mail = server.mail.then(|| text.to_owned());
-    ServiceChange { service: service.keepalived_name(name), server: Some(title), up, script: script.cloned(), mail }
+    ServiceChange {
+        service: service.keepalived_name(name),
+        server: Some(title),
+        up,
+        script: script.cloned(),
+        mail,
+    }
 }
 
 fn is_withdrawn(input: &ServerInput) -> bool {
-    matches!(input.admin_override, Some(RealServerOverride::Disable | RealServerOverride::Drain))
+    matches!(
+        input.admin_override,
+        Some(RealServerOverride::Disable | RealServerOverride::Drain)
+    )
 }
 
 fn full_weight(input: &ServerInput) -> u32 {
@@ -297,15 +407,31 @@ fn slow_start_weight(weight: u32, elapsed: Duration, duration: Duration) -> u32 
 /// The failed servers of an anycast service stay in the lookup table, and could leave no entries for a small weight.
 fn sorry_server_weight(service: &ServiceConfig) -> u32 {
     let weights = service.servers.iter().map(|server| server.weight);
-    if service.anycast { weights.fold(1, u32::max) } else { 1 }
+    if service.anycast {
+        weights.fold(1, u32::max)
+    } else {
+        1
+    }
 }
 
 /// Orders the servers by address. A server with weight 0 keeps the lookup table entries of its configured weight.
-fn maglev_layout(service: &ServiceConfig, pool: &BTreeMap<ipvs::Endpoint, ipvs::RealServer>) -> ipvs::MaglevLayout {
-    let configured: BTreeMap<ipvs::Endpoint, u32> =
-        service.servers.iter().map(|server| (server.address.into(), server.weight.max(1))).collect();
+fn maglev_layout(
+    service: &ServiceConfig,
+    pool: &BTreeMap<ipvs::Endpoint, ipvs::RealServer>,
+) -> ipvs::MaglevLayout {
+    let configured: BTreeMap<ipvs::Endpoint, u32> = service
+        .servers
+        .iter()
+        .map(|server| (server.address.into(), server.weight.max(1)))
+        .collect();
     let entries = pool.iter().map(|(endpoint, server)| match server.weight {
-        0 => (*endpoint, configured.get(endpoint).copied().unwrap_or_else(|| sorry_server_weight(service))),
+        0 => (
+            *endpoint,
+            configured
+                .get(endpoint)
+                .copied()
+                .unwrap_or_else(|| sorry_server_weight(service)),
+        ),
         weight => (*endpoint, weight),
     });
     ipvs::MaglevLayout(entries.collect())
@@ -318,12 +444,31 @@ fn table(
 ) -> ipvs::Table {
     let layout = service.anycast.then(|| maglev_layout(service, &servers));
     let entry = |key: &ipvs::ServiceKey| {
-        let granularity = service.granularity.unwrap_or(ipvs::Granularity::single_address(key.family()));
+        let granularity = service
+            .granularity
+            .unwrap_or(ipvs::Granularity::single_address(key.family()));
         let engine = service.engine.map(str::to_owned);
-        let persistence = service.persistence.map(|timeout| ipvs::Persistence { timeout, granularity, engine });
+        let persistence = service.persistence.map(|timeout| ipvs::Persistence {
+            timeout,
+            granularity,
+            engine,
+        });
         let (flags, one_packet) = (service.flags, service.one_packet);
-        let settings = ipvs::Settings { scheduler: service.scheduler.to_owned(), flags, one_packet, persistence };
-        (*key, ipvs::Service { settings, servers: servers.clone(), layout: layout.clone(), eviction: eviction.clone() })
+        let settings = ipvs::Settings {
+            scheduler: service.scheduler.to_owned(),
+            flags,
+            one_packet,
+            persistence,
+        };
+        (
+            *key,
+            ipvs::Service {
+                settings,
+                servers: servers.clone(),
+                layout: layout.clone(),
+                eviction: eviction.clone(),
+            },
+        )
     };
     service.listen.iter().map(entry).collect()
 }

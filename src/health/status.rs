@@ -58,14 +58,16 @@ impl ServerCounts {
 
 impl FromIterator<ServerState> for ServerCounts {
     fn from_iter<I: IntoIterator<Item = ServerState>>(states: I) -> Self {
-        states.into_iter().fold(Self::default(), |mut counts, state| {
-            match state {
-                ServerState::Up => counts.up += 1,
-                ServerState::Down => counts.down += 1,
-                ServerState::Unknown => counts.unknown += 1,
-            }
-            counts
-        })
+        states
+            .into_iter()
+            .fold(Self::default(), |mut counts, state| {
+                match state {
+                    ServerState::Up => counts.up += 1,
+                    ServerState::Down => counts.down += 1,
+                    ServerState::Unknown => counts.unknown += 1,
+                }
+                counts
+            })
     }
 }
 

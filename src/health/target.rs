@@ -19,7 +19,10 @@ pub struct Target {
 impl Target {
     pub(crate) fn new(server: SocketAddr, check: Arc<Check>) -> Self {
         let ip = check.connect.address.unwrap_or(server.ip());
-        Self { address: SocketAddr::new(ip, check.connect.port.unwrap_or(server.port())), check }
+        Self {
+            address: SocketAddr::new(ip, check.connect.port.unwrap_or(server.port())),
+            check,
+        }
     }
 
     /// The identifier in gossip. It excludes the source address and port, which differ between directors.

@@ -54,7 +54,10 @@ impl Tally {
             _ => Some(TargetState::Up),
         };
         let fails_only_here = local == Some(TargetState::Down) && peers == Some(TargetState::Up);
-        Verdict { state: local.or(peers), fails_only_here }
+        Verdict {
+            state: local.or(peers),
+            fails_only_here,
+        }
     }
 
     /// The target is down if more than half of the directors report it down. The tally must include `local`.
@@ -66,7 +69,10 @@ impl Tally {
             total if self.down > total / 2 => Some(TargetState::Down),
             _ => Some(TargetState::Up),
         };
-        Verdict { state, fails_only_here: local == Some(TargetState::Down) && state == Some(TargetState::Up) }
+        Verdict {
+            state,
+            fails_only_here: local == Some(TargetState::Down) && state == Some(TargetState::Up),
+        }
     }
 
     /// Returns the median of the weights from the directors that report the target up. A tie selects the higher one.
@@ -88,20 +94,27 @@ impl Tally {
         let mut weights: Vec<_> = self.weights.values().copied().collect();
         weights.extend(std::iter::repeat_n(ObservedWeight::default(), unadjusted));
         weights.sort_by_key(|weight| combine_weights(configured, &[*weight]));
-        weights.get(min_agreement.min(weights.len()).saturating_sub(1)).copied().unwrap_or_default()
+        weights
+            .get(min_agreement.min(weights.len()).saturating_sub(1))
+            .copied()
+            .unwrap_or_default()
     }
 }
 
 impl FromIterator<(NodeId, Observation)> for Tally {
     fn from_iter<I: IntoIterator<Item = (NodeId, Observation)>>(observations: I) -> Self {
         let mut tally = Self::default();
-        observations.into_iter().for_each(|(node, observation)| tally.add(node, observation));
+        observations
+            .into_iter()
+            .for_each(|(node, observation)| tally.add(node, observation));
         tally
     }
 }
 
 /// A server is down if any check is down, and up if it has checks and all are up.
-pub(super) fn combine_states(states: impl Iterator<Item = Option<TargetState>>) -> Option<TargetState> {
+pub(super) fn combine_states(
+    states: impl Iterator<Item = Option<TargetState>>,
+) -> Option<TargetState> {
     let rank = |state: &Option<TargetState>| match state {
         Some(TargetState::Down) => 0,
         None => 1,
@@ -120,9 +133,18 @@ pub(super) fn combine_weights(configured: u32, weights: &[ObservedWeight]) -> u3
     });
     // Peers can send arbitrary values.
     let sum = deltas.fold(i64::from(configured), i64::saturating_add);
-    let weight = u32::try_from(sum.max(0)).unwrap_or(u32::MAX).min(MAX_WEIGHT);
-    let percent = weights.iter().map(|weight| weight.percent).min().unwrap_or(100);
-    u32::try_from(u64::from(weight) * u64::from(percent) / 100).unwrap_or(weight).max(1).min(weight)
+    let weight = u32::try_from(sum.max(0))
+        .unwrap_or(u32::MAX)
+        .min(MAX_WEIGHT);
+    let percent = weights
+        .iter()
+        .map(|weight| weight.percent)
+        .min()
+        .unwrap_or(100);
+    u32::try_from(u64::from(weight) * u64::from(percent) / 100)
+        .unwrap_or(weight)
+        .max(1)
+        .min(weight)
 }
 
 #[cfg(test)]
@@ -131,14 +153,23 @@ mod tests {
 
     /// Each letter is one director's result: `u` for up, `d` for down. `!` in the output means "fails only here".
     fn verdict(local: &str, peers: &str) -> String {
-        let state = |c: char| if c == 'u' { TargetState::Up } else { TargetState::Down };
+        let state = |c: char| {
+            if c == 'u' {
+                TargetState::Up
+            } else {
+                TargetState::Down
+            }
+        };
         let mut tally = Tally::default();
         for (node, peer) in (1..).map(NodeId).zip(peers.chars()) {
             tally.add(node, state(peer).into());
             tally.remove(node, state(peer).into());
             tally.add(node, state(peer).into());
         }
-        let Verdict { state, fails_only_here } = tally.verdict(local.chars().next().map(state), 2);
+        let Verdict {
+            state,
+            fails_only_here,
+        } = tally.verdict(local.chars().next().map(state), 2);
         let state = match state {
             None => "?",
             Some(TargetState::Up) => "u",
@@ -166,9 +197,19 @@ mod tests {
         let agreed = |weights: &[Option<u32>]| {
             let mut tally = Tally::default();
             for (node, weight) in (1..).map(NodeId).zip(weights) {
-                let adjustment = weight.map_or(WeightAdjustment::Configured, WeightAdjustment::Absolute);
-                let weight = ObservedWeight { adjustment, percent: 100 };
-                tally.add(node, Observation { state: TargetState::Up, weight });
+                let adjustment =
+                    weight.map_or(WeightAdjustment::Configured, WeightAdjustment::Absolute);
+                let weight = ObservedWeight {
+                    adjustment,
+                    percent: 100,
+                };
+                tally.add(
+                    node,
+                    Observation {
+                        state: TargetState::Up,
+                        weight,
+                    },
+                );
             }
             tally.add(NodeId(9), TargetState::Down.into());
             combine_weights(10, &[tally.agreed_weight(10, 2)])
@@ -176,13 +217,32 @@ mod tests {
         assert_eq!(agreed(&[]), 10);
         assert_eq!(agreed(&[Some(3)]), 3, "a single peer decides");
         assert_eq!(agreed(&[Some(3), Some(5)]), 5);
-        assert_eq!(agreed(&[Some(0), Some(5), Some(90)]), 5, "a single low weight is ignored");
+        assert_eq!(
+            agreed(&[Some(0), Some(5), Some(90)]),
+            5,
+            "a single low weight is ignored"
+        );
         assert_eq!(agreed(&[Some(3), None, None]), 10);
         assert_eq!(agreed(&[Some(90), Some(80), None]), 80);
         let mut tally = Tally::default();
-        let weight = ObservedWeight { adjustment: WeightAdjustment::Absolute(3), percent: 100 };
-        tally.add(NodeId(1), Observation { state: TargetState::Up, weight });
-        tally.remove(NodeId(1), Observation { state: TargetState::Up, weight });
+        let weight = ObservedWeight {
+            adjustment: WeightAdjustment::Absolute(3),
+            percent: 100,
+        };
+        tally.add(
+            NodeId(1),
+            Observation {
+                state: TargetState::Up,
+                weight,
+            },
+        );
+        tally.remove(
+            NodeId(1),
+            Observation {
+                state: TargetState::Up,
+                weight,
+            },
+        );
         assert_eq!(tally, Tally::default());
     }
 }

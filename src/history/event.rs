@@ -57,7 +57,10 @@ pub(super) enum TransferPhase {
 impl Event {
     /// The group whose lease a transfer concerns.
     pub(super) fn lease(&self) -> &str {
-        self.transfer.as_ref().and_then(|transfer| transfer.lease.as_deref()).unwrap_or(&self.subject)
+        self.transfer
+            .as_ref()
+            .and_then(|transfer| transfer.lease.as_deref())
+            .unwrap_or(&self.subject)
     }
 
     pub(super) fn transfer_position(&self) -> Option<TransferPosition> {
@@ -72,7 +75,9 @@ impl Event {
 }
 
 /// The category of an event. Each has its own size limit, so that a flapping server does not displace failovers.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum EventKind {
@@ -93,7 +98,9 @@ pub enum EventKind {
 }
 
 /// How much attention an event or a problem needs.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum Severity {
@@ -132,7 +139,14 @@ impl Transfer {
         cause: TransferCause,
         reason: String,
     ) -> Self {
-        Self { from, to, token, cause, reason, lease: None }
+        Self {
+            from,
+            to,
+            token,
+            cause,
+            reason,
+            lease: None,
+        }
     }
 }
 
@@ -174,7 +188,13 @@ pub struct NewEvent(pub(super) Event);
 
 impl NewEvent {
     /// Describes something that happens now. Control characters become spaces, and long texts are cut.
-    pub fn new(kind: EventKind, code: &str, severity: Severity, subject: &str, message: impl AsRef<str>) -> Self {
+    pub fn new(
+        kind: EventKind,
+        code: &str,
+        severity: Severity,
+        subject: &str,
+        message: impl AsRef<str>,
+    ) -> Self {
         Self(Event {
             sequence: 0,
             time: Utc::now().trunc_subsecs(3),
@@ -190,41 +210,91 @@ impl NewEvent {
     }
 
     /// The subject is the group, or for an anycast VIP the director, as in `lb2 announces web`.
-    pub(super) fn transfer(code: &str, severity: Severity, group: &str, mode: VipMode, transfer: Transfer) -> Self {
-        let Transfer { from, to, token, reason, .. } = &transfer;
+    pub(super) fn transfer(
+        code: &str,
+        severity: Severity,
+        group: &str,
+        mode: VipMode,
+        transfer: Transfer,
+    ) -> Self {
+        let Transfer {
+            from,
+            to,
+            token,
+            reason,
+            ..
+        } = &transfer;
         let anycast = split_anycast_group(group).filter(|_| mode == VipMode::Anycast);
         let (vip, subject) = anycast.unwrap_or((group, group));
         let change = match (mode, from.as_deref(), to.as_deref()) {
-            (VipMode::Vrrp, from, to) => format!("{} -> {}: {reason}", from.unwrap_or("none"), to.unwrap_or("none")),
-            (VipMode::Routed, Some(from), Some(to)) if from == to => format!("route stays with {to}: {reason}"),
-            (VipMode::Routed, Some(from), Some(to)) => format!("route moved from {from} to {to}: {reason}"),
+            (VipMode::Vrrp, from, to) => format!(
+                "{} -> {}: {reason}",
+                from.unwrap_or("none"),
+                to.unwrap_or("none")
+            ),
+            (VipMode::Routed, Some(from), Some(to)) if from == to => {
+                format!("route stays with {to}: {reason}")
+            }
+            (VipMode::Routed, Some(from), Some(to)) => {
+                format!("route moved from {from} to {to}: {reason}")
+            }
             (VipMode::Routed, None, Some(to)) => format!("route announced by {to}: {reason}"),
-            (VipMode::Routed, from, None) => format!("route withdrawn by {}: {reason}", from.unwrap_or("none")),
+            (VipMode::Routed, from, None) => {
+                format!("route withdrawn by {}: {reason}", from.unwrap_or("none"))
+            }
             (VipMode::Anycast, Some(_), Some(_)) => format!("announces {vip} again: {reason}"),
             (VipMode::Anycast, None, Some(_)) => format!("announces {vip}"),
             (VipMode::Anycast, _, None) => format!("withdrew {vip}: {reason}"),
         };
-        let suffix = if to.is_some() { format!(" (token {token})") } else { String::new() };
+        let suffix = if to.is_some() {
+            format!(" (token {token})")
+        } else {
+            String::new()
+        };
         let Self(event) = Self::new(EventKind::Vip, code, severity, subject, change + &suffix);
-        Self(Event { transfer: Some(Transfer { lease: anycast.map(|_| group.to_owned()), ..transfer }), ..event })
+        Self(Event {
+            transfer: Some(Transfer {
+                lease: anycast.map(|_| group.to_owned()),
+                ..transfer
+            }),
+            ..event
+        })
     }
 
     /// Sets the VIPs that the event concerns.
     pub fn with_vips(self, vips: impl IntoIterator<Item = String>) -> Self {
-        Self(Event { vips: vips.into_iter().collect(), ..self.0 })
+        Self(Event {
+            vips: vips.into_iter().collect(),
+            ..self.0
+        })
     }
 
     /// Sets the time at which the event happened, if that was before it was detected.
     pub fn at(self, time: DateTime<Utc>) -> Self {
-        Self(Event { time: time.trunc_subsecs(3), ..self.0 })
+        Self(Event {
+            time: time.trunc_subsecs(3),
+            ..self.0
+        })
     }
 }
 
 /// Makes text from a script or another node safe to print on a terminal.
 pub(super) fn single_line(text: &str) -> String {
-    let mut characters = text.trim().chars().map(|character| if character.is_control() { ' ' } else { character });
+    let mut characters = text.trim().chars().map(|character| {
+        if character.is_control() {
+            ' '
+        } else {
+            character
+        }
+    });
     let mut line: String = characters.by_ref().take(MAX_TEXT_LENGTH - 1).collect();
-    line.extend(characters.next().map(|last| if characters.next().is_some() { '…' } else { last }));
+    line.extend(characters.next().map(|last| {
+        if characters.next().is_some() {
+            '…'
+        } else {
+            last
+        }
+    }));
     line
 }
 
@@ -246,7 +316,9 @@ pub struct EventFilter {
 impl EventFilter {
     /// Applies all conditions except `after` and `limit`.
     pub(super) fn matches(&self, event: &Event) -> bool {
-        let concerns = |vip: &String| event.vips.contains(vip) || (event.transfer.is_some() && event.lease() == vip);
+        let concerns = |vip: &String| {
+            event.vips.contains(vip) || (event.transfer.is_some() && event.lease() == vip)
+        };
         self.since.is_none_or(|since| event.time >= since)
             && self.kind.is_none_or(|kind| event.kind == kind)
             && self.vip.as_ref().is_none_or(concerns)
@@ -261,7 +333,10 @@ mod tests {
     fn text_becomes_one_bounded_line() {
         assert_eq!(single_line("a\nb\x1b[2Jc\n"), "a b [2Jc");
         let cut = single_line(&"é".repeat(5000));
-        assert_eq!((cut.chars().count(), cut.ends_with('…')), (MAX_TEXT_LENGTH, true));
+        assert_eq!(
+            (cut.chars().count(), cut.ends_with('…')),
+            (MAX_TEXT_LENGTH, true)
+        );
         assert_eq!(single_line(&cut), cut);
     }
 }

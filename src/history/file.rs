@@ -24,7 +24,12 @@ impl HistoryFile {
     /// Reads the history. Lines that a crash has damaged are skipped, and an unreadable file counts as empty.
     pub(super) fn load(directory: &Path) -> (Self, EventLog) {
         let path = directory.join(FILE_NAME);
-        let mut file = Self { path, appendable: None, lines: 0, last_sequence: 0 };
+        let mut file = Self {
+            path,
+            appendable: None,
+            lines: 0,
+            last_sequence: 0,
+        };
         let log = file.read().unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(path = %file.path.display(), %error, "cannot read the event history; starting a new one");
@@ -36,7 +41,10 @@ impl HistoryFile {
     }
 
     fn read(&mut self) -> io::Result<EventLog> {
-        let file = OpenOptions::new().read(true).append(true).open(&self.path)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .append(true)
+            .open(&self.path)?;
         let (mut reader, mut line) = (BufReader::new(&file), Vec::new());
         let (mut records, mut is_intact) = (Vec::<Record>::new(), true);
         while reader.read_until(b'\n', &mut line)? > 0 {
@@ -52,8 +60,15 @@ impl HistoryFile {
     /// Writes the events that arrived since the last call. They survive a power loss only after [`Self::sync`].
     pub(super) fn save(&mut self, history: &History) -> io::Result<()> {
         let retained = history.read_log(EventLog::len);
-        let appendable = self.appendable.take().filter(|_| self.lines <= 2 * retained + COMPACTION_SLACK);
-        let after = if appendable.is_some() { self.last_sequence } else { 0 };
+        let appendable = self
+            .appendable
+            .take()
+            .filter(|_| self.lines <= 2 * retained + COMPACTION_SLACK);
+        let after = if appendable.is_some() {
+            self.last_sequence
+        } else {
+            0
+        };
         let records = history.read_log(|log| Vec::from_iter(log.after(after).cloned()));
         self.appendable = Some(match appendable {
             Some(file) => {
@@ -66,7 +81,9 @@ impl HistoryFile {
                 self.replace(&records)?
             }
         });
-        self.last_sequence = records.last().map_or(self.last_sequence, |record| record.event.sequence);
+        self.last_sequence = records
+            .last()
+            .map_or(self.last_sequence, |record| record.event.sequence);
         Ok(())
     }
 
@@ -77,7 +94,12 @@ impl HistoryFile {
     fn replace(&self, records: &[Record]) -> io::Result<File> {
         let temporary = self.path.with_extension("tmp");
         let write = || {
-            let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+            let file = OpenOptions::new()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&temporary)?;
             write_records(&file, records)?;
             file.sync_data()?;
             fs::rename(&temporary, &self.path)?;
@@ -109,11 +131,21 @@ mod tests {
     }
 
     fn record(history: &History, message: &str) {
-        history.record(NewEvent::new(EventKind::Server, "test", Severity::Info, "web", message));
+        history.record(NewEvent::new(
+            EventKind::Server,
+            "test",
+            Severity::Info,
+            "web",
+            message,
+        ));
     }
 
     fn messages(history: &History) -> Vec<String> {
-        history.query(&EventFilter::default()).iter().map(|event| event.message.clone()).collect()
+        history
+            .query(&EventFilter::default())
+            .iter()
+            .map(|event| event.message.clone())
+            .collect()
     }
 
     #[test]
@@ -126,13 +158,20 @@ mod tests {
         }
         let bytes = fs::read(&file.path).unwrap();
         let first_line = bytes.iter().position(|byte| *byte == b'\n').unwrap();
-        for length in (0..=bytes.len()).rev().step_by(7).chain([first_line, bytes.len() - 1]) {
+        for length in (0..=bytes.len())
+            .rev()
+            .step_by(7)
+            .chain([first_line, bytes.len() - 1])
+        {
             fs::write(&file.path, &bytes[..length]).unwrap();
             let (mut file, history) = open(dir.path(), 2);
             record(&history, "third");
             file.save(&history).unwrap();
             let kept = usize::from(length >= first_line) + usize::from(length >= bytes.len() - 1);
-            assert_eq!(messages(&open(dir.path(), 3).1), [&["first", "second"][..kept], &["third"]].concat());
+            assert_eq!(
+                messages(&open(dir.path(), 3).1),
+                [&["first", "second"][..kept], &["third"]].concat()
+            );
         }
     }
 

@@ -63,7 +63,10 @@ impl State {
     fn replace_report(&mut self, node: NodeId, report: ProblemReport) {
         if let Some(previous) = self.reports.insert(node, Arc::new(report)) {
             let replaced = self.replaced_reports.entry(node).or_default();
-            replaced.push_front(ReplacedReport { report: previous, replaced_at: Utc::now() });
+            replaced.push_front(ReplacedReport {
+                report: previous,
+                replaced_at: Utc::now(),
+            });
             replaced.truncate(MAX_REPLACED_REPORTS);
         }
     }
@@ -84,7 +87,10 @@ impl History {
             local_changes: watch::Sender::new(()),
             state: Mutex::new(State {
                 log,
-                version: Version { incarnation, number: 0 },
+                version: Version {
+                    incarnation,
+                    number: 0,
+                },
                 reports: BTreeMap::new(),
                 replaced_reports: BTreeMap::new(),
             }),
@@ -98,10 +104,17 @@ impl History {
 
     /// Adds an event to the history of all nodes.
     pub fn record(&self, NewEvent(event): NewEvent) {
-        let event = Arc::new(Event { node: self.0.name.clone(), ..event });
+        let event = Arc::new(Event {
+            node: self.0.name.clone(),
+            ..event
+        });
         self.change_log(|state| {
             let version = state.next_version();
-            state.log.insert(Record { origin: self.0.node, version, event });
+            state.log.insert(Record {
+                origin: self.0.node,
+                version,
+                event,
+            });
         });
         self.0.local_changes.send_replace(());
     }
@@ -134,14 +147,22 @@ impl History {
     /// Records the start of this process, and whether the previous one ended without a stop. Returns true if it did.
     pub(super) fn record_start(&self) -> bool {
         let previous = self.read_log(|log| {
-            let own = log.after(0).rev().filter(|record| record.origin == self.0.node);
-            own.map(|record| record.event.code.clone()).find(|code| [STARTED, STOPPING, RESTARTING].contains(&&**code))
+            let own = log
+                .after(0)
+                .rev()
+                .filter(|record| record.origin == self.0.node);
+            own.map(|record| record.event.code.clone())
+                .find(|code| [STARTED, STOPPING, RESTARTING].contains(&&**code))
         });
         let (severity, remark) = match previous.as_deref() {
             Some(STARTED) => (Severity::Warning, " after a crash or power loss"),
             Some(_) | None => (Severity::Info, ""),
         };
-        self.record_own(STARTED, severity, format!("started{remark} (version {})", env!("CARGO_PKG_VERSION")));
+        self.record_own(
+            STARTED,
+            severity,
+            format!("started{remark} (version {})", env!("CARGO_PKG_VERSION")),
+        );
         severity == Severity::Warning
     }
 
@@ -149,18 +170,32 @@ impl History {
     pub fn record_stop(&self, error: Option<String>) {
         self.update_report(|report| report.stopping = true);
         match error {
-            Some(error) => self.record_own(STOPPING, Severity::Warning, format!("is stopping after an error: {error}")),
+            Some(error) => self.record_own(
+                STOPPING,
+                Severity::Warning,
+                format!("is stopping after an error: {error}"),
+            ),
             None => self.record_own(STOPPING, Severity::Info, "is stopping".to_owned()),
         }
     }
 
     /// Records that the daemon is about to replace its process and keep its VIPs.
     pub fn record_restart(&self) {
-        self.record_own(RESTARTING, Severity::Info, "is restarting in place".to_owned());
+        self.record_own(
+            RESTARTING,
+            Severity::Info,
+            "is restarting in place".to_owned(),
+        );
     }
 
     fn record_own(&self, code: &str, severity: Severity, message: String) {
-        self.record(NewEvent::new(EventKind::Node, code, severity, &self.0.name, message));
+        self.record(NewEvent::new(
+            EventKind::Node,
+            code,
+            severity,
+            &self.0.name,
+            message,
+        ));
     }
 
     pub(super) fn node(&self) -> NodeId {
@@ -182,45 +217,97 @@ impl History {
     /// Adds the records of a peer, and makes their texts safe to print.
     pub(super) fn merge(&self, mut records: Vec<Record>) {
         for record in &mut records {
-            let Event { node, code, subject, message, vips, transfer, .. } = Arc::make_mut(&mut record.event);
-            let transfer = transfer
-                .iter_mut()
-                .flat_map(|t| t.from.iter_mut().chain(&mut t.to).chain(&mut t.lease).chain([&mut t.reason]));
-            for text in [node, code, subject, message].into_iter().chain(vips).chain(transfer) {
+            let Event {
+                node,
+                code,
+                subject,
+                message,
+                vips,
+                transfer,
+                ..
+            } = Arc::make_mut(&mut record.event);
+            let transfer = transfer.iter_mut().flat_map(|t| {
+                t.from
+                    .iter_mut()
+                    .chain(&mut t.to)
+                    .chain(&mut t.lease)
+                    .chain([&mut t.reason])
+            });
+            for text in [node, code, subject, message]
+                .into_iter()
+                .chain(vips)
+                .chain(transfer)
+            {
                 *text = single_line(text);
             }
         }
         self.change_log(|state| {
             // Only this process creates its own records. Accepting a forged one would suppress all that follow.
-            let own_start = Version { number: 0, ..state.version };
+            let own_start = Version {
+                number: 0,
+                ..state.version
+            };
             records.retain(|record| record.origin != self.0.node || record.version < own_start);
-            records.into_iter().for_each(|record| state.log.insert(record));
+            records
+                .into_iter()
+                .for_each(|record| state.log.insert(record));
         });
     }
 
     pub(super) fn report_of(&self, node: NodeId) -> Arc<ProblemReport> {
-        lock(&self.0.state).reports.get(&node).cloned().unwrap_or_default()
+        lock(&self.0.state)
+            .reports
+            .get(&node)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// The reports of `node` that were current at `time` or later, newest first.
-    pub(super) fn reports_since(&self, node: NodeId, time: DateTime<Utc>) -> Vec<Arc<ProblemReport>> {
+    pub(super) fn reports_since(
+        &self,
+        node: NodeId,
+        time: DateTime<Utc>,
+    ) -> Vec<Arc<ProblemReport>> {
         let state = lock(&self.0.state);
         let replaced = state.replaced_reports.get(&node).into_iter().flatten();
-        let recent = replaced.filter(|replaced| replaced.replaced_at >= time).map(|replaced| &replaced.report);
-        state.reports.get(&node).into_iter().chain(recent).cloned().collect()
+        let recent = replaced
+            .filter(|replaced| replaced.replaced_at >= time)
+            .map(|replaced| &replaced.report);
+        state
+            .reports
+            .get(&node)
+            .into_iter()
+            .chain(recent)
+            .cloned()
+            .collect()
     }
 
     /// The report for the peers. Its version replaces any report of an earlier process.
     pub(super) fn own_report(&self) -> Arc<ProblemReport> {
-        let State { version, reports, .. } = &mut *lock(&self.0.state);
-        let initial = || Arc::new(ProblemReport { version: *version, ..ProblemReport::default() });
+        let State {
+            version, reports, ..
+        } = &mut *lock(&self.0.state);
+        let initial = || {
+            Arc::new(ProblemReport {
+                version: *version,
+                ..ProblemReport::default()
+            })
+        };
         reports.entry(self.0.node).or_insert_with(initial).clone()
     }
 
     pub(super) fn accept_report(&self, node: NodeId, name: &str, mut report: ProblemReport) {
-        report.problems = report.problems.into_iter().map(|problem| problem.received_from(name)).collect();
+        report.problems = report
+            .problems
+            .into_iter()
+            .map(|problem| problem.received_from(name))
+            .collect();
         let mut state = lock(&self.0.state);
-        if state.reports.get(&node).is_none_or(|known| known.version < report.version) {
+        if state
+            .reports
+            .get(&node)
+            .is_none_or(|known| known.version < report.version)
+        {
             state.replace_report(node, report);
         }
     }
@@ -241,7 +328,9 @@ impl History {
         let mut state = lock(&self.0.state);
         change(&mut state);
         let last = state.log.last_sequence();
-        self.0.last_sequence.send_if_modified(|published| std::mem::replace(published, last) != last);
+        self.0
+            .last_sequence
+            .send_if_modified(|published| std::mem::replace(published, last) != last);
     }
 }
 
@@ -260,7 +349,12 @@ mod tests {
     }
 
     fn reports_crash(history: &History) -> bool {
-        history.query(&EventFilter::default()).last().unwrap().message.contains("after a crash")
+        history
+            .query(&EventFilter::default())
+            .last()
+            .unwrap()
+            .message
+            .contains("after a crash")
     }
 
     #[test]
@@ -284,7 +378,14 @@ mod tests {
             history.update_report(|report| report.stopping = stopping);
         }
 
-        let since = |time| Vec::from_iter(history.reports_since(LB1, time).iter().map(|report| report.stopping));
+        let since = |time| {
+            Vec::from_iter(
+                history
+                    .reports_since(LB1, time)
+                    .iter()
+                    .map(|report| report.stopping),
+            )
+        };
         assert_eq!(since(start), [false, true]);
         assert_eq!(since(DateTime::<Utc>::MAX_UTC), [false]);
     }
@@ -293,7 +394,14 @@ mod tests {
     fn delayed_report_does_not_replace_a_newer_one() {
         let history = History::detached(LB1, "lb1");
         let report = |incarnation, number, stopping| {
-            let report = ProblemReport { version: Version { incarnation, number }, stopping, problems: Vec::new() };
+            let report = ProblemReport {
+                version: Version {
+                    incarnation,
+                    number,
+                },
+                stopping,
+                problems: Vec::new(),
+            };
             history.accept_report(NodeId(2), "lb2", report);
             history.report_of(NodeId(2)).stopping
         };

@@ -2,7 +2,9 @@
 //!
 //! Without a quorum nobody can commit the end of a lease, so the replicated state shows no change of holder.
 
-use super::event::{ANNOUNCEMENT_INTERRUPTED, INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause};
+use super::event::{
+    ANNOUNCEMENT_INTERRUPTED, INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause,
+};
 use crate::config::VipMode;
 use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_fencing::clock::LeaseInstant;
@@ -63,38 +65,92 @@ enum Service {
 impl InterruptionTracker {
     /// `follows_crash` is true if the previous process ended without a stop.
     pub fn new(node: &str, follows_crash: bool) -> Self {
-        Self { node: node.to_owned(), follows_crash, groups: None }
+        Self {
+            node: node.to_owned(),
+            follows_crash,
+            groups: None,
+        }
     }
 
     /// `time` is `now` on the wall clock.
-    pub fn update(&mut self, now: LeaseInstant, time: DateTime<Utc>, sample: LeaseSample) -> Vec<NewEvent> {
+    pub fn update(
+        &mut self,
+        now: LeaseInstant,
+        time: DateTime<Utc>,
+        sample: LeaseSample,
+    ) -> Vec<NewEvent> {
         let (node, previous) = (&self.node, self.groups.take());
         let (mut groups, mut events) = (BTreeMap::new(), Vec::new());
-        for (group, HeldGroup { token, is_served, mode, has_other_holder, vips }) in sample.groups {
+        for (
+            group,
+            HeldGroup {
+                token,
+                is_served,
+                mode,
+                has_other_holder,
+                vips,
+            },
+        ) in sample.groups
+        {
             let key = (group, token);
             let service = match &previous {
                 Some(previous) => previous.get(&key).copied().unwrap_or(Service::New),
                 // The gate of the previous process can stay open for one more lease duration.
-                None => Service::Uncertain { since: time, confirmed_at: now + sample.ttl, is_inherited: true },
+                None => Service::Uncertain {
+                    since: time,
+                    confirmed_at: now + sample.ttl,
+                    is_inherited: true,
+                },
             };
             let event = |code, severity, from: bool, to: bool, cause, reason: String| {
                 let (from, to) = (from.then(|| node.clone()), to.then(|| node.clone()));
-                NewEvent::transfer(code, severity, &key.0, mode, Transfer::new(from, to, token, cause, reason))
-                    .with_vips(vips)
+                NewEvent::transfer(
+                    code,
+                    severity,
+                    &key.0,
+                    mode,
+                    Transfer::new(from, to, token, cause, reason),
+                )
+                .with_vips(vips)
             };
-            let served = Service::Served(time + TimeDelta::from_std(sample.remaining).unwrap_or_default());
+            let served =
+                Service::Served(time + TimeDelta::from_std(sample.remaining).unwrap_or_default());
             let next = match (service, is_served) {
                 (Service::Interrupted, true) => {
                     let reason = format!("{node} renewed its lease and serves again");
-                    events.push(event(RESUMED, Severity::Info, false, true, TransferCause::Available, reason).at(time));
+                    events.push(
+                        event(
+                            RESUMED,
+                            Severity::Info,
+                            false,
+                            true,
+                            TransferCause::Available,
+                            reason,
+                        )
+                        .at(time),
+                    );
                     served
                 }
-                (Service::Uncertain { is_inherited: true, .. }, true) if self.follows_crash => {
+                (
+                    Service::Uncertain {
+                        is_inherited: true, ..
+                    },
+                    true,
+                ) if self.follows_crash => {
                     let reason = format!(
                         "{node} resumed its lease after a crash, which was an outage if it outlasted the lease"
                     );
-                    events
-                        .push(event(RESUMED, Severity::Warning, true, true, TransferCause::Restarted, reason).at(time));
+                    events.push(
+                        event(
+                            RESUMED,
+                            Severity::Warning,
+                            true,
+                            true,
+                            TransferCause::Restarted,
+                            reason,
+                        )
+                        .at(time),
+                    );
                     served
                 }
                 (_, true) => served,
@@ -103,18 +159,39 @@ impl InterruptionTracker {
                     confirmed_at: now + CONFIRMATION_TIME,
                     is_inherited: false,
                 },
-                (Service::Uncertain { since, confirmed_at, is_inherited }, false) if now.reached(confirmed_at) => {
+                (
+                    Service::Uncertain {
+                        since,
+                        confirmed_at,
+                        is_inherited,
+                    },
+                    false,
+                ) if now.reached(confirmed_at) => {
                     let reason = if is_inherited {
-                        format!("{node} restarted and cannot renew its lease; the outage may have begun earlier")
+                        format!(
+                            "{node} restarted and cannot renew its lease; the outage may have begun earlier"
+                        )
                     } else {
-                        format!("{node} stopped serving, and cannot reach a quorum to renew or hand over its lease")
+                        format!(
+                            "{node} stopped serving, and cannot reach a quorum to renew or hand over its lease"
+                        )
                     };
                     let (code, severity) = if has_other_holder {
                         (ANNOUNCEMENT_INTERRUPTED, Severity::Warning)
                     } else {
                         (INTERRUPTED, Severity::Critical)
                     };
-                    events.push(event(code, severity, true, false, TransferCause::LeaseExpired, reason).at(since));
+                    events.push(
+                        event(
+                            code,
+                            severity,
+                            true,
+                            false,
+                            TransferCause::LeaseExpired,
+                            reason,
+                        )
+                        .at(since),
+                    );
                     Service::Interrupted
                 }
                 (unchanged, false) => unchanged,
@@ -134,17 +211,43 @@ mod tests {
     /// Each sample is a time in seconds and the token with its gate, if there is a lease.
     type Samples<'a> = &'a [(u32, Option<(u64, bool)>)];
 
-    fn track(follows_crash: bool, mode: VipMode, has_other_holder: bool, samples: Samples<'_>) -> Vec<Event> {
+    fn track(
+        follows_crash: bool,
+        mode: VipMode,
+        has_other_holder: bool,
+        samples: Samples<'_>,
+    ) -> Vec<Event> {
         let mut tracker = InterruptionTracker::new("lb1", follows_crash);
-        let name = if mode == VipMode::Anycast { "web@lb1" } else { "web" };
+        let name = if mode == VipMode::Anycast {
+            "web@lb1"
+        } else {
+            "web"
+        };
         let events = samples.iter().flat_map(|&(seconds, lease)| {
             let group = lease.map(|(token, is_served)| {
-                (name.into(), HeldGroup { token, is_served, mode, has_other_holder, vips: Vec::new() })
+                (
+                    name.into(),
+                    HeldGroup {
+                        token,
+                        is_served,
+                        mode,
+                        has_other_holder,
+                        vips: Vec::new(),
+                    },
+                )
             });
             let (remaining, ttl) = (Duration::from_secs(1), Duration::from_secs(3));
             let now = LeaseInstant::default() + Duration::from_secs(seconds.into());
             let time = DateTime::UNIX_EPOCH + TimeDelta::seconds(seconds.into());
-            tracker.update(now, time, LeaseSample { groups: group.into_iter().collect(), remaining, ttl })
+            tracker.update(
+                now,
+                time,
+                LeaseSample {
+                    groups: group.into_iter().collect(),
+                    remaining,
+                    ttl,
+                },
+            )
         });
         events.map(|NewEvent(event)| event).collect()
     }
@@ -152,7 +255,14 @@ mod tests {
     /// Returns the times and texts of the events of a VRRP VIP.
     fn events(follows_crash: bool, samples: Samples<'_>) -> Vec<(i64, String)> {
         let events = track(follows_crash, VipMode::Vrrp, false, samples).into_iter();
-        events.map(|event| (event.time.timestamp(), event.message.split(':').next().unwrap().into())).collect()
+        events
+            .map(|event| {
+                (
+                    event.time.timestamp(),
+                    event.message.split(':').next().unwrap().into(),
+                )
+            })
+            .collect()
     }
 
     const OPEN: Option<(u64, bool)> = Some((7, true));
@@ -160,35 +270,71 @@ mod tests {
 
     #[test]
     fn lost_quorum_is_dated_to_the_end_of_the_lease() {
-        let samples = [(0, None), (1, OPEN), (5, CLOSED), (6, CLOSED), (7, CLOSED), (8, OPEN), (9, OPEN)];
-        assert_eq!(events(false, &samples), [(2, "lb1 -> none".into()), (8, "none -> lb1".into())]);
+        let samples = [
+            (0, None),
+            (1, OPEN),
+            (5, CLOSED),
+            (6, CLOSED),
+            (7, CLOSED),
+            (8, OPEN),
+            (9, OPEN),
+        ];
+        assert_eq!(
+            events(false, &samples),
+            [(2, "lb1 -> none".into()), (8, "none -> lb1".into())]
+        );
     }
 
     #[test]
     fn lost_quorum_interrupts_an_anycast_vip_only_on_its_last_director() {
         let samples = [(0, None), (1, OPEN), (5, CLOSED), (6, CLOSED), (8, OPEN)];
-        for (has_other_holder, expected) in
-            [(true, (ANNOUNCEMENT_INTERRUPTED, Severity::Warning)), (false, (INTERRUPTED, Severity::Critical))]
-        {
-            let [withdrawn, resumed] = &track(false, VipMode::Anycast, has_other_holder, &samples)[..] else {
+        for (has_other_holder, expected) in [
+            (true, (ANNOUNCEMENT_INTERRUPTED, Severity::Warning)),
+            (false, (INTERRUPTED, Severity::Critical)),
+        ] {
+            let [withdrawn, resumed] =
+                &track(false, VipMode::Anycast, has_other_holder, &samples)[..]
+            else {
                 unreachable!("expected exactly two events")
             };
             assert_eq!((&*withdrawn.code, withdrawn.severity), expected);
-            assert!(withdrawn.message.starts_with("withdrew web: "), "{withdrawn:?}");
+            assert!(
+                withdrawn.message.starts_with("withdrew web: "),
+                "{withdrawn:?}"
+            );
             assert!(withdrawn.transfer_position() < resumed.transfer_position());
         }
     }
 
     #[test]
     fn slow_claim_planned_move_and_restart_in_place_are_no_interruptions() {
-        assert_eq!(events(true, &[(0, None), (1, CLOSED), (9, CLOSED), (10, OPEN), (11, CLOSED), (12, None)]), []);
+        assert_eq!(
+            events(
+                true,
+                &[
+                    (0, None),
+                    (1, CLOSED),
+                    (9, CLOSED),
+                    (10, OPEN),
+                    (11, CLOSED),
+                    (12, None)
+                ]
+            ),
+            []
+        );
         assert_eq!(events(false, &[(0, CLOSED), (2, CLOSED), (3, OPEN)]), []);
     }
 
     #[test]
     fn lease_that_outlives_a_crash_is_recorded() {
-        assert_eq!(events(true, &[(0, CLOSED), (1, OPEN), (2, OPEN)]), [(1, "lb1 -> lb1".into())]);
+        assert_eq!(
+            events(true, &[(0, CLOSED), (1, OPEN), (2, OPEN)]),
+            [(1, "lb1 -> lb1".into())]
+        );
         let without_quorum = [(0, CLOSED), (3, CLOSED), (9, OPEN)];
-        assert_eq!(events(true, &without_quorum), [(0, "lb1 -> none".into()), (9, "none -> lb1".into())]);
+        assert_eq!(
+            events(true, &without_quorum),
+            [(0, "lb1 -> none".into()), (9, "none -> lb1".into())]
+        );
     }
 }

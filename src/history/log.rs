@@ -75,12 +75,20 @@ impl EventLog {
 
     fn store(&mut self, record: Record) {
         let Event { kind, sequence, .. } = *record.event;
-        self.transfers.extend(transfer_key(&record.event).map(|key| (key, record.event.clone())));
+        self.transfers
+            .extend(transfer_key(&record.event).map(|key| (key, record.event.clone())));
         self.records.insert(sequence, record);
         let sequences = self.by_kind.entry(kind).or_default();
         sequences.push_back(sequence);
-        if sequences.len() > if kind == EventKind::Vip { VIP_CAPACITY } else { DEFAULT_CAPACITY }
-            && let Some(oldest) = sequences.pop_front().and_then(|sequence| self.records.remove(&sequence))
+        if sequences.len()
+            > if kind == EventKind::Vip {
+                VIP_CAPACITY
+            } else {
+                DEFAULT_CAPACITY
+            }
+            && let Some(oldest) = sequences
+                .pop_front()
+                .and_then(|sequence| self.records.remove(&sequence))
             && let Some(key) = transfer_key(&oldest.event)
         {
             self.transfers.remove(&key);
@@ -89,7 +97,9 @@ impl EventLog {
 
     /// 0 if the log is empty.
     pub(super) fn last_sequence(&self) -> u64 {
-        self.records.last_key_value().map_or(0, |(sequence, _)| *sequence)
+        self.records
+            .last_key_value()
+            .map_or(0, |(sequence, _)| *sequence)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -102,18 +112,30 @@ impl EventLog {
 
     /// The records with a sequence number above `sequence`, in order.
     pub(super) fn after(&self, sequence: u64) -> impl DoubleEndedIterator<Item = &Record> {
-        self.records.range((Excluded(sequence), Unbounded)).map(|(_, record)| record)
+        self.records
+            .range((Excluded(sequence), Unbounded))
+            .map(|(_, record)| record)
     }
 
     /// The records that a log with the vector `seen` lacks, in an order that it can insert.
-    pub(super) fn missing_from<'a>(&'a self, seen: &'a VersionVector) -> impl Iterator<Item = &'a Record> {
-        self.records.values().filter(|record| !has_seen(seen, record))
+    pub(super) fn missing_from<'a>(
+        &'a self,
+        seen: &'a VersionVector,
+    ) -> impl Iterator<Item = &'a Record> {
+        self.records
+            .values()
+            .filter(|record| !has_seen(seen, record))
     }
 
     /// The matching events, in order of arrival.
     pub(super) fn query(&self, filter: &EventFilter) -> Vec<Arc<Event>> {
-        let newest_first = self.after(filter.after.unwrap_or(0)).rev().map(|record| &record.event);
-        let matching = newest_first.filter(|event| filter.matches(event)).take(filter.limit.unwrap_or(usize::MAX));
+        let newest_first = self
+            .after(filter.after.unwrap_or(0))
+            .rev()
+            .map(|record| &record.event);
+        let matching = newest_first
+            .filter(|event| filter.matches(event))
+            .take(filter.limit.unwrap_or(usize::MAX));
         let mut events = Vec::from_iter(matching.cloned());
         events.reverse();
         events
@@ -121,18 +143,23 @@ impl EventLog {
 
     /// The latest known change of the holder of `group`, whenever it arrived.
     pub(super) fn last_transfer(&self, group: &str) -> Option<&Arc<Event>> {
-        let ((lease, _), event) =
-            self.transfers.range(..=(group.to_owned(), (u64::MAX, TransferPhase::Ended))).next_back()?;
+        let ((lease, _), event) = self
+            .transfers
+            .range(..=(group.to_owned(), (u64::MAX, TransferPhase::Ended)))
+            .next_back()?;
         (lease == group).then_some(event)
     }
 }
 
 fn has_seen(seen: &VersionVector, record: &Record) -> bool {
-    seen.get(&record.origin).is_some_and(|version| *version >= record.version)
+    seen.get(&record.origin)
+        .is_some_and(|version| *version >= record.version)
 }
 
 fn transfer_key(event: &Event) -> Option<TransferKey> {
-    event.transfer_position().map(|position| (event.lease().to_owned(), position))
+    event
+        .transfer_position()
+        .map(|position| (event.lease().to_owned(), position))
 }
 
 #[cfg(test)]
@@ -141,14 +168,29 @@ pub(super) mod tests {
     use crate::history::event::{NewEvent, Severity, Transfer, TransferCause};
 
     pub(in crate::history) fn record(origin: u64, number: u64, kind: EventKind) -> Record {
-        let event = NewEvent::new(kind, "test", Severity::Info, "web", format!("{origin}.{number}")).0;
-        Record { origin: NodeId(origin), version: Version { incarnation: 1, number }, event: Arc::new(event) }
+        let event = NewEvent::new(
+            kind,
+            "test",
+            Severity::Info,
+            "web",
+            format!("{origin}.{number}"),
+        )
+        .0;
+        Record {
+            origin: NodeId(origin),
+            version: Version {
+                incarnation: 1,
+                number,
+            },
+            event: Arc::new(event),
+        }
     }
 
     fn transfer(origin: u64, number: u64, token: u64, to: Option<&str>) -> Record {
         let mut record = record(origin, number, EventKind::Vip);
         let (to, cause) = (to.map(str::to_owned), TransferCause::Released);
-        Arc::make_mut(&mut record.event).transfer = Some(Transfer::new(None, to, token, cause, String::new()));
+        Arc::make_mut(&mut record.event).transfer =
+            Some(Transfer::new(None, to, token, cause, String::new()));
         record
     }
 
@@ -159,7 +201,10 @@ pub(super) mod tests {
     }
 
     fn messages(log: &EventLog, filter: EventFilter) -> Vec<String> {
-        log.query(&filter).iter().map(|event| event.message.clone()).collect()
+        log.query(&filter)
+            .iter()
+            .map(|event| event.message.clone())
+            .collect()
     }
 
     #[test]
@@ -167,43 +212,101 @@ pub(super) mod tests {
         let flaps = (2..5000).map(|number| record(1, number, EventKind::Server));
         let log = log_of([record(1, 1, EventKind::Node)].into_iter().chain(flaps));
         assert_eq!(log.len(), DEFAULT_CAPACITY + 1);
-        assert_eq!(messages(&log, EventFilter { kind: Some(EventKind::Node), ..EventFilter::default() }), ["1.1"]);
-        assert_eq!(messages(&log, EventFilter { limit: Some(2), ..EventFilter::default() }), ["1.4998", "1.4999"]);
-        assert_eq!(messages(&log, EventFilter { after: Some(4998), ..EventFilter::default() }), ["1.4999"]);
-        assert!(messages(&log, EventFilter { after: Some(u64::MAX), ..EventFilter::default() }).is_empty());
+        assert_eq!(
+            messages(
+                &log,
+                EventFilter {
+                    kind: Some(EventKind::Node),
+                    ..EventFilter::default()
+                }
+            ),
+            ["1.1"]
+        );
+        assert_eq!(
+            messages(
+                &log,
+                EventFilter {
+                    limit: Some(2),
+                    ..EventFilter::default()
+                }
+            ),
+            ["1.4998", "1.4999"]
+        );
+        assert_eq!(
+            messages(
+                &log,
+                EventFilter {
+                    after: Some(4998),
+                    ..EventFilter::default()
+                }
+            ),
+            ["1.4999"]
+        );
+        assert!(
+            messages(
+                &log,
+                EventFilter {
+                    after: Some(u64::MAX),
+                    ..EventFilter::default()
+                }
+            )
+            .is_empty()
+        );
     }
 
     #[test]
     fn evicted_transfers_leave_the_index() {
         let log = log_of((1..7000).map(|number| transfer(1, number, number, Some("lb1"))));
-        assert_eq!((log.len(), log.transfers.len()), (VIP_CAPACITY, VIP_CAPACITY));
+        assert_eq!(
+            (log.len(), log.transfers.len()),
+            (VIP_CAPACITY, VIP_CAPACITY)
+        );
     }
 
     #[test]
     fn transfer_recorded_by_two_nodes_appears_once() {
-        let (first, second) = (transfer(1, 1, 7, Some("lb1")), transfer(2, 1, 7, Some("lb1")));
+        let (first, second) = (
+            transfer(1, 1, 7, Some("lb1")),
+            transfer(2, 1, 7, Some("lb1")),
+        );
         let (mut log, other) = (log_of([first.clone()]), log_of([second.clone()]));
         log.insert(second);
         log.insert(first);
         assert_eq!(messages(&log, EventFilter::default()), ["1.1"]);
-        assert_eq!(other.missing_from(log.seen()).count(), 0, "the duplicate would be sent again");
+        assert_eq!(
+            other.missing_from(log.seen()).count(),
+            0,
+            "the duplicate would be sent again"
+        );
     }
 
     #[test]
     fn anycast_leases_with_the_same_token_are_distinct() {
         let granted = |number, lease: &str| {
             let mut record = transfer(1, number, 7, Some("lb1"));
-            Arc::make_mut(&mut record.event).transfer.as_mut().unwrap().lease = Some(lease.to_owned());
+            Arc::make_mut(&mut record.event)
+                .transfer
+                .as_mut()
+                .unwrap()
+                .lease = Some(lease.to_owned());
             record
         };
-        let log = log_of([granted(1, "web@lb1"), granted(2, "dns@lb1"), granted(3, "web@lb1")]);
+        let log = log_of([
+            granted(1, "web@lb1"),
+            granted(2, "dns@lb1"),
+            granted(3, "web@lb1"),
+        ]);
         assert_eq!(messages(&log, EventFilter::default()), ["1.1", "1.2"]);
         assert_eq!(log.last_transfer("dns@lb1").unwrap().message, "1.2");
     }
 
     #[test]
     fn last_transfer_follows_tokens_instead_of_arrival() {
-        let log = log_of([transfer(1, 1, 9, None), transfer(2, 1, 9, Some("lb2")), transfer(3, 1, 7, Some("lb1"))]);
+        let log = log_of([
+            transfer(1, 1, 9, None),
+            transfer(2, 1, 9, Some("lb2")),
+            transfer(3, 1, 7, Some("lb1")),
+        ]);
         assert_eq!(log.last_transfer("web").unwrap().message, "1.1");
         assert!(log.last_transfer("we").is_none() && log.last_transfer("web2").is_none());
     }
@@ -212,7 +315,10 @@ pub(super) mod tests {
     fn restored_log_keeps_sequence_numbers_and_versions() {
         let log = log_of((1..1500).map(|number| record(1, number, EventKind::Server)));
         let mut restored = EventLog::restore(log.after(0).cloned());
-        assert_eq!(restored.query(&EventFilter::default()), log.query(&EventFilter::default()));
+        assert_eq!(
+            restored.query(&EventFilter::default()),
+            log.query(&EventFilter::default())
+        );
         restored.insert(record(1, 3, EventKind::Server));
         assert_eq!(restored.last_sequence(), 1499);
     }

@@ -5,22 +5,32 @@ use hamesh_raft::ClusterView;
 
 /// Returns an event for each node that joined, left, or gained or lost its vote between `before` and `after`.
 pub(super) fn membership_events(before: &ClusterView, after: &ClusterView) -> Vec<NewEvent> {
-    let event = |code, name: &str, message: &str| NewEvent::new(EventKind::Node, code, Severity::Info, name, message);
+    let event = |code, name: &str, message: &str| {
+        NewEvent::new(EventKind::Node, code, Severity::Info, name, message)
+    };
     let (old, new) = (&before.state.members, &after.state.members);
     let (old_voters, new_voters) = (before.membership.voters(), after.membership.voters());
     let mut events = Vec::new();
     for (node, member) in new {
         if !old.contains_key(node) {
-            let message = format!("joined as a {} in rack {}, at {}", member.role, member.rack, member.address);
+            let message = format!(
+                "joined as a {} in rack {}, at {}",
+                member.role, member.rack, member.address
+            );
             events.push(event("node_joined", &member.name, &message));
         }
         match (old_voters.contains(node), new_voters.contains(node)) {
             (false, true) => events.push(event("voter_added", &member.name, "became a voter")),
-            (true, false) => events.push(event("voter_removed", &member.name, "is no longer a voter")),
+            (true, false) => {
+                events.push(event("voter_removed", &member.name, "is no longer a voter"))
+            }
             (true, true) | (false, false) => {}
         }
     }
     let removed = old.iter().filter(|(node, _)| !new.contains_key(node));
-    events.extend(removed.map(|(_, member)| event("node_removed", &member.name, "was removed from the cluster")));
+    events
+        .extend(removed.map(|(_, member)| {
+            event("node_removed", &member.name, "was removed from the cluster")
+        }));
     events
 }

@@ -69,8 +69,15 @@ impl fmt::Display for Problem {
         if !self.vips.is_empty() {
             write!(f, "vip.{}: ", summarize_names(&self.vips))?;
         }
-        write!(f, "{}{}", if self.fault { "FAULT, " } else { "" }, self.message)?;
-        self.advice.iter().try_for_each(|advice| write!(f, ". {advice}"))
+        write!(
+            f,
+            "{}{}",
+            if self.fault { "FAULT, " } else { "" },
+            self.message
+        )?;
+        self.advice
+            .iter()
+            .try_for_each(|advice| write!(f, ". {advice}"))
     }
 }
 

@@ -58,7 +58,12 @@ impl Replicator {
         let mut connectivity = self.rpc.mesh.connectivity();
         let (mut workers, mut peers) = (JoinSet::new(), BTreeSet::new());
         loop {
-            for peer in connectivity.borrow_and_update().keys().copied().filter(|peer| peers.insert(*peer)) {
+            for peer in connectivity
+                .borrow_and_update()
+                .keys()
+                .copied()
+                .filter(|peer| peers.insert(*peer))
+            {
                 workers.spawn(self.clone().follow(peer));
             }
             tokio::select! {
@@ -71,10 +76,15 @@ impl Replicator {
 
     /// Exchanges with `peer` whenever that is due. Returns it when it is no longer a member.
     async fn follow(self, peer: NodeId) -> NodeId {
-        let (mut connectivity, mut changes) = (self.rpc.mesh.connectivity(), self.history.local_changes());
+        let (mut connectivity, mut changes) =
+            (self.rpc.mesh.connectivity(), self.history.local_changes());
         loop {
             changes.mark_unchanged();
-            let Some(connection) = connectivity.borrow_and_update().get(&peer).map(|state| state.outgoing) else {
+            let Some(connection) = connectivity
+                .borrow_and_update()
+                .get(&peer)
+                .map(|state| state.outgoing)
+            else {
                 return peer;
             };
             if connection.is_some() {
@@ -97,14 +107,17 @@ impl Replicator {
     /// Exchanges with all connected peers. Failures are left to [`Self::run`].
     pub(super) async fn exchange_with_all(&self) {
         let connectivity = self.rpc.mesh.connectivity().borrow().clone();
-        let connected = connectivity.iter().filter(|(_, state)| state.outgoing.is_some());
+        let connected = connectivity
+            .iter()
+            .filter(|(_, state)| state.outgoing.is_some());
         join_all(connected.map(|(peer, _)| self.exchange(*peer))).await;
     }
 
     async fn exchange(&self, peer: NodeId) -> Result<(), ExchangeError> {
         let send = |request: Message| async move {
             let request = Request::History(serde_json::to_vec(&request)?);
-            let Reply::History(reply) = self.rpc.request(peer, &request, REQUEST_TIMEOUT).await? else {
+            let Reply::History(reply) = self.rpc.request(peer, &request, REQUEST_TIMEOUT).await?
+            else {
                 return Err(RpcError::UnexpectedMessage.into());
             };
             Ok(serde_json::from_slice(&reply)?)
@@ -114,7 +127,12 @@ impl Replicator {
 
     /// Answers a request of [`Self::exchange`].
     pub(super) fn respond(&self, peer: NodeId, request: &[u8]) -> serde_json::Result<Vec<u8>> {
-        serde_json::to_vec(&respond(&self.history, peer, &self.name_of(peer), serde_json::from_slice(request)?))
+        serde_json::to_vec(&respond(
+            &self.history,
+            peer,
+            &self.name_of(peer),
+            serde_json::from_slice(request)?,
+        ))
     }
 
     fn name_of(&self, node: NodeId) -> String {
@@ -129,13 +147,21 @@ async fn synchronize<E, F: Future<Output = Result<Message, E>>>(
     name: &str,
     send: impl Fn(Message) -> F,
 ) -> Result<(), E> {
-    let mut request = Message { seen: history.seen(), records: Vec::new(), report: Some(bounded_report(history)) };
+    let mut request = Message {
+        seen: history.seen(),
+        records: Vec::new(),
+        report: Some(bounded_report(history)),
+    };
     let mut previous = None;
     loop {
         let reply = send(request).await?;
         let has_received = !reply.records.is_empty();
         let peer_seen = receive(history, peer, name, reply);
-        request = Message { seen: history.seen(), records: next_batch(history, &peer_seen), report: None };
+        request = Message {
+            seen: history.seen(),
+            records: next_batch(history, &peer_seen),
+            report: None,
+        };
         let vectors = Some((request.seen.clone(), peer_seen));
         if (!has_received && request.records.is_empty()) || vectors == previous {
             return Ok(());
@@ -147,7 +173,11 @@ async fn synchronize<E, F: Future<Output = Result<Message, E>>>(
 fn respond(history: &History, peer: NodeId, name: &str, request: Message) -> Message {
     let report = request.report.is_some().then(|| bounded_report(history));
     let peer_seen = receive(history, peer, name, request);
-    Message { seen: history.seen(), records: next_batch(history, &peer_seen), report }
+    Message {
+        seen: history.seen(),
+        records: next_batch(history, &peer_seen),
+        report,
+    }
 }
 
 /// Returns the version vector of the peer.
@@ -165,11 +195,17 @@ fn next_batch(history: &History, peer_seen: &VersionVector) -> Vec<Record> {
 
 fn bounded_report(history: &History) -> Arc<ProblemReport> {
     let report = history.own_report();
-    Arc::new(ProblemReport { problems: take_bytes(report.problems.iter(), MAX_REPORT_BYTES), ..*report })
+    Arc::new(ProblemReport {
+        problems: take_bytes(report.problems.iter(), MAX_REPORT_BYTES),
+        ..*report
+    })
 }
 
 /// Takes items until their JSON has reached `limit` bytes.
-fn take_bytes<'a, T: Clone + Serialize + 'a>(items: impl Iterator<Item = &'a T>, limit: usize) -> Vec<T> {
+fn take_bytes<'a, T: Clone + Serialize + 'a>(
+    items: impl Iterator<Item = &'a T>,
+    limit: usize,
+) -> Vec<T> {
     let mut total = 0;
     let fits = |item: &&T| {
         let before = total;
@@ -190,7 +226,13 @@ mod tests {
     fn node(id: u64, events: usize) -> History {
         let history = History::detached(NodeId(id), &format!("lb{id}"));
         for number in 0..events {
-            history.record(NewEvent::new(EventKind::Node, "test", Severity::Info, "", format!("{id}.{number}")));
+            history.record(NewEvent::new(
+                EventKind::Node,
+                "test",
+                Severity::Info,
+                "",
+                format!("{id}.{number}"),
+            ));
         }
         history
     }
@@ -200,15 +242,24 @@ mod tests {
         let requests = Cell::new(0);
         let send = |request| {
             requests.set(requests.get() + 1);
-            let reply = serde_json::to_vec(&respond(server, client.node(), client.node_name(), request)).unwrap();
+            let reply =
+                serde_json::to_vec(&respond(server, client.node(), client.node_name(), request))
+                    .unwrap();
             std::future::ready(serde_json::from_slice(&reply))
         };
-        synchronize(client, server.node(), server.node_name(), send).now_or_never().unwrap().unwrap();
+        synchronize(client, server.node(), server.node_name(), send)
+            .now_or_never()
+            .unwrap()
+            .unwrap();
         requests.get()
     }
 
     fn messages(history: &History) -> BTreeSet<String> {
-        history.query(&EventFilter::default()).iter().map(|event| event.message.clone()).collect()
+        history
+            .query(&EventFilter::default())
+            .iter()
+            .map(|event| event.message.clone())
+            .collect()
     }
 
     #[test]
@@ -216,7 +267,10 @@ mod tests {
         let (first, second, third) = (node(1, 400), node(2, 300), node(3, 1));
         assert!(exchange(&first, &second) > 3);
         exchange(&third, &second);
-        assert_eq!((messages(&third).len(), *third.subscribe().borrow()), (701, 701));
+        assert_eq!(
+            (messages(&third).len(), *third.subscribe().borrow()),
+            (701, 701)
+        );
         exchange(&first, &third);
         assert_eq!(messages(&first), messages(&second));
         assert_eq!(exchange(&first, &second), 1);
@@ -237,6 +291,9 @@ mod tests {
         forger.merge(vec![record(1, u64::MAX, EventKind::Node)]);
         assert!(exchange(&victim, &forger) <= 2 && exchange(&forger, &victim) <= 2);
         victim.record_restart();
-        assert_eq!(messages(&victim), ["is restarting in place".to_owned()].into());
+        assert_eq!(
+            messages(&victim),
+            ["is restarting in place".to_owned()].into()
+        );
     }
 }

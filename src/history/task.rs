@@ -73,13 +73,29 @@ pub struct HistoryTask {
 impl HistoryTask {
     /// Loads the stored history, records the start of this process, and starts the thread.
     pub async fn start(inputs: HistoryInputs) -> io::Result<Self> {
-        let HistoryInputs { node, name, incarnation, config, raft, gossip, rpc, delegates } = inputs;
+        let HistoryInputs {
+            node,
+            name,
+            incarnation,
+            config,
+            raft,
+            gossip,
+            rpc,
+            delegates,
+        } = inputs;
         let directory = config.borrow().node.data_dir.clone();
         let (file, log) = spawn_blocking(move || HistoryFile::load(&directory)).await?;
-        let (file, history) = (Arc::new(Mutex::new(file)), History::new(node, &name, incarnation, log));
+        let (file, history) = (
+            Arc::new(Mutex::new(file)),
+            History::new(node, &name, incarnation, log),
+        );
         let follows_crash = history.record_start();
 
-        let replicator = Replicator { history: history.clone(), rpc, view: raft.view() };
+        let replicator = Replicator {
+            history: history.clone(),
+            rpc,
+            view: raft.view(),
+        };
         let view = raft.view().borrow().clone();
         let recorder = Recorder {
             history: history.clone(),
@@ -95,11 +111,19 @@ impl HistoryTask {
         let (flushes, flush_requests) = mpsc::channel(1);
         let runtime = thread::spawn("history", move || recorder.run(flush_requests))?;
         runtime.spawn(keep_saved(file.clone(), history.clone()));
-        delegates.history.serve(&runtime, replicator.clone(), |replicator, from, request| async move {
-            Ok(replicator.respond(from, &request)?)
-        });
+        delegates.history.serve(
+            &runtime,
+            replicator.clone(),
+            |replicator, from, request| async move { Ok(replicator.respond(from, &request)?) },
+        );
         runtime.spawn(replicator.run());
-        Ok(Self { history, follows_crash, runtime, file, flushes })
+        Ok(Self {
+            history,
+            follows_crash,
+            runtime,
+            file,
+            flushes,
+        })
     }
 
     /// The handle for recording and reading events.
@@ -123,7 +147,9 @@ impl HistoryTask {
         if self.flushes.try_send(done).is_ok() {
             timeout(FLUSH_TIMEOUT, completion).await.ok();
         }
-        timeout(FLUSH_TIMEOUT, save(&self.file, &self.history)).await.ok();
+        timeout(FLUSH_TIMEOUT, save(&self.file, &self.history))
+            .await
+            .ok();
     }
 }
 
@@ -183,7 +209,9 @@ impl Recorder {
         // recorded the transfers that it is only now applying.
         let exchange_at = async |due: Instant| {
             sleep_until(due).await;
-            timeout(EXCHANGE_TIMEOUT, replicator.exchange_with_all()).await.ok();
+            timeout(EXCHANGE_TIMEOUT, replicator.exchange_with_all())
+                .await
+                .ok();
         };
         let (mut due, mut led_term) = (None, None);
         loop {
@@ -228,24 +256,47 @@ impl Recorder {
     fn examine(&mut self, view: ClusterView) {
         let before = std::mem::replace(&mut self.view, view);
         // The entries before this process registered may be old, and their times are unknown.
-        if before.state.members.get(&self.history.node()).is_none_or(|member| member.incarnation < self.incarnation) {
+        if before
+            .state
+            .members
+            .get(&self.history.node())
+            .is_none_or(|member| member.incarnation < self.incarnation)
+        {
             return;
         }
         if self.is_leader() {
-            membership_events(&before, &self.view).into_iter().for_each(|event| self.history.record(event));
+            membership_events(&before, &self.view)
+                .into_iter()
+                .for_each(|event| self.history.record(event));
         }
         let now = Utc::now();
         self.preemptors.update(&before.state, &self.view.state, now);
-        find_changes(&mut self.pending, &before.state, &self.view.state, now, &self.preemptors);
+        find_changes(
+            &mut self.pending,
+            &before.state,
+            &self.view.state,
+            now,
+            &self.preemptors,
+        );
     }
 
     /// Logs the oldest `count` pending changes, and records those that the history lacks.
     fn record_transfers(&mut self, count: usize) {
-        let (config, facts) = (self.config.borrow().clone(), self.gossip.facts().borrow().clone());
+        let (config, facts) = (
+            self.config.borrow().clone(),
+            self.gossip.facts().borrow().clone(),
+        );
         let links = LazyCell::new(|| {
-            PeerLinks::from_gossip(live_facts(&facts).iter().map(|(node, values)| (*node, &**values)))
+            PeerLinks::from_gossip(
+                live_facts(&facts)
+                    .iter()
+                    .map(|(node, values)| (*node, &**values)),
+            )
         });
-        let reloads = self.history.query(&EventFilter { kind: Some(EventKind::Config), ..EventFilter::default() });
+        let reloads = self.history.query(&EventFilter {
+            kind: Some(EventKind::Config),
+            ..EventFilter::default()
+        });
         for change in self.pending.drain(..count) {
             let mut vips = config.instances_of(&change.group);
             if vips.is_empty() {
@@ -255,14 +306,22 @@ impl Recorder {
                 vips.push(public_name(&change.group).to_owned());
             }
             let holder = change.previous_holder().unwrap_or_default();
-            let reports = self.history.reports_since(holder, change.released_at() - REPORT_WINDOW);
+            let reports = self
+                .history
+                .reports_since(holder, change.released_at() - REPORT_WINDOW);
             let name = self.view.state.node_name(holder);
             let has_reloaded = reloads.iter().any(|event| {
                 event.node == name
                     && event.severity == Severity::Info
                     && (event.time - change.time()).abs() < RELOAD_WINDOW
             });
-            let Some(event) = change.into_event(vips, &Circumstances { reports: &reports, has_reloaded }) else {
+            let Some(event) = change.into_event(
+                vips,
+                &Circumstances {
+                    reports: &reports,
+                    has_reloaded,
+                },
+            ) else {
                 continue;
             };
             let known = self.history.last_transfer(event.0.lease());
@@ -275,8 +334,21 @@ impl Recorder {
 }
 
 fn log_transfer(event: &Event) {
-    let Some(Transfer { from, to, token, reason, .. }) = &event.transfer else { return };
-    let (vip, from, to) = (event.lease(), from.as_deref().unwrap_or("none"), to.as_deref().unwrap_or("none"));
+    let Some(Transfer {
+        from,
+        to,
+        token,
+        reason,
+        ..
+    }) = &event.transfer
+    else {
+        return;
+    };
+    let (vip, from, to) = (
+        event.lease(),
+        from.as_deref().unwrap_or("none"),
+        to.as_deref().unwrap_or("none"),
+    );
     if event.severity == Severity::Info {
         tracing::info!(%vip, %from, %to, token, reason, "VIP holder changed");
     } else {

@@ -32,11 +32,18 @@ struct OutrankedGroup {
 impl RecentPreemptors {
     /// Call this with each pair of successive states, before [`find_changes`].
     pub(super) fn update(&mut self, before: &State, after: &State, time: DateTime<Utc>) {
-        self.0.retain(|_, outranked| time - outranked.until < PREEMPTION_WINDOW);
+        self.0
+            .retain(|_, outranked| time - outranked.until < PREEMPTION_WINDOW);
 
         for name in after.changed_groups(before) {
             if let Some(group) = before.groups.get(name).filter(|group| has_preemptor(group)) {
-                self.0.insert(name.clone(), OutrankedGroup { group: group.clone(), until: time });
+                self.0.insert(
+                    name.clone(),
+                    OutrankedGroup {
+                        group: group.clone(),
+                        until: time,
+                    },
+                );
             }
         }
     }
@@ -49,9 +56,18 @@ impl RecentPreemptors {
 }
 
 fn has_preemptor(group: &Group) -> bool {
-    let Some(holder) = group.holder.as_ref().and_then(|grant| group.candidates.get(&grant.sid)) else { return false };
+    let Some(holder) = group
+        .holder
+        .as_ref()
+        .and_then(|grant| group.candidates.get(&grant.sid))
+    else {
+        return false;
+    };
     let is_yielding = holder.priority == 0;
-    group.candidates.values().any(|other| other.priority > holder.priority && (other.preempt || is_yielding))
+    group
+        .candidates
+        .values()
+        .any(|other| other.priority > holder.priority && (other.preempt || is_yielding))
 }
 
 /// One change of the holder of a group.
@@ -79,8 +95,12 @@ pub(super) fn find_changes(
 ) {
     let token = |state: &State, group: &str| state.holder(group).map(|grant| grant.token);
     let groups = after.changed_groups(before).into_iter();
-    let mut changed = BTreeSet::from_iter(groups.filter(|group| token(before, group) != token(after, group)));
-    for change in pending.iter_mut().filter(|change| change.after.holder(&change.group).is_none()) {
+    let mut changed =
+        BTreeSet::from_iter(groups.filter(|group| token(before, group) != token(after, group)));
+    for change in pending
+        .iter_mut()
+        .filter(|change| change.after.holder(&change.group).is_none())
+    {
         if before.holder(&change.group).is_none() && changed.remove(&change.group) {
             (change.after, change.time) = (after.clone(), time);
         }
@@ -119,8 +139,15 @@ impl HolderChange {
     }
 
     /// Describes the change. `vips` are the VIPs that the group's lease covers.
-    pub(super) fn into_event(self, vips: Vec<String>, circumstances: &Circumstances<'_>) -> Option<NewEvent> {
-        let (old, new) = (self.before.holder(&self.group), self.after.holder(&self.group));
+    pub(super) fn into_event(
+        self,
+        vips: Vec<String>,
+        circumstances: &Circumstances<'_>,
+    ) -> Option<NewEvent> {
+        let (old, new) = (
+            self.before.holder(&self.group),
+            self.after.holder(&self.group),
+        );
         let from = old.map(|grant| self.before.session_owner(grant.sid));
         let to = new.map(|grant| self.after.session_owner(grant.sid));
         let latest = new.or(old)?;
@@ -128,22 +155,43 @@ impl HolderChange {
         let is_anycast = mode == VipMode::Anycast;
         let (cause, reason) = match old {
             Some(old) => self.release_cause(old, mode, &vips, circumstances),
-            None if is_anycast => (TransferCause::Available, format!("{} became available", to.as_deref()?)),
-            None => (TransferCause::Available, format!("{} was the best available director", to.as_deref()?)),
+            None if is_anycast => (
+                TransferCause::Available,
+                format!("{} became available", to.as_deref()?),
+            ),
+            None => (
+                TransferCause::Available,
+                format!("{} was the best available director", to.as_deref()?),
+            ),
         };
-        let without_outage = if is_failure(cause) { Severity::Warning } else { Severity::Info };
+        let without_outage = if is_failure(cause) {
+            Severity::Warning
+        } else {
+            Severity::Info
+        };
         let (code, severity) = match (&from, &to) {
             (_, Some(_)) if is_anycast => ("vip_announced", without_outage),
             (None, _) => ("vip_acquired", Severity::Info),
             (Some(_), Some(_)) => ("vip_moved", without_outage),
-            (Some(_), None) if has_other_holder(&self.after, &self.group) => ("vip_withdrawn", without_outage),
-            (Some(_), None) if matches!(cause, TransferCause::ExternalRouter | TransferCause::Reloaded) => {
+            (Some(_), None) if has_other_holder(&self.after, &self.group) => {
+                ("vip_withdrawn", without_outage)
+            }
+            (Some(_), None)
+                if matches!(
+                    cause,
+                    TransferCause::ExternalRouter | TransferCause::Reloaded
+                ) =>
+            {
                 ("vip_lost", Severity::Warning)
             }
             (Some(_), None) => ("vip_lost", Severity::Critical),
         };
         let transfer = Transfer::new(from, to, latest.token.0, cause, reason);
-        Some(NewEvent::transfer(code, severity, &self.group, mode, transfer).with_vips(vips).at(self.time))
+        Some(
+            NewEvent::transfer(code, severity, &self.group, mode, transfer)
+                .with_vips(vips)
+                .at(self.time),
+        )
     }
 
     /// The priorities of the previous holder and of `successor`, if the latter was higher at or shortly before the release.
@@ -155,8 +203,16 @@ impl HolderChange {
             (low < high).then_some((low, high))
         };
 
-        let recent = self.outranked.as_ref().and_then(|group| priorities(group, group));
-        recent.or_else(|| priorities(self.before.groups.get(&self.group)?, self.after.groups.get(&self.group)?))
+        let recent = self
+            .outranked
+            .as_ref()
+            .and_then(|group| priorities(group, group));
+        recent.or_else(|| {
+            priorities(
+                self.before.groups.get(&self.group)?,
+                self.after.groups.get(&self.group)?,
+            )
+        })
     }
 
     /// The conditions are tested from the most certain to the least.
@@ -168,36 +224,76 @@ impl HolderChange {
         circumstances: &Circumstances<'_>,
     ) -> (TransferCause, String) {
         use TransferCause::*;
-        let Self { group, before, released, after, .. } = self;
-        let (node, name) = (self.previous_holder().unwrap_or_default(), before.session_owner(old.sid));
-        let problems = circumstances.reports.iter().flat_map(|report| &report.problems);
+        let Self {
+            group,
+            before,
+            released,
+            after,
+            ..
+        } = self;
+        let (node, name) = (
+            self.previous_holder().unwrap_or_default(),
+            before.session_owner(old.sid),
+        );
+        let problems = circumstances
+            .reports
+            .iter()
+            .flat_map(|report| &report.problems);
         let problems = problems.filter(|problem| vips.iter().any(|vip| problem.concerns(vip)));
         let problem = |code: &str| problems.clone().find(|problem| problem.code == code);
 
         let has_ended = !released.sessions.contains_key(&old.sid);
-        let has_new_session = released.sessions.iter().any(|(sid, session)| session.node == node && *sid > old.sid);
-        let was_fenced = before.sessions.get(&old.sid).is_some_and(|session| session.fenced.is_some());
+        let has_new_session = released
+            .sessions
+            .iter()
+            .any(|(sid, session)| session.node == node && *sid > old.sid);
+        let was_fenced = before
+            .sessions
+            .get(&old.sid)
+            .is_some_and(|session| session.fenced.is_some());
         if has_ended && was_fenced {
             return (LeaseExpired, format!("{name} stopped renewing its lease"));
         }
         if has_ended && has_new_session {
-            let incarnation = |state: &State| state.members.get(&node).map(|member| member.incarnation);
-            if before.sessions.get(&old.sid).map(|session| session.incarnation) != incarnation(released) {
+            let incarnation =
+                |state: &State| state.members.get(&node).map(|member| member.incarnation);
+            if before
+                .sessions
+                .get(&old.sid)
+                .map(|session| session.incarnation)
+                != incarnation(released)
+            {
                 return (Restarted, format!("hamesh restarted on {name}"));
             }
-            let mut problems = circumstances.reports.iter().flat_map(|report| &report.problems);
+            let mut problems = circumstances
+                .reports
+                .iter()
+                .flat_map(|report| &report.problems);
             let blocked = problems.find(|problem| problem.code == Problem::LEASE_PORT_BLOCKED);
-            let detail = blocked.map(|problem| format!(": it {}", problem.message)).unwrap_or_default();
-            return (LeaseExpired, format!("{name} could not renew its lease in time{detail}"));
+            let detail = blocked
+                .map(|problem| format!(": it {}", problem.message))
+                .unwrap_or_default();
+            return (
+                LeaseExpired,
+                format!("{name} could not renew its lease in time{detail}"),
+            );
         }
         if has_ended || circumstances.reports.iter().any(|report| report.stopping) {
             return (Stopped, format!("hamesh was stopped on {name}"));
         }
-        let successor = after.holder_node(group).filter(|successor| *successor != node);
+        let successor = after
+            .holder_node(group)
+            .filter(|successor| *successor != node);
         // A successor receives its token when the leader names it, before it becomes the holder.
-        let planned =
-            successor.filter(|_| released.holder(group).is_some_and(|new| new.token < released.token_at(new.since)));
-        let is_drained = released.members.get(&node).is_some_and(|member| member.drained);
+        let planned = successor.filter(|_| {
+            released
+                .holder(group)
+                .is_some_and(|new| new.token < released.token_at(new.since))
+        });
+        let is_drained = released
+            .members
+            .get(&node)
+            .is_some_and(|member| member.drained);
         if is_drained && (planned.is_some() || mode == VipMode::Anycast) {
             return (Drained, format!("an operator drained {name}"));
         }
@@ -213,31 +309,54 @@ impl HolderChange {
         if let Some(path) = problem(Problem::PATH_DEGRADED) {
             return (PathDegraded, format!("{name} {}", path.message));
         }
-        let external = problem(Problem::EXTERNAL_MASTER).or_else(|| problem(Problem::FOREIGN_MASTER));
+        let external =
+            problem(Problem::EXTERNAL_MASTER).or_else(|| problem(Problem::FOREIGN_MASTER));
         // A standby that has not noticed the external router yet can receive the lease for a moment.
         if let Some(router) = external.filter(|_| planned.is_none()) {
-            return (ExternalRouter, format!("{name} yielded: {}", router.message));
+            return (
+                ExternalRouter,
+                format!("{name} yielded: {}", router.message),
+            );
         }
         if let Some(successor) = planned {
             if let Some((low, high)) = self.preemption_priorities(old, successor) {
                 // Only a degraded path lowers a priority to 0.
                 if low == 0 {
-                    return (PathDegraded, format!("{name} {}", Problem::PATH_DEGRADED_MESSAGE));
+                    return (
+                        PathDegraded,
+                        format!("{name} {}", Problem::PATH_DEGRADED_MESSAGE),
+                    );
                 }
-                let tracker = problem(Problem::TRACKER_DOWN).map(|tracker| format!(". On {name}, {}", tracker.message));
-                let (successor, tracker) = (after.node_name(successor), tracker.unwrap_or_default());
-                return (Preempted, format!("{successor} has priority {high}, higher than {low} on {name}{tracker}"));
+                let tracker = problem(Problem::TRACKER_DOWN)
+                    .map(|tracker| format!(". On {name}, {}", tracker.message));
+                let (successor, tracker) =
+                    (after.node_name(successor), tracker.unwrap_or_default());
+                return (
+                    Preempted,
+                    format!(
+                        "{successor} has priority {high}, higher than {low} on {name}{tracker}"
+                    ),
+                );
             }
             // The leader has no other reason to name a successor.
             if mode == VipMode::Vrrp && !circumstances.has_reloaded {
-                return (LanUnreachable, format!("the other directors could not reach {name} on the LAN"));
+                return (
+                    LanUnreachable,
+                    format!("the other directors could not reach {name} on the LAN"),
+                );
             }
         }
         if circumstances.has_reloaded {
-            return (Reloaded, format!("a reload on {name} changed or removed it"));
+            return (
+                Reloaded,
+                format!("a reload on {name} changed or removed it"),
+            );
         }
         if released.holder_node(group) == Some(node) {
-            return (LeaseExpired, format!("{name} could not renew its lease in time"));
+            return (
+                LeaseExpired,
+                format!("{name} could not renew its lease in time"),
+            );
         }
         (Released, format!("{name} released it"))
     }
@@ -246,7 +365,8 @@ impl HolderChange {
 fn is_failure(cause: TransferCause) -> bool {
     use TransferCause::*;
     match cause {
-        LeaseExpired | Restarted | Fault | PathDegraded | LanUnreachable | ExternalRouter | Released => true,
+        LeaseExpired | Restarted | Fault | PathDegraded | LanUnreachable | ExternalRouter
+        | Released => true,
         Available | Stopped | Preempted | Moved | Drained | Reloaded => false,
     }
 }

@@ -15,7 +15,8 @@ use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol,
+    AddressScope, CacheInfo,
 };
 use nix::ifaddrs::getifaddrs;
 use rtnetlink::Handle;
@@ -52,7 +53,10 @@ type AddressKey = (u32, (IpNet, Option<IpAddr>));
 
 impl Addresses {
     pub(super) fn new(handle: Handle) -> Self {
-        Self { handle, own: Arc::default() }
+        Self {
+            handle,
+            own: Arc::default(),
+        }
     }
 
     /// Adds or refreshes `vips`. Their lifetime is `ttl` rounded up to whole seconds, plus one second.
@@ -69,8 +73,9 @@ impl Addresses {
         ttl: Duration,
     ) -> Result<Vec<(IpAddr, KernelError)>, KernelError> {
         let failures = self.put(interface, vips, ttl).await;
-        let (existing, mut failures): (Vec<_>, Vec<_>) =
-            failures.into_iter().partition(|(_, error)| error.errno() == Some(libc::EEXIST));
+        let (existing, mut failures): (Vec<_>, Vec<_>) = failures
+            .into_iter()
+            .partition(|(_, error)| error.errno() == Some(libc::EEXIST));
 
         // These are foreign, or a previous process has added them.
         if !existing.is_empty() {
@@ -79,40 +84,80 @@ impl Addresses {
             self.adopt(interface, own.map(|found| found.vip));
 
             let is_foreign = |vip: &Vip| {
-                assigned.iter().any(|found| found.origin == Origin::Foreign && found.vip.is_same_address(vip))
+                assigned
+                    .iter()
+                    .any(|found| found.origin == Origin::Foreign && found.vip.is_same_address(vip))
             };
-            let retried = Vec::from_iter(existing.into_iter().map(|(vip, _)| vip).filter(|vip| !is_foreign(vip)));
+            let retried = Vec::from_iter(
+                existing
+                    .into_iter()
+                    .map(|(vip, _)| vip)
+                    .filter(|vip| !is_foreign(vip)),
+            );
             self.adopt(interface, retried.iter().copied());
             failures.extend(self.put(interface, &retried, ttl).await);
         }
 
-        let classify =
-            |(vip, error): (Vip, _)| if is_rejection(&error) { Ok((vip.address, error)) } else { Err(error) };
+        let classify = |(vip, error): (Vip, _)| {
+            if is_rejection(&error) {
+                Ok((vip.address, error))
+            } else {
+                Err(error)
+            }
+        };
         failures.into_iter().map(classify).collect()
     }
 
     /// Replaces the addresses that are known to be hamesh's, and creates the others. Returns the failures.
-    async fn put(&self, interface: &Interface, vips: &[Vip], ttl: Duration) -> Vec<(Vip, KernelError)> {
-        let seconds = u32::try_from(ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0) + 1).unwrap_or(u32::MAX - 1);
+    async fn put(
+        &self,
+        interface: &Interface,
+        vips: &[Vip],
+        ttl: Duration,
+    ) -> Vec<(Vip, KernelError)> {
+        let seconds = u32::try_from(ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0) + 1)
+            .unwrap_or(u32::MAX - 1);
         let send = async |vip: &Vip| {
             // A VIP can move, so outgoing connections should not use it. IPv4 prefers a network's oldest address.
-            let preferred = if vip.attributes.preferred.unwrap_or(vip.address.is_ipv4()) { seconds } else { 0 };
-            let message = add_message(interface.index, *vip, VIP_PROTOCOL, Some(lifetimes(seconds, preferred)));
+            let preferred = if vip.attributes.preferred.unwrap_or(vip.address.is_ipv4()) {
+                seconds
+            } else {
+                0
+            };
+            let message = add_message(
+                interface.index,
+                *vip,
+                VIP_PROTOCOL,
+                Some(lifetimes(seconds, preferred)),
+            );
             let is_own = lock(&self.own).contains(&(interface.index, vip.identity()));
             let flags = NLM_F_CREATE | if is_own { NLM_F_REPLACE } else { NLM_F_EXCL };
 
-            let result = request(&self.handle, message, flags, format!("add {vip} to {}", interface.name)).await;
+            let result = request(
+                &self.handle,
+                message,
+                flags,
+                format!("add {vip} to {}", interface.name),
+            )
+            .await;
             if result.is_ok() && !is_own {
                 self.adopt(interface, [*vip]);
             }
             result.err().map(|error| (*vip, error))
         };
-        join_all(vips.iter().map(send)).await.into_iter().flatten().collect()
+        join_all(vips.iter().map(send))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Makes this client treat `vips` as its own, whoever has added them.
     pub fn adopt(&self, interface: &Interface, vips: impl IntoIterator<Item = Vip>) {
-        lock(&self.own).extend(vips.into_iter().map(|vip| (interface.index, vip.identity())));
+        lock(&self.own).extend(
+            vips.into_iter()
+                .map(|vip| (interface.index, vip.identity())),
+        );
     }
 
     /// Removes those `vips` that belong to hamesh. A missing address or interface is not an error.
@@ -145,21 +190,33 @@ impl Addresses {
             assigned => assigned?,
         };
         let wanted = BTreeSet::from_iter(vips.iter().map(Vip::identity));
-        let own = assigned.iter().filter(|found| found.origin.is_own_vip() && wanted.contains(&found.vip.identity()));
-        self.delete(interface, &Vec::from_iter(own.map(|found| found.vip))).await.map(drop)
+        let own = assigned
+            .iter()
+            .filter(|found| found.origin.is_own_vip() && wanted.contains(&found.vip.identity()));
+        self.delete(interface, &Vec::from_iter(own.map(|found| found.vip)))
+            .await
+            .map(drop)
     }
 
     /// Returns the addresses that the kernel did not find.
     async fn delete(&self, interface: &Interface, vips: &[Vip]) -> Result<Vec<Vip>, KernelError> {
         let send = async |vip: &Vip| {
             let message = RouteNetlinkMessage::DelAddress(message(interface.index, *vip));
-            match request(&self.handle, message, 0, format!("remove {vip} from {}", interface.name)).await {
+            match request(
+                &self.handle,
+                message,
+                0,
+                format!("remove {vip} from {}", interface.name),
+            )
+            .await
+            {
                 Ok(()) => Ok(None),
                 Err(error) if is_gone(&error) => Ok(Some(*vip)),
                 Err(error) => Err(error),
             }
         };
-        let results: Result<Vec<_>, _> = join_all(vips.iter().map(send)).await.into_iter().collect();
+        let results: Result<Vec<_>, _> =
+            join_all(vips.iter().map(send)).await.into_iter().collect();
         Ok(results?.into_iter().flatten().collect())
     }
 
@@ -167,46 +224,83 @@ impl Addresses {
     pub async fn remove_everywhere(&self, addresses: &[IpAddr]) -> Result<(), KernelError> {
         for (index, found) in self.find_everywhere(addresses).await? {
             if found.origin.is_own_vip() {
-                self.delete(&Interface { index, name: format!("interface {index}") }, &[found.vip]).await?;
+                self.delete(
+                    &Interface {
+                        index,
+                        name: format!("interface {index}"),
+                    },
+                    &[found.vip],
+                )
+                .await?;
             }
         }
         Ok(())
     }
 
     /// Finds `addresses` on any interface. Returns each with its interface index.
-    pub async fn find_everywhere(&self, addresses: &[IpAddr]) -> Result<Vec<(u32, AssignedAddress)>, KernelError> {
+    pub async fn find_everywhere(
+        &self,
+        addresses: &[IpAddr],
+    ) -> Result<Vec<(u32, AssignedAddress)>, KernelError> {
         let addresses = BTreeSet::from_iter(addresses);
-        Ok(self.all().await?.filter(|(_, found)| addresses.contains(&found.vip.address)).collect())
+        Ok(self
+            .all()
+            .await?
+            .filter(|(_, found)| addresses.contains(&found.vip.address))
+            .collect())
     }
 
     /// Lists the VIPs on any interface that carry hamesh's protocol number. Empty before Linux 5.18.
     pub async fn added_by_hamesh(&self) -> Result<Vec<IpAddr>, KernelError> {
-        let marked = self.all().await?.filter(|(_, found)| found.origin == Origin::Vip);
+        let marked = self
+            .all()
+            .await?
+            .filter(|(_, found)| found.origin == Origin::Vip);
         Ok(marked.map(|(_, found)| found.vip.address).collect())
     }
 
     async fn all(&self) -> Result<impl Iterator<Item = (u32, AssignedAddress)>, KernelError> {
         let replies: Result<Vec<_>, _> = self.handle.address().get().execute().try_collect().await;
-        let messages = replies.map_err(|error| KernelError::new("list all addresses", io_error(error)))?;
-        Ok(messages.into_iter().filter_map(|message| Some((message.header.index, parse_address(&message)?))))
+        let messages =
+            replies.map_err(|error| KernelError::new("list all addresses", io_error(error)))?;
+        Ok(messages
+            .into_iter()
+            .filter_map(|message| Some((message.header.index, parse_address(&message)?))))
     }
 
     /// Adds the missing `addresses` with an unlimited lifetime.
-    pub async fn add_static(&self, interface: &Interface, addresses: &[Vip]) -> Result<(), KernelError> {
+    pub async fn add_static(
+        &self,
+        interface: &Interface,
+        addresses: &[Vip],
+    ) -> Result<(), KernelError> {
         let assigned = self.list(interface).await?;
         let mut result = Ok(());
-        for vip in addresses.iter().filter(|vip| !assigned.iter().any(|other| other.vip.is_same_address(vip))) {
-            let deprecated = (vip.attributes.preferred == Some(false)).then(|| lifetimes(u32::MAX, 0));
+        for vip in addresses
+            .iter()
+            .filter(|vip| !assigned.iter().any(|other| other.vip.is_same_address(vip)))
+        {
+            let deprecated =
+                (vip.attributes.preferred == Some(false)).then(|| lifetimes(u32::MAX, 0));
             let message = add_message(interface.index, *vip, STATIC_PROTOCOL, deprecated);
             let operation = format!("add {vip} to {}", interface.name);
-            result = result.and(request(&self.handle, message, NLM_F_CREATE | NLM_F_EXCL, operation).await);
+            result = result
+                .and(request(&self.handle, message, NLM_F_CREATE | NLM_F_EXCL, operation).await);
         }
         result
     }
 
     /// Removes those `addresses` that [`Self::add_static`] added. Before Linux 5.18 they are unmarked, and stay.
-    pub async fn remove_static(&self, interface: &Interface, addresses: &[Vip]) -> Result<(), KernelError> {
-        let marked = self.list(interface).await?.into_iter().filter(|found| found.origin == Origin::Static);
+    pub async fn remove_static(
+        &self,
+        interface: &Interface,
+        addresses: &[Vip],
+    ) -> Result<(), KernelError> {
+        let marked = self
+            .list(interface)
+            .await?
+            .into_iter()
+            .filter(|found| found.origin == Origin::Static);
         let mut vips = Vec::from_iter(marked.map(|found| found.vip));
         vips.retain(|vip| addresses.iter().any(|other| other.is_same_address(vip)));
         self.delete(interface, &vips).await.map(drop)
@@ -214,12 +308,29 @@ impl Addresses {
 
     /// Lists the addresses of `interface`, in the kernel's order.
     pub async fn list(&self, interface: &Interface) -> Result<Vec<AssignedAddress>, KernelError> {
-        Ok(self.dump(interface).await?.iter().filter_map(parse_address).collect())
+        Ok(self
+            .dump(interface)
+            .await?
+            .iter()
+            .filter_map(parse_address)
+            .collect())
     }
 
     async fn dump(&self, interface: &Interface) -> Result<Vec<AddressMessage>, KernelError> {
-        let failed = |error| KernelError::new(format!("list the addresses of {}", interface.name), io_error(error));
-        self.handle.address().get().set_link_index_filter(interface.index).execute().try_collect().await.map_err(failed)
+        let failed = |error| {
+            KernelError::new(
+                format!("list the addresses of {}", interface.name),
+                io_error(error),
+            )
+        };
+        self.handle
+            .address()
+            .get()
+            .set_link_index_filter(interface.index)
+            .execute()
+            .try_collect()
+            .await
+            .map_err(failed)
     }
 }
 
@@ -231,7 +342,10 @@ fn is_gone(error: &KernelError) -> bool {
 /// Whether the kernel will keep refusing the address, for example because IPv6 is disabled on the interface.
 fn is_rejection(error: &KernelError) -> bool {
     use libc::{EACCES, EADDRNOTAVAIL, EAFNOSUPPORT, EINVAL, ENOBUFS, EOPNOTSUPP};
-    matches!(error.errno(), Some(EACCES | EADDRNOTAVAIL | EAFNOSUPPORT | EINVAL | ENOBUFS | EOPNOTSUPP))
+    matches!(
+        error.errno(),
+        Some(EACCES | EADDRNOTAVAIL | EAFNOSUPPORT | EINVAL | ENOBUFS | EOPNOTSUPP)
+    )
 }
 
 fn message(index: u32, vip: Vip) -> AddressMessage {
@@ -243,19 +357,42 @@ fn message(index: u32, vip: Vip) -> AddressMessage {
     // Behind a closed gate, duplicate address detection would take a second and receive nothing.
     message.header.flags = AddressHeaderFlags::Nodad;
     let peer = vip.attributes.peer.unwrap_or(vip.address);
-    message.attributes = vec![AddressAttribute::Local(vip.address), AddressAttribute::Address(peer)];
+    message.attributes = vec![
+        AddressAttribute::Local(vip.address),
+        AddressAttribute::Address(peer),
+    ];
     message
 }
 
 /// Adds the options to [`message`]. A deletion omits them, because it would fail if the label differed.
-fn add_message(index: u32, vip: Vip, protocol: u8, lifetimes: Option<CacheInfo>) -> RouteNetlinkMessage {
-    let AddressAttributes { label, broadcast, flags, .. } = vip.attributes;
+fn add_message(
+    index: u32,
+    vip: Vip,
+    protocol: u8,
+    lifetimes: Option<CacheInfo>,
+) -> RouteNetlinkMessage {
+    let AddressAttributes {
+        label,
+        broadcast,
+        flags,
+        ..
+    } = vip.attributes;
     let mut message = message(index, vip);
-    message.attributes.extend(lifetimes.map(AddressAttribute::CacheInfo));
-    message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::from_bits_retain(flags)));
-    message.attributes.push(AddressAttribute::Protocol(AddressProtocol::Other(protocol)));
-    message.attributes.extend(label.map(|label| AddressAttribute::Label(label.to_string())));
-    message.attributes.extend(broadcast.map(AddressAttribute::Broadcast));
+    message
+        .attributes
+        .extend(lifetimes.map(AddressAttribute::CacheInfo));
+    message.attributes.push(AddressAttribute::Flags(
+        AddressFlags::Nodad | AddressFlags::from_bits_retain(flags),
+    ));
+    message
+        .attributes
+        .push(AddressAttribute::Protocol(AddressProtocol::Other(protocol)));
+    message
+        .attributes
+        .extend(label.map(|label| AddressAttribute::Label(label.to_string())));
+    message
+        .attributes
+        .extend(broadcast.map(AddressAttribute::Broadcast));
     RouteNetlinkMessage::NewAddress(message)
 }
 
@@ -274,15 +411,23 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
         } else if let AddressAttribute::Address(value) = attribute {
             address = Some(*value);
         } else if let AddressAttribute::CacheInfo(cache_info) = attribute {
-            lifetime = (cache_info.ifa_valid != u32::MAX).then(|| Duration::from_secs(cache_info.ifa_valid.into()));
+            lifetime = (cache_info.ifa_valid != u32::MAX)
+                .then(|| Duration::from_secs(cache_info.ifa_valid.into()));
         }
     }
     // IFA_ADDRESS holds the peer if there is one. IPv6 omits IFA_LOCAL otherwise.
     let own = local.or(address)?;
     let peer = address.filter(|address| *address != own);
-    let attributes = AddressAttributes { peer, ..AddressAttributes::default() };
+    let attributes = AddressAttributes {
+        peer,
+        ..AddressAttributes::default()
+    };
     Some(AssignedAddress {
-        vip: Vip { address: own, prefix_len: message.header.prefix_len, attributes },
+        vip: Vip {
+            address: own,
+            prefix_len: message.header.prefix_len,
+            attributes,
+        },
         origin: Origin::of(message, lifetime),
         usable: !message.header.flags.intersects(unusable),
         lifetime,
@@ -297,5 +442,7 @@ pub fn find_unassigned(addresses: impl Iterator<Item = IpAddr>) -> std::io::Resu
         v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
     }));
     // The whole loopback prefix is local.
-    Ok(addresses.filter(|address| !address.is_loopback() && !assigned.contains(address)).collect())
+    Ok(addresses
+        .filter(|address| !address.is_loopback() && !assigned.contains(address))
+        .collect())
 }

@@ -12,7 +12,10 @@ pub struct KernelError {
 
 impl KernelError {
     pub(super) fn new(operation: impl fmt::Display, source: impl Into<io::Error>) -> Self {
-        Self { operation: operation.to_string(), source: source.into() }
+        Self {
+            operation: operation.to_string(),
+            source: source.into(),
+        }
     }
 
     /// The kind of the underlying I/O error.
@@ -26,6 +29,10 @@ impl KernelError {
 
     /// Treats the error as success if its errno is one of `codes`.
     pub(super) fn ignore(self, codes: &[i32]) -> Result<(), Self> {
-        if self.errno().is_some_and(|code| codes.contains(&code)) { Ok(()) } else { Err(self) }
+        if self.errno().is_some_and(|code| codes.contains(&code)) {
+            Ok(())
+        } else {
+            Err(self)
+        }
     }
 }

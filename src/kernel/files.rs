@@ -16,12 +16,22 @@ const SPARE_CONTENTS: [u8; 4096] = [b'\n'; 4096];
 /// After [`create_spare_files`] in the same directory, up to 4 KiB can be written even if the file system is full.
 pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut result = write_new_file(path, bytes, mode);
-    if result.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
-        && spare_files(&directory_of(path)).any(|spare| write_spare_file(&spare, path, bytes, mode).is_ok())
+    if result.as_ref().is_err_and(|error| {
+        matches!(
+            error.kind(),
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+        )
+    }) && spare_files(&directory_of(path))
+        .any(|spare| write_spare_file(&spare, path, bytes, mode).is_ok())
     {
         result = Ok(());
     }
-    result.map_err(|error| io::Error::new(error.kind(), format!("cannot write {}: {error}", path.display())))
+    result.map_err(|error| {
+        io::Error::new(
+            error.kind(),
+            format!("cannot write {}: {error}", path.display()),
+        )
+    })
 }
 
 fn write_new_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
@@ -34,8 +44,14 @@ fn write_new_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
         return Err(error);
     }
 
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-    file.write_all(bytes).and_then(|()| file.sync_all()).inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(&temporary)?;
+    file.write_all(bytes)
+        .and_then(|()| file.sync_all())
+        .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
     fs::rename(&temporary, path)?;
     File::open(directory_of(path))?.sync_all()
 }
@@ -55,15 +71,23 @@ fn write_spare_file(spare: &Path, path: &Path, bytes: &[u8], mode: u32) -> io::R
     }
     File::open(directory_of(path))?.sync_all()?;
     // The previous contents may be a key.
-    open_own_file(spare).and_then(|previous| previous.write_all_at(&SPARE_CONTENTS, 0)).ok();
+    open_own_file(spare)
+        .and_then(|previous| previous.write_all_at(&SPARE_CONTENTS, 0))
+        .ok();
     Ok(())
 }
 
 /// Root must not write through a link that the owner of the directory has left.
 fn open_own_file(path: &Path) -> io::Result<File> {
-    let file = File::options().write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
+    let file = File::options()
+        .write(true)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
+        .open(path)?;
     let metadata = file.metadata()?;
-    if !metadata.is_file() || metadata.nlink() != 1 || metadata.uid() != rustix::process::geteuid().as_raw() {
+    if !metadata.is_file()
+        || metadata.nlink() != 1
+        || metadata.uid() != rustix::process::geteuid().as_raw()
+    {
         return Err(ErrorKind::PermissionDenied.into());
     }
     Ok(file)
@@ -73,7 +97,12 @@ fn open_own_file(path: &Path) -> io::Result<File> {
 pub fn create_spare_files(directory: &Path) -> io::Result<()> {
     for spare in spare_files(directory) {
         if !spare.metadata().is_ok_and(|metadata| metadata.len() > 0) {
-            let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(spare)?;
+            let mut file = OpenOptions::new()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(spare)?;
             file.write_all(&SPARE_CONTENTS)?;
         }
     }
@@ -92,14 +121,21 @@ fn directory_of(path: &Path) -> PathBuf {
 /// Creates `directory` with mode 0700 unless it exists. Missing parents get the default mode.
 pub fn create_private_directory(directory: &Path) -> io::Result<()> {
     directory.parent().map_or(Ok(()), fs::create_dir_all)?;
-    DirBuilder::new().recursive(true).mode(0o700).create(directory)
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
 }
 
 /// Removes all permissions of other users from `directory` and from the regular files in it.
 pub fn make_private(directory: &Path) -> io::Result<()> {
     let restrict = |path: &Path| {
         let mode = path.metadata()?.mode();
-        if mode & 0o077 == 0 { Ok(()) } else { fs::set_permissions(path, Permissions::from_mode(mode & 0o700)) }
+        if mode & 0o077 == 0 {
+            Ok(())
+        } else {
+            fs::set_permissions(path, Permissions::from_mode(mode & 0o700))
+        }
     };
     restrict(directory)?;
     for entry in fs::read_dir(directory)? {
@@ -114,16 +150,23 @@ pub fn make_private(directory: &Path) -> io::Result<()> {
 /// Opens a file for reading. Fails with `InvalidInput` unless it is a regular file.
 pub fn open_regular(path: &Path) -> io::Result<File> {
     if !path.metadata()?.is_file() {
-        return Err(io::Error::new(ErrorKind::InvalidInput, "not a regular file"));
+        return Err(io::Error::new(
+            ErrorKind::InvalidInput,
+            "not a regular file",
+        ));
     }
     // The flags protect against a FIFO or terminal that replaces the file after the check.
-    File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)
+    File::options()
+        .read(true)
+        .custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY)
+        .open(path)
 }
 
 /// Returns the random ID that the kernel has chosen for this boot.
 pub fn boot_id() -> io::Result<String> {
     const PATH: &str = "/proc/sys/kernel/random/boot_id";
-    let text = fs::read_to_string(PATH).map_err(|error| io::Error::new(error.kind(), format!("{PATH}: {error}")))?;
+    let text = fs::read_to_string(PATH)
+        .map_err(|error| io::Error::new(error.kind(), format!("{PATH}: {error}")))?;
     Ok(text.trim().to_owned())
 }
 
@@ -134,10 +177,20 @@ mod tests {
     #[test]
     fn atomic_write_keeps_files_with_similar_names() {
         let dir = tempfile::tempdir().unwrap();
-        let names = ["cluster.new", "cluster.toml", "cluster.toml.new", "cluster.toml.tmp"];
-        names.iter().for_each(|name| fs::write(dir.path().join(name), "old").unwrap());
+        let names = [
+            "cluster.new",
+            "cluster.toml",
+            "cluster.toml.new",
+            "cluster.toml.tmp",
+        ];
+        names
+            .iter()
+            .for_each(|name| fs::write(dir.path().join(name), "old").unwrap());
         write_atomically(&dir.path().join("cluster.toml"), b"new", 0o600).unwrap();
-        assert_eq!(names.map(|name| fs::read_to_string(dir.path().join(name)).unwrap()), ["old", "new", "old", "old"]);
+        assert_eq!(
+            names.map(|name| fs::read_to_string(dir.path().join(name)).unwrap()),
+            ["old", "new", "old", "old"]
+        );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), names.len());
     }
 

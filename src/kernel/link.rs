@@ -10,12 +10,15 @@ use crate::model::link::Link;
 use futures_util::{StreamExt, TryStreamExt};
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::link::{
-    InfoData, InfoMacVlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, MacVlanMode, XdpAttached,
+    InfoData, InfoMacVlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, MacVlanMode,
+    XdpAttached,
 };
 use netlink_packet_route::rule::RuleAttribute;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::AsyncSocket;
-use rtnetlink::{Handle, LinkMacVlan, LinkUnspec, MulticastGroup, new_connection, new_multicast_connection};
+use rtnetlink::{
+    Handle, LinkMacVlan, LinkUnspec, MulticastGroup, new_connection, new_multicast_connection,
+};
 use socket2::{SockFilter, SockRef};
 use std::fs;
 use std::io;
@@ -41,9 +44,17 @@ impl Links {
     ///
     /// # Errors
     /// An unrelated interface has this name, or a netlink or sysctl operation fails.
-    pub async fn ensure_macvlan(&self, name: &str, parent: &Interface, mac: Mac) -> Result<Interface, KernelError> {
+    pub async fn ensure_macvlan(
+        &self,
+        name: &str,
+        parent: &Interface,
+        mac: Mac,
+    ) -> Result<Interface, KernelError> {
         let failed = |source: io::Error| {
-            KernelError::new(format_args!("create the virtual MAC interface {name} on {}", parent.name), source)
+            KernelError::new(
+                format_args!("create the virtual MAC interface {name} on {}", parent.name),
+                source,
+            )
         };
         let mut existing = self.find(name).await.map_err(failed)?;
         let needs_replacement = |link: &mut LinkMessage| {
@@ -58,48 +69,82 @@ impl Links {
         }
         // The macvlan joins its parent's VRF. The controller must be a VRF: bridge and bond ports cannot have macvlans.
         let parent_link = self.find(&parent.name).await.map_err(failed)?;
-        let is_controller = |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::Controller(_));
+        let is_controller =
+            |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::Controller(_));
         let vrf = parent_link.and_then(|link| link.attributes.into_iter().find(is_controller));
         if existing.is_none() {
-            let link = LinkMacVlan::new(name, parent.index, MacVlanMode::Bridge).address(mac.to_vec()).build();
-            self.0.link().add(link).execute().await.map_err(|error| failed(io_error(error)))?;
+            let link = LinkMacVlan::new(name, parent.index, MacVlanMode::Bridge)
+                .address(mac.to_vec())
+                .build();
+            self.0
+                .link()
+                .add(link)
+                .execute()
+                .await
+                .map_err(|error| failed(io_error(error)))?;
             existing = self.find(name).await.map_err(failed)?;
         }
         let message = existing.ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
         if !is_virtual_router(&message, parent.index, mac) {
-            return Err(failed(io::Error::other("another interface has this name; configure a different one")));
+            return Err(failed(io::Error::other(
+                "another interface has this name; configure a different one",
+            )));
         }
         // The kernel ignores an alias in the request that creates a device.
         if !ownership::is_own_device(&message) {
-            let mark =
-                LinkUnspec::new_with_index(message.header.index).append_extra_attribute(ownership::device_mark());
-            self.0.link().change(mark.build()).execute().await.map_err(|error| failed(io_error(error)))?;
+            let mark = LinkUnspec::new_with_index(message.header.index)
+                .append_extra_attribute(ownership::device_mark());
+            self.0
+                .link()
+                .change(mark.build())
+                .execute()
+                .await
+                .map_err(|error| failed(io_error(error)))?;
         }
         if let Some(vrf) = vrf.filter(|vrf| !message.attributes.contains(vrf)) {
-            let enslave = LinkUnspec::new_with_index(message.header.index).append_extra_attribute(vrf).build();
-            self.0.link().change(enslave).execute().await.map_err(|error| failed(io_error(error)))?;
+            let enslave = LinkUnspec::new_with_index(message.header.index)
+                .append_extra_attribute(vrf)
+                .build();
+            self.0
+                .link()
+                .change(enslave)
+                .execute()
+                .await
+                .map_err(|error| failed(io_error(error)))?;
         }
         sysctl::prepare_virtual_mac(&parent.name, name)?;
         sysctl::copy_forwarding(&parent.name, name)?;
         sysctl::restrict_arp_replies(&parent.name)?;
         // Replies leave through the parent, whose ARP requests would otherwise map the VIP to its own MAC address.
         sysctl::restrict_arp_source(&parent.name)?;
-        Ok(Interface { index: message.header.index, name: name.to_owned() })
+        Ok(Interface {
+            index: message.header.index,
+            name: name.to_owned(),
+        })
     }
 
     /// Brings an interface up.
     pub async fn set_up(&self, interface: &Interface) -> Result<(), KernelError> {
         let up = LinkUnspec::new_with_index(interface.index).up().build();
-        let failed = |error| KernelError::new(format_args!("bring {} up", interface.name), io_error(error));
+        let failed =
+            |error| KernelError::new(format_args!("bring {} up", interface.name), io_error(error));
         self.0.link().change(up).execute().await.map_err(failed)
     }
 
     /// Whether [`Self::ensure_macvlan`] would refuse `name`, because an unrelated interface has it.
-    pub async fn is_name_taken(&self, name: &str, parent: &str, mac: Mac) -> Result<bool, KernelError> {
+    pub async fn is_name_taken(
+        &self,
+        name: &str,
+        parent: &str,
+        mac: Mac,
+    ) -> Result<bool, KernelError> {
         let failed = |error| KernelError::new(format_args!("look up interface {name}"), error);
-        let Some(link) = self.find(name).await.map_err(failed)? else { return Ok(false) };
+        let Some(link) = self.find(name).await.map_err(failed)? else {
+            return Ok(false);
+        };
         let parent = self.find(parent).await.map_err(failed)?;
-        let is_same_router = parent.is_some_and(|parent| is_virtual_router(&link, parent.header.index, mac));
+        let is_same_router =
+            parent.is_some_and(|parent| is_virtual_router(&link, parent.header.index, mac));
         Ok(!is_same_router && !ownership::is_own_device(&link))
     }
 
@@ -107,13 +152,22 @@ impl Links {
     pub async fn remove(&self, name: &str) -> Result<(), KernelError> {
         let failed = |error| KernelError::new(format_args!("remove the interface {name}"), error);
         match self.find(name).await.map_err(failed)? {
-            Some(link) if ownership::is_own_device(&link) => self.delete(&link).await.map_err(failed),
+            Some(link) if ownership::is_own_device(&link) => {
+                self.delete(&link).await.map_err(failed)
+            }
             Some(_) | None => Ok(()),
         }
     }
 
     async fn delete(&self, link: &LinkMessage) -> io::Result<()> {
-        match self.0.link().del(link.header.index).execute().await.map_err(io_error) {
+        match self
+            .0
+            .link()
+            .del(link.header.index)
+            .execute()
+            .await
+            .map_err(io_error)
+        {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
             result => result,
         }
@@ -124,14 +178,22 @@ impl Links {
     /// # Errors
     /// The interface cannot be read. A missing interface is not an error.
     pub async fn has_ingress_program(&self, name: &str) -> Result<bool, KernelError> {
-        let failed = |error| KernelError::new(format_args!("list the ingress programs of {name}"), error);
-        let Some(link) = self.find(name).await.map_err(failed)? else { return Ok(false) };
+        let failed =
+            |error| KernelError::new(format_args!("list the ingress programs of {name}"), error);
+        let Some(link) = self.find(name).await.map_err(failed)? else {
+            return Ok(false);
+        };
         let detached = LinkXdp::Attached(XdpAttached::None);
         let is_xdp = |nla: &LinkAttribute| matches!(nla, LinkAttribute::Xdp(xdp) if !xdp.contains(&detached));
         if link.attributes.iter().any(is_xdp) {
             return Ok(true);
         }
-        let filters = self.0.traffic_filter(link.header.index.cast_signed()).get().ingress().execute();
+        let filters = self
+            .0
+            .traffic_filter(link.header.index.cast_signed())
+            .get()
+            .ingress()
+            .execute();
         match filters.try_collect::<Vec<_>>().await.map_err(io_error) {
             // The kernel has no tc.
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(false),
@@ -153,26 +215,51 @@ impl Links {
 
     /// Returns the state of an interface, or `None` if it does not exist. `vips` do not count as its own addresses.
     pub async fn get(&self, name: &str, vips: &[IpAddr]) -> Result<Option<Link>, KernelError> {
-        let failed = |source: io::Error| KernelError::new(format_args!("look up interface {name}"), source);
-        let Some(message) = self.find(name).await.map_err(failed)? else { return Ok(None) };
+        let failed =
+            |source: io::Error| KernelError::new(format_args!("look up interface {name}"), source);
+        let Some(message) = self.find(name).await.map_err(failed)? else {
+            return Ok(None);
+        };
         let mac = message.attributes.iter().find_map(|attribute| {
-            if let LinkAttribute::Address(mac) = attribute { mac[..].try_into().ok() } else { None }
+            if let LinkAttribute::Address(mac) = attribute {
+                mac[..].try_into().ok()
+            } else {
+                None
+            }
         });
-        let up = message.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp);
-        let interface = Interface { index: message.header.index, name: name.to_owned() };
+        let up = message
+            .header
+            .flags
+            .contains(LinkFlags::Up | LinkFlags::LowerUp);
+        let interface = Interface {
+            index: message.header.index,
+            name: name.to_owned(),
+        };
         let assigned = match Addresses::new(self.0.clone()).list(&interface).await {
             // The interface was deleted between the two requests.
             Err(error) if error.errno() == Some(libc::ENODEV) => return Ok(None),
             assigned => assigned?,
         };
-        let mut link = Link { interface, mac, up, forwards_ipv6: forwards_ipv6(name), ..Link::default() };
-        let fixed = assigned.iter().filter(|own| own.origin != Origin::Vip && !vips.contains(&own.vip.address));
+        let mut link = Link {
+            interface,
+            mac,
+            up,
+            forwards_ipv6: forwards_ipv6(name),
+            ..Link::default()
+        };
+        let fixed = assigned
+            .iter()
+            .filter(|own| own.origin != Origin::Vip && !vips.contains(&own.vip.address));
         for own in fixed.filter(|own| own.usable) {
             link.own_addresses.push(own.vip.address);
             link.networks.push(own.vip.network());
             match own.vip.address {
                 IpAddr::V4(ip) => link.primary_v4 = link.primary_v4.or(Some(ip)),
-                IpAddr::V6(ip) => link.link_local_v6 = link.link_local_v6.or(ip.is_unicast_link_local().then_some(ip)),
+                IpAddr::V6(ip) => {
+                    link.link_local_v6 = link
+                        .link_local_v6
+                        .or(ip.is_unicast_link_local().then_some(ip))
+                }
             }
         }
         Ok(Some(link))
@@ -181,20 +268,39 @@ impl Links {
 
 /// Whether `link` is a macvlan with the address `mac` on the interface with the index `parent`.
 fn is_virtual_router(link: &LinkMessage, parent: u32, mac: Mac) -> bool {
-    let expected = [LinkAttribute::Link(parent), LinkAttribute::Address(mac.to_vec())];
-    macvlan_mode(link).is_some() && expected.iter().all(|attribute| link.attributes.contains(attribute))
+    let expected = [
+        LinkAttribute::Link(parent),
+        LinkAttribute::Address(mac.to_vec()),
+    ];
+    macvlan_mode(link).is_some()
+        && expected
+            .iter()
+            .all(|attribute| link.attributes.contains(attribute))
 }
 
 /// Returns `None` if `link` is not a macvlan.
 fn macvlan_mode(link: &LinkMessage) -> Option<MacVlanMode> {
-    let infos = link
-        .attributes
-        .iter()
-        .find_map(|nla| if let LinkAttribute::LinkInfo(infos) = nla { Some(infos) } else { None })?;
-    let data = infos
-        .iter()
-        .find_map(|nla| if let LinkInfo::Data(InfoData::MacVlan(data)) = nla { Some(data) } else { None })?;
-    data.iter().find_map(|nla| if let InfoMacVlan::Mode(mode) = nla { Some(*mode) } else { None })
+    let infos = link.attributes.iter().find_map(|nla| {
+        if let LinkAttribute::LinkInfo(infos) = nla {
+            Some(infos)
+        } else {
+            None
+        }
+    })?;
+    let data = infos.iter().find_map(|nla| {
+        if let LinkInfo::Data(InfoData::MacVlan(data)) = nla {
+            Some(data)
+        } else {
+            None
+        }
+    })?;
+    data.iter().find_map(|nla| {
+        if let InfoMacVlan::Mode(mode) = nla {
+            Some(*mode)
+        } else {
+            None
+        }
+    })
 }
 
 fn forwards_ipv6(interface: &str) -> bool {
@@ -225,12 +331,18 @@ pub struct LinkMonitor {
 impl LinkMonitor {
     /// Subscribes, using a task on the current tokio runtime.
     pub fn start() -> io::Result<Self> {
-        use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv4Rule, Ipv6Ifaddr, Ipv6Route, Ipv6Rule, Link};
-        let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule, Ipv6Rule];
+        use MulticastGroup::{
+            Ipv4Ifaddr, Ipv4Route, Ipv4Rule, Ipv6Ifaddr, Ipv6Route, Ipv6Rule, Link,
+        };
+        let groups = [
+            Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule, Ipv6Rule,
+        ];
         let (mut connection, _, messages) = new_multicast_connection(&groups)?;
         SockRef::from(connection.socket_mut().socket_ref()).attach_filter(&notification_filter())?;
         tokio::spawn(connection);
-        Ok(Self { messages: messages.map(|(message, _)| message).boxed() })
+        Ok(Self {
+            messages: messages.map(|(message, _)| message).boxed(),
+        })
     }
 
     /// Waits for the next change. Returns `None` if the connection has closed.
@@ -239,7 +351,9 @@ impl LinkMonitor {
             let change = match self.messages.next().await?.payload {
                 NetlinkPayload::InnerMessage(message) => parse_change(&message),
                 NetlinkPayload::Overrun(_) => Some(LinkChange::Overrun),
-                NetlinkPayload::Done(_) | NetlinkPayload::Error(_) | NetlinkPayload::Noop | _ => None,
+                NetlinkPayload::Done(_) | NetlinkPayload::Error(_) | NetlinkPayload::Noop | _ => {
+                    None
+                }
             };
             if change.is_some() {
                 return change;
@@ -281,15 +395,22 @@ fn parse_change(message: &RouteNetlinkMessage) -> Option<LinkChange> {
     } else if let RouteNetlinkMessage::DelLink(link) = message {
         // A port that leaves a bridge is reported as deleted in AF_BRIDGE, but still exists.
         let gone = link.header.interface_family == AddressFamily::Unspec;
-        Some(if gone { LinkChange::Removed(link.header.index) } else { LinkChange::Link(link.header.index) })
+        Some(if gone {
+            LinkChange::Removed(link.header.index)
+        } else {
+            LinkChange::Link(link.header.index)
+        })
     } else if let RouteNetlinkMessage::NewAddress(address) = message {
-        (!ownership::has_protocol(address, VIP_PROTOCOL)).then_some(LinkChange::Address(address.header.index))
+        (!ownership::has_protocol(address, VIP_PROTOCOL))
+            .then_some(LinkChange::Address(address.header.index))
     } else if let RouteNetlinkMessage::DelAddress(address) = message {
         Some(LinkChange::Address(address.header.index))
     } else if let RouteNetlinkMessage::DelRoute(route) = message {
         (route.header.protocol == ROUTE_PROTOCOL).then_some(LinkChange::RoutingRemoved)
     } else if let RouteNetlinkMessage::DelRule(rule) = message {
-        rule.attributes.contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL)).then_some(LinkChange::RoutingRemoved)
+        rule.attributes
+            .contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL))
+            .then_some(LinkChange::RoutingRemoved)
     } else {
         None
     }

@@ -33,11 +33,15 @@ pub fn serve<T: Send>(name: &str, main: impl FnOnce() -> T + Send) -> io::Result
     };
     memory::release_unused();
     thread::scope(|scope| {
-        let thread = thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, run_main)?;
+        let thread = thread::Builder::new()
+            .name(name.to_owned())
+            .spawn_scoped(scope, run_main)?;
         while let Some(Message::Run(job)) = next_message(&messages) {
             job();
         }
-        Ok(thread.join().unwrap_or_else(|payload| panic::resume_unwind(payload)))
+        Ok(thread
+            .join()
+            .unwrap_or_else(|payload| panic::resume_unwind(payload)))
     })
 }
 
@@ -63,7 +67,10 @@ pub async fn run<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) ->
         sender.send(output).ok();
     });
     let stopped = || io::Error::other("the daemon is stopping");
-    QUEUE.get().and_then(|queue| queue.send(Message::Run(job)).ok()).ok_or_else(stopped)?;
+    QUEUE
+        .get()
+        .and_then(|queue| queue.send(Message::Run(job)).ok())
+        .ok_or_else(stopped)?;
     result.await.map_err(|_| stopped())
 }
 
@@ -76,7 +83,10 @@ mod tests {
     fn jobs_run_on_the_serving_thread_until_main_returns() {
         let runtime = Builder::new_current_thread().build().unwrap();
         let find_thread = || runtime.block_on(run(|| thread::current().id()));
-        assert_eq!(serve("test", find_thread).unwrap().unwrap(), thread::current().id());
+        assert_eq!(
+            serve("test", find_thread).unwrap().unwrap(),
+            thread::current().id()
+        );
         assert!(find_thread().is_err());
     }
 }

@@ -1,4 +1,7 @@
-#![allow(unsafe_code, reason = "the controls of glibc's allocator have no safe wrapper")]
+#![allow(
+    unsafe_code,
+    reason = "the controls of glibc's allocator have no safe wrapper"
+)]
 //! Locks the process's memory, and returns freed memory to the kernel.
 //!
 //! glibc keeps freed memory for reuse. After a large configuration has been parsed, that is
@@ -32,7 +35,10 @@ pub enum Arenas {
 }
 
 /// Sets the parameters of the allocator. Call it before starting a thread.
-#[cfg_attr(not(target_env = "gnu"), expect(unused_variables, reason = "only glibc has parameters"))]
+#[cfg_attr(
+    not(target_env = "gnu"),
+    expect(unused_variables, reason = "only glibc has parameters")
+)]
 pub fn configure_allocator(arenas: Arenas) {
     #[cfg(target_env = "gnu")]
     glibc::configure(arenas);

@@ -7,7 +7,9 @@ use futures_util::TryStreamExt;
 use hamesh_raft::command::Family;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
-use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -66,31 +68,65 @@ pub struct NeighbourTables {
 impl NeighbourTables {
     /// Reads the tables.
     pub async fn read(links: &Links) -> Result<Self, KernelError> {
-        let devices = links.handle().link().get().execute().map_ok(|link| (link.header.index, parse_device(&link)));
-        let devices: BTreeMap<u32, Device> =
-            devices.try_collect().await.map_err(|error| KernelError::new("list interfaces", io_error(error)))?;
+        let devices = links
+            .handle()
+            .link()
+            .get()
+            .execute()
+            .map_ok(|link| (link.header.index, parse_device(&link)));
+        let devices: BTreeMap<u32, Device> = devices
+            .try_collect()
+            .await
+            .map_err(|error| KernelError::new("list interfaces", io_error(error)))?;
         let neighbours = read_entries(links, AddressFamily::Unspec).await?;
-        let has_guests = devices.values().any(|device| device.is_virtual_port && device.bridge.is_some());
-        let forwarding = if has_guests { read_entries(links, AddressFamily::Bridge).await? } else { Vec::new() };
-        let gateways = tokio::task::spawn_blocking(read_gateways).await.unwrap_or_default();
-        Ok(Self { devices, neighbours, forwarding, gateways })
+        let has_guests = devices
+            .values()
+            .any(|device| device.is_virtual_port && device.bridge.is_some());
+        let forwarding = if has_guests {
+            read_entries(links, AddressFamily::Bridge).await?
+        } else {
+            Vec::new()
+        };
+        let gateways = tokio::task::spawn_blocking(read_gateways)
+            .await
+            .unwrap_or_default();
+        Ok(Self {
+            devices,
+            neighbours,
+            forwarding,
+            gateways,
+        })
     }
 }
 
-async fn read_entries(links: &Links, family: AddressFamily) -> Result<Vec<NeighbourEntry>, KernelError> {
-    let messages = links.handle().neighbours().get().set_address_family(family).execute();
+async fn read_entries(
+    links: &Links,
+    family: AddressFamily,
+) -> Result<Vec<NeighbourEntry>, KernelError> {
+    let messages = links
+        .handle()
+        .neighbours()
+        .get()
+        .set_address_family(family)
+        .execute();
     let entries = messages.try_filter_map(|message| std::future::ready(Ok(parse_entry(&message))));
-    entries.try_collect().await.map_err(|error| KernelError::new("list neighbours", io_error(error)))
+    entries
+        .try_collect()
+        .await
+        .map_err(|error| KernelError::new("list neighbours", io_error(error)))
 }
 
 fn parse_device(link: &LinkMessage) -> Device {
     let is_kind = |kind| {
         let kind = LinkInfo::Kind(kind);
-        link.attributes
-            .iter()
-            .any(|attribute| matches!(attribute, LinkAttribute::LinkInfo(info) if info.contains(&kind)))
+        link.attributes.iter().any(
+            |attribute| matches!(attribute, LinkAttribute::LinkInfo(info) if info.contains(&kind)),
+        )
     };
-    let other_namespace = link.attributes.iter().any(|attribute| matches!(attribute, LinkAttribute::LinkNetNsId(_)));
+    let other_namespace = link
+        .attributes
+        .iter()
+        .any(|attribute| matches!(attribute, LinkAttribute::LinkNetNsId(_)));
     let has_parent = (is_kind(InfoKind::Vlan) || is_kind(InfoKind::MacVlan)) && !other_namespace;
     let mut device = Device {
         uses_arp: !link.header.flags.contains(LinkFlags::Noarp),
@@ -127,15 +163,27 @@ fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
     }
     let unicast = mac.filter(|mac| mac[0] & 1 == 0)?;
     let reachable = message.header.state == NeighbourState::Reachable;
-    Some(NeighbourEntry { device: message.header.ifindex, mac: unicast, address, reachable, age })
+    Some(NeighbourEntry {
+        device: message.header.ifindex,
+        mac: unicast,
+        address,
+        reachable,
+        age,
+    })
 }
 
 /// Uses procfs, because an rtnetlink dump cannot be cut short. The second file is missing if IPv6 is disabled.
 fn read_gateways() -> Vec<(String, IpAddr)> {
     let mut gateways = Vec::new();
-    for (family, path) in [(Family::V4, "/proc/net/route"), (Family::V6, "/proc/net/ipv6_route")] {
+    for (family, path) in [
+        (Family::V4, "/proc/net/route"),
+        (Family::V6, "/proc/net/ipv6_route"),
+    ] {
         let Ok(file) = File::open(path) else { continue };
-        let lines = BufReader::new(file).lines().map_while(Result::ok).take(MAX_ROUTES);
+        let lines = BufReader::new(file)
+            .lines()
+            .map_while(Result::ok)
+            .take(MAX_ROUTES);
         gateways.extend(lines.filter_map(|line| parse_gateway(family, &line)));
     }
     gateways
@@ -144,8 +192,14 @@ fn read_gateways() -> Vec<(String, IpAddr)> {
 fn parse_gateway(family: Family, line: &str) -> Option<(String, IpAddr)> {
     let field = |index| line.split_whitespace().nth(index);
     let (device, gateway) = match family {
-        Family::V4 => (field(0)?, IpAddr::from(u32::from_str_radix(field(2)?, 16).ok()?.to_ne_bytes())),
-        Family::V6 => (field(9)?, Ipv6Addr::from_bits(u128::from_str_radix(field(4)?, 16).ok()?).into()),
+        Family::V4 => (
+            field(0)?,
+            IpAddr::from(u32::from_str_radix(field(2)?, 16).ok()?.to_ne_bytes()),
+        ),
+        Family::V6 => (
+            field(9)?,
+            Ipv6Addr::from_bits(u128::from_str_radix(field(4)?, 16).ok()?).into(),
+        ),
     };
     (!gateway.is_unspecified()).then(|| (device.to_owned(), gateway))
 }
@@ -157,11 +211,22 @@ mod tests {
     #[test]
     fn only_routes_with_next_hop_yield_gateway() {
         let on_eth0 = |address: &str| Some(("eth0".to_owned(), address.parse().unwrap()));
-        let ipv4 = |hop| parse_gateway(Family::V4, &format!("eth0\t00000000\t{:08X}\t0003", u32::from_ne_bytes(hop)));
+        let ipv4 = |hop| {
+            parse_gateway(
+                Family::V4,
+                &format!("eth0\t00000000\t{:08X}\t0003", u32::from_ne_bytes(hop)),
+            )
+        };
         assert_eq!(ipv4([10, 0, 0, 1]), on_eth0("10.0.0.1"));
         assert_eq!(ipv4([0; 4]), None);
-        assert_eq!(parse_gateway(Family::V4, "Iface\tDestination\tGateway\tFlags"), None);
-        let ipv6 = format!("{0:032} 00 {0:032} 00 fe80{1:028} 00000400 00000001 00000000 00000003     eth0", 0, 1);
+        assert_eq!(
+            parse_gateway(Family::V4, "Iface\tDestination\tGateway\tFlags"),
+            None
+        );
+        let ipv6 = format!(
+            "{0:032} 00 {0:032} 00 fe80{1:028} 00000400 00000001 00000000 00000003     eth0",
+            0, 1
+        );
         assert_eq!(parse_gateway(Family::V6, &ipv6), on_eth0("fe80::1"));
     }
 }

@@ -21,10 +21,19 @@ pub(super) async fn request(
 ) -> Result<(), KernelError> {
     let mut request = NetlinkMessage::from(message);
     request.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
-    let mut replies = handle.clone().request(request).map_err(|error| KernelError::new(&operation, io_error(error)))?;
+    let mut replies = handle
+        .clone()
+        .request(request)
+        .map_err(|error| KernelError::new(&operation, io_error(error)))?;
     while let Some(reply) = replies.next().await {
-        if let NetlinkPayload::Error(ErrorMessage { code: Some(code), .. }) = reply.payload {
-            return Err(KernelError::new(&operation, io::Error::from_raw_os_error(-code.get())));
+        if let NetlinkPayload::Error(ErrorMessage {
+            code: Some(code), ..
+        }) = reply.payload
+        {
+            return Err(KernelError::new(
+                &operation,
+                io::Error::from_raw_os_error(-code.get()),
+            ));
         }
     }
     Ok(())
@@ -32,7 +41,10 @@ pub(super) async fn request(
 
 /// Converts an rtnetlink error, preserving its errno.
 pub(super) fn io_error(error: rtnetlink::Error) -> io::Error {
-    if let rtnetlink::Error::NetlinkError(ErrorMessage { code: Some(code), .. }) = error {
+    if let rtnetlink::Error::NetlinkError(ErrorMessage {
+        code: Some(code), ..
+    }) = error
+    {
         io::Error::from_raw_os_error(-code.get())
     } else {
         io::Error::other(error)

@@ -9,7 +9,9 @@ use std::os::unix::fs::MetadataExt;
 #[derive(Debug, thiserror::Error)]
 pub enum NamespaceError {
     /// `/run/netns` has no such entry.
-    #[error("the network namespace `{0}` does not exist. Create it with `ip netns add {0}`, or remove `net_namespace`")]
+    #[error(
+        "the network namespace `{0}` does not exist. Create it with `ip netns add {0}`, or remove `net_namespace`"
+    )]
     Missing(String),
     /// The process lacks `CAP_SYS_ADMIN`, or a sandbox forbids `setns(2)`.
     #[error(
@@ -18,7 +20,9 @@ pub enum NamespaceError {
     )]
     NotPermitted(String),
     /// Any other cause, for example an entry that is not a namespace.
-    #[error("cannot enter the network namespace `{0}`: {1}. Check it with `ip netns exec {0} true`")]
+    #[error(
+        "cannot enter the network namespace `{0}`: {1}. Check it with `ip netns exec {0} true`"
+    )]
     Other(String, io::Error),
 }
 
@@ -26,7 +30,9 @@ pub enum NamespaceError {
 ///
 /// Does nothing, and needs no privileges, if there is no name or the thread is already in that namespace.
 pub fn enter(name: Option<&str>) -> Result<(), NamespaceError> {
-    let Some(name) = name.filter(|name| !is_current(name)) else { return Ok(()) };
+    let Some(name) = name.filter(|name| !is_current(name)) else {
+        return Ok(());
+    };
     let result = File::open(path(name)).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
     result.map_err(|error| match error.raw_os_error() {
         Some(libc::ENOENT) => NamespaceError::Missing(name.to_owned()),

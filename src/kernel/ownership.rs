@@ -26,8 +26,13 @@ const DEVICE_ALIAS: &str = "hamesh";
 const MAX_VIP_LIFETIME: Duration = Duration::from_secs(120);
 
 static KERNEL_MARKS_ADDRESSES: LazyLock<bool> = LazyLock::new(|| {
-    let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0_u32));
+    let release = rustix::system::uname()
+        .release()
+        .to_string_lossy()
+        .into_owned();
+    let mut numbers = release
+        .split(|c: char| !c.is_ascii_digit())
+        .map(|number| number.parse().unwrap_or(0_u32));
     (numbers.next(), numbers.next()) >= (Some(5), Some(18))
 });
 
@@ -52,7 +57,9 @@ impl Origin {
             Self::Vip
         } else if has_protocol(message, STATIC_PROTOCOL) {
             Self::Static
-        } else if !*KERNEL_MARKS_ADDRESSES && lifetime.is_some_and(|lifetime| lifetime <= MAX_VIP_LIFETIME) {
+        } else if !*KERNEL_MARKS_ADDRESSES
+            && lifetime.is_some_and(|lifetime| lifetime <= MAX_VIP_LIFETIME)
+        {
             Self::PossibleVip
         } else {
             Self::Foreign
@@ -66,7 +73,11 @@ impl Origin {
 }
 
 pub(super) fn has_protocol(message: &AddressMessage, protocol: u8) -> bool {
-    message.attributes.contains(&AddressAttribute::Protocol(AddressProtocol::Other(protocol)))
+    message
+        .attributes
+        .contains(&AddressAttribute::Protocol(AddressProtocol::Other(
+            protocol,
+        )))
 }
 
 pub(super) fn device_mark() -> LinkAttribute {

@@ -69,7 +69,12 @@ pub struct Job {
 impl Job {
     /// A job that outlives a killed parent.
     pub fn new(command: ScriptCommand, time_limit: Duration, output: Output) -> Self {
-        Self { command, time_limit, output, dies_with_parent: false }
+        Self {
+            command,
+            time_limit,
+            output,
+            dies_with_parent: false,
+        }
     }
 }
 
@@ -107,23 +112,42 @@ pub enum Outcome {
 impl Completion {
     /// The result for a command that could not be started.
     pub fn not_started(cause: impl fmt::Display) -> Self {
-        Self { outcome: Outcome::NotStarted(cause.to_string()), output: String::new() }
+        Self {
+            outcome: Outcome::NotStarted(cause.to_string()),
+            output: String::new(),
+        }
     }
 
     /// Succeeds if the command has exited with 0. The error has the cause and the output.
     pub fn into_result(self) -> Result<(), String> {
-        if matches!(self.outcome, Outcome::Exited(0)) { Ok(()) } else { Err(self.to_string()) }
+        if matches!(self.outcome, Outcome::Exited(0)) {
+            Ok(())
+        } else {
+            Err(self.to_string())
+        }
     }
 }
 
 /// Runs a command until it exits or exceeds its time limit. Dropping the future kills it.
-pub async fn run(Job { command, time_limit, output, dies_with_parent }: &Job) -> Completion {
+pub async fn run(
+    Job {
+        command,
+        time_limit,
+        output,
+        dies_with_parent,
+    }: &Job,
+) -> Completion {
     let start = async {
-        let pipe = (*output == Output::Capture).then(OutputTail::new).transpose().map_err(ProcessError::Pipe)?;
+        let pipe = (*output == Output::Capture)
+            .then(OutputTail::new)
+            .transpose()
+            .map_err(ProcessError::Pipe)?;
         let (writer, tail) = pipe.unzip();
         let adjust = |command: &mut Command| {
             if let Some(writer) = &writer {
-                command.stdout(writer.try_clone()?).stderr(writer.try_clone()?);
+                command
+                    .stdout(writer.try_clone()?)
+                    .stderr(writer.try_clone()?);
             }
             if *dies_with_parent {
                 parent_death::kill_with_parent(command);
@@ -134,12 +158,17 @@ pub async fn run(Job { command, time_limit, output, dies_with_parent }: &Job) ->
         Ok::<_, ProcessError>((running.ok_or(ProcessError::Cancelled)?, tail))
     };
     let (result, output) = match start.await {
-        Ok((running, Some(mut tail))) => (tail.read_until(running.wait(*time_limit)).await, tail.finish()),
+        Ok((running, Some(mut tail))) => (
+            tail.read_until(running.wait(*time_limit)).await,
+            tail.finish(),
+        ),
         Ok((running, None)) => (running.wait(*time_limit).await, String::new()),
         Err(error) => return Completion::not_started(error),
     };
     let outcome = match result {
-        Ok(status) => status.code().map_or_else(|| Outcome::Aborted(status.to_string()), Outcome::Exited),
+        Ok(status) => status
+            .code()
+            .map_or_else(|| Outcome::Aborted(status.to_string()), Outcome::Exited),
         Err(error) => Outcome::Aborted(error.to_string()),
     };
     Completion { outcome, output }
@@ -159,7 +188,9 @@ impl RunningCommand {
                     sleep(EXIT_POLL_INTERVAL).await;
                 }
             };
-            timeout(TERMINATION_GRACE.min(time_limit), exited).await.ok();
+            timeout(TERMINATION_GRACE.min(time_limit), exited)
+                .await
+                .ok();
             // Dropping `self` sends SIGKILL, and tokio reaps the process in the background.
             return Err(ProcessError::Timeout(time_limit));
         };
@@ -182,7 +213,9 @@ impl RunningCommand {
     /// Does not reap the process, so its group can still be signalled.
     fn has_exited(&self) -> bool {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        self.pid().is_none_or(|pid| waitid(WaitId::Pid(pid), options).map_or(true, |status| status.is_some()))
+        self.pid().is_none_or(|pid| {
+            waitid(WaitId::Pid(pid), options).map_or(true, |status| status.is_some())
+        })
     }
 }
 
@@ -194,8 +227,15 @@ impl Drop for RunningCommand {
 
 /// Sends SIGTERM to `commands`, and kills those that still run after `time_limit`.
 pub async fn terminate_all(commands: Vec<RunningCommand>, time_limit: Duration) {
-    commands.iter().for_each(|running| running.signal(Signal::TERM));
-    join_all(commands.into_iter().map(async |mut running| timeout(time_limit, running.0.wait()).await.is_ok())).await;
+    commands
+        .iter()
+        .for_each(|running| running.signal(Signal::TERM));
+    join_all(
+        commands
+            .into_iter()
+            .map(async |mut running| timeout(time_limit, running.0.wait()).await.is_ok()),
+    )
+    .await;
 }
 
 /// Starts a command with additional environment `variables`. `time_limit` applies to the user and path lookups.
@@ -236,25 +276,37 @@ async fn spawn<F: Future<Output = bool>>(
     // The lookups can block on LDAP or NFS.
     let prepared = spawn_blocking(move || prepare(&command));
     let result = timeout(time_limit, prepared).await;
-    let PreparedCommand { mut direct, mut with_shell } = match result {
+    let PreparedCommand {
+        mut direct,
+        mut with_shell,
+    } = match result {
         Ok(Ok(prepared)) => prepared?,
         Ok(Err(_)) => return Err(ProcessError::Cancelled),
         Err(_) => return Err(ProcessError::LookupTimeout(time_limit)),
     };
-    let spawn = |command: &mut Command| adjust(command).and_then(|()| command.spawn()).map(RunningCommand);
+    let spawn = |command: &mut Command| {
+        adjust(command)
+            .and_then(|()| command.spawn())
+            .map(RunningCommand)
+    };
     let mut result = condition().await.then(|| spawn(&mut direct));
     if matches!(&result, Some(Err(error)) if error.raw_os_error() == Some(libc::ENOEXEC))
         && is_text_file(direct.as_std().get_program().as_ref())
     {
         result = condition().await.then(|| spawn(&mut with_shell));
     }
-    Ok(result.transpose().map_err(|error| ProgramError::NotRunnable(direct.as_std().get_program().into(), error))?)
+    Ok(result
+        .transpose()
+        .map_err(|error| ProgramError::NotRunnable(direct.as_std().get_program().into(), error))?)
 }
 
 /// A damaged binary must not reach the shell, whose exit status would count as the result of a check.
 fn is_text_file(path: &Path) -> bool {
     let mut start = Vec::new();
-    File::open(path).and_then(|file| file.take(128).read_to_end(&mut start)).is_ok() && !start.contains(&0)
+    File::open(path)
+        .and_then(|file| file.take(128).read_to_end(&mut start))
+        .is_ok()
+        && !start.contains(&0)
 }
 
 /// Checks the user, path and permissions of a command without starting it.
@@ -262,9 +314,17 @@ pub fn check_runnable(command: &ScriptCommand) -> Result<(), ProcessError> {
     Ok(resolve(command)?.check_executable()?)
 }
 
-fn resolve(ScriptCommand { argv, user, rules, .. }: &ScriptCommand) -> Result<Program, ProcessError> {
+fn resolve(
+    ScriptCommand {
+        argv, user, rules, ..
+    }: &ScriptCommand,
+) -> Result<Program, ProcessError> {
     let name = argv.first().ok_or(ProcessError::EmptyCommand)?;
-    Ok(Program::resolve(name, user.as_deref(), rules.protects_root())?)
+    Ok(Program::resolve(
+        name,
+        user.as_deref(),
+        rules.protects_root(),
+    )?)
 }
 
 /// A command whose user and path have been resolved and checked.
@@ -275,7 +335,12 @@ struct PreparedCommand {
 }
 
 fn prepare(script: &ScriptCommand) -> Result<PreparedCommand, ProcessError> {
-    let Program { name, path, uid, gid } = resolve(script)?;
+    let Program {
+        name,
+        path,
+        uid,
+        gid,
+    } = resolve(script)?;
     let (mut direct, mut with_shell) = (Command::new(&path), Command::new("/bin/sh"));
     direct.arg0(name);
     with_shell.arg("--").arg(path);
@@ -324,7 +389,11 @@ mod tests {
     }
 
     fn script(command: &[&str]) -> Job {
-        Job::new(ScriptCommand::new(command.iter().copied()), TIMEOUT, Output::Capture)
+        Job::new(
+            ScriptCommand::new(command.iter().copied()),
+            TIMEOUT,
+            Output::Capture,
+        )
     }
 
     fn script_as(user: &str, command: &[&str]) -> Job {
@@ -337,34 +406,65 @@ mod tests {
     async fn exit_status_determines_result() {
         assert_eq!(run(&script(&["true"])).await, Ok(()), "found in PATH");
         assert_eq!(run(&script(&["/bin/true"])).await, Ok(()));
-        assert_eq!(run(&script(&["/bin/sh", "-c", "exit 3"])).await, Err("exit status: 3".to_owned()));
+        assert_eq!(
+            run(&script(&["/bin/sh", "-c", "exit 3"])).await,
+            Err("exit status: 3".to_owned())
+        );
     }
 
     #[tokio::test]
     async fn command_reads_its_input() {
         let mut script = script(&["/bin/sh", "-c", "cat; exit 1"]);
         script.command.input = "action=off\n".to_owned();
-        assert_eq!(run(&script).await.unwrap_err(), "exit status: 1, output: action=off");
+        assert_eq!(
+            run(&script).await.unwrap_err(),
+            "exit status: 1, output: action=off"
+        );
     }
 
     #[tokio::test]
     async fn failure_has_the_end_of_the_output() {
         let shell = async |line| run(&script(&["/bin/sh", "-c", line])).await;
-        assert_eq!(shell("echo one; echo two >&2; exit 1").await.unwrap_err(), "exit status: 1, output: one two");
-        assert_eq!(shell("set -e; head -c 1000000 /dev/zero").await, Ok(()), "a full pipe must not fail the script");
+        assert_eq!(
+            shell("echo one; echo two >&2; exit 1").await.unwrap_err(),
+            "exit status: 1, output: one two"
+        );
+        assert_eq!(
+            shell("set -e; head -c 1000000 /dev/zero").await,
+            Ok(()),
+            "a full pipe must not fail the script"
+        );
         let long = shell("seq 100000; exit 1").await.unwrap_err();
-        assert!(long.len() < 400 && long.contains("output: … ") && long.ends_with(" 99999 100000"), "{long}");
-        let hung = Job { time_limit: Duration::from_millis(500), ..script(&["yes"]) };
+        assert!(
+            long.len() < 400 && long.contains("output: … ") && long.ends_with(" 99999 100000"),
+            "{long}"
+        );
+        let hung = Job {
+            time_limit: Duration::from_millis(500),
+            ..script(&["yes"])
+        };
         assert!(run(&hung).await.unwrap_err().contains("timeout"));
     }
 
     #[tokio::test]
     async fn background_process_neither_delays_the_result_nor_loses_its_output() {
         let dir = tempfile::tempdir().unwrap();
-        let line = r#"cd "$0"; (until [ -e go ]; do sleep 0.01; done; seq 100000 && touch done) & exit 0"#;
-        run(&script(&["/bin/sh", "-c", line, dir.path().to_str().unwrap()])).await.unwrap();
+        let line =
+            r#"cd "$0"; (until [ -e go ]; do sleep 0.01; done; seq 100000 && touch done) & exit 0"#;
+        run(&script(&[
+            "/bin/sh",
+            "-c",
+            line,
+            dir.path().to_str().unwrap(),
+        ]))
+        .await
+        .unwrap();
         File::create(dir.path().join("go")).unwrap();
-        wait_until("the background process has written its output", async || dir.path().join("done").exists()).await;
+        wait_until(
+            "the background process has written its output",
+            async || dir.path().join("done").exists(),
+        )
+        .await;
     }
 
     #[tokio::test]
@@ -373,26 +473,43 @@ mod tests {
             run(&script(command)).await.expect_err(command[0]);
         }
         let unknown_user = script_as("nobody-of-this-name", &["/bin/true"]);
-        assert_eq!(run(&unknown_user).await.unwrap_err(), "unknown user nobody-of-this-name");
+        assert_eq!(
+            run(&unknown_user).await.unwrap_err(),
+            "unknown user nobody-of-this-name"
+        );
     }
 
     /// Writes from a child process: a descriptor of this process could leak into a concurrent fork and cause ETXTBSY.
     async fn write_program(dir: &Path, content: &str, mode: &str) -> String {
         let path = dir.join("program").display().to_string();
         let write = r#"printf "$1" >"$0" && chmod "$2" "$0" && chmod 755 "${0%/*}""#;
-        run(&script(&["/bin/sh", "-c", write, &path, content, mode])).await.unwrap();
+        run(&script(&["/bin/sh", "-c", write, &path, content, mode]))
+            .await
+            .unwrap();
         path
     }
 
     #[tokio::test]
     async fn script_without_interpreter_line_gets_arguments_environment_and_user() {
         let dir = tempfile::tempdir().unwrap();
-        let path = write_program(dir.path(), r#"[ "$1" = 'a; b' ] && [ $(id -u) = $USER_ID ] && exit 7"#, "755").await;
+        let path = write_program(
+            dir.path(),
+            r#"[ "$1" = 'a; b' ] && [ $(id -u) = $USER_ID ] && exit 7"#,
+            "755",
+        )
+        .await;
         for user in [None, Uid::effective().is_root().then_some("nobody")] {
             let uid = user.map_or_else(Uid::effective, |name| find_user(name).unwrap().0);
-            let command = ScriptCommand { user: user.map(str::to_owned), ..ScriptCommand::new([&path, "a; b"]) };
+            let command = ScriptCommand {
+                user: user.map(str::to_owned),
+                ..ScriptCommand::new([&path, "a; b"])
+            };
             let running = start(&command, &[("USER_ID", uid.to_string())], TIMEOUT).await;
-            assert_eq!(running.unwrap().wait(TIMEOUT).await.unwrap().code(), Some(7), "{user:?}");
+            assert_eq!(
+                running.unwrap().wait(TIMEOUT).await.unwrap().code(),
+                Some(7),
+                "{user:?}"
+            );
         }
     }
 
@@ -400,7 +517,9 @@ mod tests {
     async fn damaged_binary_and_non_executable_file_do_not_reach_the_shell() {
         let dir = tempfile::tempdir().unwrap();
         for (content, mode) in [(r"\177ELF\0\nexit 0", "755"), ("exit 0", "644")] {
-            let error = run(&script(&[&write_program(dir.path(), content, mode).await])).await.unwrap_err();
+            let error = run(&script(&[&write_program(dir.path(), content, mode).await]))
+                .await
+                .unwrap_err();
             assert!(error.starts_with("cannot run"), "{error}");
         }
     }
@@ -408,8 +527,13 @@ mod tests {
     /// Starts a shell that handles SIGTERM with `trap` and waits for a child. Also returns the running child's pid.
     async fn start_hung_script(trap: &str) -> (RunningCommand, u32) {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let line = format!("trap '{trap}' TERM; sleep 600 & echo $! > {}; wait", file.path().display());
-        let running = start(&script(&["/bin/sh", "-c", &line]).command, &[], TIMEOUT).await.unwrap();
+        let line = format!(
+            "trap '{trap}' TERM; sleep 600 & echo $! > {}; wait",
+            file.path().display()
+        );
+        let running = start(&script(&["/bin/sh", "-c", &line]).command, &[], TIMEOUT)
+            .await
+            .unwrap();
         let pid = || std::fs::read_to_string(file.path()).unwrap();
         wait_until("the child starts", async || pid().ends_with('\n')).await;
         (running, pid().trim().parse().unwrap())
@@ -426,11 +550,21 @@ mod tests {
     #[tokio::test]
     async fn job_is_killed_when_its_owner_dies_without_cleanup() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let (path, line) = (file.path().to_owned(), format!("echo $$ >{}; exec sleep 600", file.path().display()));
+        let (path, line) = (
+            file.path().to_owned(),
+            format!("echo $$ >{}; exec sleep 600", file.path().display()),
+        );
         let owner = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap();
             runtime.spawn(async move {
-                super::run(&Job { dies_with_parent: true, ..script(&["/bin/sh", "-c", &line]) }).await
+                super::run(&Job {
+                    dies_with_parent: true,
+                    ..script(&["/bin/sh", "-c", &line])
+                })
+                .await
             });
             let pid = || std::fs::read_to_string(&path).unwrap();
             runtime.block_on(wait_until("the job starts", async || pid().ends_with('\n')));
@@ -451,7 +585,9 @@ mod tests {
     #[tokio::test]
     async fn cancelled_script_is_killed_with_its_children() {
         let (running, child) = start_hung_script("").await;
-        timeout(Duration::from_millis(10), running.wait(TIMEOUT * 10)).await.unwrap_err();
+        timeout(Duration::from_millis(10), running.wait(TIMEOUT * 10))
+            .await
+            .unwrap_err();
         wait_for_exit(child).await;
     }
 
@@ -475,8 +611,17 @@ mod tests {
             assert_eq!(run(&as_user).await, Ok(()), "{line}");
         }
         let unknown = script_as("nobody:no-such-group", &["/bin/true"]);
-        assert_eq!(run(&unknown).await, Err("unknown group no-such-group".to_owned()));
-        let hung = start(&script_as("nobody", &["/bin/sleep", "600"]).command, &[], TIMEOUT).await.unwrap();
+        assert_eq!(
+            run(&unknown).await,
+            Err("unknown group no-such-group".to_owned())
+        );
+        let hung = start(
+            &script_as("nobody", &["/bin/sleep", "600"]).command,
+            &[],
+            TIMEOUT,
+        )
+        .await
+        .unwrap();
         let pid = hung.0.id().unwrap();
         let error = hung.wait(Duration::from_millis(100)).await.unwrap_err();
         assert!(matches!(error, ProcessError::Timeout(_)), "{error}");
@@ -488,18 +633,30 @@ mod tests {
     #[ignore = "needs root"]
     fn unit_capabilities_allow_changing_user_as_root() {
         let unit = include_str!("../../deploy/sandbox.conf");
-        let capabilities = unit.lines().find_map(|line| line.strip_prefix("CapabilityBoundingSet=")).unwrap();
-        let capabilities: Vec<_> =
-            capabilities.split(' ').map(|name| name.replace("CAP_", "+").to_lowercase()).collect();
+        let capabilities = unit
+            .lines()
+            .find_map(|line| line.strip_prefix("CapabilityBoundingSet="))
+            .unwrap();
+        let capabilities: Vec<_> = capabilities
+            .split(' ')
+            .map(|name| name.replace("CAP_", "+").to_lowercase())
+            .collect();
         let output = std::process::Command::new("setpriv")
             .arg(format!("--bounding-set=-all,{}", capabilities.join(",")))
             .arg(std::env::current_exe().unwrap())
-            .args(["--ignored", "--exact", "kernel::process::tests::script_gets_its_user_and_group_as_root"])
+            .args([
+                "--ignored",
+                "--exact",
+                "kernel::process::tests::script_gets_its_user_and_group_as_root",
+            ])
             .arg("notify::fifo::tests::fifo_of_another_user_is_reopened_as_root")
             .output()
             .expect("setpriv is in util-linux");
         let stdout = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success() && stdout.contains("2 passed"), "{stdout}");
+        assert!(
+            output.status.success() && stdout.contains("2 passed"),
+            "{stdout}"
+        );
     }
 
     #[tokio::test]
@@ -512,18 +669,29 @@ mod tests {
         std::fs::write(&program, "#!/bin/sh\n[ \"$(id -u)\" = 65534 ]\n").unwrap();
         std::fs::set_permissions(&program, PermissionsExt::from_mode(0o757)).unwrap();
         let path = program.to_str().unwrap();
-        let error = run(&script(&[path])).await.expect_err("the script is world-writable");
+        let error = run(&script(&[path]))
+            .await
+            .expect_err("the script is world-writable");
         assert!(error.contains("can be changed by other users"), "{error}");
         let nobody = script_as("nobody", &[path]);
-        assert_eq!(run(&nobody).await, Ok(()), "the path check applies only to root");
-        for (script_security, expected) in [(true, "can be changed by other users"), (false, "exit status")] {
+        assert_eq!(
+            run(&nobody).await,
+            Ok(()),
+            "the path check applies only to root"
+        );
+        for (script_security, expected) in [
+            (true, "can be changed by other users"),
+            (false, "exit status"),
+        ] {
             let mut script = script(&[path]);
             script.command.rules = ScriptRules::Keepalived { script_security };
             let error = run(&script).await.unwrap_err();
             assert!(error.contains(expected), "{error}");
         }
         std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
-        let error = run(&script(&[path])).await.expect_err("the script fails unless it runs as nobody");
+        let error = run(&script(&[path]))
+            .await
+            .expect_err("the script fails unless it runs as nobody");
         assert!(error.contains("exit status"), "{error}");
     }
 }

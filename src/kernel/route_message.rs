@@ -8,20 +8,29 @@ use hamesh_raft::command::Family;
 use netlink_packet_core::{DefaultNla, Nla};
 use netlink_packet_route::IpProtocol;
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHop, RouteNextHopFlags,
-    RoutePreference, RouteRealm, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHop,
+    RouteNextHopFlags, RoutePreference, RouteRealm, RouteScope, RouteType,
 };
-use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange, RuleUidRange};
+use netlink_packet_route::rule::{
+    RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange, RuleUidRange,
+};
 use std::io;
 
 impl From<Realms> for RouteRealm {
     fn from(Realms { from, to }: Realms) -> Self {
-        Self { source: from, destination: to }
+        Self {
+            source: from,
+            destination: to,
+        }
     }
 }
 
 /// Fails with `ENODEV` if the route uses a missing interface. `operation` describes the request in errors.
-pub(super) async fn encode_route(route: &Route, links: &Links, operation: &str) -> Result<RouteMessage, KernelError> {
+pub(super) async fn encode_route(
+    route: &Route,
+    links: &Links,
+    operation: &str,
+) -> Result<RouteMessage, KernelError> {
     let mut message = RouteMessage::default();
     let family = Family::of(route.to.addr());
     message.header.address_family = address_family(family);
@@ -37,8 +46,10 @@ pub(super) async fn encode_route(route: &Route, links: &Links, operation: &str) 
         RouteAction::Throw => RouteType::Throw,
         RouteAction::Local => RouteType::Local,
     };
-    let direct =
-        route.action == RouteAction::Forward && route.via.is_none() && route.hops.is_empty() && family == Family::V4;
+    let direct = route.action == RouteAction::Forward
+        && route.via.is_none()
+        && route.hops.is_empty()
+        && family == Family::V4;
     let default_scope = if route.action == RouteAction::Local {
         RouteScope::Host
     } else if direct {
@@ -53,17 +64,25 @@ pub(super) async fn encode_route(route: &Route, links: &Links, operation: &str) 
         attributes.push(RouteAttribute::Destination(route.to.addr().into()));
     }
     attributes.extend(route.via.map(|via| RouteAttribute::Gateway(via.into())));
-    attributes.extend(route.source.map(|source| RouteAttribute::PrefSource(source.into())));
+    attributes.extend(
+        route
+            .source
+            .map(|source| RouteAttribute::PrefSource(source.into())),
+    );
     attributes.extend(route.metric.map(RouteAttribute::Priority));
     if let Some(device) = &route.device {
-        attributes.push(RouteAttribute::Oif(interface_index(links, device, operation).await?));
+        attributes.push(RouteAttribute::Oif(
+            interface_index(links, device, operation).await?,
+        ));
     }
     let mut hops = Vec::new();
     for hop in &route.hops {
         let mut next = RouteNextHop::default();
         next.hops = u8::try_from(hop.weight.saturating_sub(1)).unwrap_or(u8::MAX);
         let via = hop.via.map(|via| RouteAttribute::Gateway(via.into()));
-        let realms = hop.realms.map(|realms| RouteAttribute::Realm(realms.into()));
+        let realms = hop
+            .realms
+            .map(|realms| RouteAttribute::Realm(realms.into()));
         next.attributes = via.into_iter().chain(realms).collect();
         next.flags.set(RouteNextHopFlags::Onlink, hop.onlink);
         if let Some(device) = &hop.device {
@@ -72,20 +91,42 @@ pub(super) async fn encode_route(route: &Route, links: &Links, operation: &str) 
         hops.push(next);
     }
     attributes.extend((!hops.is_empty()).then_some(RouteAttribute::MultiPath(hops)));
-    attributes.extend(route.realms.map(|realms| RouteAttribute::Realm(realms.into())));
+    attributes.extend(
+        route
+            .realms
+            .map(|realms| RouteAttribute::Realm(realms.into())),
+    );
     let metrics = encode_metrics(route);
     attributes.extend((!metrics.is_empty()).then_some(RouteAttribute::Metrics(metrics)));
-    attributes.extend(route.preference.map(|value| RouteAttribute::Preference(RoutePreference::from(value))));
+    attributes.extend(
+        route
+            .preference
+            .map(|value| RouteAttribute::Preference(RoutePreference::from(value))),
+    );
     message.attributes = attributes;
     Ok(message)
 }
 
 fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
     let kind = |index: &usize| METRICS.get(*index).map(|(_, kind)| *kind);
-    let encode = |(index, value): (&usize, &u32)| Some(DefaultNla::new(kind(index)?, value.to_ne_bytes().to_vec()));
-    let mut metrics: Vec<_> = route.metrics.iter().filter_map(encode).map(RouteMetric::Other).collect();
-    let congestion_lock = route.congestion_locked.then(|| RouteMetric::CcAlgo(String::new()).kind());
-    let locks = route.locked.iter().filter_map(kind).chain(congestion_lock).fold(0, |bits, kind| bits | 1 << kind);
+    let encode = |(index, value): (&usize, &u32)| {
+        Some(DefaultNla::new(kind(index)?, value.to_ne_bytes().to_vec()))
+    };
+    let mut metrics: Vec<_> = route
+        .metrics
+        .iter()
+        .filter_map(encode)
+        .map(RouteMetric::Other)
+        .collect();
+    let congestion_lock = route
+        .congestion_locked
+        .then(|| RouteMetric::CcAlgo(String::new()).kind());
+    let locks = route
+        .locked
+        .iter()
+        .filter_map(kind)
+        .chain(congestion_lock)
+        .fold(0, |bits, kind| bits | 1 << kind);
     metrics.extend((locks != 0).then_some(RouteMetric::Lock(locks)));
     metrics.extend(route.congestion.clone().map(RouteMetric::CcAlgo));
     metrics
@@ -93,7 +134,8 @@ fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
 
 /// Whether hamesh added `message` with the destination, type of service, table, metric and gateway of `route`.
 pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
-    let (mut to, mut table, mut metric, mut via) = (None, u32::from(message.header.table), None, None);
+    let (mut to, mut table, mut metric, mut via) =
+        (None, u32::from(message.header.table), None, None);
     for attribute in &message.attributes {
         if let RouteAttribute::Destination(address) = attribute {
             to = Some(address.clone());
@@ -110,7 +152,9 @@ pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
         && message.header.address_family == address_family(Family::of(route.to.addr()))
         && (to, message.header.destination_prefix_length) == (expected, route.to.prefix_len())
         && (table, message.header.tos) == (route.table, route.tos)
-        && route.metric.is_none_or(|expected| metric.unwrap_or(0) == expected)
+        && route
+            .metric
+            .is_none_or(|expected| metric.unwrap_or(0) == expected)
         && (!route.hops.is_empty() || via == route.via.map(RouteAddress::from))
 }
 
@@ -126,18 +170,32 @@ pub(super) fn route_destination(message: &RouteMessage) -> String {
             None
         }
     };
-    message.attributes.iter().find_map(format).unwrap_or_else(|| "default".to_owned())
+    message
+        .attributes
+        .iter()
+        .find_map(format)
+        .unwrap_or_else(|| "default".to_owned())
 }
 
 /// The kernel omits a priority of 0.
 pub(super) fn rule_priority(message: &RuleMessage) -> u32 {
-    let priority = |attribute: &_| if let RuleAttribute::Priority(value) = attribute { Some(*value) } else { None };
+    let priority = |attribute: &_| {
+        if let RuleAttribute::Priority(value) = attribute {
+            Some(*value)
+        } else {
+            None
+        }
+    };
     message.attributes.iter().find_map(priority).unwrap_or(0)
 }
 
 async fn interface_index(links: &Links, device: &str, operation: &str) -> Result<u32, KernelError> {
-    let found = links.find(device).await.map_err(|error| KernelError::new(operation, error))?;
-    let found = found.ok_or_else(|| KernelError::new(operation, io::Error::from_raw_os_error(libc::ENODEV)))?;
+    let found = links
+        .find(device)
+        .await
+        .map_err(|error| KernelError::new(operation, error))?;
+    let found = found
+        .ok_or_else(|| KernelError::new(operation, io::Error::from_raw_os_error(libc::ENODEV)))?;
     Ok(found.header.index)
 }
 
@@ -156,7 +214,10 @@ pub(super) fn encode_rule(rule: &Rule) -> RuleMessage {
         RouteAction::Nop => RuleAction::Nop,
     };
     message.header.flags.set(RuleFlags::Invert, rule.invert);
-    let mut attributes = vec![RuleAttribute::Priority(rule.priority), RuleAttribute::Protocol(ROUTE_PROTOCOL)];
+    let mut attributes = vec![
+        RuleAttribute::Priority(rule.priority),
+        RuleAttribute::Protocol(ROUTE_PROTOCOL),
+    ];
     if let RouteAction::Goto(target) = rule.action {
         attributes.push(RuleAttribute::Goto(target));
     }
@@ -164,23 +225,46 @@ pub(super) fn encode_rule(rule: &Rule) -> RuleMessage {
         message.header.table = u8::try_from(rule.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
         attributes.push(RuleAttribute::Table(rule.table));
     }
-    attributes.extend(rule.from.filter(|net| net.prefix_len() > 0).map(|from| RuleAttribute::Source(from.addr())));
-    attributes.extend(rule.to.filter(|net| net.prefix_len() > 0).map(|to| RuleAttribute::Destination(to.addr())));
+    attributes.extend(
+        rule.from
+            .filter(|net| net.prefix_len() > 0)
+            .map(|from| RuleAttribute::Source(from.addr())),
+    );
+    attributes.extend(
+        rule.to
+            .filter(|net| net.prefix_len() > 0)
+            .map(|to| RuleAttribute::Destination(to.addr())),
+    );
     if let Some((mark, mask)) = rule.mark {
         attributes.extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mask)]);
     }
     attributes.extend(rule.iif.clone().map(RuleAttribute::Iifname));
     attributes.extend(rule.oif.clone().map(RuleAttribute::Oifname));
-    attributes.extend(rule.protocol.map(|number| RuleAttribute::IpProtocol(IpProtocol::from(number))));
+    attributes.extend(
+        rule.protocol
+            .map(|number| RuleAttribute::IpProtocol(IpProtocol::from(number))),
+    );
     let ports = |(start, end)| RulePortRange { start, end };
-    attributes.extend(rule.source_ports.map(|range| RuleAttribute::SourcePortRange(ports(range))));
-    attributes.extend(rule.destination_ports.map(|range| RuleAttribute::DestinationPortRange(ports(range))));
-    attributes.extend(rule.users.map(|(start, end)| RuleAttribute::UidRange(RuleUidRange { start, end })));
+    attributes.extend(
+        rule.source_ports
+            .map(|range| RuleAttribute::SourcePortRange(ports(range))),
+    );
+    attributes.extend(
+        rule.destination_ports
+            .map(|range| RuleAttribute::DestinationPortRange(ports(range))),
+    );
+    attributes.extend(
+        rule.users
+            .map(|(start, end)| RuleAttribute::UidRange(RuleUidRange { start, end })),
+    );
     attributes.extend(rule.tunnel.map(RuleAttribute::TunId));
     attributes.extend(rule.l3mdev.then_some(RuleAttribute::L3MDev(true)));
     attributes.extend(rule.suppress_length.map(RuleAttribute::SuppressPrefixLen));
     attributes.extend(rule.suppress_group.map(RuleAttribute::SuppressIfGroup));
-    attributes.extend(rule.realms.map(|realms| RuleAttribute::Realm(realms.into())));
+    attributes.extend(
+        rule.realms
+            .map(|realms| RuleAttribute::Realm(realms.into())),
+    );
     message.attributes = attributes;
     message
 }
@@ -188,6 +272,12 @@ pub(super) fn encode_rule(rule: &Rule) -> RuleMessage {
 /// Whether `message` describes `rule`. The kernel's dump may contain additional attributes.
 pub(super) fn rule_matches(rule: &Rule, message: &RuleMessage) -> bool {
     let expected = encode_rule(rule);
-    let key = |RuleMessage { header, .. }: &RuleMessage| (header.src_len, header.dst_len, header.tos, header.action);
-    key(&expected) == key(message) && expected.attributes.iter().all(|nla| message.attributes.contains(nla))
+    let key = |RuleMessage { header, .. }: &RuleMessage| {
+        (header.src_len, header.dst_len, header.tos, header.action)
+    };
+    key(&expected) == key(message)
+        && expected
+            .attributes
+            .iter()
+            .all(|nla| message.attributes.contains(nla))
 }

@@ -3,7 +3,9 @@
 use super::error::KernelError;
 use super::link::Links;
 use super::netlink::{ROUTE_PROTOCOL, address_family, io_error, request};
-use super::route_message::{encode_route, encode_rule, route_destination, route_matches, rule_matches, rule_priority};
+use super::route_message::{
+    encode_route, encode_rule, route_destination, route_matches, rule_matches, rule_priority,
+};
 use crate::model::route::{LOCAL_TABLE, Route, Routing, Rule};
 use futures_util::TryStreamExt;
 use hamesh_raft::command::Family;
@@ -35,7 +37,12 @@ impl Routes {
         }
         for rule in &routing.rules {
             let message = RouteNetlinkMessage::NewRule(encode_rule(rule));
-            let added = request(self.0.handle(), message, NLM_F_CREATE | NLM_F_EXCL, format!("add the rule {rule}"));
+            let added = request(
+                self.0.handle(),
+                message,
+                NLM_F_CREATE | NLM_F_EXCL,
+                format!("add the rule {rule}"),
+            );
             result = result.and(added.await.or_else(|error| error.ignore(&[libc::EEXIST])));
         }
         result
@@ -47,21 +54,44 @@ impl Routes {
         let mut result = Ok(());
         for rule in &routing.rules {
             let message = RouteNetlinkMessage::DelRule(encode_rule(rule));
-            let removed = request(self.0.handle(), message, 0, format!("remove the rule {rule}")).await;
+            let removed = request(
+                self.0.handle(),
+                message,
+                0,
+                format!("remove the rule {rule}"),
+            )
+            .await;
             result = result.and(removed.or_else(|error| error.ignore(&NOT_FOUND)));
         }
         for route in routing.routes.iter().rev() {
             let operation = format!("remove the route {route}");
             let mut message = encode_route(route, &self.0, &operation).await;
-            if message.as_ref().is_err_and(|error| error.errno() == Some(libc::ENODEV)) {
+            if message
+                .as_ref()
+                .is_err_and(|error| error.errno() == Some(libc::ENODEV))
+            {
                 // The interface may have been renamed, in which case the route still exists.
-                message = encode_route(&Route { device: None, ..route.clone() }, &self.0, &operation).await;
+                message = encode_route(
+                    &Route {
+                        device: None,
+                        ..route.clone()
+                    },
+                    &self.0,
+                    &operation,
+                )
+                .await;
             }
             let removed = match message {
                 Ok(mut message) => {
                     // In a deletion, this matches any scope.
                     message.header.scope = RouteScope::NoWhere;
-                    request(self.0.handle(), RouteNetlinkMessage::DelRoute(message), 0, operation).await
+                    request(
+                        self.0.handle(),
+                        RouteNetlinkMessage::DelRoute(message),
+                        0,
+                        operation,
+                    )
+                    .await
                 }
                 Err(error) => Err(error),
             };
@@ -78,7 +108,9 @@ impl Routes {
         for (version, family) in [(IpVersion::V4, Family::V4), (IpVersion::V6, Family::V6)] {
             let rules: Result<Vec<_>, _> = handle.rule().get(version).execute().try_collect().await;
             for message in rules.map_err(|error| KernelError::new("list rules", io_error(error)))? {
-                let is_own = message.attributes.contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL));
+                let is_own = message
+                    .attributes
+                    .contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL));
                 let is_same = |rule: &Rule| rule.family == family && rule_matches(rule, &message);
                 if is_own && !kept.rules.iter().any(is_same) {
                     tracing::info!(priority = rule_priority(&message), "removing stale rule");
@@ -88,11 +120,18 @@ impl Routes {
             }
             for message in self.list_own(family).await? {
                 if message.header.table != LOCAL_TABLE
-                    && !kept.routes.iter().any(|route| route_matches(route, &message))
+                    && !kept
+                        .routes
+                        .iter()
+                        .any(|route| route_matches(route, &message))
                 {
-                    tracing::info!(destination = route_destination(&message), "removing stale route");
+                    tracing::info!(
+                        destination = route_destination(&message),
+                        "removing stale route"
+                    );
                     let operation = "remove a stale route".to_owned();
-                    let removed = request(handle, RouteNetlinkMessage::DelRoute(message), 0, operation).await;
+                    let removed =
+                        request(handle, RouteNetlinkMessage::DelRoute(message), 0, operation).await;
                     removed.or_else(|error| error.ignore(&[libc::ESRCH]))?;
                 }
             }
@@ -107,8 +146,11 @@ impl Routes {
         let handle = self.0.handle();
         for family in [Family::V4, Family::V6] {
             for route in self.list_own(family).await? {
-                let is_needed =
-                    addresses.iter().any(|ip| route.attributes.contains(&RouteAttribute::Destination((*ip).into())));
+                let is_needed = addresses.iter().any(|ip| {
+                    route
+                        .attributes
+                        .contains(&RouteAttribute::Destination((*ip).into()))
+                });
                 if route.header.table == LOCAL_TABLE && !is_needed {
                     let operation = "remove a local route to a VIP".to_owned();
                     request(handle, RouteNetlinkMessage::DelRoute(route), 0, operation).await?;
@@ -117,29 +159,44 @@ impl Routes {
         }
         for &address in addresses {
             // Another program's local route has the same effect, and stays.
-            self.add(&Route::local(address)).await.or_else(|error| error.ignore(&[libc::EEXIST]))?;
+            self.add(&Route::local(address))
+                .await
+                .or_else(|error| error.ignore(&[libc::EEXIST]))?;
         }
         Ok(())
     }
 
     async fn add(&self, route: &Route) -> Result<(), KernelError> {
         let operation = format!("add the route {route}");
-        let message = RouteNetlinkMessage::NewRoute(encode_route(route, &self.0, &operation).await?);
+        let message =
+            RouteNetlinkMessage::NewRoute(encode_route(route, &self.0, &operation).await?);
         let family = Family::of(route.to.addr());
         let exclusive = if family == Family::V4 { 0 } else { NLM_F_EXCL };
-        match request(self.0.handle(), message, NLM_F_CREATE | exclusive, operation).await {
+        match request(
+            self.0.handle(),
+            message,
+            NLM_F_CREATE | exclusive,
+            operation,
+        )
+        .await
+        {
             // Without NLM_F_EXCL, only an identical route causes EEXIST.
             Err(error) if error.errno() == Some(libc::EEXIST) && exclusive == 0 => Ok(()),
             Err(error) if error.errno() == Some(libc::EEXIST) => {
                 let existing = self.list_own(family).await?;
-                if existing.iter().any(|message| route_matches(route, message)) { Ok(()) } else { Err(error) }
+                if existing.iter().any(|message| route_matches(route, message)) {
+                    Ok(())
+                } else {
+                    Err(error)
+                }
             }
             result => result,
         }
     }
 
     async fn list_own(&self, family: Family) -> Result<Vec<RouteMessage>, KernelError> {
-        self.dump(family, |route| route.header.protocol == ROUTE_PROTOCOL).await
+        self.dump(family, |route| route.header.protocol == ROUTE_PROTOCOL)
+            .await
     }
 
     /// Requests only hamesh's routes, because parsing a full BGP table takes many seconds. Returns the received routes
@@ -163,7 +220,14 @@ impl Routes {
         let mut query = RouteMessage::default();
         query.header.address_family = address_family(family);
         query.header.protocol = ROUTE_PROTOCOL;
-        let routes = handle.route().get(query).execute().try_filter(|route| std::future::ready(keep(route)));
-        routes.try_collect().await.map_err(|error| KernelError::new("list routes", io_error(error)))
+        let routes = handle
+            .route()
+            .get(query)
+            .execute()
+            .try_filter(|route| std::future::ready(keep(route)));
+        routes
+            .try_collect()
+            .await
+            .map_err(|error| KernelError::new("list routes", io_error(error)))
     }
 }

@@ -8,7 +8,10 @@ use std::io;
 /// Keeps the other addresses of an IPv4 network when its primary address is removed. By default, removing one VIP also
 /// removes all VIPs in the same network that were added later.
 pub fn promote_secondaries(interface: &str) -> Result<(), KernelError> {
-    set(&format!("net/ipv4/conf/{interface}/promote_secondaries"), "1")
+    set(
+        &format!("net/ipv4/conf/{interface}/promote_secondaries"),
+        "1",
+    )
 }
 
 /// Answers ARP requests only for the interface's own addresses. Otherwise the parent of a virtual MAC interface would
@@ -31,13 +34,20 @@ pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelEr
     restrict_arp_replies(interface)?;
     promote_secondaries(interface)?;
     // The file is missing if the kernel has no IPv6.
-    if let Ok(disabled) = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{parent}/disable_ipv6")) {
+    if let Ok(disabled) =
+        fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{parent}/disable_ipv6"))
+    {
         if disabled.trim() == "0" {
             set(&format!("net/ipv6/conf/{interface}/disable_ipv6"), "0")?;
         }
         // Use a random address, because one derived from the virtual MAC would be the same on every router.
         // Duplicate address detection cannot work behind a closed gate.
-        for (name, value) in [("accept_ra", "0"), ("accept_dad", "0"), ("dad_transmits", "0"), ("addr_gen_mode", "3")] {
+        for (name, value) in [
+            ("accept_ra", "0"),
+            ("accept_dad", "0"),
+            ("dad_transmits", "0"),
+            ("addr_gen_mode", "3"),
+        ] {
             set(&format!("net/ipv6/conf/{interface}/{name}"), value)?;
         }
     }
@@ -48,8 +58,13 @@ pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelEr
 pub fn copy_forwarding(parent: &str, interface: &str) -> Result<(), KernelError> {
     for family in ["ipv4", "ipv6"] {
         // The kernel may lack one of the families.
-        if let Ok(forwards) = fs::read_to_string(format!("/proc/sys/net/{family}/conf/{parent}/forwarding")) {
-            set(&format!("net/{family}/conf/{interface}/forwarding"), forwards.trim())?;
+        if let Ok(forwards) =
+            fs::read_to_string(format!("/proc/sys/net/{family}/conf/{parent}/forwarding"))
+        {
+            set(
+                &format!("net/{family}/conf/{interface}/forwarding"),
+                forwards.trim(),
+            )?;
         }
     }
     Ok(())
@@ -58,13 +73,16 @@ pub fn copy_forwarding(parent: &str, interface: &str) -> Result<(), KernelError>
 /// Makes IPVS schedule the packets of flows that began on another director, and the ICMP errors that refer to them.
 /// By default, it schedules only a TCP SYN or an SCTP INIT, and the director resets the other connections.
 pub fn schedule_established_flows() -> Result<(), KernelError> {
-    ["sloppy_tcp", "sloppy_sctp", "schedule_icmp"].iter().try_for_each(|name| set(&format!("net/ipv4/vs/{name}"), "1"))
+    ["sloppy_tcp", "sloppy_sctp", "schedule_icmp"]
+        .iter()
+        .try_for_each(|name| set(&format!("net/ipv4/vs/{name}"), "1"))
 }
 
 /// Sets the boolean sysctl `net.ipv4.vs.NAME`, and returns its previous value.
 pub fn replace_ipvs_flag(name: &str, value: bool) -> Result<bool, KernelError> {
     let name = format!("net/ipv4/vs/{name}");
-    let previous = fs::read_to_string(format!("/proc/sys/{name}")).is_ok_and(|text| text.trim() != "0");
+    let previous =
+        fs::read_to_string(format!("/proc/sys/{name}")).is_ok_and(|text| text.trim() != "0");
     set(&name, if value { "1" } else { "0" })?;
     Ok(previous)
 }
@@ -82,7 +100,10 @@ pub fn is_forwarding_enabled(family: Family) -> bool {
 fn set(name: &str, value: &str) -> Result<(), KernelError> {
     let path = format!("/proc/sys/{name}");
     let failed = |source: io::Error| {
-        KernelError::new(format_args!("set {path} to {value} (as `sysctl -w {name}={value}` does)"), source)
+        KernelError::new(
+            format_args!("set {path} to {value} (as `sysctl -w {name}={value}` does)"),
+            source,
+        )
     };
     if fs::read_to_string(&path).map_err(failed)?.trim() == value {
         return Ok(());

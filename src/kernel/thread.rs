@@ -6,12 +6,22 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::runtime::{Builder, Handle};
 
 /// Runs `task` on a new thread with its own single-threaded runtime. Both end when the task does.
-pub fn spawn<F: Future<Output = ()>>(name: &str, task: impl FnOnce() -> F + Send + 'static) -> io::Result<Handle> {
+pub fn spawn<F: Future<Output = ()>>(
+    name: &str,
+    task: impl FnOnce() -> F + Send + 'static,
+) -> io::Result<Handle> {
     // If the spawn fails, the runtime is leaked, because dropping it would panic in an asynchronous caller.
-    let runtime = ManuallyDrop::new(Builder::new_current_thread().enable_all().thread_name(name).build()?);
+    let runtime = ManuallyDrop::new(
+        Builder::new_current_thread()
+            .enable_all()
+            .thread_name(name)
+            .build()?,
+    );
     let handle = runtime.handle().clone();
     let run = move || ManuallyDrop::into_inner(runtime).block_on(task());
-    std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
+    std::thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(run)?;
     Ok(handle)
 }
 

@@ -23,12 +23,19 @@ pub struct Watchdog {
 impl Watchdog {
     /// Takes a device that has been opened for writing, which has started the timer.
     pub fn new(device: File) -> Self {
-        Self { device, last_fed: None, failing: false }
+        Self {
+            device,
+            last_fed: None,
+            failing: false,
+        }
     }
 
     /// Restarts the timer, unless that was done within the last 500 ms.
     pub fn feed(&mut self, now: LeaseInstant) {
-        if self.last_fed.is_some_and(|at| now.since(at) < FEED_INTERVAL) {
+        if self
+            .last_fed
+            .is_some_and(|at| now.since(at) < FEED_INTERVAL)
+        {
             return;
         }
         self.last_fed = Some(now);
@@ -61,7 +68,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watchdog");
         let mut watchdog = Watchdog::new(File::create(&path).unwrap());
-        assert_eq!(std::fs::read(&path).unwrap(), b"", "opening does not feed the watchdog");
+        assert_eq!(
+            std::fs::read(&path).unwrap(),
+            b"",
+            "opening does not feed the watchdog"
+        );
         (0..=200).for_each(|tick| watchdog.feed(at(10_000 + tick * 10)));
         assert_eq!(std::fs::read(&path).unwrap(), b"\0\0\0\0\0");
         watchdog.disarm().unwrap();
@@ -75,6 +86,10 @@ mod tests {
         let mut watchdog = Watchdog::new(File::create(&path).unwrap());
         watchdog.feed(at(0));
         drop(watchdog);
-        assert_eq!(std::fs::read(&path).unwrap(), b"\0", "a crash must leave the timer running");
+        assert_eq!(
+            std::fs::read(&path).unwrap(),
+            b"\0",
+            "a crash must leave the timer running"
+        );
     }
 }

@@ -27,23 +27,42 @@ impl PendingClaims {
         }
         let mut ranks = BTreeMap::<ServiceKey, usize>::new();
         for (rank, (group, _)) in self.0.iter().enumerate() {
-            for key in desired.and_then(|desired| desired.get(group)).into_iter().flat_map(Table::keys) {
+            for key in desired
+                .and_then(|desired| desired.get(group))
+                .into_iter()
+                .flat_map(Table::keys)
+            {
                 ranks.entry(*key).or_insert(rank + 1);
             }
         }
         let rank = |change: &Change| {
             let key = change.key();
-            if target.contains_key(key) { ranks.get(key).copied().unwrap_or(usize::MAX) } else { 0 }
+            if target.contains_key(key) {
+                ranks.get(key).copied().unwrap_or(usize::MAX)
+            } else {
+                0
+            }
         };
-        let mut changes: Vec<(usize, Change)> = changes.into_iter().map(|change| (rank(&change), change)).collect();
+        let mut changes: Vec<(usize, Change)> = changes
+            .into_iter()
+            .map(|change| (rank(&change), change))
+            .collect();
         changes.sort_by_key(|(rank, _)| *rank);
-        let milestones = (1..=self.0.len()).map(|last| changes.partition_point(|(rank, _)| *rank <= last)).collect();
-        (changes.into_iter().map(|(_, change)| change).collect(), milestones)
+        let milestones = (1..=self.0.len())
+            .map(|last| changes.partition_point(|(rank, _)| *rank <= last))
+            .collect();
+        (
+            changes.into_iter().map(|(_, change)| change).collect(),
+            milestones,
+        )
     }
 
     /// Completes the claims whose milestone has been reached after `applied` changes.
     pub(super) fn complete(&mut self, applied: usize, milestones: &mut VecDeque<usize>) {
-        while milestones.pop_front_if(|milestone| *milestone <= applied).is_some() {
+        while milestones
+            .pop_front_if(|milestone| *milestone <= applied)
+            .is_some()
+        {
             if let Some((_, done)) = self.0.pop_front() {
                 done.send(()).ok();
             }
@@ -57,13 +76,24 @@ mod tests {
     use crate::model::ipvs::{Endpoint, Forwarding, Protocol, RealServer, Service, Settings, diff};
 
     fn key(last: u8, port: u16) -> ServiceKey {
-        ServiceKey::Address(Protocol::Tcp, Endpoint { ip: [203, 0, 113, last].into(), port })
+        ServiceKey::Address(
+            Protocol::Tcp,
+            Endpoint {
+                ip: [203, 0, 113, last].into(),
+                port,
+            },
+        )
     }
 
     /// A table with one service on 203.0.113.`last`.
     fn table(last: u8, servers: u8) -> Table {
-        let endpoint = |n| Endpoint { ip: [10, 0, 5, n].into(), port: 80 };
-        let servers = (1..=servers).map(|n| (endpoint(n), RealServer::new(Forwarding::Nat, 1))).collect();
+        let endpoint = |n| Endpoint {
+            ip: [10, 0, 5, n].into(),
+            port: 80,
+        };
+        let servers = (1..=servers)
+            .map(|n| (endpoint(n), RealServer::new(Forwarding::Nat, 1)))
+            .collect();
         [(key(last, 80), Service::new(Settings::new("rr"), servers))].into()
     }
 
@@ -76,7 +106,11 @@ mod tests {
             ("bare".into(), Table::new()),
         ]);
         let current = Table::from([(key(9, 80), table(9, 1)[&key(9, 80)].clone())]);
-        let target: Table = desired.values().flatten().map(|(key, service)| (*key, service.clone())).collect();
+        let target: Table = desired
+            .values()
+            .flatten()
+            .map(|(key, service)| (*key, service.clone()))
+            .collect();
         let mut claims = PendingClaims::default();
         let mut waiting: Vec<_> = ["first", "second", "bare"]
             .map(|group| {
@@ -85,20 +119,36 @@ mod tests {
                 completion
             })
             .into();
-        let (changes, mut milestones) = claims.prioritise(diff(&current, &target), Some(&desired), &target);
+        let (changes, mut milestones) =
+            claims.prioritise(diff(&current, &target), Some(&desired), &target);
         assert_eq!(changes[0], Change::RemoveService(key(9, 80)));
-        assert_eq!(milestones, [7, 11, 11], "a claim without services still waits for earlier claims");
+        assert_eq!(
+            milestones,
+            [7, 11, 11],
+            "a claim without services still waits for earlier claims"
+        );
         let mut current = current;
         for change in &changes[..milestones[0]] {
             change.apply_to(&mut current);
         }
-        assert_eq!(current, table(3, 5), "the first claim's service is complete");
+        assert_eq!(
+            current,
+            table(3, 5),
+            "the first claim's service is complete"
+        );
         claims.complete(6, &mut milestones);
         assert!(waiting[0].try_recv().is_err());
         claims.complete(8, &mut milestones);
         assert!(waiting[0].try_recv().is_ok() && waiting[1].try_recv().is_err());
         claims.complete(changes.len(), &mut milestones);
-        assert!(waiting[1..].iter_mut().all(|completion| completion.try_recv().is_ok()));
-        assert_eq!(PendingClaims::default().prioritise(changes.clone(), None, &target), (changes, VecDeque::new()));
+        assert!(
+            waiting[1..]
+                .iter_mut()
+                .all(|completion| completion.try_recv().is_ok())
+        );
+        assert_eq!(
+            PendingClaims::default().prioritise(changes.clone(), None, &target),
+            (changes, VecDeque::new())
+        );
     }
 }

@@ -26,8 +26,16 @@ impl QuiescentServers {
     /// Records the desired state of some services.
     pub(super) fn update(&mut self, services: &Table) {
         for (key, service) in services {
-            set_member(&mut self.with_failed, *key, !service.eviction.failed_servers.is_empty());
-            set_member(&mut self.with_drained, *key, service.eviction.has_drained_server);
+            set_member(
+                &mut self.with_failed,
+                *key,
+                !service.eviction.failed_servers.is_empty(),
+            );
+            set_member(
+                &mut self.with_drained,
+                *key,
+                service.eviction.has_drained_server,
+            );
         }
     }
 
@@ -83,7 +91,9 @@ impl Evictor {
         }
         self.expires_templates = required;
 
-        let Some(value) = required.or(self.host_value) else { return };
+        let Some(value) = required.or(self.host_value) else {
+            return;
+        };
         match sysctl::replace_ipvs_flag(TEMPLATE_SYSCTL, value) {
             Ok(previous) => self.host_value = required.map(|_| self.host_value.unwrap_or(previous)),
             Err(error) => {

@@ -48,7 +48,10 @@ struct Shared {
 impl Lvs {
     /// Creates a handle without starting the thread.
     pub fn new(mode: IpvsMode) -> Self {
-        Self(Arc::new(Shared { mode, ..Shared::default() }))
+        Self(Arc::new(Shared {
+            mode,
+            ..Shared::default()
+        }))
     }
 
     /// Whether the daemon runs with `--no-ipvs`.
@@ -73,7 +76,11 @@ impl Lvs {
         Ok(())
     }
 
-    fn prepare_reconciler(&self, config: &Config, resumed: BTreeSet<ServiceGroup>) -> Result<(), LvsError> {
+    fn prepare_reconciler(
+        &self,
+        config: &Config,
+        resumed: BTreeSet<ServiceGroup>,
+    ) -> Result<(), LvsError> {
         if self.0.commands.get().is_some() {
             let (done, loaded) = channel();
             self.send(Command::LoadSchedulers(schedulers(config), done));
@@ -85,8 +92,11 @@ impl Lvs {
         }
         let (command_tx, commands) = channel();
         let (ready_tx, ready) = channel();
-        let (options, status, progress) =
-            (StartOptions::new(config, resumed), self.0.status.clone(), self.0.progress.clone());
+        let (options, status, progress) = (
+            StartOptions::new(config, resumed),
+            self.0.status.clone(),
+            self.0.progress.clone(),
+        );
         let run = move || match Reconciler::new(options, commands, status, progress) {
             Ok(reconciler) => {
                 ready_tx.send(Ok(reconciler.programmed().clone())).ok();
@@ -94,8 +104,13 @@ impl Lvs {
             }
             Err(error) => drop(ready_tx.send(Err(error))),
         };
-        std::thread::Builder::new().name("ipvs".to_owned()).spawn(run).map_err(LvsError::Thread)?;
-        let services = ready.recv_timeout(STARTUP_TIMEOUT).map_err(|_| LvsError::StartupTimeout)??;
+        std::thread::Builder::new()
+            .name("ipvs".to_owned())
+            .spawn(run)
+            .map_err(LvsError::Thread)?;
+        let services = ready
+            .recv_timeout(STARTUP_TIMEOUT)
+            .map_err(|_| LvsError::StartupTimeout)??;
         *lock(&self.0.resumed_services) = services;
         self.0.commands.set(command_tx).ok();
         Ok(())
@@ -138,9 +153,17 @@ impl Lvs {
             while timeout(STALL_TIMEOUT, &mut completions).await.is_err() {
                 let stalled = progress.is_stalled_since(snapshot);
                 if stalled || start.elapsed() >= ENABLE_TIMEOUT {
-                    let reason = if stalled { "IPVS is not responding" } else { "the table is very large" };
+                    let reason = if stalled {
+                        "IPVS is not responding"
+                    } else {
+                        "the table is very large"
+                    };
                     let groups = Vec::from_iter(groups.iter().map(ToString::to_string)).join(", ");
-                    tracing::warn!(groups, reason, "serving before all IPVS services are programmed");
+                    tracing::warn!(
+                        groups,
+                        reason,
+                        "serving before all IPVS services are programmed"
+                    );
                     return;
                 }
                 snapshot = progress.snapshot();
@@ -150,7 +173,10 @@ impl Lvs {
 
     /// Starts to send the connections of the services of `groups` to the other directors, if connection sync is
     /// configured. The future completes when that has ended, successfully or not.
-    pub fn replay_connections(&self, groups: Vec<ServiceGroup>) -> impl Future<Output = ()> + Send + use<> {
+    pub fn replay_connections(
+        &self,
+        groups: Vec<ServiceGroup>,
+    ) -> impl Future<Output = ()> + Send + use<> {
         let (done, completion) = oneshot::channel();
         self.send(Command::ReplayConnections(groups, done));
         async move {
@@ -174,10 +200,17 @@ impl Lvs {
 
     /// Returns the latest counters of `service`, or `None` if it is not programmed on this node.
     pub fn counters(&self, service: &ServiceConfig) -> Option<ServiceCounters> {
-        let IpvsStatus { stats, stats_read_at_ms: read_at_ms, .. } = self.status();
+        let IpvsStatus {
+            stats,
+            stats_read_at_ms: read_at_ms,
+            ..
+        } = self.status();
         let mut counters = None;
         for stats in service.listen.iter().filter_map(|key| stats.get(key)) {
-            let sum = counters.get_or_insert(ServiceCounters { read_at_ms, ..ServiceCounters::default() });
+            let sum = counters.get_or_insert(ServiceCounters {
+                read_at_ms,
+                ..ServiceCounters::default()
+            });
             sum.traffic += stats.traffic;
             sum.active_connections += stats.active_connections();
         }
@@ -211,7 +244,9 @@ mod tests {
         let (sender, commands) = channel();
         lvs.0.commands.set(sender).unwrap();
         let mut claim = lvs.enable(vec!["web".into()]).boxed();
-        let Ok(Command::Enable(_, done)) = commands.try_recv() else { panic!("expected Command::Enable") };
+        let Ok(Command::Enable(_, done)) = commands.try_recv() else {
+            panic!("expected Command::Enable")
+        };
         assert!((&mut claim).now_or_never().is_none());
         (claim, done)
     }
@@ -223,7 +258,10 @@ mod tests {
     }
 
     fn during_kernel_call(test: impl AsyncFnOnce(&Lvs)) {
-        let (lvs, runtime) = (Lvs::default(), Builder::new_current_thread().enable_time().build().unwrap());
+        let (lvs, runtime) = (
+            Lvs::default(),
+            Builder::new_current_thread().enable_time().build().unwrap(),
+        );
         lvs.0.progress.track(|| runtime.block_on(test(&lvs)));
     }
 
@@ -273,7 +311,10 @@ mod tests {
         server = [{ address = "10.0.5.11:80" }]
         "#,
         );
-        let config = cluster.unwrap().resolve(&NodeConfig::new("lb1", ([10, 0, 0, 1], 7112).into())).unwrap();
+        let config = cluster
+            .unwrap()
+            .resolve(&NodeConfig::new("lb1", ([10, 0, 0, 1], 7112).into()))
+            .unwrap();
         let lvs = Lvs::new(IpvsMode::Disabled);
         lvs.start(&config, BTreeSet::new()).unwrap();
         assert!(lvs.0.commands.get().is_none());

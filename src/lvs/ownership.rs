@@ -15,7 +15,10 @@ use std::path::{Path, PathBuf};
 /// The scope that `config` manages: exactly its services. Other programs may have services on the same addresses.
 pub(super) fn scope(config: &Config) -> Scope {
     let keys = config.services.values().flat_map(|service| &service.listen);
-    Scope { keys: keys.copied().collect(), ..Scope::default() }
+    Scope {
+        keys: keys.copied().collect(),
+        ..Scope::default()
+    }
 }
 
 /// Finds a service that `new` adds to `old`, and that another program has already created. Blocks.
@@ -28,7 +31,10 @@ pub fn find_taken_service(old: &Config, new: &Config) -> Option<ServiceKey> {
     let recorded = Ownership::load(&old.node.data_dir).scope;
     // The reload itself reports a kernel without IPVS.
     let existing = Ipvs::open().and_then(|mut ipvs| ipvs.services()).ok()?;
-    existing.into_iter().map(|(key, ..)| key).find(|key| added.contains(key) && !recorded.contains(key))
+    existing
+        .into_iter()
+        .map(|(key, ..)| key)
+        .find(|key| added.contains(key) && !recorded.contains(key))
 }
 
 /// Removes all services that an earlier run with this data directory has programmed.
@@ -54,7 +60,8 @@ impl Ownership {
     /// Reads the scope of the previous run. A missing or damaged file counts as empty.
     pub(super) fn load(data_dir: &Path) -> Self {
         let file = data_dir.join("ipvs");
-        let read = fs::read(&file).and_then(|bytes| serde_json::from_slice(&bytes).map_err(io::Error::other));
+        let read = fs::read(&file)
+            .and_then(|bytes| serde_json::from_slice(&bytes).map_err(io::Error::other));
         let scope = read.unwrap_or_else(|error| {
             if error.kind() != ErrorKind::NotFound {
                 tracing::warn!(%error, file = %file.display(), "cannot read IPVS state; stale services may remain");
@@ -115,7 +122,15 @@ mod tests {
             "[vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['10.0.0.9/24']\n\
              [service.web]\nvip = 'web'\nlisten = '10.0.0.9:80'\nforwarding = 'nat'\nserver = []",
         );
-        let key = |port| ServiceKey::Address(Protocol::Tcp, Endpoint { ip: [10, 0, 0, 9].into(), port });
+        let key = |port| {
+            ServiceKey::Address(
+                Protocol::Tcp,
+                Endpoint {
+                    ip: [10, 0, 0, 9].into(),
+                    port,
+                },
+            )
+        };
         assert!(scope(&config).contains(&key(80)) && !scope(&config).contains(&key(443)));
     }
 
@@ -124,9 +139,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut ownership = Ownership::load(dir.path());
         assert!(ownership.is_empty());
-        let addresses = ["10.0.0.1", "fd00::1"].map(|ip| ip.parse::<IpAddr>().unwrap()).into();
-        let endpoint = Endpoint { ip: [10, 0, 0, 2].into(), port: 53 };
-        let keys = [ServiceKey::Mark(NonZeroU32::MIN, Family::V6), ServiceKey::Address(Protocol::Udp, endpoint)].into();
+        let addresses = ["10.0.0.1", "fd00::1"]
+            .map(|ip| ip.parse::<IpAddr>().unwrap())
+            .into();
+        let endpoint = Endpoint {
+            ip: [10, 0, 0, 2].into(),
+            port: 53,
+        };
+        let keys = [
+            ServiceKey::Mark(NonZeroU32::MIN, Family::V6),
+            ServiceKey::Address(Protocol::Udp, endpoint),
+        ]
+        .into();
         let scope = Scope { addresses, keys };
         ownership.record(scope.clone());
         let mut ownership = Ownership::load(dir.path());
@@ -134,6 +158,9 @@ mod tests {
         ownership.record(Scope::default());
         assert!(Ownership::load(dir.path()).is_empty());
         fs::write(dir.path().join("ipvs"), "{").unwrap();
-        assert!(Ownership::load(dir.path()).is_empty(), "a damaged file must not prevent startup");
+        assert!(
+            Ownership::load(dir.path()).is_empty(),
+            "a damaged file must not prevent startup"
+        );
     }
 }

@@ -10,7 +10,9 @@ use super::tables::Tables;
 use crate::config::{Config, IpvsConfig};
 use crate::kernel::KernelError;
 use crate::kernel::ipvs::{BATCH_SIZE, Ipvs};
-use crate::model::ipvs::{DesiredServices, Scope, Service, ServiceGroup, ServiceKey, Table, TableStats, diff};
+use crate::model::ipvs::{
+    DesiredServices, Scope, Service, ServiceGroup, ServiceKey, Table, TableStats, diff,
+};
 use chrono::Utc;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -36,11 +38,15 @@ pub enum LvsError {
          `hamesh run --no-ipvs` to run health checks without load balancing"
     )]
     Unsupported,
-    #[error("cannot load the IPVS scheduler {0}: {1}; check that the kernel module ip_vs_{0} is installed")]
+    #[error(
+        "cannot load the IPVS scheduler {0}: {1}; check that the kernel module ip_vs_{0} is installed"
+    )]
     Scheduler(&'static str, KernelError),
     #[error("cannot program the configured services: {0}")]
     Kernel(Arc<KernelError>),
-    #[error("the IPVS service {0} exists and hamesh did not create it. Remove it with ipvsadm, or change `listen`")]
+    #[error(
+        "the IPVS service {0} exists and hamesh did not create it. Remove it with ipvsadm, or change `listen`"
+    )]
     ServiceTaken(ServiceKey),
     #[error("cannot start the IPVS thread: {0}")]
     Thread(io::Error),
@@ -94,7 +100,13 @@ pub(super) struct StartOptions {
 impl StartOptions {
     pub(super) fn new(config: &Config, resumed: BTreeSet<ServiceGroup>) -> Self {
         let (data_dir, settings) = (config.node.data_dir.clone(), config.ipvs.clone());
-        Self { scope: scope(config), data_dir, settings, schedulers: schedulers(config), resumed }
+        Self {
+            scope: scope(config),
+            data_dir,
+            settings,
+            schedulers: schedulers(config),
+            resumed,
+        }
     }
 }
 
@@ -117,14 +129,22 @@ pub(super) struct Reconciler {
 impl Reconciler {
     /// Opens IPVS and removes stale services, except those of the `resumed` groups.
     pub(super) fn new(
-        StartOptions { scope, data_dir, settings, schedulers, resumed }: StartOptions,
+        StartOptions {
+            scope,
+            data_dir,
+            settings,
+            schedulers,
+            resumed,
+        }: StartOptions,
         commands: Receiver<Command>,
         status: watch::Sender<IpvsStatus>,
         progress: Arc<Progress>,
     ) -> Result<Self, LvsError> {
         let mut ownership = Ownership::load(&data_dir);
         let mut ipvs = match Ipvs::open() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(LvsError::Unsupported),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(LvsError::Unsupported);
+            }
             result => result?,
         };
         // A flush would interrupt the resumed services.
@@ -169,16 +189,23 @@ impl Reconciler {
                 Ok(command) => {
                     self.handle(command);
                     // Claims arrive in bursts, and each one causes a comparison of the whole table.
-                    while let Some(command) = self.backlog.pop_front().or_else(|| self.commands.try_recv().ok()) {
+                    while let Some(command) = self
+                        .backlog
+                        .pop_front()
+                        .or_else(|| self.commands.try_recv().ok())
+                    {
                         self.handle(command);
                     }
                     self.reconcile();
                 }
-                Err(RecvTimeoutError::Timeout) if Instant::now() < next_audit => self.reconcile_settings(),
+                Err(RecvTimeoutError::Timeout) if Instant::now() < next_audit => {
+                    self.reconcile_settings()
+                }
                 Err(RecvTimeoutError::Timeout) => {
                     let start = Instant::now();
                     self.audit();
-                    next_audit = Instant::now() + AUDIT_INTERVAL.max(start.elapsed() * AUDIT_PAUSE_FACTOR);
+                    next_audit =
+                        Instant::now() + AUDIT_INTERVAL.max(start.elapsed() * AUDIT_PAUSE_FACTOR);
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
             }
@@ -190,8 +217,12 @@ impl Reconciler {
         if let Some(command) = self.backlog.pop_front() {
             Ok(command)
         } else if self.settings.is_resyncing() {
-            self.commands.recv_timeout(until_audit.min(RESYNC_POLL_INTERVAL))
-        } else if *self.tables.scope() == Scope::default() && self.programmed().is_empty() && self.settings.is_empty() {
+            self.commands
+                .recv_timeout(until_audit.min(RESYNC_POLL_INTERVAL))
+        } else if *self.tables.scope() == Scope::default()
+            && self.programmed().is_empty()
+            && self.settings.is_empty()
+        {
             // There is nothing to audit.
             Ok(self.commands.recv()?)
         } else {
@@ -209,7 +240,11 @@ impl Reconciler {
             Command::Disable(group) => self.tables.disable(&group),
             Command::ReplayConnections(groups, done) => {
                 if let Some(master) = self.settings.master_daemon() {
-                    self.replayer.send(ReplayRequest { master, services: self.tables.services_of(&groups), done });
+                    self.replayer.send(ReplayRequest {
+                        master,
+                        services: self.tables.services_of(&groups),
+                        done,
+                    });
                 }
             }
             Command::ShutDown(done) => {
@@ -234,7 +269,9 @@ impl Reconciler {
                     self.read_table(|_| true);
                 }
             }
-            Command::LoadSchedulers(schedulers, done) => drop(done.send(load_schedulers(&mut self.ipvs, &schedulers))),
+            Command::LoadSchedulers(schedulers, done) => {
+                drop(done.send(load_schedulers(&mut self.ipvs, &schedulers)))
+            }
         }
     }
 
@@ -247,7 +284,9 @@ impl Reconciler {
         if self.tables.expires_templates() == Some(false) {
             self.evictor.set_template_expiry(Some(false));
         }
-        let (changes, mut milestones) = self.claims.prioritise(changes, self.tables.desired(), &target);
+        let (changes, mut milestones) =
+            self.claims
+                .prioritise(changes, self.tables.desired(), &target);
         let (mut last_error, mut applied) = (None, 0);
         self.claims.complete(applied, &mut milestones);
         for batch in changes.chunks(BATCH_SIZE) {
@@ -270,10 +309,12 @@ impl Reconciler {
                 return;
             }
         }
-        self.evictor.set_template_expiry(self.tables.expires_templates());
+        self.evictor
+            .set_template_expiry(self.tables.expires_templates());
         self.evictor.expire_flows(&mut self.ipvs);
         self.tables.share_servers(&target);
-        self.status.send_modify(|status| status.service_error = last_error);
+        self.status
+            .send_modify(|status| status.service_error = last_error);
         self.reconcile_settings();
         // After a clean stop, a service with the same key belongs to another program.
         if !self.shutdown_waiters.is_empty()
@@ -287,10 +328,21 @@ impl Reconciler {
     }
 
     fn reconcile_settings(&mut self) {
-        let result = self.settings.reconcile(&mut self.ipvs, self.tables.enabled(), self.tables.programmed());
-        let previous_error = self.status.borrow().settings_error.as_ref().map(ToString::to_string);
+        let result = self.settings.reconcile(
+            &mut self.ipvs,
+            self.tables.enabled(),
+            self.tables.programmed(),
+        );
+        let previous_error = self
+            .status
+            .borrow()
+            .settings_error
+            .as_ref()
+            .map(ToString::to_string);
         match &result {
-            Ok(1..) => tracing::warn!("reverted external changes to the IPVS sync daemons or timeouts"),
+            Ok(1..) => {
+                tracing::warn!("reverted external changes to the IPVS sync daemons or timeouts")
+            }
             Err(error) if previous_error != Some(error.to_string()) => {
                 tracing::error!(%error, "cannot set the IPVS sync daemons or timeouts; will retry");
             }
@@ -308,7 +360,9 @@ impl Reconciler {
         let visit = |key, mut service: Service, service_stats| {
             if let Some(previous) = self.tables.programmed().get(&key) {
                 service.share_servers(previous);
-                if let Some((layout, previous)) = service.layout.as_mut().zip(previous.layout.as_ref()) {
+                if let Some((layout, previous)) =
+                    service.layout.as_mut().zip(previous.layout.as_ref())
+                {
                     layout.restore_weights(previous);
                 }
             }
@@ -318,7 +372,10 @@ impl Reconciler {
             self.backlog.extend(self.commands.try_iter());
             self.backlog.iter().all(&can_wait)
         };
-        match self.progress.track(|| self.ipvs.visit_services(self.tables.scope(), visit)) {
+        match self
+            .progress
+            .track(|| self.ipvs.visit_services(self.tables.scope(), visit))
+        {
             Ok(true) => {
                 self.tables.set_programmed(table);
                 self.status.send_modify(|status| {
@@ -328,7 +385,9 @@ impl Reconciler {
                 return true;
             }
             Ok(false) => {}
-            Err(error) => self.status.send_modify(|status| status.service_error = Some(Arc::new(error))),
+            Err(error) => self
+                .status
+                .send_modify(|status| status.service_error = Some(Arc::new(error))),
         }
         false
     }
@@ -336,13 +395,19 @@ impl Reconciler {
     /// Reverts external changes and retries failed ones.
     fn audit(&mut self) {
         let expected = self.programmed().clone();
-        if !self.read_table(|command| matches!(command, Command::SetServices(_) | Command::UpdateServices(_))) {
+        if !self.read_table(|command| {
+            matches!(
+                command,
+                Command::SetServices(_) | Command::UpdateServices(_)
+            )
+        }) {
             return;
         }
         let repairs = diff(self.programmed(), &expected);
         if let Some(first) = repairs.first() {
             tracing::warn!(changes = repairs.len(), %first, "reverting external changes to IPVS");
-            self.status.send_modify(|status| status.repaired += repairs.len() as u64);
+            self.status
+                .send_modify(|status| status.repaired += repairs.len() as u64);
         }
         if self.tables.desired().is_some() || self.tables.enabled().is_empty() {
             self.reconcile();
@@ -351,10 +416,17 @@ impl Reconciler {
 }
 
 pub(super) fn schedulers(config: &Config) -> BTreeSet<&'static str> {
-    config.services.values().map(|service| service.scheduler).collect()
+    config
+        .services
+        .values()
+        .map(|service| service.scheduler)
+        .collect()
 }
 
 /// Detects a missing kernel module in advance. Otherwise it would only be noticed during a failover.
 fn load_schedulers(ipvs: &mut Ipvs, schedulers: &BTreeSet<&'static str>) -> Result<(), LvsError> {
-    schedulers.iter().try_for_each(|name| ipvs.load_scheduler(name).map_err(|error| LvsError::Scheduler(name, error)))
+    schedulers.iter().try_for_each(|name| {
+        ipvs.load_scheduler(name)
+            .map_err(|error| LvsError::Scheduler(name, error))
+    })
 }

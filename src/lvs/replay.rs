@@ -23,9 +23,14 @@ impl Replayer {
     pub(super) fn send(&mut self, request: ReplayRequest) {
         if self.0.is_none() {
             let (sender, requests) = channel();
-            match Builder::new().name("ipvs-replay".to_owned()).spawn(move || run(&requests)) {
+            match Builder::new()
+                .name("ipvs-replay".to_owned())
+                .spawn(move || run(&requests))
+            {
                 Ok(_) => self.0 = Some(sender),
-                Err(error) => tracing::warn!(%error, "cannot start the replay of the IPVS connections"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot start the replay of the IPVS connections")
+                }
             }
         }
         if let Some(sender) = &self.0 {
@@ -36,7 +41,12 @@ impl Replayer {
 
 /// All queued requests share one pass over the connection table.
 fn run(requests: &Receiver<ReplayRequest>) {
-    for ReplayRequest { mut master, mut services, done } in requests {
+    for ReplayRequest {
+        mut master,
+        mut services,
+        done,
+    } in requests
+    {
         let mut waiters = vec![done];
         for request in requests.try_iter() {
             master = request.master;
@@ -45,8 +55,12 @@ fn run(requests: &Receiver<ReplayRequest>) {
         }
 
         match send_connections(&master, &services) {
-            Ok(connections) => tracing::info!(connections, "IPVS connections sent to the other directors"),
-            Err(error) => tracing::warn!(%error, "IPVS connection replay failed; idle connections may break"),
+            Ok(connections) => {
+                tracing::info!(connections, "IPVS connections sent to the other directors")
+            }
+            Err(error) => {
+                tracing::warn!(%error, "IPVS connection replay failed; idle connections may break")
+            }
         }
     }
 }

@@ -22,7 +22,13 @@ impl GlobalSettings {
     /// Sets the timeouts. Stops the sync daemons of an earlier run, whose settings may differ.
     pub(super) fn new(ipvs: &mut Ipvs, config: &IpvsConfig) -> Result<Self, KernelError> {
         let (sync, timeouts) = (config.sync.clone(), config.timeouts);
-        let settings = Self { sync, timeouts, daemons: Vec::new(), resync_requested: false, resync: None };
+        let settings = Self {
+            sync,
+            timeouts,
+            daemons: Vec::new(),
+            resync_requested: false,
+            resync: None,
+        };
         settings.apply_timeouts(ipvs)?;
         if settings.sync.is_some() {
             for daemon in ipvs.sync_daemons()? {
@@ -41,20 +47,30 @@ impl GlobalSettings {
     ) -> Result<u64, KernelError> {
         let mut repaired = u64::from(self.apply_timeouts(ipvs)?);
         self.resync.take_if(|resync| resync.is_finished());
-        let Some(sync) = &self.sync else { return Ok(repaired) };
+        let Some(sync) = &self.sync else {
+            return Ok(repaired);
+        };
         let running = ipvs.sync_daemons()?;
         let (stopped, started) = diff_daemons(&self.daemons, &running);
         repaired += u64::try_from(stopped.len() + started.len()).unwrap_or(u64::MAX);
         let (mut stop, start) = diff_daemons(&running, &desired_daemons(sync, enabled));
         if self.resync.is_none() && std::mem::take(&mut self.resync_requested) {
-            let backup = running.iter().find(|daemon| daemon.role == SyncRole::Backup);
+            let backup = running
+                .iter()
+                .find(|daemon| daemon.role == SyncRole::Backup);
             let timeouts = persistence_timeouts(current);
-            let spawn =
-                |backup| Builder::new().name("ipvs-resync".to_owned()).spawn(move || run_resync(&backup, &timeouts));
+            let spawn = |backup| {
+                Builder::new()
+                    .name("ipvs-resync".to_owned())
+                    .spawn(move || run_resync(&backup, &timeouts))
+            };
             self.resync = backup.cloned().and_then(|backup| spawn(backup).ok());
         }
         stop.retain(|role| self.resync.is_none() || *role != SyncRole::Backup);
-        self.daemons = running.into_iter().filter(|daemon| !stop.contains(&daemon.role)).collect();
+        self.daemons = running
+            .into_iter()
+            .filter(|daemon| !stop.contains(&daemon.role))
+            .collect();
         // A failure of one daemon must not affect the other.
         let mut last_error = None;
         for role in stop {
@@ -107,7 +123,8 @@ impl GlobalSettings {
 
     /// Returns whether the kernel's timeouts had to be changed.
     fn apply_timeouts(&self, ipvs: &mut Ipvs) -> Result<bool, KernelError> {
-        let differ = self.timeouts != IpvsTimeouts::default() && timeouts_differ(ipvs.timeouts()?, self.timeouts);
+        let differ = self.timeouts != IpvsTimeouts::default()
+            && timeouts_differ(ipvs.timeouts()?, self.timeouts);
         if differ {
             ipvs.set_timeouts(self.timeouts)?;
         }
@@ -117,13 +134,21 @@ impl GlobalSettings {
 
 /// A desired timeout of zero is not configured and matches any value.
 fn timeouts_differ(current: IpvsTimeouts, desired: IpvsTimeouts) -> bool {
-    let pairs = [(current.tcp, desired.tcp), (current.tcp_fin, desired.tcp_fin), (current.udp, desired.udp)];
-    pairs.into_iter().any(|(current, desired)| !desired.is_zero() && current != desired)
+    let pairs = [
+        (current.tcp, desired.tcp),
+        (current.tcp_fin, desired.tcp_fin),
+        (current.udp, desired.udp),
+    ];
+    pairs
+        .into_iter()
+        .any(|(current, desired)| !desired.is_zero() && current != desired)
 }
 
 fn persistence_timeouts(table: &Table) -> BTreeMap<Endpoint, Duration> {
     let timeouts = table.iter().filter_map(|(key, service)| match key {
-        ServiceKey::Address(_, endpoint) => Some((*endpoint, service.settings.persistence.as_ref()?.timeout)),
+        ServiceKey::Address(_, endpoint) => {
+            Some((*endpoint, service.settings.persistence.as_ref()?.timeout))
+        }
         ServiceKey::Mark(..) => None,
     });
     timeouts.collect()
@@ -133,7 +158,9 @@ fn persistence_timeouts(table: &Table) -> BTreeMap<Endpoint, Duration> {
 fn run_resync(backup: &SyncDaemon, timeouts: &BTreeMap<Endpoint, Duration>) {
     match resync_connections(backup, timeouts) {
         Ok(connections) => tracing::info!(connections, "synchronised IPVS connections taken over"),
-        Err(error) => tracing::warn!(%error, "IPVS connection resync failed; existing connections may break"),
+        Err(error) => {
+            tracing::warn!(%error, "IPVS connection resync failed; existing connections may break")
+        }
     }
 }
 
@@ -148,21 +175,48 @@ fn desired_daemons(sync: &IpvsSyncConfig, enabled: &BTreeSet<ServiceGroup>) -> V
 }
 
 fn sync_daemon(sync: &IpvsSyncConfig, role: SyncRole) -> SyncDaemon {
-    let IpvsSyncConfig { interface, vip: _, id, maxlen, group, port, ttl } = sync.clone();
-    SyncDaemon { role, interface, id, maxlen, group, port, ttl }
+    let IpvsSyncConfig {
+        interface,
+        vip: _,
+        id,
+        maxlen,
+        group,
+        port,
+        ttl,
+    } = sync.clone();
+    SyncDaemon {
+        role,
+        interface,
+        id,
+        maxlen,
+        group,
+        port,
+        ttl,
+    }
 }
 
 /// Returns the daemons to stop and the daemons to start.
-fn diff_daemons(running: &[SyncDaemon], desired: &[SyncDaemon]) -> (Vec<SyncRole>, Vec<SyncDaemon>) {
+fn diff_daemons(
+    running: &[SyncDaemon],
+    desired: &[SyncDaemon],
+) -> (Vec<SyncRole>, Vec<SyncDaemon>) {
     // The kernel clamps the other fields or fills in defaults, so they cannot be compared.
     let is_same = |daemon: &SyncDaemon, other: &SyncDaemon| {
         (daemon.role, &daemon.interface, daemon.id) == (other.role, &other.interface, other.id)
     };
     let without = |daemons: &[SyncDaemon], others: &[SyncDaemon]| {
-        let missing = daemons.iter().filter(|daemon| !others.iter().any(|other| is_same(daemon, other)));
+        let missing = daemons
+            .iter()
+            .filter(|daemon| !others.iter().any(|other| is_same(daemon, other)));
         missing.cloned().collect::<Vec<_>>()
     };
-    (without(running, desired).iter().map(|daemon| daemon.role).collect(), without(desired, running))
+    (
+        without(running, desired)
+            .iter()
+            .map(|daemon| daemon.role)
+            .collect(),
+        without(desired, running),
+    )
 }
 
 #[cfg(test)]
@@ -171,19 +225,47 @@ mod tests {
 
     fn sync() -> IpvsSyncConfig {
         let (interface, vip) = ("bond1".to_owned(), Some("web".to_owned()));
-        IpvsSyncConfig { interface, vip, id: 7, maxlen: None, group: None, port: None, ttl: None }
+        IpvsSyncConfig {
+            interface,
+            vip,
+            id: 7,
+            maxlen: None,
+            group: None,
+            port: None,
+            ttl: None,
+        }
     }
 
     #[test]
     fn daemon_role_follows_vip_even_after_external_stop() {
         let master = desired_daemons(&sync(), &["web".into()].into());
         let backup = desired_daemons(&sync(), &BTreeSet::new());
-        assert_eq!((master[0].role, backup[0].role), (SyncRole::Master, SyncRole::Backup));
-        assert_eq!(diff_daemons(&backup, &master), (vec![SyncRole::Backup], master.clone()));
-        assert_eq!(diff_daemons(&[], &master), (Vec::new(), master.clone()), "a stopped backup is not stopped again");
-        assert_eq!(diff_daemons(&[], &backup), (Vec::new(), backup.clone()), "a stopped backup is restarted");
         assert_eq!(
-            desired_daemons(&IpvsSyncConfig { vip: None, ..sync() }, &BTreeSet::new()),
+            (master[0].role, backup[0].role),
+            (SyncRole::Master, SyncRole::Backup)
+        );
+        assert_eq!(
+            diff_daemons(&backup, &master),
+            (vec![SyncRole::Backup], master.clone())
+        );
+        assert_eq!(
+            diff_daemons(&[], &master),
+            (Vec::new(), master.clone()),
+            "a stopped backup is not stopped again"
+        );
+        assert_eq!(
+            diff_daemons(&[], &backup),
+            (Vec::new(), backup.clone()),
+            "a stopped backup is restarted"
+        );
+        assert_eq!(
+            desired_daemons(
+                &IpvsSyncConfig {
+                    vip: None,
+                    ..sync()
+                },
+                &BTreeSet::new()
+            ),
             [master, backup].concat()
         );
     }
@@ -191,10 +273,21 @@ mod tests {
     #[test]
     fn daemon_restarts_for_new_interface_but_not_for_kernel_defaults() {
         let desired = desired_daemons(&sync(), &BTreeSet::new());
-        let filled = SyncDaemon { maxlen: Some(1472), port: Some(8848), ttl: Some(1), ..desired[0].clone() };
+        let filled = SyncDaemon {
+            maxlen: Some(1472),
+            port: Some(8848),
+            ttl: Some(1),
+            ..desired[0].clone()
+        };
         assert_eq!(diff_daemons(&[filled], &desired), (Vec::new(), Vec::new()));
-        let elsewhere = SyncDaemon { interface: "eth0".to_owned(), ..desired[0].clone() };
-        assert_eq!(diff_daemons(&[elsewhere], &desired), (vec![SyncRole::Backup], desired.clone()));
+        let elsewhere = SyncDaemon {
+            interface: "eth0".to_owned(),
+            ..desired[0].clone()
+        };
+        assert_eq!(
+            diff_daemons(&[elsewhere], &desired),
+            (vec![SyncRole::Backup], desired.clone())
+        );
     }
 
     #[test]

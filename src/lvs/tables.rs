@@ -52,7 +52,9 @@ impl Tables {
 
     /// The desired services of `groups`.
     pub(super) fn services_of(&self, groups: &[ServiceGroup]) -> Table {
-        let tables = groups.iter().filter_map(|group| self.desired.as_ref()?.get(group));
+        let tables = groups
+            .iter()
+            .filter_map(|group| self.desired.as_ref()?.get(group));
         tables.flat_map(Table::clone).collect()
     }
 
@@ -88,12 +90,19 @@ impl Tables {
 
     /// Replaces some of the desired services. A service stays in its group.
     pub(super) fn update_desired(&mut self, services: DesiredServices) {
-        let Some(desired) = &mut self.desired else { return };
+        let Some(desired) = &mut self.desired else {
+            return;
+        };
         for (group, table) in services {
             if let Pending::Only(pending) = &mut self.pending
                 && self.enabled.contains(&group)
             {
-                pending.extend(table.clone().into_iter().filter(|(key, _)| self.scope.contains(key)));
+                pending.extend(
+                    table
+                        .clone()
+                        .into_iter()
+                        .filter(|(key, _)| self.scope.contains(key)),
+                );
             }
             desired.entry(group).or_default().extend(table);
         }
@@ -108,13 +117,17 @@ impl Tables {
     ///
     /// Call [`Self::request_full_comparison`] unless all changes are then applied.
     pub(super) fn take_changes(&mut self) -> (Vec<Change>, Table) {
-        if let Pending::Only(mut target) = std::mem::replace(&mut self.pending, Pending::Only(Table::new())) {
+        if let Pending::Only(mut target) =
+            std::mem::replace(&mut self.pending, Pending::Only(Table::new()))
+        {
             let had_conflict = self.quiescent.has_conflict();
             self.quiescent.update(&target);
             // The start or end of a conflict affects other services too.
             if self.quiescent.has_conflict() == had_conflict {
                 self.quiescent.resolve_conflict(&mut target);
-                let current = target.keys().filter_map(|key| Some((*key, self.programmed.get(key)?.clone())));
+                let current = target
+                    .keys()
+                    .filter_map(|key| Some((*key, self.programmed.get(key)?.clone())));
                 return (diff(&current.collect(), &target), target);
             }
         }
@@ -133,7 +146,9 @@ impl Tables {
 
     /// Records changes that the kernel has accepted.
     pub(super) fn record_applied(&mut self, changes: &[Change]) {
-        changes.iter().for_each(|change| change.apply_to(&mut self.programmed));
+        changes
+            .iter()
+            .for_each(|change| change.apply_to(&mut self.programmed));
     }
 
     /// Frees the copies of the servers that equal those in `target`.
@@ -147,10 +162,21 @@ impl Tables {
 
     fn target_table(&self) -> Table {
         let Some(desired) = &self.desired else {
-            return if self.enabled.is_empty() { Table::new() } else { self.programmed.clone() };
+            return if self.enabled.is_empty() {
+                Table::new()
+            } else {
+                self.programmed.clone()
+            };
         };
-        let services = self.enabled.iter().filter_map(|group| desired.get(group)).flatten();
-        services.filter(|(key, _)| self.scope.contains(key)).map(|(key, service)| (*key, service.clone())).collect()
+        let services = self
+            .enabled
+            .iter()
+            .filter_map(|group| desired.get(group))
+            .flatten();
+        services
+            .filter(|(key, _)| self.scope.contains(key))
+            .map(|(key, service)| (*key, service.clone()))
+            .collect()
     }
 }
 
@@ -158,7 +184,9 @@ impl Tables {
 mod tests {
     use super::*;
     use crate::model::ipvs::tests::{endpoint, server, table};
-    use crate::model::ipvs::{Endpoint, Eviction, Forwarding, Protocol, RealServer, Service, ServiceKey, Settings};
+    use crate::model::ipvs::{
+        Endpoint, Eviction, Forwarding, Protocol, RealServer, Service, ServiceKey, Settings,
+    };
     use crate::testing::proptest_config;
     use proptest::collection::{btree_map, vec};
     use proptest::prelude::*;
@@ -167,23 +195,57 @@ mod tests {
 
     #[test]
     fn failed_server_stays_at_weight_0_unless_another_is_drained() {
-        let server = Endpoint { ip: [10, 0, 5, 1].into(), port: 80 };
-        let key = |port| ServiceKey::Address(Protocol::Tcp, Endpoint { ip: [203, 0, 113, 1].into(), port });
+        let server = Endpoint {
+            ip: [10, 0, 5, 1].into(),
+            port: 80,
+        };
+        let key = |port| {
+            ServiceKey::Address(
+                Protocol::Tcp,
+                Endpoint {
+                    ip: [203, 0, 113, 1].into(),
+                    port,
+                },
+            )
+        };
         let desired = |port, eviction| {
             let servers = [(server, RealServer::new(Forwarding::Nat, 0))].into();
-            let service = Service { eviction, ..Service::new(Settings::new("rr"), servers) };
+            let service = Service {
+                eviction,
+                ..Service::new(Settings::new("rr"), servers)
+            };
             DesiredServices::from([(ServiceGroup::Standalone, [(key(port), service)].into())])
         };
-        let drained = |has_drained_server| desired(81, Eviction { has_drained_server, ..Eviction::default() });
+        let drained = |has_drained_server| {
+            desired(
+                81,
+                Eviction {
+                    has_drained_server,
+                    ..Eviction::default()
+                },
+            )
+        };
         let reconcile = |tables: &mut Tables| {
             let (changes, _) = tables.take_changes();
             tables.record_applied(&changes);
-            (tables.programmed()[&key(80)].servers.contains_key(&server), tables.expires_templates())
+            (
+                tables.programmed()[&key(80)].servers.contains_key(&server),
+                tables.expires_templates(),
+            )
         };
-        let scope = Scope { keys: [key(80), key(81)].into(), ..Scope::default() };
+        let scope = Scope {
+            keys: [key(80), key(81)].into(),
+            ..Scope::default()
+        };
         let mut tables = Tables::new(scope, [ServiceGroup::Standalone].into(), Table::new());
 
-        tables.set_desired(desired(80, Eviction { failed_servers: [server].into(), ..Eviction::default() }));
+        tables.set_desired(desired(
+            80,
+            Eviction {
+                failed_servers: [server].into(),
+                ..Eviction::default()
+            },
+        ));
         assert_eq!(reconcile(&mut tables), (true, Some(true)));
         tables.update_desired(drained(true));
         assert_eq!(reconcile(&mut tables), (false, Some(false)));

@@ -46,8 +46,12 @@ pub struct AddressAttributes {
 pub const NO_PREFIX_ROUTE: u32 = 0x200;
 
 /// The supported `IFA_F_*` flags, with their `ip address` keywords.
-pub const FLAGS: [(&str, u32); 4] =
-    [("home", 0x10), ("mngtmpaddr", 0x100), ("noprefixroute", NO_PREFIX_ROUTE), ("autojoin", 0x400)];
+pub const FLAGS: [(&str, u32); 4] = [
+    ("home", 0x10),
+    ("mngtmpaddr", 0x100),
+    ("noprefixroute", NO_PREFIX_ROUTE),
+    ("autojoin", 0x400),
+];
 
 /// An address label such as `eth0:vip`, padded with zeros.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -57,7 +61,9 @@ impl Label {
     /// Returns `None` if `text` is empty, exceeds 15 bytes or contains a NUL.
     pub fn new(text: &str) -> Option<Self> {
         let mut label = [0; 15];
-        label.get_mut(..text.len())?.copy_from_slice(text.as_bytes());
+        label
+            .get_mut(..text.len())?
+            .copy_from_slice(text.as_bytes());
         (!text.is_empty() && !text.contains('\0')).then_some(Self(label))
     }
 }
@@ -78,16 +84,32 @@ impl fmt::Debug for Label {
 /// Uses the syntax of `ip address`, with a space before each option.
 impl fmt::Display for AddressAttributes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { peer, label, scope, broadcast, flags, preferred } = self;
+        let Self {
+            peer,
+            label,
+            scope,
+            broadcast,
+            flags,
+            preferred,
+        } = self;
         peer.iter().try_for_each(|peer| write!(f, " peer {peer}"))?;
-        broadcast.iter().try_for_each(|broadcast| write!(f, " brd {broadcast}"))?;
+        broadcast
+            .iter()
+            .try_for_each(|broadcast| write!(f, " brd {broadcast}"))?;
         if *scope > 0 {
             write!(f, " scope {scope}")?;
         }
-        label.iter().try_for_each(|label| write!(f, " label {label}"))?;
-        FLAGS.iter().filter(|(_, flag)| flags & flag != 0).try_for_each(|(keyword, _)| write!(f, " {keyword}"))?;
+        label
+            .iter()
+            .try_for_each(|label| write!(f, " label {label}"))?;
+        FLAGS
+            .iter()
+            .filter(|(_, flag)| flags & flag != 0)
+            .try_for_each(|(keyword, _)| write!(f, " {keyword}"))?;
         let lifetime = |preferred: &bool| if *preferred { "forever" } else { "0" };
-        preferred.iter().try_for_each(|preferred| write!(f, " preferred_lft {}", lifetime(preferred)))
+        preferred
+            .iter()
+            .try_for_each(|preferred| write!(f, " preferred_lft {}", lifetime(preferred)))
     }
 }
 
@@ -100,7 +122,11 @@ impl From<IpNet> for Vip {
 impl Vip {
     /// Creates an address with default attributes.
     pub fn new(address: IpAddr, prefix_len: u8) -> Self {
-        Self { address, prefix_len, attributes: AddressAttributes::default() }
+        Self {
+            address,
+            prefix_len,
+            attributes: AddressAttributes::default(),
+        }
     }
 
     /// The network that contains the address.

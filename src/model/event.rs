@@ -53,7 +53,10 @@ pub enum EventKind {
 impl EventKind {
     /// Whether the event is a state transition.
     pub fn is_transition(self) -> bool {
-        !matches!(self, Self::MasterRxLowerPri | Self::MasterPriority | Self::BackupPriority)
+        !matches!(
+            self,
+            Self::MasterRxLowerPri | Self::MasterPriority | Self::BackupPriority
+        )
     }
 }
 

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 /// The inclusive upper bounds of the buckets, in milliseconds. They are denser around the default lease of 1 s.
-const BOUNDS_MS: [u64; 15] = [1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 1500, 2000, 3000, 5000, 10_000];
+const BOUNDS_MS: [u64; 15] = [
+    1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 1500, 2000, 3000, 5000, 10_000,
+];
 
 /// Counts durations without allocating.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -16,16 +18,20 @@ pub struct Histogram {
 impl Histogram {
     /// Adds one duration.
     pub fn record(&mut self, duration: Duration) {
-        self.counts[BOUNDS_MS.partition_point(|bound| Duration::from_millis(*bound) < duration)] += 1;
+        self.counts[BOUNDS_MS.partition_point(|bound| Duration::from_millis(*bound) < duration)] +=
+            1;
         self.sum = self.sum.saturating_add(duration);
     }
 
     /// Returns each finite bound, in ascending order, with the number of durations that do not exceed it.
     pub fn cumulative_counts(&self) -> impl Iterator<Item = (Duration, u64)> {
-        BOUNDS_MS.into_iter().zip(self.counts).scan(0, |total, (bound, count)| {
-            *total += count;
-            Some((Duration::from_millis(bound), *total))
-        })
+        BOUNDS_MS
+            .into_iter()
+            .zip(self.counts)
+            .scan(0, |total, (bound, count)| {
+                *total += count;
+                Some((Duration::from_millis(bound), *total))
+            })
     }
 
     /// The number of durations.

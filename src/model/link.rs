@@ -32,7 +32,13 @@ pub struct Link {
 impl Link {
     /// The state of an interface that does not exist.
     pub fn absent(name: &str) -> Self {
-        Self { interface: Interface { index: 0, name: name.to_owned() }, ..Self::default() }
+        Self {
+            interface: Interface {
+                index: 0,
+                name: name.to_owned(),
+            },
+            ..Self::default()
+        }
     }
 
     /// The source address of VRRP advertisements (RFC 9568 sections 5.1.1.1 and 5.1.2.1).
@@ -46,7 +52,11 @@ impl Link {
     /// Whether `address` is in one of the interface's subnets. The link-local subnet, which every link has, does not count.
     pub fn is_in_subnet(&self, address: IpAddr) -> bool {
         let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        !is_link_local && self.networks.iter().any(|network| network.contains(&address))
+        !is_link_local
+            && self
+                .networks
+                .iter()
+                .any(|network| network.contains(&address))
     }
 
     /// Sets `noprefixroute` on `vip` if the interface already has an address in the same IPv6 network.

@@ -67,17 +67,31 @@ impl Routing {
 
     /// The interfaces that must be up for a node to hold these routes and rules.
     pub fn tracked_interfaces(&self) -> impl Iterator<Item = &String> {
-        let routes = self.routes.iter().filter(|route| !route.untracked).filter_map(|route| route.device.as_ref());
-        let rules = self.rules.iter().filter(|rule| !rule.untracked).flat_map(|rule| rule.iif.iter().chain(&rule.oif));
+        let routes = self
+            .routes
+            .iter()
+            .filter(|route| !route.untracked)
+            .filter_map(|route| route.device.as_ref());
+        let rules = self
+            .rules
+            .iter()
+            .filter(|rule| !rule.untracked)
+            .flat_map(|rule| rule.iif.iter().chain(&rule.oif));
         routes.chain(rules)
     }
 
     /// Returns the routes and rules that are not in `other`.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {
-        let routes = self.routes.iter().filter(|route| !other.routes.contains(route));
+        let routes = self
+            .routes
+            .iter()
+            .filter(|route| !other.routes.contains(route));
         let rules = self.rules.iter().filter(|rule| !other.rules.contains(rule));
-        Self { routes: routes.cloned().collect(), rules: rules.cloned().collect() }
+        Self {
+            routes: routes.cloned().collect(),
+            rules: rules.cloned().collect(),
+        }
     }
 }
 
@@ -163,14 +177,28 @@ impl Route {
     /// Creates a unicast route in the main table, without a next hop.
     #[must_use]
     pub fn new(to: IpNet) -> Self {
-        Self { to, table: MAIN_TABLE, ..Self::default() }
+        Self {
+            to,
+            table: MAIN_TABLE,
+            ..Self::default()
+        }
     }
 
     /// Creates a route that delivers the packets for `address` to this host, although no interface has the address.
     #[must_use]
     pub fn local(address: IpAddr) -> Self {
-        let (table, metric, device) = (LOCAL_TABLE.into(), Some(LOCAL_METRIC), Some(LOOPBACK.to_owned()));
-        Self { action: RouteAction::Local, table, metric, device, ..Self::new(address.into()) }
+        let (table, metric, device) = (
+            LOCAL_TABLE.into(),
+            Some(LOCAL_METRIC),
+            Some(LOOPBACK.to_owned()),
+        );
+        Self {
+            action: RouteAction::Local,
+            table,
+            metric,
+            device,
+            ..Self::new(address.into())
+        }
     }
 }
 
@@ -186,15 +214,34 @@ impl fmt::Display for Route {
         write_option(f, "scope", self.scope)?;
         write_option(f, "realms", self.realms)?;
         for (index, value) in &self.metrics {
-            let lock = if self.locked.contains(index) { "lock " } else { "" };
-            METRICS.get(*index).iter().try_for_each(|(keyword, _)| write!(f, " {keyword} {lock}{value}"))?;
+            let lock = if self.locked.contains(index) {
+                "lock "
+            } else {
+                ""
+            };
+            METRICS
+                .get(*index)
+                .iter()
+                .try_for_each(|(keyword, _)| write!(f, " {keyword} {lock}{value}"))?;
         }
-        write_option(f, if self.congestion_locked { "congctl lock" } else { "congctl" }, self.congestion.as_ref())?;
-        let preference = PREFERENCES.iter().find(|(_, number)| Some(*number) == self.preference);
+        write_option(
+            f,
+            if self.congestion_locked {
+                "congctl lock"
+            } else {
+                "congctl"
+            },
+            self.congestion.as_ref(),
+        )?;
+        let preference = PREFERENCES
+            .iter()
+            .find(|(_, number)| Some(*number) == self.preference);
         write_option(f, "pref", preference.map(|(keyword, _)| keyword))?;
         f.write_str(if self.onlink { " onlink" } else { "" })?;
         f.write_str(if self.untracked { " no_track" } else { "" })?;
-        self.hops.iter().try_for_each(|hop| write!(f, " nexthop{hop}"))
+        self.hops
+            .iter()
+            .try_for_each(|hop| write!(f, " nexthop{hop}"))
     }
 }
 
@@ -203,7 +250,12 @@ impl fmt::Display for NextHop {
         write_option(f, "via", self.via)?;
         write_option(f, "dev", self.device.as_ref())?;
         write_option(f, "realms", self.realms)?;
-        write!(f, " weight {}{}", self.weight, if self.onlink { " onlink" } else { "" })
+        write!(
+            f,
+            " weight {}{}",
+            self.weight,
+            if self.onlink { " onlink" } else { "" }
+        )
     }
 }
 
@@ -258,24 +310,51 @@ impl Rule {
     /// Creates a rule that matches every packet of `family`, with table and priority 0.
     #[must_use]
     pub fn new(family: Family) -> Self {
-        Self { family, ..Self::default() }
+        Self {
+            family,
+            ..Self::default()
+        }
     }
 }
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all = if self.family == Family::V4 { "0.0.0.0/0" } else { "::/0" };
-        let from = self.from.map_or_else(|| all.to_owned(), |from| from.to_string());
+        let all = if self.family == Family::V4 {
+            "0.0.0.0/0"
+        } else {
+            "::/0"
+        };
+        let from = self
+            .from
+            .map_or_else(|| all.to_owned(), |from| from.to_string());
         write!(f, "{}from {from}", if self.invert { "not " } else { "" })?;
         write_option(f, "to", self.to)?;
         write_option(f, "tos", (self.tos > 0).then_some(self.tos))?;
-        write_option(f, "fwmark", self.mark.map(|(mark, mask)| format!("{mark:#x}/{mask:#x}")))?;
+        write_option(
+            f,
+            "fwmark",
+            self.mark.map(|(mark, mask)| format!("{mark:#x}/{mask:#x}")),
+        )?;
         write_option(f, "iif", self.iif.as_ref())?;
         write_option(f, "oif", self.oif.as_ref())?;
         write_option(f, "ipproto", self.protocol)?;
-        write_option(f, "sport", self.source_ports.map(|(first, last)| format!("{first}-{last}")))?;
-        write_option(f, "dport", self.destination_ports.map(|(first, last)| format!("{first}-{last}")))?;
-        write_option(f, "uidrange", self.users.map(|(first, last)| format!("{first}-{last}")))?;
+        write_option(
+            f,
+            "sport",
+            self.source_ports
+                .map(|(first, last)| format!("{first}-{last}")),
+        )?;
+        write_option(
+            f,
+            "dport",
+            self.destination_ports
+                .map(|(first, last)| format!("{first}-{last}")),
+        )?;
+        write_option(
+            f,
+            "uidrange",
+            self.users.map(|(first, last)| format!("{first}-{last}")),
+        )?;
         write_option(f, "tunnel-id", self.tunnel)?;
         match (self.action, self.l3mdev) {
             (RouteAction::Forward, true) => write!(f, " l3mdev")?,
@@ -285,10 +364,19 @@ impl fmt::Display for Rule {
         write_option(f, "realms", self.realms)?;
         write_option(f, "suppress_prefixlength", self.suppress_length)?;
         write_option(f, "suppress_ifgroup", self.suppress_group)?;
-        write!(f, " priority {}{}", self.priority, if self.untracked { " no_track" } else { "" })
+        write!(
+            f,
+            " priority {}{}",
+            self.priority,
+            if self.untracked { " no_track" } else { "" }
+        )
     }
 }
 
-fn write_option(f: &mut fmt::Formatter<'_>, keyword: &str, value: Option<impl fmt::Display>) -> fmt::Result {
+fn write_option(
+    f: &mut fmt::Formatter<'_>,
+    keyword: &str,
+    value: Option<impl fmt::Display>,
+) -> fmt::Result {
     value.map_or(Ok(()), |value| write!(f, " {keyword} {value}"))
 }

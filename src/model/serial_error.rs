@@ -14,7 +14,9 @@ pub enum SerialError {
 
 impl From<&io::Error> for SerialError {
     fn from(error: &io::Error) -> Self {
-        error.raw_os_error().map_or_else(|| Self::Message(error.to_string()), Self::Errno)
+        error
+            .raw_os_error()
+            .map_or_else(|| Self::Message(error.to_string()), Self::Errno)
     }
 }
 

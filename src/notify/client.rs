@@ -35,7 +35,10 @@ pub struct NotifyClient(mpsc::Sender<(Notice, Option<oneshot::Sender<()>>)>);
 
 impl NotifyClient {
     /// Makes the supervisor start its notification thread, and starts sending its mail.
-    #[cfg_attr(not(feature = "mail"), expect(unused_variables, reason = "only mail names the node"))]
+    #[cfg_attr(
+        not(feature = "mail"),
+        expect(unused_variables, reason = "only mail names the node")
+    )]
     pub async fn connect(node: &str) -> io::Result<Self> {
         let mut connection = privsep::connect().await?;
         connection.call::<()>(&Request::Notifications).await?;
@@ -51,10 +54,20 @@ impl NotifyClient {
 
     /// Before a restart in place, reports the instances that the `next` configuration no longer has.
     pub async fn send_deleted(&self, current: &Config, next: &Config) {
-        for (name, instance) in current.instances.iter().filter(|(name, _)| next.local_instance(name).is_none()) {
+        for (name, instance) in current
+            .instances
+            .iter()
+            .filter(|(name, _)| next.local_instance(name).is_none())
+        {
             if let Some(priority) = instance.priority {
                 let subject = Subject::Instance(name.clone());
-                self.send(Notice::Event(Event { subject, kind: EventKind::Deleted, priority, token: None })).await;
+                self.send(Notice::Event(Event {
+                    subject,
+                    kind: EventKind::Deleted,
+                    priority,
+                    token: None,
+                }))
+                .await;
             }
         }
     }
@@ -67,8 +80,13 @@ impl NotifyClient {
     /// Waits a few seconds for queued scripts. If `is_stopped` is set, STOP is reported first.
     pub async fn finish(&self, is_stopped: bool) {
         let (done, finished) = oneshot::channel();
-        let finish =
-            async { self.0.send((Notice::Finish { is_stopped }, Some(done))).await.is_ok() && finished.await.is_ok() };
+        let finish = async {
+            self.0
+                .send((Notice::Finish { is_stopped }, Some(done)))
+                .await
+                .is_ok()
+                && finished.await.is_ok()
+        };
         if timeout(FINISH_TIMEOUT, finish).await != Ok(true) {
             tracing::warn!("the supervisor has not confirmed the last notifications");
         }
@@ -88,7 +106,12 @@ async fn forward_notices(
     while let Some((notice, done)) = notices.recv().await {
         match done {
             None => connection.send(&notice).await?,
-            Some(done) => return connection.call::<()>(&notice).await.map(|()| done.send(()).unwrap_or_default()),
+            Some(done) => {
+                return connection
+                    .call::<()>(&notice)
+                    .await
+                    .map(|()| done.send(()).unwrap_or_default());
+            }
         }
     }
     Ok(())

@@ -31,8 +31,15 @@ pub struct Fifo {
 impl Fifo {
     /// Opens the FIFO. A missing one is created with mode 0600, owned by its configured user or that of its reader.
     pub(super) fn open(config: &FifoConfig) -> Result<Self, FifoError> {
-        let pipe = open_pipe(config).map_err(|cause| FifoError { path: config.path.clone(), cause })?;
-        Ok(Self { config: config.clone(), pipe, dropped_lines: 0 })
+        let pipe = open_pipe(config).map_err(|cause| FifoError {
+            path: config.path.clone(),
+            cause,
+        })?;
+        Ok(Self {
+            config: config.clone(),
+            pipe,
+            dropped_lines: 0,
+        })
     }
 
     /// Writes `line` without blocking, if the FIFO is configured for `topic`.
@@ -51,18 +58,33 @@ impl Fifo {
     }
 }
 
-fn open_pipe(FifoConfig { path, user, script, .. }: &FifoConfig) -> io::Result<File> {
+fn open_pipe(
+    FifoConfig {
+        path, user, script, ..
+    }: &FifoConfig,
+) -> io::Result<File> {
     let user = user.as_deref().or_else(|| script.as_ref()?.user.as_deref());
-    let owner = user.map(find_user).transpose().map_err(io::Error::other)?.map(|(uid, _)| uid.as_raw());
+    let owner = user
+        .map(find_user)
+        .transpose()
+        .map_err(io::Error::other)?
+        .map(|(uid, _)| uid.as_raw());
     match nix::unistd::mkfifo(path, nix::sys::stat::Mode::from_bits_truncate(0o600)) {
         Ok(()) => std::os::unix::fs::lchown(path, owner, None)?,
         Err(nix::errno::Errno::EEXIST) => {}
         Err(error) => return Err(error.into()),
     }
     // Holding the read end too makes the kernel keep the lines until the real reader starts.
-    let pipe = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path)?;
+    let pipe = File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW)
+        .open(path)?;
     if !pipe.metadata()?.file_type().is_fifo() {
-        return Err(io::Error::new(ErrorKind::AlreadyExists, "the file exists and is not a FIFO"));
+        return Err(io::Error::new(
+            ErrorKind::AlreadyExists,
+            "the file exists and is not a FIFO",
+        ));
     }
     Ok(pipe)
 }
@@ -75,7 +97,12 @@ mod tests {
     const LINE: &str = "INSTANCE \"a\" MASTER 100\n";
 
     fn config(dir: &tempfile::TempDir) -> FifoConfig {
-        FifoConfig { path: dir.path().join("fifo"), user: None, topic: None, script: None }
+        FifoConfig {
+            path: dir.path().join("fifo"),
+            user: None,
+            topic: None,
+            script: None,
+        }
     }
 
     #[test]
@@ -83,7 +110,11 @@ mod tests {
     fn fifo_of_another_user_is_reopened_as_root() {
         let dir = tempfile::tempdir().unwrap();
         for _ in 0..2 {
-            let mut fifo = Fifo::open(&FifoConfig { user: Some("nobody".to_owned()), ..config(&dir) }).unwrap();
+            let mut fifo = Fifo::open(&FifoConfig {
+                user: Some("nobody".to_owned()),
+                ..config(&dir)
+            })
+            .unwrap();
             fifo.write(FifoTopic::Vips, LINE);
             assert_eq!(fifo.dropped_lines, 0);
         }
@@ -102,7 +133,11 @@ mod tests {
         }
         assert_eq!(fifo.dropped_lines, 1);
         let mut first = [0; LINE.len()];
-        Fifo::open(&config(&dir)).unwrap().pipe.read_exact(&mut first).unwrap();
+        Fifo::open(&config(&dir))
+            .unwrap()
+            .pipe
+            .read_exact(&mut first)
+            .unwrap();
         assert_eq!(first, LINE.as_bytes());
     }
 

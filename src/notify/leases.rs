@@ -37,7 +37,11 @@ struct Reader {
 impl LeaseTracker {
     /// When `fetch` returns, `events` must contain everything that the lease thread has reported.
     pub fn new(events: mpsc::Receiver<LeaseEvent>, fetch: impl Fn() + Send + 'static) -> Self {
-        Self(Arc::new(Mutex::new(Reader { events, fetch: Box::new(fetch), table: LeaseTable::default() })))
+        Self(Arc::new(Mutex::new(Reader {
+            events,
+            fetch: Box::new(fetch),
+            table: LeaseTable::default(),
+        })))
     }
 
     /// Whether a notification that requires `lease` may be delivered now. Waits while the lease is overdue.
@@ -100,7 +104,11 @@ impl LeaseTable {
     }
 
     fn check(&self, now: LeaseInstant, lease: &RequiredLease) -> Validity {
-        if self.tokens.get(&lease.subject).is_none_or(|token| Some(*token) != lease.token) {
+        if self
+            .tokens
+            .get(&lease.subject)
+            .is_none_or(|token| Some(*token) != lease.token)
+        {
             Validity::Ended
         } else if now.reached(self.deadline) {
             Validity::Overdue
@@ -128,15 +136,25 @@ mod tests {
             (vec![], suspended, Overdue),
             (vec![Renewed(at(2000))], at(1000), Valid),
             (vec![Released(web())], at(0), Ended),
-            (vec![Released(Subject::Instance("db".to_owned()))], at(0), Valid),
+            (
+                vec![Released(Subject::Instance("db".to_owned()))],
+                at(0),
+                Valid,
+            ),
             (vec![Released(web()), Acquired(web(), 37)], at(0), Ended),
             (vec![ReleasedAll, Renewed(at(2000))], at(1000), Ended),
         ] {
             let mut table = LeaseTable::default();
-            for event in [Renewed(at(1000)), Acquired(web(), 33)].into_iter().chain(events.clone()) {
+            for event in [Renewed(at(1000)), Acquired(web(), 33)]
+                .into_iter()
+                .chain(events.clone())
+            {
                 table.apply(event);
             }
-            let lease = RequiredLease { subject: web(), token: Some(33) };
+            let lease = RequiredLease {
+                subject: web(),
+                token: Some(33),
+            };
             assert_eq!(table.check(now, &lease), expected, "{events:?} at {now:?}");
         }
     }

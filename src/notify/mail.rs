@@ -37,24 +37,41 @@ pub(super) async fn deliver_all(node: String) {
 }
 
 /// Sends one message. STARTTLS trusts the system's root certificates and `extra_root`.
-async fn send(config: &MailConfig, node: &str, mail: &Mail, extra_root: Option<Certificate>) -> Result<(), MailError> {
+async fn send(
+    config: &MailConfig,
+    node: &str,
+    mail: &Mail,
+    extra_root: Option<Certificate>,
+) -> Result<(), MailError> {
     let (host, port) = config.server.rsplit_once(':').ok_or(MailError::Server)?;
     let host = host.trim_matches(['[', ']']);
     let mut transport = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host)
         .port(port.parse().map_err(|_| MailError::Server)?)
-        .hello_name(ClientId::Domain(config.helo.as_deref().unwrap_or(node).to_owned()));
+        .hello_name(ClientId::Domain(
+            config.helo.as_deref().unwrap_or(node).to_owned(),
+        ));
     if config.starttls {
         let tls = TlsParameters::builder(host.to_owned());
-        let tls = extra_root.into_iter().fold(tls, TlsParametersBuilder::add_root_certificate);
+        let tls = extra_root
+            .into_iter()
+            .fold(tls, TlsParametersBuilder::add_root_certificate);
         transport = transport.tls(Tls::Required(tls.build()?));
     }
-    if let Some(MailLogin { username, password_file }) = &config.login {
+    if let Some(MailLogin {
+        username,
+        password_file,
+    }) = &config.login
+    {
         let password = privsep::open_file(password_file)
             .and_then(std::io::read_to_string)
             .map_err(|error| MailError::PasswordFile(password_file.clone(), error))?;
-        transport = transport.credentials((username, password.trim_end_matches(['\r', '\n'])).into());
+        transport =
+            transport.credentials((username, password.trim_end_matches(['\r', '\n'])).into());
     }
-    transport.build::<Tokio1Executor>().send(build_message(config, node, mail)?).await?;
+    transport
+        .build::<Tokio1Executor>()
+        .send(build_message(config, node, mail)?)
+        .await?;
     Ok(())
 }
 
@@ -62,11 +79,16 @@ fn build_message(config: &MailConfig, node: &str, mail: &Mail) -> Result<Message
     let mut message = Message::builder()
         .from(parse_address(config.from.as_deref().unwrap_or("root"), node)?.into())
         .subject(mail.subject.replace(char::is_control, " "))
-        .raw_header(HeaderValue::new(HeaderName::new_from_ascii_str("X-Mailer"), "hamesh".to_owned()));
+        .raw_header(HeaderValue::new(
+            HeaderName::new_from_ascii_str("X-Mailer"),
+            "hamesh".to_owned(),
+        ));
     for recipient in &config.to {
         message = message.to(parse_address(recipient, "localhost")?.into());
     }
-    Ok(message.header(ContentType::TEXT_PLAIN).body(mail.body.clone())?)
+    Ok(message
+        .header(ContentType::TEXT_PLAIN)
+        .body(mail.body.clone())?)
 }
 
 /// keepalived configurations often give only a user name, but SMTP requires a domain.
@@ -114,7 +136,10 @@ mod tests {
     }
 
     /// Sends a message to a local server. With `offer_tls`, only the lines received inside TLS are returned.
-    async fn send_to_server(mut config: MailConfig, offer_tls: bool) -> (Result<(), MailError>, Vec<String>) {
+    async fn send_to_server(
+        mut config: MailConfig,
+        offer_tls: bool,
+    ) -> (Result<(), MailError>, Vec<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         config.server = listener.local_addr().unwrap().to_string();
         let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
@@ -129,20 +154,41 @@ mod tests {
             assert_eq!(plaintext, ["EHLO lb1", "STARTTLS"]);
             let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
             let tls = rustls::ServerConfig::builder().with_no_client_auth();
-            let tls = Arc::new(tls.with_single_cert(vec![identity.cert.der().clone()], key).unwrap());
-            serve(tokio_rustls::TlsAcceptor::from(tls).accept(stream).await.unwrap(), false).await
+            let tls = Arc::new(
+                tls.with_single_cert(vec![identity.cert.der().clone()], key)
+                    .unwrap(),
+            );
+            serve(
+                tokio_rustls::TlsAcceptor::from(tls)
+                    .accept(stream)
+                    .await
+                    .unwrap(),
+                false,
+            )
+            .await
         };
-        let mail = Mail { subject: "[lb1] s\r\nBcc: x".to_owned(), body: "one\n.\ntwo".to_owned() };
+        let mail = Mail {
+            subject: "[lb1] s\r\nBcc: x".to_owned(),
+            body: "one\n.\ntwo".to_owned(),
+        };
         let exchange = async { tokio::join!(send(&config, "lb1", &mail, Some(root)), server) };
         timeout(crate::testing::TIMEOUT, exchange).await.unwrap()
     }
 
     #[tokio::test]
     async fn content_cannot_add_headers_or_end_the_message() {
-        let config = MailConfig { helo: Some("here".to_owned()), ..config(&["a@x.org", "noc"]) };
+        let config = MailConfig {
+            helo: Some("here".to_owned()),
+            ..config(&["a@x.org", "noc"])
+        };
         let (result, mut received) = send_to_server(config, false).await;
         result.unwrap();
-        assert_eq!(received.extract_if(.., |line| line.starts_with("Date: ")).count(), 1);
+        assert_eq!(
+            received
+                .extract_if(.., |line| line.starts_with("Date: "))
+                .count(),
+            1
+        );
         let expected = [
             "EHLO here",
             "MAIL FROM:<root@lb1>",
@@ -168,7 +214,10 @@ mod tests {
     #[tokio::test]
     async fn rejected_recipient_fails_delivery() {
         let (result, received) = send_to_server(config(&["a@x.org", "unknown@x.org"]), false).await;
-        assert_eq!(result.unwrap_err().to_string(), "permanent error (550): no such user");
+        assert_eq!(
+            result.unwrap_err().to_string(),
+            "permanent error (550): no such user"
+        );
         assert_eq!(received[3..], ["RCPT TO:<unknown@x.org>", "QUIT"]);
     }
 
@@ -176,12 +225,26 @@ mod tests {
     async fn password_is_sent_only_after_starttls() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "secret\n").unwrap();
-        let login = Some(MailLogin { username: "user".to_owned(), password_file: file.path().to_owned() });
-        let config = MailConfig { starttls: true, login, ..config(&["a@x.org"]) };
+        let login = Some(MailLogin {
+            username: "user".to_owned(),
+            password_file: file.path().to_owned(),
+        });
+        let config = MailConfig {
+            starttls: true,
+            login,
+            ..config(&["a@x.org"])
+        };
 
         let (result, received) = send_to_server(config.clone(), true).await;
         result.unwrap();
-        assert_eq!(received[..3], ["EHLO lb1", "AUTH PLAIN AHVzZXIAc2VjcmV0", "MAIL FROM:<root@lb1>"]);
+        assert_eq!(
+            received[..3],
+            [
+                "EHLO lb1",
+                "AUTH PLAIN AHVzZXIAc2VjcmV0",
+                "MAIL FROM:<root@lb1>"
+            ]
+        );
 
         let (result, received) = send_to_server(config, false).await;
         assert!(result.is_err());

@@ -103,7 +103,10 @@ impl Notifier {
         config: &NotifyConfig,
         subjects: impl IntoIterator<Item = (Subject, InstanceNotify)>,
     ) -> Self {
-        let mut notifier = Self { node: node.to_owned(), ..Self::default() };
+        let mut notifier = Self {
+            node: node.to_owned(),
+            ..Self::default()
+        };
         notifier.reconfigure(config, subjects);
         notifier
     }
@@ -125,7 +128,9 @@ impl Notifier {
             (state.config, state.removed) = (config, false);
         }
         if config.fifo_on_reload {
-            self.current_states().iter().for_each(|event| self.write_event(event));
+            self.current_states()
+                .iter()
+                .for_each(|event| self.write_event(event));
         }
         for event in std::mem::take(&mut self.early_events) {
             self.handle_vrrp(event);
@@ -145,19 +150,28 @@ impl Notifier {
             Input::Service(change) => self.handle_service(change),
             Input::Stopped => {
                 for event in self.current_states() {
-                    self.handle_vrrp(Event { kind: EventKind::Stop, ..event });
+                    self.handle_vrrp(Event {
+                        kind: EventKind::Stop,
+                        ..event
+                    });
                 }
             }
-            Input::ScriptFinished(queue) => match self.queues.get_mut(&queue).and_then(VecDeque::pop_front) {
-                Some(run) => self.actions.push(Action::Run(queue, run)),
-                None => drop(self.queues.remove(&queue)),
-            },
+            Input::ScriptFinished(queue) => {
+                match self.queues.get_mut(&queue).and_then(VecDeque::pop_front) {
+                    Some(run) => self.actions.push(Action::Run(queue, run)),
+                    None => drop(self.queues.remove(&queue)),
+                }
+            }
         }
         std::mem::take(&mut self.actions)
     }
 
     fn current_states(&self) -> Vec<Event> {
-        self.subjects.values().filter(|state| !state.removed).filter_map(|state| state.last_event.clone()).collect()
+        self.subjects
+            .values()
+            .filter(|state| !state.removed)
+            .filter_map(|state| state.last_event.clone())
+            .collect()
     }
 
     fn handle_vrrp(&mut self, mut event: Event) {
@@ -169,20 +183,32 @@ impl Notifier {
         };
         let (trigger, is_transition) = (script_trigger(event.kind), event.kind.is_transition());
         // Without `notify_deleted`, keepalived reports a removal as FAULT, but does not run `notify_fault`.
-        if event.kind == EventKind::Deleted && !state.config.scripts.contains_key(&NotifyTrigger::Deleted) {
-            if state.last_event.as_ref().is_some_and(|last| last.kind == EventKind::Fault) {
+        if event.kind == EventKind::Deleted
+            && !state.config.scripts.contains_key(&NotifyTrigger::Deleted)
+        {
+            if state
+                .last_event
+                .as_ref()
+                .is_some_and(|last| last.kind == EventKind::Fault)
+            {
                 return;
             }
             event.kind = EventKind::Fault;
         }
         match &mut state.last_event {
-            Some(last) if !is_transition => (last.priority, last.token) = (event.priority, event.token),
+            Some(last) if !is_transition => {
+                (last.priority, last.token) = (event.priority, event.token)
+            }
             last => *last = Some(event.clone()),
         }
         let config = state.config.clone();
         let should_mail = is_transition
             && config.mail
-            && self.config.mail.as_ref().is_some_and(|mail| mail.faults || event.kind != EventKind::Fault)
+            && self
+                .config
+                .mail
+                .as_ref()
+                .is_some_and(|mail| mail.faults || event.kind != EventKind::Fault)
             && state.last_mailed.replace(event.kind) != Some(event.kind);
         if trigger.is_some() || config.priority_changes {
             self.write_event(&event);
@@ -192,52 +218,102 @@ impl Notifier {
         }
 
         let queue = QueueId::Vip(event.subject.clone());
-        let script_run = |command| ScriptRun { command, token: event.token, lease: required_lease(&event) };
-        if let Some(run) = trigger.and_then(|trigger| config.scripts.get(&trigger)).cloned().map(script_run) {
+        let script_run = |command| ScriptRun {
+            command,
+            token: event.token,
+            lease: required_lease(&event),
+        };
+        if let Some(run) = trigger
+            .and_then(|trigger| config.scripts.get(&trigger))
+            .cloned()
+            .map(script_run)
+        {
             // MASTER_RX_LOWER_PRI repeats with every advertisement, so one queued run is enough.
-            if is_transition || self.queues.get(&queue).is_none_or(|waiting| !waiting.contains(&run)) {
+            if is_transition
+                || self
+                    .queues
+                    .get(&queue)
+                    .is_none_or(|waiting| !waiting.contains(&run))
+            {
                 self.enqueue(queue.clone(), run);
             }
         }
-        if is_transition && let Some(mut command) = config.scripts.get(&NotifyTrigger::Any).cloned() {
+        if is_transition && let Some(mut command) = config.scripts.get(&NotifyTrigger::Any).cloned()
+        {
             command.argv.extend(script_arguments(&event));
             self.enqueue(queue, script_run(command));
         }
     }
 
-    fn handle_service(&mut self, ServiceChange { service, server, up, script, mail }: ServiceChange) {
+    fn handle_service(
+        &mut self,
+        ServiceChange {
+            service,
+            server,
+            up,
+            script,
+            mail,
+        }: ServiceChange,
+    ) {
         let state = if up { "UP" } else { "DOWN" };
         let (line, subject) = match &server {
             Some(server) => (
                 format!("RS {server} {service} {state}\n"),
                 format!("Realserver {server} of virtual server {service} - {state}"),
             ),
-            None => (format!("VS {service} {state}\n"), format!("Virtualserver {service} - {state}")),
+            None => (
+                format!("VS {service} {state}\n"),
+                format!("Virtualserver {service} - {state}"),
+            ),
         };
         self.write(FifoTopic::Services, line, None);
         if let Some(body) = mail {
             self.mail(Mail { subject, body });
         }
         if let Some(command) = script {
-            self.enqueue(QueueId::Service(service, server), ScriptRun { command, token: None, lease: None });
+            self.enqueue(
+                QueueId::Service(service, server),
+                ScriptRun {
+                    command,
+                    token: None,
+                    lease: None,
+                },
+            );
         }
     }
 
     fn write_event(&mut self, event: &Event) {
         let [subject_type, name, kind, priority] = script_arguments(event);
-        self.write(FifoTopic::Vips, format!("{subject_type} \"{name}\" {kind} {priority}\n"), required_lease(event));
+        self.write(
+            FifoTopic::Vips,
+            format!("{subject_type} \"{name}\" {kind} {priority}\n"),
+            required_lease(event),
+        );
     }
 
     fn write(&mut self, topic: FifoTopic, line: String, lease: Option<RequiredLease>) {
-        if self.config.fifos.iter().any(|fifo| fifo.topic.is_none_or(|wanted| wanted == topic)) {
+        if self
+            .config
+            .fifos
+            .iter()
+            .any(|fifo| fifo.topic.is_none_or(|wanted| wanted == topic))
+        {
             self.actions.push(Action::Write(topic, line, lease));
         }
     }
 
     fn mail(&mut self, Mail { subject, body }: Mail) {
-        let Some(config) = &self.config.mail else { return };
-        let subject = format!("[{}] {subject}", config.name.as_deref().unwrap_or(&self.node));
-        self.actions.push(Action::Mail(Mail { subject, body: format!("=> {body} <=") }));
+        let Some(config) = &self.config.mail else {
+            return;
+        };
+        let subject = format!(
+            "[{}] {subject}",
+            config.name.as_deref().unwrap_or(&self.node)
+        );
+        self.actions.push(Action::Mail(Mail {
+            subject,
+            body: format!("=> {body} <="),
+        }));
     }
 
     fn enqueue(&mut self, queue: QueueId, run: ScriptRun) {
@@ -248,7 +324,8 @@ impl Notifier {
         };
         waiting.push_back(run);
         if waiting.len() > MAX_QUEUED_SCRIPTS {
-            self.actions.extend(waiting.pop_front().map(|run| Action::Dropped(queue, run)));
+            self.actions
+                .extend(waiting.pop_front().map(|run| Action::Dropped(queue, run)));
         }
     }
 }
@@ -269,9 +346,16 @@ fn script_trigger(kind: EventKind) -> Option<NotifyTrigger> {
 fn required_lease(event: &Event) -> Option<RequiredLease> {
     match event.kind {
         EventKind::Master | EventKind::MasterRxLowerPri | EventKind::MasterPriority => {
-            Some(RequiredLease { subject: event.subject.clone(), token: event.token })
+            Some(RequiredLease {
+                subject: event.subject.clone(),
+                token: event.token,
+            })
         }
-        EventKind::Backup | EventKind::BackupPriority | EventKind::Fault | EventKind::Stop | EventKind::Deleted => None,
+        EventKind::Backup
+        | EventKind::BackupPriority
+        | EventKind::Fault
+        | EventKind::Stop
+        | EventKind::Deleted => None,
     }
 }
 
@@ -281,16 +365,25 @@ fn script_arguments(event: &Event) -> [String; 4] {
         Subject::Instance(name) => ("INSTANCE", name),
         Subject::SyncGroup(name) => ("GROUP", name),
     };
-    [subject_type.to_owned(), name.clone(), event.kind.to_string(), event.priority.to_string()]
+    [
+        subject_type.to_owned(),
+        name.clone(),
+        event.kind.to_string(),
+        event.priority.to_string(),
+    ]
 }
 
 fn transition_mail(Event { subject, kind, .. }: &Event) -> Mail {
     let body = match (subject, kind) {
         (Subject::Instance(_), EventKind::Deleted) => "VRRP Deleted at reload".to_owned(),
         (Subject::Instance(_), EventKind::Stop) => "VRRP Instance stopping".to_owned(),
-        (Subject::Instance(_), EventKind::Master) => "VRRP Instance is now owning VRRP VIPs".to_owned(),
+        (Subject::Instance(_), EventKind::Master) => {
+            "VRRP Instance is now owning VRRP VIPs".to_owned()
+        }
         (Subject::Instance(_), _) => "VRRP Instance is no longer owning VRRP VIPs".to_owned(),
-        (Subject::SyncGroup(_), EventKind::Stop) => "All VRRP group instances are now stopping".to_owned(),
+        (Subject::SyncGroup(_), EventKind::Stop) => {
+            "All VRRP group instances are now stopping".to_owned()
+        }
         (Subject::SyncGroup(_), _) => format!("All VRRP group instances are now in {kind} state"),
     };
     let summary = if *kind == EventKind::Deleted {

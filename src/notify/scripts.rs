@@ -53,10 +53,17 @@ impl ScriptRunner {
         let rules = run.command.rules;
         let (time_limit, background_slots) = match rules {
             ScriptRules::Native => (time_limit, self.overdue_slots.clone()),
-            ScriptRules::Keepalived { .. } => (CONCURRENT_SCRIPT_HEAD_START, self.concurrent_slots.clone()),
+            ScriptRules::Keepalived { .. } => {
+                (CONCURRENT_SCRIPT_HEAD_START, self.concurrent_slots.clone())
+            }
         };
         let service_slots = self.service_slots.clone();
-        let script = run_script(queue.clone(), run, self.leases.clone(), self.stopping.subscribe());
+        let script = run_script(
+            queue.clone(),
+            run,
+            self.leases.clone(),
+            self.stopping.subscribe(),
+        );
         self.tasks.spawn(async move {
             let _slot = match &queue {
                 QueueId::Service(..) => service_slots.acquire().await.ok(),
@@ -96,14 +103,30 @@ impl ScriptRunner {
     /// Waits briefly for the scripts that no longer block their queue.
     pub async fn wait_for_background(&self) {
         let overdue = self.overdue_slots.acquire_many(MAX_OVERDUE_SCRIPTS.into());
-        let concurrent = self.concurrent_slots.acquire_many(MAX_CONCURRENT_SCRIPTS.into());
-        timeout(STOP_GRACE * 2, join(overdue, concurrent)).await.ok();
+        let concurrent = self
+            .concurrent_slots
+            .acquire_many(MAX_CONCURRENT_SCRIPTS.into());
+        timeout(STOP_GRACE * 2, join(overdue, concurrent))
+            .await
+            .ok();
     }
 }
 
-async fn run_script(queue: QueueId, run: ScriptRun, leases: LeaseTracker, mut stopping: watch::Receiver<bool>) {
-    let ScriptRun { command, token, lease } = &run;
-    let variables: Vec<_> = token.iter().map(|token| (TOKEN_VARIABLE, token.to_string())).collect();
+async fn run_script(
+    queue: QueueId,
+    run: ScriptRun,
+    leases: LeaseTracker,
+    mut stopping: watch::Receiver<bool>,
+) {
+    let ScriptRun {
+        command,
+        token,
+        lease,
+    } = &run;
+    let variables: Vec<_> = token
+        .iter()
+        .map(|token| (TOKEN_VARIABLE, token.to_string()))
+        .collect();
     let grace_expired = async {
         stopping.wait_for(|stopping| *stopping).await.ok();
         sleep(STOP_GRACE).await;
@@ -120,18 +143,31 @@ async fn run_script(queue: QueueId, run: ScriptRun, leases: LeaseTracker, mut st
         () = grace_expired => return tracing::error!(subject = %queue, %command, "notify script killed at shutdown"),
     };
     match result {
-        Ok(None) => tracing::warn!(subject = %queue, %command, token, "notify script skipped: its lease has ended"),
-        Ok(Some(status)) if status.success() => tracing::debug!(subject = %queue, %command, "notify script finished"),
-        Ok(Some(status)) => tracing::warn!(subject = %queue, %command, %status, "notify script failed"),
-        Err(error) => tracing::error!(subject = %queue, %command, %error, "cannot run notify script"),
+        Ok(None) => {
+            tracing::warn!(subject = %queue, %command, token, "notify script skipped: its lease has ended")
+        }
+        Ok(Some(status)) if status.success() => {
+            tracing::debug!(subject = %queue, %command, "notify script finished")
+        }
+        Ok(Some(status)) => {
+            tracing::warn!(subject = %queue, %command, %status, "notify script failed")
+        }
+        Err(error) => {
+            tracing::error!(subject = %queue, %command, %error, "cannot run notify script")
+        }
     }
 }
 
 /// Runs the `startup` or `shutdown` script, if configured. A failure is only logged.
 pub async fn run_lifecycle_script(phase: &str, script: Option<&LifecycleScript>) {
-    let Some(LifecycleScript { command, timeout }) = script else { return };
+    let Some(LifecycleScript { command, timeout }) = script else {
+        return;
+    };
     tracing::info!(phase, %command, "running lifecycle script");
-    if let Err(error) = privsep::run_script(Job::new(command.clone(), *timeout, Output::Discard)).await.into_result() {
+    if let Err(error) = privsep::run_script(Job::new(command.clone(), *timeout, Output::Discard))
+        .await
+        .into_result()
+    {
         tracing::error!(phase, %error, "lifecycle script failed");
     }
 }

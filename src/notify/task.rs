@@ -22,7 +22,10 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(4);
 enum Request {
     Notify(Input),
     Reload(Arc<Config>, Vec<Fifo>),
-    Finish { stopped: bool, done: oneshot::Sender<()> },
+    Finish {
+        stopped: bool,
+        done: oneshot::Sender<()>,
+    },
 }
 
 /// Sends requests to the notification thread.
@@ -36,7 +39,11 @@ impl NotifyHandle {
         leases: LeaseTracker,
         mail_queue: mpsc::Sender<(MailConfig, Mail)>,
     ) -> io::Result<Self> {
-        let open = |fifo| Fifo::open(fifo).inspect_err(|error| tracing::error!(%error, "FIFO disabled")).ok();
+        let open = |fifo| {
+            Fifo::open(fifo)
+                .inspect_err(|error| tracing::error!(%error, "FIFO disabled"))
+                .ok()
+        };
         let task = NotifyTask {
             config: config.clone(),
             notifier: Notifier::new(&config.node.name, &config.notify, local_subjects(config)),
@@ -60,14 +67,24 @@ impl NotifyHandle {
 
     /// Queues a service change. Waits for space, because any number of real servers can fail at once.
     pub async fn send_service_change(&self, change: ServiceChange) {
-        if self.0.send(Request::Notify(Input::Service(change))).await.is_err() {
+        if self
+            .0
+            .send(Request::Notify(Input::Service(change)))
+            .await
+            .is_err()
+        {
             tracing::warn!("service notification dropped: the notification thread has stopped");
         }
     }
 
     /// Switches to a new configuration and its FIFOs.
     pub async fn reload(&self, config: &Arc<Config>, fifos: Vec<Fifo>) {
-        if self.0.send(Request::Reload(config.clone(), fifos)).await.is_err() {
+        if self
+            .0
+            .send(Request::Reload(config.clone(), fifos))
+            .await
+            .is_err()
+        {
             tracing::error!("cannot reload notifications: the notification thread has stopped");
         }
     }
@@ -86,8 +103,14 @@ impl NotifyHandle {
 /// The instances and sync groups that can run on this node, with their notification settings.
 fn local_subjects(config: &Config) -> impl Iterator<Item = (Subject, InstanceNotify)> {
     let is_local = |name: &GroupName| config.local_instance(name).is_some();
-    let instances = config.instances.iter().filter(move |(name, _)| is_local(name));
-    let groups = config.sync_groups.iter().filter(move |(_, group)| group.instances.iter().any(is_local));
+    let instances = config
+        .instances
+        .iter()
+        .filter(move |(name, _)| is_local(name));
+    let groups = config
+        .sync_groups
+        .iter()
+        .filter(move |(_, group)| group.instances.iter().any(is_local));
     instances
         .map(|(name, instance)| (Subject::Instance(name.clone()), instance.notify.clone()))
         .chain(groups.map(|(name, group)| (Subject::SyncGroup(name.clone()), group.notify.clone())))
@@ -143,13 +166,17 @@ impl NotifyTask {
         process::terminate_all(std::mem::take(&mut self.fifo_readers), STOP_GRACE).await;
         self.fifos = fifos;
         self.start_fifo_readers().await;
-        let actions = self.notifier.reconfigure(&self.config.notify, local_subjects(&self.config));
+        let actions = self
+            .notifier
+            .reconfigure(&self.config.notify, local_subjects(&self.config));
         self.perform(actions).await;
     }
 
     async fn start_fifo_readers(&mut self) {
         for fifo in &self.config.notify.fifos {
-            let Some(mut command) = fifo.script.clone() else { continue };
+            let Some(mut command) = fifo.script.clone() else {
+                continue;
+            };
             command.argv.push(fifo.path.display().to_string());
             match process::start(&command, &[], self.config.notify.timeout).await {
                 Ok(reader) => self.fifo_readers.push(reader),
@@ -161,19 +188,29 @@ impl NotifyTask {
     async fn perform(&mut self, actions: Vec<Action>) {
         for action in actions {
             match action {
-                Action::Run(queue, run) => self.scripts.start(queue, run, self.config.notify.timeout),
+                Action::Run(queue, run) => {
+                    self.scripts.start(queue, run, self.config.notify.timeout)
+                }
                 Action::Write(topic, line, lease) => {
                     if self.leases.permits(lease.as_ref()).await {
-                        self.fifos.iter_mut().for_each(|fifo| fifo.write(topic, &line));
+                        self.fifos
+                            .iter_mut()
+                            .for_each(|fifo| fifo.write(topic, &line));
                     } else {
-                        tracing::warn!(line = line.trim_end(), "FIFO line skipped: its lease has ended");
+                        tracing::warn!(
+                            line = line.trim_end(),
+                            "FIFO line skipped: its lease has ended"
+                        );
                     }
                 }
                 Action::Mail(mail) => {
                     if let Some(config) = self.config.notify.mail.clone()
                         && let Err(error) = self.mail_queue.try_send((config, mail))
                     {
-                        tracing::error!(subject = error.into_inner().1.subject, "mail dropped: queue full");
+                        tracing::error!(
+                            subject = error.into_inner().1.subject,
+                            "mail dropped: queue full"
+                        );
                     }
                 }
                 Action::Dropped(queue, run) => {
@@ -197,17 +234,35 @@ mod tests {
     use tokio::time::sleep;
 
     fn event(kind: EventKind) -> Event {
-        Event { subject: Subject::Instance("web".to_owned()), kind, priority: 100, token: Some(7) }
+        Event {
+            subject: Subject::Instance("web".to_owned()),
+            kind,
+            priority: 100,
+            token: Some(7),
+        }
     }
 
-    fn start_thread(config: &Arc<Config>, lease_events: std::sync::mpsc::Receiver<LeaseEvent>) -> NotifyHandle {
-        NotifyHandle::start(config, LeaseTracker::new(lease_events, || ()), mpsc::channel(1).0).unwrap()
+    fn start_thread(
+        config: &Arc<Config>,
+        lease_events: std::sync::mpsc::Receiver<LeaseEvent>,
+    ) -> NotifyHandle {
+        NotifyHandle::start(
+            config,
+            LeaseTracker::new(lease_events, || ()),
+            mpsc::channel(1).0,
+        )
+        .unwrap()
     }
 
     /// Starts the thread with a lease for `web` that is valid until `deadline`.
-    fn start(cluster: &str, deadline: LeaseInstant) -> (NotifyHandle, std::sync::mpsc::Sender<LeaseEvent>) {
+    fn start(
+        cluster: &str,
+        deadline: LeaseInstant,
+    ) -> (NotifyHandle, std::sync::mpsc::Sender<LeaseEvent>) {
         let (leases, lease_events) = std::sync::mpsc::channel();
-        leases.send(LeaseEvent::Acquired(Subject::Instance("web".to_owned()), 7)).unwrap();
+        leases
+            .send(LeaseEvent::Acquired(Subject::Instance("web".to_owned()), 7))
+            .unwrap();
         leases.send(LeaseEvent::Renewed(deadline)).unwrap();
         (start_thread(&resolve_config(cluster), lease_events), leases)
     }
@@ -217,18 +272,29 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         fs::write(&log, "").unwrap();
-        let run = |line: &str| format!("{{ command = [\"/bin/sh\", \"-c\", \"{line} >> {}\"] }}", log.display());
+        let run = |line: &str| {
+            format!(
+                "{{ command = [\"/bin/sh\", \"-c\", \"{line} >> {}\"] }}",
+                log.display()
+            )
+        };
         let cluster = format!(
             "[notify]\ntimeout = \"2s\"\n[vip.web]\ninterface = \"eth0\"\nvrid = 1\naddresses = [\"203.0.113.10/24\"]\n\
              notify = {{ master = {}, backup = {} }}\n",
-            run(&format!("while [ -e {0} ] && [ ! -s {0} ]; do sleep 0.05; done; echo promoted", log.display())),
+            run(&format!(
+                "while [ -e {0} ] && [ ! -s {0} ]; do sleep 0.05; done; echo promoted",
+                log.display()
+            )),
             run("echo demoted")
         );
         let (handle, _leases) = start(&cluster, LeaseInstant::now() + TIMEOUT);
         for kind in [EventKind::Master, EventKind::Backup] {
             handle.send(event(kind));
         }
-        wait_until("both scripts finish", async || fs::read_to_string(&log).unwrap() == "demoted\npromoted\n").await;
+        wait_until("both scripts finish", async || {
+            fs::read_to_string(&log).unwrap() == "demoted\npromoted\n"
+        })
+        .await;
     }
 
     #[tokio::test]
@@ -250,18 +316,27 @@ mod tests {
             done.display(),
             dir.path().display()
         );
-        let node = "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\nkeepalived_config = 'k.conf'\n";
+        let node =
+            "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\nkeepalived_config = 'k.conf'\n";
         let files = MemoryFiles::from_iter([("hamesh.toml", node), ("k.conf", &conf)]);
         let mut config = load_from(files, Path::new("hamesh.toml")).unwrap();
         config.notify.timeout = TIMEOUT * 10;
         let (leases, lease_events) = std::sync::mpsc::channel();
-        leases.send(LeaseEvent::Acquired(Subject::Instance("web".to_owned()), 7)).unwrap();
-        leases.send(LeaseEvent::Renewed(LeaseInstant::now() + TIMEOUT)).unwrap();
+        leases
+            .send(LeaseEvent::Acquired(Subject::Instance("web".to_owned()), 7))
+            .unwrap();
+        leases
+            .send(LeaseEvent::Renewed(LeaseInstant::now() + TIMEOUT))
+            .unwrap();
         let handle = start_thread(&Arc::new(config), lease_events);
         for kind in [EventKind::Backup, EventKind::Master] {
             handle.send(event(kind));
         }
-        wait_until("the BACKUP script sees the effect of the MASTER script", async || done.exists()).await;
+        wait_until(
+            "the BACKUP script sees the effect of the MASTER script",
+            async || done.exists(),
+        )
+        .await;
     }
 
     /// After a freeze, the notification thread can run before the lease thread.
@@ -283,20 +358,41 @@ notify.master_rx_lower_pri = {{ command = ["/bin/sh", "-c", "echo LOWER >>$0", {
                 cluster += &format!("[notify]\nfifo = [{{ path = {fifo:?} }}]\n");
             }
             let (handle, leases) = start(&cluster, LeaseInstant::now());
-            for kind in [EventKind::Master, EventKind::MasterRxLowerPri, EventKind::Backup] {
+            for kind in [
+                EventKind::Master,
+                EventKind::MasterRxLowerPri,
+                EventKind::Backup,
+            ] {
                 handle.send(event(kind));
             }
             sleep(Duration::from_millis(200)).await;
             assert!(!log.exists(), "a script ran after the deadline");
 
-            let outcome =
-                if renewed { LeaseEvent::Renewed(LeaseInstant::now() + TIMEOUT) } else { LeaseEvent::ReleasedAll };
+            let outcome = if renewed {
+                LeaseEvent::Renewed(LeaseInstant::now() + TIMEOUT)
+            } else {
+                LeaseEvent::ReleasedAll
+            };
             leases.send(outcome).unwrap();
             let calls = || fs::read_to_string(&log).unwrap_or_default();
-            wait_until("the BACKUP script runs", async || calls().ends_with("BACKUP\n")).await;
-            assert_eq!(calls(), if renewed { "MASTER\nLOWER\nBACKUP\n" } else { "BACKUP\n" });
+            wait_until("the BACKUP script runs", async || {
+                calls().ends_with("BACKUP\n")
+            })
+            .await;
+            assert_eq!(
+                calls(),
+                if renewed {
+                    "MASTER\nLOWER\nBACKUP\n"
+                } else {
+                    "BACKUP\n"
+                }
+            );
             if with_fifo {
-                let first = BufReader::new(fs::File::open(&fifo).unwrap()).lines().next().unwrap().unwrap();
+                let first = BufReader::new(fs::File::open(&fifo).unwrap())
+                    .lines()
+                    .next()
+                    .unwrap()
+                    .unwrap();
                 assert_eq!(first.contains("MASTER"), renewed, "{first}");
             }
         }

@@ -36,7 +36,10 @@ pub fn attach() -> io::Result<()> {
 }
 
 fn supervisor() -> io::Result<BorrowedFd<'static>> {
-    SUPERVISOR.get().map(AsFd::as_fd).ok_or_else(|| io::Error::other("this process has no supervisor"))
+    SUPERVISOR
+        .get()
+        .map(AsFd::as_fd)
+        .ok_or_else(|| io::Error::other("this process has no supervisor"))
 }
 
 fn is_supervised() -> bool {
@@ -103,7 +106,10 @@ pub async fn run_script(job: Job) -> Completion {
         return process::run(&job).await;
     }
     // The limit applies once to the lookups of user and path, and once to the process.
-    let reply_limit = job.time_limit.saturating_mul(2).saturating_add(SCRIPT_REPLY_MARGIN);
+    let reply_limit = job
+        .time_limit
+        .saturating_mul(2)
+        .saturating_add(SCRIPT_REPLY_MARGIN);
     match timeout(reply_limit, call(&Request::Run(job))).await {
         Ok(Ok(completion)) => completion,
         Ok(Err(error)) => Completion::not_started(error),
@@ -115,7 +121,9 @@ pub async fn run_script(job: Job) -> Completion {
 pub fn open_file(path: &Path) -> io::Result<File> {
     match crate::kernel::files::open_regular(path) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied && is_supervised() => {
-            Ok(request_descriptor(&Request::OpenFile(path.to_owned()))?.0.into())
+            Ok(request_descriptor(&Request::OpenFile(path.to_owned()))?
+                .0
+                .into())
         }
         result => result,
     }
@@ -134,7 +142,9 @@ pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
 pub fn enable_realtime(priority: i32) {
     let thread = rustix::thread::gettid().as_raw_nonzero().get();
     let result = match realtime::schedule(thread, priority) {
-        Err(_) if is_supervised() => call_blocking::<()>(&Request::Realtime { thread, priority }).map(drop),
+        Err(_) if is_supervised() => {
+            call_blocking::<()>(&Request::Realtime { thread, priority }).map(drop)
+        }
         result => result,
     };
     if let Err(error) = result {

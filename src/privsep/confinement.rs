@@ -2,11 +2,15 @@
 
 use hamesh_raft::command::Role;
 use nix::unistd::{Gid, Uid, User, setgroups, setresgid, setresuid};
-use rustix::fs::{Access, AtFlags, CWD, Dir, FileType, Mode, OFlags, accessat, chownat, fstat, openat};
-use rustix::process::{DumpableBehavior, Signal, set_dumpable_behavior, set_parent_process_death_signal};
+use rustix::fs::{
+    Access, AtFlags, CWD, Dir, FileType, Mode, OFlags, accessat, chownat, fstat, openat,
+};
+use rustix::process::{
+    DumpableBehavior, Signal, set_dumpable_behavior, set_parent_process_death_signal,
+};
 use rustix::thread::{
-    CapabilitySet, CapabilitySets, capabilities, remove_capability_from_bounding_set, set_capabilities,
-    set_keep_capabilities, set_no_new_privs,
+    CapabilitySet, CapabilitySets, capabilities, remove_capability_from_bounding_set,
+    set_capabilities, set_keep_capabilities, set_no_new_privs,
 };
 use std::fs::DirBuilder;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -43,7 +47,13 @@ pub fn confine(role: Role, data_dir: &Path, runtime_dir: &Path) -> io::Result<Co
     let mut opened = Vec::new();
     let mut prepare = |path: &Path, flags| {
         let directory = prepare_directory(path, flags, account).map_err(|error| {
-            io::Error::new(error.kind(), format!("cannot give {} to the daemon's user: {error}", path.display()))
+            io::Error::new(
+                error.kind(),
+                format!(
+                    "cannot give {} to the daemon's user: {error}",
+                    path.display()
+                ),
+            )
         });
         directory.map(|directory| opened.push((path.to_owned(), directory)))
     };
@@ -70,7 +80,14 @@ pub fn confine(role: Role, data_dir: &Path, runtime_dir: &Path) -> io::Result<Co
         setresuid(user, user, user)?;
     }
     kept &= permitted;
-    set_capabilities(None, CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() })?;
+    set_capabilities(
+        None,
+        CapabilitySets {
+            effective: kept,
+            permitted: kept,
+            inheritable: CapabilitySet::empty(),
+        },
+    )?;
     set_no_new_privs(true)?;
     // A change of user resets both settings.
     set_dumpable_behavior(DumpableBehavior::Dumpable)?;
@@ -78,20 +95,30 @@ pub fn confine(role: Role, data_dir: &Path, runtime_dir: &Path) -> io::Result<Co
 
     opened.retain(|(path, _)| accessat(CWD, path, Access::EXISTS, AtFlags::EACCESS).is_err());
     HIDDEN_DIRECTORIES.get_or_init(|| opened);
-    Ok(if Uid::effective().is_root() { Confinement::StillRoot } else { Confinement::Complete })
+    Ok(if Uid::effective().is_root() {
+        Confinement::StillRoot
+    } else {
+        Confinement::Complete
+    })
 }
 
 /// Returns a path by which the daemon can reach one of its directories or a file in it, even below a directory that it
 /// may not enter. Other paths are returned unchanged.
 pub fn reachable_path(path: &Path) -> PathBuf {
-    let alias =
-        aliases().find_map(|(directory, alias)| Some((PathBuf::from(alias), path.strip_prefix(directory).ok()?)));
-    alias.map_or_else(|| path.to_owned(), |(alias, rest)| alias.iter().chain(rest).collect())
+    let alias = aliases().find_map(|(directory, alias)| {
+        Some((PathBuf::from(alias), path.strip_prefix(directory).ok()?))
+    });
+    alias.map_or_else(
+        || path.to_owned(),
+        |(alias, rest)| alias.iter().chain(rest).collect(),
+    )
 }
 
 /// Replaces the results of [`reachable_path`] in a message by the configured paths.
 pub fn restore_paths(message: String) -> String {
-    aliases().fold(message, |message, (path, alias)| message.replace(&alias, &path.to_string_lossy()))
+    aliases().fold(message, |message, (path, alias)| {
+        message.replace(&alias, &path.to_string_lossy())
+    })
 }
 
 fn aliases() -> impl Iterator<Item = (&'static PathBuf, String)> {
@@ -112,14 +139,23 @@ fn select_account(permitted: CapabilitySet) -> io::Result<Option<(Uid, Gid)>> {
     }
     let fallback = (Uid::from_raw(FALLBACK_ID), Gid::from_raw(FALLBACK_ID));
     // A static binary or a container may have no user database.
-    let (user, group) = User::from_name(USER_NAME).ok().flatten().map_or(fallback, |user| (user.uid, user.gid));
-    Ok((is_mapped("uid_map", user.as_raw())? && is_mapped("gid_map", group.as_raw())?).then_some((user, group)))
+    let (user, group) = User::from_name(USER_NAME)
+        .ok()
+        .flatten()
+        .map_or(fallback, |user| (user.uid, user.gid));
+    Ok(
+        (is_mapped("uid_map", user.as_raw())? && is_mapped("gid_map", group.as_raw())?)
+            .then_some((user, group)),
+    )
 }
 
 /// Whether this user namespace has `id`; see user_namespaces(7).
 fn is_mapped(map: &str, id: u32) -> io::Result<bool> {
     let contains_id = |line: &str| {
-        let fields = Vec::from_iter(line.split_whitespace().filter_map(|field| field.parse::<u32>().ok()));
+        let fields = Vec::from_iter(
+            line.split_whitespace()
+                .filter_map(|field| field.parse::<u32>().ok()),
+        );
         matches!(fields[..], [first, _, count] if id.checked_sub(first).is_some_and(|offset| offset < count))
     };
     match fs::read_to_string(Path::new("/proc/self").join(map)) {
@@ -130,14 +166,30 @@ fn is_mapped(map: &str, id: u32) -> io::Result<bool> {
 }
 
 /// Opens a directory, and transfers it and its files to `account`. Commands such as `hamesh join` create them as root.
-fn prepare_directory(path: &Path, flags: OFlags, account: Option<(Uid, Gid)>) -> io::Result<OwnedFd> {
-    let directory = openat(CWD, path, flags | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    let Some((user, group)) = account else { return Ok(directory) };
-    let (user, group) = (rustix::fs::Uid::from_raw(user.as_raw()), rustix::fs::Gid::from_raw(group.as_raw()));
+fn prepare_directory(
+    path: &Path,
+    flags: OFlags,
+    account: Option<(Uid, Gid)>,
+) -> io::Result<OwnedFd> {
+    let directory = openat(
+        CWD,
+        path,
+        flags | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
+    let Some((user, group)) = account else {
+        return Ok(directory);
+    };
+    let (user, group) = (
+        rustix::fs::Uid::from_raw(user.as_raw()),
+        rustix::fs::Gid::from_raw(group.as_raw()),
+    );
     for entry in Dir::read_from(&directory)? {
         let entry = entry?;
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let Ok(file) = openat(&directory, entry.file_name(), flags, Mode::empty()) else { continue };
+        let Ok(file) = openat(&directory, entry.file_name(), flags, Mode::empty()) else {
+            continue;
+        };
         let status = fstat(&file)?;
         // An earlier daemon must not obtain another file by leaving a link to it.
         let is_own_file = FileType::from_raw_mode(status.st_mode).is_file() && status.st_nlink == 1;
@@ -170,7 +222,8 @@ mod tests {
             Some((Uid::from_raw(FALLBACK_ID), Gid::from_raw(FALLBACK_ID))),
         )
         .unwrap();
-        let owners = ["data", "data/own", "first", "second", ""].map(|name| path(name).metadata().unwrap().uid());
+        let owners = ["data", "data/own", "first", "second", ""]
+            .map(|name| path(name).metadata().unwrap().uid());
         assert_eq!(owners, [FALLBACK_ID, FALLBACK_ID, 0, 0, 0]);
     }
 }

@@ -2,8 +2,8 @@
 
 use crate::model::serial_error::SerialError;
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -21,13 +21,21 @@ pub struct Listener(UnixStream);
 impl Listener {
     /// Also returns the other end, which becomes the daemon's standard input.
     pub fn new() -> io::Result<(Self, OwnedFd)> {
-        let (own, other) = socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+        let (own, other) = socketpair(
+            AddressFamily::UNIX,
+            SocketType::STREAM,
+            SocketFlags::CLOEXEC,
+            None,
+        )?;
         Ok((Self(Connection::new(own.into())?.0), other))
     }
 
     /// Waits for a connection. Fails with `UnexpectedEof` once the daemon has exited. Cancel safe.
     pub async fn accept(&self) -> io::Result<Connection> {
-        let descriptor = self.0.async_io(Interest::READABLE, || receive_descriptor(self.0.as_fd())).await?;
+        let descriptor = self
+            .0
+            .async_io(Interest::READABLE, || receive_descriptor(self.0.as_fd()))
+            .await?;
         Connection::new(descriptor.into())
     }
 }
@@ -50,8 +58,14 @@ impl Connection {
 
     /// Waits for one message.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        let (length, mut body) = (self.0.read_u32_le().await.map_err(explain_closure)?, Vec::new());
-        (&mut self.0).take(length.into()).read_to_end(&mut body).await?;
+        let (length, mut body) = (
+            self.0.read_u32_le().await.map_err(explain_closure)?,
+            Vec::new(),
+        );
+        (&mut self.0)
+            .take(length.into())
+            .read_to_end(&mut body)
+            .await?;
         decode(&body)
     }
 
@@ -63,7 +77,8 @@ impl Connection {
 
     /// Answers the last message.
     pub async fn reply<T: Serialize>(&mut self, result: io::Result<T>) -> io::Result<()> {
-        self.send(&result.map_err(|error| SerialError::from(&error))).await
+        self.send(&result.map_err(|error| SerialError::from(&error)))
+            .await
     }
 
     /// Answers the last message with a file descriptor.
@@ -102,21 +117,33 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
 pub(super) fn read_reply<T: DeserializeOwned>(mut stream: &BlockingStream) -> io::Result<T> {
     let (mut length, mut body) = ([0; 4], Vec::new());
     stream.read_exact(&mut length).map_err(explain_closure)?;
-    stream.take(u32::from_le_bytes(length).into()).read_to_end(&mut body)?;
+    stream
+        .take(u32::from_le_bytes(length).into())
+        .read_to_end(&mut body)?;
     Ok(decode::<Result<T, SerialError>>(&body)??)
 }
 
 fn explain_closure(error: io::Error) -> io::Error {
     if error.kind() == ErrorKind::UnexpectedEof {
-        io::Error::new(error.kind(), "the connection between the daemon and its supervisor was closed")
+        io::Error::new(
+            error.kind(),
+            "the connection between the daemon and its supervisor was closed",
+        )
     } else {
         error
     }
 }
 
 /// A descriptor travels with one byte of data, so concurrent senders do not interleave.
-pub(super) fn send_descriptor(socket: BorrowedFd<'_>, descriptor: BorrowedFd<'_>, flags: SendFlags) -> io::Result<()> {
-    let (descriptors, mut space) = ([descriptor], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+pub(super) fn send_descriptor(
+    socket: BorrowedFd<'_>,
+    descriptor: BorrowedFd<'_>,
+    flags: SendFlags,
+) -> io::Result<()> {
+    let (descriptors, mut space) = (
+        [descriptor],
+        [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))],
+    );
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
     rustix::io::retry_on_intr(|| sendmsg(socket, &[IoSlice::new(&[0])], &mut control, flags))?;
@@ -124,14 +151,28 @@ pub(super) fn send_descriptor(socket: BorrowedFd<'_>, descriptor: BorrowedFd<'_>
 }
 
 pub(super) fn receive_descriptor(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-    let (mut byte, mut space) = ([0], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+    let (mut byte, mut space) = (
+        [0],
+        [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))],
+    );
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let receive = || recvmsg(socket, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC);
+    let receive = || {
+        recvmsg(
+            socket,
+            &mut [IoSliceMut::new(&mut byte)],
+            &mut control,
+            RecvFlags::CMSG_CLOEXEC,
+        )
+    };
     if rustix::io::retry_on_intr(receive)?.bytes == 0 {
         return Err(explain_closure(ErrorKind::UnexpectedEof.into()));
     }
     let descriptor = control.drain().find_map(|message| {
-        if let RecvAncillaryMessage::ScmRights(mut descriptors) = message { descriptors.next() } else { None }
+        if let RecvAncillaryMessage::ScmRights(mut descriptors) = message {
+            descriptors.next()
+        } else {
+            None
+        }
     });
     // The kernel drops a descriptor that would exceed the receiver's limit.
     descriptor.ok_or_else(|| io::Error::from_raw_os_error(libc::EMFILE))

@@ -13,8 +13,8 @@ mod protocol;
 mod reports;
 
 pub use client::{
-    attach, call, call_blocking, connect, enable_realtime, exchange_heartbeats, is_supervisor_responsive,
-    list_command_lines, open_file, request_descriptor, run_script,
+    attach, call, call_blocking, connect, enable_realtime, exchange_heartbeats,
+    is_supervisor_responsive, list_command_lines, open_file, request_descriptor, run_script,
 };
 pub use confinement::{Confinement, confine, reachable_path, restore_paths};
 pub use connection::{Connection, Listener};

@@ -56,7 +56,11 @@ impl ReportWriter {
 
     fn new(socket: UnixStream) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
-        Ok(Self { socket, backlog: VecDeque::new(), next_heartbeat: LeaseInstant::default() })
+        Ok(Self {
+            socket,
+            backlog: VecDeque::new(),
+            next_heartbeat: LeaseInstant::default(),
+        })
     }
 
     /// Writes a report, or queues it if the supervisor is behind.
@@ -79,7 +83,11 @@ impl ReportWriter {
 
     /// The time until [`Self::poll`] has work to do.
     pub fn timeout(&self, now: LeaseInstant) -> Duration {
-        if self.backlog.is_empty() { now.until(self.next_heartbeat) } else { BACKLOG_RETRY_INTERVAL }
+        if self.backlog.is_empty() {
+            now.until(self.next_heartbeat)
+        } else {
+            BACKLOG_RETRY_INTERVAL
+        }
     }
 
     fn flush(&mut self) {
@@ -105,7 +113,10 @@ pub struct ReportReader {
 impl ReportReader {
     /// `socket` must be non-blocking.
     pub fn new(socket: UnixStream) -> Self {
-        Self { socket, partial: Vec::new() }
+        Self {
+            socket,
+            partial: Vec::new(),
+        }
     }
 
     /// Passes every report that has arrived to `deliver`. Returns false if no further report can arrive.
@@ -132,12 +143,22 @@ mod tests {
     fn reports_beyond_the_socket_buffer_arrive_later_and_in_order() {
         let (sending, receiving) = UnixStream::pair().unwrap();
         receiving.set_nonblocking(true).unwrap();
-        let (mut writer, mut reader) = (ReportWriter::new(sending).unwrap(), ReportReader::new(receiving));
+        let (mut writer, mut reader) = (
+            ReportWriter::new(sending).unwrap(),
+            ReportReader::new(receiving),
+        );
         for token in 0..50_000 {
-            writer.send(&Report::Lease(LeaseEvent::Acquired(Subject::Instance("web".to_owned()), token)));
+            writer.send(&Report::Lease(LeaseEvent::Acquired(
+                Subject::Instance("web".to_owned()),
+                token,
+            )));
         }
         let (now, mut tokens, mut has_heartbeat) = (LeaseInstant::default(), Vec::new(), false);
-        assert_eq!(writer.timeout(now), BACKLOG_RETRY_INTERVAL, "the socket took all reports");
+        assert_eq!(
+            writer.timeout(now),
+            BACKLOG_RETRY_INTERVAL,
+            "the socket took all reports"
+        );
         while !has_heartbeat {
             writer.poll(now);
             assert!(reader.read(|report| match report {

@@ -2,7 +2,9 @@
 
 use super::inputs::Checked;
 use super::message::{NodeCheck, ServiceFailure, VipCheck};
-use super::rehearsal::{Outcome, find_address_users, running_position, test_services, test_trackers};
+use super::rehearsal::{
+    Outcome, find_address_users, running_position, test_services, test_trackers,
+};
 use crate::config::{Config, InstanceConfig, TrackTarget, diff, missing_interfaces};
 use crate::director::{DirectorStatus, InstanceChange};
 use crate::track::{TrackHandle, priority_delta};
@@ -15,35 +17,67 @@ use std::time::Duration;
 /// `director` and `trackers` describe the `old` configuration.
 pub async fn check_node(
     old: &Config,
-    Checked { config: new, scripts }: &Checked,
+    Checked {
+        config: new,
+        scripts,
+    }: &Checked,
     state: &State,
     director: &DirectorStatus,
     trackers: &TrackHandle,
 ) -> NodeCheck {
-    let (outcomes, failing_services, in_use) =
-        tokio::join!(test_trackers(old, new, scripts), test_services(old, new), find_address_users(old, new, state));
+    let (outcomes, failing_services, in_use) = tokio::join!(
+        test_trackers(old, new, scripts),
+        test_services(old, new),
+        find_address_users(old, new, state)
+    );
 
-    let served = director.instances.iter().filter(|(_, instance)| instance.gate_open);
-    let served = BTreeMap::from_iter(served.filter_map(|(name, _)| Some((name.as_str(), old.instances.get(name)?))));
-    let served_addresses = BTreeSet::from_iter(served.values().flat_map(|instance| instance.definition().addresses));
+    let served = director
+        .instances
+        .iter()
+        .filter(|(_, instance)| instance.gate_open);
+    let served = BTreeMap::from_iter(
+        served.filter_map(|(name, _)| Some((name.as_str(), old.instances.get(name)?))),
+    );
+    let served_addresses = BTreeSet::from_iter(
+        served
+            .values()
+            .flat_map(|instance| instance.definition().addresses),
+    );
     let failing_services = failing_services.into_iter().map(|(name, reason)| {
         let running = old.services.get(&name);
-        let is_served =
-            running.is_some_and(|service| service.vip.as_deref().is_none_or(|vip| served.contains_key(vip)));
+        let is_served = running.is_some_and(|service| {
+            service
+                .vip
+                .as_deref()
+                .is_none_or(|vip| served.contains_key(vip))
+        });
         (name, ServiceFailure { is_served, reason })
     });
 
     let mut vips = check_vips(old, new, trackers, &outcomes);
     for (name, vip) in &mut vips {
         let mut addresses = new.instances[name].all_addresses();
-        vip.is_served =
-            served.contains_key(name.as_str()) || addresses.any(|net| served_addresses.contains(&net.addr()));
+        vip.is_served = served.contains_key(name.as_str())
+            || addresses.any(|net| served_addresses.contains(&net.addr()));
     }
 
     // A new instance waits three intervals for a MASTER (RFC 9568 section 6.1), and the old lease may have to expire.
-    let interval = new.instances.values().map(|instance| instance.interval).max().unwrap_or_default();
-    let withdrawal = old.instances.values().map(|instance| instance.withdrawal_delay).max().unwrap_or_default();
-    let added_sync_groups = new.sync_groups.keys().filter(|name| !old.sync_groups.contains_key(*name));
+    let interval = new
+        .instances
+        .values()
+        .map(|instance| instance.interval)
+        .max()
+        .unwrap_or_default();
+    let withdrawal = old
+        .instances
+        .values()
+        .map(|instance| instance.withdrawal_delay)
+        .max()
+        .unwrap_or_default();
+    let added_sync_groups = new
+        .sync_groups
+        .keys()
+        .filter(|name| !old.sync_groups.contains_key(*name));
     NodeCheck {
         is_running: old.cluster_text() == new.cluster_text(),
         changes: diff::summary(old, new),
@@ -68,7 +102,10 @@ fn check_vips(
     // A fault of one instance affects its whole sync group.
     let mut faults = BTreeMap::new();
     for (name, interface) in missing_interfaces(new) {
-        faults.insert(new.group_of(name), format!("interface {interface} does not exist"));
+        faults.insert(
+            new.group_of(name),
+            format!("interface {interface} does not exist"),
+        );
     }
 
     let mut vips = BTreeMap::new();
@@ -76,27 +113,48 @@ fn check_vips(
         let group = instance.group_name(name);
         let statuses = trackers.status(name);
         let mut delta = 0;
-        for track in instance.track.iter().filter(|_| instance.priority.is_some()) {
-            if let Some(status) = running_position(old, new, name, track).and_then(|index| statuses.get(index)) {
+        for track in instance
+            .track
+            .iter()
+            .filter(|_| instance.priority.is_some())
+        {
+            if let Some(status) =
+                running_position(old, new, name, track).and_then(|index| statuses.get(index))
+            {
                 delta += status.priority_delta;
-                faults.extend(status.fault.then(|| (group, format!("{} is {}", status.object, status.state))));
-            } else if let Some((_, outcome)) = outcomes.iter().find(|(target, _)| *target == track.target) {
+                faults.extend(
+                    status
+                        .fault
+                        .then(|| (group, format!("{} is {}", status.object, status.state))),
+                );
+            } else if let Some((_, outcome)) =
+                outcomes.iter().find(|(target, _)| *target == track.target)
+            {
                 match priority_delta(track, outcome.is_ok().into()) {
                     Some(weight) => delta += weight,
                     None => {
-                        let reason =
-                            outcome.clone().err().unwrap_or_else(|| "a tracker with `reverse` is up".to_owned());
+                        let reason = outcome
+                            .clone()
+                            .err()
+                            .unwrap_or_else(|| "a tracker with `reverse` is up".to_owned());
                         faults.insert(group, reason);
                     }
                 }
             }
         }
 
-        let weighted = |base: u8| u8::try_from((i64::from(base) + delta).clamp(1, 254)).unwrap_or(base);
+        let weighted =
+            |base: u8| u8::try_from((i64::from(base) + delta).clamp(1, 254)).unwrap_or(base);
         let check = VipCheck {
             group: group.to_owned(),
             had_priority: old.local_instance(name).is_some(),
-            priority: instance.priority.map(|base| if base == OWNER_PRIORITY { base } else { weighted(base) }),
+            priority: instance.priority.map(|base| {
+                if base == OWNER_PRIORITY {
+                    base
+                } else {
+                    weighted(base)
+                }
+            }),
             nopreempt: instance.nopreempt,
             ..VipCheck::default()
         };
@@ -118,8 +176,13 @@ fn find_interruptions(
     // One instance that needs a new lease interrupts its whole group.
     let mut delays = BTreeMap::<&str, Duration>::new();
     for (name, instance) in &new.instances {
-        let delay = match served.get(name.as_str()).map(|old| InstanceChange::between(old, instance)) {
-            Some(InstanceChange::Unchanged | InstanceChange::InPlace | InstanceChange::Amend) => continue,
+        let delay = match served
+            .get(name.as_str())
+            .map(|old| InstanceChange::between(old, instance))
+        {
+            Some(InstanceChange::Unchanged | InstanceChange::InPlace | InstanceChange::Amend) => {
+                continue;
+            }
             Some(InstanceChange::Readdress) => Duration::ZERO,
             None if old.instances.contains_key(name) => Duration::ZERO,
             Some(InstanceChange::Replace) | None => listening_time(instance),
@@ -130,15 +193,27 @@ fn find_interruptions(
 
     let mut holders = BTreeMap::new();
     for (name, instance) in served {
-        holders.extend(instance.all_addresses().map(|net| (net.addr(), instance.group_name(name))));
+        holders.extend(
+            instance
+                .all_addresses()
+                .map(|net| (net.addr(), instance.group_name(name))),
+        );
     }
     let mut interrupted = BTreeMap::new();
     for (name, instance) in &new.instances {
         let group = instance.group_name(name);
         for address in instance.definition().addresses {
-            let Some(holder) = holders.get(&address) else { continue };
+            let Some(holder) = holders.get(&address) else {
+                continue;
+            };
             let moves = (*holder != group).then_some(Duration::ZERO);
-            interrupted.extend(delays.get(group).copied().or(moves).map(|delay| (address, delay)));
+            interrupted.extend(
+                delays
+                    .get(group)
+                    .copied()
+                    .or(moves)
+                    .map(|delay| (address, delay)),
+            );
         }
     }
     interrupted
@@ -146,7 +221,10 @@ fn find_interruptions(
 
 /// How long a new router waits for an external MASTER before it requests the lease, without the skew time.
 fn listening_time(instance: &InstanceConfig) -> Duration {
-    if !instance.uses_vrrp() || instance.legacy_peers.is_empty() || instance.priority == Some(OWNER_PRIORITY) {
+    if !instance.uses_vrrp()
+        || instance.legacy_peers.is_empty()
+        || instance.priority == Some(OWNER_PRIORITY)
+    {
         return Duration::ZERO;
     }
     instance.interval * u32::from(instance.timing.down_timer_adverts)
@@ -154,15 +232,34 @@ fn listening_time(instance: &InstanceConfig) -> Duration {
 
 /// The longest time until a script or check that `new` adds or changes has failed often enough to count as down.
 fn detection_time(old: &Config, new: &Config) -> Duration {
-    let scripts = new.scripts.iter().filter(|(name, script)| old.scripts.get(*name) != Some(*script));
-    let scripts = scripts.map(|(_, script)| script.interval.max(script.timeout).saturating_mul(script.fall));
+    let scripts = new
+        .scripts
+        .iter()
+        .filter(|(name, script)| old.scripts.get(*name) != Some(*script));
+    let scripts = scripts.map(|(_, script)| {
+        script
+            .interval
+            .max(script.timeout)
+            .saturating_mul(script.fall)
+    });
     let checks = new.instances.iter().flat_map(|(name, instance)| {
-        let known = old.instances.get(name).map(|old| old.track.as_slice()).unwrap_or_default();
-        instance.track.iter().filter(move |track| !known.contains(track))
+        let known = old
+            .instances
+            .get(name)
+            .map(|old| old.track.as_slice())
+            .unwrap_or_default();
+        instance
+            .track
+            .iter()
+            .filter(move |track| !known.contains(track))
     });
     // The first result of a new check counts at once.
     let checks = checks.filter_map(|track| {
-        if let TrackTarget::Check(tracked) = &track.target { Some(tracked.check.timeout) } else { None }
+        if let TrackTarget::Check(tracked) = &track.target {
+            Some(tracked.check.timeout)
+        } else {
+            None
+        }
     });
     scripts.chain(checks).max().unwrap_or_default()
 }
@@ -188,9 +285,14 @@ mod tests {
             (vip("renamed", 1, &[1]) + "legacy_peers = []", vec![(1, 0)]),
             (vip("a", 1, &[1]) + &vip("b", 2, &[2, 3]), vec![(2, 0)]),
         ] {
-            let expected =
-                expected.into_iter().map(|(host, secs)| ([10, 7, 0, host].into(), Duration::from_secs(secs)));
-            assert_eq!(find_interruptions(&old, &served, &resolve_config(&text)), expected.collect(), "{text}");
+            let expected = expected
+                .into_iter()
+                .map(|(host, secs)| ([10, 7, 0, host].into(), Duration::from_secs(secs)));
+            assert_eq!(
+                find_interruptions(&old, &served, &resolve_config(&text)),
+                expected.collect(),
+                "{text}"
+            );
         }
     }
 }

@@ -39,11 +39,16 @@ pub struct Rollout {
 impl Rollout {
     pub async fn load(inputs: RolloutInputs) -> Self {
         let data_dir = inputs.config.borrow().node.data_dir.clone();
-        let store = spawn_blocking(move || Store::load(&data_dir)).await.unwrap_or_default();
+        let store = spawn_blocking(move || Store::load(&data_dir))
+            .await
+            .unwrap_or_default();
         let reconciler = Mutex::new(Reconciler::new(ISOLATION_TIMEOUT));
 
         // The director needs this before the node registers.
-        let known = KnownRevision { number: store.progress.installed, ..KnownRevision::default() };
+        let known = KnownRevision {
+            number: store.progress.installed,
+            ..KnownRevision::default()
+        };
         inputs.failover.set_known_revision(known.clone());
         Self {
             inputs,
@@ -62,14 +67,20 @@ impl Rollout {
     }
 
     /// Answers the request of another member.
-    pub async fn respond(self: Arc<Self>, from: NodeId, body: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
+    pub async fn respond(
+        self: Arc<Self>,
+        from: NodeId,
+        body: Vec<u8>,
+    ) -> Result<Vec<u8>, HandlerError> {
         self.serve(from, body).await
     }
 
     async fn serve(&self, from: NodeId, body: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
         let (request, level) = WIRE.decode_request(&body, MAX_MESSAGE_BYTES)?;
         Ok(match request {
-            Request::Check(_) | Request::Stage(_) | Request::Stored(_) if !self.is_director(from) => {
+            Request::Check(_) | Request::Stage(_) | Request::Stored(_)
+                if !self.is_director(from) =>
+            {
                 return Err(format!("{} is not a director", self.state().node_name(from)).into());
             }
             Request::Check(text) => WIRE.encode(level, &self.check(text).await?),
@@ -80,7 +91,10 @@ impl Rollout {
             Request::Running(digest) => {
                 // The text is read last, so that it is at least as new as the revision.
                 let progress = self.store().progress.within(&self.state().revisions);
-                WIRE.encode(level, &RunningText::new(progress, &self.running_text(), digest))
+                WIRE.encode(
+                    level,
+                    &RunningText::new(progress, &self.running_text(), digest),
+                )
             }
             Request::Stored(digest) => WIRE.encode(level, &self.store().text(digest)),
             Request::Report => WIRE.encode(level, &self.report().await),
@@ -92,7 +106,14 @@ impl Rollout {
         check_writable(&old).await?;
         let new = self.inputs.reload.check(text).await?;
         let status = self.inputs.failover.status().await;
-        Ok(check_node(&old, &new, &self.state(), &status.director, &self.inputs.trackers).await)
+        Ok(check_node(
+            &old,
+            &new,
+            &self.state(),
+            &status.director,
+            &self.inputs.trackers,
+        )
+        .await)
     }
 
     async fn report(&self) -> NodeReport {
@@ -102,7 +123,9 @@ impl Rollout {
         let baseline = lock(&self.baseline);
         NodeReport {
             faults: find_faults(&self.config(), &self.inputs.trackers),
-            critical: baseline.as_ref().and_then(|before| before.find_critical_problem(&self.inputs, &status.director)),
+            critical: baseline
+                .as_ref()
+                .and_then(|before| before.find_critical_problem(&self.inputs, &status.director)),
             ..NodeReport::new(attempt, &status.director)
         }
     }
@@ -120,7 +143,11 @@ impl Rollout {
         let body = WIRE.encode(self.inputs.rpc.mesh.format_level(to), request);
         let reply = if to == self.inputs.node {
             self.serve(to, body).await?
-        } else if let Reply::Rollout(reply) = self.inputs.rpc.request(to, &rpc::Request::Rollout(body), timeout).await?
+        } else if let Reply::Rollout(reply) = self
+            .inputs
+            .rpc
+            .request(to, &rpc::Request::Rollout(body), timeout)
+            .await?
         {
             reply
         } else {
@@ -138,8 +165,14 @@ impl Rollout {
 
     /// Includes this node if it is a director.
     pub(super) fn reachable_directors(&self) -> Vec<NodeId> {
-        let is_reachable = |node: &NodeId| self.inputs.proposer.is_running(*node) && self.is_director(*node);
-        self.state().members.keys().copied().filter(is_reachable).collect()
+        let is_reachable =
+            |node: &NodeId| self.inputs.proposer.is_running(*node) && self.is_director(*node);
+        self.state()
+            .members
+            .keys()
+            .copied()
+            .filter(is_reachable)
+            .collect()
     }
 
     pub fn state(&self) -> Arc<State> {
@@ -159,6 +192,12 @@ impl Rollout {
     }
 
     pub(super) fn record(&self, code: &str, severity: Severity, subject: &str, message: String) {
-        self.inputs.history.record(NewEvent::new(EventKind::Config, code, severity, subject, message));
+        self.inputs.history.record(NewEvent::new(
+            EventKind::Config,
+            code,
+            severity,
+            subject,
+            message,
+        ));
     }
 }

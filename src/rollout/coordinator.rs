@@ -64,22 +64,47 @@ impl Rollout {
     /// Validates a text on all reachable directors, and starts its trial. Repeating the call returns the same revision.
     pub async fn apply(&self, change: Change, user: &str) -> Result<Plan, RolloutError> {
         self.ensure_director()?;
-        let Change { text, dry_run, force, confirm_within_secs } = change;
+        let Change {
+            text,
+            dry_run,
+            force,
+            confirm_within_secs,
+        } = change;
         if text.len() > MAX_TEXT_BYTES {
             return Err(RolloutError::TooLarge);
         }
-        let (state, directors, digest) = (self.state(), self.reachable_directors(), digest_of(&text));
+        let (state, directors, digest) =
+            (self.state(), self.reachable_directors(), digest_of(&text));
         let (running, revisions) = (self.running_text(), &state.revisions);
         if let Some((pending, _)) = revisions.pending() {
             if pending.digest != digest {
-                return Err(ProposalError::Refused(CommandError::RevisionPending(pending.number).to_string()).into());
+                return Err(ProposalError::Refused(
+                    CommandError::RevisionPending(pending.number).to_string(),
+                )
+                .into());
             }
-            return Ok(Plan { running, revision: (!dry_run).then_some(pending.number), ..Plan::default() });
+            return Ok(Plan {
+                running,
+                revision: (!dry_run).then_some(pending.number),
+                ..Plan::default()
+            });
         }
-        let checks: Checks = self.call_each(&directors, &Request::Check(text.clone()), TRANSFER_TIMEOUT).await;
-        let has_run = |old: &Revision| matches!(old.status, RevisionStatus::Local | RevisionStatus::Confirmed);
-        let is_return = revisions.iter().any(|old| has_run(old) && old.digest == digest);
-        let plan = Plan { running, ..Plan::new(&state, &checks, &priority_names(&text), is_return) };
+        let checks: Checks = self
+            .call_each(&directors, &Request::Check(text.clone()), TRANSFER_TIMEOUT)
+            .await;
+        let has_run = |old: &Revision| {
+            matches!(
+                old.status,
+                RevisionStatus::Local | RevisionStatus::Confirmed
+            )
+        };
+        let is_return = revisions
+            .iter()
+            .any(|old| has_run(old) && old.digest == digest);
+        let plan = Plan {
+            running,
+            ..Plan::new(&state, &checks, &priority_names(&text), is_return)
+        };
         if dry_run {
             return Ok(plan);
         }
@@ -87,8 +112,14 @@ impl Rollout {
             return Err(RolloutError::Rejected([plan.errors, plan.risks].concat()));
         }
         let is_running_everywhere = checks.values().flatten().all(|check| check.is_running);
-        if let Some(current) = revisions.current().filter(|current| current.digest == digest && is_running_everywhere) {
-            return Ok(Plan { revision: Some(current.number), ..plan });
+        if let Some(current) = revisions
+            .current()
+            .filter(|current| current.digest == digest && is_running_everywhere)
+        {
+            return Ok(Plan {
+                revision: Some(current.number),
+                ..plan
+            });
         }
 
         self.stage(&directors, text).await?;
@@ -100,39 +131,85 @@ impl Rollout {
             digest,
             author: format!("{user}@{}", self.inputs.history.node_name()),
             time: wall_now(),
-            trial: define_trial(&checks, confirm_within_secs.map(|seconds| Duration::from_secs(seconds.into()))),
+            trial: define_trial(
+                &checks,
+                confirm_within_secs.map(|seconds| Duration::from_secs(seconds.into())),
+            ),
         };
         let number = new.previous + u64::from(new.local.is_some()) + 1;
         let message = format!("{} applied revision {number}", new.author);
-        self.commit(Command::StartTrial(Box::new(new)), number, |_| true).await?;
+        self.commit(Command::StartTrial(Box::new(new)), number, |_| true)
+            .await?;
         self.record("config_applied", Severity::Info, EVENT_SUBJECT, message);
-        Ok(Plan { revision: Some(number), ..plan })
+        Ok(Plan {
+            revision: Some(number),
+            ..plan
+        })
     }
 
     async fn stage(&self, directors: &[NodeId], text: String) -> Result<(), RolloutError> {
-        let (replies, state) =
-            (self.call_each::<()>(directors, &Request::Stage(text), TRANSFER_TIMEOUT).await, self.state());
-        let describe =
-            |(node, reply): (NodeId, Result<(), String>)| Some(format!("{}: {}", state.node_name(node), reply.err()?));
+        let (replies, state) = (
+            self.call_each::<()>(directors, &Request::Stage(text), TRANSFER_TIMEOUT)
+                .await,
+            self.state(),
+        );
+        let describe = |(node, reply): (NodeId, Result<(), String>)| {
+            Some(format!("{}: {}", state.node_name(node), reply.err()?))
+        };
         let errors = Vec::from_iter(replies.into_iter().filter_map(describe));
-        if errors.is_empty() { Ok(()) } else { Err(RolloutError::Rejected(errors)) }
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(RolloutError::Rejected(errors))
+        }
     }
 
     /// Ends a trial at the request of `user`.
-    pub async fn decide(&self, revision: u64, confirm: bool, user: &str) -> Result<(), RolloutError> {
+    pub async fn decide(
+        &self,
+        revision: u64,
+        confirm: bool,
+        user: &str,
+    ) -> Result<(), RolloutError> {
         self.ensure_director()?;
-        let failure = (!confirm).then(|| format!("{user}@{} requested it", self.inputs.history.node_name()));
+        let failure =
+            (!confirm).then(|| format!("{user}@{} requested it", self.inputs.history.node_name()));
         Ok(self.end_trial(revision, failure).await?)
     }
 
-    pub(super) async fn end_trial(&self, revision: u64, failure: Option<String>) -> Result<(), ProposalError> {
+    pub(super) async fn end_trial(
+        &self,
+        revision: u64,
+        failure: Option<String>,
+    ) -> Result<(), ProposalError> {
         let has_ended = |status: &RevisionStatus| !matches!(status, RevisionStatus::Pending(_));
-        self.commit(Command::EndTrial { revision, failure: failure.clone() }, revision, has_ended).await?;
+        self.commit(
+            Command::EndTrial {
+                revision,
+                failure: failure.clone(),
+            },
+            revision,
+            has_ended,
+        )
+        .await?;
         let (code, severity, outcome) = match failure {
-            None => ("config_confirmed", Severity::Info, "is confirmed".to_owned()),
-            Some(reason) => ("config_rolled_back", Severity::Warning, format!("was rolled back: {reason}")),
+            None => (
+                "config_confirmed",
+                Severity::Info,
+                "is confirmed".to_owned(),
+            ),
+            Some(reason) => (
+                "config_rolled_back",
+                Severity::Warning,
+                format!("was rolled back: {reason}"),
+            ),
         };
-        self.record(code, severity, EVENT_SUBJECT, format!("revision {revision} {outcome}"));
+        self.record(
+            code,
+            severity,
+            EVENT_SUBJECT,
+            format!("revision {revision} {outcome}"),
+        );
         Ok(())
     }
 
@@ -143,10 +220,17 @@ impl Rollout {
         revision: u64,
         is_applied: fn(&RevisionStatus) -> bool,
     ) -> Result<(), ProposalError> {
-        self.inputs.proposer.propose(command, QUORUM_TIMEOUT).await?;
+        self.inputs
+            .proposer
+            .propose(command, QUORUM_TIMEOUT)
+            .await?;
         let mut views = self.inputs.raft.view();
-        let applied =
-            views.wait_for(|view| view.state.revisions.get(revision).is_some_and(|new| is_applied(&new.status)));
+        let applied = views.wait_for(|view| {
+            view.state
+                .revisions
+                .get(revision)
+                .is_some_and(|new| is_applied(&new.status))
+        });
         // The command is committed even if this node lags.
         timeout(QUORUM_TIMEOUT, applied).await.ok();
         Ok(())
@@ -154,16 +238,31 @@ impl Rollout {
 
     /// Returns the text of a revision, or else the text that this node runs.
     pub async fn text(&self, revision: Option<u64>) -> Result<String, RolloutError> {
-        let Some(number) = revision else { return Ok(self.running_text()) };
+        let Some(number) = revision else {
+            return Ok(self.running_text());
+        };
         self.ensure_director()?;
-        let digest = self.state().revisions.get(number).ok_or(RolloutError::UnknownRevision(number))?.digest;
-        self.find_text(digest).await.ok_or(RolloutError::TextUnavailable(number))
+        let digest = self
+            .state()
+            .revisions
+            .get(number)
+            .ok_or(RolloutError::UnknownRevision(number))?
+            .digest;
+        self.find_text(digest)
+            .await
+            .ok_or(RolloutError::TextUnavailable(number))
     }
 
     pub(super) async fn find_text(&self, digest: ConfigDigest) -> Option<String> {
         for director in self.reachable_directors() {
-            let reply = self.call::<Option<String>>(director, &Request::Stored(digest), TRANSFER_TIMEOUT).await;
-            if let Some(text) = reply.ok().flatten().filter(|text| digest_of(text) == digest) {
+            let reply = self
+                .call::<Option<String>>(director, &Request::Stored(digest), TRANSFER_TIMEOUT)
+                .await;
+            if let Some(text) = reply
+                .ok()
+                .flatten()
+                .filter(|text| digest_of(text) == digest)
+            {
                 return Some(text);
             }
         }
@@ -179,8 +278,16 @@ impl Rollout {
     }
 
     pub(super) async fn assess(&self, revision: u64, trial: &Trial) -> Condition {
-        let (replies, state) = (self.call_each(&trial.directors, &Request::Report, REPORT_TIMEOUT).await, self.state());
-        let reports = Reports::from_iter(replies.into_iter().map(|(node, reply)| (state.node_name(node), reply.ok())));
+        let (replies, state) = (
+            self.call_each(&trial.directors, &Request::Report, REPORT_TIMEOUT)
+                .await,
+            self.state(),
+        );
+        let reports = Reports::from_iter(
+            replies
+                .into_iter()
+                .map(|(node, reply)| (state.node_name(node), reply.ok())),
+        );
         Condition::assess(revision, trial, &reports)
     }
 
@@ -190,15 +297,28 @@ impl Rollout {
         request: &Request,
         timeout: Duration,
     ) -> BTreeMap<NodeId, Result<T, String>> {
-        let replies = join_all(directors.iter().map(|node| self.call(*node, request, timeout))).await;
+        let replies = join_all(
+            directors
+                .iter()
+                .map(|node| self.call(*node, request, timeout)),
+        )
+        .await;
         directors
             .iter()
             .copied()
-            .zip(replies.into_iter().map(|reply| reply.map_err(|error| error.to_string())))
+            .zip(
+                replies
+                    .into_iter()
+                    .map(|reply| reply.map_err(|error| error.to_string())),
+            )
             .collect()
     }
 
     fn ensure_director(&self) -> Result<(), RolloutError> {
-        if self.is_director(self.inputs.node) { Ok(()) } else { Err(RolloutError::Witness) }
+        if self.is_director(self.inputs.node) {
+            Ok(())
+        } else {
+            Err(RolloutError::Witness)
+        }
     }
 }

@@ -17,14 +17,24 @@ pub async fn run(rollout: &Rollout) {
     let mut configs = rollout.inputs.config.clone();
     loop {
         let config = configs.borrow_and_update().clone();
-        rollout.inputs.status.send_modify(|status| status.edited_file = None);
+        rollout
+            .inputs
+            .status
+            .send_modify(|status| status.edited_file = None);
         let gossip = rollout.inputs.gossip.clone();
-        main_thread::run(move || publish_digests(&gossip, &config)).await.ok();
+        main_thread::run(move || publish_digests(&gossip, &config))
+            .await
+            .ok();
         let watch_file = async {
             loop {
                 sleep(FILE_POLL_INTERVAL).await;
-                let edited = privsep::call(&Request::FindEditedFile).await.unwrap_or_default();
-                rollout.inputs.status.send_modify(|status| status.edited_file = edited);
+                let edited = privsep::call(&Request::FindEditedFile)
+                    .await
+                    .unwrap_or_default();
+                rollout
+                    .inputs
+                    .status
+                    .send_modify(|status| status.edited_file = edited);
             }
         };
         tokio::select! {

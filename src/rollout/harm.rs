@@ -22,7 +22,9 @@ pub struct Baseline {
 
 impl Baseline {
     pub fn take(inputs: &RolloutInputs) -> Self {
-        let working = services(inputs).into_iter().filter(|service| service.quorum);
+        let working = services(inputs)
+            .into_iter()
+            .filter(|service| service.quorum);
         Self {
             taken_at: LeaseInstant::now(),
             working_services: working.map(|service| service.name).collect(),
@@ -31,22 +33,36 @@ impl Baseline {
     }
 
     /// Describes a critical problem that has begun since the baseline.
-    pub fn find_critical_problem(&self, inputs: &RolloutInputs, director: &DirectorStatus) -> Option<String> {
+    pub fn find_critical_problem(
+        &self,
+        inputs: &RolloutInputs,
+        director: &DirectorStatus,
+    ) -> Option<String> {
         let config = inputs.config.borrow().clone();
-        self.find_conflict(inputs, director).or_else(|| self.find_failed_service(inputs, &config, director))
+        self.find_conflict(inputs, director)
+            .or_else(|| self.find_failed_service(inputs, &config, director))
     }
 
     fn find_conflict(&self, inputs: &RolloutInputs, director: &DirectorStatus) -> Option<String> {
         let now = LeaseInstant::now();
         director.instances.values().find_map(|instance| {
             let conflict = instance.conflict?;
-            let is_new = conflict.last_seen.reached(self.taken_at) && !self.vips.contains(&conflict.address);
+            let is_new =
+                conflict.last_seen.reached(self.taken_at) && !self.vips.contains(&conflict.address);
             // A keepalived answers for the address until it has yielded.
-            let has_other_router = instance.external_masters.within(now, now.since(self.taken_at)).next().is_some();
+            let has_other_router = instance
+                .external_masters
+                .within(now, now.since(self.taken_at))
+                .next()
+                .is_some();
             if !is_new || has_other_router || is_director_mac(inputs, conflict.mac) {
                 return None;
             }
-            Some(format!("the host with MAC {} also uses {}", format_mac(conflict.mac), conflict.address))
+            Some(format!(
+                "the host with MAC {} also uses {}",
+                format_mac(conflict.mac),
+                conflict.address
+            ))
         })
     }
 
@@ -56,10 +72,18 @@ impl Baseline {
         config: &Config,
         director: &DirectorStatus,
     ) -> Option<String> {
-        let is_served = |vip: &String| director.instances.get(vip).is_some_and(|instance| instance.gate_open);
+        let is_served = |vip: &String| {
+            director
+                .instances
+                .get(vip)
+                .is_some_and(|instance| instance.gate_open)
+        };
         // With `alpha`, a new server is down until its checks have passed.
         let starts_down = |name: &String| {
-            config.services.get(name).is_none_or(|service| service.servers.iter().any(|server| server.alpha))
+            config
+                .services
+                .get(name)
+                .is_none_or(|service| service.servers.iter().any(|server| server.alpha))
         };
         let failed = services(inputs).into_iter().find(|service| {
             let has_failed = !service.quorum && service.server_counts.down > 0;
@@ -68,19 +92,30 @@ impl Baseline {
                 && service.vip.as_ref().is_none_or(is_served)
                 && !starts_down(&service.name)
         })?;
-        Some(format!("service.{} has too few healthy real servers", failed.name))
+        Some(format!(
+            "service.{} has too few healthy real servers",
+            failed.name
+        ))
     }
 }
 
 fn services(inputs: &RolloutInputs) -> Vec<ServiceStatus> {
-    inputs.health.as_ref().map(|health| health.status(&NodeNames::new(), false)).unwrap_or_default()
+    inputs
+        .health
+        .as_ref()
+        .map(|health| health.status(&NodeNames::new(), false))
+        .unwrap_or_default()
 }
 
 /// The director mistakes a member for a stranger until gossip has delivered that member's link state for a new instance.
 fn is_director_mac(inputs: &RolloutInputs, mac: Mac) -> bool {
     let facts = live_facts(&inputs.gossip.facts().borrow());
     let links = PeerLinks::from_gossip(facts.iter().map(|(node, values)| (*node, &**values)));
-    links.groups.values().flat_map(BTreeMap::values).any(|link| link.mac == Some(mac))
+    links
+        .groups
+        .values()
+        .flat_map(BTreeMap::values)
+        .any(|link| link.mac == Some(mac))
 }
 
 /// Returns the instances that this director cannot serve, with the reason. One that is only starting is not included.
@@ -88,13 +123,21 @@ pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<Instance
     // A fault of one instance affects its whole sync group.
     let mut faults = BTreeMap::new();
     for (name, interface) in missing_interfaces(config) {
-        faults.insert(config.group_of(name), format!("interface {interface} does not exist"));
+        faults.insert(
+            config.group_of(name),
+            format!("interface {interface} does not exist"),
+        );
     }
 
     // A script with `init_fail` is down until it has run often enough.
     let starts_down = |target: &TrackTarget| {
-        let TrackTarget::Script(name) = target else { return false };
-        config.scripts.get(name).is_some_and(|script| script.init_fail)
+        let TrackTarget::Script(name) = target else {
+            return false;
+        };
+        config
+            .scripts
+            .get(name)
+            .is_some_and(|script| script.init_fail)
     };
     for (name, instance) in &config.instances {
         if instance.priority.is_none() {
@@ -102,7 +145,10 @@ pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<Instance
         }
         for (track, status) in instance.track.iter().zip(trackers.status(name)) {
             if status.fault && !starts_down(&track.target) {
-                faults.insert(config.group_of(name), format!("{} is {}", status.object, status.state));
+                faults.insert(
+                    config.group_of(name),
+                    format!("{} is {}", status.object, status.state),
+                );
             }
         }
     }

@@ -31,8 +31,17 @@ pub async fn run(rollout: &Rollout) {
         let (store, config, revisions) = (rollout.store(), rollout.config(), &view.state.revisions);
         let progress = store.progress;
         let replaced = find_replaced_text(rollout, &store).await;
-        let reachable = view.state.members.keys().copied().filter(|node| rollout.inputs.proposer.is_running(*node));
-        let registered = view.state.members.get(&rollout.inputs.node).map(|member| member.incarnation);
+        let reachable = view
+            .state
+            .members
+            .keys()
+            .copied()
+            .filter(|node| rollout.inputs.proposer.is_running(*node));
+        let registered = view
+            .state
+            .members
+            .get(&rollout.inputs.node)
+            .map(|member| member.incarnation);
         let node = NodeState {
             revisions,
             progress,
@@ -56,12 +65,19 @@ pub async fn run(rollout: &Rollout) {
                 ("install", revision.number, result)
             }
             Some(Task::Run(job)) => {
-                let operation = if matches!(job.purpose, Purpose::Restore(_)) { "undo" } else { "install" };
+                let operation = if matches!(job.purpose, Purpose::Restore(_)) {
+                    "undo"
+                } else {
+                    "install"
+                };
                 (operation, job.revision, installer.run(job).await)
             }
             None => {
                 retry_delay = MIN_RETRY_DELAY;
-                rollout.inputs.status.send_modify(|status| status.behind = None);
+                rollout
+                    .inputs
+                    .status
+                    .send_modify(|status| status.behind = None);
                 tokio::select! {
                     Ok(()) = views.changed() => {}
                     () = sleep(QUORUM_POLL_INTERVAL), if progress.undo.is_some() => {}
@@ -73,7 +89,10 @@ pub async fn run(rollout: &Rollout) {
         if let Err(error) = result {
             let message = format!("cannot {operation} configuration revision {number}: {error}");
             let behind = (retry_delay >= MIN_REPORTED_DELAY).then_some(message);
-            rollout.inputs.status.send_modify(|status| status.behind = behind);
+            rollout
+                .inputs
+                .status
+                .send_modify(|status| status.behind = behind);
             // The end of a trial must not wait for the delay.
             tokio::select! {
                 () = sleep(retry_delay) => retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2),
@@ -105,7 +124,12 @@ impl Installer<'_> {
         for director in self.rollout.reachable_directors() {
             if replies.iter().all(|reply| reply.text.is_none()) {
                 let request = Request::Running(revision.digest);
-                replies.extend(self.rollout.call::<RunningText>(director, &request, FETCH_TIMEOUT).await.ok());
+                replies.extend(
+                    self.rollout
+                        .call::<RunningText>(director, &request, FETCH_TIMEOUT)
+                        .await
+                        .ok(),
+                );
             }
         }
         lock(&self.rollout.reconciler).receive(revision, replies)
@@ -127,10 +151,16 @@ impl Installer<'_> {
             let revision = job.revision;
             if let Purpose::Restore(cause) = job.purpose {
                 tracing::warn!(revision, cause, changes, "configuration restored");
-                self.record("config_restored", format!("undid revision {revision}, because {cause}: {changes}"));
+                self.record(
+                    "config_restored",
+                    format!("undid revision {revision}, because {cause}: {changes}"),
+                );
             } else {
                 tracing::info!(revision, changes, "configuration installed");
-                self.record("config_installed", format!("installed revision {revision}: {changes}"));
+                self.record(
+                    "config_installed",
+                    format!("installed revision {revision}: {changes}"),
+                );
             }
         }
         lock(&self.rollout.reconciler).finish(job)
@@ -141,7 +171,9 @@ impl Installer<'_> {
         match operation {
             Operation::CheckWritable if !self.rollout.is_director(self.rollout.inputs.node) => {}
             Operation::CheckWritable => check_writable(&self.rollout.config()).await?,
-            Operation::Reload(text) => return self.rollout.inputs.reload.apply(text).await.map(Some),
+            Operation::Reload(text) => {
+                return self.rollout.inputs.reload.apply(text).await.map(Some);
+            }
             Operation::WriteFile(text) => self.write_file(&text).await?,
             Operation::Save(progress, texts) => self.save(progress, &texts).await?,
         }
@@ -149,7 +181,11 @@ impl Installer<'_> {
     }
 
     async fn write_file(&self, text: &str) -> Result<(), HandlerError> {
-        let (config, text, revisions) = (self.rollout.config(), text.to_owned(), self.revisions.clone());
+        let (config, text, revisions) = (
+            self.rollout.config(),
+            text.to_owned(),
+            self.revisions.clone(),
+        );
         Ok(spawn_blocking(move || write_cluster_file(&config, &text, &revisions)).await??)
     }
 
@@ -158,12 +194,18 @@ impl Installer<'_> {
         store.progress = progress;
         texts.iter().for_each(|text| store.insert(text));
         store.prune(self.revisions);
-        let store = spawn_blocking(move || store.save(&config.node.data_dir).map(|()| store)).await??;
+        let store =
+            spawn_blocking(move || store.save(&config.node.data_dir).map(|()| store)).await??;
         self.rollout.store.send_replace(Arc::new(store));
         Ok(())
     }
 
     fn record(&self, code: &str, message: String) {
-        self.rollout.record(code, Severity::Info, self.rollout.inputs.history.node_name(), message);
+        self.rollout.record(
+            code,
+            Severity::Info,
+            self.rollout.inputs.history.node_name(),
+            message,
+        );
     }
 }

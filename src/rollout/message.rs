@@ -95,8 +95,15 @@ impl RunningText {
     /// The reply of a director that runs the text `running`, to a request for `digest`.
     pub fn new(progress: Progress, running: &str, digest: ConfigDigest) -> Self {
         // The recipient would take the text of a trial for a local edit, and skip the confirmed revision for good.
-        let installed = if progress.undo.is_some() { 0 } else { progress.installed };
-        Self { text: (digest_of(running) == digest).then(|| running.to_owned()), installed }
+        let installed = if progress.undo.is_some() {
+            0
+        } else {
+            progress.installed
+        };
+        Self {
+            text: (digest_of(running) == digest).then(|| running.to_owned()),
+            installed,
+        }
     }
 }
 
@@ -116,10 +123,18 @@ pub struct NodeReport {
 impl NodeReport {
     /// `director` must be more recent than `attempt`.
     pub fn new(attempt: Option<Attempt>, director: &DirectorStatus) -> Self {
-        let is_served =
-            |instance: &InstanceStatus| instance.gate_open || instance.vrrp.state.followed_master().is_some();
-        let served = director.instances.iter().filter(|(_, instance)| is_served(instance));
-        Self { attempt, served: served.map(|(name, _)| name.clone()).collect(), ..Self::default() }
+        let is_served = |instance: &InstanceStatus| {
+            instance.gate_open || instance.vrrp.state.followed_master().is_some()
+        };
+        let served = director
+            .instances
+            .iter()
+            .filter(|(_, instance)| is_served(instance));
+        Self {
+            attempt,
+            served: served.map(|(name, _)| name.clone()).collect(),
+            ..Self::default()
+        }
     }
 }
 

@@ -39,5 +39,9 @@ pub use trial::{Condition, Reports, TrialTimer, Verdict};
 
 /// Installs and supervises revisions, and watches for drift. Runs until it is dropped.
 pub(crate) async fn run(rollout: &Rollout) {
-    tokio::join!(installer::run(rollout), trial_runner::run(rollout), drift::run(rollout));
+    tokio::join!(
+        installer::run(rollout),
+        trial_runner::run(rollout),
+        drift::run(rollout)
+    );
 }

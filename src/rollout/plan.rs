@@ -42,12 +42,23 @@ pub struct Plan {
 impl Plan {
     /// `priority_names` has the pairs of VIP and node name from the text. `is_return` is true if the text has been in
     /// effect before.
-    pub(super) fn new(state: &State, checks: &Checks, priority_names: &[(String, String)], is_return: bool) -> Self {
+    pub(super) fn new(
+        state: &State,
+        checks: &Checks,
+        priority_names: &[(String, String)],
+        is_return: bool,
+    ) -> Self {
         let mut plan = Self::default();
-        for (node, member) in state.members.iter().filter(|(_, member)| member.role == Role::Director) {
+        for (node, member) in state
+            .members
+            .iter()
+            .filter(|(_, member)| member.role == Role::Director)
+        {
             let name = &member.name;
             match checks.get(node) {
-                None => plan.warnings.push(format!("{name} is unreachable, and installs the file when it returns")),
+                None => plan.warnings.push(format!(
+                    "{name} is unreachable, and installs the file when it returns"
+                )),
                 Some(Err(error)) => plan.errors.push(format!("{name}: {error}")),
                 Some(Ok(check)) => plan.effects.push(format!("{name}: {}", check.changes)),
             }
@@ -62,28 +73,49 @@ impl Plan {
 
         let mut vips = BTreeMap::<&String, Vec<(NodeId, &VipCheck)>>::new();
         for (node, check) in valid(checks) {
-            check.vips.iter().for_each(|(name, vip)| vips.entry(name).or_default().push((node, vip)));
+            check
+                .vips
+                .iter()
+                .for_each(|(name, vip)| vips.entry(name).or_default().push((node, vip)));
         }
         for (vip, directors) in &vips {
             plan.forecast_faults(state, vip, directors);
-            if directors.iter().any(|(_, check)| split_anycast_group(&check.group).is_some()) {
+            if directors
+                .iter()
+                .any(|(_, check)| split_anycast_group(&check.group).is_some())
+            {
                 plan.forecast_announcers(state, vip, directors);
             } else {
                 plan.forecast_holder(state, vip, directors);
             }
         }
-        for (vip, name) in priority_names.iter().filter(|(_, name)| state.member_named(name).is_none()) {
+        for (vip, name) in priority_names
+            .iter()
+            .filter(|(_, name)| state.member_named(name).is_none())
+        {
             let message = format!("vip.{vip}.priority names {name}, which is not a member");
             // The name of a node that is about to join takes nothing away from the others.
-            match vips.get(vip).into_iter().flatten().find(|(_, new)| new.had_priority && new.priority.is_none()) {
+            match vips
+                .get(vip)
+                .into_iter()
+                .flatten()
+                .find(|(_, new)| new.had_priority && new.priority.is_none())
+            {
                 Some((node, _)) => {
-                    plan.risks.push(format!("{message}. {} would lose its priority", state.node_name(*node)));
+                    plan.risks.push(format!(
+                        "{message}. {} would lose its priority",
+                        state.node_name(*node)
+                    ));
                 }
                 None => plan.warnings.push(message),
             }
         }
-        for group in BTreeSet::from_iter(valid(checks).flat_map(|(_, check)| &check.added_sync_groups)) {
-            plan.risks.push(format!("sync.{group} is new, so a rollback would need a restart of its holder"));
+        for group in
+            BTreeSet::from_iter(valid(checks).flat_map(|(_, check)| &check.added_sync_groups))
+        {
+            plan.risks.push(format!(
+                "sync.{group} is new, so a rollback would need a restart of its holder"
+            ));
         }
         plan
     }
@@ -94,8 +126,13 @@ impl Plan {
     }
 
     fn forecast_conflicts(&mut self, checks: &Checks) {
-        for (address, mac) in BTreeMap::from_iter(valid(checks).flat_map(|(_, check)| &check.in_use)) {
-            self.risks.push(format!("{address} is in use by the host with the MAC address {}", format_mac(*mac)));
+        for (address, mac) in
+            BTreeMap::from_iter(valid(checks).flat_map(|(_, check)| &check.in_use))
+        {
+            self.risks.push(format!(
+                "{address} is in use by the host with the MAC address {}",
+                format_mac(*mac)
+            ));
         }
     }
 
@@ -104,17 +141,25 @@ impl Plan {
         let mut outages = Vec::new();
         let dropped = BTreeSet::from_iter(valid(checks).flat_map(|(_, check)| &check.dropped));
         if !dropped.is_empty() {
-            outages.push(format!("{} would no longer be served", list_first(MAX_LISTED_ADDRESSES, dropped)));
+            outages.push(format!(
+                "{} would no longer be served",
+                list_first(MAX_LISTED_ADDRESSES, dropped)
+            ));
         }
 
         let mut by_seconds = BTreeMap::<u64, BTreeSet<&IpAddr>>::new();
         for (address, delay) in valid(checks).flat_map(|(_, check)| &check.interrupted) {
-            by_seconds.entry(delay.as_secs()).or_default().insert(address);
+            by_seconds
+                .entry(delay.as_secs())
+                .or_default()
+                .insert(address);
         }
         for (seconds, addresses) in by_seconds {
             let addresses = list_first(MAX_LISTED_ADDRESSES, addresses);
             if seconds == 0 {
-                self.warnings.push(format!("{addresses} would be down briefly, until a new lease is granted"));
+                self.warnings.push(format!(
+                    "{addresses} would be down briefly, until a new lease is granted"
+                ));
             } else {
                 outages.push(format!(
                     "{addresses} would be down for about {seconds} s. To avoid that, keep the name, `vrid`, \
@@ -133,9 +178,16 @@ impl Plan {
     fn forecast_services(&mut self, state: &State, checks: &Checks) {
         for (node, check) in valid(checks) {
             for (name, failure) in &check.failing_services {
-                let list = if failure.is_served { &mut self.risks } else { &mut self.warnings };
+                let list = if failure.is_served {
+                    &mut self.risks
+                } else {
+                    &mut self.warnings
+                };
                 let director = state.node_name(node);
-                list.push(format!("service.{name} would have no healthy server on {director}: {}", failure.reason));
+                list.push(format!(
+                    "service.{name} would have no healthy server on {director}: {}",
+                    failure.reason
+                ));
             }
         }
     }
@@ -144,9 +196,11 @@ impl Plan {
         for (node, check) in directors {
             let name = state.node_name(*node);
             if let Some(fault) = &check.fault {
-                self.warnings.push(format!("vip.{vip} would be in FAULT on {name}: {fault}"));
+                self.warnings
+                    .push(format!("vip.{vip} would be in FAULT on {name}: {fault}"));
             } else if check.had_priority && check.priority.is_none() {
-                self.warnings.push(format!("{name} could no longer hold vip.{vip}"));
+                self.warnings
+                    .push(format!("{name} could no longer hold vip.{vip}"));
             }
         }
     }
@@ -158,34 +212,60 @@ impl Plan {
             let announces = check.is_eligible() && !is_drained;
             if announces != check.is_served {
                 let action = if announces { "announce" } else { "withdraw" };
-                self.effects.push(format!("{} would {action} vip.{vip}", state.node_name(*node)));
+                self.effects.push(format!(
+                    "{} would {action} vip.{vip}",
+                    state.node_name(*node)
+                ));
             }
             is_announced |= announces;
         }
         if !is_announced {
             let is_served = directors.iter().any(|(_, check)| check.is_served);
-            let list = if is_served { &mut self.risks } else { &mut self.warnings };
+            let list = if is_served {
+                &mut self.risks
+            } else {
+                &mut self.warnings
+            };
             list.push(format!("no director would announce vip.{vip}"));
         }
     }
 
     /// Ignores delays and LAN reachability, which the grantor also considers.
     fn forecast_holder(&mut self, state: &State, vip: &str, directors: &[(NodeId, &VipCheck)]) {
-        let holder = directors.iter().find(|(_, check)| check.is_served).map(|(node, _)| *node);
+        let holder = directors
+            .iter()
+            .find(|(_, check)| check.is_served)
+            .map(|(node, _)| *node);
         let eligible = directors.iter().filter(|(_, check)| check.is_eligible());
         let next = eligible.max_by_key(|(node, check)| {
             let is_drained = state.members.get(node).is_some_and(|member| member.drained);
             let may_claim = check.is_served || !check.nopreempt;
-            (!is_drained, state.is_pinned(&check.group, *node), may_claim, check.priority, check.is_served)
+            (
+                !is_drained,
+                state.is_pinned(&check.group, *node),
+                may_claim,
+                check.priority,
+                check.is_served,
+            )
         });
         let name = |node| state.node_name(node);
         match (holder, next.map(|(node, _)| *node)) {
-            (Some(_), None) => self.risks.push(format!("vip.{vip} would be left without a holder")),
-            (None, None) => self.warnings.push(format!("vip.{vip} would have no holder")),
-            (None, Some(next)) => self.effects.push(format!("vip.{vip} would start on {}", name(next))),
+            (Some(_), None) => self
+                .risks
+                .push(format!("vip.{vip} would be left without a holder")),
+            (None, None) => self
+                .warnings
+                .push(format!("vip.{vip} would have no holder")),
+            (None, Some(next)) => self
+                .effects
+                .push(format!("vip.{vip} would start on {}", name(next))),
             (Some(holder), Some(next)) if holder == next => {}
             (Some(holder), Some(next)) => {
-                self.effects.push(format!("vip.{vip} would move from {} to {}", name(holder), name(next)));
+                self.effects.push(format!(
+                    "vip.{vip} would move from {} to {}",
+                    name(holder),
+                    name(next)
+                ));
             }
         }
     }
@@ -193,20 +273,28 @@ impl Plan {
 
 /// Returns the conditions that the checked text must meet once it is installed.
 pub fn define_trial(checks: &Checks, confirm_within: Option<Duration>) -> Trial {
-    let served = valid(checks).flat_map(|(_, check)| &check.vips).filter(|(_, vip)| vip.is_served);
-    let longest = |time: fn(&NodeCheck) -> Duration| valid(checks).map(|(_, check)| time(check)).max();
+    let served = valid(checks)
+        .flat_map(|(_, check)| &check.vips)
+        .filter(|(_, vip)| vip.is_served);
+    let longest =
+        |time: fn(&NodeCheck) -> Duration| valid(checks).map(|(_, check)| time(check)).max();
     Trial {
         directors: checks.keys().copied().collect(),
         vips: Vec::from_iter(BTreeSet::from_iter(served.map(|(name, _)| name.clone()))),
-        tolerance: INSTALL_TIME.saturating_add(longest(|check| check.takeover_time).unwrap_or_default()),
+        tolerance: INSTALL_TIME
+            .saturating_add(longest(|check| check.takeover_time).unwrap_or_default()),
         settle_time: MIN_SETTLE_TIME
-            + longest(|check| check.detection_time).unwrap_or_default().min(MAX_DETECTION_TIME),
+            + longest(|check| check.detection_time)
+                .unwrap_or_default()
+                .min(MAX_DETECTION_TIME),
         confirm_within,
     }
 }
 
 fn valid(checks: &Checks) -> impl Iterator<Item = (NodeId, &NodeCheck)> {
-    checks.iter().filter_map(|(node, check)| Some((*node, check.as_ref().ok()?)))
+    checks
+        .iter()
+        .filter_map(|(node, check)| Some((*node, check.as_ref().ok()?)))
 }
 
 #[cfg(test)]
@@ -216,25 +304,51 @@ mod tests {
     /// Plans for the VIP `web`, which the first director serves.
     fn plan(directors: [VipCheck; 2], named: &str) -> Plan {
         let checks = Checks::from_iter((1..).zip(directors).map(|(node, vip)| {
-            let vips = BTreeMap::from([("web".to_owned(), VipCheck { is_served: node == 1, ..vip })]);
-            (NodeId(node), Ok(NodeCheck { vips, ..NodeCheck::default() }))
+            let vips = BTreeMap::from([(
+                "web".to_owned(),
+                VipCheck {
+                    is_served: node == 1,
+                    ..vip
+                },
+            )]);
+            (
+                NodeId(node),
+                Ok(NodeCheck {
+                    vips,
+                    ..NodeCheck::default()
+                }),
+            )
         }));
         assert_eq!(define_trial(&checks, None).vips, ["web"]);
-        let names = Vec::from_iter(named.split_whitespace().map(|name| ("web".to_owned(), name.to_owned())));
+        let names = Vec::from_iter(
+            named
+                .split_whitespace()
+                .map(|name| ("web".to_owned(), name.to_owned())),
+        );
         Plan::new(&State::default(), &checks, &names, false)
     }
 
     fn priority(priority: u8) -> VipCheck {
-        VipCheck { had_priority: true, priority: Some(priority), ..VipCheck::default() }
+        VipCheck {
+            had_priority: true,
+            priority: Some(priority),
+            ..VipCheck::default()
+        }
     }
 
     fn faulty() -> VipCheck {
-        VipCheck { fault: Some("interface eht0 does not exist".into()), ..priority(200) }
+        VipCheck {
+            fault: Some("interface eht0 does not exist".into()),
+            ..priority(200)
+        }
     }
 
     #[test]
     fn vip_moves_only_by_preemption_or_fault() {
-        let patient = || VipCheck { nopreempt: true, ..priority(200) };
+        let patient = || VipCheck {
+            nopreempt: true,
+            ..priority(200)
+        };
         for (directors, moves) in [
             ([priority(100), priority(100)], false),
             ([priority(100), priority(101)], true),
@@ -243,7 +357,10 @@ mod tests {
             ([priority(100), faulty()], false),
         ] {
             let plan = plan(directors, "");
-            assert_eq!(plan.effects, Vec::from_iter(moves.then_some("vip.web would move from n1 to n2")));
+            assert_eq!(
+                plan.effects,
+                Vec::from_iter(moves.then_some("vip.web would move from n1 to n2"))
+            );
             assert!(plan.is_acceptable(false));
         }
     }
@@ -259,8 +376,19 @@ mod tests {
     fn outage_must_be_forced_unless_the_text_has_run_before() {
         let [first, second] = [100, 101].map(|host| IpAddr::from([10, 0, 0, host]));
         let interrupted = BTreeMap::from([(second, Duration::from_secs(3))]);
-        let check = NodeCheck { dropped: vec![first], interrupted, ..NodeCheck::default() };
-        let plan = |is_return| Plan::new(&State::default(), &[(NodeId(1), Ok(check.clone()))].into(), &[], is_return);
+        let check = NodeCheck {
+            dropped: vec![first],
+            interrupted,
+            ..NodeCheck::default()
+        };
+        let plan = |is_return| {
+            Plan::new(
+                &State::default(),
+                &[(NodeId(1), Ok(check.clone()))].into(),
+                &[],
+                is_return,
+            )
+        };
 
         let risks = plan(false).risks;
         assert_eq!(risks[0], "10.0.0.100 would no longer be served");
@@ -270,19 +398,47 @@ mod tests {
 
     #[test]
     fn anycast_vip_never_moves_and_needs_one_director() {
-        let anycast =
-            |checks: [VipCheck; 2]| plan(checks.map(|check| VipCheck { group: "web@lb".into(), ..check }), "");
-        assert_eq!(anycast([priority(100), priority(200)]).effects, ["n2 would announce vip.web"]);
+        let anycast = |checks: [VipCheck; 2]| {
+            plan(
+                checks.map(|check| VipCheck {
+                    group: "web@lb".into(),
+                    ..check
+                }),
+                "",
+            )
+        };
+        assert_eq!(
+            anycast([priority(100), priority(200)]).effects,
+            ["n2 would announce vip.web"]
+        );
         let replaced = anycast([faulty(), priority(100)]);
-        assert_eq!(replaced.effects, ["n1 would withdraw vip.web", "n2 would announce vip.web"]);
+        assert_eq!(
+            replaced.effects,
+            ["n1 would withdraw vip.web", "n2 would announce vip.web"]
+        );
         assert!(replaced.is_acceptable(false));
-        assert_eq!(anycast([faulty(), faulty()]).risks, ["no director would announce vip.web"]);
+        assert_eq!(
+            anycast([faulty(), faulty()]).risks,
+            ["no director would announce vip.web"]
+        );
     }
 
     #[test]
     fn unknown_name_is_a_risk_only_if_a_director_loses_its_priority() {
-        let dropped = plan([priority(200), VipCheck { priority: None, ..priority(0) }], "lb22");
-        assert_eq!(dropped.risks, ["vip.web.priority names lb22, which is not a member. n2 would lose its priority"]);
+        let dropped = plan(
+            [
+                priority(200),
+                VipCheck {
+                    priority: None,
+                    ..priority(0)
+                },
+            ],
+            "lb22",
+        );
+        assert_eq!(
+            dropped.risks,
+            ["vip.web.priority names lb22, which is not a member. n2 would lose its priority"]
+        );
         let added = plan([priority(200), priority(100)], "lb4");
         assert!(added.is_acceptable(false) && added.warnings.len() == 1);
     }

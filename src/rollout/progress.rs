@@ -54,11 +54,20 @@ impl Progress {
     pub fn within(self, revisions: &Revisions) -> Self {
         let is_valid = match revisions.get(self.installed) {
             Some(revision) => {
-                revision.status == RevisionStatus::Confirmed && self.digest.is_none_or(|own| own == revision.digest)
+                revision.status == RevisionStatus::Confirmed
+                    && self.digest.is_none_or(|own| own == revision.digest)
             }
             None => self.installed <= revisions.last_number(),
         };
-        if is_valid { self } else { Self { installed: 0, digest: None, ..self } }
+        if is_valid {
+            self
+        } else {
+            Self {
+                installed: 0,
+                digest: None,
+                ..self
+            }
+        }
     }
 
     /// `attempted` is the last pending revision that this process has tried or given up.
@@ -73,10 +82,14 @@ impl Progress {
             Contact::Starting => None,
             Contact::Isolated => self.unconfirmed_undo(revisions).map(Step::Restore),
             Contact::Current => {
-                if let Some(undo) = self.undo.filter(|undo| current.is_none_or(|new| new.number < undo.revision)) {
+                if let Some(undo) = self
+                    .undo
+                    .filter(|undo| current.is_none_or(|new| new.number < undo.revision))
+                {
                     return Some(Step::Restore(undo));
                 }
-                let current = current.filter(|revision| revision.number > self.within(revisions).installed)?;
+                let current = current
+                    .filter(|revision| revision.number > self.within(revisions).installed)?;
                 match current.trial() {
                     Some(_) => (attempted != Some(current.number)).then_some(Step::Try(current)),
                     None => Some(Step::Adopt(current)),
@@ -86,15 +99,28 @@ impl Progress {
     }
 
     /// Returns the progress to save before the pending `revision` replaces the `running` text.
-    pub(super) fn before_trial(self, revisions: &Revisions, revision: u64, running: ConfigDigest) -> Self {
+    pub(super) fn before_trial(
+        self,
+        revisions: &Revisions,
+        revision: u64,
+        running: ConfigDigest,
+    ) -> Self {
         // The running text is not worth restoring if it belongs to a trial itself.
-        let replaced = self.unconfirmed_undo(revisions).map_or(running, |undo| undo.replaced);
-        Self { undo: Some(Undo { revision, replaced }), ..self }
+        let replaced = self
+            .unconfirmed_undo(revisions)
+            .map_or(running, |undo| undo.replaced);
+        Self {
+            undo: Some(Undo { revision, replaced }),
+            ..self
+        }
     }
 
     fn unconfirmed_undo(&self, revisions: &Revisions) -> Option<Undo> {
-        self.undo
-            .filter(|undo| revisions.get(undo.revision).is_none_or(|tried| tried.status != RevisionStatus::Confirmed))
+        self.undo.filter(|undo| {
+            revisions
+                .get(undo.revision)
+                .is_none_or(|tried| tried.status != RevisionStatus::Confirmed)
+        })
     }
 }
 
@@ -110,11 +136,29 @@ mod tests {
     fn revisions(outcomes: &str) -> Revisions {
         let mut state = State::default();
         for (previous, outcome) in (0..).zip(outcomes.chars()) {
-            let (digest, time, trial) = (ConfigDigest([0; 32]), WallTime::from_secs(previous), Trial::default());
-            let new = NewRevision { previous, local: None, digest, author: String::new(), time, trial };
-            state.apply(0, Leadership::default(), &Command::StartTrial(Box::new(new)));
+            let (digest, time, trial) = (
+                ConfigDigest([0; 32]),
+                WallTime::from_secs(previous),
+                Trial::default(),
+            );
+            let new = NewRevision {
+                previous,
+                local: None,
+                digest,
+                author: String::new(),
+                time,
+                trial,
+            };
+            state.apply(
+                0,
+                Leadership::default(),
+                &Command::StartTrial(Box::new(new)),
+            );
             if outcome != 'p' {
-                let end = Command::EndTrial { revision: previous + 1, failure: (outcome == 'r').then(String::new) };
+                let end = Command::EndTrial {
+                    revision: previous + 1,
+                    failure: (outcome == 'r').then(String::new),
+                };
                 state.apply(0, Leadership::default(), &end);
             }
         }
@@ -122,10 +166,22 @@ mod tests {
     }
 
     fn progress(installed: u64, tried: Option<u64>) -> Progress {
-        Progress { installed, digest: None, undo: tried.map(|revision| Undo { revision, replaced: OWN }) }
+        Progress {
+            installed,
+            digest: None,
+            undo: tried.map(|revision| Undo {
+                revision,
+                replaced: OWN,
+            }),
+        }
     }
 
-    fn step(progress: Progress, outcomes: &str, contact: Contact, attempted: Option<u64>) -> String {
+    fn step(
+        progress: Progress,
+        outcomes: &str,
+        contact: Contact,
+        attempted: Option<u64>,
+    ) -> String {
         match progress.next_step(&revisions(outcomes), contact, attempted) {
             None => "none".to_owned(),
             Some(Step::Try(revision)) => format!("try {}", revision.number),
@@ -152,40 +208,83 @@ mod tests {
             (1, Some(2), "crp", None, "try 3"),
             (1, Some(2), &format!("c{}", "r".repeat(40)), None, "undo 2"),
         ] {
-            let found = step(progress(installed, tried), outcomes, Contact::Current, attempted);
+            let found = step(
+                progress(installed, tried),
+                outcomes,
+                Contact::Current,
+                attempted,
+            );
             assert_eq!(found, expected, "{installed} {tried:?} {outcomes}");
         }
     }
 
     #[test]
     fn revision_from_a_discarded_log_does_not_hide_later_ones() {
-        let lost = Progress { digest: Some(OWN), ..progress(3, None) };
-        for (outcomes, expected) in [("c", "adopt 1"), ("cp", "try 2"), ("ccp", "try 3"), ("ccc", "adopt 3")] {
-            assert_eq!(step(lost, outcomes, Contact::Current, None), expected, "{outcomes}");
+        let lost = Progress {
+            digest: Some(OWN),
+            ..progress(3, None)
+        };
+        for (outcomes, expected) in [
+            ("c", "adopt 1"),
+            ("cp", "try 2"),
+            ("ccp", "try 3"),
+            ("ccc", "adopt 3"),
+        ] {
+            assert_eq!(
+                step(lost, outcomes, Contact::Current, None),
+                expected,
+                "{outcomes}"
+            );
         }
-        let kept = Progress { digest: Some(ConfigDigest([0; 32])), ..lost };
+        let kept = Progress {
+            digest: Some(ConfigDigest([0; 32])),
+            ..lost
+        };
         assert_eq!(step(kept, "ccc", Contact::Current, None), "none");
     }
 
     #[test]
     fn replayed_log_changes_nothing() {
-        assert_eq!(step(progress(1, None), "cp", Contact::Starting, None), "none");
-        assert_eq!(step(progress(1, Some(2)), "c", Contact::Starting, None), "none");
+        assert_eq!(
+            step(progress(1, None), "cp", Contact::Starting, None),
+            "none"
+        );
+        assert_eq!(
+            step(progress(1, Some(2)), "c", Contact::Starting, None),
+            "none"
+        );
     }
 
     #[test]
     fn isolated_node_undoes_only_an_unconfirmed_revision() {
-        assert_eq!(step(progress(1, Some(2)), "cp", Contact::Isolated, Some(2)), "undo 2");
-        assert_eq!(step(progress(1, Some(2)), "cc", Contact::Isolated, Some(2)), "none");
-        assert_eq!(step(progress(1, None), "cp", Contact::Isolated, None), "none");
+        assert_eq!(
+            step(progress(1, Some(2)), "cp", Contact::Isolated, Some(2)),
+            "undo 2"
+        );
+        assert_eq!(
+            step(progress(1, Some(2)), "cc", Contact::Isolated, Some(2)),
+            "none"
+        );
+        assert_eq!(
+            step(progress(1, None), "cp", Contact::Isolated, None),
+            "none"
+        );
     }
 
     #[test]
     fn unconfirmed_text_is_never_saved_for_a_rollback() {
         let running = ConfigDigest([0xbb; 32]);
-        for (outcomes, revision, expected) in [("cp", 2, OWN), ("crp", 3, OWN), ("ccp", 3, running)] {
+        for (outcomes, revision, expected) in [("cp", 2, OWN), ("crp", 3, OWN), ("ccp", 3, running)]
+        {
             let saved = progress(1, Some(2)).before_trial(&revisions(outcomes), revision, running);
-            assert_eq!(saved.undo, Some(Undo { revision, replaced: expected }), "{outcomes}");
+            assert_eq!(
+                saved.undo,
+                Some(Undo {
+                    revision,
+                    replaced: expected
+                }),
+                "{outcomes}"
+            );
         }
     }
 }

@@ -73,8 +73,17 @@ pub struct Job {
 }
 
 impl Job {
-    fn new(revision: u64, purpose: Purpose, operations: impl IntoIterator<Item = Operation>) -> Self {
-        Self { revision, purpose, operations: operations.into_iter().collect(), error: None }
+    fn new(
+        revision: u64,
+        purpose: Purpose,
+        operations: impl IntoIterator<Item = Operation>,
+    ) -> Self {
+        Self {
+            revision,
+            purpose,
+            operations: operations.into_iter().collect(),
+            error: None,
+        }
     }
 
     /// Returns `None` once the job has ended. The previous operation must be complete.
@@ -87,7 +96,8 @@ impl Job {
         self.error.get_or_insert(error);
         // Each half of a restore is useful alone: the reload if the disk is full, and the file if it needs a restart.
         let is_restore = matches!(self.purpose, Purpose::Restore(_));
-        self.operations.retain(|operation| is_restore && matches!(operation, Operation::WriteFile(_)));
+        self.operations
+            .retain(|operation| is_restore && matches!(operation, Operation::WriteFile(_)));
     }
 
     /// Whether an operation has failed.
@@ -164,9 +174,17 @@ impl Reconciler {
     ///
     /// # Errors
     /// The text is unavailable. The caller should wait before it continues.
-    pub fn receive(&mut self, revision: &Revision, replies: Vec<RunningText>) -> Result<(), String> {
-        let is_installed = replies.iter().any(|reply| reply.installed >= revision.number);
-        self.fetched = replies.into_iter().find_map(|reply| reply.text.filter(|text| has_text(revision, text)));
+    pub fn receive(
+        &mut self,
+        revision: &Revision,
+        replies: Vec<RunningText>,
+    ) -> Result<(), String> {
+        let is_installed = replies
+            .iter()
+            .any(|reply| reply.installed >= revision.number);
+        self.fetched = replies
+            .into_iter()
+            .find_map(|reply| reply.text.filter(|text| has_text(revision, text)));
         if self.fetched.is_none() {
             if !is_installed || revision.trial().is_some() {
                 return Err("no reachable director runs it".to_owned());
@@ -180,7 +198,15 @@ impl Reconciler {
     ///
     /// # Errors
     /// The job has failed and will be repeated. The caller should wait before it continues.
-    pub fn finish(&mut self, Job { revision, purpose, error, .. }: Job) -> Result<(), String> {
+    pub fn finish(
+        &mut self,
+        Job {
+            revision,
+            purpose,
+            error,
+            ..
+        }: Job,
+    ) -> Result<(), String> {
         // A rejected pending revision is not retried. The leader receives the error and rolls the revision back.
         if purpose == Purpose::Try {
             self.attempt = Some(Attempt { revision, error });
@@ -207,39 +233,75 @@ impl Reconciler {
             }
             (_, Some(Step::Try(_) | Step::Adopt(_)) | None) => return,
         };
-        self.known = KnownRevision { number, ..KnownRevision::default() };
+        self.known = KnownRevision {
+            number,
+            ..KnownRevision::default()
+        };
     }
 
     fn try_pending(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<Job> {
         let text = self.take_text(node, revision)?;
-        let progress = node.progress.before_trial(node.revisions, revision.number, digest_of(node.running));
+        let progress =
+            node.progress
+                .before_trial(node.revisions, revision.number, digest_of(node.running));
         let save = Operation::Save(progress, vec![node.running.to_owned(), text.clone()]);
-        Some(Job::new(revision.number, Purpose::Try, [save].into_iter().chain(install(node, &text))))
+        Some(Job::new(
+            revision.number,
+            Purpose::Try,
+            [save].into_iter().chain(install(node, &text)),
+        ))
     }
 
     fn adopt(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<Job> {
         let number = revision.number;
-        let is_installed = self.attempt.as_ref().is_some_and(|tried| tried.revision == number && tried.error.is_none());
-        let text =
-            if is_installed || self.superseded == Some(number) { None } else { Some(self.take_text(node, revision)?) };
+        let is_installed = self
+            .attempt
+            .as_ref()
+            .is_some_and(|tried| tried.revision == number && tried.error.is_none());
+        let text = if is_installed || self.superseded == Some(number) {
+            None
+        } else {
+            Some(self.take_text(node, revision)?)
+        };
         self.give_up_waiting(number);
 
-        let progress = Progress { installed: number, digest: Some(revision.digest), undo: None };
+        let progress = Progress {
+            installed: number,
+            digest: Some(revision.digest),
+            undo: None,
+        };
         let mut operations = Vec::from_iter(text.iter().flat_map(|text| install(node, text)));
         operations.push(Operation::Save(progress, Vec::from_iter(text)));
         Some(Job::new(number, Purpose::Adopt, operations))
     }
 
     fn restore(&mut self, node: &NodeState<'_>, undo: Undo, contact: Contact) -> Job {
-        let cause = if contact == Contact::Isolated { "it lost the quorum" } else { "the revision was rolled back" };
+        let cause = if contact == Contact::Isolated {
+            "it lost the quorum"
+        } else {
+            "the revision was rolled back"
+        };
         let mut job = Job::new(undo.revision, Purpose::Restore(cause), []);
         let Some(text) = node.replaced else {
             job.fail("the previous text is missing from the data directory".to_owned());
             return job;
         };
-        self.attempt = Some(Attempt { revision: undo.revision, error: Some(cause.to_owned()) });
-        let save = Operation::Save(Progress { undo: None, ..node.progress }, Vec::new());
-        job.operations.extend([Operation::Reload(text.to_owned()), Operation::WriteFile(text.to_owned()), save]);
+        self.attempt = Some(Attempt {
+            revision: undo.revision,
+            error: Some(cause.to_owned()),
+        });
+        let save = Operation::Save(
+            Progress {
+                undo: None,
+                ..node.progress
+            },
+            Vec::new(),
+        );
+        job.operations.extend([
+            Operation::Reload(text.to_owned()),
+            Operation::WriteFile(text.to_owned()),
+            save,
+        ]);
         job
     }
 
@@ -247,10 +309,17 @@ impl Reconciler {
     /// old configuration.
     fn take_text(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<String> {
         let fetched = self.fetched.take().filter(|text| has_text(revision, text));
-        let received = self.staged.take_if(|text| has_text(revision, text)).or(fetched);
-        let text = received.or_else(|| has_text(revision, node.running).then(|| node.running.to_owned()))?;
+        let received = self
+            .staged
+            .take_if(|text| has_text(revision, text))
+            .or(fetched);
+        let text = received
+            .or_else(|| has_text(revision, node.running).then(|| node.running.to_owned()))?;
 
-        self.known = KnownRevision { number: revision.number, removed: &vip_names(node.running) - &vip_names(&text) };
+        self.known = KnownRevision {
+            number: revision.number,
+            removed: &vip_names(node.running) - &vip_names(&text),
+        };
         Some(text)
     }
 }
@@ -262,7 +331,13 @@ fn has_text(revision: &Revision, text: &str) -> bool {
 /// The file is written last, so that a rejected text never reaches it.
 fn install(node: &NodeState<'_>, text: &str) -> Vec<Operation> {
     let check = (text != node.running).then_some(Operation::CheckWritable);
-    check.into_iter().chain([Operation::Reload(text.to_owned()), Operation::WriteFile(text.to_owned())]).collect()
+    check
+        .into_iter()
+        .chain([
+            Operation::Reload(text.to_owned()),
+            Operation::WriteFile(text.to_owned()),
+        ])
+        .collect()
 }
 
 #[cfg(test)]
@@ -273,9 +348,27 @@ mod tests {
 
     /// Revision 1 has the text `new`, and is confirmed.
     fn revisions() -> Revisions {
-        let (mut state, digest, time, trial) = (State::default(), digest_of("new"), Duration::ZERO, Trial::default());
-        let new = NewRevision { previous: 0, local: None, digest, author: String::new(), time, trial };
-        for command in [Command::StartTrial(Box::new(new)), Command::EndTrial { revision: 1, failure: None }] {
+        let (mut state, digest, time, trial) = (
+            State::default(),
+            digest_of("new"),
+            Duration::ZERO,
+            Trial::default(),
+        );
+        let new = NewRevision {
+            previous: 0,
+            local: None,
+            digest,
+            author: String::new(),
+            time,
+            trial,
+        };
+        for command in [
+            Command::StartTrial(Box::new(new)),
+            Command::EndTrial {
+                revision: 1,
+                failure: None,
+            },
+        ] {
             state.apply(0, Leadership::default(), &command);
         }
         state.revisions
@@ -292,20 +385,47 @@ mod tests {
             is_registered: true,
             has_quorum: true,
         };
-        let Some(Task::Fetch(revision)) = reconciler.next_task(Duration::ZERO, &node) else { panic!("no fetch") };
-        reconciler.receive(&revision, vec![RunningText::new(progress, running, revision.digest)])?;
-        let Some(Task::Run(job)) = reconciler.next_task(Duration::ZERO, &node) else { panic!("no job") };
+        let Some(Task::Fetch(revision)) = reconciler.next_task(Duration::ZERO, &node) else {
+            panic!("no fetch")
+        };
+        reconciler.receive(
+            &revision,
+            vec![RunningText::new(progress, running, revision.digest)],
+        )?;
+        let Some(Task::Run(job)) = reconciler.next_task(Duration::ZERO, &node) else {
+            panic!("no job")
+        };
         Ok(job.operations.into())
     }
 
     #[test]
     fn revision_is_skipped_only_after_a_local_edit_on_a_director() {
-        let installed = Progress { installed: 1, digest: Some(digest_of("new")), undo: None };
-        assert!(operations_after(installed, "new").unwrap().contains(&Operation::Reload("new".into())));
-        assert_eq!(operations_after(installed, "edited").unwrap(), [Operation::Save(installed, Vec::new())]);
+        let installed = Progress {
+            installed: 1,
+            digest: Some(digest_of("new")),
+            undo: None,
+        };
+        assert!(
+            operations_after(installed, "new")
+                .unwrap()
+                .contains(&Operation::Reload("new".into()))
+        );
+        assert_eq!(
+            operations_after(installed, "edited").unwrap(),
+            [Operation::Save(installed, Vec::new())]
+        );
         assert!(operations_after(Progress::default(), "old").is_err());
-        let on_trial = Progress { undo: Some(Undo { revision: 2, replaced: digest_of("new") }), ..installed };
-        assert!(operations_after(on_trial, "newer").is_err(), "a rollback returns the director to revision 1");
+        let on_trial = Progress {
+            undo: Some(Undo {
+                revision: 2,
+                replaced: digest_of("new"),
+            }),
+            ..installed
+        };
+        assert!(
+            operations_after(on_trial, "newer").is_err(),
+            "a rollback returns the director to revision 1"
+        );
     }
 
     #[test]
@@ -319,22 +439,44 @@ mod tests {
             is_registered: true,
             has_quorum: true,
         };
-        assert!(matches!(reconciler.next_task(Duration::ZERO, &node), Some(Task::Fetch(_))));
+        assert!(matches!(
+            reconciler.next_task(Duration::ZERO, &node),
+            Some(Task::Fetch(_))
+        ));
         assert_eq!(reconciler.known_revision().number, 0);
 
         reconciler.stage("new".into());
-        assert!(matches!(reconciler.next_task(Duration::ZERO, &node), Some(Task::Run(_))));
-        assert!(matches!(reconciler.next_task(Duration::ZERO, &node), Some(Task::Fetch(_))));
-        assert_eq!(*reconciler.known_revision(), KnownRevision { number: 1, removed: ["old".to_owned()].into() });
+        assert!(matches!(
+            reconciler.next_task(Duration::ZERO, &node),
+            Some(Task::Run(_))
+        ));
+        assert!(matches!(
+            reconciler.next_task(Duration::ZERO, &node),
+            Some(Task::Fetch(_))
+        ));
+        assert_eq!(
+            *reconciler.known_revision(),
+            KnownRevision {
+                number: 1,
+                removed: ["old".to_owned()].into()
+            }
+        );
     }
 
     #[test]
     fn only_a_restore_writes_the_file_after_a_failed_reload() {
-        for (purpose, is_written) in [(Purpose::Try, false), (Purpose::Adopt, false), (Purpose::Restore(""), true)] {
+        for (purpose, is_written) in [
+            (Purpose::Try, false),
+            (Purpose::Adopt, false),
+            (Purpose::Restore(""), true),
+        ] {
             let save = Operation::Save(Progress::default(), Vec::new());
             let mut job = Job::new(1, purpose, [Operation::WriteFile(String::new()), save]);
             job.fail("rejected".into());
-            assert_eq!(job.next_operation(), is_written.then(|| Operation::WriteFile(String::new())));
+            assert_eq!(
+                job.next_operation(),
+                is_written.then(|| Operation::WriteFile(String::new()))
+            );
             assert_eq!(job.next_operation(), None);
         }
     }

@@ -1,8 +1,8 @@
 //! Runs the checks that a new configuration adds, once, and probes the LAN for its new addresses.
 
 use crate::config::{
-    Check, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, Probe, RealServerConfig, ServiceConfig, Track,
-    TrackTarget, find_interface,
+    Check, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, Probe, RealServerConfig,
+    ServiceConfig, Track, TrackTarget, find_interface,
 };
 use crate::health::probe::{self, local::count_processes};
 use crate::health::{CheckResult, Target};
@@ -30,23 +30,44 @@ const MAX_SERVERS_PER_SERVICE: usize = 8;
 pub type Outcome = Result<(), String>;
 
 /// Returns the position of `track` in the running `instance`, unless `new` adds or redefines it.
-pub fn running_position(old: &Config, new: &Config, instance: &str, track: &Track) -> Option<usize> {
-    if matches!(&track.target, TrackTarget::Script(name) if old.scripts.get(name) != new.scripts.get(name)) {
+pub fn running_position(
+    old: &Config,
+    new: &Config,
+    instance: &str,
+    track: &Track,
+) -> Option<usize> {
+    if matches!(&track.target, TrackTarget::Script(name) if old.scripts.get(name) != new.scripts.get(name))
+    {
         return None;
     }
-    old.local_instance(instance)?.track.iter().position(|known| known == track)
+    old.local_instance(instance)?
+        .track
+        .iter()
+        .position(|known| known == track)
 }
 
 /// The tracked objects that have no result yet. One that several instances track is repeated.
 fn new_targets<'a>(old: &'a Config, new: &'a Config) -> impl Iterator<Item = &'a TrackTarget> {
-    let local = new.instances.iter().filter(|(_, instance)| instance.priority.is_some());
-    let tracks = local.flat_map(|(name, instance)| instance.track.iter().map(move |track| (name, track)));
-    tracks.filter(|(name, track)| running_position(old, new, name, track).is_none()).map(|(_, track)| &track.target)
+    let local = new
+        .instances
+        .iter()
+        .filter(|(_, instance)| instance.priority.is_some());
+    let tracks =
+        local.flat_map(|(name, instance)| instance.track.iter().map(move |track| (name, track)));
+    tracks
+        .filter(|(name, track)| running_position(old, new, name, track).is_none())
+        .map(|(_, track)| &track.target)
 }
 
 /// The names of the tracking scripts that have no result yet. Only the supervisor can run them.
 pub fn new_scripts(old: &Config, new: &Config) -> BTreeSet<String> {
-    let name = |target: &TrackTarget| if let TrackTarget::Script(name) = target { Some(name.clone()) } else { None };
+    let name = |target: &TrackTarget| {
+        if let TrackTarget::Script(name) = target {
+            Some(name.clone())
+        } else {
+            None
+        }
+    };
     new_targets(old, new).filter_map(name).collect()
 }
 
@@ -58,17 +79,27 @@ pub async fn test_trackers(
 ) -> Vec<(TrackTarget, Outcome)> {
     let targets = Vec::from_iter(BTreeSet::from_iter(new_targets(old, new)));
     let outcomes = join_all(targets.iter().map(|target| test_tracker(target, scripts))).await;
-    targets.into_iter().zip(outcomes).filter_map(|(target, outcome)| Some((target.clone(), outcome?))).collect()
+    targets
+        .into_iter()
+        .zip(outcomes)
+        .filter_map(|(target, outcome)| Some((target.clone(), outcome?)))
+        .collect()
 }
 
-async fn test_tracker(target: &TrackTarget, scripts: &BTreeMap<String, Outcome>) -> Option<Outcome> {
+async fn test_tracker(
+    target: &TrackTarget,
+    scripts: &BTreeMap<String, Outcome>,
+) -> Option<Outcome> {
     match target {
-        TrackTarget::Interface(name) => {
-            if_nametoindex(name.as_str()).err().map(|_| Err(format!("interface {name} does not exist")))
-        }
-        TrackTarget::Script(name) => {
-            Some(scripts.get(name)?.clone().map_err(|reason| format!("script {name} fails: {reason}")))
-        }
+        TrackTarget::Interface(name) => if_nametoindex(name.as_str())
+            .err()
+            .map(|_| Err(format!("interface {name} does not exist"))),
+        TrackTarget::Script(name) => Some(
+            scripts
+                .get(name)?
+                .clone()
+                .map_err(|reason| format!("script {name} fails: {reason}")),
+        ),
         TrackTarget::Process(process) => {
             let count = count_processes(process).await.ok()?;
             (count < process.min_count).then(|| Err(format!("process {process} is not running")))
@@ -82,7 +113,11 @@ async fn test_tracker(target: &TrackTarget, scripts: &BTreeMap<String, Outcome>)
 }
 
 async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
-    match timeout(REHEARSAL_TIMEOUT, probe::run(address, check)).await.ok()?.result {
+    match timeout(REHEARSAL_TIMEOUT, probe::run(address, check))
+        .await
+        .ok()?
+        .result
+    {
         CheckResult::Up(_) => Some(Ok(())),
         CheckResult::Down(reason) => Some(Err(reason)),
         CheckResult::Skipped(_) => None,
@@ -93,8 +128,14 @@ async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
 pub async fn test_services(old: &Config, new: &Config) -> BTreeMap<String, String> {
     let mut changed = Vec::new();
     for (name, service) in &new.services {
-        let is_local = service.vip.as_ref().is_none_or(|vip| new.local_instance(vip).is_some());
-        let keeps_server = old.services.get(name).is_some_and(|running| has_common_server(running, service));
+        let is_local = service
+            .vip
+            .as_ref()
+            .is_none_or(|vip| new.local_instance(vip).is_some());
+        let keeps_server = old
+            .services
+            .get(name)
+            .is_some_and(|running| has_common_server(running, service));
         // With `min_up`, failed servers stay in the pool.
         if is_local && !keeps_server && service.min_up == 0 && changed.len() < MAX_SERVICES {
             changed.push((name, service));
@@ -102,76 +143,146 @@ pub async fn test_services(old: &Config, new: &Config) -> BTreeMap<String, Strin
     }
 
     let failures = join_all(changed.iter().map(|(_, service)| test_service(service))).await;
-    changed.into_iter().zip(failures).filter_map(|((name, _), failure)| Some((name.clone(), failure?))).collect()
+    changed
+        .into_iter()
+        .zip(failures)
+        .filter_map(|((name, _), failure)| Some((name.clone(), failure?)))
+        .collect()
 }
 
 fn has_common_server(old: &ServiceConfig, new: &ServiceConfig) -> bool {
-    let running = BTreeMap::from_iter(old.servers.iter().map(|server| (server.address, &server.checks)));
-    new.servers.iter().any(|server| running.get(&server.address) == Some(&&server.checks))
+    let running = BTreeMap::from_iter(
+        old.servers
+            .iter()
+            .map(|server| (server.address, &server.checks)),
+    );
+    new.servers
+        .iter()
+        .any(|server| running.get(&server.address) == Some(&&server.checks))
 }
 
 async fn test_service(service: &ServiceConfig) -> Option<String> {
-    let failures = join_all(service.servers.iter().take(MAX_SERVERS_PER_SERVICE).map(test_server)).await;
-    failures.into_iter().collect::<Option<Vec<_>>>()?.into_iter().next()
+    let failures = join_all(
+        service
+            .servers
+            .iter()
+            .take(MAX_SERVERS_PER_SERVICE)
+            .map(test_server),
+    )
+    .await;
+    failures
+        .into_iter()
+        .collect::<Option<Vec<_>>>()?
+        .into_iter()
+        .next()
 }
 
 /// Returns the first failure of the server's network checks.
 async fn test_server(server: &RealServerConfig) -> Option<String> {
     let mut checks = Vec::new();
-    for check in server.checks.iter().filter(|check| check.probe.uses_port() || check.probe == Probe::Ping) {
+    for check in server
+        .checks
+        .iter()
+        .filter(|check| check.probe.uses_port() || check.probe == Probe::Ping)
+    {
         let address = Target::new(server.address, Arc::new(check.clone())).address;
         checks.push(run_check(address, check));
     }
-    let reason = join_all(checks).await.into_iter().flatten().find_map(Result::err)?;
+    let reason = join_all(checks)
+        .await
+        .into_iter()
+        .flatten()
+        .find_map(Result::err)?;
     Some(format!("{}: {reason}", server.address))
 }
 
 /// Finds the hosts on this director's LANs that use an address which `new` adds and the cluster does not hold.
-pub async fn find_address_users(old: &Config, new: &Config, state: &State) -> BTreeMap<IpAddr, Mac> {
+pub async fn find_address_users(
+    old: &Config,
+    new: &Config,
+    state: &State,
+) -> BTreeMap<IpAddr, Mac> {
     let mut known = old.vips();
     known.extend(static_addresses(old).map(|(_, address)| address));
     known.extend(state.held_addresses().into_keys());
 
     let own_addresses = Disk.interface_addresses();
     let mut added = Vec::from_iter(static_addresses(new));
-    for instance in new.instances.values().filter(|instance| instance.priority.is_some()) {
+    for instance in new
+        .instances
+        .values()
+        .filter(|instance| instance.priority.is_some())
+    {
         for address in instance.definition().addresses {
-            added.extend(lan_interface(instance, address, &own_addresses).map(|interface| (interface, address)));
+            added.extend(
+                lan_interface(instance, address, &own_addresses)
+                    .map(|interface| (interface, address)),
+            );
         }
     }
 
     let mut lans = BTreeMap::<(String, Family), BTreeSet<IpAddr>>::new();
-    for (interface, address) in added.into_iter().filter(|(_, address)| !known.contains(address)) {
-        lans.entry((interface.to_owned(), Family::of(address))).or_default().insert(address);
+    for (interface, address) in added
+        .into_iter()
+        .filter(|(_, address)| !known.contains(address))
+    {
+        lans.entry((interface.to_owned(), Family::of(address)))
+            .or_default()
+            .insert(address);
     }
-    let users = join_all(lans.into_iter().map(|((interface, _), addresses)| probe_lan(interface, addresses))).await;
+    let users = join_all(
+        lans.into_iter()
+            .map(|((interface, _), addresses)| probe_lan(interface, addresses)),
+    )
+    .await;
     users.into_iter().flatten().flatten().collect()
 }
 
 /// The static addresses, each with its interface.
 fn static_addresses(config: &Config) -> impl Iterator<Item = (&str, IpAddr)> {
     let interfaces = config.statics.addresses.iter();
-    interfaces.flat_map(|(interface, vips)| vips.iter().map(|vip| (interface.as_str(), vip.address)))
+    interfaces
+        .flat_map(|(interface, vips)| vips.iter().map(|vip| (interface.as_str(), vip.address)))
 }
 
 /// The interface on whose LAN another host could use `address`.
-fn lan_interface<'a>(instance: &'a InstanceConfig, address: IpAddr, own: &'a [InterfaceAddress]) -> Option<&'a str> {
+fn lan_interface<'a>(
+    instance: &'a InstanceConfig,
+    address: IpAddr,
+    own: &'a [InterfaceAddress],
+) -> Option<&'a str> {
     if !instance.uses_vrrp() {
         return find_interface(own, &[address]);
     }
     // A macvlan does not exist yet, so its parent stands in for it.
-    let parent = instance.address_options.get(&address).and_then(|options| options.parent.as_deref());
+    let parent = instance
+        .address_options
+        .get(&address)
+        .and_then(|options| options.parent.as_deref());
     Some(parent.unwrap_or(instance.interface_of(address)))
 }
 
 /// `addresses` are of one family. Returns `None` if the interface is unusable, which the plan reports separately.
-async fn probe_lan(interface: String, addresses: BTreeSet<IpAddr>) -> Option<BTreeMap<IpAddr, Mac>> {
+async fn probe_lan(
+    interface: String,
+    addresses: BTreeSet<IpAddr>,
+) -> Option<BTreeMap<IpAddr, Mac>> {
     let first = *addresses.first()?;
     let link = link::connect().ok()?.0.get(&interface, &[]).await.ok()??;
 
     // A host may ignore a request from outside its subnet. ARP also works without a source (RFC 5227 section 2.1.1).
-    let in_subnet = link.own_addresses.iter().zip(&link.networks).find(|(_, network)| network.contains(&first));
+    let in_subnet = link
+        .own_addresses
+        .iter()
+        .zip(&link.networks)
+        .find(|(_, network)| network.contains(&first));
     let unspecified = first.is_ipv4().then_some(IpAddr::from([0; 4]));
-    let source = in_subnet.map(|(own, _)| *own).or(link.primary_address(Family::of(first))).or(unspecified)?;
-    spawn_blocking(move || find_users(&interface, source, &addresses)).await.ok()?.ok()
+    let source = in_subnet
+        .map(|(own, _)| *own)
+        .or(link.primary_address(Family::of(first)))
+        .or(unspecified)?;
+    spawn_blocking(move || find_users(&interface, source, &addresses))
+        .await
+        .ok()?
+        .ok()
 }

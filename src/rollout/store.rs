@@ -47,14 +47,21 @@ impl Store {
         });
 
         // A damaged text can still be a valid configuration.
-        for (digest, _) in store.texts.extract_if(.., |digest, text| digest_of(text).to_string() != *digest) {
+        for (digest, _) in store
+            .texts
+            .extract_if(.., |digest, text| digest_of(text).to_string() != *digest)
+        {
             tracing::warn!(path = %path.display(), digest, "discarding a damaged configuration text");
         }
         store
     }
 
     pub fn save(&self, data_dir: &Path) -> Result<(), StoreError> {
-        Ok(write_atomically(&data_dir.join(REVISIONS_FILE), &serde_json::to_vec(self)?, 0o600)?)
+        Ok(write_atomically(
+            &data_dir.join(REVISIONS_FILE),
+            &serde_json::to_vec(self)?,
+            0o600,
+        )?)
     }
 
     pub fn text(&self, digest: ConfigDigest) -> Option<&String> {
@@ -62,13 +69,16 @@ impl Store {
     }
 
     pub fn insert(&mut self, text: &str) {
-        self.texts.insert(digest_of(text).to_string(), text.to_owned());
+        self.texts
+            .insert(digest_of(text).to_string(), text.to_owned());
     }
 
     /// Keeps only the texts of `revisions`, and the text for a rollback.
     pub fn prune(&mut self, revisions: &Revisions) {
-        let needed =
-            revisions.iter().map(|revision| revision.digest).chain(self.progress.undo.map(|undo| undo.replaced));
+        let needed = revisions
+            .iter()
+            .map(|revision| revision.digest)
+            .chain(self.progress.undo.map(|undo| undo.replaced));
         let needed = Vec::from_iter(needed.map(|digest| digest.to_string()));
         self.texts.retain(|digest, _| needed.contains(digest));
     }
@@ -76,8 +86,13 @@ impl Store {
 
 /// Succeeds if the supervisor is permitted to replace this director's `cluster.toml`.
 pub async fn check_writable(config: &Config) -> Result<(), StoreError> {
-    let file = config.cluster_file.as_ref().ok_or(StoreError::NoClusterFile)?;
-    privsep::call(&Request::CheckClusterFile).await.map_err(|error| StoreError::Replace(file.path.clone(), error))
+    let file = config
+        .cluster_file
+        .as_ref()
+        .ok_or(StoreError::NoClusterFile)?;
+    privsep::call(&Request::CheckClusterFile)
+        .await
+        .map_err(|error| StoreError::Replace(file.path.clone(), error))
 }
 
 /// Reads the text that is in `cluster.toml` now, and decodes it as a load does. Blocks.
@@ -88,22 +103,39 @@ fn read_cluster_file(file: &ClusterFile) -> io::Result<String> {
 }
 
 /// Makes `text` the node's `cluster.toml`. A previous file that is not among `revisions` is kept beside it. Blocks.
-pub fn write_cluster_file(config: &Config, text: &str, revisions: &Revisions) -> Result<(), StoreError> {
+pub fn write_cluster_file(
+    config: &Config,
+    text: &str,
+    revisions: &Revisions,
+) -> Result<(), StoreError> {
     let Some(file) = &config.cluster_file else {
-        return if config.node.role == Role::Witness { Ok(()) } else { Err(StoreError::NoClusterFile) };
+        return if config.node.role == Role::Witness {
+            Ok(())
+        } else {
+            Err(StoreError::NoClusterFile)
+        };
     };
     let failed = |error| StoreError::Replace(file.path.clone(), error);
     let previous = read_cluster_file(file).map_err(failed)?;
     if config.node.role == Role::Witness {
-        return Ok(write_atomically(&witness_copy(&config.node, &previous), text.as_bytes(), 0o600)?);
+        return Ok(write_atomically(
+            &witness_copy(&config.node, &previous),
+            text.as_bytes(),
+            0o600,
+        )?);
     }
     if previous == text {
         return Ok(());
     }
     let digest = digest_of(&previous);
     let keeps_copy = revisions.iter().all(|revision| revision.digest != digest);
-    let request = Request::WriteClusterFile { text: text.to_owned(), keeps_copy };
-    privsep::call_blocking::<()>(&request).map(drop).map_err(failed)
+    let request = Request::WriteClusterFile {
+        text: text.to_owned(),
+        keeps_copy,
+    };
+    privsep::call_blocking::<()>(&request)
+        .map(drop)
+        .map_err(failed)
 }
 
 #[cfg(test)]
@@ -119,7 +151,13 @@ mod tests {
         store.save(dir.path()).unwrap();
 
         let path = dir.path().join(REVISIONS_FILE);
-        fs::write(&path, fs::read_to_string(&path).unwrap().replace("vrid = 51", "vrid = 53")).unwrap();
+        fs::write(
+            &path,
+            fs::read_to_string(&path)
+                .unwrap()
+                .replace("vrid = 51", "vrid = 53"),
+        )
+        .unwrap();
         let loaded = Store::load(dir.path());
         assert_eq!(loaded.text(digest_of("vrid = 51")), None);
         assert!(loaded.text(digest_of("vrid = 7")).is_some());

@@ -29,33 +29,58 @@ impl Condition {
     pub fn assess(revision: u64, trial: &Trial, reports: &Reports) -> Self {
         let mut impairment = None;
         for (node, report) in reports {
-            let attempt =
-                report.as_ref().map(|report| report.attempt.as_ref().filter(|tried| tried.revision == revision));
+            let attempt = report.as_ref().map(|report| {
+                report
+                    .attempt
+                    .as_ref()
+                    .filter(|tried| tried.revision == revision)
+            });
             match attempt.map(|attempt| attempt.map(|attempt| &attempt.error)) {
                 Some(Some(Some(error))) => {
                     let error = String::from_iter(error.chars().take(MAX_ERROR_CHARS));
                     return Self::Failed(format!("{node} could not apply it: {error}"));
                 }
                 Some(Some(None)) => {}
-                Some(None) => impairment = impairment.or_else(|| Some(format!("{node} has not applied it"))),
-                None => impairment = impairment.or_else(|| Some(format!("{node} does not respond"))),
+                Some(None) => {
+                    impairment = impairment.or_else(|| Some(format!("{node} has not applied it")))
+                }
+                None => {
+                    impairment = impairment.or_else(|| Some(format!("{node} does not respond")))
+                }
             }
         }
         if let Some(harm) = find_harm(revision, trial, reports) {
             return Self::Failed(String::from_iter(harm.chars().take(MAX_ERROR_CHARS)));
         }
 
-        let is_served = |vip: &String| reports.values().flatten().any(|report| report.served.contains(vip));
-        let unserved = list_first(MAX_LISTED_VIPS, trial.vips.iter().filter(|vip| !is_served(vip)));
+        let is_served = |vip: &String| {
+            reports
+                .values()
+                .flatten()
+                .any(|report| report.served.contains(vip))
+        };
+        let unserved = list_first(
+            MAX_LISTED_VIPS,
+            trial.vips.iter().filter(|vip| !is_served(vip)),
+        );
         let no_holder = (!unserved.is_empty()).then(|| format!("vip.{unserved} has no holder"));
-        impairment.or(no_holder).map_or(Self::Healthy, Self::Impaired)
+        impairment
+            .or(no_holder)
+            .map_or(Self::Healthy, Self::Impaired)
     }
 }
 
 /// Finds a critical problem on a director that runs `revision`, or a VIP that none of the directors can serve with it.
 fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> {
-    let runs_revision = |report: &&NodeReport| report.attempt.as_ref().is_some_and(|tried| tried.revision == revision);
-    let running = reports.iter().filter_map(|(node, report)| Some((node, report.as_ref().filter(runs_revision)?)));
+    let runs_revision = |report: &&NodeReport| {
+        report
+            .attempt
+            .as_ref()
+            .is_some_and(|tried| tried.revision == revision)
+    };
+    let running = reports
+        .iter()
+        .filter_map(|(node, report)| Some((node, report.as_ref().filter(runs_revision)?)));
     let running = Vec::from_iter(running);
     for (node, report) in &running {
         if let Some(problem) = &report.critical {
@@ -67,9 +92,14 @@ fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> 
         return None;
     }
     trial.vips.iter().find_map(|vip| {
-        let faults = running.iter().map(|(node, report)| Some(format!("{node}: {}", report.faults.get(vip)?)));
+        let faults = running
+            .iter()
+            .map(|(node, report)| Some(format!("{node}: {}", report.faults.get(vip)?)));
         let faults: Vec<_> = faults.collect::<Option<_>>()?;
-        Some(format!("no director can serve vip.{vip} ({})", faults.join("; ")))
+        Some(format!(
+            "no director can serve vip.{vip} ({})",
+            faults.join("; ")
+        ))
     })
 }
 
@@ -101,7 +131,12 @@ impl TrialTimer {
     }
 
     /// Returns `None` while the trial continues.
-    pub fn observe(&mut self, trial: &Trial, elapsed: Duration, condition: Condition) -> Option<Verdict> {
+    pub fn observe(
+        &mut self,
+        trial: &Trial,
+        elapsed: Duration,
+        condition: Condition,
+    ) -> Option<Verdict> {
         let is_healthy = condition == Condition::Healthy;
         match self.previous.replace((elapsed, is_healthy)) {
             Some((time, true)) if is_healthy => self.healthy_for += elapsed.saturating_sub(time),
@@ -110,11 +145,16 @@ impl TrialTimer {
         }
         match (condition, trial.confirm_within) {
             (Condition::Failed(reason), _) => Some(Verdict::RollBack(reason)),
-            (Condition::Impaired(reason), _) if self.impaired_for >= trial.tolerance => Some(Verdict::RollBack(reason)),
-            (_, Some(limit)) if elapsed >= limit => {
-                Some(Verdict::RollBack(format!("it was not confirmed within {}", humantime::format_duration(limit))))
+            (Condition::Impaired(reason), _) if self.impaired_for >= trial.tolerance => {
+                Some(Verdict::RollBack(reason))
             }
-            (Condition::Healthy, None) if self.healthy_for >= trial.settle_time => Some(Verdict::Confirm),
+            (_, Some(limit)) if elapsed >= limit => Some(Verdict::RollBack(format!(
+                "it was not confirmed within {}",
+                humantime::format_duration(limit)
+            ))),
+            (Condition::Healthy, None) if self.healthy_for >= trial.settle_time => {
+                Some(Verdict::Confirm)
+            }
             (Condition::Healthy | Condition::Impaired(_), _) => None,
         }
     }
@@ -128,11 +168,20 @@ mod tests {
     fn trial(confirm_within: Option<u64>) -> Trial {
         let (tolerance, settle_time) = (Duration::from_secs(4), Duration::from_secs(3));
         let confirm_within = confirm_within.map(Duration::from_secs);
-        Trial { directors: Vec::new(), vips: vec!["web".into()], tolerance, settle_time, confirm_within }
+        Trial {
+            directors: Vec::new(),
+            vips: vec!["web".into()],
+            tolerance,
+            settle_time,
+            confirm_within,
+        }
     }
 
     fn report(revision: u64, error: Option<&str>, served: &str) -> Option<NodeReport> {
-        let attempt = Some(Attempt { revision, error: error.map(str::to_owned) });
+        let attempt = Some(Attempt {
+            revision,
+            error: error.map(str::to_owned),
+        });
         Some(NodeReport {
             attempt,
             served: served.split_whitespace().map(str::to_owned).collect(),
@@ -144,11 +193,31 @@ mod tests {
     fn every_director_and_every_vip_counts() {
         let impaired = |reason: &str| Condition::Impaired(reason.to_owned());
         for (lb1, lb2, expected) in [
-            (report(2, None, ""), report(2, None, "web"), Condition::Healthy),
-            (report(2, None, "db"), report(2, None, ""), impaired("vip.web has no holder")),
-            (report(2, None, "web"), report(1, Some("old"), ""), impaired("lb2 has not applied it")),
-            (None, report(2, None, "web"), impaired("lb1 does not respond")),
-            (None, report(2, Some("full"), "web"), Condition::Failed("lb2 could not apply it: full".into())),
+            (
+                report(2, None, ""),
+                report(2, None, "web"),
+                Condition::Healthy,
+            ),
+            (
+                report(2, None, "db"),
+                report(2, None, ""),
+                impaired("vip.web has no holder"),
+            ),
+            (
+                report(2, None, "web"),
+                report(1, Some("old"), ""),
+                impaired("lb2 has not applied it"),
+            ),
+            (
+                None,
+                report(2, None, "web"),
+                impaired("lb1 does not respond"),
+            ),
+            (
+                None,
+                report(2, Some("full"), "web"),
+                Condition::Failed("lb2 could not apply it: full".into()),
+            ),
         ] {
             let reports = Reports::from([("lb1".into(), lb1), ("lb2".into(), lb2)]);
             assert_eq!(Condition::assess(2, &trial(None), &reports), expected);
@@ -158,19 +227,40 @@ mod tests {
     #[test]
     fn critical_problem_or_fault_on_all_directors_fails_at_once() {
         let faults = BTreeMap::from([("web".to_owned(), "down".to_owned())]);
-        let faulty =
-            |revision| report(revision, None, "").map(|report| NodeReport { faults: faults.clone(), ..report });
-        let critical = |revision| faulty(revision).map(|report| NodeReport { critical: Some("x".into()), ..report });
+        let faulty = |revision| {
+            report(revision, None, "").map(|report| NodeReport {
+                faults: faults.clone(),
+                ..report
+            })
+        };
+        let critical = |revision| {
+            faulty(revision).map(|report| NodeReport {
+                critical: Some("x".into()),
+                ..report
+            })
+        };
         for (lb1, lb2, expected) in [
-            (faulty(2), faulty(2), Some("no director can serve vip.web (lb1: down; lb2: down)")),
+            (
+                faulty(2),
+                faulty(2),
+                Some("no director can serve vip.web (lb1: down; lb2: down)"),
+            ),
             (faulty(2), report(2, None, ""), None),
             (faulty(2), faulty(1), None),
             (faulty(2), None, None),
             (critical(2), None, Some("lb1 reported that x")),
             (critical(1), report(2, None, "web"), None),
         ] {
-            let condition = Condition::assess(2, &trial(None), &[("lb1".into(), lb1), ("lb2".into(), lb2)].into());
-            let failure = if let Condition::Failed(reason) = &condition { Some(reason.as_str()) } else { None };
+            let condition = Condition::assess(
+                2,
+                &trial(None),
+                &[("lb1".into(), lb1), ("lb2".into(), lb2)].into(),
+            );
+            let failure = if let Condition::Failed(reason) = &condition {
+                Some(reason.as_str())
+            } else {
+                None
+            };
             assert_eq!(failure, expected);
         }
     }
@@ -188,34 +278,61 @@ mod tests {
                 }
                 _ => Condition::Failed("failed".into()),
             };
-            Some((second, timer.observe(trial, Duration::from_secs(second), condition)?))
+            Some((
+                second,
+                timer.observe(trial, Duration::from_secs(second), condition)?,
+            ))
         })
     }
 
     #[test]
     fn revision_is_confirmed_after_an_uninterrupted_healthy_period() {
-        assert_eq!(first_verdict(&trial(None), "++++"), Some((3, Verdict::Confirm)));
-        assert_eq!(first_verdict(&trial(None), "-+++--+++++"), Some((9, Verdict::Confirm)));
+        assert_eq!(
+            first_verdict(&trial(None), "++++"),
+            Some((3, Verdict::Confirm))
+        );
+        assert_eq!(
+            first_verdict(&trial(None), "-+++--+++++"),
+            Some((9, Verdict::Confirm))
+        );
     }
 
     #[test]
     fn failure_and_lasting_or_repeated_impairment_roll_back() {
-        for (samples, second, reason) in [("+!", 1, "failed"), ("++-----", 6, "impaired"), ("-+-+-+-+-", 8, "impaired")]
-        {
-            assert_eq!(first_verdict(&trial(None), samples), Some((second, Verdict::RollBack(reason.into()))));
+        for (samples, second, reason) in [
+            ("+!", 1, "failed"),
+            ("++-----", 6, "impaired"),
+            ("-+-+-+-+-", 8, "impaired"),
+        ] {
+            assert_eq!(
+                first_verdict(&trial(None), samples),
+                Some((second, Verdict::RollBack(reason.into())))
+            );
         }
     }
 
     #[test]
     fn lost_leadership_restarts_only_the_healthy_period() {
-        assert_eq!(first_verdict(&trial(None), "+++.++++"), Some((7, Verdict::Confirm)));
-        assert_eq!(first_verdict(&trial(None), "---..---"), Some((7, Verdict::RollBack("impaired".into()))));
+        assert_eq!(
+            first_verdict(&trial(None), "+++.++++"),
+            Some((7, Verdict::Confirm))
+        );
+        assert_eq!(
+            first_verdict(&trial(None), "---..---"),
+            Some((7, Verdict::RollBack("impaired".into())))
+        );
     }
 
     #[test]
     fn healthy_revision_is_rolled_back_without_the_requested_confirmation() {
         let expected = Verdict::RollBack("it was not confirmed within 6s".into());
-        assert_eq!(first_verdict(&trial(Some(6)), "++++++++"), Some((6, expected)));
-        assert_eq!(first_verdict(&trial(Some(60)), "-----"), Some((4, Verdict::RollBack("impaired".into()))));
+        assert_eq!(
+            first_verdict(&trial(Some(6)), "++++++++"),
+            Some((6, expected))
+        );
+        assert_eq!(
+            first_verdict(&trial(Some(60)), "-----"),
+            Some((4, Verdict::RollBack("impaired".into())))
+        );
     }
 }

@@ -10,7 +10,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub async fn run(rollout: &Rollout) {
     let mut views = rollout.inputs.raft.view();
-    while views.wait_for(|view| view.state.revisions.pending().is_some()).await.is_ok() {
+    while views
+        .wait_for(|view| view.state.revisions.pending().is_some())
+        .await
+        .is_ok()
+    {
         if let Some((revision, trial)) = rollout.state().revisions.pending() {
             supervise(rollout, revision.number, trial).await;
         }
@@ -20,12 +24,21 @@ pub async fn run(rollout: &Rollout) {
 /// Returns when `revision` is no longer pending.
 async fn supervise(rollout: &Rollout, revision: u64, trial: &Trial) {
     let (start, mut timer) = (Instant::now(), TrialTimer::default());
-    while rollout.state().revisions.pending().is_some_and(|(pending, _)| pending.number == revision) {
+    while rollout
+        .state()
+        .revisions
+        .pending()
+        .is_some_and(|(pending, _)| pending.number == revision)
+    {
         let is_leader = rollout.inputs.raft.status().borrow().leading.is_some();
         if is_leader {
             let condition = rollout.assess(revision, trial).await;
             if let Some(verdict) = timer.observe(trial, start.elapsed(), condition) {
-                let failure = if let Verdict::RollBack(reason) = verdict { Some(reason) } else { None };
+                let failure = if let Verdict::RollBack(reason) = verdict {
+                    Some(reason)
+                } else {
+                    None
+                };
                 tracing::info!(revision, failure, "ending the trial of a configuration");
                 if let Err(error) = rollout.end_trial(revision, failure).await {
                     tracing::debug!(revision, %error, "cannot end the trial");

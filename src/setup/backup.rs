@@ -37,21 +37,30 @@ pub struct Backup {
 impl Backup {
     /// Reads the node's files. `config` was loaded from `config_file`.
     pub fn collect(config_file: &Path, config: &Config, state: String) -> Result<Self> {
-        let read = |path: &Path| fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()));
+        let read = |path: &Path| {
+            fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+        };
         let record = Identity::load(&config.node.data_dir)?.record;
         ensure!(
             import_state(&state)?.1.members.contains_key(&record.id),
             "{} has not received the cluster's state yet. Wait until it has a quorum",
             record.name
         );
-        let paths = FILES.into_iter().map(|(name, _)| (name, config.node.data_dir.join(name)));
-        let identity = paths.filter(|(_, path)| path.exists()).map(|(name, path)| Ok((name.to_owned(), read(&path)?)));
+        let paths = FILES
+            .into_iter()
+            .map(|(name, _)| (name, config.node.data_dir.join(name)));
+        let identity = paths
+            .filter(|(_, path)| path.exists())
+            .map(|(name, path)| Ok((name.to_owned(), read(&path)?)));
         Ok(Self {
             format: FORMAT,
             created: Utc::now().trunc_subsecs(0),
             node: record.name,
             node_config: read(config_file)?,
-            cluster_config: config.cluster_file.as_ref().and_then(|file| file.text.clone()),
+            cluster_config: config
+                .cluster_file
+                .as_ref()
+                .and_then(|file| file.text.clone()),
             identity: identity.collect::<Result<_>>()?,
             state,
         })
@@ -61,27 +70,47 @@ impl Backup {
     pub fn write(&self, path: &Path) -> Result<()> {
         // The rename would replace a device or a link such as /dev/stdout.
         ensure!(
-            !path.symlink_metadata().is_ok_and(|existing| !existing.is_file()),
+            !path
+                .symlink_metadata()
+                .is_ok_and(|existing| !existing.is_file()),
             "cannot write the backup to {}, which is not a regular file. Give the name of a file",
             path.display()
         );
-        Ok(write_atomically(path, &serde_json::to_vec_pretty(self)?, 0o600)?)
+        Ok(write_atomically(
+            path,
+            &serde_json::to_vec_pretty(self)?,
+            0o600,
+        )?)
     }
 
     pub fn read(path: &Path) -> Result<Self> {
         let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
         let parse = || -> Result<Self> {
             let backup: Self = serde_json::from_slice(&bytes)?;
-            ensure!(backup.format == FORMAT, "it has format {}, and this version reads {FORMAT}", backup.format);
+            ensure!(
+                backup.format == FORMAT,
+                "it has format {}, and this version reads {FORMAT}",
+                backup.format
+            );
             import_state(&backup.state)?;
             Ok(backup)
         };
-        parse().with_context(|| format!("{} is not a usable file from `hamesh backup`", path.display()))
+        parse().with_context(|| {
+            format!(
+                "{} is not a usable file from `hamesh backup`",
+                path.display()
+            )
+        })
     }
 
     /// The names of the members at the time of the backup.
     pub fn members(&self) -> Result<BTreeSet<String>> {
-        Ok(self.cluster_state()?.members.into_values().map(|member| member.name).collect())
+        Ok(self
+            .cluster_state()?
+            .members
+            .into_values()
+            .map(|member| member.name)
+            .collect())
     }
 
     /// Creates the node in `data_dir` as the only voter of a new epoch. An interrupted call can be repeated.
@@ -94,15 +123,27 @@ impl Backup {
         );
         // The identity is validated in a subdirectory, so that `node.toml` never appears here with the old epoch.
         let staging = data_dir.join("restoring");
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(&staging);
+        let created = DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&staging);
         created.with_context(|| format!("cannot create {}", staging.display()))?;
-        let record = self.write_identity(&staging, None).and_then(|()| Ok(Identity::load(&staging)?.record));
-        fs::remove_dir_all(&staging).with_context(|| format!("cannot remove {}", staging.display()))?;
+        let record = self
+            .write_identity(&staging, None)
+            .and_then(|()| Ok(Identity::load(&staging)?.record));
+        fs::remove_dir_all(&staging)
+            .with_context(|| format!("cannot remove {}", staging.display()))?;
         let record = record.context("the backup is damaged")?;
 
         self.write_identity(data_dir, Some(RECORD_FILE))?;
         let (index, state) = import_state(&self.state)?;
-        begin_epoch(data_dir, &Store::open(data_dir)?, &record, &LastState { index, state }, excluded)
+        begin_epoch(
+            data_dir,
+            &Store::open(data_dir)?,
+            &record,
+            &LastState { index, state },
+            excluded,
+        )
     }
 
     /// The replicated state at the time of the backup.

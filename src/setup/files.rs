@@ -49,7 +49,11 @@ impl NodeFile {
         }
         let config = config::load_for_join(&path)?;
         check_overrides(&path, &config, overrides)?;
-        Ok(Some(Self { path, config, draft: None }))
+        Ok(Some(Self {
+            path,
+            config,
+            draft: None,
+        }))
     }
 
     /// Generates and validates [`NODE_FILE`], without writing it.
@@ -59,33 +63,43 @@ impl NodeFile {
 
     /// Validates `text` as a draft of the file at `path`.
     pub(super) fn from_text(path: PathBuf, text: String) -> Result<Self> {
-        Ok(Self { config: config::load_draft(&path, &text)?, path, draft: Some(text) })
+        Ok(Self {
+            config: config::load_draft(&path, &text)?,
+            path,
+            draft: Some(text),
+        })
     }
 
     /// Writes a draft.
     pub fn save(&self) -> Result<()> {
-        self.draft.as_ref().map_or(Ok(()), |text| write(&self.path, text))
+        self.draft
+            .as_ref()
+            .map_or(Ok(()), |text| write(&self.path, text))
     }
 }
 
 /// Returns `keepalived_config` and `keepalived_id` of the existing [`NODE_FILE`], if it uses a `keepalived.conf`.
 pub fn configured_keepalived() -> Result<Option<(PathBuf, Option<String>)>> {
-    let file: toml::Table =
-        fs::read_to_string(NODE_FILE).with_context(|| format!("cannot read {NODE_FILE}"))?.parse()?;
+    let file: toml::Table = fs::read_to_string(NODE_FILE)
+        .with_context(|| format!("cannot read {NODE_FILE}"))?
+        .parse()?;
     let value = |key| file.get("node")?.get(key)?.as_str();
-    let path = value("keepalived_config").map(|path| Path::new(NODE_FILE).with_file_name("").join(path));
+    let path =
+        value("keepalived_config").map(|path| Path::new(NODE_FILE).with_file_name("").join(path));
     Ok(path.map(|path| (path, value("keepalived_id").map(str::to_owned))))
 }
 
 /// Writes a world-readable file atomically, and creates its directory.
 pub fn write(path: &Path, text: &str) -> Result<()> {
     if let Some(directory) = path.parent() {
-        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+        fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create {}", directory.display()))?;
     }
     write_atomically(path, text.as_bytes(), 0o644)?;
     // An unprivileged witness must be able to read the file, whatever the operator's umask is.
     let readable = Permissions::from_mode(0o644);
-    fs::set_permissions(path, readable).with_context(|| format!("cannot change the mode of {}", path.display()))
+    fs::set_permissions(path, readable)
+        .with_context(|| format!("cannot change the mode of {}", path.display()))
 }
 
 /// Generates a `hamesh.toml`.
@@ -94,19 +108,30 @@ pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
         Some(second) => Value::from(vec![node.listen.to_string(), second.to_string()]),
         None => Value::from(node.listen.to_string()),
     };
-    let mut keys = vec![("name", Value::from(node.name.as_str())), ("listen", listen)];
+    let mut keys = vec![
+        ("name", Value::from(node.name.as_str())),
+        ("listen", listen),
+    ];
     match source {
         VipSource::None => keys.push(("role", "witness".into())),
         VipSource::ClusterFile => {
-            keys.extend([("interface", node.interface.as_str().into()), ("cluster", "cluster.toml".into())]);
+            keys.extend([
+                ("interface", node.interface.as_str().into()),
+                ("cluster", "cluster.toml".into()),
+            ]);
         }
         VipSource::Keepalived(path, id) => {
             keys.push(("keepalived_config", path.display().to_string().into()));
             keys.extend(id.map(|id| ("keepalived_id", id.into())));
         }
     }
-    let lines = keys.into_iter().map(|(key, value)| format!("{key} = {value}\n"));
-    format!("# The settings of this node.\n[node]\n{}", String::from_iter(lines))
+    let lines = keys
+        .into_iter()
+        .map(|(key, value)| format!("{key} = {value}\n"));
+    format!(
+        "# The settings of this node.\n[node]\n{}",
+        String::from_iter(lines)
+    )
 }
 
 /// Generates a `cluster.toml` in which every director can hold `vips`.
@@ -114,13 +139,18 @@ pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
 /// A virtual router has one address family, so a mixed list becomes the two groups `main` and `main6`.
 pub fn cluster_toml(vips: &[IpNet], vrid: Option<u8>) -> String {
     let (v4, v6): (Vec<&IpNet>, Vec<_>) = vips.iter().partition(|vip| vip.addr().is_ipv4());
-    let families = [v4, v6].into_iter().filter(|addresses| !addresses.is_empty());
+    let families = [v4, v6]
+        .into_iter()
+        .filter(|addresses| !addresses.is_empty());
     let sections = ["main", "main6"].into_iter().zip(families).map(|(name, addresses)| {
         let vrid = vrid.unwrap_or_else(|| default_vrid(addresses[0].addr()));
         let addresses = Value::from(Vec::from_iter(addresses.iter().map(ToString::to_string)));
         format!("\n[vip.{name}]\ninterface = \"{AUTO_INTERFACE}\"\nvrid = {vrid}\naddresses = {addresses}\n")
     });
-    format!("# VIPs and services. Keep this file identical on all directors.\n{}", String::from_iter(sections))
+    format!(
+        "# VIPs and services. Keep this file identical on all directors.\n{}",
+        String::from_iter(sections)
+    )
 }
 
 /// The last byte of the VIP, so that clusters in one /24 have different VRIDs.
@@ -135,29 +165,53 @@ fn default_vrid(vip: IpAddr) -> u8 {
 fn check_overrides(path: &Path, config: &Config, overrides: &Overrides) -> Result<()> {
     let node = &config.node;
     let uses = |name: &String| {
-        node.interface.as_ref() == Some(name) || config.instances.values().any(|group| group.interface == *name)
+        node.interface.as_ref() == Some(name)
+            || config
+                .instances
+                .values()
+                .any(|group| group.interface == *name)
     };
-    let conflict = if let Some(name) = overrides.node_name.as_ref().filter(|name| **name != node.name) {
+    let conflict = if let Some(name) = overrides
+        .node_name
+        .as_ref()
+        .filter(|name| **name != node.name)
+    {
         format!("names this node {}, not {name}", node.name)
-    } else if let Some(address) = overrides.address.filter(|address| *address != node.address.first().listen) {
-        format!("has the address {}, not {address}", node.address.first().listen)
+    } else if let Some(address) = overrides
+        .address
+        .filter(|address| *address != node.address.first().listen)
+    {
+        format!(
+            "has the address {}, not {address}",
+            node.address.first().listen
+        )
     } else if let Some(interface) = overrides.interface.as_ref().filter(|name| !uses(name)) {
         format!("does not use the interface {interface}")
     } else {
         return Ok(());
     };
-    bail!("{} {conflict}. Omit the option, or edit the file. Nothing was changed", path.display())
+    bail!(
+        "{} {conflict}. Omit the option, or edit the file. Nothing was changed",
+        path.display()
+    )
 }
 
 /// Fails unless `config` has each of `vips`, in a group with `vrid` if that is given.
 pub fn check_vips(config: &Config, vips: &[IpNet], vrid: Option<u8>) -> Result<()> {
-    let advice = "Omit the option, or edit the configuration and run `hamesh reload`. Nothing was changed";
+    let advice =
+        "Omit the option, or edit the configuration and run `hamesh reload`. Nothing was changed";
     for vip in vips {
-        let has_vip = |group: &&InstanceConfig| group.all_addresses().any(|address| address == *vip);
+        let has_vip =
+            |group: &&InstanceConfig| group.all_addresses().any(|address| address == *vip);
         let group = config.instances.values().find(has_vip);
-        let group =
-            group.with_context(|| format!("the existing configuration does not have the VIP {vip}. {advice}"))?;
-        ensure!(vrid.is_none_or(|vrid| vrid == group.vrid), "{vip} is configured with VRID {}. {advice}", group.vrid);
+        let group = group.with_context(|| {
+            format!("the existing configuration does not have the VIP {vip}. {advice}")
+        })?;
+        ensure!(
+            vrid.is_none_or(|vrid| vrid == group.vrid),
+            "{vip} is configured with VRID {}. {advice}",
+            group.vrid
+        );
     }
     Ok(())
 }
@@ -179,18 +233,32 @@ mod tests {
             second_link: None,
             interface: "ens5".into(),
         };
-        let files =
-            [(NODE_FILE, node_toml(&node, VipSource::ClusterFile)), (CLUSTER_FILE, cluster_toml(&nets(vips), vrid))];
+        let files = [
+            (NODE_FILE, node_toml(&node, VipSource::ClusterFile)),
+            (CLUSTER_FILE, cluster_toml(&nets(vips), vrid)),
+        ];
         config::load_from(MemoryFiles::from_iter(files), Path::new(NODE_FILE)).unwrap()
     }
 
     #[test]
     fn generated_files_let_the_node_hold_each_family_on_its_own_interface() {
-        let config = generate(&["2001:db8::100/64", "10.0.0.100/24", "10.0.0.101/24"], None);
+        let config = generate(
+            &["2001:db8::100/64", "10.0.0.100/24", "10.0.0.101/24"],
+            None,
+        );
         let groups = config.instances.iter().map(|(name, group)| {
-            (name.as_str(), group.interface.as_str(), group.vrid, group.addresses.len(), group.priority)
+            (
+                name.as_str(),
+                group.interface.as_str(),
+                group.vrid,
+                group.addresses.len(),
+                group.priority,
+            )
         });
-        let expected = [("main", "ens5", 100, 2, Some(100)), ("main6", "ens5", 255, 1, Some(100))];
+        let expected = [
+            ("main", "ens5", 100, 2, Some(100)),
+            ("main6", "ens5", 255, 1, Some(100)),
+        ];
         assert_eq!(Vec::from_iter(groups), expected);
         assert_eq!(config.warnings, []);
     }
@@ -198,12 +266,29 @@ mod tests {
     #[test]
     fn recipes_keep_the_group_of_the_quick_start() {
         let node = NodeConfig::new("lb1", "10.0.0.11:7112".parse().unwrap());
-        let generated =
-            InstanceConfig { interface: "eth0".into(), ..generate(&["10.0.0.100/24"], None).instances["main"].clone() };
-        for recipe in ["ansible", "haproxy", "lvs-direct-routing", "mariadb", "nginx"] {
-            let file = format!("{}/deploy/examples/{recipe}/cluster.toml", env!("CARGO_MANIFEST_DIR"));
-            let config = ClusterConfig::from_toml(&fs::read_to_string(file).unwrap()).unwrap().resolve(&node).unwrap();
-            let change = config.instances.get("main").map(|main| InstanceChange::between(&generated, main));
+        let generated = InstanceConfig {
+            interface: "eth0".into(),
+            ..generate(&["10.0.0.100/24"], None).instances["main"].clone()
+        };
+        for recipe in [
+            "ansible",
+            "haproxy",
+            "lvs-direct-routing",
+            "mariadb",
+            "nginx",
+        ] {
+            let file = format!(
+                "{}/deploy/examples/{recipe}/cluster.toml",
+                env!("CARGO_MANIFEST_DIR")
+            );
+            let config = ClusterConfig::from_toml(&fs::read_to_string(file).unwrap())
+                .unwrap()
+                .resolve(&node)
+                .unwrap();
+            let change = config
+                .instances
+                .get("main")
+                .map(|main| InstanceChange::between(&generated, main));
             assert_eq!(change, Some(InstanceChange::InPlace), "{recipe}");
         }
     }
@@ -218,18 +303,46 @@ mod tests {
         };
         check_overrides(Path::new(NODE_FILE), &config, &same).unwrap();
         for (overrides, message) in [
-            (Overrides { node_name: Some("lb2".into()), ..same.clone() }, "lb1, not lb2"),
-            (Overrides { address: "10.0.0.11:8000".parse().ok(), ..same.clone() }, "not 10.0.0.11:8000"),
-            (Overrides { interface: Some("eth0".into()), ..same }, "interface eth0"),
+            (
+                Overrides {
+                    node_name: Some("lb2".into()),
+                    ..same.clone()
+                },
+                "lb1, not lb2",
+            ),
+            (
+                Overrides {
+                    address: "10.0.0.11:8000".parse().ok(),
+                    ..same.clone()
+                },
+                "not 10.0.0.11:8000",
+            ),
+            (
+                Overrides {
+                    interface: Some("eth0".into()),
+                    ..same
+                },
+                "interface eth0",
+            ),
         ] {
             assert!(
-                check_overrides(Path::new(NODE_FILE), &config, &overrides).unwrap_err().to_string().contains(message),
+                check_overrides(Path::new(NODE_FILE), &config, &overrides)
+                    .unwrap_err()
+                    .to_string()
+                    .contains(message),
                 "{message}"
             );
         }
         check_vips(&config, &nets(&["10.0.0.100/24"]), Some(7)).unwrap();
-        for (vip, vrid) in [("10.0.0.101/24", None), ("10.0.0.100/32", None), ("10.0.0.100/24", Some(8))] {
-            assert!(check_vips(&config, &nets(&[vip]), vrid).is_err(), "{vip} {vrid:?}");
+        for (vip, vrid) in [
+            ("10.0.0.101/24", None),
+            ("10.0.0.100/32", None),
+            ("10.0.0.100/24", Some(8)),
+        ] {
+            assert!(
+                check_vips(&config, &nets(&[vip]), vrid).is_err(),
+                "{vip} {vrid:?}"
+            );
         }
     }
 }

@@ -15,7 +15,8 @@ use std::path::Path;
 /// The mesh port of a node whose address is detected, or given without a port.
 pub const DEFAULT_PORT: u16 = 7112;
 /// A documentation address (RFC 5737), which normally matches only the default route.
-const DISTANT_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254)), DEFAULT_PORT);
+const DISTANT_PEER: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254)), DEFAULT_PORT);
 
 /// Values that replace the detected ones. The doc comments are the `--help` texts.
 #[derive(Clone, Default, clap::Args)]
@@ -33,8 +34,12 @@ pub struct Overrides {
 
 /// Parses `IP[:PORT]`.
 pub fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
-    let address = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)));
-    address.map_err(|_| "expected an address such as 192.0.2.11, 192.0.2.11:7112 or [2001:db8::11]:7112")
+    let address = text
+        .parse()
+        .or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)));
+    address.map_err(
+        |_| "expected an address such as 192.0.2.11, 192.0.2.11:7112 or [2001:db8::11]:7112",
+    )
 }
 
 /// The properties of the host that detection uses.
@@ -59,7 +64,11 @@ pub struct Detected {
 impl Host {
     /// `members` are the addresses in the join token, and are empty for the first node. Sends no packets.
     pub fn inspect(members: &[SocketAddr]) -> Self {
-        let peers = if members.is_empty() { &[DISTANT_PEER] } else { members };
+        let peers = if members.is_empty() {
+            &[DISTANT_PEER]
+        } else {
+            members
+        };
         Self {
             name: Disk.short_host_name(),
             addresses: Disk.interface_addresses(),
@@ -70,7 +79,10 @@ impl Host {
 
     /// Returns the interface that has `address`.
     pub fn interface_with(&self, address: IpAddr) -> Option<&str> {
-        self.addresses.iter().find(|own| own.address.addr() == address).map(|own| own.interface.as_str())
+        self.addresses
+            .iter()
+            .find(|own| own.address.addr() == address)
+            .map(|own| own.interface.as_str())
     }
 
     /// Returns the interface whose subnet contains one of `vips`.
@@ -80,18 +92,34 @@ impl Host {
 
     /// Probes the LAN of `vip`, and returns the MAC address of another host that uses it. Needs `CAP_NET_RAW`.
     pub fn find_user_of(&self, vip: IpAddr) -> io::Result<Option<Mac>> {
-        let Some(own) = self.addresses.iter().find(|own| own.address.contains(&vip)) else { return Ok(None) };
+        let Some(own) = self.addresses.iter().find(|own| own.address.contains(&vip)) else {
+            return Ok(None);
+        };
         Ok(find_users(&own.interface, own.address.addr(), &[vip].into())?.remove(&vip))
     }
 
     /// Probes the LAN of `interface`, and returns one of `targets` that another host uses. Needs `CAP_NET_RAW`.
     ///
     /// Only the address families that the interface has are probed.
-    pub fn find_any(&self, interface: &str, targets: &[IpAddr]) -> io::Result<Option<(IpAddr, Mac)>> {
+    pub fn find_any(
+        &self,
+        interface: &str,
+        targets: &[IpAddr],
+    ) -> io::Result<Option<(IpAddr, Mac)>> {
         for family in Family::ALL {
-            let mut own = self.addresses.iter().filter(|own| own.interface == interface).map(|own| own.address.addr());
-            let Some(source) = own.find(|own| Family::of(*own) == family) else { continue };
-            let targets = targets.iter().copied().filter(|target| Family::of(*target) == family).collect();
+            let mut own = self
+                .addresses
+                .iter()
+                .filter(|own| own.interface == interface)
+                .map(|own| own.address.addr());
+            let Some(source) = own.find(|own| Family::of(*own) == family) else {
+                continue;
+            };
+            let targets = targets
+                .iter()
+                .copied()
+                .filter(|target| Family::of(*target) == family)
+                .collect();
             if let Some(user) = find_users(interface, source, &targets)?.pop_first() {
                 return Ok(Some(user));
             }
@@ -103,22 +131,41 @@ impl Host {
     ///
     /// `vips` are never selected as the node's address.
     pub fn detect(&self, overrides: &Overrides, vips: &[IpAddr]) -> Result<Detected> {
-        let lan = overrides.interface.as_deref().or_else(|| self.interface_for(vips));
+        let lan = overrides
+            .interface
+            .as_deref()
+            .or_else(|| self.interface_for(vips));
         let listen = match overrides.address {
             Some(address) => address,
             None => SocketAddr::new(self.select_address(lan, vips)?, DEFAULT_PORT),
         };
         let own_interface = self.interface_with(listen.ip()).with_context(|| {
-            format!("{} is not on an interface of this host. Pass one of its addresses with --address", listen.ip())
+            format!(
+                "{} is not on an interface of this host. Pass one of its addresses with --address",
+                listen.ip()
+            )
         })?;
-        let name = overrides.node_name.clone().map_or_else(|| node_name(&self.name), Ok)?;
-        Ok(Detected { name, listen, second_link: None, interface: lan.unwrap_or(own_interface).to_owned() })
+        let name = overrides
+            .node_name
+            .clone()
+            .map_or_else(|| node_name(&self.name), Ok)?;
+        Ok(Detected {
+            name,
+            listen,
+            second_link: None,
+            interface: lan.unwrap_or(own_interface).to_owned(),
+        })
     }
 
     /// As [`Self::detect`], with a second mesh link if the host has one and the address was not given.
     ///
     /// A joining node uses the second link of the director that has issued `token`, if that answers a probe.
-    pub fn detect_links(&self, overrides: &Overrides, vips: &[IpAddr], token: Option<&JoinToken>) -> Result<Detected> {
+    pub fn detect_links(
+        &self,
+        overrides: &Overrides,
+        vips: &[IpAddr],
+        token: Option<&JoinToken>,
+    ) -> Result<Detected> {
         let detected = self.detect(overrides, vips)?;
         if overrides.address.is_some() {
             return Ok(detected);
@@ -126,22 +173,33 @@ impl Host {
 
         let mut candidates = self.other_networks(detected.listen.ip(), vips);
         let second = match token {
-            None => candidates.find(|own| is_private(own.address.addr()) && is_wired(&own.interface)),
+            None => {
+                candidates.find(|own| is_private(own.address.addr()) && is_wired(&own.interface))
+            }
             Some(token) => token.second_link().and_then(|director| {
                 let answers = |own: &InterfaceAddress| {
-                    self.find_any(&own.interface, &[director]).is_ok_and(|user| user.is_some())
+                    self.find_any(&own.interface, &[director])
+                        .is_ok_and(|user| user.is_some())
                 };
                 candidates.find(|own| own.address.contains(&director) && answers(own))
             }),
         };
-        Ok(Detected { second_link: second.map(|own| SocketAddr::new(own.address.addr(), DEFAULT_PORT)), ..detected })
+        Ok(Detected {
+            second_link: second.map(|own| SocketAddr::new(own.address.addr(), DEFAULT_PORT)),
+            ..detected
+        })
     }
 
     /// The fixed addresses that share neither an interface nor a subnet with `first`.
-    fn other_networks(&self, first: IpAddr, vips: &[IpAddr]) -> impl Iterator<Item = &InterfaceAddress> {
+    fn other_networks(
+        &self,
+        first: IpAddr,
+        vips: &[IpAddr],
+    ) -> impl Iterator<Item = &InterfaceAddress> {
         let interface = self.interface_with(first);
         self.addresses.iter().filter(move |own| {
-            let is_separate = Some(own.interface.as_str()) != interface && !own.address.contains(&first);
+            let is_separate =
+                Some(own.interface.as_str()) != interface && !own.address.contains(&first);
             is_separate
                 && own.address.prefix_len() < own.address.max_prefix_len()
                 && !vips.contains(&own.address.addr())
@@ -149,18 +207,33 @@ impl Host {
     }
 
     fn select_address(&self, lan: Option<&str>, vips: &[IpAddr]) -> Result<IpAddr> {
-        let fixed = Vec::from_iter(self.addresses.iter().filter(|own| !vips.contains(&own.address.addr())));
+        let fixed = Vec::from_iter(
+            self.addresses
+                .iter()
+                .filter(|own| !vips.contains(&own.address.addr())),
+        );
         let routed = self.route_source.filter(|source| !vips.contains(source));
         if self.is_joining {
-            return routed.context("this host has no route to the cluster. Check its network, or pass --address");
+            return routed.context(
+                "this host has no route to the cluster. Check its network, or pass --address",
+            );
         }
         // IPv4 is preferred because the first IPv6 address of an interface is often a temporary one.
         let rank = |own: &&&InterfaceAddress| {
-            (own.address.addr().is_ipv6(), !vips.iter().any(|vip| own.address.contains(vip)))
+            (
+                own.address.addr().is_ipv6(),
+                !vips.iter().any(|vip| own.address.contains(vip)),
+            )
         };
-        let on_lan = fixed.iter().filter(|own| Some(own.interface.as_str()) == lan).min_by_key(rank);
+        let on_lan = fixed
+            .iter()
+            .filter(|own| Some(own.interface.as_str()) == lan)
+            .min_by_key(rank);
         let only = fixed.first().filter(|_| fixed.len() == 1);
-        let selected = on_lan.map(|own| own.address.addr()).or(routed).or(only.map(|own| own.address.addr()));
+        let selected = on_lan
+            .map(|own| own.address.addr())
+            .or(routed)
+            .or(only.map(|own| own.address.addr()));
         selected.context("cannot detect this node's address. Pass it with --address")
     }
 }
@@ -175,17 +248,30 @@ fn is_private(address: IpAddr) -> bool {
 
 /// Excludes tunnels, interfaces without a carrier, and bridges, which usually lead only to containers.
 fn is_wired(interface: &str) -> bool {
-    let mut entries = getifaddrs().into_iter().flatten().filter(|entry| entry.interface_name == interface);
+    let mut entries = getifaddrs()
+        .into_iter()
+        .flatten()
+        .filter(|entry| entry.interface_name == interface);
     let is_connected = entries.any(|entry| {
         entry.flags.contains(InterfaceFlags::IFF_RUNNING)
-            && !entry.flags.intersects(InterfaceFlags::IFF_NOARP | InterfaceFlags::IFF_POINTOPOINT)
+            && !entry
+                .flags
+                .intersects(InterfaceFlags::IFF_NOARP | InterfaceFlags::IFF_POINTOPOINT)
     });
-    is_connected && !Path::new("/sys/class/net").join(interface).join("bridge").exists()
+    is_connected
+        && !Path::new("/sys/class/net")
+            .join(interface)
+            .join("bridge")
+            .exists()
 }
 
 /// Connecting a UDP socket selects its source address.
 pub fn source_address(peer: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if peer.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(peer).ok()?;
     Some(socket.local_addr().ok()?.ip())
@@ -193,9 +279,14 @@ pub fn source_address(peer: SocketAddr) -> Option<IpAddr> {
 
 /// Turns a host name into a DNS label.
 fn node_name(host_name: &str) -> Result<String> {
-    let label = host_name.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let label = host_name
+        .to_ascii_lowercase()
+        .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     let label = label.trim_matches('-');
-    ensure!(!label.is_empty(), "the host name `{host_name}` is not usable as a node name. Pass one with --node-name");
+    ensure!(
+        !label.is_empty(),
+        "the host name `{host_name}` is not usable as a node name. Pass one with --node-name"
+    );
     Ok(label.to_owned())
 }
 
@@ -212,15 +303,27 @@ mod tests {
     ];
 
     fn host(route_source: Option<&str>, is_joining: bool) -> Host {
-        let addresses = ADDRESSES
-            .map(|(name, address)| InterfaceAddress { interface: name.into(), address: address.parse().unwrap() });
+        let addresses = ADDRESSES.map(|(name, address)| InterfaceAddress {
+            interface: name.into(),
+            address: address.parse().unwrap(),
+        });
         let route_source = route_source.map(|source| source.parse().unwrap());
-        Host { name: "LB_1".into(), addresses: addresses.into(), route_source, is_joining }
+        Host {
+            name: "LB_1".into(),
+            addresses: addresses.into(),
+            route_source,
+            is_joining,
+        }
     }
 
     fn detect(host: &Host, overrides: &Overrides, vip: &str) -> String {
         match host.detect(overrides, &[vip.parse().unwrap()]) {
-            Ok(Detected { name, listen, interface, .. }) => format!("{name} {listen} {interface}"),
+            Ok(Detected {
+                name,
+                listen,
+                interface,
+                ..
+            }) => format!("{name} {listen} {interface}"),
             Err(error) => error.to_string(),
         }
     }
@@ -228,21 +331,32 @@ mod tests {
     #[test]
     fn first_node_listens_in_the_subnet_of_the_vip() {
         let host = host(Some("172.16.0.11"), false);
-        assert_eq!(detect(&host, &Overrides::default(), "10.0.0.100"), "lb-1 10.0.0.11:7112 eth1");
+        assert_eq!(
+            detect(&host, &Overrides::default(), "10.0.0.100"),
+            "lb-1 10.0.0.11:7112 eth1"
+        );
     }
 
     #[test]
     fn vip_outside_all_subnets_uses_the_default_route() {
         let overrides = Overrides::default();
-        assert_eq!(detect(&host(Some("172.16.0.11"), false), &overrides, "192.0.2.10"), "lb-1 172.16.0.11:7112 eth0");
+        assert_eq!(
+            detect(&host(Some("172.16.0.11"), false), &overrides, "192.0.2.10"),
+            "lb-1 172.16.0.11:7112 eth0"
+        );
         assert!(detect(&host(None, false), &overrides, "192.0.2.10").contains("--address"));
     }
 
     #[test]
     fn joining_node_listens_on_its_route_to_the_cluster() {
         let overrides = Overrides::default();
-        assert_eq!(detect(&host(Some("172.16.0.11"), true), &overrides, "10.0.0.100"), "lb-1 172.16.0.11:7112 eth1");
-        assert!(detect(&host(None, true), &overrides, "10.0.0.100").contains("no route to the cluster"));
+        assert_eq!(
+            detect(&host(Some("172.16.0.11"), true), &overrides, "10.0.0.100"),
+            "lb-1 172.16.0.11:7112 eth1"
+        );
+        assert!(
+            detect(&host(None, true), &overrides, "10.0.0.100").contains("no route to the cluster")
+        );
     }
 
     #[test]
@@ -250,19 +364,35 @@ mod tests {
         let host = host(None, false);
         let others = |first: &str| {
             let vips = ["10.0.0.100".parse().unwrap()];
-            Vec::from_iter(host.other_networks(first.parse().unwrap(), &vips).map(|own| own.address.to_string()))
+            Vec::from_iter(
+                host.other_networks(first.parse().unwrap(), &vips)
+                    .map(|own| own.address.to_string()),
+            )
         };
         assert_eq!(others("10.0.0.11"), ["172.16.0.11/24"]);
-        assert_eq!(others("172.16.0.11"), ["2001:db8::11/64", "10.9.0.11/24", "10.0.0.11/24"]);
+        assert_eq!(
+            others("172.16.0.11"),
+            ["2001:db8::11/64", "10.9.0.11/24", "10.0.0.11/24"]
+        );
     }
 
     #[test]
     fn overrides_replace_detected_values() {
         let host = host(None, false);
         let address = parse_address("10.9.0.11:8000").ok();
-        let overrides = Overrides { node_name: Some("a".into()), address, interface: Some("eth0".into()) };
-        assert_eq!(detect(&host, &overrides, "10.0.0.100"), "a 10.9.0.11:8000 eth0");
-        let foreign = Overrides { address: parse_address("10.0.0.12").ok(), ..overrides };
+        let overrides = Overrides {
+            node_name: Some("a".into()),
+            address,
+            interface: Some("eth0".into()),
+        };
+        assert_eq!(
+            detect(&host, &overrides, "10.0.0.100"),
+            "a 10.9.0.11:8000 eth0"
+        );
+        let foreign = Overrides {
+            address: parse_address("10.0.0.12").ok(),
+            ..overrides
+        };
         assert!(detect(&host, &foreign, "10.0.0.100").contains("10.0.0.12 is not on an interface"));
     }
 }

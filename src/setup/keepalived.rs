@@ -6,10 +6,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The default file of the distributions' packages, and that of a build from source.
-const CONFIG_FILES: [&str; 2] = ["/etc/keepalived/keepalived.conf", "/usr/local/etc/keepalived/keepalived.conf"];
+const CONFIG_FILES: [&str; 2] = [
+    "/etc/keepalived/keepalived.conf",
+    "/usr/local/etc/keepalived/keepalived.conf",
+];
 /// The file and variable from which the units of Debian and of Red Hat take keepalived's options.
-const OPTION_FILES: [(&str, &str); 2] =
-    [("/etc/default/keepalived", "DAEMON_ARGS="), ("/etc/sysconfig/keepalived", "KEEPALIVED_OPTIONS=")];
+const OPTION_FILES: [(&str, &str); 2] = [
+    ("/etc/default/keepalived", "DAEMON_ARGS="),
+    ("/etc/sysconfig/keepalived", "KEEPALIVED_OPTIONS="),
+];
 /// Short options that take the rest of the word or the next word as their value; see keepalived(8).
 const REQUIRED_VALUE: &str = "AbcfiprSsu";
 /// Short options that take only the rest of the word as their value.
@@ -58,24 +63,41 @@ impl Keepalived {
     /// Lists the running daemons in the network namespace of the calling thread.
     pub fn running_in_this_namespace() -> Vec<Self> {
         // The files in /proc/PID/net have one inode per namespace, and unlike /proc/PID/ns/net they need no privileges.
-        let namespace = |process: &str| fs::metadata(format!("/proc/{process}/net/dev")).ok().map(|file| file.ino());
+        let namespace = |process: &str| {
+            fs::metadata(format!("/proc/{process}/net/dev"))
+                .ok()
+                .map(|file| file.ino())
+        };
         let mut processes = main_processes();
         processes.retain(|process| namespace(&process.pid.to_string()) == namespace("thread-self"));
         processes.iter().map(Self::of_process).collect()
     }
 
     fn of_process(process: &Process) -> Self {
-        Self { pid: Some(process.pid), ..Self::parse(process.arguments.iter().skip(1).cloned()) }
+        Self {
+            pid: Some(process.pid),
+            ..Self::parse(process.arguments.iter().skip(1).cloned())
+        }
     }
 
     fn parse(arguments: impl IntoIterator<Item = String>) -> Self {
-        let default = CONFIG_FILES.into_iter().find(|file| Path::new(file).exists()).unwrap_or(CONFIG_FILES[0]);
-        let mut keepalived = Self { config_file: default.into(), ..Self::default() };
+        let default = CONFIG_FILES
+            .into_iter()
+            .find(|file| Path::new(file).exists())
+            .unwrap_or(CONFIG_FILES[0]);
+        let mut keepalived = Self {
+            config_file: default.into(),
+            ..Self::default()
+        };
         let mut words = arguments.into_iter();
         while let Some(word) = words.next() {
             for (option, attached) in split_options(&word) {
                 let value = attached.map(str::to_owned);
-                let value = if REQUIRED_VALUE.contains(option) { value.or_else(|| words.next()) } else { None };
+                let value = if REQUIRED_VALUE.contains(option) {
+                    value.or_else(|| words.next())
+                } else {
+                    None
+                };
                 match option {
                     // The working directory of a system service is the root.
                     'f' => keepalived.config_file = Path::new("/").join(value.unwrap_or_default()),
@@ -95,14 +117,23 @@ impl Keepalived {
 /// Returns the options in one word by their short names, each with the value that is attached to it.
 fn split_options(word: &str) -> Vec<(char, Option<&str>)> {
     if let Some(long) = word.strip_prefix("--") {
-        let (name, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
-        return LONG_OPTIONS.iter().filter(|(known, _)| *known == name).map(|(_, short)| (*short, value)).collect();
+        let (name, value) = long
+            .split_once('=')
+            .map_or((long, None), |(name, value)| (name, Some(value)));
+        return LONG_OPTIONS
+            .iter()
+            .filter(|(known, _)| *known == name)
+            .map(|(_, short)| (*short, value))
+            .collect();
     }
     let mut letters = word.strip_prefix('-').unwrap_or_default().chars();
     let mut options = Vec::new();
     while let Some(option) = letters.next() {
         if REQUIRED_VALUE.contains(option) || OPTIONAL_VALUE.contains(option) {
-            options.push((option, Some(letters.as_str()).filter(|rest| !rest.is_empty())));
+            options.push((
+                option,
+                Some(letters.as_str()).filter(|rest| !rest.is_empty()),
+            ));
             break;
         }
         options.push((option, None));
@@ -111,14 +142,23 @@ fn split_options(word: &str) -> Vec<(char, Option<&str>)> {
 }
 
 fn configured_options() -> Vec<String> {
-    let read = |(file, prefix): &(&str, &str)| Some(assigned_words(&fs::read_to_string(file).ok()?, prefix));
+    let read = |(file, prefix): &(&str, &str)| {
+        Some(assigned_words(&fs::read_to_string(file).ok()?, prefix))
+    };
     OPTION_FILES.iter().find_map(read).unwrap_or_default()
 }
 
 /// Splits the value of the last assignment that starts with `prefix`.
 fn assigned_words(text: &str, prefix: &str) -> Vec<String> {
-    let value = text.lines().rev().find_map(|line| line.trim().strip_prefix(prefix)).unwrap_or_default();
-    value.split_whitespace().map(|word| word.trim_matches(['"', '\'']).to_owned()).collect()
+    let value = text
+        .lines()
+        .rev()
+        .find_map(|line| line.trim().strip_prefix(prefix))
+        .unwrap_or_default();
+    value
+        .split_whitespace()
+        .map(|word| word.trim_matches(['"', '\'']).to_owned())
+        .collect()
 }
 
 struct Process {
@@ -133,15 +173,32 @@ fn main_processes() -> Vec<Process> {
         let (pid, directory) = (entry.file_name().to_str()?.parse().ok()?, entry.path());
         let command_line = fs::read_to_string(directory.join("cmdline")).ok()?;
         let arguments = Vec::from_iter(command_line.split_terminator('\0').map(str::to_owned));
-        Path::new(arguments.first()?).file_name().filter(|name| *name == "keepalived")?;
+        Path::new(arguments.first()?)
+            .file_name()
+            .filter(|name| *name == "keepalived")?;
         let status = fs::read_to_string(directory.join("status")).ok()?;
-        let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let field = |name| {
+            status
+                .lines()
+                .find_map(|line| line.strip_prefix(name))
+                .map(str::trim)
+        };
         // `NSpid` has one ID for each nested PID namespace.
         let is_nested = field("NSpid:").is_some_and(|ids| ids.contains('\t'));
         let parent = field("PPid:")?.parse().ok()?;
-        (!is_nested).then_some(Process { pid, parent, arguments })
+        (!is_nested).then_some(Process {
+            pid,
+            parent,
+            arguments,
+        })
     };
-    let mut processes = Vec::from_iter(fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(read));
+    let mut processes = Vec::from_iter(
+        fs::read_dir("/proc")
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(read),
+    );
     let pids = Vec::from_iter(processes.iter().map(|process| process.pid));
     processes.retain(|process| !pids.contains(&process.parent));
     processes
@@ -157,7 +214,11 @@ mod tests {
 
     #[test]
     fn file_and_id_are_found_in_every_getopt_spelling() {
-        let expected = Keepalived { config_file: "/a.conf".into(), config_id: Some("b".into()), ..Default::default() };
+        let expected = Keepalived {
+            config_file: "/a.conf".into(),
+            config_id: Some("b".into()),
+            ..Default::default()
+        };
         for arguments in [
             "--dont-fork -f /a.conf -i b",
             "-nDf/a.conf -ib",

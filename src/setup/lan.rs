@@ -21,7 +21,9 @@ const MAX_NEIGHBOURS: usize = 64;
 pub enum LanObstacle {
     #[error("{0} has no carrier, so the other nodes may be serving. Reconnect it")]
     NoCarrier(String),
-    #[error("no known host responds on {0}, so the other nodes may be serving. Check its switch port and VLAN")]
+    #[error(
+        "no known host responds on {0}, so the other nodes may be serving. Check its switch port and VLAN"
+    )]
     NoNeighbour(String),
     #[error("the host with the MAC address {} still serves {address}", format_mac(*mac))]
     StillServed { address: IpAddr, mac: Mac },
@@ -32,23 +34,49 @@ pub enum LanObstacle {
 /// Takes up to 300 ms per interface and address family, and needs `CAP_NET_RAW`.
 pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<LanObstacle>> {
     let read = async { anyhow::Ok(NeighbourTables::read(&link::connect()?.0).await?) };
-    let tables = Builder::new_current_thread().enable_all().build()?.block_on(read)?;
+    let tables = Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(read)?;
     let host = Host::inspect(&[]);
     let vips = config.vips();
 
-    let instances = config.instances.values().filter(|instance| instance.priority.is_some());
+    let instances = config
+        .instances
+        .values()
+        .filter(|instance| instance.priority.is_some());
     for interface in BTreeSet::from_iter(instances.map(|instance| instance.interface.as_str())) {
         if !has_carrier(interface)? {
             return Ok(Some(LanObstacle::NoCarrier(interface.to_owned())));
         }
-        let device = tables.devices.iter().find(|(_, device)| device.name == interface && device.uses_arp);
-        let Some((&index, _)) = device.filter(|_| interface != "lo") else { continue };
+        let device = tables
+            .devices
+            .iter()
+            .find(|(_, device)| device.name == interface && device.uses_arp);
+        let Some((&index, _)) = device.filter(|_| interface != "lo") else {
+            continue;
+        };
 
-        let gateways = tables.gateways.iter().filter(|(device, _)| device == interface).map(|(_, gateway)| *gateway);
-        let cached = tables.neighbours.iter().filter(|entry| entry.device == index).filter_map(|entry| entry.address);
-        let neighbours = gateways.chain(members.iter().copied()).chain(cached).filter(|host| !vips.contains(host));
+        let gateways = tables
+            .gateways
+            .iter()
+            .filter(|(device, _)| device == interface)
+            .map(|(_, gateway)| *gateway);
+        let cached = tables
+            .neighbours
+            .iter()
+            .filter(|entry| entry.device == index)
+            .filter_map(|entry| entry.address);
+        let neighbours = gateways
+            .chain(members.iter().copied())
+            .chain(cached)
+            .filter(|host| !vips.contains(host));
         let neighbours = Vec::from_iter(neighbours.take(MAX_NEIGHBOURS));
-        if host.find_any(interface, &neighbours).with_context(|| format!("cannot probe {interface}"))?.is_none() {
+        if host
+            .find_any(interface, &neighbours)
+            .with_context(|| format!("cannot probe {interface}"))?
+            .is_none()
+        {
             return Ok(Some(LanObstacle::NoNeighbour(interface.to_owned())));
         }
     }
@@ -58,14 +86,22 @@ pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<
 /// Finds another host that answers for one of this node's VIPs. A running daemon listens for advertisements instead.
 pub fn find_other_owner(config: &Config) -> Result<Option<LanObstacle>> {
     let host = Host::inspect(&[]);
-    let instances =
-        config.instances.values().filter(|instance| instance.priority.is_some() && instance.mode == VipMode::Vrrp);
+    let instances = config
+        .instances
+        .values()
+        .filter(|instance| instance.priority.is_some() && instance.mode == VipMode::Vrrp);
     let instances = Vec::from_iter(instances);
-    for interface in BTreeSet::from_iter(instances.iter().map(|instance| instance.interface.as_str())) {
-        let on_interface = instances.iter().filter(|instance| instance.interface == interface);
-        let vips = Vec::from_iter(on_interface.flat_map(|instance| instance.definition().addresses));
-        if let Some((address, mac)) =
-            host.find_any(interface, &vips).with_context(|| format!("cannot probe {interface}"))?
+    for interface in
+        BTreeSet::from_iter(instances.iter().map(|instance| instance.interface.as_str()))
+    {
+        let on_interface = instances
+            .iter()
+            .filter(|instance| instance.interface == interface);
+        let vips =
+            Vec::from_iter(on_interface.flat_map(|instance| instance.definition().addresses));
+        if let Some((address, mac)) = host
+            .find_any(interface, &vips)
+            .with_context(|| format!("cannot probe {interface}"))?
         {
             return Ok(Some(LanObstacle::StillServed { address, mac }));
         }
@@ -75,5 +111,7 @@ pub fn find_other_owner(config: &Config) -> Result<Option<LanObstacle>> {
 
 fn has_carrier(interface: &str) -> Result<bool> {
     let mut entries = getifaddrs().context("cannot list the interfaces")?;
-    Ok(entries.any(|entry| entry.interface_name == interface && entry.flags.contains(InterfaceFlags::IFF_RUNNING)))
+    Ok(entries.any(|entry| {
+        entry.interface_name == interface && entry.flags.contains(InterfaceFlags::IFF_RUNNING)
+    }))
 }

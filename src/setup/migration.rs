@@ -37,7 +37,11 @@ impl Record {
         let path = data_dir.join(RECORD_FILE);
         match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            text => Ok(Some(toml::from_str(&text?).with_context(|| format!("cannot parse {}", path.display()))?)),
+            text => {
+                Ok(Some(toml::from_str(&text?).with_context(|| {
+                    format!("cannot parse {}", path.display())
+                })?))
+            }
         }
     }
 
@@ -48,7 +52,11 @@ impl Record {
 
 /// Returns the reasons why hamesh would not do what `keepalived` does with `config`.
 pub fn config_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
-    let scripts = config.warnings.iter().filter(|warning| warning.blocks_migration()).count();
+    let scripts = config
+        .warnings
+        .iter()
+        .filter(|warning| warning.blocks_migration())
+        .count();
     let reasons = [
         (
             scripts > 0,
@@ -66,36 +74,62 @@ pub fn config_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> 
             keepalived.checkers_only && !config.instances.is_empty(),
             "keepalived runs with --check, but hamesh would also run the VRRP instances. Remove them",
         ),
-        (keepalived.namespace.is_some(), "keepalived runs with --namespace. Use `net_namespace` in its file instead"),
+        (
+            keepalived.namespace.is_some(),
+            "keepalived runs with --namespace. Use `net_namespace` in its file instead",
+        ),
     ];
-    reasons.into_iter().filter(|(applies, _)| *applies).map(|(_, reason)| reason.to_owned()).collect()
+    reasons
+        .into_iter()
+        .filter(|(applies, _)| *applies)
+        .map(|(_, reason)| reason.to_owned())
+        .collect()
 }
 
 /// Returns the reasons why the switch would fail on this host.
 pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
     let mut reasons = Vec::new();
     let manual = "See \"Migrating by hand\" in the manual";
-    if let Some(unit) = [HAMESH, KEEPALIVED].into_iter().find(|unit| !unit.is_installed()) {
+    if let Some(unit) = [HAMESH, KEEPALIVED]
+        .into_iter()
+        .find(|unit| !unit.is_installed())
+    {
         reasons.push(format!("this host has no systemd unit {unit}. {manual}"));
     } else if keepalived.pid.is_some() && keepalived.pid != KEEPALIVED.main_pid() {
-        reasons.push(format!("the running keepalived was not started by {KEEPALIVED}. {manual}"));
+        reasons.push(format!(
+            "the running keepalived was not started by {KEEPALIVED}. {manual}"
+        ));
     }
     if matches!(Gate::is_supported(), Ok(false)) {
         reasons.push(GateError::NoNfTables.to_string());
     }
-    if !config.services.is_empty() && Ipvs::open().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-        reasons.push("the file has virtual servers, but this kernel has no IPVS. Run `modprobe ip_vs`".to_owned());
+    if !config.services.is_empty()
+        && Ipvs::open().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    {
+        reasons.push(
+            "the file has virtual servers, but this kernel has no IPVS. Run `modprobe ip_vs`"
+                .to_owned(),
+        );
     }
     for (name, instance) in &config.instances {
         if if_nametoindex(instance.interface.as_str()).is_err() {
-            reasons.push(format!("the interface {} of vip.{name} does not exist", instance.interface));
+            reasons.push(format!(
+                "the interface {} of vip.{name} does not exist",
+                instance.interface
+            ));
         }
     }
     if HAMESH.main_pid().is_none() {
-        for address in config.node.address.listen().flat_map(|mesh| [mesh, lease_address(mesh)]) {
+        for address in config
+            .node
+            .address
+            .listen()
+            .flat_map(|mesh| [mesh, lease_address(mesh)])
+        {
             let error = UdpSocket::bind(address).err();
-            reasons
-                .extend(error.map(|error| format!("cannot listen on {address}/udp: {error}. Use another --address")));
+            reasons.extend(error.map(|error| {
+                format!("cannot listen on {address}/udp: {error}. Use another --address")
+            }));
         }
     }
     reasons
@@ -132,7 +166,8 @@ pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Depart
     HAMESH.set_enabled(false)?;
     KEEPALIVED.set_enabled(record.keepalived_enabled)?;
     let was_removed = data_dir::leave_during(&node.data_dir, || HAMESH.stop())?;
-    failover::remove_gate(Some(&node.data_dir)).context("cannot remove the gate, which would block keepalived")?;
+    failover::remove_gate(Some(&node.data_dir))
+        .context("cannot remove the gate, which would block keepalived")?;
     let archive = data_dir::archive(&node.data_dir, "rolled-back", RECORD_FILE)?;
     KEEPALIVED.start()?;
 
@@ -142,7 +177,10 @@ pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Depart
     }
     let path = node.data_dir.join(RECORD_FILE);
     fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
-    Ok(Departure { was_removed, archive })
+    Ok(Departure {
+        was_removed,
+        archive,
+    })
 }
 
 #[cfg(test)]
@@ -172,8 +210,10 @@ mod tests {
             interface: "eth0".into(),
         };
         let path = "/etc/my \"keepalived\".conf";
-        let node_file = files::node_toml(&node, VipSource::Keepalived(Path::new(path), Some("lb1")));
-        let files = MemoryFiles::from_iter([(NODE_FILE, node_file.as_str()), (path, KEEPALIVED_CONF)]);
+        let node_file =
+            files::node_toml(&node, VipSource::Keepalived(Path::new(path), Some("lb1")));
+        let files =
+            MemoryFiles::from_iter([(NODE_FILE, node_file.as_str()), (path, KEEPALIVED_CONF)]);
         config::load_from(files, Path::new(NODE_FILE)).unwrap()
     }
 
@@ -186,7 +226,19 @@ mod tests {
     #[test]
     fn option_blocks_migration_only_if_it_hides_part_of_the_file() {
         let blockers = |keepalived| config_blockers(&keepalived, &config()).join("\n");
-        assert_eq!(blockers(Keepalived { vrrp_only: true, ..Keepalived::default() }), "");
-        assert!(blockers(Keepalived { checkers_only: true, ..Keepalived::default() }).contains("--check"));
+        assert_eq!(
+            blockers(Keepalived {
+                vrrp_only: true,
+                ..Keepalived::default()
+            }),
+            ""
+        );
+        assert!(
+            blockers(Keepalived {
+                checkers_only: true,
+                ..Keepalived::default()
+            })
+            .contains("--check")
+        );
     }
 }

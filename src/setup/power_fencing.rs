@@ -25,7 +25,9 @@ pub struct Agent {
 }
 
 fn parse_assignment(text: &str) -> Result<(String, String), &'static str> {
-    let (name, value) = text.split_once('=').ok_or("expected a name, `=` and a value")?;
+    let (name, value) = text
+        .split_once('=')
+        .ok_or("expected a name, `=` and a value")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
@@ -47,13 +49,18 @@ pub fn enable(path: &Path, peer: &str, agent: &Agent) -> Result<()> {
 
 /// Returns whether the file at `path` had the section.
 pub fn disable(path: &Path) -> Result<bool> {
-    edit(path, |document| drop::<Option<Item>>(document.remove(SECTION)))
+    edit(path, |document| {
+        drop::<Option<Item>>(document.remove(SECTION))
+    })
 }
 
 /// Replaces the file if `change` gives another valid configuration. Returns whether it has changed.
 fn edit(path: &Path, change: impl FnOnce(&mut DocumentMut)) -> Result<bool> {
-    let before = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let mut document: DocumentMut = before.parse().with_context(|| format!("cannot parse {}", path.display()))?;
+    let before =
+        fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let mut document: DocumentMut = before
+        .parse()
+        .with_context(|| format!("cannot parse {}", path.display()))?;
     change(&mut document);
     let after = document.to_string();
     if after == before {

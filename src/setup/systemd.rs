@@ -24,17 +24,25 @@ pub const KEEPALIVED: Unit<'static> = Unit("keepalived.service");
 impl Unit<'_> {
     /// Whether systemd runs on this host and could start the unit.
     pub fn is_installed(self) -> bool {
-        Path::new(BOOTED_MARKER).exists() && self.property("LoadState").is_ok_and(|state| state == "loaded")
+        Path::new(BOOTED_MARKER).exists()
+            && self
+                .property("LoadState")
+                .is_ok_and(|state| state == "loaded")
     }
 
     /// Whether the unit starts at boot.
     pub fn is_enabled(self) -> bool {
-        self.property("UnitFileState").is_ok_and(|state| state == "enabled")
+        self.property("UnitFileState")
+            .is_ok_and(|state| state == "enabled")
     }
 
     /// Returns the ID of the unit's main process, if it runs.
     pub fn main_pid(self) -> Option<u32> {
-        self.property("MainPID").ok()?.parse().ok().filter(|pid| *pid != 0)
+        self.property("MainPID")
+            .ok()?
+            .parse()
+            .ok()
+            .filter(|pid| *pid != 0)
     }
 
     /// Sets whether the unit starts at boot.
@@ -44,7 +52,9 @@ impl Unit<'_> {
 
     /// Returns when the unit has started. The error includes the end of its log.
     pub fn start(self) -> Result<()> {
-        systemctl(&["start", self.0]).map(drop).map_err(|_| anyhow!("{self} failed to start:\n{}", self.recent_log()))
+        systemctl(&["start", self.0])
+            .map(drop)
+            .map_err(|_| anyhow!("{self} failed to start:\n{}", self.recent_log()))
     }
 
     /// Returns when the unit has stopped.
@@ -54,7 +64,15 @@ impl Unit<'_> {
 
     /// Returns the last lines of the unit's journal, or the reason why they are unavailable.
     pub fn recent_log(self) -> String {
-        let arguments = ["--unit", self.0, "--lines", LOG_LINES, "--output", "cat", "--no-pager"];
+        let arguments = [
+            "--unit",
+            self.0,
+            "--lines",
+            LOG_LINES,
+            "--output",
+            "cat",
+            "--no-pager",
+        ];
         run("journalctl", &arguments).unwrap_or_else(|error| format!("{error:#}"))
     }
 
@@ -70,7 +88,9 @@ pub fn apply_role(role: Role) -> Result<()> {
     let link = Path::new(DROP_IN_DIRECTORY).join("witness.conf");
     let is_unprivileged = role == Role::Witness && Path::new(WITNESS_DROP_IN).exists();
     let changed = match (is_unprivileged, link.exists()) {
-        (true, false) => fs::create_dir_all(DROP_IN_DIRECTORY).and_then(|()| symlink(WITNESS_DROP_IN, &link)),
+        (true, false) => {
+            fs::create_dir_all(DROP_IN_DIRECTORY).and_then(|()| symlink(WITNESS_DROP_IN, &link))
+        }
         (false, true) if role == Role::Director => fs::remove_file(&link),
         _ => return Ok(()),
     };
@@ -84,9 +104,18 @@ fn systemctl(arguments: &[&str]) -> Result<String> {
 
 fn run(program: &str, arguments: &[&str]) -> Result<String> {
     // Both services have native units. Synchronising keepalived's SysV links has no effect under systemd, but can fail.
-    let output = Command::new(program).args(arguments).env("SYSTEMCTL_SKIP_SYSV", "1").stdin(Stdio::null()).output();
+    let output = Command::new(program)
+        .args(arguments)
+        .env("SYSTEMCTL_SKIP_SYSV", "1")
+        .stdin(Stdio::null())
+        .output();
     let output = output.with_context(|| format!("cannot run {program}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "`{program} {}` failed: {}", arguments.join(" "), stderr.trim());
+    ensure!(
+        output.status.success(),
+        "`{program} {}` failed: {}",
+        arguments.join(" "),
+        stderr.trim()
+    );
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

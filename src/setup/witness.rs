@@ -37,7 +37,10 @@ impl WitnessInstance {
     /// Returns the instance that is a member of `cluster`. If there is none, but the host's main node belongs to another
     /// cluster, returns a new one that is named after the cluster's ID.
     pub fn for_cluster(cluster: ClusterId) -> Option<Self> {
-        if let Some(joined) = Self::list().into_iter().find(|instance| cluster_of(&instance.file()) == Some(cluster)) {
+        if let Some(joined) = Self::list()
+            .into_iter()
+            .find(|instance| cluster_of(&instance.file()) == Some(cluster))
+        {
             return Some(joined);
         }
         let main_cluster = cluster_of(Path::new(NODE_FILE))?;
@@ -46,8 +49,20 @@ impl WitnessInstance {
 
     fn list() -> Vec<Self> {
         let directory = Path::new(NODE_FILE).with_file_name("");
-        let names = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.file_name());
-        names.filter_map(|name| name.to_str()?.strip_prefix("witness-")?.strip_suffix(".toml")?.parse().ok()).collect()
+        let names = fs::read_dir(directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.file_name());
+        names
+            .filter_map(|name| {
+                name.to_str()?
+                    .strip_prefix("witness-")?
+                    .strip_suffix(".toml")?
+                    .parse()
+                    .ok()
+            })
+            .collect()
     }
 
     /// The name of its systemd unit.
@@ -62,7 +77,11 @@ impl WitnessInstance {
 
     /// Generates the configuration, without writing it. A listen address with the default port gets free ports instead.
     pub fn draft(&self, node: &Detected) -> Result<NodeFile> {
-        let listen = if node.listen.port() == DEFAULT_PORT { find_free_ports(node.listen.ip())? } else { node.listen };
+        let listen = if node.listen.port() == DEFAULT_PORT {
+            find_free_ports(node.listen.ip())?
+        } else {
+            node.listen
+        };
         let name = toml::Value::from(node.name.as_str());
         let text = format!(
             "# The settings of {unit}.\n\
@@ -83,13 +102,32 @@ fn cluster_of(file: &Path) -> Option<ClusterId> {
 /// Leaves the default ports to the main node, and skips those of nodes that are merely stopped.
 fn find_free_ports(ip: IpAddr) -> Result<SocketAddr> {
     let mut configured = BTreeSet::new();
-    for file in WitnessInstance::list().iter().map(WitnessInstance::file).chain([NODE_FILE.into()]) {
-        let Ok(config) = config::load_for_join(&file) else { continue };
-        configured.extend(config.node.address.listen().flat_map(|mesh| [mesh.port(), lease_address(mesh).port()]));
+    for file in WitnessInstance::list()
+        .iter()
+        .map(WitnessInstance::file)
+        .chain([NODE_FILE.into()])
+    {
+        let Ok(config) = config::load_for_join(&file) else {
+            continue;
+        };
+        configured.extend(
+            config
+                .node
+                .address
+                .listen()
+                .flat_map(|mesh| [mesh.port(), lease_address(mesh).port()]),
+        );
     }
 
-    let is_free = |address: SocketAddr| !configured.contains(&address.port()) && bind_links(&[address]).is_ok();
-    let mut candidates = (1..=MAX_INSTANCES).map(|number| SocketAddr::new(ip, DEFAULT_PORT + 2 * number));
+    let is_free = |address: SocketAddr| {
+        !configured.contains(&address.port()) && bind_links(&[address]).is_ok()
+    };
+    let mut candidates =
+        (1..=MAX_INSTANCES).map(|number| SocketAddr::new(ip, DEFAULT_PORT + 2 * number));
     let free = candidates.find(|mesh| is_free(*mesh) && is_free(lease_address(*mesh)));
-    free.with_context(|| format!("no two UDP ports above {DEFAULT_PORT} are free on {ip}. Choose them with --address"))
+    free.with_context(|| {
+        format!(
+            "no two UDP ports above {DEFAULT_PORT} are free on {ip}. Choose them with --address"
+        )
+    })
 }

@@ -27,14 +27,20 @@ pub fn bind_admin_socket(socket: &Path) -> io::Result<(UnixListener, SocketFile)
     // An existing socket is stale: a running daemon would have kept this node from binding the mesh port.
     fs::remove_file(socket).ok();
     let (listener, file) = (UnixListener::bind(socket)?, SocketFile(socket.to_owned()));
-    let mode = if assign_to_readers(socket) { 0o660 } else { 0o600 };
+    let mode = if assign_to_readers(socket) {
+        0o660
+    } else {
+        0o600
+    };
     fs::set_permissions(socket, Permissions::from_mode(mode))?;
     Ok((listener, file))
 }
 
 /// Returns false if the group does not exist, or if this process may not give files to it.
 fn assign_to_readers(socket: &Path) -> bool {
-    let Ok(Some(group)) = Group::from_name(READER_GROUP) else { return false };
+    let Ok(Some(group)) = Group::from_name(READER_GROUP) else {
+        return false;
+    };
     let result = chown(socket, None, Some(group.gid.as_raw()));
     result
         .inspect_err(|error| tracing::info!(group = READER_GROUP, %error, "no group access to the admin socket"))
@@ -45,9 +51,17 @@ fn assign_to_readers(socket: &Path) -> bool {
 ///
 /// The file's own write permission counts even for root, so that an operator can refuse replicated configuration.
 pub fn find_writable_cluster_file(config: &Config) -> io::Result<PathBuf> {
-    let file = config.cluster_file.as_ref().filter(|_| config.node.role == Role::Director);
+    let file = config
+        .cluster_file
+        .as_ref()
+        .filter(|_| config.node.role == Role::Director);
     let target = fs::canonicalize(&file.ok_or(ErrorKind::NotFound)?.path)?;
-    accessat(CWD, target.parent().unwrap_or(&target), Access::WRITE_OK, AtFlags::EACCESS)?;
+    accessat(
+        CWD,
+        target.parent().unwrap_or(&target),
+        Access::WRITE_OK,
+        AtFlags::EACCESS,
+    )?;
     if target.metadata()?.permissions().readonly() {
         return Err(io::Error::other("the file is read-only"));
     }
@@ -71,9 +85,18 @@ pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io
 
 /// The daemon owns its data directory, so it could replace any configuration file in there.
 pub fn warn_of_exposed_config(node_file: &Path, config: &Config) {
-    let Ok(data_dir) = config.node.data_dir.canonicalize() else { return };
-    let files = config.cluster_file.iter().map(|file| file.path.as_path()).chain([node_file]);
-    for file in files.filter(|file| file.canonicalize().is_ok_and(|file| file.starts_with(&data_dir))) {
+    let Ok(data_dir) = config.node.data_dir.canonicalize() else {
+        return;
+    };
+    let files = config
+        .cluster_file
+        .iter()
+        .map(|file| file.path.as_path())
+        .chain([node_file]);
+    for file in files.filter(|file| {
+        file.canonicalize()
+            .is_ok_and(|file| file.starts_with(&data_dir))
+    }) {
         tracing::warn!(file = %file.display(), "the unprivileged daemon can change this file; move it out of data_dir");
     }
 }
@@ -90,9 +113,16 @@ pub fn initialize_tracked_files(config: &Config, previous: Option<&Config>) {
 fn initialize_file(path: &Path, init: FileInit) {
     let mut options = OpenOptions::new();
     // Another user may have put a symbolic link or a FIFO at the path.
-    options.write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
-    options.create(true).truncate(true).create_new(!init.overwrite);
-    if let Err(error) = options.open(path).and_then(|mut file| writeln!(file, "{}", init.initial_value))
+    options
+        .write(true)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
+    options
+        .create(true)
+        .truncate(true)
+        .create_new(!init.overwrite);
+    if let Err(error) = options
+        .open(path)
+        .and_then(|mut file| writeln!(file, "{}", init.initial_value))
         && error.kind() != ErrorKind::AlreadyExists
     {
         tracing::error!(path = %path.display(), %error, "cannot initialize a tracked file");
@@ -110,12 +140,22 @@ mod tests {
         fs::write(path("kept"), "9\n").unwrap();
         fs::write(path("replaced"), "-77777\n").unwrap();
         std::os::unix::fs::symlink(path("kept"), path("link")).unwrap();
-        for (name, initial_value, overwrite) in
-            [("new", 0, false), ("kept", 5, false), ("replaced", -5, true), ("link", 1, true)]
-        {
-            initialize_file(&path(name), FileInit { initial_value, overwrite });
+        for (name, initial_value, overwrite) in [
+            ("new", 0, false),
+            ("kept", 5, false),
+            ("replaced", -5, true),
+            ("link", 1, true),
+        ] {
+            initialize_file(
+                &path(name),
+                FileInit {
+                    initial_value,
+                    overwrite,
+                },
+            );
         }
-        let contents = ["new", "kept", "replaced"].map(|name| fs::read_to_string(path(name)).unwrap());
+        let contents =
+            ["new", "kept", "replaced"].map(|name| fs::read_to_string(path(name)).unwrap());
         assert_eq!(contents, ["0\n", "9\n", "-5\n"]);
     }
 

@@ -26,20 +26,38 @@ struct Source {
 impl Inbox {
     /// Lease events are also sent to `leases`, as soon as they are read.
     pub fn new(leases: mpsc::Sender<LeaseEvent>) -> Self {
-        Self { source: Mutex::default(), leases, arrived: Notify::new() }
+        Self {
+            source: Mutex::default(),
+            leases,
+            arrived: Notify::new(),
+        }
     }
 
     /// Reads from `stream` until the daemon closes it.
     pub async fn follow(&self, stream: UnixStream) -> io::Result<()> {
-        lock(&self.source).reader = Some(ReportReader::new(stream.as_fd().try_clone_to_owned()?.into()));
+        lock(&self.source).reader = Some(ReportReader::new(
+            stream.as_fd().try_clone_to_owned()?.into(),
+        ));
         stream
-            .async_io(Interest::READABLE, || if self.read() { Err(ErrorKind::WouldBlock.into()) } else { Ok(()) })
+            .async_io(Interest::READABLE, || {
+                if self.read() {
+                    Err(ErrorKind::WouldBlock.into())
+                } else {
+                    Ok(())
+                }
+            })
             .await
     }
 
     /// Reads everything that the lease thread has sent up to now. Returns whether more can follow.
     pub fn read(&self) -> bool {
-        let Source { reader: Some(reader), unread } = &mut *lock(&self.source) else { return false };
+        let Source {
+            reader: Some(reader),
+            unread,
+        } = &mut *lock(&self.source)
+        else {
+            return false;
+        };
         reader.read(|report| {
             if let Report::Lease(event) = &report {
                 self.leases.send(event.clone()).ok();

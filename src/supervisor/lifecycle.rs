@@ -57,7 +57,16 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
     let code = runtime.block_on(async {
         tokio::spawn(systemd::feed_watchdog());
         let predecessor = Arc::new(Predecessor::find());
-        Supervisor { state, ipvs, signals, predecessor, daemon: None, last_exit: None }.run().await
+        Supervisor {
+            state,
+            ipvs,
+            signals,
+            predecessor,
+            daemon: None,
+            last_exit: None,
+        }
+        .run()
+        .await
     });
     runtime.shutdown_background();
     Ok(code)
@@ -100,16 +109,25 @@ impl Supervisor {
                 }
                 Some(Action::CleanUp) => self.clean_up().await,
                 Some(Action::Demote(events)) => {
-                    tracing::warn!(subjects = events.len(), "the previous daemon's lease has ended; notifying BACKUP");
+                    tracing::warn!(
+                        subjects = events.len(),
+                        "the previous daemon's lease has ended; notifying BACKUP"
+                    );
                     self.clean_up().await;
                     if let Err(error) = self.state.start_notifier().await {
                         tracing::error!(%error, "cannot start the notification thread");
                     }
-                    events.into_iter().for_each(|event| self.state.notify(event));
+                    events
+                        .into_iter()
+                        .for_each(|event| self.state.notify(event));
                 }
                 Some(Action::Exit) => {
                     self.state.finish_notifier(true).await;
-                    return self.last_exit.filter(|code| *code != RESTART_EXIT_CODE).unwrap_or_default().into();
+                    return self
+                        .last_exit
+                        .filter(|code| *code != RESTART_EXIT_CODE)
+                        .unwrap_or_default()
+                        .into();
                 }
             }
         }
@@ -118,7 +136,8 @@ impl Supervisor {
     /// Handles one signal or event, or returns when the monitor is due.
     async fn wait(&mut self, now: LeaseInstant) {
         let timeout = lock(&self.state.monitor).timeout(now);
-        let (Signals { exit, hangup, dump }, has_daemon) = (&mut self.signals, self.daemon.is_some());
+        let (Signals { exit, hangup, dump }, has_daemon) =
+            (&mut self.signals, self.daemon.is_some());
         tokio::select! {
             () = exit.stop.recv() => {
                 lock(&self.state.monitor).on_stop_request();
@@ -139,7 +158,9 @@ impl Supervisor {
 
     async fn clean_up(&self) {
         match failover::remove_claims(&self.state.config()).await {
-            Ok(()) => tracing::warn!("removed the addresses, routes and rules of the previous daemon"),
+            Ok(()) => {
+                tracing::warn!("removed the addresses, routes and rules of the previous daemon")
+            }
             // A daemon that has the lock removes them itself. If it exits instead, this is repeated.
             Err(FailoverError::Gate(GateError::Locked | GateError::Owned(_))) => {}
             Err(error) => tracing::error!(%error, "cannot clean up after the previous daemon"),
@@ -152,7 +173,10 @@ impl Supervisor {
         }
         match self.spawn_daemon() {
             Ok(daemon) => self.daemon = Some(daemon),
-            Err(error) => self.on_exit(Err(io::Error::other(format!("{error:#}")))).await,
+            Err(error) => {
+                self.on_exit(Err(io::Error::other(format!("{error:#}"))))
+                    .await
+            }
         }
     }
 
@@ -160,7 +184,10 @@ impl Supervisor {
         let (listener, input) = Listener::new().context("cannot create a socket")?;
         // This is the running binary even if an upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0(upgrade::binary()).args(["daemon", "--config"]).arg(&self.state.node_file);
+        command
+            .arg0(upgrade::binary())
+            .args(["daemon", "--config"])
+            .arg(&self.state.node_file);
         command.args(matches!(self.ipvs, IpvsMode::Disabled).then_some("--no-ipvs"));
         command.stdin(input).env_remove("NOTIFY_SOCKET");
         match self.last_exit {
@@ -168,29 +195,42 @@ impl Supervisor {
             Some(RESTART_EXIT_CODE) => command.env(RESTARTED_VARIABLE, ""),
             Some(_) => command.env_remove(RESTARTED_VARIABLE),
         };
-        let process = with_signals_blocked(|| command.spawn()).context("cannot execute /proc/self/exe")?;
+        let process =
+            with_signals_blocked(|| command.spawn()).context("cannot execute /proc/self/exe")?;
         let server = Arc::new(Server {
             state: self.state.clone(),
             daemon_id: process.id().unwrap_or_default(),
             predecessor: self.predecessor.clone(),
             restart_requested: Notify::new(),
         });
-        Ok(Daemon { process, server_task: tokio::spawn(server.clone().run(listener)), server })
+        Ok(Daemon {
+            process,
+            server_task: tokio::spawn(server.clone().run(listener)),
+            server,
+        })
     }
 
     /// Lets the operator correct a configuration with which the daemon fails.
     async fn reread_config(&self) {
-        let (snapshot, running) = (ConfigSnapshot::new(&self.state.node_file, None), self.state.config());
+        let (snapshot, running) = (
+            ConfigSnapshot::new(&self.state.node_file, None),
+            self.state.config(),
+        );
         let load = move || {
             let loaded = LoadedConfig::load(snapshot).ok()?;
             let change = disruptive_change(&running, &loaded.config);
-            let is_usable = !matches!(change, Some(DisruptiveChange::Rejoin(_) | DisruptiveChange::Stop(_)));
+            let is_usable = !matches!(
+                change,
+                Some(DisruptiveChange::Rejoin(_) | DisruptiveChange::Stop(_))
+            );
             let fifos = is_usable.then(|| open_fifos(&loaded.config).ok())??;
             Some((loaded, fifos))
         };
         match spawn_blocking(load).await {
             Ok(Some((loaded, fifos))) => self.state.activate(loaded, fifos).await,
-            Ok(None) | Err(_) => tracing::warn!("cannot apply the configuration files; keeping the one in effect"),
+            Ok(None) | Err(_) => {
+                tracing::warn!("cannot apply the configuration files; keeping the one in effect")
+            }
         }
     }
 
@@ -205,7 +245,11 @@ impl Supervisor {
             // The cancelled requests remove the admin socket and kill their scripts.
             tokio::task::yield_now().await;
         }
-        let code = status.as_ref().ok().and_then(ExitStatus::code).and_then(|code| u8::try_from(code).ok());
+        let code = status
+            .as_ref()
+            .ok()
+            .and_then(ExitStatus::code)
+            .and_then(|code| u8::try_from(code).ok());
         let ending = match (status, code) {
             (Err(error), _) => {
                 tracing::error!(%error, "cannot run the daemon");
@@ -225,7 +269,10 @@ impl Supervisor {
     }
 
     fn signal_daemon(&self, signal: Signal) {
-        let id = self.daemon.as_ref().and_then(|daemon| Pid::from_raw(daemon.process.id()?.try_into().ok()?));
+        let id = self
+            .daemon
+            .as_ref()
+            .and_then(|daemon| Pid::from_raw(daemon.process.id()?.try_into().ok()?));
         if let Some(Err(error)) = id.map(|id| kill_process(id, signal)) {
             tracing::error!(%error, "cannot signal the daemon");
         }
@@ -233,10 +280,14 @@ impl Supervisor {
 
     /// Returns only on failure. The daemon has left the mesh by now, so it is then restarted from the old binary.
     fn restart_in_place(&mut self) {
-        let Some(daemon_id) = self.daemon.as_ref().map(|daemon| daemon.server.daemon_id) else { return };
+        let Some(daemon_id) = self.daemon.as_ref().map(|daemon| daemon.server.daemon_id) else {
+            return;
+        };
         let error = with_signals_blocked(|| {
             // The daemon no longer handles a stop request, so it is left pending for the next supervisor.
-            if self.signals.exit.stop.recv().now_or_never().is_some() || lock(&self.state.monitor).is_stop_requested() {
+            if self.signals.exit.stop.recv().now_or_never().is_some()
+                || lock(&self.state.monitor).is_stop_requested()
+            {
                 nix::sys::signal::raise(nix::sys::signal::SIGTERM).ok();
             }
             upgrade::exec(daemon_id)
@@ -248,7 +299,12 @@ impl Supervisor {
 
 /// Cancel safe. Never returns without a daemon.
 async fn wait_for_daemon(daemon: Option<&mut Daemon>) -> DaemonEvent {
-    let Some(Daemon { process, server, .. }) = daemon else { return pending().await };
+    let Some(Daemon {
+        process, server, ..
+    }) = daemon
+    else {
+        return pending().await;
+    };
     tokio::select! {
         status = process.wait() => DaemonEvent::Exited(status),
         () = server.restart_requested.notified() => DaemonEvent::RestartRequested,

@@ -48,9 +48,18 @@ pub enum Action {
 
 #[derive(Debug)]
 enum Phase {
-    Waiting { until: LeaseInstant, rereads_config: bool },
-    Running { started: LeaseInstant, runtime_heard: Option<LeaseInstant>, lease_thread_heard: Option<LeaseInstant> },
-    Killed { started: LeaseInstant },
+    Waiting {
+        until: LeaseInstant,
+        rereads_config: bool,
+    },
+    Running {
+        started: LeaseInstant,
+        runtime_heard: Option<LeaseInstant>,
+        lease_thread_heard: Option<LeaseInstant>,
+    },
+    Killed {
+        started: LeaseInstant,
+    },
     Exiting,
 }
 
@@ -77,7 +86,10 @@ pub struct Monitor {
 impl Monitor {
     pub fn new(now: LeaseInstant, is_restarted_in_place: bool) -> Self {
         Self {
-            phase: Phase::Waiting { until: now, rereads_config: false },
+            phase: Phase::Waiting {
+                until: now,
+                rereads_config: false,
+            },
             last_poll: now,
             restart_delay: Duration::ZERO,
             has_been_ready: is_restarted_in_place,
@@ -106,7 +118,10 @@ impl Monitor {
     }
 
     pub fn on_lease_heartbeat(&mut self, now: LeaseInstant) {
-        if let Phase::Running { lease_thread_heard, .. } = &mut self.phase {
+        if let Phase::Running {
+            lease_thread_heard, ..
+        } = &mut self.phase
+        {
             *lease_thread_heard = Some(now);
             // By now, the daemon has removed everything that it does not resume.
             self.needs_cleanup &= !self.orphans.is_empty();
@@ -155,12 +170,19 @@ impl Monitor {
 
     pub fn on_exit(&mut self, now: LeaseInstant, ending: Ending) {
         let (started, has_run) = match self.phase {
-            Phase::Running { started, lease_thread_heard, .. } => (started, lease_thread_heard.is_some()),
+            Phase::Running {
+                started,
+                lease_thread_heard,
+                ..
+            } => (started, lease_thread_heard.is_some()),
             Phase::Killed { started } => (started, true),
             Phase::Waiting { .. } | Phase::Exiting => return,
         };
         self.orphan_masters();
-        if self.is_stop_requested || ending == Ending::Final || (ending == Ending::Failed && !self.has_been_ready) {
+        if self.is_stop_requested
+            || ending == Ending::Final
+            || (ending == Ending::Failed && !self.has_been_ready)
+        {
             self.phase = Phase::Exiting;
             return;
         }
@@ -168,24 +190,39 @@ impl Monitor {
             self.restart_delay = Duration::ZERO;
         }
         let rereads_config = ending == Ending::Failed || !has_run;
-        self.phase = Phase::Waiting { until: now + self.restart_delay, rereads_config };
+        self.phase = Phase::Waiting {
+            until: now + self.restart_delay,
+            rereads_config,
+        };
         self.restart_delay = (self.restart_delay * 2).clamp(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
     }
 
     /// Returns the next action. Call it until it returns `None`, and again after an input or [`Self::timeout`].
     pub fn poll(&mut self, now: LeaseInstant) -> Option<Action> {
         if now.since(std::mem::replace(&mut self.last_poll, now)) > MAX_POLL_GAP
-            && let Phase::Running { started, runtime_heard, lease_thread_heard } = &mut self.phase
+            && let Phase::Running {
+                started,
+                runtime_heard,
+                lease_thread_heard,
+            } = &mut self.phase
         {
-            runtime_heard.iter_mut().chain(lease_thread_heard).chain([started]).for_each(|heard| *heard = now);
+            runtime_heard
+                .iter_mut()
+                .chain(lease_thread_heard)
+                .chain([started])
+                .for_each(|heard| *heard = now);
         }
         // If the supervisor exits, no daemon will resume the lease.
         let has_lease_ended = now.reached(self.orphans_end) || matches!(self.phase, Phase::Exiting);
         let has_daemon = matches!(self.phase, Phase::Running { .. } | Phase::Killed { .. });
         if has_lease_ended && !self.orphans.is_empty() {
-            let events = take(&mut self.orphans).into_values().map(|event| Event { kind: EventKind::Backup, ..event });
+            let events = take(&mut self.orphans).into_values().map(|event| Event {
+                kind: EventKind::Backup,
+                ..event
+            });
             let events = Vec::from_iter(events);
-            self.demoted.extend(events.iter().map(|event| event.subject.clone()));
+            self.demoted
+                .extend(events.iter().map(|event| event.subject.clone()));
             self.needs_cleanup &= has_daemon;
             return Some(Action::Demote(events));
         }
@@ -195,17 +232,36 @@ impl Monitor {
             return Some(Action::CleanUp);
         }
         match self.phase {
-            Phase::Waiting { until, rereads_config } if now.reached(until) => {
-                self.phase = Phase::Running { started: now, runtime_heard: None, lease_thread_heard: None };
+            Phase::Waiting {
+                until,
+                rereads_config,
+            } if now.reached(until) => {
+                self.phase = Phase::Running {
+                    started: now,
+                    runtime_heard: None,
+                    lease_thread_heard: None,
+                };
                 Some(Action::Start { rereads_config })
             }
-            Phase::Running { started, runtime_heard, lease_thread_heard } => {
+            Phase::Running {
+                started,
+                runtime_heard,
+                lease_thread_heard,
+            } => {
                 let is_overdue = !self.masters.is_empty() && now.reached(self.lease_end);
-                let lease_thread_timeout = if is_overdue { HOLDER_TIMEOUT } else { HANG_TIMEOUT };
+                let lease_thread_timeout = if is_overdue {
+                    HOLDER_TIMEOUT
+                } else {
+                    HANG_TIMEOUT
+                };
                 let threads = match (lease_thread_heard, runtime_heard) {
-                    (Some(heard), _) if now.since(heard) >= lease_thread_timeout => "the lease thread",
+                    (Some(heard), _) if now.since(heard) >= lease_thread_timeout => {
+                        "the lease thread"
+                    }
                     (_, Some(heard)) if now.since(heard) >= HANG_TIMEOUT => "the worker threads",
-                    (None, _) if is_cleanup_due && now.since(started) >= HANG_TIMEOUT => "the main thread",
+                    (None, _) if is_cleanup_due && now.since(started) >= HANG_TIMEOUT => {
+                        "the main thread"
+                    }
                     (_, None) if now.since(started) >= START_TIMEOUT => "the main thread",
                     _ => return None,
                 };
@@ -221,9 +277,17 @@ impl Monitor {
 
     /// The longest time until the next call of [`Self::poll`].
     pub fn timeout(&self, now: LeaseInstant) -> Duration {
-        let restart = if let Phase::Waiting { until, .. } = self.phase { Some(until) } else { None };
-        let deadlines = [self.lease_end, self.orphans_end].into_iter().chain(restart);
-        let pending = deadlines.map(|deadline| now.until(deadline)).filter(|remaining| !remaining.is_zero());
+        let restart = if let Phase::Waiting { until, .. } = self.phase {
+            Some(until)
+        } else {
+            None
+        };
+        let deadlines = [self.lease_end, self.orphans_end]
+            .into_iter()
+            .chain(restart);
+        let pending = deadlines
+            .map(|deadline| now.until(deadline))
+            .filter(|remaining| !remaining.is_zero());
         // Normally the next heartbeat comes first.
         pending.fold(HEARTBEAT_INTERVAL * 5 / 4, Ord::min)
     }
@@ -238,10 +302,17 @@ impl Monitor {
 mod tests {
     use super::*;
 
-    const START: Action = Action::Start { rereads_config: false };
+    const START: Action = Action::Start {
+        rereads_config: false,
+    };
 
     fn event(kind: EventKind) -> Event {
-        Event { subject: Subject::Instance("web".to_owned()), kind, priority: 100, token: Some(7) }
+        Event {
+            subject: Subject::Instance("web".to_owned()),
+            kind,
+            priority: 100,
+            token: Some(7),
+        }
     }
 
     fn demotion() -> Action {
@@ -285,12 +356,25 @@ mod tests {
     #[test]
     fn hung_holder_is_killed_and_demoted_when_its_lease_ends() {
         let mut monitor = holder();
-        assert_eq!(next_action(&mut monitor, 5000), Some((1000, Action::Kill("the lease thread"))));
+        assert_eq!(
+            next_action(&mut monitor, 5000),
+            Some((1000, Action::Kill("the lease thread")))
+        );
         assert_eq!(monitor.poll(at(1000)), Some(demotion()));
-        assert_eq!(monitor.poll(at(1000)), None, "the daemon may still hold the gate's lock");
+        assert_eq!(
+            monitor.poll(at(1000)),
+            None,
+            "the daemon may still hold the gate's lock"
+        );
         monitor.on_exit(at(1001), Ending::Interrupted);
-        assert_eq!([(); 3].map(|()| monitor.poll(at(1001))), [Some(Action::CleanUp), Some(START), None]);
-        assert!(!monitor.on_event(&event(EventKind::Backup)), "the demotion is notified twice");
+        assert_eq!(
+            [(); 3].map(|()| monitor.poll(at(1001))),
+            [Some(Action::CleanUp), Some(START), None]
+        );
+        assert!(
+            !monitor.on_event(&event(EventKind::Backup)),
+            "the demotion is notified twice"
+        );
         assert!(monitor.on_event(&event(EventKind::Backup)));
     }
 
@@ -305,15 +389,26 @@ mod tests {
 
     #[test]
     fn each_kind_of_hang_is_detected() {
-        let kill = |monitor: &mut Monitor| next_action(monitor, 99_000).map(|(time, action)| (time / 1000, action));
-        assert_eq!(kill(&mut standby()), Some((10, Action::Kill("the lease thread"))));
+        let kill = |monitor: &mut Monitor| {
+            next_action(monitor, 99_000).map(|(time, action)| (time / 1000, action))
+        };
+        assert_eq!(
+            kill(&mut standby()),
+            Some((10, Action::Kill("the lease thread")))
+        );
         let mut monitor = Monitor::new(at(0), false);
         monitor.poll(at(0));
-        assert_eq!(kill(&mut monitor), Some((60, Action::Kill("the main thread"))));
+        assert_eq!(
+            kill(&mut monitor),
+            Some((60, Action::Kill("the main thread")))
+        );
         let mut monitor = Monitor::new(at(0), false);
         monitor.poll(at(0));
         monitor.on_runtime_heartbeat(at(0));
-        assert_eq!(kill(&mut monitor), Some((10, Action::Kill("the worker threads"))));
+        assert_eq!(
+            kill(&mut monitor),
+            Some((10, Action::Kill("the worker threads")))
+        );
     }
 
     #[test]
@@ -343,7 +438,15 @@ mod tests {
         assert_eq!(next_action(&mut monitor, 5000), Some((1000, demotion())));
         monitor.on_exit(at(1000), Ending::Failed);
         assert_eq!(monitor.poll(at(1000)), Some(Action::CleanUp));
-        assert_eq!(next_action(&mut monitor, 5000), Some((1100, Action::Start { rereads_config: true })));
+        assert_eq!(
+            next_action(&mut monitor, 5000),
+            Some((
+                1100,
+                Action::Start {
+                    rereads_config: true
+                }
+            ))
+        );
     }
 
     #[test]
@@ -352,7 +455,10 @@ mod tests {
         monitor.on_exit(at(0), Ending::Interrupted);
         assert_eq!(monitor.poll(at(0)), Some(START));
         assert_eq!(next_action(&mut monitor, 5000), Some((1000, demotion())));
-        assert_eq!(next_action(&mut monitor, 11_000).unwrap().1, Action::Kill("the main thread"));
+        assert_eq!(
+            next_action(&mut monitor, 11_000).unwrap().1,
+            Action::Kill("the main thread")
+        );
         monitor.on_exit(at(11_000), Ending::Interrupted);
         assert_eq!(monitor.poll(at(11_000)), Some(Action::CleanUp));
     }
@@ -378,7 +484,10 @@ mod tests {
                 monitor.on_stop_request();
             }
             monitor.on_exit(at(0), ending);
-            assert_eq!([(); 2].map(|()| monitor.poll(at(0)).unwrap()), [demotion(), Action::Exit]);
+            assert_eq!(
+                [(); 2].map(|()| monitor.poll(at(0)).unwrap()),
+                [demotion(), Action::Exit]
+            );
         }
     }
 

@@ -16,29 +16,59 @@ pub struct Policy {
 impl Policy {
     pub fn new(config: &Config) -> Self {
         let mut policy = Self::default();
-        policy.files.extend(config.cluster_file.iter().map(|file| file.path.clone()));
+        policy
+            .files
+            .extend(config.cluster_file.iter().map(|file| file.path.clone()));
         if config.node.role == Role::Witness {
             return policy;
         }
-        policy.commands.extend(config.scripts.values().map(|script| script.command.clone()));
-        let fence_agent = config.power_fencing.iter().flat_map(|fencing| [&fencing.off, &fencing.status]);
-        policy.commands.extend(fence_agent.map(|script| script.command.clone()));
+        policy
+            .commands
+            .extend(config.scripts.values().map(|script| script.command.clone()));
+        let fence_agent = config
+            .power_fencing
+            .iter()
+            .flat_map(|fencing| [&fencing.off, &fencing.status]);
+        policy
+            .commands
+            .extend(fence_agent.map(|script| script.command.clone()));
         let lifecycle = config.notify.startup.iter().chain(&config.notify.shutdown);
-        policy.commands.extend(lifecycle.map(|script| script.command.clone()));
+        policy
+            .commands
+            .extend(lifecycle.map(|script| script.command.clone()));
         for service in config.services.values() {
-            policy.commands.extend(service.quorum_up.iter().chain(&service.quorum_down).cloned());
+            policy.commands.extend(
+                service
+                    .quorum_up
+                    .iter()
+                    .chain(&service.quorum_down)
+                    .cloned(),
+            );
             for server in &service.servers {
                 policy.commands.extend(server.notify_scripts().cloned());
-                server.checks.iter().for_each(|check| policy.permit_probe(&check.probe));
+                server
+                    .checks
+                    .iter()
+                    .for_each(|check| policy.permit_probe(&check.probe));
             }
         }
-        for track in config.instances.values().flat_map(|instance| &instance.track) {
+        for track in config
+            .instances
+            .values()
+            .flat_map(|instance| &instance.track)
+        {
             if let TrackTarget::File(path) = &track.target {
                 policy.files.insert(path.clone());
             }
         }
-        let login = config.notify.mail.as_ref().and_then(|mail| mail.login.as_ref());
-        policy.files.extend(login.map(|login| login.password_file.clone()));
+        let login = config
+            .notify
+            .mail
+            .as_ref()
+            .and_then(|mail| mail.login.as_ref());
+        policy
+            .files
+            .extend(login.map(|login| login.password_file.clone()));
         policy.files.extend(FIREWALL_FILES.map(PathBuf::from));
         policy
     }
@@ -72,10 +102,16 @@ mod tests {
             "[notify]\nstartup = { command = ['/bin/echo', 'up'], user = 'nobody' }\n\
              [vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['203.0.113.10/24']\n",
         ));
-        let (policy, command) = (Policy::new(&config), config.notify.startup.clone().unwrap().command);
+        let (policy, command) = (
+            Policy::new(&config),
+            config.notify.startup.clone().unwrap().command,
+        );
         assert!(policy.permits_command(&command));
-        let changes: [fn(&mut ScriptCommand); 3] =
-            [|command| command.user = None, |command| command.argv.push("x".into()), |command| command.input.push('x')];
+        let changes: [fn(&mut ScriptCommand); 3] = [
+            |command| command.user = None,
+            |command| command.argv.push("x".into()),
+            |command| command.input.push('x'),
+        ];
         for change in changes {
             let mut changed = command.clone();
             change(&mut changed);

@@ -84,25 +84,48 @@ impl Server {
             },
             Request::Ready => {
                 lock(&state.monitor).on_ready();
-                connection.reply(blocking(systemd::report_ready).await).await
+                connection
+                    .reply(blocking(systemd::report_ready).await)
+                    .await
             }
-            Request::Stopping => connection.reply(blocking(systemd::report_stopping).await).await,
-            Request::Failed(error) => connection.reply(blocking(move || systemd::report_failure(&error)).await).await,
+            Request::Stopping => {
+                connection
+                    .reply(blocking(systemd::report_stopping).await)
+                    .await
+            }
+            Request::Failed(error) => {
+                connection
+                    .reply(blocking(move || systemd::report_failure(&error)).await)
+                    .await
+            }
             Request::LoadConfig { cluster_text } => {
                 release_memory_after(self.serve_reload(connection, cluster_text)).await
             }
             Request::FindEditedFile => {
                 let (snapshot, config) = (state.loaded().snapshot.clone(), state.config());
-                let find = move || Ok(snapshot.find_edited_file(config.cluster_file.as_ref().map(|file| &*file.path)));
+                let find = move || {
+                    Ok(snapshot
+                        .find_edited_file(config.cluster_file.as_ref().map(|file| &*file.path)))
+                };
                 connection.reply(blocking(find).await).await
             }
             Request::CheckClusterFile => {
                 let config = state.config();
-                connection.reply(blocking(move || files::find_writable_cluster_file(&config).map(drop)).await).await
+                connection
+                    .reply(
+                        blocking(move || files::find_writable_cluster_file(&config).map(drop))
+                            .await,
+                    )
+                    .await
             }
             Request::WriteClusterFile { text, keeps_copy } => {
                 let config = state.config();
-                connection.reply(blocking(move || files::replace_cluster_file(&config, &text, keeps_copy)).await).await
+                connection
+                    .reply(
+                        blocking(move || files::replace_cluster_file(&config, &text, keeps_copy))
+                            .await,
+                    )
+                    .await
             }
             Request::Run(job) => {
                 if let Err(error) = state.permits(|policy| policy.permits_command(&job.command)) {
@@ -116,7 +139,9 @@ impl Server {
                 }
             }
             Request::CommandLines(name) => {
-                connection.reply(blocking(move || process::list_command_lines(&name)).await).await
+                connection
+                    .reply(blocking(move || process::list_command_lines(&name)).await)
+                    .await
             }
             Request::OpenFile(path) => {
                 let permitted = state.permits(|policy| policy.permits_file(&path));
@@ -125,15 +150,22 @@ impl Server {
             }
             Request::OpenWatchdog => {
                 let config = state.config();
-                let open =
-                    move || File::options().write(true).open(config.node.watchdog.as_ref().ok_or(ErrorKind::NotFound)?);
-                connection.reply_with_descriptor(blocking(open).await.map(Into::into)).await
+                let open = move || {
+                    File::options()
+                        .write(true)
+                        .open(config.node.watchdog.as_ref().ok_or(ErrorKind::NotFound)?)
+                };
+                connection
+                    .reply_with_descriptor(blocking(open).await.map(Into::into))
+                    .await
             }
             Request::BindAdminSocket => {
                 let path = state.config().admin.socket.clone();
                 match blocking(move || files::bind_admin_socket(&path)).await {
                     Ok((listener, _file)) => {
-                        connection.reply_with_descriptor(Ok(listener.into())).await?;
+                        connection
+                            .reply_with_descriptor(Ok(listener.into()))
+                            .await?;
                         connection.closed().await;
                         Ok(())
                     }
@@ -141,12 +173,18 @@ impl Server {
                 }
             }
             Request::Realtime { thread, priority } => {
-                let task = Path::new("/proc").join(format!("{}/task/{thread}", self.daemon_id)).metadata();
+                let task = Path::new("/proc")
+                    .join(format!("{}/task/{thread}", self.daemon_id))
+                    .metadata();
                 connection
-                    .reply(task.and_then(|_| realtime::schedule(thread, priority.min(LEASE_THREAD_PRIORITY))))
+                    .reply(task.and_then(|_| {
+                        realtime::schedule(thread, priority.min(LEASE_THREAD_PRIORITY))
+                    }))
                     .await
             }
-            Request::CheckUpgrade(level) => connection.reply(upgrade::check(state, level).await).await,
+            Request::CheckUpgrade(level) => {
+                connection.reply(upgrade::check(state, level).await).await
+            }
             Request::RestartInPlace => {
                 connection.reply(Ok(())).await?;
                 self.restart_requested.notify_one();
@@ -167,7 +205,11 @@ impl Server {
             match connection.receive().await? {
                 Notice::Event(event) => state.notify(event),
                 Notice::Service(mut change) => {
-                    let is_refused = |script: &mut _| state.permits(|policy| policy.permits_command(script)).is_err();
+                    let is_refused = |script: &mut _| {
+                        state
+                            .permits(|policy| policy.permits_command(script))
+                            .is_err()
+                    };
                     if let Some(command) = change.script.take_if(is_refused) {
                         tracing::error!(%command, "the daemon requested a script that is not configured");
                     }
@@ -183,10 +225,18 @@ impl Server {
         }
     }
 
-    async fn serve_reload(&self, mut connection: Connection, cluster_text: Option<String>) -> io::Result<()> {
+    async fn serve_reload(
+        &self,
+        mut connection: Connection,
+        cluster_text: Option<String>,
+    ) -> io::Result<()> {
         let running = self.state.config();
-        let is_new_text = cluster_text.is_some() && cluster_text.as_deref() != running.cluster_text();
-        let (snapshot, current) = (ConfigSnapshot::new(&self.state.node_file, cluster_text), running.clone());
+        let is_new_text =
+            cluster_text.is_some() && cluster_text.as_deref() != running.cluster_text();
+        let (snapshot, current) = (
+            ConfigSnapshot::new(&self.state.node_file, cluster_text),
+            running.clone(),
+        );
         let source = snapshot.clone();
         let load = move || {
             // A text can name any script or file, so it needs the same permission as replacing the file.
@@ -204,20 +254,29 @@ impl Server {
         loop {
             let (config, running) = (loaded.config.clone(), running.clone());
             let result = match connection.receive().await? {
-                ReloadStep::CheckAdminSocket if config.admin.socket == running.admin.socket => Ok(()),
+                ReloadStep::CheckAdminSocket if config.admin.socket == running.admin.socket => {
+                    Ok(())
+                }
                 ReloadStep::CheckAdminSocket => {
                     blocking(move || files::bind_admin_socket(&config.admin.socket).map(drop)).await
                 }
                 ReloadStep::RunTrackScripts(names) => {
-                    connection.reply(Ok(run_track_scripts(&config, &names).await)).await?;
+                    connection
+                        .reply(Ok(run_track_scripts(&config, &names).await))
+                        .await?;
                     continue;
                 }
                 ReloadStep::Prepare => {
-                    blocking(move || open_fifos(&config).map_err(io::Error::other)).await.map(|opened| fifos = opened)
+                    blocking(move || open_fifos(&config).map_err(io::Error::other))
+                        .await
+                        .map(|opened| fifos = opened)
                 }
                 ReloadStep::Commit => {
                     if config.node.role == Role::Director {
-                        spawn_blocking(move || files::initialize_tracked_files(&config, Some(&running))).await?;
+                        spawn_blocking(move || {
+                            files::initialize_tracked_files(&config, Some(&running))
+                        })
+                        .await?;
                     }
                     self.state.activate(loaded, fifos).await;
                     return connection.reply(Ok(())).await;
@@ -251,7 +310,9 @@ async fn release_memory_after<T>(request: impl Future<Output = T>) -> T {
 }
 
 /// Keeps a slow disk or directory service from delaying the supervisor's main loop.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     spawn_blocking(work).await?
 }
 
@@ -284,14 +345,29 @@ mod tests {
         for (name, text) in [("hamesh.toml", node), ("c", own), ("key", "hunter2")] {
             fs::write(path(name), text).unwrap();
         }
-        let settings = crate::config::load_node_settings(&path("hamesh.toml")).unwrap().0;
+        let settings = crate::config::load_node_settings(&path("hamesh.toml"))
+            .unwrap()
+            .0;
         fs::write(crate::config::witness_copy(&settings, own), hostile).unwrap();
         for text in [None, Some(hostile.to_owned())] {
-            let loaded = LoadedConfig::load(ConfigSnapshot::new(&path("hamesh.toml"), text)).unwrap();
+            let loaded =
+                LoadedConfig::load(ConfigSnapshot::new(&path("hamesh.toml"), text)).unwrap();
             assert_eq!(loaded.config.notify.fifos, []);
-            let has_key = || bincode::serialize(&loaded.snapshot).unwrap().windows(7).any(|bytes| bytes == b"hunter2");
+            let has_key = || {
+                bincode::serialize(&loaded.snapshot)
+                    .unwrap()
+                    .windows(7)
+                    .any(|bytes| bytes == b"hunter2")
+            };
             assert!(!has_key());
-            assert!(loaded.snapshot.load_unprivileged(Path::to_path_buf).unwrap().instances.contains_key("web"));
+            assert!(
+                loaded
+                    .snapshot
+                    .load_unprivileged(Path::to_path_buf)
+                    .unwrap()
+                    .instances
+                    .contains_key("web")
+            );
             assert!(has_key(), "the text does not name the file");
         }
     }
@@ -300,27 +376,72 @@ mod tests {
     async fn compromised_daemon_gets_only_what_is_configured() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
-        let startup = |file: &str| format!("[notify]\nstartup = {{ command = ['touch', {:?}] }}", path(file));
-        fs::write(path("hamesh.toml"), "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\ncluster = 'c.toml'").unwrap();
+        let startup = |file: &str| {
+            format!(
+                "[notify]\nstartup = {{ command = ['touch', {:?}] }}",
+                path(file)
+            )
+        };
+        fs::write(
+            path("hamesh.toml"),
+            "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\ncluster = 'c.toml'",
+        )
+        .unwrap();
         fs::write(path("c.toml"), startup("configured")).unwrap();
         fs::set_permissions(path("c.toml"), Permissions::from_mode(0o444)).unwrap();
         let loaded = LoadedConfig::load(ConfigSnapshot::new(&path("hamesh.toml"), None)).unwrap();
-        let state = Arc::new(State::new(&path("hamesh.toml"), loaded, Monitor::new(LeaseInstant::now(), false)));
+        let state = Arc::new(State::new(
+            &path("hamesh.toml"),
+            loaded,
+            Monitor::new(LeaseInstant::now(), false),
+        ));
         let (daemon_id, predecessor) = (std::process::id(), Arc::default());
-        let server = Arc::new(Server { state, daemon_id, predecessor, restart_requested: Notify::new() });
+        let server = Arc::new(Server {
+            state,
+            daemon_id,
+            predecessor,
+            restart_requested: Notify::new(),
+        });
         let touch = |file: &str| {
-            let command = ScriptCommand::new(["touch".to_owned(), path(file).display().to_string()]);
+            let command =
+                ScriptCommand::new(["touch".to_owned(), path(file).display().to_string()]);
             Request::Run(Job::new(command, TIMEOUT, Output::Discard))
         };
 
-        call::<Completion>(&server, touch("configured")).await.unwrap().into_result().unwrap();
-        call::<()>(&server, Request::OpenFile(path("c.toml"))).await.unwrap();
+        call::<Completion>(&server, touch("configured"))
+            .await
+            .unwrap()
+            .into_result()
+            .unwrap();
+        call::<()>(&server, Request::OpenFile(path("c.toml")))
+            .await
+            .unwrap();
         for (request, expected) in [
             (touch("injected"), "the supervisor refused"),
-            (Request::OpenFile(path("hamesh.toml")), "the supervisor refused"),
-            (Request::LoadConfig { cluster_text: Some(startup("injected")) }, "read-only"),
-            (Request::WriteClusterFile { text: startup("injected"), keeps_copy: false }, "read-only"),
-            (Request::Realtime { thread: 1, priority: 1 }, "No such file"),
+            (
+                Request::OpenFile(path("hamesh.toml")),
+                "the supervisor refused",
+            ),
+            (
+                Request::LoadConfig {
+                    cluster_text: Some(startup("injected")),
+                },
+                "read-only",
+            ),
+            (
+                Request::WriteClusterFile {
+                    text: startup("injected"),
+                    keeps_copy: false,
+                },
+                "read-only",
+            ),
+            (
+                Request::Realtime {
+                    thread: 1,
+                    priority: 1,
+                },
+                "No such file",
+            ),
         ] {
             let error = call::<()>(&server, request).await.unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");

@@ -31,7 +31,9 @@ pub struct LoadedConfig {
 impl LoadedConfig {
     /// Blocks.
     pub fn load(snapshot: ConfigSnapshot) -> Result<Self, ConfigErrors> {
-        let loaded = snapshot.load_privileged().map(|config| Self::new(snapshot, config));
+        let loaded = snapshot
+            .load_privileged()
+            .map(|config| Self::new(snapshot, config));
         memory::release_unused();
         loaded
     }
@@ -45,7 +47,11 @@ impl LoadedConfig {
             config.notify = NotifyConfig::default();
             config.instances.clear();
         }
-        Self { snapshot, config: Arc::new(config), policy }
+        Self {
+            snapshot,
+            config: Arc::new(config),
+            policy,
+        }
     }
 }
 
@@ -96,7 +102,9 @@ impl State {
         if check(&current.policy) || check(previous) {
             return Ok(());
         }
-        Err(io::Error::other("the supervisor refused, because the configuration in effect does not name it"))
+        Err(io::Error::other(
+            "the supervisor refused, because the configuration in effect does not name it",
+        ))
     }
 
     pub async fn activate(&self, loaded: LoadedConfig, fifos: Vec<Fifo>) {
@@ -139,7 +147,13 @@ impl State {
             return Ok(());
         }
         let state = self.clone();
-        let start = move || NotifyHandle::start(&state.config(), state.leases.clone(), state.mail_sender.clone());
+        let start = move || {
+            NotifyHandle::start(
+                &state.config(),
+                state.leases.clone(),
+                state.mail_sender.clone(),
+            )
+        };
         let notifier = spawn_blocking(start).await??;
         lock(&self.notifier).get_or_insert(notifier);
         Ok(())

@@ -24,9 +24,12 @@ pub fn report_failure(error: &str) -> io::Result<()> {
 
 /// Feeds the watchdog of the unit, if it has one, for as long as the supervisor's main thread makes progress.
 pub async fn feed_watchdog() {
-    let Some(timeout) = sd_notify::watchdog_enabled() else { return };
+    let Some(timeout) = sd_notify::watchdog_enabled() else {
+        return;
+    };
     loop {
-        if let Ok(Err(error)) = spawn_blocking(|| sd_notify::notify(&[NotifyState::Watchdog])).await {
+        if let Ok(Err(error)) = spawn_blocking(|| sd_notify::notify(&[NotifyState::Watchdog])).await
+        {
             tracing::error!(%error, "cannot feed the watchdog of systemd");
         }
         sleep(timeout / FEEDS_PER_WATCHDOG_TIMEOUT).await;

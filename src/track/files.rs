@@ -6,7 +6,9 @@
 use crate::health::probe::local::parse_number;
 use crate::kernel::socket::register_descriptor;
 use crate::privsep;
-use nix::sys::statfs::{self, BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, FsType, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC};
+use nix::sys::statfs::{
+    self, BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, FsType, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC,
+};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use std::io::{self, ErrorKind, Read};
 use std::mem::MaybeUninit;
@@ -28,8 +30,13 @@ const EVENT_BATCH_WINDOW: Duration = Duration::from_millis(20);
 const MAX_READ_BYTES: u64 = 64;
 /// nix does not define this for musl.
 const XFS_SUPER_MAGIC: FsType = FsType(0x5846_5342);
-const LOCAL_FILE_SYSTEMS: [FsType; 5] =
-    [TMPFS_MAGIC, EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, BTRFS_SUPER_MAGIC, OVERLAYFS_SUPER_MAGIC];
+const LOCAL_FILE_SYSTEMS: [FsType; 5] = [
+    TMPFS_MAGIC,
+    EXT4_SUPER_MAGIC,
+    XFS_SUPER_MAGIC,
+    BTRFS_SUPER_MAGIC,
+    OVERLAYFS_SUPER_MAGIC,
+];
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FileError {
@@ -55,17 +62,27 @@ impl FileWatcher {
         let mut tasks = JoinSet::new();
         if !paths.is_empty() {
             let inotify = open_inotify()
-                .inspect_err(|error| tracing::warn!(%error, "inotify unavailable; polling tracked files"))
+                .inspect_err(
+                    |error| tracing::warn!(%error, "inotify unavailable; polling tracked files"),
+                )
                 .ok();
             let changed = watch::Sender::new(());
             for path in &paths {
-                tasks.spawn(follow_file(path.clone(), inotify.clone(), changed.subscribe(), sender.clone()));
+                tasks.spawn(follow_file(
+                    path.clone(),
+                    inotify.clone(),
+                    changed.subscribe(),
+                    sender.clone(),
+                ));
             }
             if let Some(inotify) = inotify {
                 tasks.spawn(forward_events(inotify, paths, changed));
             }
         }
-        Self { readings, _tasks: tasks }
+        Self {
+            readings,
+            _tasks: tasks,
+        }
     }
 
     /// Waits for the next reading, which may repeat an earlier value. Returns `None` if there are no files.
@@ -79,14 +96,24 @@ fn open_inotify() -> io::Result<Arc<AsyncFd<OwnedFd>>> {
 }
 
 /// Signals `changed` for every inotify event, except those for other files in a watched directory.
-async fn forward_events(inotify: Arc<AsyncFd<OwnedFd>>, paths: Vec<PathBuf>, changed: watch::Sender<()>) {
-    let names: Vec<&[u8]> = paths.iter().filter_map(|path| Some(path.file_name()?.as_bytes())).collect();
+async fn forward_events(
+    inotify: Arc<AsyncFd<OwnedFd>>,
+    paths: Vec<PathBuf>,
+    changed: watch::Sender<()>,
+) {
+    let names: Vec<&[u8]> = paths
+        .iter()
+        .filter_map(|path| Some(path.file_name()?.as_bytes()))
+        .collect();
     let mut buffer = [MaybeUninit::uninit(); 4096];
     while let Ok(mut ready) = inotify.readable().await {
         sleep(EVENT_BATCH_WINDOW).await;
         let mut events = inotify::Reader::new(inotify.get_ref(), &mut buffer);
         while let Ok(event) = events.next() {
-            if event.file_name().is_none_or(|name| names.contains(&name.to_bytes())) {
+            if event
+                .file_name()
+                .is_none_or(|name| names.contains(&name.to_bytes()))
+            {
                 changed.send_replace(());
             }
         }
@@ -104,13 +131,22 @@ async fn follow_file(
         let (file, inotify) = (path.clone(), inotify.clone());
         // The file may have been replaced. Renew the watches before reading, so that no change is missed.
         let read = spawn_blocking(move || {
-            let watched = inotify.is_some_and(|inotify| add_watches(inotify.get_ref(), &file).is_ok());
+            let watched =
+                inotify.is_some_and(|inotify| add_watches(inotify.get_ref(), &file).is_ok());
             (watched, read_value(&file))
         });
-        let Ok((watched, value)) = read.await else { return };
+        let Ok((watched, value)) = read.await else {
+            return;
+        };
         // The tracker needs further readings to time out an empty file, and an error may be transient.
-        let interval = if watched && matches!(value, Ok(Some(_))) { RECHECK_INTERVAL } else { POLL_INTERVAL };
-        let Ok(()) = readings.send((path.clone(), value)).await else { return };
+        let interval = if watched && matches!(value, Ok(Some(_))) {
+            RECHECK_INTERVAL
+        } else {
+            POLL_INTERVAL
+        };
+        let Ok(()) = readings.send((path.clone(), value)).await else {
+            return;
+        };
         tokio::select! {
             Ok(()) = changed.changed() => {}
             () = sleep(interval) => {}
@@ -130,8 +166,14 @@ fn add_watches(inotify: &OwnedFd, path: &Path) -> io::Result<()> {
         Ok(())
     };
     let directory = path.parent().ok_or(ErrorKind::NotFound)?;
-    add(directory, WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::MOVE_SELF)?;
-    match add(path, WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE | WatchFlags::ATTRIB) {
+    add(
+        directory,
+        WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::MOVE_SELF,
+    )?;
+    match add(
+        path,
+        WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE | WatchFlags::ATTRIB,
+    ) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,
     }
@@ -148,7 +190,9 @@ fn read_value(path: &Path) -> Result<Option<i64>, FileError> {
     // The number may be followed by a comment in any encoding.
     match String::from_utf8_lossy(&bytes).trim() {
         "" => Ok(None),
-        text => parse_number(text).map(Some).ok_or_else(|| FileError::NotANumber(text.to_owned())),
+        text => parse_number(text)
+            .map(Some)
+            .ok_or_else(|| FileError::NotANumber(text.to_owned())),
     }
 }
 
@@ -161,7 +205,10 @@ mod tests {
     /// Fails if the value is found only by the periodic recheck.
     async fn expect_value(watcher: &mut FileWatcher, expected: i64) {
         let found = async { while watcher.next().await.unwrap().1.unwrap() != Some(expected) {} };
-        assert!(timeout(RECHECK_INTERVAL * 3 / 4, found).await.is_ok(), "no reading of {expected}");
+        assert!(
+            timeout(RECHECK_INTERVAL * 3 / 4, found).await.is_ok(),
+            "no reading of {expected}"
+        );
     }
 
     #[tokio::test]
@@ -171,7 +218,10 @@ mod tests {
         let mut watcher = FileWatcher::start(vec![path.clone()]);
         expect_value(&mut watcher, 0).await;
         fs::write(&other, "2").unwrap();
-        assert!(timeout(POLL_INTERVAL * 2, watcher.next()).await.is_err(), "read without a change");
+        assert!(
+            timeout(POLL_INTERVAL * 2, watcher.next()).await.is_err(),
+            "read without a change"
+        );
         fs::write(&path, "1").unwrap();
         expect_value(&mut watcher, 1).await;
         fs::rename(&other, &path).unwrap();

@@ -58,8 +58,16 @@ impl TrackHandle {
 pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
     let config = inputs.config.borrow_and_update().clone();
     let tracker = Tracker::new(LeaseInstant::now(), &config.instances, &config.scripts);
-    let handle = TrackHandle { tracker: Arc::new(Mutex::new(tracker)), is_stopped: Arc::default() };
-    let task = TrackTask { inputs, tracker: handle.clone(), checks: JoinSet::new(), runs: BTreeMap::new() };
+    let handle = TrackHandle {
+        tracker: Arc::new(Mutex::new(tracker)),
+        is_stopped: Arc::default(),
+    };
+    let task = TrackTask {
+        inputs,
+        tracker: handle.clone(),
+        checks: JoinSet::new(),
+        runs: BTreeMap::new(),
+    };
     thread::spawn("track", move || task.run())?;
     Ok(handle)
 }
@@ -78,7 +86,11 @@ impl TrackTask {
         let mut files = self.watch_targets();
         self.handle(Event::Tick);
         loop {
-            let timeout = self.tracker.lock().next_deadline().map(|deadline| LeaseInstant::now().wait_time(deadline));
+            let timeout = self
+                .tracker
+                .lock()
+                .next_deadline()
+                .map(|deadline| LeaseInstant::now().wait_time(deadline));
             tokio::select! {
                 Some(result) = self.checks.join_next_with_id() => match result {
                     Ok((id, Event::RunFinished(target, _))) if self.runs[&target].id() != id => {}
@@ -110,7 +122,11 @@ impl TrackTask {
 
     fn reconfigure(&mut self) {
         let config = self.inputs.config.borrow_and_update().clone();
-        let actions = self.tracker.lock().reconfigure(LeaseInstant::now(), &config.instances, &config.scripts);
+        let actions = self.tracker.lock().reconfigure(
+            LeaseInstant::now(),
+            &config.instances,
+            &config.scripts,
+        );
         self.perform(actions);
     }
 
@@ -118,7 +134,13 @@ impl TrackTask {
     fn watch_targets(&mut self) -> FileWatcher {
         self.inputs.interfaces.mark_changed();
         self.inputs.bfd.mark_changed();
-        let path = |target: &TrackTarget| if let TrackTarget::File(path) = target { Some(path.clone()) } else { None };
+        let path = |target: &TrackTarget| {
+            if let TrackTarget::File(path) = target {
+                Some(path.clone())
+            } else {
+                None
+            }
+        };
         FileWatcher::start(self.tracker.lock().targets().filter_map(path).collect())
     }
 
@@ -127,9 +149,15 @@ impl TrackTask {
         self.perform(actions);
     }
 
-    fn start_run(&mut self, target: TrackTarget, run: impl Future<Output = Result<(), String>> + Send + 'static) {
+    fn start_run(
+        &mut self,
+        target: TrackTarget,
+        run: impl Future<Output = Result<(), String>> + Send + 'static,
+    ) {
         let key = target.clone();
-        let task = self.checks.spawn(async move { Event::RunFinished(target, run.await) });
+        let task = self
+            .checks
+            .spawn(async move { Event::RunFinished(target, run.await) });
         if let Some(previous) = self.runs.insert(key, task) {
             previous.abort();
         }
@@ -141,18 +169,26 @@ impl TrackTask {
         }
         for action in actions {
             match action {
-                Action::RunScript(name, script) => self.start_run(TrackTarget::Script(name), async move {
-                    privsep::run_script(Job::new(script.command.clone(), script.timeout, Output::Capture))
+                Action::RunScript(name, script) => {
+                    self.start_run(TrackTarget::Script(name), async move {
+                        privsep::run_script(Job::new(
+                            script.command.clone(),
+                            script.timeout,
+                            Output::Capture,
+                        ))
                         .await
                         .into_result()
-                }),
-                Action::RunCheck(tracked) => self.start_run(TrackTarget::Check(tracked.clone()), async move {
-                    match probe::run(tracked.address, &tracked.check).await.result {
-                        CheckResult::Up(_) => Ok(()),
-                        // The result is about this host, so a local problem is a failure too.
-                        CheckResult::Down(reason) | CheckResult::Skipped(reason) => Err(reason),
-                    }
-                }),
+                    })
+                }
+                Action::RunCheck(tracked) => {
+                    self.start_run(TrackTarget::Check(tracked.clone()), async move {
+                        match probe::run(tracked.address, &tracked.check).await.result {
+                            CheckResult::Up(_) => Ok(()),
+                            // The result is about this host, so a local problem is a failure too.
+                            CheckResult::Down(reason) | CheckResult::Skipped(reason) => Err(reason),
+                        }
+                    })
+                }
                 Action::CountProcesses(process) => {
                     self.checks.spawn(async move {
                         let count = local::count_processes(&process).await;
@@ -160,8 +196,14 @@ impl TrackTask {
                     });
                 }
                 Action::Report(instance, effect) => {
-                    for TrackStatus { object, state, priority_delta, fault, reason, .. } in
-                        self.tracker.status(&instance)
+                    for TrackStatus {
+                        object,
+                        state,
+                        priority_delta,
+                        fault,
+                        reason,
+                        ..
+                    } in self.tracker.status(&instance)
                     {
                         tracing::info!(%instance, object, %state, priority_delta, fault, reason, "tracker status");
                     }

@@ -1,7 +1,8 @@
 use super::TrackInputs;
 use super::tracker::*;
 use crate::config::{
-    ArgumentMatch, InstanceConfig, ScriptCommand, Track, TrackProcess, TrackScript, TrackTarget, UpDownDelays,
+    ArgumentMatch, InstanceConfig, ScriptCommand, Track, TrackProcess, TrackScript, TrackTarget,
+    UpDownDelays,
 };
 use crate::health::probe::ProbeError;
 use crate::model::InstanceName;
@@ -19,7 +20,14 @@ const WEB: &str = "[vip.web]\ninterface = \"eth0\"\nvrid = 1\naddresses = [\"192
 
 fn instance(priority: u8, track: Vec<Track>) -> BTreeMap<InstanceName, InstanceConfig> {
     let defaults = resolve_config(WEB).instances["web"].clone();
-    BTreeMap::from([("web".to_owned(), InstanceConfig { priority: Some(priority), track, ..defaults })])
+    BTreeMap::from([(
+        "web".to_owned(),
+        InstanceConfig {
+            priority: Some(priority),
+            track,
+            ..defaults
+        },
+    )])
 }
 
 fn script(rise: u32, fall: u32, init_fail: bool) -> BTreeMap<String, TrackScript> {
@@ -35,7 +43,11 @@ fn script(rise: u32, fall: u32, init_fail: bool) -> BTreeMap<String, TrackScript
 }
 
 fn tracked(target: TrackTarget, weight: i16, reverse: bool) -> Track {
-    Track { target, weight, reverse }
+    Track {
+        target,
+        weight,
+        reverse,
+    }
 }
 
 fn script_track(weight: i16) -> Track {
@@ -43,12 +55,20 @@ fn script_track(weight: i16) -> Track {
 }
 
 fn script_result(success: bool) -> Event {
-    let result = if success { Ok(()) } else { Err("exit status: 1".to_owned()) };
+    let result = if success {
+        Ok(())
+    } else {
+        Err("exit status: 1".to_owned())
+    };
     Event::RunFinished(TrackTarget::Script("check".to_owned()), result)
 }
 
 fn bfd_result(up: bool) -> Event {
-    Event::Bfd { name: "peer".to_owned(), up, reason: (!up).then(|| "control detection time expired".to_owned()) }
+    Event::Bfd {
+        name: "peer".to_owned(),
+        up,
+        reason: (!up).then(|| "control detection time expired".to_owned()),
+    }
 }
 
 fn reported(actions: &[Action]) -> Option<TrackEffect> {
@@ -108,7 +128,11 @@ fn file_value_is_multiplied_by_weight() {
     ];
     for (weight, reverse, value, delta) in table {
         let track = tracked(TrackTarget::File("/run/x".into()), weight, reverse);
-        assert_eq!(priority_delta(&track, value), delta, "weight {weight}, reverse {reverse}, number {value}");
+        assert_eq!(
+            priority_delta(&track, value),
+            delta,
+            "weight {weight}, reverse {reverse}, number {value}"
+        );
     }
 }
 
@@ -117,16 +141,27 @@ fn empty_file_keeps_value_during_grace_period() {
     let file = tracked(TrackTarget::File("/run/x".into()), 1, false);
     let mut tracker = Tracker::new(start(), &instance(100, vec![file]), &BTreeMap::new());
     let mut read = |ms: u64, result| {
-        reported(&tracker.handle(start() + Duration::from_millis(ms), Event::FileRead("/run/x".into(), result)))
+        reported(&tracker.handle(
+            start() + Duration::from_millis(ms),
+            Event::FileRead("/run/x".into(), result),
+        ))
     };
     assert_eq!(read(0, Ok(Some(-20))), Some(TrackEffect::Priority(80)));
     for ms in [500, 1_000, 5_400] {
         assert_eq!(read(ms, Ok(None)), None, "after {ms} ms");
     }
-    assert_eq!(read(5_500, Ok(None)), Some(TrackEffect::Priority(100)), "the grace period has ended");
+    assert_eq!(
+        read(5_500, Ok(None)),
+        Some(TrackEffect::Priority(100)),
+        "the grace period has ended"
+    );
     assert_eq!(read(6_000, Ok(Some(-20))), Some(TrackEffect::Priority(80)));
     assert_eq!(read(9_000, Ok(None)), None, "a new grace period starts");
-    assert_eq!(read(9_500, Ok(Some(0))), Some(TrackEffect::Priority(100)), "an explicit 0 applies immediately");
+    assert_eq!(
+        read(9_500, Ok(Some(0))),
+        Some(TrackEffect::Priority(100)),
+        "an explicit 0 applies immediately"
+    );
 }
 
 #[test]
@@ -136,26 +171,48 @@ fn reload_keeps_running_process_delay() {
         arguments: ArgumentMatch::Any,
         min_count: 1,
         max_count: None,
-        delays: UpDownDelays { down: Duration::from_secs(10), up: Duration::ZERO },
+        delays: UpDownDelays {
+            down: Duration::from_secs(10),
+            up: Duration::ZERO,
+        },
     };
-    let instances = instance(100, vec![tracked(TrackTarget::Process(process.clone()), 0, false)]);
+    let instances = instance(
+        100,
+        vec![tracked(TrackTarget::Process(process.clone()), 0, false)],
+    );
     let mut tracker = Tracker::new(start(), &instances, &BTreeMap::new());
     let at = |second| start() + Duration::from_secs(second);
     assert_eq!(
         reported(&tracker.handle(at(0), Event::ProcessesCounted(process.clone(), Ok(1)))),
         Some(TrackEffect::Priority(100))
     );
-    assert_eq!(reported(&tracker.handle(at(1), Event::ProcessesCounted(process.clone(), Ok(0)))), None);
+    assert_eq!(
+        reported(&tracker.handle(at(1), Event::ProcessesCounted(process.clone(), Ok(0)))),
+        None
+    );
     tracker.reconfigure(at(2), &instances, &BTreeMap::new());
-    assert_eq!(reported(&tracker.handle(at(3), Event::ProcessesCounted(process.clone(), Ok(0)))), None);
-    assert_eq!(reported(&tracker.handle(at(11), Event::ProcessesCounted(process, Ok(0)))), Some(TrackEffect::Fault));
+    assert_eq!(
+        reported(&tracker.handle(at(3), Event::ProcessesCounted(process.clone(), Ok(0)))),
+        None
+    );
+    assert_eq!(
+        reported(&tracker.handle(at(11), Event::ProcessesCounted(process, Ok(0)))),
+        Some(TrackEffect::Fault)
+    );
 }
 
 #[test]
 fn rise_and_fall_apply_after_first_result() {
-    let mut tracker = Tracker::new(start(), &instance(100, vec![script_track(0)]), &script(2, 3, false));
+    let mut tracker = Tracker::new(
+        start(),
+        &instance(100, vec![script_track(0)]),
+        &script(2, 3, false),
+    );
     let first = tracker.handle(start(), Event::Tick);
-    assert!(matches!(first[..], [Action::RunScript(..)]), "no report before the first result: {first:?}");
+    assert!(
+        matches!(first[..], [Action::RunScript(..)]),
+        "no report before the first result: {first:?}"
+    );
     let healthy = Some(TrackEffect::Priority(100));
     let table = [
         (true, healthy),
@@ -171,78 +228,169 @@ fn rise_and_fall_apply_after_first_result() {
         (true, healthy),
     ];
     for (step, (success, expected)) in table.into_iter().enumerate() {
-        assert_eq!(reported(&tracker.handle(start(), script_result(success))), expected, "step {step}");
+        assert_eq!(
+            reported(&tracker.handle(start(), script_result(success))),
+            expected,
+            "step {step}"
+        );
     }
-    let mut tracker = Tracker::new(start(), &instance(100, vec![script_track(0)]), &script(2, 3, false));
-    assert_eq!(reported(&tracker.handle(start(), script_result(false))), Some(TrackEffect::Fault));
+    let mut tracker = Tracker::new(
+        start(),
+        &instance(100, vec![script_track(0)]),
+        &script(2, 3, false),
+    );
+    assert_eq!(
+        reported(&tracker.handle(start(), script_result(false))),
+        Some(TrackEffect::Fault)
+    );
 }
 
 #[test]
 fn init_fail_script_starts_down() {
-    let mut tracker = Tracker::new(start(), &instance(100, vec![script_track(0)]), &script(2, 1, true));
-    assert_eq!(reported(&tracker.handle(start(), Event::Tick)), Some(TrackEffect::Fault));
-    assert_eq!(reported(&tracker.handle(start(), script_result(true))), None);
-    assert_eq!(reported(&tracker.handle(start(), script_result(true))), Some(TrackEffect::Priority(100)));
+    let mut tracker = Tracker::new(
+        start(),
+        &instance(100, vec![script_track(0)]),
+        &script(2, 1, true),
+    );
+    assert_eq!(
+        reported(&tracker.handle(start(), Event::Tick)),
+        Some(TrackEffect::Fault)
+    );
+    assert_eq!(
+        reported(&tracker.handle(start(), script_result(true))),
+        None
+    );
+    assert_eq!(
+        reported(&tracker.handle(start(), script_result(true))),
+        Some(TrackEffect::Priority(100))
+    );
 }
 
 #[test]
 fn script_runs_do_not_overlap() {
-    let mut tracker = Tracker::new(start(), &instance(100, vec![script_track(0)]), &script(1, 1, false));
+    let mut tracker = Tracker::new(
+        start(),
+        &instance(100, vec![script_track(0)]),
+        &script(1, 1, false),
+    );
     assert_eq!(tracker.handle(start(), Event::Tick).len(), 1);
     assert_eq!(tracker.next_deadline(), None);
     let late = start() + Duration::from_secs(10);
     assert_eq!(tracker.handle(late, Event::Tick), vec![]);
     let after = tracker.handle(late, script_result(true));
-    assert!(after.iter().any(|action| matches!(action, Action::RunScript(..))), "the next run is overdue: {after:?}");
+    assert!(
+        after
+            .iter()
+            .any(|action| matches!(action, Action::RunScript(..))),
+        "the next run is overdue: {after:?}"
+    );
     tracker.handle(late, script_result(true));
-    assert_eq!(tracker.next_deadline(), Some(late + Duration::from_secs(1)), "missed runs are skipped");
+    assert_eq!(
+        tracker.next_deadline(),
+        Some(late + Duration::from_secs(1)),
+        "missed runs are skipped"
+    );
 }
 
 #[test]
 fn bfd_failure_causes_fault_with_reason() {
     let session = vec![tracked(TrackTarget::Bfd("peer".to_owned()), 0, false)];
     let mut tracker = Tracker::new(start(), &instance(100, session), &script(1, 1, false));
-    assert_eq!(reported(&tracker.handle(start(), Event::Tick)), None, "not known yet");
-    assert_eq!(reported(&tracker.handle(start(), bfd_result(true))), Some(TrackEffect::Priority(100)));
-    assert_eq!(reported(&tracker.handle(start(), bfd_result(false))), Some(TrackEffect::Fault));
+    assert_eq!(
+        reported(&tracker.handle(start(), Event::Tick)),
+        None,
+        "not known yet"
+    );
+    assert_eq!(
+        reported(&tracker.handle(start(), bfd_result(true))),
+        Some(TrackEffect::Priority(100))
+    );
+    assert_eq!(
+        reported(&tracker.handle(start(), bfd_result(false))),
+        Some(TrackEffect::Fault)
+    );
     let status = &tracker.status("web")[0];
-    assert_eq!((status.object.as_str(), status.state, status.fault), ("bfd peer", TrackState::Down, true));
-    assert_eq!(status.reason.as_deref(), Some("control detection time expired"));
+    assert_eq!(
+        (status.object.as_str(), status.state, status.fault),
+        ("bfd peer", TrackState::Down, true)
+    );
+    assert_eq!(
+        status.reason.as_deref(),
+        Some("control detection time expired")
+    );
 }
 
 #[test]
 fn weighted_bfd_session_starts_provisionally_down() {
-    for (weight, reverse, provisional, up) in [(-20, false, 80, 100), (20, false, 100, 120), (20, true, 100, 80)] {
-        let session = vec![tracked(TrackTarget::Bfd("peer".to_owned()), weight, reverse)];
+    for (weight, reverse, provisional, up) in [
+        (-20, false, 80, 100),
+        (20, false, 100, 120),
+        (20, true, 100, 80),
+    ] {
+        let session = vec![tracked(
+            TrackTarget::Bfd("peer".to_owned()),
+            weight,
+            reverse,
+        )];
         let mut tracker = Tracker::new(start(), &instance(100, session), &script(1, 1, false));
-        assert_eq!(reported(&tracker.handle(start(), Event::Tick)), Some(TrackEffect::Provisional(provisional)));
+        assert_eq!(
+            reported(&tracker.handle(start(), Event::Tick)),
+            Some(TrackEffect::Provisional(provisional))
+        );
         assert_eq!(tracker.status("web")[0].state, TrackState::Unknown);
-        assert_eq!(reported(&tracker.handle(start(), bfd_result(true))), Some(TrackEffect::Priority(up)));
+        assert_eq!(
+            reported(&tracker.handle(start(), bfd_result(true))),
+            Some(TrackEffect::Priority(up))
+        );
     }
-    let both =
-        [("peer", -20), ("other", 0)].map(|(name, weight)| tracked(TrackTarget::Bfd(name.to_owned()), weight, false));
+    let both = [("peer", -20), ("other", 0)]
+        .map(|(name, weight)| tracked(TrackTarget::Bfd(name.to_owned()), weight, false));
     let mut tracker = Tracker::new(start(), &instance(100, both.to_vec()), &script(1, 1, false));
-    assert_eq!(reported(&tracker.handle(start(), Event::Tick)), None, "the unweighted session has no result");
+    assert_eq!(
+        reported(&tracker.handle(start(), Event::Tick)),
+        None,
+        "the unweighted session has no result"
+    );
 }
 
 #[test]
 fn process_count_outside_range_is_down_after_delay() {
-    let delays = UpDownDelays { down: Duration::from_secs(2), up: Duration::ZERO };
+    let delays = UpDownDelays {
+        down: Duration::from_secs(2),
+        up: Duration::ZERO,
+    };
     let (command, arguments) = (vec!["haproxy".to_owned()], ArgumentMatch::Any);
-    let process = TrackProcess { command, arguments, min_count: 2, max_count: Some(3), delays };
+    let process = TrackProcess {
+        command,
+        arguments,
+        min_count: 2,
+        max_count: Some(3),
+        delays,
+    };
     let track = vec![tracked(TrackTarget::Process(process.clone()), -50, false)];
     let mut tracker = Tracker::new(start(), &instance(100, track), &BTreeMap::new());
     let actions = tracker.handle(start(), Event::Tick);
     assert_eq!(actions, [Action::CountProcesses(process.clone())]);
     let mut at = |second, count| {
-        let actions =
-            tracker.handle(start() + Duration::from_secs(second), Event::ProcessesCounted(process.clone(), count));
+        let actions = tracker.handle(
+            start() + Duration::from_secs(second),
+            Event::ProcessesCounted(process.clone(), count),
+        );
         (reported(&actions), tracker.status("web")[0].reason.clone())
     };
     assert_eq!(at(0, Ok(2)), (Some(TrackEffect::Priority(100)), None));
     assert_eq!(at(1, Ok(1)), (None, None), "within the delay");
-    assert_eq!(at(2, Err(ProbeError::Skipped("no /proc".to_owned()))), (None, Some("no /proc".to_owned())));
-    assert_eq!(at(3, Ok(0)), (Some(TrackEffect::Priority(50)), Some("0 running, expected 2 to 3".to_owned())));
+    assert_eq!(
+        at(2, Err(ProbeError::Skipped("no /proc".to_owned()))),
+        (None, Some("no /proc".to_owned()))
+    );
+    assert_eq!(
+        at(3, Ok(0)),
+        (
+            Some(TrackEffect::Priority(50)),
+            Some("0 running, expected 2 to 3".to_owned())
+        )
+    );
     assert_eq!(at(4, Ok(3)).0, Some(TrackEffect::Priority(100)));
     at(5, Ok(4));
     assert_eq!(at(7, Ok(4)).0, Some(TrackEffect::Priority(50)));
@@ -250,36 +398,86 @@ fn process_count_outside_range_is_down_after_delay() {
 
 #[test]
 fn first_report_waits_for_all_objects() {
-    let tracks = vec![script_track(-10), tracked(TrackTarget::Interface("eth1".to_owned()), 30, false)];
+    let tracks = vec![
+        script_track(-10),
+        tracked(TrackTarget::Interface("eth1".to_owned()), 30, false),
+    ];
     let mut tracker = Tracker::new(start(), &instance(100, tracks), &script(1, 1, false));
-    assert_eq!(reported(&tracker.handle(start(), script_result(false))), None);
+    assert_eq!(
+        reported(&tracker.handle(start(), script_result(false))),
+        None
+    );
     let up = |up| Event::Interface("eth1".to_owned(), up);
-    assert_eq!(reported(&tracker.handle(start(), up(true))), Some(TrackEffect::Priority(120)));
-    assert_eq!(reported(&tracker.handle(start(), up(true))), None, "unchanged");
-    assert_eq!(reported(&tracker.handle(start(), up(false))), Some(TrackEffect::Priority(90)));
+    assert_eq!(
+        reported(&tracker.handle(start(), up(true))),
+        Some(TrackEffect::Priority(120))
+    );
+    assert_eq!(
+        reported(&tracker.handle(start(), up(true))),
+        None,
+        "unchanged"
+    );
+    assert_eq!(
+        reported(&tracker.handle(start(), up(false))),
+        Some(TrackEffect::Priority(90))
+    );
     let status = tracker.status("web");
     let script = &status[0];
-    assert_eq!((script.object.as_str(), script.state, script.priority_delta), ("script check", TrackState::Down, -10));
+    assert_eq!(
+        (script.object.as_str(), script.state, script.priority_delta),
+        ("script check", TrackState::Down, -10)
+    );
     assert_eq!(script.reason.as_deref(), Some("exit status: 1"));
 }
 
 #[test]
 fn weighted_script_has_no_effect_before_first_result() {
     for (weight, failed, succeeded) in [(-20, 80, 100), (20, 100, 120)] {
-        let mut tracker = Tracker::new(start(), &instance(100, vec![script_track(weight)]), &script(1, 1, false));
-        assert_eq!(reported(&tracker.handle(start(), Event::Tick)), Some(TrackEffect::Provisional(100)));
-        assert_eq!(reported(&tracker.handle(start(), script_result(false))), Some(TrackEffect::Priority(failed)));
-        let mut tracker = Tracker::new(start(), &instance(100, vec![script_track(weight)]), &script(1, 1, false));
-        assert_eq!(reported(&tracker.handle(start(), script_result(true))), Some(TrackEffect::Priority(succeeded)));
+        let mut tracker = Tracker::new(
+            start(),
+            &instance(100, vec![script_track(weight)]),
+            &script(1, 1, false),
+        );
+        assert_eq!(
+            reported(&tracker.handle(start(), Event::Tick)),
+            Some(TrackEffect::Provisional(100))
+        );
+        assert_eq!(
+            reported(&tracker.handle(start(), script_result(false))),
+            Some(TrackEffect::Priority(failed))
+        );
+        let mut tracker = Tracker::new(
+            start(),
+            &instance(100, vec![script_track(weight)]),
+            &script(1, 1, false),
+        );
+        assert_eq!(
+            reported(&tracker.handle(start(), script_result(true))),
+            Some(TrackEffect::Priority(succeeded))
+        );
     }
 }
 
 #[test]
 fn owner_ignores_weights_but_can_enter_fault() {
-    let mut tracker = Tracker::new(start(), &instance(255, vec![script_track(-100)]), &script(1, 1, false));
-    assert_eq!(reported(&tracker.handle(start(), script_result(false))), Some(TrackEffect::Priority(255)));
-    let mut tracker = Tracker::new(start(), &instance(255, vec![script_track(0)]), &script(1, 1, false));
-    assert_eq!(reported(&tracker.handle(start(), script_result(false))), Some(TrackEffect::Fault));
+    let mut tracker = Tracker::new(
+        start(),
+        &instance(255, vec![script_track(-100)]),
+        &script(1, 1, false),
+    );
+    assert_eq!(
+        reported(&tracker.handle(start(), script_result(false))),
+        Some(TrackEffect::Priority(255))
+    );
+    let mut tracker = Tracker::new(
+        start(),
+        &instance(255, vec![script_track(0)]),
+        &script(1, 1, false),
+    );
+    assert_eq!(
+        reported(&tracker.handle(start(), script_result(false))),
+        Some(TrackEffect::Fault)
+    );
 }
 
 proptest! {
@@ -318,36 +516,79 @@ fn reload_keeps_states_and_reports_new_effect() {
     let scripts = script(1, 1, false);
     let mut tracker = Tracker::new(start(), &instance(100, vec![script_track(-20)]), &scripts);
     tracker.handle(start(), Event::Tick);
-    assert_eq!(reported(&tracker.handle(start(), script_result(false))), Some(TrackEffect::Priority(80)));
+    assert_eq!(
+        reported(&tracker.handle(start(), script_result(false))),
+        Some(TrackEffect::Priority(80))
+    );
     let actions = tracker.reconfigure(start(), &instance(150, vec![script_track(-30)]), &scripts);
-    assert_eq!(reported(&actions), Some(TrackEffect::Priority(120)), "the script keeps its state");
-    assert!(!actions.iter().any(|action| matches!(action, Action::RunScript(..))), "not due yet: {actions:?}");
+    assert_eq!(
+        reported(&actions),
+        Some(TrackEffect::Priority(120)),
+        "the script keeps its state"
+    );
+    assert!(
+        !actions
+            .iter()
+            .any(|action| matches!(action, Action::RunScript(..))),
+        "not due yet: {actions:?}"
+    );
     // A newly tracked interface is unknown, even if there was an event for it earlier.
     tracker.handle(start(), Event::Interface("eth7".to_owned(), false));
-    let both = vec![script_track(-30), tracked(TrackTarget::Interface("eth7".to_owned()), 0, false)];
-    assert_eq!(reported(&tracker.reconfigure(start(), &instance(150, both), &scripts)), None);
-    assert!(tracker.targets().eq(&[TrackTarget::Interface("eth7".to_owned()), script_track(0).target]));
+    let both = vec![
+        script_track(-30),
+        tracked(TrackTarget::Interface("eth7".to_owned()), 0, false),
+    ];
+    assert_eq!(
+        reported(&tracker.reconfigure(start(), &instance(150, both), &scripts)),
+        None
+    );
+    assert!(tracker.targets().eq(&[
+        TrackTarget::Interface("eth7".to_owned()),
+        script_track(0).target
+    ]));
     let actions = tracker.handle(start(), Event::Interface("eth7".to_owned(), true));
     assert_eq!(reported(&actions), Some(TrackEffect::Priority(120)));
     // One failed object causes FAULT without waiting for the new one.
-    let both = ["eth7", "eth8"].map(|name| tracked(TrackTarget::Interface(name.to_owned()), 0, false));
+    let both =
+        ["eth7", "eth8"].map(|name| tracked(TrackTarget::Interface(name.to_owned()), 0, false));
     let all = [vec![script_track(-30)], both.to_vec()].concat();
-    assert_eq!(reported(&tracker.reconfigure(start(), &instance(150, all), &scripts)), None);
+    assert_eq!(
+        reported(&tracker.reconfigure(start(), &instance(150, all), &scripts)),
+        None
+    );
     let down = tracker.handle(start(), Event::Interface("eth7".to_owned(), false));
     assert_eq!(reported(&down), Some(TrackEffect::Fault));
     // A changed script runs immediately, and keeps its previous state until then.
-    let actions = tracker.reconfigure(start(), &instance(150, vec![script_track(-30)]), &script(2, 2, false));
+    let actions = tracker.reconfigure(
+        start(),
+        &instance(150, vec![script_track(-30)]),
+        &script(2, 2, false),
+    );
     assert_eq!(reported(&actions), Some(TrackEffect::Priority(120)));
-    assert!(actions.iter().any(|action| matches!(action, Action::RunScript(..))), "{actions:?}");
-    assert_eq!(reported(&tracker.reconfigure(start(), &BTreeMap::new(), &BTreeMap::new())), None);
+    assert!(
+        actions
+            .iter()
+            .any(|action| matches!(action, Action::RunScript(..))),
+        "{actions:?}"
+    );
+    assert_eq!(
+        reported(&tracker.reconfigure(start(), &BTreeMap::new(), &BTreeMap::new())),
+        None
+    );
 }
 
 #[test]
 fn files_interfaces_and_bfd_need_no_tick() {
-    let targets =
-        [TrackTarget::File("/run/x".into()), TrackTarget::Interface("eth1".into()), TrackTarget::Bfd("peer".into())];
+    let targets = [
+        TrackTarget::File("/run/x".into()),
+        TrackTarget::Interface("eth1".into()),
+        TrackTarget::Bfd("peer".into()),
+    ];
     let tracks = targets.map(|target| tracked(target, 0, false)).into();
-    assert_eq!(Tracker::new(start(), &instance(100, tracks), &BTreeMap::new()).next_deadline(), None);
+    assert_eq!(
+        Tracker::new(start(), &instance(100, tracks), &BTreeMap::new()).next_deadline(),
+        None
+    );
 }
 
 #[tokio::test]
@@ -359,10 +600,19 @@ async fn thread_follows_objects_added_by_reload() {
     let (sender, mut effects) = mpsc::unbounded_channel();
     let report = Box::new(move |_, effect| sender.send(effect).unwrap());
     let bfd = watch::channel(Vec::new()).1;
-    let handle =
-        super::start(TrackInputs { config: config.subscribe(), interfaces: interfaces.subscribe(), bfd, report })
-            .unwrap();
-    let mut next_effect = async || tokio::time::timeout(TIMEOUT, effects.recv()).await.unwrap().unwrap();
+    let handle = super::start(TrackInputs {
+        config: config.subscribe(),
+        interfaces: interfaces.subscribe(),
+        bfd,
+        report,
+    })
+    .unwrap();
+    let mut next_effect = async || {
+        tokio::time::timeout(TIMEOUT, effects.recv())
+            .await
+            .unwrap()
+            .unwrap()
+    };
 
     let track = format!("track = [{{ interface = \"eth1\" }}, {{ file = {path:?}, weight = 1 }}]");
     config.send_replace(resolve_config(&format!("{WEB}{track}")));
@@ -373,15 +623,25 @@ async fn thread_follows_objects_added_by_reload() {
     assert_eq!(next_effect().await, TrackEffect::Fault);
 
     let json = serde_json::to_string(&handle.status("web")).unwrap();
-    assert_eq!(serde_json::from_str::<Vec<TrackStatus>>(&json).unwrap(), handle.status("web"));
+    assert_eq!(
+        serde_json::from_str::<Vec<TrackStatus>>(&json).unwrap(),
+        handle.status("web")
+    );
 }
 
 /// Answers each request with the current value of `status`.
 async fn serve_http(listener: TcpListener, status: watch::Receiver<u16>) {
     loop {
         let mut stream = BufReader::new(listener.accept().await.unwrap().0);
-        while stream.read_line(&mut String::new()).await.is_ok_and(|length| length > 2) {}
-        let response = format!("HTTP/1.1 {} X\r\nContent-Length: 0\r\n\r\n", *status.borrow());
+        while stream
+            .read_line(&mut String::new())
+            .await
+            .is_ok_and(|length| length > 2)
+        {}
+        let response = format!(
+            "HTTP/1.1 {} X\r\nContent-Length: 0\r\n\r\n",
+            *status.borrow()
+        );
         stream.write_all(response.as_bytes()).await.ok();
     }
 }
@@ -399,10 +659,25 @@ async fn http_and_tcp_checks_follow_their_server() {
     let config = watch::Sender::new(resolve_config(&format!("{WEB}{track}")));
     let (sender, mut effects) = watch::channel(None);
     let report = Box::new(move |_, effect| sender.send_modify(|latest| *latest = Some(effect)));
-    let (interfaces, bfd) = (watch::channel(BTreeMap::new()).1, watch::channel(Vec::new()).1);
-    let handle = super::start(TrackInputs { config: config.subscribe(), interfaces, bfd, report }).unwrap();
+    let (interfaces, bfd) = (
+        watch::channel(BTreeMap::new()).1,
+        watch::channel(Vec::new()).1,
+    );
+    let handle = super::start(TrackInputs {
+        config: config.subscribe(),
+        interfaces,
+        bfd,
+        report,
+    })
+    .unwrap();
     let mut wait_for = async |expected| {
-        tokio::time::timeout(TIMEOUT, effects.wait_for(|effect| *effect == Some(expected))).await.unwrap().unwrap();
+        tokio::time::timeout(
+            TIMEOUT,
+            effects.wait_for(|effect| *effect == Some(expected)),
+        )
+        .await
+        .unwrap()
+        .unwrap();
     };
 
     wait_for(TrackEffect::Priority(100)).await;
@@ -419,10 +694,20 @@ async fn http_and_tcp_checks_follow_their_server() {
 
 #[test]
 fn init_fail_does_not_report_fault_before_other_results() {
-    let both = vec![script_track(0), tracked(TrackTarget::Interface("eth1".to_owned()), 0, false)];
+    let both = vec![
+        script_track(0),
+        tracked(TrackTarget::Interface("eth1".to_owned()), 0, false),
+    ];
     let mut tracker = Tracker::new(start(), &instance(100, both), &script(1, 1, true));
-    assert_eq!(reported(&tracker.handle(start(), Event::Tick)), None, "the failure is only assumed");
-    assert_eq!(reported(&tracker.handle(start(), script_result(true))), None);
+    assert_eq!(
+        reported(&tracker.handle(start(), Event::Tick)),
+        None,
+        "the failure is only assumed"
+    );
+    assert_eq!(
+        reported(&tracker.handle(start(), script_result(true))),
+        None
+    );
     assert_eq!(
         reported(&tracker.handle(start(), Event::Interface("eth1".to_owned(), true))),
         Some(TrackEffect::Priority(100))

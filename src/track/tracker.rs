@@ -128,7 +128,15 @@ struct Schedule {
 
 impl Schedule {
     fn new(action: Action, interval: Duration, rise: u32, fall: u32) -> Self {
-        Self { action, interval, rise, fall, streak: 0, next_run: Duration::ZERO, running: false }
+        Self {
+            action,
+            interval,
+            rise,
+            fall,
+            streak: 0,
+            next_run: Duration::ZERO,
+            running: false,
+        }
     }
 }
 
@@ -138,12 +146,29 @@ impl Tracker {
         instances: &BTreeMap<InstanceName, InstanceConfig>,
         scripts: &BTreeMap<String, TrackScript>,
     ) -> Self {
-        let mut tracker = Self { started: now, ..Self::default() };
-        for (name, config) in instances.iter().filter(|(_, config)| !config.track.is_empty()) {
-            let Some(base_priority) = config.priority else { continue };
-            let instance = TrackingInstance { base_priority, tracks: config.track.clone(), reported: None };
+        let mut tracker = Self {
+            started: now,
+            ..Self::default()
+        };
+        for (name, config) in instances
+            .iter()
+            .filter(|(_, config)| !config.track.is_empty())
+        {
+            let Some(base_priority) = config.priority else {
+                continue;
+            };
+            let instance = TrackingInstance {
+                base_priority,
+                tracks: config.track.clone(),
+                reported: None,
+            };
             tracker.instances.insert(name.clone(), instance);
-            tracker.targets.extend(config.track.iter().map(|track| (track.target.clone(), TargetState::default())));
+            tracker.targets.extend(
+                config
+                    .track
+                    .iter()
+                    .map(|track| (track.target.clone(), TargetState::default())),
+            );
         }
         let mut delays = BTreeMap::new();
         for (target, state) in &mut tracker.targets {
@@ -154,7 +179,9 @@ impl Tracker {
                     delays.insert(debounce_key(process), process.delays);
                 }
                 TrackTarget::Script(name) => {
-                    let Some(config) = scripts.get(name) else { continue };
+                    let Some(config) = scripts.get(name) else {
+                        continue;
+                    };
                     if config.init_fail {
                         (state.value, state.assumed) = (Some(0), true);
                         state.reason = Some("no successful run yet".to_owned());
@@ -165,12 +192,16 @@ impl Tracker {
                 }
                 TrackTarget::Check(tracked) => {
                     let (run, check) = (Action::RunCheck(tracked.clone()), &tracked.check);
-                    let schedule = Schedule::new(run, check.interval, check.rise.into(), check.fall.into());
+                    let schedule =
+                        Schedule::new(run, check.interval, check.rise.into(), check.fall.into());
                     tracker.schedules.insert(target.clone(), schedule);
                 }
             }
         }
-        Self { process_debounce: Debounce::new(&delays), ..tracker }
+        Self {
+            process_debounce: Debounce::new(&delays),
+            ..tracker
+        }
     }
 
     /// Replaces the configuration and reports all known effects again. Objects that are still tracked keep their state.
@@ -181,12 +212,17 @@ impl Tracker {
         scripts: &BTreeMap<String, TrackScript>,
     ) -> Vec<Action> {
         let previous = std::mem::replace(self, Self::new(self.started, instances, scripts));
-        self.process_debounce = std::mem::take(&mut self.process_debounce).with_state_of(previous.process_debounce);
+        self.process_debounce =
+            std::mem::take(&mut self.process_debounce).with_state_of(previous.process_debounce);
         for (target, state) in previous.targets {
             self.targets.entry(target).and_modify(|new| *new = state);
         }
         for (target, schedule) in previous.schedules {
-            if let Some(new) = self.schedules.get_mut(&target).filter(|new| new.action == schedule.action) {
+            if let Some(new) = self
+                .schedules
+                .get_mut(&target)
+                .filter(|new| new.action == schedule.action)
+            {
                 *new = schedule;
             }
         }
@@ -213,8 +249,12 @@ impl Tracker {
                 let reason = (!up).then(|| "link down or no carrier".to_owned());
                 self.record(&TrackTarget::Interface(name), up.into(), reason);
             }
-            Event::Bfd { name, up, reason } => self.record(&TrackTarget::Bfd(name), up.into(), reason.filter(|_| !up)),
-            Event::ProcessesCounted(process, Ok(count)) => self.record_process_count(now, process, count),
+            Event::Bfd { name, up, reason } => {
+                self.record(&TrackTarget::Bfd(name), up.into(), reason.filter(|_| !up))
+            }
+            Event::ProcessesCounted(process, Ok(count)) => {
+                self.record_process_count(now, process, count)
+            }
             // A failure to list processes leaves the state unchanged.
             Event::ProcessesCounted(process, Err(error)) => {
                 if let Some(state) = self.targets.get_mut(&TrackTarget::Process(process)) {
@@ -237,14 +277,22 @@ impl Tracker {
 
     /// When [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
-        let runs = self.schedules.values().filter(|schedule| !schedule.running).map(|schedule| schedule.next_run);
-        runs.chain(self.next_process_poll).min().map(|offset| self.started + offset)
+        let runs = self
+            .schedules
+            .values()
+            .filter(|schedule| !schedule.running)
+            .map(|schedule| schedule.next_run);
+        runs.chain(self.next_process_poll)
+            .min()
+            .map(|offset| self.started + offset)
     }
 
     pub fn status(&self, instance: &str) -> Vec<TrackStatus> {
         let status = |track: &Track| {
             let state = &self.targets[&track.target];
-            let delta = state.value.map_or(Some(0), |value| priority_delta(track, value));
+            let delta = state
+                .value
+                .map_or(Some(0), |value| priority_delta(track, value));
             TrackStatus {
                 object: match &track.target {
                     TrackTarget::Interface(name) => format!("interface {name}"),
@@ -262,22 +310,36 @@ impl Tracker {
                 },
                 priority_delta: delta.unwrap_or(0),
                 fault: delta.is_none(),
-                failing: delta.is_none_or(|delta| delta < 0 || (delta == 0 && has_other_state_bonus(track, state))),
+                failing: delta.is_none_or(|delta| {
+                    delta < 0 || (delta == 0 && has_other_state_bonus(track, state))
+                }),
                 reason: state.reason.clone(),
             }
         };
-        self.instances.get(instance).into_iter().flat_map(|instance| &instance.tracks).map(status).collect()
+        self.instances
+            .get(instance)
+            .into_iter()
+            .flat_map(|instance| &instance.tracks)
+            .map(status)
+            .collect()
     }
 
     fn record(&mut self, target: &TrackTarget, value: i64, reason: Option<String>) {
         if let Some(state) = self.targets.get_mut(target) {
-            *state = TargetState { value: Some(value), reason, ..TargetState::default() };
+            *state = TargetState {
+                value: Some(value),
+                reason,
+                ..TargetState::default()
+            };
         }
     }
 
     fn record_process_count(&mut self, now: LeaseInstant, process: TrackProcess, count: u32) {
-        let in_range = count >= process.min_count && process.max_count.is_none_or(|max| count <= max);
-        let up = self.process_debounce.update(now, &debounce_key(&process), in_range);
+        let in_range =
+            count >= process.min_count && process.max_count.is_none_or(|max| count <= max);
+        let up = self
+            .process_debounce
+            .update(now, &debounce_key(&process), in_range);
         let reason = (!up).then(|| match process.max_count {
             Some(max) => format!("{count} running, expected {} to {max}", process.min_count),
             None => format!("{count} running, expected at least {}", process.min_count),
@@ -287,10 +349,16 @@ impl Tracker {
 
     /// The first result sets the state. Later changes need `rise` or `fall` consecutive results.
     fn record_run(&mut self, target: TrackTarget, result: Result<(), String>) {
-        let Some(schedule) = self.schedules.get_mut(&target) else { return };
+        let Some(schedule) = self.schedules.get_mut(&target) else {
+            return;
+        };
         let state = self.targets.entry(target).or_default();
         (schedule.running, state.assumed) = (false, false);
-        let (value, threshold) = if result.is_ok() { (1, schedule.rise) } else { (0, schedule.fall) };
+        let (value, threshold) = if result.is_ok() {
+            (1, schedule.rise)
+        } else {
+            (0, schedule.fall)
+        };
         schedule.streak += 1;
         if state.value.is_none_or(|current| current == value) || schedule.streak >= threshold {
             (state.value, schedule.streak) = (Some(value), 0);
@@ -303,13 +371,21 @@ impl Tracker {
 
     /// Starts [`EMPTY_FILE_GRACE`] if necessary, and returns whether it is still running.
     fn is_within_empty_grace(&mut self, now: LeaseInstant, file: &TrackTarget) -> bool {
-        let state = self.targets.get_mut(file).filter(|state| state.value.is_some_and(|value| value != 0));
-        state.is_some_and(|state| now.since(*state.empty_since.get_or_insert(now)) < EMPTY_FILE_GRACE)
+        let state = self
+            .targets
+            .get_mut(file)
+            .filter(|state| state.value.is_some_and(|value| value != 0));
+        state.is_some_and(|state| {
+            now.since(*state.empty_since.get_or_insert(now)) < EMPTY_FILE_GRACE
+        })
     }
 
     /// Runs of one script or check never overlap, and missed runs are skipped.
     fn start_due_checks(&mut self, elapsed: Duration, actions: &mut Vec<Action>) {
-        for schedule in self.schedules.values_mut().filter(|schedule| !schedule.running && schedule.next_run <= elapsed)
+        for schedule in self
+            .schedules
+            .values_mut()
+            .filter(|schedule| !schedule.running && schedule.next_run <= elapsed)
         {
             (schedule.running, schedule.next_run) = (true, elapsed + schedule.interval);
             actions.push(schedule.action.clone());
@@ -327,7 +403,10 @@ impl Tracker {
 
 impl TrackingInstance {
     /// Returns `None` while a required first result is missing, unless another object has already caused FAULT.
-    #[expect(clippy::mutable_key_type, reason = "the cache inside a regular expression does not affect the order")]
+    #[expect(
+        clippy::mutable_key_type,
+        reason = "the cache inside a regular expression does not affect the order"
+    )]
     fn effect(&self, targets: &BTreeMap<TrackTarget, TargetState>) -> Option<TrackEffect> {
         let mut priority = i64::from(self.base_priority);
         let (mut incomplete, mut provisional, mut assumed_fault) = (false, false, false);
@@ -340,7 +419,9 @@ impl TrackingInstance {
                     None => return Some(TrackEffect::Fault),
                 },
                 // As in keepalived, a weighted script starts without effect, and a weighted BFD session starts down.
-                (None, TrackTarget::Script(_) | TrackTarget::Check(_)) if track.weight != 0 => provisional = true,
+                (None, TrackTarget::Script(_) | TrackTarget::Check(_)) if track.weight != 0 => {
+                    provisional = true
+                }
                 (None, TrackTarget::Bfd(_)) if track.weight != 0 => {
                     priority += priority_delta(track, 0).unwrap_or(0);
                     provisional = true;
@@ -352,15 +433,28 @@ impl TrackingInstance {
             OWNER_PRIORITY => OWNER_PRIORITY,
             _ => u8::try_from(priority.clamp(1, 254)).unwrap_or(1),
         };
-        let effect = if provisional { TrackEffect::Provisional(priority) } else { TrackEffect::Priority(priority) };
-        (!incomplete).then_some(if assumed_fault { TrackEffect::Fault } else { effect })
+        let effect = if provisional {
+            TrackEffect::Provisional(priority)
+        } else {
+            TrackEffect::Priority(priority)
+        };
+        (!incomplete).then_some(if assumed_fault {
+            TrackEffect::Fault
+        } else {
+            effect
+        })
     }
 }
 
 /// Whether an object that is up or down would raise the priority if it were in the opposite state.
 fn has_other_state_bonus(track: &Track, state: &TargetState) -> bool {
-    let opposite = state.value.filter(|_| !matches!(track.target, TrackTarget::File(_))).map(|value| 1 - value);
-    opposite.and_then(|value| priority_delta(track, value)).is_some_and(|delta| delta > 0)
+    let opposite = state
+        .value
+        .filter(|_| !matches!(track.target, TrackTarget::File(_)))
+        .map(|value| 1 - value);
+    opposite
+        .and_then(|value| priority_delta(track, value))
+        .is_some_and(|delta| delta > 0)
 }
 
 fn debounce_key(process: &TrackProcess) -> String {

@@ -25,7 +25,10 @@ pub struct AddressLists {
 impl AddressLists {
     /// Starts with the configured list and no alternates.
     pub fn new(local: &[IpAddr]) -> Self {
-        Self { local: local.to_vec(), alternates: Vec::new() }
+        Self {
+            local: local.to_vec(),
+            alternates: Vec::new(),
+        }
     }
 
     /// Replaces the configured list and keeps the previous one as an alternate. Returns whether that alternate is new.
@@ -34,7 +37,8 @@ impl AddressLists {
             return false;
         }
         let previous = std::mem::replace(&mut self.local, local.to_vec());
-        self.alternates.retain(|(_, list)| !same_addresses(list, local));
+        self.alternates
+            .retain(|(_, list)| !same_addresses(list, local));
         self.remember(now, previous)
     }
 
@@ -49,7 +53,10 @@ impl AddressLists {
     }
 
     fn remember(&mut self, now: LeaseInstant, list: Vec<IpAddr>) -> bool {
-        let known = self.alternates.extract_if(.., |(_, other)| same_addresses(other, &list)).next();
+        let known = self
+            .alternates
+            .extract_if(.., |(_, other)| same_addresses(other, &list))
+            .next();
         self.alternates.insert(0, (now, list));
         self.alternates.truncate(MAX_ALTERNATES);
         known.is_none_or(|(since, _)| now.since(since) >= RETENTION)
@@ -57,13 +64,20 @@ impl AddressLists {
 
     /// The lists to advertise in addition to the configured one.
     pub fn alternates(&self, now: LeaseInstant) -> impl Iterator<Item = &[IpAddr]> {
-        self.alternates.iter().filter(move |(since, _)| now.since(*since) < RETENTION).map(|(_, list)| &list[..])
+        self.alternates
+            .iter()
+            .filter(move |(since, _)| now.since(*since) < RETENTION)
+            .map(|(_, list)| &list[..])
     }
 }
 
 /// Whether both lists are non-empty and share no address, which indicates a VRID collision. `local` must be sorted.
 pub fn are_disjoint(local: &[IpAddr], remote: &[IpAddr]) -> bool {
-    !local.is_empty() && !remote.is_empty() && remote.iter().all(|address| local.binary_search(address).is_err())
+    !local.is_empty()
+        && !remote.is_empty()
+        && remote
+            .iter()
+            .all(|address| local.binary_search(address).is_err())
 }
 
 /// Compares two lists, ignoring order.
@@ -80,10 +94,13 @@ pub fn same_addresses(left: &[IpAddr], right: &[IpAddr]) -> bool {
 mod tests {
     use super::*;
 
-    const NOW: LeaseInstant = LeaseInstant::from_parts(Duration::from_secs(9), Duration::from_secs(9));
+    const NOW: LeaseInstant =
+        LeaseInstant::from_parts(Duration::from_secs(9), Duration::from_secs(9));
 
     fn list(last: &[u8]) -> Vec<IpAddr> {
-        last.iter().map(|last| IpAddr::from([203, 0, 113, *last])).collect()
+        last.iter()
+            .map(|last| IpAddr::from([203, 0, 113, *last]))
+            .collect()
     }
 
     fn alternates(lists: &AddressLists, now: LeaseInstant) -> Vec<&[IpAddr]> {
@@ -102,8 +119,14 @@ mod tests {
         let mut lists = AddressLists::new(&list(&[1, 2]));
         assert!(!lists.record_peer(NOW, &list(&[9])) && alternates(&lists, NOW).is_empty());
         assert!(are_disjoint(&list(&[1, 2]), &list(&[9])));
-        assert!(!are_disjoint(&list(&[1, 2]), &list(&[9, 2])), "one in common is enough");
-        assert!(!are_disjoint(&list(&[1, 2]), &[]) && !are_disjoint(&[], &list(&[9])), "empty lists are excluded");
+        assert!(
+            !are_disjoint(&list(&[1, 2]), &list(&[9, 2])),
+            "one in common is enough"
+        );
+        assert!(
+            !are_disjoint(&list(&[1, 2]), &[]) && !are_disjoint(&[], &list(&[9])),
+            "empty lists are excluded"
+        );
     }
 
     #[test]
@@ -113,14 +136,28 @@ mod tests {
         assert!(first.set_local(NOW, &new));
         assert_eq!(alternates(&first, NOW), [&old[..]]);
         first.record_peer(NOW, &new);
-        assert_eq!(alternates(&first, NOW), [&old[..]], "other peers may still use the old list");
+        assert_eq!(
+            alternates(&first, NOW),
+            [&old[..]],
+            "other peers may still use the old list"
+        );
         let mut last = AddressLists::new(&old);
-        assert!(last.record_peer(NOW, &new) && !last.record_peer(NOW, &new), "only the first is new");
+        assert!(
+            last.record_peer(NOW, &new) && !last.record_peer(NOW, &new),
+            "only the first is new"
+        );
         assert_eq!(alternates(&last, NOW), [&new[..]]);
         assert!(last.set_local(NOW, &new));
-        assert_eq!(alternates(&last, NOW), [&old[..]], "the new list is no longer an alternate");
+        assert_eq!(
+            alternates(&last, NOW),
+            [&old[..]],
+            "the new list is no longer an alternate"
+        );
         assert!(alternates(&last, NOW + RETENTION).is_empty());
-        assert!(last.record_peer(NOW + RETENTION, &old), "an expired list is new again");
+        assert!(
+            last.record_peer(NOW + RETENTION, &old),
+            "an expired list is new again"
+        );
     }
 
     #[test]
@@ -131,7 +168,11 @@ mod tests {
         lists.set_local(NOW, &third);
         assert_eq!(alternates(&lists, NOW), [&second[..], &first]);
         lists.record_peer(NOW, &first);
-        assert_eq!(alternates(&lists, NOW), [&first[..], &second], "a known list evicts nothing");
+        assert_eq!(
+            alternates(&lists, NOW),
+            [&first[..], &second],
+            "a known list evicts nothing"
+        );
         for last in 4..9 {
             lists.record_peer(NOW, &list(&[1, last]));
         }

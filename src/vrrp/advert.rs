@@ -161,7 +161,12 @@ impl AdvertCodec {
         let count = u8::try_from(addresses.len()).unwrap_or(u8::MAX);
         // Enough for the header, IPv6 addresses and the authentication data of VRRPv2.
         let mut message = Vec::with_capacity(16 * (addresses.len() + 1));
-        message.extend([self.version.number() << 4 | ADVERTISEMENT, self.vrid, priority, count]);
+        message.extend([
+            self.version.number() << 4 | ADVERTISEMENT,
+            self.vrid,
+            priority,
+            count,
+        ]);
         match self.version {
             Version::V2 => message.extend([auth_type(&self.auth), seconds(self.interval)]),
             Version::V3 => message.extend(centiseconds(self.interval).to_be_bytes()),
@@ -189,9 +194,15 @@ impl AdvertCodec {
     pub fn validate_header(&self, header: &IpHeader) -> Result<(), Discard> {
         match &self.unicast {
             Some(_) if header.destination.is_multicast() => Err(Discard::Destination),
-            Some(unicast) => match unicast.peers.iter().find(|peer| peer.address == header.source) {
+            Some(unicast) => match unicast
+                .peers
+                .iter()
+                .find(|peer| peer.address == header.source)
+            {
                 None if unicast.check_source => Err(Discard::Source),
-                Some(peer) if !(peer.min_ttl..=peer.max_ttl).contains(&header.ttl) => Err(Discard::Ttl(header.ttl)),
+                Some(peer) if !(peer.min_ttl..=peer.max_ttl).contains(&header.ttl) => {
+                    Err(Discard::Ttl(header.ttl))
+                }
                 Some(_) | None => Ok(()),
             },
             None if header.ttl != TTL => Err(Discard::Ttl(header.ttl)),
@@ -206,7 +217,9 @@ impl AdvertCodec {
     /// configuration mismatch.
     pub fn decode(&self, message: &[u8], header: &IpHeader) -> Result<Advert, Discard> {
         self.validate_header(header)?;
-        let (fixed, rest) = message.split_first_chunk::<HEADER_LEN>().ok_or(Discard::Short(message.len()))?;
+        let (fixed, rest) = message
+            .split_first_chunk::<HEADER_LEN>()
+            .ok_or(Discard::Short(message.len()))?;
         let [kind, vrid, priority, count, high, low, ..] = *fixed;
         if kind >> 4 != self.version.number() {
             return Err(Discard::Version(kind >> 4));
@@ -227,21 +240,42 @@ impl AdvertCodec {
             Version::V3 => 0,
         };
         if rest.len() != list_len + tail_len {
-            return Err(Discard::Length { expected: HEADER_LEN + list_len + tail_len, actual: message.len() });
+            return Err(Discard::Length {
+                expected: HEADER_LEN + list_len + tail_len,
+                actual: message.len(),
+            });
         }
         if count == 0 && self.version == Version::V3 && !self.addresses.is_empty() {
             return Err(Discard::Empty);
         }
         let (list, tail) = rest.split_at(list_len);
         let (interval, checksum) = match self.version {
-            Version::V2 => (self.check_v2(message, high, low, tail)?, ChecksumMode::Plain),
+            Version::V2 => (
+                self.check_v2(message, high, low, tail)?,
+                ChecksumMode::Plain,
+            ),
             Version::V3 => check_v3(message, header, u16::from_be_bytes([high & 0x0f, low]))?,
         };
         let addresses = match self.family {
-            Family::V4 => list.as_chunks::<4>().0.iter().map(|octets| IpAddr::from(*octets)).collect(),
-            Family::V6 => list.as_chunks::<16>().0.iter().map(|octets| IpAddr::from(*octets)).collect(),
+            Family::V4 => list
+                .as_chunks::<4>()
+                .0
+                .iter()
+                .map(|octets| IpAddr::from(*octets))
+                .collect(),
+            Family::V6 => list
+                .as_chunks::<16>()
+                .0
+                .iter()
+                .map(|octets| IpAddr::from(*octets))
+                .collect(),
         };
-        Ok(Advert { priority, interval, addresses, checksum })
+        Ok(Advert {
+            priority,
+            interval,
+            addresses,
+            checksum,
+        })
     }
 
     /// Whether `advert` lists exactly the configured VIPs, in any order.
@@ -249,7 +283,13 @@ impl AdvertCodec {
         address_lists::same_addresses(&self.addresses, &advert.addresses)
     }
 
-    fn check_v2(&self, message: &[u8], auth: u8, interval: u8, data: &[u8]) -> Result<Duration, Discard> {
+    fn check_v2(
+        &self,
+        message: &[u8],
+        auth: u8,
+        interval: u8,
+        data: &[u8],
+    ) -> Result<Duration, Discard> {
         if checksum::plain(message) != 0 {
             return Err(Discard::Checksum);
         }
@@ -268,8 +308,13 @@ impl AdvertCodec {
     }
 }
 
-fn check_v3(message: &[u8], header: &IpHeader, centiseconds: u16) -> Result<(Duration, ChecksumMode), Discard> {
-    let mode = checksum::verify(message, header.source, header.destination).ok_or(Discard::Checksum)?;
+fn check_v3(
+    message: &[u8],
+    header: &IpHeader,
+    centiseconds: u16,
+) -> Result<(Duration, ChecksumMode), Discard> {
+    let mode =
+        checksum::verify(message, header.source, header.destination).ok_or(Discard::Checksum)?;
     let interval = Duration::from_millis(10) * u32::from(centiseconds);
     // A zero interval would make the master down timer expire immediately.
     if interval.is_zero() {
@@ -299,7 +344,9 @@ fn seconds(interval: Duration) -> u8 {
 }
 
 fn centiseconds(interval: Duration) -> u16 {
-    u16::try_from(interval.as_millis() / 10).unwrap_or(u16::MAX).clamp(1, 0x0fff)
+    u16::try_from(interval.as_millis() / 10)
+        .unwrap_or(u16::MAX)
+        .clamp(1, 0x0fff)
 }
 
 #[cfg(test)]

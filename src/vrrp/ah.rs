@@ -37,7 +37,13 @@ pub struct AhAuthenticator {
 /// It increases by four per second, which is faster than advertisements are sent, and saturates in 2060.
 pub fn initial_sequence(unix_time: Duration) -> u32 {
     const START_OF_2026: u64 = 1_767_225_600;
-    u32::try_from(unix_time.as_secs().saturating_sub(START_OF_2026).saturating_mul(4)).unwrap_or(u32::MAX)
+    u32::try_from(
+        unix_time
+            .as_secs()
+            .saturating_sub(START_OF_2026)
+            .saturating_mul(4),
+    )
+    .unwrap_or(u32::MAX)
 }
 
 /// Reads the VRID from an IP payload that starts with an authentication header, without verifying it.
@@ -48,21 +54,49 @@ pub fn vrid(payload: &[u8]) -> Option<u8> {
 impl AhAuthenticator {
     /// Creates an authenticator that sends sequence numbers above `initial_sequence`.
     pub fn new(key: Password, initial_sequence: u32) -> Self {
-        Self { key, last_sequence: 0, initial_sequence }
+        Self {
+            key,
+            last_sequence: 0,
+            initial_sequence,
+        }
     }
 
     /// Builds a signed IPv4 packet around `message`. The kernel fills in the IP header checksum.
-    pub fn sign(&mut self, source: Ipv4Addr, destination: Ipv4Addr, ttl: u8, message: &[u8]) -> Vec<u8> {
+    pub fn sign(
+        &mut self,
+        source: Ipv4Addr,
+        destination: Ipv4Addr,
+        ttl: u8,
+        message: &[u8],
+    ) -> Vec<u8> {
         // The sequence number must not wrap (RFC 2402 section 3.3.2).
-        self.last_sequence = self.last_sequence.max(self.initial_sequence).saturating_add(1);
+        self.last_sequence = self
+            .last_sequence
+            .max(self.initial_sequence)
+            .saturating_add(1);
         let sequence = self.last_sequence.to_be_bytes();
-        let total_len = u16::try_from(IP_HEADER_LEN + HEADER_LEN + message.len()).unwrap_or(u16::MAX).to_be_bytes();
+        let total_len = u16::try_from(IP_HEADER_LEN + HEADER_LEN + message.len())
+            .unwrap_or(u16::MAX)
+            .to_be_bytes();
         // The digest covers the IP identification, so avoid zero, which the kernel would replace.
         let [high, low] = match [sequence[2], sequence[3]] {
             [0, 0] => [0xff, 0xff],
             other => other,
         };
-        let mut packet = vec![0x45, TRAFFIC_CLASS, total_len[0], total_len[1], high, low, 0, 0, ttl, AH, 0, 0];
+        let mut packet = vec![
+            0x45,
+            TRAFFIC_CLASS,
+            total_len[0],
+            total_len[1],
+            high,
+            low,
+            0,
+            0,
+            ttl,
+            AH,
+            0,
+            0,
+        ];
         packet.extend(source.octets());
         packet.extend(destination.octets());
         packet.extend([PROTOCOL, PAYLOAD_LEN_FIELD, 0, 0]);
@@ -78,16 +112,45 @@ impl AhAuthenticator {
     }
 
     /// Verifies the digest and sequence number, and returns the VRRP message. `ip` is the raw IPv4 header.
-    pub fn verify<'a>(&mut self, ip: &[u8], payload: &'a [u8], header: &IpHeader) -> Result<&'a [u8], Discard> {
-        let (ah, message) = payload.split_first_chunk::<HEADER_LEN>().ok_or(Discard::Short(payload.len()))?;
-        let [next, words, _, _, i0, i1, i2, i3, s0, s1, s2, s3, digest @ ..] = *ah;
+    pub fn verify<'a>(
+        &mut self,
+        ip: &[u8],
+        payload: &'a [u8],
+        header: &IpHeader,
+    ) -> Result<&'a [u8], Discard> {
+        let (ah, message) = payload
+            .split_first_chunk::<HEADER_LEN>()
+            .ok_or(Discard::Short(payload.len()))?;
+        let [
+            next,
+            words,
+            _,
+            _,
+            i0,
+            i1,
+            i2,
+            i3,
+            s0,
+            s1,
+            s2,
+            s3,
+            digest @ ..,
+        ] = *ah;
         let spi = IpAddr::from([i0, i1, i2, i3]);
-        if (next, words) != (PROTOCOL, PAYLOAD_LEN_FIELD) || spi != header.source || ip.len() < IP_HEADER_LEN {
+        if (next, words) != (PROTOCOL, PAYLOAD_LEN_FIELD)
+            || spi != header.source
+            || ip.len() < IP_HEADER_LEN
+        {
             return Err(Discard::AuthHeader);
         }
         let expected = self.digest(ip, payload, !header.destination.is_multicast());
         // Compare in constant time.
-        if expected.iter().zip(digest).fold(0, |differs, (a, b)| differs | (a ^ b)) != 0 {
+        if expected
+            .iter()
+            .zip(digest)
+            .fold(0, |differs, (a, b)| differs | (a ^ b))
+            != 0
+        {
             return Err(Discard::Digest);
         }
         let sequence = u32::from_be_bytes([s0, s1, s2, s3]);
@@ -103,7 +166,10 @@ impl AhAuthenticator {
     fn digest(&self, ip: &[u8], payload: &[u8], unicast: bool) -> [u8; DIGEST_LEN] {
         let mut ip = ip.to_vec();
         // The type of service, flags, fragment offset, checksum and TTL.
-        for offset in [1_usize, 6, 7, 10, 11].into_iter().chain(unicast.then_some(8)) {
+        for offset in [1_usize, 6, 7, 10, 11]
+            .into_iter()
+            .chain(unicast.then_some(8))
+        {
             ip[offset] = 0;
         }
         let pad = |fill: u8| {
@@ -115,7 +181,13 @@ impl AhAuthenticator {
         };
         let (before, after) = payload.split_at(HEADER_LEN - DIGEST_LEN);
         let md5 = |parts: &[&[u8]]| md5::compute(parts.concat()).0;
-        let inner = md5(&[&pad(0x36), &ip, before, &[0; DIGEST_LEN], &after[DIGEST_LEN..]]);
+        let inner = md5(&[
+            &pad(0x36),
+            &ip,
+            before,
+            &[0; DIGEST_LEN],
+            &after[DIGEST_LEN..],
+        ]);
         let outer = md5(&[&pad(0x5c), &inner]);
         let mut digest = [0; DIGEST_LEN];
         digest.copy_from_slice(&outer[..DIGEST_LEN]);
@@ -129,17 +201,30 @@ mod tests {
 
     const SOURCE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
     const GROUP: Ipv4Addr = super::super::MULTICAST_V4;
-    const HEADER: IpHeader = IpHeader { source: IpAddr::V4(SOURCE), destination: IpAddr::V4(GROUP), ttl: 255 };
+    const HEADER: IpHeader = IpHeader {
+        source: IpAddr::V4(SOURCE),
+        destination: IpAddr::V4(GROUP),
+        ttl: 255,
+    };
     const MESSAGE: &str = "213364020201f3fec0000264c00002650000000000000000";
 
     /// IP and authentication headers captured from keepalived 2.2.7 with the password "s3cr".
     const CAPTURED: [(&str, &str); 2] = [
-        ("45c0004400010000ff3318b2c0000201e0000012", "70040000c000020100000001d393596f363fad97abfb3d8b"),
-        ("45c0004400020000ff3318b1c0000201e0000012", "70040000c000020100000002e61e8011723ad2dcb5d7d18c"),
+        (
+            "45c0004400010000ff3318b2c0000201e0000012",
+            "70040000c000020100000001d393596f363fad97abfb3d8b",
+        ),
+        (
+            "45c0004400020000ff3318b1c0000201e0000012",
+            "70040000c000020100000002e61e8011723ad2dcb5d7d18c",
+        ),
     ];
 
     fn bytes(hex: &str) -> Vec<u8> {
-        (0..hex.len()).step_by(2).map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap()).collect()
+        (0..hex.len())
+            .step_by(2)
+            .map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap())
+            .collect()
     }
 
     fn authenticator() -> AhAuthenticator {
@@ -148,13 +233,17 @@ mod tests {
 
     #[test]
     fn headers_match_keepalived_captures() {
-        let (mut signer, mut verifier, message) = (authenticator(), authenticator(), bytes(MESSAGE));
+        let (mut signer, mut verifier, message) =
+            (authenticator(), authenticator(), bytes(MESSAGE));
         for (ip, ah) in CAPTURED {
             let (mut ip, payload) = (bytes(ip), [bytes(ah), message.clone()].concat());
             assert_eq!(verifier.verify(&ip, &payload, &HEADER), Ok(&message[..]));
             assert_eq!(vrid(&payload), Some(51));
             ip[10..12].fill(0); // The kernel fills in the checksum.
-            assert_eq!(signer.sign(SOURCE, GROUP, 255, &message), [ip, payload].concat());
+            assert_eq!(
+                signer.sign(SOURCE, GROUP, 255, &message),
+                [ip, payload].concat()
+            );
         }
     }
 
@@ -167,17 +256,29 @@ mod tests {
             assert_eq!(router.verify(ip, payload, &HEADER).is_ok(), accepted);
             assert_eq!(router.last_sequence, 2);
         }
-        assert_eq!(router.verify(&packets[0].0, &packets[0].1, &HEADER), Err(Discard::Replay(1)));
-        assert_eq!(router.verify(&packets[1].0, &packets[1].1, &HEADER), Err(Discard::Replay(2)));
+        assert_eq!(
+            router.verify(&packets[0].0, &packets[0].1, &HEADER),
+            Err(Discard::Replay(1))
+        );
+        assert_eq!(
+            router.verify(&packets[1].0, &packets[1].1, &HEADER),
+            Err(Discard::Replay(2))
+        );
         let next = router.sign(SOURCE, GROUP, 255, &message);
         assert_eq!(next[28..32], [0, 0, 0, 3]);
     }
 
     #[test]
     fn initial_sequence_applies_only_to_sending() {
-        let (mut router, message) = (AhAuthenticator::new(Password::truncated("s3cr"), 1_800_000_000), bytes(MESSAGE));
+        let (mut router, message) = (
+            AhAuthenticator::new(Password::truncated("s3cr"), 1_800_000_000),
+            bytes(MESSAGE),
+        );
         for (ip, ah) in CAPTURED {
-            assert_eq!(router.verify(&bytes(ip), &[bytes(ah), message.clone()].concat(), &HEADER), Ok(&message[..]));
+            assert_eq!(
+                router.verify(&bytes(ip), &[bytes(ah), message.clone()].concat(), &HEADER),
+                Ok(&message[..])
+            );
         }
         let next = router.sign(SOURCE, GROUP, 255, &message);
         assert_eq!(next[28..32], 1_800_000_001u32.to_be_bytes());
@@ -185,8 +286,15 @@ mod tests {
 
     #[test]
     fn modified_or_truncated_packet_is_rejected() {
-        let (ip, payload) = (bytes(CAPTURED[0].0), [bytes(CAPTURED[0].1), bytes(MESSAGE)].concat());
-        let verify = |ip: &[u8], payload: &[u8]| authenticator().verify(ip, payload, &HEADER).map(<[u8]>::len);
+        let (ip, payload) = (
+            bytes(CAPTURED[0].0),
+            [bytes(CAPTURED[0].1), bytes(MESSAGE)].concat(),
+        );
+        let verify = |ip: &[u8], payload: &[u8]| {
+            authenticator()
+                .verify(ip, payload, &HEADER)
+                .map(<[u8]>::len)
+        };
         assert_eq!(verify(&ip, &payload), Ok(24));
         for offset in 0..payload.len() {
             let mut changed = payload.clone();
@@ -197,12 +305,23 @@ mod tests {
             };
             assert_eq!(verify(&ip, &changed), Err(expected), "byte {offset}");
         }
-        for (offset, covered) in
-            [(1, false), (2, true), (5, true), (6, false), (8, true), (11, false), (15, true), (19, true)]
-        {
+        for (offset, covered) in [
+            (1, false),
+            (2, true),
+            (5, true),
+            (6, false),
+            (8, true),
+            (11, false),
+            (15, true),
+            (19, true),
+        ] {
             let mut changed = ip.clone();
             changed[offset] ^= 1;
-            assert_eq!(verify(&changed, &payload).is_err(), covered, "byte {offset} of the IP header");
+            assert_eq!(
+                verify(&changed, &payload).is_err(),
+                covered,
+                "byte {offset} of the IP header"
+            );
         }
         for length in 0..HEADER_LEN {
             assert_eq!(verify(&ip, &payload[..length]), Err(Discard::Short(length)));
@@ -216,16 +335,24 @@ mod tests {
     #[test]
     fn unicast_ttl_is_not_authenticated() {
         let peer = Ipv4Addr::new(192, 0, 2, 7);
-        let header = IpHeader { destination: IpAddr::V4(peer), ..HEADER };
+        let header = IpHeader {
+            destination: IpAddr::V4(peer),
+            ..HEADER
+        };
         let mut packet = authenticator().sign(SOURCE, peer, 255, &bytes(MESSAGE));
         packet[8] = 60;
-        assert_eq!(authenticator().verify(&packet[..20], &packet[20..], &header), Ok(&bytes(MESSAGE)[..]));
+        assert_eq!(
+            authenticator().verify(&packet[..20], &packet[20..], &header),
+            Ok(&bytes(MESSAGE)[..])
+        );
     }
 
     #[test]
     fn ip_identification_is_never_zero() {
         let mut router = AhAuthenticator::new(Password::truncated("s3cr"), 0x0001_fffe);
-        let ids: Vec<_> = (0..3).map(|_| router.sign(SOURCE, GROUP, 255, &[])[4..6].to_vec()).collect();
+        let ids: Vec<_> = (0..3)
+            .map(|_| router.sign(SOURCE, GROUP, 255, &[])[4..6].to_vec())
+            .collect();
         assert_eq!(ids, [[0xff, 0xff], [0xff, 0xff], [0, 1]]);
     }
 }

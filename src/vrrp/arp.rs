@@ -25,7 +25,12 @@ pub fn probe(mac: Mac, source: Ipv4Addr, target: Ipv4Addr) -> [u8; FRAME_LEN] {
 }
 
 /// As [`probe`], sent only to `destination` (the unicast poll of RFC 1122 section 2.3.2.1).
-pub fn unicast_probe(mac: Mac, source: Ipv4Addr, destination: Mac, target: Ipv4Addr) -> [u8; FRAME_LEN] {
+pub fn unicast_probe(
+    mac: Mac,
+    source: Ipv4Addr,
+    destination: Mac,
+    target: Ipv4Addr,
+) -> [u8; FRAME_LEN] {
     let mut frame = probe(mac, source, target);
     frame[..6].copy_from_slice(&destination);
     frame
@@ -39,7 +44,14 @@ pub fn tagged_probe(mac: Mac, source: Ipv4Addr, target: Ipv4Addr, tag: Tag) -> [
 fn request(mac: Mac, sender: Ipv4Addr, target_mac: Mac, target: Ipv4Addr) -> [u8; FRAME_LEN] {
     let mut frame = [0; FRAME_LEN];
     frame[..14].copy_from_slice(&[&BROADCAST[..], &mac, &ETHERTYPE.to_be_bytes()].concat());
-    let fields: [&[u8]; 6] = [&ETHERNET_IPV4, &REQUEST, &mac, &sender.octets(), &target_mac, &target.octets()];
+    let fields: [&[u8]; 6] = [
+        &ETHERNET_IPV4,
+        &REQUEST,
+        &mac,
+        &sender.octets(),
+        &target_mac,
+        &target.octets(),
+    ];
     frame[14..].copy_from_slice(&fields.concat());
     frame
 }
@@ -52,8 +64,15 @@ pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     let target = <[u8; 4]>::try_from(&frame[38..42]).ok()?;
     // A reply whose target is its own sender is gratuitous.
     let reply_to = (frame[20..22] == REPLY && target != sender).then(|| IpAddr::V4(target.into()));
-    let tag =
-        Tag::try_from(&frame[32..38]).ok().filter(|tag| frame[20..22] == REQUEST && ![[0; 6], BROADCAST].contains(tag));
+    let tag = Tag::try_from(&frame[32..38])
+        .ok()
+        .filter(|tag| frame[20..22] == REQUEST && ![[0; 6], BROADCAST].contains(tag));
     let sender = IpAddr::V4(sender.into());
-    is_arp.then_some(NeighbourMessage { sender, claimed: sender, mac: frame[22..28].try_into().ok()?, reply_to, tag })
+    is_arp.then_some(NeighbourMessage {
+        sender,
+        claimed: sender,
+        mac: frame[22..28].try_into().ok()?,
+        reply_to,
+        tag,
+    })
 }

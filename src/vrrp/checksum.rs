@@ -33,9 +33,15 @@ pub(super) fn update(mode: ChecksumMode, message: &mut [u8], source: IpAddr, des
 
 /// Returns the mode in which the checksum of `message` is valid, if any.
 pub fn verify(message: &[u8], source: IpAddr, destination: IpAddr) -> Option<ChecksumMode> {
-    let modes: &[ChecksumMode] =
-        if source.is_ipv4() { &[ChecksumMode::Pseudo, ChecksumMode::Plain] } else { &[ChecksumMode::Pseudo] };
-    modes.iter().copied().find(|&mode| compute(mode, message, source, destination) == 0)
+    let modes: &[ChecksumMode] = if source.is_ipv4() {
+        &[ChecksumMode::Pseudo, ChecksumMode::Plain]
+    } else {
+        &[ChecksumMode::Pseudo]
+    };
+    modes
+        .iter()
+        .copied()
+        .find(|&mode| compute(mode, message, source, destination) == 0)
 }
 
 /// Computes the checksum without a pseudo-header. The result is 0 if `message` includes a valid checksum.
@@ -44,18 +50,30 @@ pub(crate) fn plain(message: &[u8]) -> u16 {
 }
 
 /// Computes the checksum with the pseudo-header for the IP `protocol`.
-pub(super) fn with_pseudo_header(protocol: u8, message: &[u8], source: IpAddr, destination: IpAddr) -> u16 {
+pub(super) fn with_pseudo_header(
+    protocol: u8,
+    message: &[u8],
+    source: IpAddr,
+    destination: IpAddr,
+) -> u16 {
     // The length fits in 16 bits, so the IPv4 and IPv6 pseudo-headers differ only in zero padding and address size.
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
-    let body = [u16::from(protocol), length].into_iter().chain(words(message)).fold(0, add);
-    ![source, destination].iter().fold(body, |sum, address| match address {
-        IpAddr::V4(address) => words(&address.octets()).fold(sum, add),
-        IpAddr::V6(address) => words(&address.octets()).fold(sum, add),
-    })
+    let body = [u16::from(protocol), length]
+        .into_iter()
+        .chain(words(message))
+        .fold(0, add);
+    ![source, destination]
+        .iter()
+        .fold(body, |sum, address| match address {
+            IpAddr::V4(address) => words(&address.octets()).fold(sum, add),
+            IpAddr::V6(address) => words(&address.octets()).fold(sum, add),
+        })
 }
 
 fn words(bytes: &[u8]) -> impl Iterator<Item = u16> {
-    bytes.chunks(2).map(|pair| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]))
+    bytes
+        .chunks(2)
+        .map(|pair| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]))
 }
 
 /// One's complement addition.
@@ -82,7 +100,10 @@ mod tests {
 
     #[test]
     fn verify_detects_mode_and_corruption() {
-        let (a, b) = (IpAddr::from([192, 0, 2, 1]), super::super::multicast_group(Family::V4));
+        let (a, b) = (
+            IpAddr::from([192, 0, 2, 1]),
+            super::super::multicast_group(Family::V4),
+        );
         let mut message = vec![0x31, 0x33, 100, 1, 0, 100, 0, 0, 192, 0, 2, 100];
         for mode in [ChecksumMode::Pseudo, ChecksumMode::Plain] {
             update(mode, &mut message, a, b);

@@ -39,10 +39,22 @@ pub struct ConflictDetector {
 
 impl ConflictDetector {
     /// Records that `mac` uses a VIP of `instance`. Returns whether to announce the VIPs now.
-    pub fn record(&mut self, now: LeaseInstant, instance: &GroupName, address: IpAddr, mac: [u8; 6]) -> bool {
+    pub fn record(
+        &mut self,
+        now: LeaseInstant,
+        instance: &GroupName,
+        address: IpAddr,
+        mac: [u8; 6],
+    ) -> bool {
         let Some(conflict) = self.conflicts.get_mut(instance) else {
-            let first =
-                Conflict { address, mac, last_seen: now, count: 1, announced_at: now, gap: INITIAL_DEFENCE_GAP };
+            let first = Conflict {
+                address,
+                mac,
+                last_seen: now,
+                count: 1,
+                announced_at: now,
+                gap: INITIAL_DEFENCE_GAP,
+            };
             self.conflicts.insert(instance.clone(), first);
             return true;
         };
@@ -52,7 +64,11 @@ impl ConflictDetector {
         let should_announce = is_new || now.since(conflict.announced_at) >= conflict.gap;
         if should_announce {
             conflict.announced_at = now;
-            conflict.gap = if is_new { INITIAL_DEFENCE_GAP } else { MAX_BURST_GAP.min(conflict.gap * 2) };
+            conflict.gap = if is_new {
+                INITIAL_DEFENCE_GAP
+            } else {
+                MAX_BURST_GAP.min(conflict.gap * 2)
+            };
         }
         should_announce
     }
@@ -83,7 +99,10 @@ mod tests {
         let (mut detector, web) = (ConflictDetector::default(), "web".to_owned());
         let mut record = |ms| detector.record(at(ms), &web, VIP, [2; 6]);
         let announced: Vec<u64> = (0..40_000).step_by(500).filter(|ms| record(*ms)).collect();
-        assert_eq!(announced, [0, 1_000, 3_000, 7_000, 15_000, 23_000, 31_000, 39_000]);
+        assert_eq!(
+            announced,
+            [0, 1_000, 3_000, 7_000, 15_000, 23_000, 31_000, 39_000]
+        );
         assert!(record(60_000));
         assert!(!record(60_500));
         assert!(record(61_000));

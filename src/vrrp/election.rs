@@ -72,7 +72,15 @@ pub enum StateKind {
 impl State {
     /// The external router that a BACKUP follows.
     pub fn followed_master(self) -> Option<IpAddr> {
-        if let Self::Backup { substate: BackupState::Following(master), .. } = self { Some(master) } else { None }
+        if let Self::Backup {
+            substate: BackupState::Following(master),
+            ..
+        } = self
+        {
+            Some(master)
+        } else {
+            None
+        }
     }
 
     /// The state without its timers.
@@ -88,7 +96,13 @@ impl State {
 
     /// Whether [`Event::HolderConfirmed`] could make this router a candidate.
     pub fn awaits_member(self) -> bool {
-        matches!(self, Self::Backup { substate: BackupState::Listening | BackupState::Following(_), .. })
+        matches!(
+            self,
+            Self::Backup {
+                substate: BackupState::Listening | BackupState::Following(_),
+                ..
+            }
+        )
     }
 }
 

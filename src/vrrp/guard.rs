@@ -18,7 +18,9 @@ const BACKUP: State = State::Backup {
     substate: BackupState::StartupDelay,
 };
 /// Sending priority 0 is left to keepalived.
-const FAULT: State = State::Fault { resign_pending: false };
+const FAULT: State = State::Fault {
+    resign_pending: false,
+};
 
 /// Follows the local keepalived for one virtual router.
 #[derive(Clone, Debug, Default)]
@@ -28,10 +30,26 @@ pub(super) struct Guard {
 
 impl Guard {
     /// Returns the sender if `event` is an advertisement from an external MASTER.
-    pub(super) fn external_master(now: LeaseInstant, parameters: &Parameters, event: &Event) -> Option<ExternalMaster> {
-        let Event::AdvertisementReceived { advert, source, member: false } = event else { return None };
+    pub(super) fn external_master(
+        now: LeaseInstant,
+        parameters: &Parameters,
+        event: &Event,
+    ) -> Option<ExternalMaster> {
+        let Event::AdvertisementReceived {
+            advert,
+            source,
+            member: false,
+        } = event
+        else {
+            return None;
+        };
         // keepalived does not apply `legacy_peers`, so it may accept any sender.
-        let sender = ExternalMaster { source: *source, priority: advert.priority, accepted: true, received_at: now };
+        let sender = ExternalMaster {
+            source: *source,
+            priority: advert.priority,
+            accepted: true,
+            received_at: now,
+        };
         (sender.priority > 0 && sender.source != parameters.source).then_some(sender)
     }
 
@@ -73,7 +91,15 @@ impl Guard {
             (Claiming | Master(_), E::Stop) => (Init, vec![WithdrawRequest]),
             (Backup { .. } | Fault { .. }, E::Stop) => (Init, vec![]),
 
-            (_, E::Start { .. } | E::Tick | E::Revoked | E::LinkUp | E::Announce | E::KeepalivedMaster(_))
+            (
+                _,
+                E::Start { .. }
+                | E::Tick
+                | E::Revoked
+                | E::LinkUp
+                | E::Announce
+                | E::KeepalivedMaster(_),
+            )
             | (_, E::AdvertisementReceived { .. } | E::HolderConfirmed { .. })
             | (Init, E::LinkDown | E::Stop)
             | (Master(_), E::Granted)
@@ -82,7 +108,11 @@ impl Guard {
     }
 
     fn start(&self) -> (State, Vec<Action>) {
-        if self.keepalived_is_master { (State::Claiming, vec![Action::RequestLease]) } else { (BACKUP, vec![]) }
+        if self.keepalived_is_master {
+            (State::Claiming, vec![Action::RequestLease])
+        } else {
+            (BACKUP, vec![])
+        }
     }
 }
 
@@ -120,12 +150,22 @@ mod tests {
     fn lease_is_requested_only_while_keepalived_is_master() {
         let mut guard = started();
         assert_eq!(guard.handle(at(0), Event::KeepalivedMaster(false)), []);
-        assert_eq!(guard.handle(at(1), Event::KeepalivedMaster(true)), [RequestLease]);
+        assert_eq!(
+            guard.handle(at(1), Event::KeepalivedMaster(true)),
+            [RequestLease]
+        );
         assert_eq!(guard.handle(at(2), Event::KeepalivedMaster(true)), []);
         assert_eq!(guard.handle(at(3), Event::Granted), [Announce(5)]);
-        assert_eq!(guard.handle(at(4), Event::KeepalivedMaster(false)), [WithdrawRequest]);
+        assert_eq!(
+            guard.handle(at(4), Event::KeepalivedMaster(false)),
+            [WithdrawRequest]
+        );
         assert_eq!(guard.handle(at(5), Event::Revoked), []);
-        assert_eq!(guard.handle(at(6), Event::Granted), [ReleaseLease], "the grant came too late");
+        assert_eq!(
+            guard.handle(at(6), Event::Granted),
+            [ReleaseLease],
+            "the grant came too late"
+        );
         assert_eq!(guard.status().state.to_string(), "BACKUP");
     }
 
@@ -133,12 +173,27 @@ mod tests {
     fn master_announces_but_never_advertises() {
         let mut guard = started();
         guard.handle(at(0), Event::KeepalivedMaster(true));
-        let mut actions: Vec<(u64, Action)> =
-            guard.handle(at(0), Event::Granted).into_iter().map(|action| (0, action)).collect();
+        let mut actions: Vec<(u64, Action)> = guard
+            .handle(at(0), Event::Granted)
+            .into_iter()
+            .map(|action| (0, action))
+            .collect();
         for ms in 0..70_000 {
-            actions.extend(guard.handle(at(ms), Event::Tick).into_iter().map(|action| (ms, action)));
+            actions.extend(
+                guard
+                    .handle(at(ms), Event::Tick)
+                    .into_iter()
+                    .map(|action| (ms, action)),
+            );
         }
-        assert_eq!(actions, [(0, Announce(5)), (5_000, Announce(5)), (65_000, Announce(1))]);
+        assert_eq!(
+            actions,
+            [
+                (0, Announce(5)),
+                (5_000, Announce(5)),
+                (65_000, Announce(1))
+            ]
+        );
     }
 
     #[test]
@@ -167,7 +222,17 @@ mod tests {
                 checksum: ChecksumMode::Pseudo,
             };
             let source = IpAddr::from([10, 77, 0, 99]);
-            assert_eq!(guard.handle(at(1), Event::AdvertisementReceived { advert, source, member }), []);
+            assert_eq!(
+                guard.handle(
+                    at(1),
+                    Event::AdvertisementReceived {
+                        advert,
+                        source,
+                        member
+                    }
+                ),
+                []
+            );
             assert_eq!(guard.status().external_master.is_some(), !member);
         }
         assert_eq!(guard.status().state, before);

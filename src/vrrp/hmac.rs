@@ -96,7 +96,12 @@ pub struct HmacAuthenticator {
 impl HmacAuthenticator {
     /// Creates an authenticator with an empty replay table.
     pub fn new(settings: Settings) -> Self {
-        Self { settings, last_sent: None, senders: BTreeMap::new(), accepted: 0 }
+        Self {
+            settings,
+            last_sent: None,
+            senders: BTreeMap::new(),
+            accepted: 0,
+        }
     }
 
     /// Replaces the settings, keeping all sequence numbers.
@@ -105,9 +110,18 @@ impl HmacAuthenticator {
     }
 
     /// Appends the trailer to `advert`, unless the mode is [`Mode::ReceiveOnly`].
-    pub fn sign(&mut self, now: Timestamp, advert: Vec<u8>, source: IpAddr, destination: IpAddr) -> Vec<u8> {
+    pub fn sign(
+        &mut self,
+        now: Timestamp,
+        advert: Vec<u8>,
+        source: IpAddr,
+        destination: IpAddr,
+    ) -> Vec<u8> {
         let key = self.settings.keys.get(&self.settings.active);
-        let (Mode::Permissive | Mode::Enforce, Some(key)) = (self.settings.mode, key.cloned()) else { return advert };
+        let (Mode::Permissive | Mode::Enforce, Some(key)) = (self.settings.mode, key.cloned())
+        else {
+            return advert;
+        };
         let sequence = self.next_sequence(now);
         let mut message = advert;
         message.extend([TRAILER_TYPE, self.settings.active, 0, 0]);
@@ -133,42 +147,84 @@ impl HmacAuthenticator {
                 Mode::ReceiveOnly | Mode::Permissive => Ok(Cow::Borrowed(message)),
             };
         };
-        let [kind, id, r0, r1, s0, s1, s2, s3, s4, s5, s6, s7, received @ ..] = *trailer;
+        let [
+            kind,
+            id,
+            r0,
+            r1,
+            s0,
+            s1,
+            s2,
+            s3,
+            s4,
+            s5,
+            s6,
+            s7,
+            received @ ..,
+        ] = *trailer;
         if (kind, r0, r1) != (TRAILER_TYPE, 0, 0) {
             return Err(Discard::AuthHeader);
         }
         let sequence = u64::from_be_bytes([s0, s1, s2, s3, s4, s5, s6, s7]);
         // Check the window first, because the digest is more expensive.
         if self.is_outside_window(now.0, sequence) {
-            return Err(Discard::Clock(seconds(now.0).wrapping_sub(seconds(sequence)).cast_signed()));
+            return Err(Discard::Clock(
+                seconds(now.0).wrapping_sub(seconds(sequence)).cast_signed(),
+            ));
         }
         let key = self.settings.keys.get(&id).ok_or(Discard::Key(id))?;
         let expected = digest(key, header.source, &message[..advert.len() + PREFIX_LEN]);
         // Compare in constant time.
-        if expected.iter().zip(received).fold(0, |differs, (a, b)| differs | (a ^ b)) != 0 {
+        if expected
+            .iter()
+            .zip(received)
+            .fold(0, |differs, (a, b)| differs | (a ^ b))
+            != 0
+        {
             return Err(Discard::Digest);
         }
-        if header.source.is_ipv6() && checksum::verify(message, header.source, header.destination).is_none() {
+        if header.source.is_ipv6()
+            && checksum::verify(message, header.source, header.destination).is_none()
+        {
             return Err(Discard::Checksum);
         }
         self.check_replay(now, header.source, sequence)?;
         let mut advert = Cow::Borrowed(advert);
         if header.source.is_ipv6() {
             // The received checksum includes the trailer.
-            checksum::update(ChecksumMode::Pseudo, advert.to_mut().as_mut_slice(), header.source, header.destination);
+            checksum::update(
+                ChecksumMode::Pseudo,
+                advert.to_mut().as_mut_slice(),
+                header.source,
+                header.destination,
+            );
         }
         Ok(advert)
     }
 
-    fn check_replay(&mut self, now: Timestamp, source: IpAddr, sequence: u64) -> Result<(), Discard> {
+    fn check_replay(
+        &mut self,
+        now: Timestamp,
+        source: IpAddr,
+        sequence: u64,
+    ) -> Result<(), Discard> {
         // Ignore an entry outside the window, so that a sender is accepted again after its clock is corrected.
-        let last =
-            self.senders.get(&source).map(|entry| entry.sequence).filter(|last| !self.is_outside_window(now.0, *last));
+        let last = self
+            .senders
+            .get(&source)
+            .map(|entry| entry.sequence)
+            .filter(|last| !self.is_outside_window(now.0, *last));
         if last.is_some_and(|last| !is_after(sequence, last)) {
             return Err(Discard::Replay(seconds(sequence)));
         }
         self.accepted += 1;
-        self.senders.insert(source, ReplayEntry { sequence, recency: self.accepted });
+        self.senders.insert(
+            source,
+            ReplayEntry {
+                sequence,
+                recency: self.accepted,
+            },
+        );
         if self.senders.len() > MAX_SENDERS
             && let Some((&oldest, _)) = self.senders.iter().min_by_key(|(_, entry)| entry.recency)
         {
@@ -180,7 +236,11 @@ impl HmacAuthenticator {
     fn next_sequence(&mut self, Timestamp(now): Timestamp) -> u64 {
         let next = match self.last_sent {
             // Follow a large backward step of the clock too, or receivers would reject the timestamp.
-            Some(last_sent) if is_after(now, last_sent) || self.is_outside_window(now, last_sent) => now,
+            Some(last_sent)
+                if is_after(now, last_sent) || self.is_outside_window(now, last_sent) =>
+            {
+                now
+            }
             Some(last_sent) => last_sent.wrapping_add(1),
             None => now,
         };
@@ -189,17 +249,25 @@ impl HmacAuthenticator {
     }
 
     fn is_outside_window(&self, now: u64, sequence: u64) -> bool {
-        let offset = seconds(now).wrapping_sub(seconds(sequence)).cast_signed().unsigned_abs();
-        self.settings.window.is_some_and(|window| u64::from(offset) > window.as_secs())
+        let offset = seconds(now)
+            .wrapping_sub(seconds(sequence))
+            .cast_signed()
+            .unsigned_abs();
+        self.settings
+            .window
+            .is_some_and(|window| u64::from(offset) > window.as_secs())
     }
 }
 
 /// Returns `None` unless exactly one trailer follows the advertisement.
 fn split_trailer(message: &[u8], is_ipv6: bool) -> Option<(&[u8], &[u8; TRAILER_LEN])> {
-    let [kind, _, _, count, ..] = message else { return None };
+    let [kind, _, _, count, ..] = message else {
+        return None;
+    };
     let address_len = if is_ipv6 { 16 } else { 4 };
     let auth_len = if kind >> 4 == 2 { AUTH_DATA_LEN } else { 0 };
-    let (advert, trailer) = message.split_at_checked(HEADER_LEN + address_len * usize::from(*count) + auth_len)?;
+    let (advert, trailer) =
+        message.split_at_checked(HEADER_LEN + address_len * usize::from(*count) + auth_len)?;
     Some((advert, trailer.try_into().ok()?))
 }
 
@@ -213,7 +281,13 @@ fn digest(Key(key): &Key, source: IpAddr, message: &[u8]) -> [u8; DIGEST_LEN] {
         IpAddr::V6(source) => pseudo[4..].copy_from_slice(&source.octets()),
     }
     let mut context = Context::with_key(&hmac::Key::new(HMAC_SHA256, key));
-    for part in [&pseudo[..], &message[..CHECKSUM_OFFSET], &[0; 2], &message[HEADER_LEN..], &[0; DIGEST_LEN]] {
+    for part in [
+        &pseudo[..],
+        &message[..CHECKSUM_OFFSET],
+        &[0; 2],
+        &message[HEADER_LEN..],
+        &[0; DIGEST_LEN],
+    ] {
         context.update(part);
     }
     let mut digest = [0; DIGEST_LEN];
@@ -237,26 +311,38 @@ mod tests {
     use std::net::Ipv4Addr;
 
     const SOURCE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
-    const HEADER_V4: IpHeader =
-        IpHeader { source: SOURCE, destination: IpAddr::V4(super::super::MULTICAST_V4), ttl: TTL };
+    const HEADER_V4: IpHeader = IpHeader {
+        source: SOURCE,
+        destination: IpAddr::V4(super::super::MULTICAST_V4),
+        ttl: TTL,
+    };
     /// Captured from keepalived 2.4.3, versions 3 and 2, with the key 00 01 .. 1f and the id 1.
     const CAPTURED: [&str; 2] = [
         "31336401003205a4c0000264010100006b01f66c836800002a5bb445ec41a4932196df5ab1044dbc",
         "213364010001b865c00002640000000000000000010100006b01f66f092400004fbc8298c4448ec2d7c1d7ce7112c55c",
     ];
     /// Computed with Python's hmac module and key 2: from 192.0.2.1, and from fe80::1 to ff02::12.
-    const REFERENCE_V4: &str = "3133c80100644402c0000264010200006800000080000007c78d874c9265ec8c197ad9b024aff6e3";
+    const REFERENCE_V4: &str =
+        "3133c80100644402c0000264010200006800000080000007c78d874c9265ec8c197ad9b024aff6e3";
     const REFERENCE_V6: &str = "313364010064756afe800000000000000000000000000100010200006800000080000007\
                           229dde00712e78158d7b75ce0ef71214";
 
     fn bytes(hex: &str) -> Vec<u8> {
-        (0..hex.len()).step_by(2).map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap()).collect()
+        (0..hex.len())
+            .step_by(2)
+            .map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap())
+            .collect()
     }
 
     fn settings(active: u8, mode: Mode, window: Option<u64>) -> Settings {
         let second = b"a key of forty bytes, in plain ASCII....".to_vec();
         let keys = BTreeMap::from([(1, Key((0..32).collect())), (2, Key(second))]);
-        Settings { keys, active, mode, window: window.map(Duration::from_secs) }
+        Settings {
+            keys,
+            active,
+            mode,
+            window: window.map(Duration::from_secs),
+        }
     }
 
     fn authenticator(active: u8) -> HmacAuthenticator {
@@ -265,7 +351,11 @@ mod tests {
 
     fn header_v6() -> IpHeader {
         let [source, destination] = ["fe80::1", "ff02::12"].map(|address| address.parse().unwrap());
-        IpHeader { source, destination, ttl: TTL }
+        IpHeader {
+            source,
+            destination,
+            ttl: TTL,
+        }
     }
 
     fn sequence(message: &[u8]) -> u64 {
@@ -282,11 +372,21 @@ mod tests {
             (REFERENCE_V6, 2, header_v6(), 24),
         ] {
             let message = bytes(hex);
-            let advert = authenticator(active).verify(Timestamp(0), &message, &header).map(Cow::into_owned).unwrap();
-            assert_eq!((advert.len(), &advert[..6], &advert[8..]), (length, &message[..6], &message[8..length]));
+            let advert = authenticator(active)
+                .verify(Timestamp(0), &message, &header)
+                .map(Cow::into_owned)
+                .unwrap();
+            assert_eq!(
+                (advert.len(), &advert[..6], &advert[8..]),
+                (length, &message[..6], &message[8..length])
+            );
             if header.source.is_ipv6() {
                 let form = checksum::verify(&advert, header.source, header.destination);
-                assert_eq!(form, Some(ChecksumMode::Pseudo), "the checksum must exclude the removed trailer");
+                assert_eq!(
+                    form,
+                    Some(ChecksumMode::Pseudo),
+                    "the checksum must exclude the removed trailer"
+                );
             }
             let now = Timestamp(sequence(&message));
             let signed = authenticator(active).sign(now, advert, header.source, header.destination);
@@ -302,7 +402,9 @@ mod tests {
             for at in 0..message.len() {
                 let mut changed = message.clone();
                 changed[at] ^= 0x11;
-                let result = authenticator(1).verify(Timestamp(0), &changed, &header).map(Cow::into_owned);
+                let result = authenticator(1)
+                    .verify(Timestamp(0), &changed, &header)
+                    .map(Cow::into_owned);
                 let expected = match at {
                     // The version and the address count determine where the trailer is expected.
                     0 | 3 => Discard::Unsigned,
@@ -312,14 +414,22 @@ mod tests {
                         assert!(result.is_ok());
                         continue;
                     }
-                    _ if at == trailer || at == trailer + 2 || at == trailer + 3 => Discard::AuthHeader,
+                    _ if at == trailer || at == trailer + 2 || at == trailer + 3 => {
+                        Discard::AuthHeader
+                    }
                     _ if at == trailer + 1 => Discard::Key(message[at] ^ 0x11),
                     _ => Discard::Digest,
                 };
                 assert_eq!(result, Err(expected), "byte {at}");
             }
-            let other_source = IpHeader { source: "192.0.2.2".parse().unwrap(), ..HEADER_V4 };
-            assert_eq!(authenticator(1).verify(Timestamp(0), &bytes(CAPTURED[0]), &other_source), Err(Discard::Digest));
+            let other_source = IpHeader {
+                source: "192.0.2.2".parse().unwrap(),
+                ..HEADER_V4
+            };
+            assert_eq!(
+                authenticator(1).verify(Timestamp(0), &bytes(CAPTURED[0]), &other_source),
+                Err(Discard::Digest)
+            );
             for length in 0..message.len() {
                 let result = authenticator(1).verify(Timestamp(0), &message[..length], &header);
                 assert_eq!(result, Err(Discard::Unsigned), "{length} bytes");
@@ -330,16 +440,33 @@ mod tests {
     #[test]
     fn mode_controls_signing_and_enforcement() {
         let advert = bytes(&CAPTURED[0][..24]);
-        for (mode, signs, accepts_unsigned) in
-            [(Mode::ReceiveOnly, false, true), (Mode::Permissive, true, true), (Mode::Enforce, true, false)]
-        {
+        for (mode, signs, accepts_unsigned) in [
+            (Mode::ReceiveOnly, false, true),
+            (Mode::Permissive, true, true),
+            (Mode::Enforce, true, false),
+        ] {
             let mut authenticator = HmacAuthenticator::new(settings(1, mode, None));
-            let sent = authenticator.sign(Timestamp(7), advert.clone(), HEADER_V4.source, HEADER_V4.destination);
+            let sent = authenticator.sign(
+                Timestamp(7),
+                advert.clone(),
+                HEADER_V4.source,
+                HEADER_V4.destination,
+            );
             assert_eq!(sent.len() > advert.len(), signs, "{mode:?}");
-            assert_eq!(authenticator.verify(Timestamp(7), &advert, &HEADER_V4).is_ok(), accepts_unsigned, "{mode:?}");
+            assert_eq!(
+                authenticator
+                    .verify(Timestamp(7), &advert, &HEADER_V4)
+                    .is_ok(),
+                accepts_unsigned,
+                "{mode:?}"
+            );
             let mut forged = bytes(CAPTURED[0]);
             forged[2] = 255;
-            assert_eq!(authenticator.verify(Timestamp(7), &forged, &HEADER_V4), Err(Discard::Digest), "{mode:?}");
+            assert_eq!(
+                authenticator.verify(Timestamp(7), &forged, &HEADER_V4),
+                Err(Discard::Digest),
+                "{mode:?}"
+            );
         }
     }
 
@@ -349,13 +476,25 @@ mod tests {
         let (mut sender, mut receiver) = (authenticator(1), authenticator(1));
         let time = Timestamp::at(Duration::new(1_700_000_000, 500_000_000));
         assert_eq!(time.0, 1_700_000_000 << 32 | 0x8000_0000);
-        let mut sign = |now| sender.sign(now, advert.clone(), HEADER_V4.source, HEADER_V4.destination);
+        let mut sign =
+            |now| sender.sign(now, advert.clone(), HEADER_V4.source, HEADER_V4.destination);
         let (first, second, third) = (sign(time), sign(time), sign(Timestamp(time.0 - 9)));
-        assert_eq!([&first, &second, &third].map(|sent| sequence(sent)), [time.0, time.0 + 1, time.0 + 2]);
-        for (message, fresh) in [(&second, true), (&second, false), (&first, false), (&third, true)] {
+        assert_eq!(
+            [&first, &second, &third].map(|sent| sequence(sent)),
+            [time.0, time.0 + 1, time.0 + 2]
+        );
+        for (message, fresh) in [
+            (&second, true),
+            (&second, false),
+            (&first, false),
+            (&third, true),
+        ] {
             assert_eq!(receiver.verify(time, message, &HEADER_V4).is_ok(), fresh);
         }
-        assert_eq!(receiver.verify(time, &third, &HEADER_V4), Err(Discard::Replay(1_700_000_000)));
+        assert_eq!(
+            receiver.verify(time, &third, &HEADER_V4),
+            Err(Discard::Replay(1_700_000_000))
+        );
     }
 
     #[test]
@@ -364,9 +503,20 @@ mod tests {
         let at = |second: u64| Timestamp::at(Duration::from_secs(second));
         let windowed = || HmacAuthenticator::new(settings(1, Mode::Enforce, Some(5)));
         let (mut sender, mut receiver) = (windowed(), windowed());
-        let message = sender.sign(at(1000), advert.clone(), HEADER_V4.source, HEADER_V4.destination);
-        assert_eq!(receiver.verify(at(1006), &message, &HEADER_V4), Err(Discard::Clock(6)));
-        assert_eq!(receiver.verify(at(994), &message, &HEADER_V4), Err(Discard::Clock(-6)));
+        let message = sender.sign(
+            at(1000),
+            advert.clone(),
+            HEADER_V4.source,
+            HEADER_V4.destination,
+        );
+        assert_eq!(
+            receiver.verify(at(1006), &message, &HEADER_V4),
+            Err(Discard::Clock(6))
+        );
+        assert_eq!(
+            receiver.verify(at(994), &message, &HEADER_V4),
+            Err(Discard::Clock(-6))
+        );
         assert!(receiver.verify(at(1005), &message, &HEADER_V4).is_ok());
         // The sender's clock steps back by more than the window.
         let message = sender.sign(at(900), advert, HEADER_V4.source, HEADER_V4.destination);
@@ -381,7 +531,18 @@ mod tests {
         for last in 1..=u8::try_from(MAX_SENDERS).unwrap() + 4 {
             let source = IpAddr::from([192, 0, 2, last]);
             let message = sender.sign(Timestamp(9), advert.clone(), source, HEADER_V4.destination);
-            assert!(receiver.verify(Timestamp(9), &message, &IpHeader { source, ..HEADER_V4 }).is_ok());
+            assert!(
+                receiver
+                    .verify(
+                        Timestamp(9),
+                        &message,
+                        &IpHeader {
+                            source,
+                            ..HEADER_V4
+                        }
+                    )
+                    .is_ok()
+            );
         }
         assert_eq!(receiver.senders.len(), MAX_SENDERS);
         assert!(!receiver.senders.contains_key(&SOURCE));

@@ -22,7 +22,8 @@ impl<T> Default for LogLimiter<T> {
 impl<T: Ord> LogLimiter<T> {
     /// Returns whether to log `key` now, and records it if so.
     pub fn allow(&mut self, now: LeaseInstant, key: T) -> bool {
-        self.0.retain(|_, logged_at| now.since(*logged_at) < LOG_WINDOW);
+        self.0
+            .retain(|_, logged_at| now.since(*logged_at) < LOG_WINDOW);
         let is_new = self.0.len() < MAX_LOGGED && !self.0.contains_key(&key);
         if is_new {
             self.0.insert(key, now);
@@ -52,15 +53,26 @@ impl<T> RecentSenders<T> {
     /// Stores `value`, evicting the least recent sender if the table is full.
     pub fn record(&mut self, now: LeaseInstant, source: IpAddr, value: T) {
         if self.0.len() == MAX_SENDERS && !self.0.contains_key(&source) {
-            let oldest = self.0.iter().min_by_key(|(_, (at, _))| at.to_parts()).map(|(source, _)| *source);
+            let oldest = self
+                .0
+                .iter()
+                .min_by_key(|(_, (at, _))| at.to_parts())
+                .map(|(source, _)| *source);
             oldest.map(|oldest| self.0.remove(&oldest));
         }
         self.0.insert(source, (now, value));
     }
 
     /// The entries that are younger than `max_age`.
-    pub fn within(&self, now: LeaseInstant, max_age: Duration) -> impl Iterator<Item = (IpAddr, &T)> {
-        let recent = self.0.iter().filter(move |(_, (at, _))| now.since(*at) < max_age);
+    pub fn within(
+        &self,
+        now: LeaseInstant,
+        max_age: Duration,
+    ) -> impl Iterator<Item = (IpAddr, &T)> {
+        let recent = self
+            .0
+            .iter()
+            .filter(move |(_, (at, _))| now.since(*at) < max_age);
         recent.map(|(source, (_, value))| (*source, value))
     }
 }
@@ -71,11 +83,20 @@ mod tests {
 
     #[test]
     fn repeated_key_is_logged_once_per_window() {
-        let (mut limiter, at) =
-            (LogLimiter::default(), LeaseInstant::from_parts(Duration::from_secs(9), Duration::from_secs(9)));
-        let count_allowed =
-            |limiter: &mut LogLimiter<usize>, at| (0..20).filter(|value| limiter.allow(at, *value)).count();
-        assert_eq!((count_allowed(&mut limiter, at), count_allowed(&mut limiter, at)), (MAX_LOGGED, 0));
+        let (mut limiter, at) = (
+            LogLimiter::default(),
+            LeaseInstant::from_parts(Duration::from_secs(9), Duration::from_secs(9)),
+        );
+        let count_allowed = |limiter: &mut LogLimiter<usize>, at| {
+            (0..20).filter(|value| limiter.allow(at, *value)).count()
+        };
+        assert_eq!(
+            (
+                count_allowed(&mut limiter, at),
+                count_allowed(&mut limiter, at)
+            ),
+            (MAX_LOGGED, 0)
+        );
         assert_eq!(count_allowed(&mut limiter, at + LOG_WINDOW), MAX_LOGGED);
         limiter.reset();
         assert_eq!(count_allowed(&mut limiter, at + LOG_WINDOW), MAX_LOGGED);
@@ -86,13 +107,26 @@ mod tests {
         let at = |seconds| LeaseInstant::default() + Duration::from_secs(seconds);
         let mut senders = RecentSenders::default();
         for last in 0..9 {
-            senders.record(at(last), IpAddr::from([10, 0, 0, u8::try_from(last).unwrap()]), last);
+            senders.record(
+                at(last),
+                IpAddr::from([10, 0, 0, u8::try_from(last).unwrap()]),
+                last,
+            );
         }
         senders.record(at(9), IpAddr::from([10, 0, 0, 1]), 9);
         assert_eq!(
-            senders.within(at(9), LOG_WINDOW).map(|(_, value)| *value).collect::<Vec<_>>(),
+            senders
+                .within(at(9), LOG_WINDOW)
+                .map(|(_, value)| *value)
+                .collect::<Vec<_>>(),
             [9, 2, 3, 4, 5, 6, 7, 8]
         );
-        assert_eq!(senders.within(at(9), Duration::from_secs(2)).map(|(_, value)| *value).collect::<Vec<_>>(), [9, 8]);
+        assert_eq!(
+            senders
+                .within(at(9), Duration::from_secs(2))
+                .map(|(_, value)| *value)
+                .collect::<Vec<_>>(),
+            [9, 8]
+        );
     }
 }

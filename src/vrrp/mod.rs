@@ -28,5 +28,6 @@ pub mod timing;
 pub mod unicast;
 
 pub use protocol::{
-    Auth, LegacyPeers, MULTICAST_V4, MULTICAST_V6, OWNER_PRIORITY, PROTOCOL, Password, TTL, Version, multicast_group,
+    Auth, LegacyPeers, MULTICAST_V4, MULTICAST_V6, OWNER_PRIORITY, PROTOCOL, Password, TTL,
+    Version, multicast_group,
 };

@@ -31,8 +31,19 @@ const TAGGED_FRAME_LEN: usize = FRAME_LEN + 8;
 ///
 /// `is_router` sets the Router flag. Without it, hosts stop using the VIP as a default router (RFC 4861 section 7.2.5).
 pub fn announcement(mac: Mac, vip: Ipv6Addr, is_router: bool) -> [u8; FRAME_LEN] {
-    let flags = if is_router { OVERRIDE_FLAG | ROUTER_FLAG } else { OVERRIDE_FLAG };
-    frame(mac, vip, ALL_NODES, [ADVERTISEMENT, flags], vip, TARGET_MAC_OPTION)
+    let flags = if is_router {
+        OVERRIDE_FLAG | ROUTER_FLAG
+    } else {
+        OVERRIDE_FLAG
+    };
+    frame(
+        mac,
+        vip,
+        ALL_NODES,
+        [ADVERTISEMENT, flags],
+        vip,
+        TARGET_MAC_OPTION,
+    )
 }
 
 /// Builds a neighbour solicitation for `target`. `source` must not be a VIP, so that it passes a closed gate.
@@ -40,19 +51,50 @@ pub fn probe(mac: Mac, source: Ipv6Addr, target: Ipv6Addr) -> [u8; FRAME_LEN] {
     let [.., a, b, c] = target.octets();
     // The solicited-node group of RFC 4291 section 2.7.1.
     let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
-    frame(mac, source, group, [SOLICITATION, 0], target, SOURCE_MAC_OPTION)
+    frame(
+        mac,
+        source,
+        group,
+        [SOLICITATION, 0],
+        target,
+        SOURCE_MAC_OPTION,
+    )
 }
 
 /// As [`probe`], sent only to `destination` (RFC 4861 section 7.3.1).
-pub fn unicast_probe(mac: Mac, source: Ipv6Addr, destination: Mac, target: Ipv6Addr) -> [u8; FRAME_LEN] {
-    let mut frame = frame(mac, source, target, [SOLICITATION, 0], target, SOURCE_MAC_OPTION);
+pub fn unicast_probe(
+    mac: Mac,
+    source: Ipv6Addr,
+    destination: Mac,
+    target: Ipv6Addr,
+) -> [u8; FRAME_LEN] {
+    let mut frame = frame(
+        mac,
+        source,
+        target,
+        [SOLICITATION, 0],
+        target,
+        SOURCE_MAC_OPTION,
+    );
     frame[..6].copy_from_slice(&destination);
     frame
 }
 
 /// As [`probe`], with `tag` as a nonce. It is sent to all nodes, because few hosts receive the target's own group.
-pub fn tagged_probe(mac: Mac, source: Ipv6Addr, target: Ipv6Addr, tag: Tag) -> [u8; TAGGED_FRAME_LEN] {
-    let untagged = frame(mac, source, ALL_NODES, [SOLICITATION, 0], target, SOURCE_MAC_OPTION);
+pub fn tagged_probe(
+    mac: Mac,
+    source: Ipv6Addr,
+    target: Ipv6Addr,
+    tag: Tag,
+) -> [u8; TAGGED_FRAME_LEN] {
+    let untagged = frame(
+        mac,
+        source,
+        ALL_NODES,
+        [SOLICITATION, 0],
+        target,
+        SOURCE_MAC_OPTION,
+    );
     let mut frame = [0; TAGGED_FRAME_LEN];
     frame.copy_from_slice(&[&untagged[..], &NONCE_HEADER, &tag].concat());
 
@@ -96,18 +138,36 @@ fn frame(
 /// Parses an Ethernet frame that holds a neighbour solicitation or advertisement. Returns `None` for other frames, for
 /// forwarded packets and for duplicate address detection, which has no source address.
 pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
-    let nonce = frame.get(FRAME_LEN..TAGGED_FRAME_LEN).and_then(|option| option.strip_prefix(&NONCE_HEADER));
+    let nonce = frame
+        .get(FRAME_LEN..TAGGED_FRAME_LEN)
+        .and_then(|option| option.strip_prefix(&NONCE_HEADER));
     let frame = frame.get(..ICMP_OFFSET + 24)?;
     let is_ndp = frame[12..14] == ETHERTYPE.to_be_bytes()
         && frame[14] >> 4 == 6
         && (frame[20], frame[21]) == (PROTOCOL, HOP_LIMIT)
         && matches!(frame[ICMP_OFFSET], SOLICITATION | ADVERTISEMENT);
-    let address_at = |offset: usize| frame[offset..].first_chunk::<16>().map(|octets| IpAddr::from(*octets));
-    let (sender, destination, target) = (address_at(22)?, address_at(38)?, address_at(ICMP_OFFSET + 8)?);
+    let address_at = |offset: usize| {
+        frame[offset..]
+            .first_chunk::<16>()
+            .map(|octets| IpAddr::from(*octets))
+    };
+    let (sender, destination, target) = (
+        address_at(22)?,
+        address_at(38)?,
+        address_at(ICMP_OFFSET + 8)?,
+    );
     let is_advertisement = frame[ICMP_OFFSET] == ADVERTISEMENT;
     let claimed = if is_advertisement { target } else { sender };
     let mac = frame[6..12].try_into().ok()?;
     let reply_to = (is_advertisement && !destination.is_multicast()).then_some(destination);
-    let tag = nonce.filter(|_| !is_advertisement).and_then(|nonce| nonce.try_into().ok());
-    (is_ndp && !sender.is_unspecified()).then_some(NeighbourMessage { sender, claimed, mac, reply_to, tag })
+    let tag = nonce
+        .filter(|_| !is_advertisement)
+        .and_then(|nonce| nonce.try_into().ok());
+    (is_ndp && !sender.is_unspecified()).then_some(NeighbourMessage {
+        sender,
+        claimed,
+        mac,
+        reply_to,
+        tag,
+    })
 }

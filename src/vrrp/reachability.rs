@@ -125,18 +125,29 @@ impl ReachabilityMonitor {
     }
 
     /// Replaces the hosts to probe. A search in progress continues with the hosts that are new.
-    pub fn set_targets(&mut self, ProbeTargets { mut hosts, local_macs }: ProbeTargets) {
+    pub fn set_targets(
+        &mut self,
+        ProbeTargets {
+            mut hosts,
+            local_macs,
+        }: ProbeTargets,
+    ) {
         if self.silent_rounds > 0 {
             hosts.sort_by_cached_key(|host| self.hosts.iter().position(|known| known == host));
         }
-        self.responder.take_if(|host| host.mac.is_some_and(|mac| local_macs.contains(&mac)));
+        self.responder
+            .take_if(|host| host.mac.is_some_and(|mac| local_macs.contains(&mac)));
         (self.hosts, self.local_macs) = (hosts.into(), local_macs);
     }
 
     /// Records an ARP or NDP packet from `address`, which must not be a VIP. `is_reply` marks a reply to this director.
     pub fn receive(&mut self, address: IpAddr, mac: Mac, is_reply: bool) {
         let mut from_peer = false;
-        for peer in self.peers.values_mut().filter(|peer| peer.address == Some(address)) {
+        for peer in self
+            .peers
+            .values_mut()
+            .filter(|peer| peer.address == Some(address))
+        {
             (from_peer, peer.ever_seen) = (true, true);
             if is_reply {
                 (peer.ever_replied, peer.replied_in_round) = (true, true);
@@ -154,7 +165,10 @@ impl ReachabilityMonitor {
             if is_reply && self.silent_rounds > 0 {
                 // The host may be a guest that the bridge has only just learned.
                 self.scan_requested = true;
-                self.responder = Some(Probe { address, mac: Some(mac) });
+                self.responder = Some(Probe {
+                    address,
+                    mac: Some(mac),
+                });
             }
         }
         if is_reply {
@@ -169,7 +183,10 @@ impl ReachabilityMonitor {
 
     /// Advances the timer and returns the probes to send.
     pub fn poll(&mut self, now: LeaseInstant) -> Vec<Probe> {
-        if !self.next_deadline().is_some_and(|deadline| now.reached(deadline)) {
+        if !self
+            .next_deadline()
+            .is_some_and(|deadline| now.reached(deadline))
+        {
             return Vec::new();
         }
         if std::mem::take(&mut self.round_open) {
@@ -190,12 +207,18 @@ impl ReachabilityMonitor {
 
     /// The report for a group that this director holds, or that has no holder.
     pub fn own_report(&self) -> LanReachability {
-        if self.is_silent() && self.expects_replies() { LanReachability::Isolated } else { LanReachability::Unknown }
+        if self.is_silent() && self.expects_replies() {
+            LanReachability::Isolated
+        } else {
+            LanReachability::Unknown
+        }
     }
 
     /// The report for a group that another director holds.
     pub fn standby_report(&self, group: StandbyView<'_>) -> LanReachability {
-        let Some(holder) = self.peers.get(&group.holder) else { return LanReachability::Unknown };
+        let Some(holder) = self.peers.get(&group.holder) else {
+            return LanReachability::Unknown;
+        };
         let advert_within = |limit| group.advert_age.is_some_and(|age| age < limit);
         // A holder behind a router never replies to probes.
         let adverts_only = !holder.ever_replied && advert_within(group.advert_interval * 3);
@@ -207,12 +230,19 @@ impl ReachabilityMonitor {
             };
         }
         if !holder.is_unreachable() {
-            return if holder.is_reachable() { LanReachability::Holder } else { LanReachability::Unknown };
+            return if holder.is_reachable() {
+                LanReachability::Holder
+            } else {
+                LanReachability::Unknown
+            };
         }
         if adverts_only {
             return LanReachability::AdvertsOnly;
         }
-        let reached = group.standbys.iter().filter(|port| self.peers.get(port).is_some_and(PeerState::is_reachable));
+        let reached = group
+            .standbys
+            .iter()
+            .filter(|port| self.peers.get(port).is_some_and(PeerState::is_reachable));
         let (this_side, directors) = (reached.count() + 1, group.standbys.len() + 2);
         if this_side * 2 > directors && !advert_within(RECENT_ADVERT) {
             LanReachability::Majority
@@ -243,7 +273,10 @@ impl ReachabilityMonitor {
 
     fn is_result_pending(&self) -> bool {
         match self.silent_rounds {
-            0 => self.peers.values().any(|peer| peer.missed_rounds > 0 && !peer.is_unreachable()),
+            0 => self
+                .peers
+                .values()
+                .any(|peer| peer.missed_rounds > 0 && !peer.is_unreachable()),
             rounds => rounds < FAST_SEARCH_ROUNDS,
         }
     }
@@ -253,10 +286,18 @@ impl ReachabilityMonitor {
             self.silent_rounds = self.silent_rounds.saturating_add(1);
         }
         let silent = self.is_silent();
-        for peer in self.peers.values_mut().filter(|peer| !peer.replied_in_round) {
+        for peer in self
+            .peers
+            .values_mut()
+            .filter(|peer| !peer.replied_in_round)
+        {
             peer.missed_rounds = peer.missed_rounds.saturating_add(1);
-            peer.confirmed_rounds =
-                if silent { 0 } else { peer.confirmed_rounds.saturating_add(self.replied_in_round.into()) };
+            peer.confirmed_rounds = if silent {
+                0
+            } else {
+                peer.confirmed_rounds
+                    .saturating_add(self.replied_in_round.into())
+            };
         }
     }
 
@@ -265,19 +306,30 @@ impl ReachabilityMonitor {
         let mut probes = Vec::new();
         for (port, peer) in &mut self.peers {
             peer.replied_in_round = false;
-            probes.extend(peer.address.map(|address| Probe { address, mac: port.mac }));
+            probes.extend(peer.address.map(|address| Probe {
+                address,
+                mac: port.mac,
+            }));
         }
         if self.peers.values().all(|peer| peer.missed_rounds > 0) {
             probes.extend(self.responder);
         }
-        let search_due =
-            self.silent_rounds < FAST_SEARCH_ROUNDS || self.silent_rounds.is_multiple_of(SLOW_SEARCH_PERIOD);
+        let search_due = self.silent_rounds < FAST_SEARCH_ROUNDS
+            || self.silent_rounds.is_multiple_of(SLOW_SEARCH_PERIOD);
         if self.silent_rounds > 0 && search_due {
             self.scan_requested = true;
-            for (queue, limit) in [(&mut self.hosts, HOSTS_PER_ROUND), (&mut self.observed_senders, 1)] {
+            for (queue, limit) in [
+                (&mut self.hosts, HOSTS_PER_ROUND),
+                (&mut self.observed_senders, 1),
+            ] {
                 queue.retain(|host| self.peers.values().all(|peer| peer.address != Some(*host)));
                 let count = limit.min(queue.len());
-                probes.extend(queue.iter().take(count).map(|&address| Probe { address, mac: None }));
+                probes.extend(
+                    queue
+                        .iter()
+                        .take(count)
+                        .map(|&address| Probe { address, mac: None }),
+                );
                 queue.rotate_left(count);
             }
             probes.dedup();

@@ -4,7 +4,9 @@
 //! cluster members the lease decides, so a member's advertisement never displaces a MASTER. External routers, such as
 //! keepalived hosts, are treated according to the RFC.
 
-pub use super::election::{Action, BackupState, Event, ExternalMaster, Parameters, State, StateKind, Status};
+pub use super::election::{
+    Action, BackupState, Event, ExternalMaster, Parameters, State, StateKind, Status,
+};
 
 use super::advert::Advert;
 use super::guard::Guard;
@@ -101,7 +103,10 @@ impl Router {
 
     /// Creates a router in [guard mode](super::guard), in INIT.
     pub fn new_guard(parameters: Parameters) -> Self {
-        Self { guard: Some(Guard::default()), ..Self::new(parameters) }
+        Self {
+            guard: Some(Guard::default()),
+            ..Self::new(parameters)
+        }
     }
 
     /// Whether the local keepalived runs the election.
@@ -139,7 +144,9 @@ impl Router {
     /// Lets the router enter the election without listening first, because the previous process has found no MASTER.
     /// That knowledge lasts for a master down interval, during which the router may still be in FAULT.
     pub fn skip_listening(&mut self, now: LeaseInstant) {
-        let Parameters { interval, timing, .. } = &self.parameters;
+        let Parameters {
+            interval, timing, ..
+        } = &self.parameters;
         self.skips_listening_until = now + *interval * u32::from(timing.down_timer_adverts);
     }
 
@@ -150,7 +157,8 @@ impl Router {
         }
         if let Some(guard) = &mut self.guard {
             self.received += u64::from(matches!(event, Event::AdvertisementReceived { .. }));
-            self.external_master = Guard::external_master(now, &self.parameters, &event).or(self.external_master);
+            self.external_master =
+                Guard::external_master(now, &self.parameters, &event).or(self.external_master);
             let (next, actions) = guard.transition(now, &self.parameters, self.state, &event);
             self.state = next;
             return actions;
@@ -158,9 +166,14 @@ impl Router {
         let before = self.requested_preemption();
         let input = self.classify(now, event);
         if input == Input::Start {
-            let Timing { startup_delay, delay_after_boot, .. } = self.parameters.timing;
+            let Timing {
+                startup_delay,
+                delay_after_boot,
+                ..
+            } = self.parameters.timing;
             // The clock that includes suspend is the system uptime.
-            self.startup_deadline = now + startup_delay.max(delay_after_boot.saturating_sub(now.to_parts().0));
+            self.startup_deadline =
+                now + startup_delay.max(delay_after_boot.saturating_sub(now.to_parts().0));
         }
         let (next, mut actions) = self.transition(now, input);
         if next.awaits_member() && !self.state.awaits_member() {
@@ -169,23 +182,33 @@ impl Router {
         self.state = next;
         if !self.parameters.advertises {
             actions.retain(|action| {
-                !matches!(action, Action::SendAdvert | Action::SendPriorityZero | Action::Announce(_))
+                !matches!(
+                    action,
+                    Action::SendAdvert | Action::SendPriorityZero | Action::Announce(_)
+                )
             });
             // No advertisement will start the delay, so it runs from the beginning of the candidacy.
             self.update_preempt_delay(now, self.is_candidate());
         }
         if !matches!(self.state, State::Backup { .. }) {
             self.preempt_delay = PreemptDelay::NotStarted;
-        } else if matches!(self.preempt_delay, PreemptDelay::Running(deadline) if now.reached(deadline)) {
+        } else if matches!(self.preempt_delay, PreemptDelay::Running(deadline) if now.reached(deadline))
+        {
             self.preempt_delay = PreemptDelay::Expired;
         }
         // The lease request includes the preemption flag, so repeat it when the flag changes.
         let after = self.requested_preemption();
-        if before.is_some() && after.is_some() && before != after && !actions.contains(&Action::RequestLease) {
+        if before.is_some()
+            && after.is_some()
+            && before != after
+            && !actions.contains(&Action::RequestLease)
+        {
             actions.push(Action::RequestLease);
         }
-        let adverts =
-            actions.iter().filter(|action| matches!(action, Action::SendAdvert | Action::SendPriorityZero)).count();
+        let adverts = actions
+            .iter()
+            .filter(|action| matches!(action, Action::SendAdvert | Action::SendPriorityZero))
+            .count();
         self.sent += u64::try_from(adverts).unwrap_or(0);
         actions
     }
@@ -194,7 +217,11 @@ impl Router {
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         match self.state {
             State::Backup { .. } if self.is_guard() => None,
-            State::Backup { substate: BackupState::Candidate, .. } | State::Master(_)
+            State::Backup {
+                substate: BackupState::Candidate,
+                ..
+            }
+            | State::Master(_)
                 if !self.parameters.advertises =>
             {
                 if let PreemptDelay::Running(deadline) = self.preempt_delay {
@@ -203,7 +230,10 @@ impl Router {
                     None
                 }
             }
-            State::Backup { master_down_deadline, .. } => match self.preempt_delay {
+            State::Backup {
+                master_down_deadline,
+                ..
+            } => match self.preempt_delay {
                 PreemptDelay::Running(deadline) => Some(deadline.earlier(master_down_deadline)),
                 PreemptDelay::NotStarted | PreemptDelay::Expired => Some(master_down_deadline),
             },
@@ -219,7 +249,15 @@ impl Router {
 
     /// The current state and counters.
     pub fn status(&self) -> Status {
-        let Self { state, sent, received, ignored, advertised_at, external_master, .. } = *self;
+        let Self {
+            state,
+            sent,
+            received,
+            ignored,
+            advertised_at,
+            external_master,
+            ..
+        } = *self;
         let (candidate, preempts) = (self.is_candidate(), self.preempts());
         let preempt_delay_pending =
             !preempts && self.parameters.preempt && self.preempt_delay == PreemptDelay::NotStarted;
@@ -257,7 +295,8 @@ impl Router {
             // The address owner always preempts (RFC 9568 section 6.1).
             return true;
         }
-        let delayed = self.preempt_delay != PreemptDelay::Expired && !self.parameters.timing.preempt_delay.is_zero();
+        let delayed = self.preempt_delay != PreemptDelay::Expired
+            && !self.parameters.timing.preempt_delay.is_zero();
         // The delay protects a running MASTER, so it applies only in BACKUP.
         self.parameters.preempt && !(delayed && matches!(self.state, State::Backup { .. }))
     }
@@ -267,7 +306,9 @@ impl Router {
         let delay = self.parameters.timing.preempt_delay;
         self.preempt_delay = match (lower, self.preempt_delay) {
             (false, _) => PreemptDelay::NotStarted,
-            (true, PreemptDelay::NotStarted) if !delay.is_zero() => PreemptDelay::Running(now + delay),
+            (true, PreemptDelay::NotStarted) if !delay.is_zero() => {
+                PreemptDelay::Running(now + delay)
+            }
             (true, preempt_delay) => preempt_delay,
         };
     }
@@ -283,11 +324,17 @@ impl Router {
             Event::LinkUp => Input::LinkUp,
             Event::Stop => Input::Stop,
             Event::Announce => Input::Announce,
-            Event::HolderConfirmed { holder, source } if self.is_last_master(now, holder, source) => {
+            Event::HolderConfirmed { holder, source }
+                if self.is_last_master(now, holder, source) =>
+            {
                 Input::HolderConfirmed
             }
             Event::HolderConfirmed { .. } | Event::KeepalivedMaster(_) => Input::Ignored,
-            Event::AdvertisementReceived { advert, source, member } => {
+            Event::AdvertisementReceived {
+                advert,
+                source,
+                member,
+            } => {
                 self.received += 1;
                 let lower = self.is_lower(&advert, source);
                 match (member, advert.priority) {
@@ -303,11 +350,22 @@ impl Router {
     }
 
     /// Whether no other router can have become MASTER after `holder`.
-    fn is_last_master(&self, now: LeaseInstant, holder: ConfirmedHolder, source: Option<IpAddr>) -> bool {
+    fn is_last_master(
+        &self,
+        now: LeaseInstant,
+        holder: ConfirmedHolder,
+        source: Option<IpAddr>,
+    ) -> bool {
         if holder.age > now.since(self.listening_since) {
             return false;
         }
-        let State::Backup { substate: BackupState::Following(master), .. } = self.state else { return true };
+        let State::Backup {
+            substate: BackupState::Following(master),
+            ..
+        } = self.state
+        else {
+            return true;
+        };
         match source {
             Some(source) => source == master,
             // The advertisement arrived before gossip delivered the holder's address.
@@ -322,16 +380,26 @@ impl Router {
     /// Whether this router takes precedence over the sender. With equal priorities, a BACKUP does not preempt
     /// (RFC 9568 section 6.4.2), and of two MASTERs the higher address wins (section 6.4.3).
     fn is_lower(&self, advert: &Advert, source: IpAddr) -> bool {
-        let Parameters { priority, source: local, .. } = self.parameters;
+        let Parameters {
+            priority,
+            source: local,
+            ..
+        } = self.parameters;
         advert.priority < priority
-            || advert.priority == priority && source < local && matches!(self.state, State::Master(_))
+            || advert.priority == priority
+                && source < local
+                && matches!(self.state, State::Master(_))
     }
 
     fn classify_external(&mut self, now: LeaseInstant, advert: &Advert, source: IpAddr) -> Input {
         let accepted = self.parameters.legacy_peers.accepts(source);
         if advert.priority > 0 {
-            self.external_master =
-                Some(ExternalMaster { source, priority: advert.priority, accepted, received_at: now });
+            self.external_master = Some(ExternalMaster {
+                source,
+                priority: advert.priority,
+                accepted,
+                received_at: now,
+            });
         }
         // A packet with the local source address was looped back or forged.
         if !accepted || source == self.parameters.source {
@@ -343,70 +411,153 @@ impl Router {
         }
         let lower = self.is_lower(advert, source);
         self.update_preempt_delay(now, lower);
-        if lower { Input::Lower(advert.interval, source) } else { Input::Higher(advert.interval, source) }
+        if lower {
+            Input::Lower(advert.interval, source)
+        } else {
+            Input::Higher(advert.interval, source)
+        }
     }
 
     /// Returns the next state and the actions. The tests list every pair of state and event as a table.
     fn transition(&self, now: LeaseInstant, input: Input) -> (State, Vec<Action>) {
         use {Action::*, BackupState::*, Input as I, State::*};
         let timing = &self.parameters.timing;
-        let withdraw = || if self.is_candidate() { vec![WithdrawRequest] } else { vec![] };
-        let request = || if self.is_candidate() { vec![] } else { vec![RequestLease] };
+        let withdraw = || {
+            if self.is_candidate() {
+                vec![WithdrawRequest]
+            } else {
+                vec![]
+            }
+        };
+        let request = || {
+            if self.is_candidate() {
+                vec![]
+            } else {
+                vec![RequestLease]
+            }
+        };
         let unchanged = (self.state, vec![]);
         match (self.state, input) {
             (Init, I::Start) | (Fault { .. }, I::LinkUp) => self.start(now),
-            (Init, I::Resume) if !self.parameters.advertises => {
-                (self.backup(now, self.parameters.interval, Candidate), vec![RequestLease])
-            }
+            (Init, I::Resume) if !self.parameters.advertises => (
+                self.backup(now, self.parameters.interval, Candidate),
+                vec![RequestLease],
+            ),
             (Init, I::Resume) => (Claiming, vec![RequestLease]),
 
-            (Backup { master_down_deadline, .. }, I::Tick) if !now.reached(master_down_deadline) => unchanged,
-            (Backup { substate: StartupDelay, .. }, I::Tick) => self.start(now),
+            (
+                Backup {
+                    master_down_deadline,
+                    ..
+                },
+                I::Tick,
+            ) if !now.reached(master_down_deadline) => unchanged,
+            (
+                Backup {
+                    substate: StartupDelay,
+                    ..
+                },
+                I::Tick,
+            ) => self.start(now),
             (Backup { .. }, I::Tick) if !self.parameters.advertises => unchanged,
             (Backup { .. }, I::Tick) => (Claiming, vec![RequestLease]),
-            (Backup { substate: Candidate, .. } | Claiming, I::Granted) => {
-                self.send_due(now, Schedule::start(now, &timing.garp))
-            }
+            (
+                Backup {
+                    substate: Candidate,
+                    ..
+                }
+                | Claiming,
+                I::Granted,
+            ) => self.send_due(now, Schedule::start(now, &timing.garp)),
             // The grant raced with the withdrawal of the request.
             (Init | Backup { .. } | Fault { .. }, I::Granted) => (self.state, vec![ReleaseLease]),
-            (Backup { .. } | Claiming, I::LinkDown) => (Fault { resign_pending: false }, withdraw()),
+            (Backup { .. } | Claiming, I::LinkDown) => (
+                Fault {
+                    resign_pending: false,
+                },
+                withdraw(),
+            ),
             (Backup { .. } | Claiming | Fault { .. }, I::Stop) => (Init, withdraw()),
-            (Backup { substate: StartupDelay, .. }, _) => unchanged,
+            (
+                Backup {
+                    substate: StartupDelay,
+                    ..
+                },
+                _,
+            ) => unchanged,
 
             // While an external router is MASTER, advertisements from members are ignored.
-            (Backup { substate: Following(master), .. }, I::Member(_, source) | I::MemberResigned(_, source))
-                if master != source =>
-            {
-                unchanged
+            (
+                Backup {
+                    substate: Following(master),
+                    ..
+                },
+                I::Member(_, source) | I::MemberResigned(_, source),
+            ) if master != source => unchanged,
+            (
+                Backup {
+                    master_down_deadline,
+                    ..
+                },
+                I::HolderConfirmed,
+            ) => (
+                Backup {
+                    master_down_deadline,
+                    substate: Candidate,
+                },
+                request(),
+            ),
+            (Backup { .. } | Claiming, I::Member(interval, _)) => {
+                (self.backup(now, interval, Candidate), request())
             }
-            (Backup { master_down_deadline, .. }, I::HolderConfirmed) => {
-                (Backup { master_down_deadline, substate: Candidate }, request())
-            }
-            (Backup { .. } | Claiming, I::Member(interval, _)) => (self.backup(now, interval, Candidate), request()),
-            (Backup { .. }, I::MemberResigned(interval, _)) => {
-                (self.backup_after_resign(now, interval, Candidate), request())
-            }
+            (Backup { .. }, I::MemberResigned(interval, _)) => (
+                self.backup_after_resign(now, interval, Candidate),
+                request(),
+            ),
             (Backup { .. } | Claiming, I::Lower(..)) if self.preempts() => unchanged,
-            (Backup { .. } | Claiming, I::Higher(interval, source) | I::Lower(interval, source)) => {
-                (self.backup(now, interval, Following(source)), withdraw())
-            }
+            (
+                Backup { .. } | Claiming,
+                I::Higher(interval, source) | I::Lower(interval, source),
+            ) => (self.backup(now, interval, Following(source)), withdraw()),
             (Backup { substate, .. }, I::Resigned(interval)) => {
                 (self.backup_after_resign(now, interval, substate), vec![])
             }
 
             (Master(schedule), I::Tick) => self.send_due(now, schedule),
-            (Master(schedule), I::Lower(..) | I::Announce | I::Resigned(_) | I::MemberResigned(..)) => {
-                self.respond(now, schedule, input)
-            }
+            (
+                Master(schedule),
+                I::Lower(..) | I::Announce | I::Resigned(_) | I::MemberResigned(..),
+            ) => self.respond(now, schedule, input),
             // Like keepalived, yield without sending priority 0, to which the new MASTER would have to respond.
             (Master(_), I::Higher(interval, source)) => {
                 let final_advert = timing.higher_prio_send_advert.then_some(SendAdvert);
-                let actions = final_advert.into_iter().chain([WithdrawRequest, ReleaseLease]).collect();
+                let actions = final_advert
+                    .into_iter()
+                    .chain([WithdrawRequest, ReleaseLease])
+                    .collect();
                 (self.backup(now, interval, Following(source)), actions)
             }
-            (Master(_), I::Revoked) => (self.backup(now, self.parameters.interval, Candidate), vec![SendPriorityZero]),
-            (Master(_), I::LinkDown) => (Fault { resign_pending: true }, vec![WithdrawRequest, ReleaseLease]),
-            (Fault { resign_pending: true }, I::Revoked) => (Fault { resign_pending: false }, vec![SendPriorityZero]),
+            (Master(_), I::Revoked) => (
+                self.backup(now, self.parameters.interval, Candidate),
+                vec![SendPriorityZero],
+            ),
+            (Master(_), I::LinkDown) => (
+                Fault {
+                    resign_pending: true,
+                },
+                vec![WithdrawRequest, ReleaseLease],
+            ),
+            (
+                Fault {
+                    resign_pending: true,
+                },
+                I::Revoked,
+            ) => (
+                Fault {
+                    resign_pending: false,
+                },
+                vec![SendPriorityZero],
+            ),
             // Release first: a peer may serve the VIPs as soon as it receives priority 0.
             (Master(_), I::Stop) => (Init, vec![WithdrawRequest, ReleaseLease, SendPriorityZero]),
 
@@ -422,32 +573,62 @@ impl Router {
     fn start(&self, now: LeaseInstant) -> (State, Vec<Action>) {
         if !now.reached(self.startup_deadline) {
             let substate = BackupState::StartupDelay;
-            return (State::Backup { master_down_deadline: self.startup_deadline, substate }, vec![]);
+            return (
+                State::Backup {
+                    master_down_deadline: self.startup_deadline,
+                    substate,
+                },
+                vec![],
+            );
         }
         if !self.parameters.advertises {
-            return (self.backup(now, self.parameters.interval, BackupState::Candidate), vec![Action::RequestLease]);
+            return (
+                self.backup(now, self.parameters.interval, BackupState::Candidate),
+                vec![Action::RequestLease],
+            );
         }
         let has_listened = !now.reached(self.skips_listening_until);
-        if self.parameters.priority == OWNER_PRIORITY || self.parameters.legacy_peers.is_empty() || has_listened {
-            let delayed = self.parameters.priority != OWNER_PRIORITY && !self.parameters.timing.preempt_delay.is_zero();
+        if self.parameters.priority == OWNER_PRIORITY
+            || self.parameters.legacy_peers.is_empty()
+            || has_listened
+        {
+            let delayed = self.parameters.priority != OWNER_PRIORITY
+                && !self.parameters.timing.preempt_delay.is_zero();
             // With a preempt delay, stay in BACKUP: that takes a free lease but does not displace its holder.
             let candidate = self.backup(now, self.parameters.interval, BackupState::Candidate);
-            return (if delayed { candidate } else { State::Claiming }, vec![Action::RequestLease]);
+            return (
+                if delayed { candidate } else { State::Claiming },
+                vec![Action::RequestLease],
+            );
         }
-        (self.backup(now, self.parameters.interval, BackupState::Listening), vec![])
+        (
+            self.backup(now, self.parameters.interval, BackupState::Listening),
+            vec![],
+        )
     }
 
     /// BACKUP with the timer set to the master down interval. `interval` is the MASTER's advertisement interval.
     fn backup(&self, now: LeaseInstant, interval: Duration, substate: BackupState) -> State {
         let interval = self.adopted_interval(interval);
         let missed_adverts = interval * u32::from(self.parameters.timing.down_timer_adverts);
-        State::Backup { master_down_deadline: now + missed_adverts + self.skew_time(interval), substate }
+        State::Backup {
+            master_down_deadline: now + missed_adverts + self.skew_time(interval),
+            substate,
+        }
     }
 
     /// BACKUP with the timer set to the skew time, so that the highest priority takes over first.
-    fn backup_after_resign(&self, now: LeaseInstant, interval: Duration, substate: BackupState) -> State {
+    fn backup_after_resign(
+        &self,
+        now: LeaseInstant,
+        interval: Duration,
+        substate: BackupState,
+    ) -> State {
         let interval = self.adopted_interval(interval);
-        State::Backup { master_down_deadline: now + self.skew_time(interval), substate }
+        State::Backup {
+            master_down_deadline: now + self.skew_time(interval),
+            substate,
+        }
     }
 
     fn adopted_interval(&self, interval: Duration) -> Duration {
@@ -464,8 +645,17 @@ impl Router {
     }
 
     /// Reasserts MASTER with an advertisement, and with announcements if neighbour caches may be wrong.
-    fn respond(&self, now: LeaseInstant, mut schedule: Schedule, input: Input) -> (State, Vec<Action>) {
-        let Timing { garp, lower_prio_no_advert, .. } = self.parameters.timing;
+    fn respond(
+        &self,
+        now: LeaseInstant,
+        mut schedule: Schedule,
+        input: Input,
+    ) -> (State, Vec<Action>) {
+        let Timing {
+            garp,
+            lower_prio_no_advert,
+            ..
+        } = self.parameters.timing;
         let lower = matches!(input, Input::Lower(..));
         if !(lower && lower_prio_no_advert) {
             schedule.advertise_soon(now);
@@ -479,8 +669,12 @@ impl Router {
     }
 
     fn send_due(&self, now: LeaseInstant, mut schedule: Schedule) -> (State, Vec<Action>) {
-        let Due { advert, burst } = schedule.take_due(now, self.parameters.interval, &self.parameters.timing.garp);
-        let actions = advert.then_some(Action::SendAdvert).into_iter().chain(burst.map(Action::Announce));
+        let Due { advert, burst } =
+            schedule.take_due(now, self.parameters.interval, &self.parameters.timing.garp);
+        let actions = advert
+            .then_some(Action::SendAdvert)
+            .into_iter()
+            .chain(burst.map(Action::Announce));
         (State::Master(schedule), actions.collect())
     }
 }

@@ -41,7 +41,11 @@ struct Burst {
 impl Burst {
     /// Schedules a burst, and a second one unless `repeat_delay` is zero.
     fn new(at: LeaseInstant, rounds: u8, repeat_delay: Duration) -> Self {
-        Self { at, rounds, follow_up: (!repeat_delay.is_zero()).then_some((at + repeat_delay, rounds)) }
+        Self {
+            at,
+            rounds,
+            follow_up: (!repeat_delay.is_zero()).then_some((at + repeat_delay, rounds)),
+        }
     }
 }
 
@@ -59,12 +63,20 @@ impl Schedule {
     pub fn start(now: LeaseInstant, garp: &Garp) -> Self {
         let burst = (garp.repeat > 0).then_some(Burst::new(now, garp.repeat, garp.delay));
         let burst_holdoff = now + MIN_RESPONSE_GAP;
-        Self { advertise_at: now, advert_holdoff: burst_holdoff, burst, burst_holdoff, gap: MIN_RESPONSE_GAP }
+        Self {
+            advertise_at: now,
+            advert_holdoff: burst_holdoff,
+            burst,
+            burst_holdoff,
+            gap: MIN_RESPONSE_GAP,
+        }
     }
 
     /// When to call [`Self::take_due`].
     pub fn next_deadline(&self) -> LeaseInstant {
-        self.burst.map_or(self.advertise_at, |burst| burst.at.earlier(self.advertise_at))
+        self.burst.map_or(self.advertise_at, |burst| {
+            burst.at.earlier(self.advertise_at)
+        })
     }
 
     /// Returns the packets that are due and advances the timers.
@@ -73,20 +85,43 @@ impl Schedule {
         if advert {
             // Keep the phase of the previous deadline, so that a late wake-up causes no drift and no synchronisation.
             let next = (now + interval).round_down(self.advertise_at, interval);
-            self.advertise_at = next.round_down(LeaseInstant::default(), batch_granularity(interval));
+            self.advertise_at =
+                next.round_down(LeaseInstant::default(), batch_granularity(interval));
         }
-        let Some(burst) = self.burst.filter(|burst| now.reached(burst.at)) else { return Due { advert, burst: None } };
-        let refresh = (!garp.refresh.is_zero()).then_some((now + garp.refresh, garp.refresh_repeat));
-        let next = burst.follow_up.or(refresh).filter(|(_, rounds)| *rounds > 0);
-        self.burst = next.map(|(at, rounds)| Burst { at, rounds, follow_up: None });
-        Due { advert, burst: Some(burst.rounds) }
+        let Some(burst) = self.burst.filter(|burst| now.reached(burst.at)) else {
+            return Due {
+                advert,
+                burst: None,
+            };
+        };
+        let refresh =
+            (!garp.refresh.is_zero()).then_some((now + garp.refresh, garp.refresh_repeat));
+        let next = burst
+            .follow_up
+            .or(refresh)
+            .filter(|(_, rounds)| *rounds > 0);
+        self.burst = next.map(|(at, rounds)| Burst {
+            at,
+            rounds,
+            follow_up: None,
+        });
+        Due {
+            advert,
+            burst: Some(burst.rounds),
+        }
     }
 
     /// Schedules an advertisement as early as [`MIN_RESPONSE_GAP`] allows. Pending requests are merged.
     pub fn advertise_soon(&mut self, now: LeaseInstant) {
-        let at = if now.reached(self.advert_holdoff) { now } else { self.advert_holdoff };
+        let at = if now.reached(self.advert_holdoff) {
+            now
+        } else {
+            self.advert_holdoff
+        };
         self.advertise_at = at.earlier(self.advertise_at);
-        self.advert_holdoff = self.advert_holdoff.later(self.advertise_at + MIN_RESPONSE_GAP);
+        self.advert_holdoff = self
+            .advert_holdoff
+            .later(self.advertise_at + MIN_RESPONSE_GAP);
     }
 
     /// Schedules a burst as early as the backoff allows. A request during the backoff doubles it.
@@ -100,7 +135,9 @@ impl Schedule {
         };
         if rounds > 0 && self.burst.is_none_or(|burst| !at.reached(burst.at)) {
             let mut burst = Burst::new(at, rounds, repeat_delay);
-            burst.follow_up = burst.follow_up.or(self.burst.map(|later| (later.at, later.rounds)));
+            burst.follow_up = burst
+                .follow_up
+                .or(self.burst.map(|later| (later.at, later.rounds)));
             self.burst = Some(burst);
             (self.burst_holdoff, self.gap) = (at + gap, gap);
         }
@@ -118,7 +155,12 @@ mod tests {
     }
 
     /// Polls every millisecond. Returns the times of the advertisements and of the bursts.
-    fn run(schedule: &mut Schedule, from: u64, to: u64, responds: impl Fn(u64) -> bool) -> (Vec<u64>, Vec<u64>) {
+    fn run(
+        schedule: &mut Schedule,
+        from: u64,
+        to: u64,
+        responds: impl Fn(u64) -> bool,
+    ) -> (Vec<u64>, Vec<u64>) {
         let (mut adverts, mut bursts) = (vec![], vec![]);
         for ms in from..to {
             if responds(ms) {
@@ -134,43 +176,70 @@ mod tests {
 
     #[test]
     fn default_bursts_at_start_after_five_seconds_and_every_minute() {
-        let (adverts, bursts) = run(&mut Schedule::start(at(0), &Garp::default()), 0, 130_000, |_| false);
+        let (adverts, bursts) = run(
+            &mut Schedule::start(at(0), &Garp::default()),
+            0,
+            130_000,
+            |_| false,
+        );
         assert_eq!(bursts, [0, 5_000, 65_000, 125_000]);
         assert_eq!(adverts, (0..130).map(|s| s * 1000).collect::<Vec<_>>());
     }
 
     #[test]
     fn adverts_are_aligned_for_batching_and_never_late() {
-        for (started, adverts) in
-            [(1_234, [1_234, 2_230, 3_230]), (1_239, [1_239, 2_230, 3_230]), (1_240, [1_240, 2_240, 3_240])]
-        {
+        for (started, adverts) in [
+            (1_234, [1_234, 2_230, 3_230]),
+            (1_239, [1_239, 2_230, 3_230]),
+            (1_240, [1_240, 2_240, 3_240]),
+        ] {
             let schedule = Schedule::start(at(started), &Garp::default());
-            assert_eq!(run(&mut schedule.clone(), started, 4_000, |_| false).0, adverts);
+            assert_eq!(
+                run(&mut schedule.clone(), started, 4_000, |_| false).0,
+                adverts
+            );
         }
     }
 
     #[test]
     fn flood_limits_adverts_and_backs_off_bursts() {
         let schedule = Schedule::start(at(0), &Garp::default());
-        let (adverts, bursts) = run(&mut schedule.clone(), 0, 10_000, |ms| (2_000..3_000).contains(&ms));
-        assert_eq!(adverts[..8], [0, 1_000, 2_000, 2_250, 2_500, 2_750, 3_000, 4_000]);
+        let (adverts, bursts) = run(&mut schedule.clone(), 0, 10_000, |ms| {
+            (2_000..3_000).contains(&ms)
+        });
+        assert_eq!(
+            adverts[..8],
+            [0, 1_000, 2_000, 2_250, 2_500, 2_750, 3_000, 4_000]
+        );
         // The last packet of the flood also causes a burst and its repetition.
         assert_eq!(bursts, [0, 2_000, 2_250, 2_750, 3_750, 8_750]);
         let (_, bursts) = run(&mut schedule.clone(), 0, 60_000, |_| true);
-        let expected = [0, 250, 750, 1_750, 3_750, 7_750, 12_750, 15_750, 20_750, 23_750, 28_750, 31_750];
+        let expected = [
+            0, 250, 750, 1_750, 3_750, 7_750, 12_750, 15_750, 20_750, 23_750, 28_750, 31_750,
+        ];
         assert_eq!(bursts[..12], expected);
     }
 
     #[test]
     fn one_response_per_second_causes_no_backoff() {
-        let (_, bursts) = run(&mut Schedule::start(at(0), &Garp::default()), 0, 5_000, |ms| ms % 1_000 == 500);
+        let (_, bursts) = run(
+            &mut Schedule::start(at(0), &Garp::default()),
+            0,
+            5_000,
+            |ms| ms % 1_000 == 500,
+        );
         assert_eq!(bursts, [0, 500, 1_500, 2_500, 3_500, 4_500]);
     }
 
     #[test]
     fn disabled_bursts_are_not_sent() {
         let zero = Duration::ZERO;
-        let once = Garp { repeat: 1, delay: zero, refresh: zero, ..Garp::default() };
+        let once = Garp {
+            repeat: 1,
+            delay: zero,
+            refresh: zero,
+            ..Garp::default()
+        };
         let mut schedule = Schedule::start(at(0), &once);
         assert_eq!(schedule.take_due(at(0), INTERVAL, &once).burst, Some(1));
         for ms in 1..200_000 {
@@ -189,9 +258,22 @@ mod tests {
             if ms == 1_000 {
                 schedule.announce_soon(at(ms), 1, Duration::ZERO);
             }
-            bursts.extend(schedule.take_due(at(ms), INTERVAL, &garp).burst.map(|rounds| (ms, rounds)));
+            bursts.extend(
+                schedule
+                    .take_due(at(ms), INTERVAL, &garp)
+                    .burst
+                    .map(|rounds| (ms, rounds)),
+            );
         }
-        assert_eq!(bursts, [(0, garp.repeat), (1_000, 1), (5_000, garp.repeat), (65_000, garp.refresh_repeat)]);
+        assert_eq!(
+            bursts,
+            [
+                (0, garp.repeat),
+                (1_000, 1),
+                (5_000, garp.repeat),
+                (65_000, garp.refresh_repeat)
+            ]
+        );
     }
 
     #[test]

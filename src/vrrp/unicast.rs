@@ -30,19 +30,30 @@ pub struct Peer {
 impl From<IpAddr> for Peer {
     /// Accepts any TTL.
     fn from(address: IpAddr) -> Self {
-        Self { address, min_ttl: 0, max_ttl: u8::MAX }
+        Self {
+            address,
+            min_ttl: 0,
+            max_ttl: u8::MAX,
+        }
     }
 }
 
 impl Unicast {
     /// Creates settings that check the source address and send with TTL 255.
     pub fn new(peers: impl IntoIterator<Item = Peer>) -> Self {
-        Self { peers: peers.into_iter().collect(), check_source: true, ttl: TTL }
+        Self {
+            peers: peers.into_iter().collect(),
+            check_source: true,
+            ttl: TTL,
+        }
     }
 
     /// The addresses of all peers except `source`.
     pub fn destinations(&self, source: IpAddr) -> impl Iterator<Item = IpAddr> {
-        self.peers.iter().map(|peer| peer.address).filter(move |peer| *peer != source)
+        self.peers
+            .iter()
+            .map(|peer| peer.address)
+            .filter(move |peer| *peer != source)
     }
 }
 
@@ -53,6 +64,11 @@ mod tests {
     #[test]
     fn own_address_is_not_a_destination() {
         let unicast = Unicast::new([2, 3].map(|last| Peer::from(IpAddr::from([10, 0, 0, last]))));
-        assert_eq!(unicast.destinations([10, 0, 0, 2].into()).collect::<Vec<_>>(), [IpAddr::from([10, 0, 0, 3])]);
+        assert_eq!(
+            unicast
+                .destinations([10, 0, 0, 2].into())
+                .collect::<Vec<_>>(),
+            [IpAddr::from([10, 0, 0, 3])]
+        );
     }
 }

@@ -53,18 +53,31 @@ fn measure(options: &Options, testbed: &Testbed) -> Result<()> {
     let daemon = testbed.daemon()?;
     let before = testbed.snapshot()?;
     let start = Instant::now();
-    println!("\nmemory of lb1 before the load: {} MiB", memory_kib(daemon)? >> 10);
+    println!(
+        "\nmemory of lb1 before the load: {} MiB",
+        memory_kib(daemon)? >> 10
+    );
     println!("round   peak, MiB   after, MiB   CPU, % of a core");
     let mut stats = BTreeMap::new();
     let mut memory_after = Vec::new();
     for round in 1..=options.rounds {
         let (round_start, cpu_before) = (Instant::now(), daemon.cpu_time());
-        let load = Load { size: options.size, clients: options.clients, end: round_start + *options.load };
-        let peak = track_peak_memory(daemon, || testbed.host().netns().run(|| load.run(&mut stats)))?;
+        let load = Load {
+            size: options.size,
+            clients: options.clients,
+            end: round_start + *options.load,
+        };
+        let peak = track_peak_memory(daemon, || {
+            testbed.host().netns().run(|| load.run(&mut stats))
+        })?;
         let cpu = (daemon.cpu_time() - cpu_before).div_duration_f64(round_start.elapsed()) * 100.0;
         sleep(*options.rest);
         let after = memory_kib(daemon)?;
-        println!("{round:>5}   {:>9}   {:>10}   {cpu:>16.0}", peak >> 10, after >> 10);
+        println!(
+            "{round:>5}   {:>9}   {:>10}   {cpu:>16.0}",
+            peak >> 10,
+            after >> 10
+        );
         memory_after.push(after);
     }
     print_response_times(&mut stats);
@@ -82,13 +95,27 @@ fn print_response_times(stats: &mut BTreeMap<Route, RouteStats>) {
         "\n{:26} {:>9} {:>7} {:>8} {:>11} {:>8} {:>8}",
         "route", "requests", "failed", "KiB", "median, ms", "p99", "max"
     );
-    for (route, RouteStats { times, bytes, errors }) in stats.iter_mut() {
+    for (
+        route,
+        RouteStats {
+            times,
+            bytes,
+            errors,
+        },
+    ) in stats.iter_mut()
+    {
         times.sort_unstable();
-        let [median, p99, max] = [50, 99, 100]
-            .map(|percent| times.get(times.len().saturating_sub(1) * percent / 100).map_or(0, Duration::as_millis));
+        let [median, p99, max] = [50, 99, 100].map(|percent| {
+            times
+                .get(times.len().saturating_sub(1) * percent / 100)
+                .map_or(0, Duration::as_millis)
+        });
         let (requests, failed) = (times.len() + errors.len(), errors.len());
         let kib = (*bytes / times.len().max(1) as u64) >> 10;
-        println!("{:26} {requests:>9} {failed:>7} {kib:>8} {median:>11} {p99:>8} {max:>8}", route.to_string());
+        println!(
+            "{:26} {requests:>9} {failed:>7} {kib:>8} {median:>11} {p99:>8} {max:>8}",
+            route.to_string()
+        );
     }
     for (route, stats) in stats {
         if let Some(error) = stats.errors.first() {
@@ -102,9 +129,16 @@ fn verify_stability(testbed: &Testbed, before: &Snapshot, start: Instant) -> Res
     let after = testbed.snapshot()?;
     let elections = after.cluster.term - before.cluster.term;
     let vips = || before.vips.iter().zip(&after.vips);
-    let lost_leases = vips().filter(|(before, after)| before.token != after.token).count();
-    let transfers = vips().filter(|(before, after)| before.holder != after.holder).count();
-    println!("\nelections: {elections} (term {} to {})", before.cluster.term, after.cluster.term);
+    let lost_leases = vips()
+        .filter(|(before, after)| before.token != after.token)
+        .count();
+    let transfers = vips()
+        .filter(|(before, after)| before.holder != after.holder)
+        .count();
+    println!(
+        "\nelections: {elections} (term {} to {})",
+        before.cluster.term, after.cluster.term
+    );
     println!("lost leases: {lost_leases}");
     println!("VIP transfers: {transfers}");
     let observer = testbed.observer();
@@ -113,16 +147,31 @@ fn verify_stability(testbed: &Testbed, before: &Snapshot, start: Instant) -> Res
         observer.longest_gap(start, Instant::now())
     );
     ensure!(elections == 0, "the load caused an election");
-    ensure!(lost_leases == 0 && transfers == 0, "the load caused a lost lease");
-    ensure!(observer.owned_since("lb1", start), "lb1 did not answer for the first VIP throughout the load");
+    ensure!(
+        lost_leases == 0 && transfers == 0,
+        "the load caused a lost lease"
+    );
+    ensure!(
+        observer.owned_since("lb1", start),
+        "lb1 did not answer for the first VIP throughout the load"
+    );
     Ok(())
 }
 
 /// The first round fills caches and starts threads, so it is the baseline.
 fn verify_memory(after_rounds: &[u64]) -> Result<()> {
-    let (first, last) = after_rounds.first().zip(after_rounds.last()).context("no round has run")?;
-    println!("memory growth from the first round to the last: {:+.1} %", (*last as f64 / *first as f64 - 1.0) * 100.0);
-    ensure!(last * 100 <= first * (100 + MAX_GROWTH_PERCENT), "the memory grew by more than {MAX_GROWTH_PERCENT} %");
+    let (first, last) = after_rounds
+        .first()
+        .zip(after_rounds.last())
+        .context("no round has run")?;
+    println!(
+        "memory growth from the first round to the last: {:+.1} %",
+        (*last as f64 / *first as f64 - 1.0) * 100.0
+    );
+    ensure!(
+        last * 100 <= first * (100 + MAX_GROWTH_PERCENT),
+        "the memory grew by more than {MAX_GROWTH_PERCENT} %"
+    );
     Ok(())
 }
 
@@ -135,7 +184,11 @@ fn track_peak_memory(daemon: &Process, work: impl FnOnce() -> Result<()> + Send)
             peak = peak.max(memory_kib(daemon)?);
             sleep(MEMORY_SAMPLE_INTERVAL);
         }
-        worker.join().ok().context("the load generator panicked")?.map(|()| peak)
+        worker
+            .join()
+            .ok()
+            .context("the load generator panicked")?
+            .map(|()| peak)
     })
 }
 

@@ -54,7 +54,10 @@ pub fn run(options: &Options) -> Result<()> {
     let mut failed = Vec::new();
     for (&situation, comparison) in selected.iter().zip(play_all(&selected, options.jobs)) {
         match comparison {
-            Some(comparison) => rows.push(Row { situation, comparison }),
+            Some(comparison) => rows.push(Row {
+                situation,
+                comparison,
+            }),
             None => failed.push(situation.name),
         }
     }
@@ -65,7 +68,11 @@ pub fn run(options: &Options) -> Result<()> {
         table::publish(rows)?;
     }
 
-    ensure!(failed.is_empty(), "these rows ended with an error: {}", failed.join(", "));
+    ensure!(
+        failed.is_empty(),
+        "these rows ended with an error: {}",
+        failed.join(", ")
+    );
     Ok(())
 }
 
@@ -80,11 +87,15 @@ fn select(patterns: &[String]) -> Result<Vec<&'static Situation>> {
     };
     for pattern in patterns {
         let is_known = situations::all().any(|situation| matches(pattern, situation));
-        ensure!(is_known, "no row matches `{pattern}`; --list prints the names");
+        ensure!(
+            is_known,
+            "no row matches `{pattern}`; --list prints the names"
+        );
     }
 
-    let is_selected =
-        |situation: &&Situation| patterns.is_empty() || patterns.iter().any(|pattern| matches(pattern, situation));
+    let is_selected = |situation: &&Situation| {
+        patterns.is_empty() || patterns.iter().any(|pattern| matches(pattern, situation))
+    };
     Ok(situations::all().filter(is_selected).collect())
 }
 
@@ -95,7 +106,9 @@ fn play_all(situations: &[&Situation], jobs: u8) -> Vec<Option<Comparison>> {
     let work = || {
         loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
-            let Some(situation) = situations.get(index) else { break };
+            let Some(situation) = situations.get(index) else {
+                break;
+            };
             if !situation.is_cpu_bound {
                 results[index].get_or_init(|| play(situation));
             }
@@ -109,7 +122,9 @@ fn play_all(situations: &[&Situation], jobs: u8) -> Vec<Option<Comparison>> {
 
     // The remaining situations are played one at a time.
     let results = results.into_iter().zip(situations);
-    results.map(|(result, situation)| result.into_inner().unwrap_or_else(|| play(situation))).collect()
+    results
+        .map(|(result, situation)| result.into_inner().unwrap_or_else(|| play(situation)))
+        .collect()
 }
 
 fn play(situation: &Situation) -> Option<Comparison> {
@@ -131,16 +146,28 @@ fn play(situation: &Situation) -> Option<Comparison> {
 fn compare(situation: &Situation, dir: &Path) -> Result<Comparison> {
     let site_dir = |program: Program| dir.join(program.to_string());
     let create = |program| {
-        Site::new(&site_dir(program), program, situation.config).with_context(|| format!("starting {program}"))
+        Site::new(&site_dir(program), program, situation.config)
+            .with_context(|| format!("starting {program}"))
     };
-    let (mut hamesh, mut keepalived) = in_parallel(|| create(Program::Hamesh), || create(Program::Keepalived))?;
+    let (mut hamesh, mut keepalived) =
+        in_parallel(|| create(Program::Hamesh), || create(Program::Keepalived))?;
 
-    let measured = in_parallel(|| hamesh.measure(situation.play), || keepalived.measure(situation.play))?;
-    let comparison = Comparison { hamesh: measured.0, keepalived: measured.1 };
+    let measured = in_parallel(
+        || hamesh.measure(situation.play),
+        || keepalived.measure(situation.play),
+    )?;
+    let comparison = Comparison {
+        hamesh: measured.0,
+        keepalived: measured.1,
+    };
 
     if comparison.verdict(situation.majority_unreachable) == Verdict::Missed {
         let saved = save_logs(&site_dir(Program::Hamesh), situation.name)?;
-        println!("hamesh's logs of {} are kept in {}", situation.name, saved.display());
+        println!(
+            "hamesh's logs of {} are kept in {}",
+            situation.name,
+            saved.display()
+        );
     }
     Ok(comparison)
 }

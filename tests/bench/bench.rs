@@ -75,7 +75,9 @@ enum Benchmark {
 fn main() -> Result<ExitCode> {
     raise_file_limit()?;
     match Options::parse().benchmark {
-        Some(Benchmark::Availability(options)) => return run_in_sandbox(|| availability::run(&options)),
+        Some(Benchmark::Availability(options)) => {
+            return run_in_sandbox(|| availability::run(&options));
+        }
         Some(Benchmark::Cost(options)) if vm::is_guest() => cost::run_in_guest(&options)?,
         Some(Benchmark::Cost(options)) => return run_in_sandbox(|| cost::run(&options)),
         Some(Benchmark::Soak(options)) => return run_in_sandbox(|| soak::run(&options)),
@@ -107,5 +109,9 @@ fn run_in_sandbox(run: impl FnOnce() -> Result<()>) -> Result<ExitCode> {
 }
 
 fn run_in_vm(name: &str, run: fn(&Path) -> Result<()>) -> Result<()> {
-    if vm::is_guest() { with_fresh_dir(name, run) } else { Vm::default().run_current_exe(&[name]) }
+    if vm::is_guest() {
+        with_fresh_dir(name, run)
+    } else {
+        Vm::default().run_current_exe(&[name])
+    }
 }

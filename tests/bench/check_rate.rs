@@ -86,7 +86,10 @@ fn keepalived_conf(kind: CheckKind, servers: u32) -> Result<String> {
     );
     for n in 0..servers {
         let address = *servers::address(n).ip();
-        writeln!(text, "  real_server {address} 80 {{\n    weight 1\n    {check}\n  }}")?;
+        writeln!(
+            text,
+            "  real_server {address} 80 {{\n    weight 1\n    {check}\n  }}"
+        )?;
     }
     text += "}\n";
     Ok(text)
@@ -96,32 +99,62 @@ impl Network {
     pub fn new(dir: &Path, window: Duration) -> Result<Self> {
         let director = Host::new("director", dir)?;
         let servers = Servers::connect(dir, [&director], "eth0")?;
-        fs::write(keepalived::config_path(&director), keepalived_conf(CheckKind::None, 1)?)?;
+        fs::write(
+            keepalived::config_path(&director),
+            keepalived_conf(CheckKind::None, 1)?,
+        )?;
         single_node::init(&director)?;
-        Ok(Self { director, servers, window })
+        Ok(Self {
+            director,
+            servers,
+            window,
+        })
     }
 
     /// Runs a program that checks each of `servers` once per second.
     pub fn measure(&self, program: Program, kind: CheckKind, servers: u32) -> Result<Measurement> {
-        fs::write(keepalived::config_path(&self.director), keepalived_conf(kind, servers)?)?;
+        fs::write(
+            keepalived::config_path(&self.director),
+            keepalived_conf(kind, servers)?,
+        )?;
         let mut process = single_node::start(program, &self.director)?;
-        wait_until("the VIP", || vip_count(&self.director).is_ok_and(|count| count > 0))?;
+        wait_until("the VIP", || {
+            vip_count(&self.director).is_ok_and(|count| count > 0)
+        })?;
         sleep(WARM_UP);
         let (started, checks, cpu) = (Instant::now(), self.servers.checks(), process.cpu_time());
         sleep(self.window);
         let (elapsed, checks) = (started.elapsed(), self.servers.checks() - checks);
-        let cpu = process.cpu_time().saturating_sub(cpu).div_duration_f64(elapsed);
-        ensure!(matches!(process.state(), Some('S' | 'R' | 'D')), "{program} has exited");
+        let cpu = process
+            .cpu_time()
+            .saturating_sub(cpu)
+            .div_duration_f64(elapsed);
+        ensure!(
+            matches!(process.state(), Some('S' | 'R' | 'D')),
+            "{program} has exited"
+        );
         let (rate, memory) = (checks as f64 / elapsed.as_secs_f64(), process.memory()?);
-        println!("{program}, check {kind:?}, {servers} servers: {rate:.0}/s, {:.1} % of a core, {memory}", cpu * 100.0);
+        println!(
+            "{program}, check {kind:?}, {servers} servers: {rate:.0}/s, {:.1} % of a core, {memory}",
+            cpu * 100.0
+        );
         process.signal(Signal::SIGTERM)?;
-        process.wait(EXIT_TIMEOUT)?.with_context(|| format!("{program} did not exit after SIGTERM"))?;
-        Ok(Measurement { rate, cpu, memory: memory.total_mib() })
+        process
+            .wait(EXIT_TIMEOUT)?
+            .with_context(|| format!("{program} did not exit after SIGTERM"))?;
+        Ok(Measurement {
+            rate,
+            cpu,
+            memory: memory.total_mib(),
+        })
     }
 
     fn compare(&self, kind: CheckKind, servers: u32) -> Result<Comparison> {
         let keepalived = self.measure(Program::Keepalived, kind, servers)?;
-        Ok(Comparison { hamesh: self.measure(Program::Hamesh, kind, servers)?, keepalived })
+        Ok(Comparison {
+            hamesh: self.measure(Program::Hamesh, kind, servers)?,
+            keepalived,
+        })
     }
 
     /// Returns the highest rate that both programs sustain, and the measurements at that rate.
@@ -137,10 +170,14 @@ impl Network {
             let sustained = highest.map_or(0, |(rate, _)| rate);
             rate = match missed {
                 None => sustained * 2,
-                Some(missed) if missed - sustained > RATE_RESOLUTION.max(sustained / 3) => sustained.midpoint(missed),
+                Some(missed) if missed - sustained > RATE_RESOLUTION.max(sustained / 3) => {
+                    sustained.midpoint(missed)
+                }
                 Some(_) => {
                     return highest.with_context(|| {
-                        format!("{kind:?}: a program does not sustain even {rate} checks per second")
+                        format!(
+                            "{kind:?}: a program does not sustain even {rate} checks per second"
+                        )
                     });
                 }
             };
@@ -151,14 +188,23 @@ impl Network {
 pub fn run(dir: &Path) -> Result<()> {
     let network = Network::new(dir, MEASUREMENT_TIME)?;
     let idle = network.compare(CheckKind::None, INITIAL_RATE)?;
-    let mut text = "CPU time per check, at the highest rate that both programs sustain\n".to_owned();
-    writeln!(text, "{:12} {:>12} {:>12} {:>18}", "", "hamesh", "keepalived", "hamesh/keepalived")?;
+    let mut text =
+        "CPU time per check, at the highest rate that both programs sustain\n".to_owned();
+    writeln!(
+        text,
+        "{:12} {:>12} {:>12} {:>18}",
+        "", "hamesh", "keepalived", "hamesh/keepalived"
+    )?;
     for kind in [CheckKind::Tcp, CheckKind::Http] {
         let (rate, comparison) = network.find_highest_rate(kind)?;
         let hamesh = comparison.hamesh.micros_per_check(idle.hamesh);
         let keepalived = comparison.keepalived.micros_per_check(idle.keepalived);
         let name = format!("{kind:?} {rate}/s").to_lowercase();
-        writeln!(text, "{name:12} {hamesh:>9.0} us {keepalived:>9.0} us {:>18.2}", hamesh / keepalived)?;
+        writeln!(
+            text,
+            "{name:12} {hamesh:>9.0} us {keepalived:>9.0} us {:>18.2}",
+            hamesh / keepalived
+        )?;
     }
     let percent = |result: Measurement| result.cpu * 100.0;
     println!(

@@ -106,7 +106,11 @@ impl Row {
 
 /// Continues after a row has failed, and prints and publishes the others.
 pub fn run(options: &Options) -> Result<()> {
-    let rows = if options.rows.is_empty() { Row::value_variants() } else { &options.rows };
+    let rows = if options.rows.is_empty() {
+        Row::value_variants()
+    } else {
+        &options.rows
+    };
     let (mut measured, mut failed) = (BTreeMap::new(), Vec::new());
     for &row in rows {
         println!("== {}", row.name());
@@ -120,15 +124,28 @@ pub fn run(options: &Options) -> Result<()> {
         }
         println!("({:.0?})\n", start.elapsed());
     }
-    println!("{}", report::terminal_table(figure::HEADER, measured.values().flatten().map(Figure::cells)));
+    println!(
+        "{}",
+        report::terminal_table(
+            figure::HEADER,
+            measured.values().flatten().map(Figure::cells)
+        )
+    );
     if options.publish && !measured.is_empty() {
         publish::publish(measured)?;
     }
-    ensure!(failed.is_empty(), "these rows ended with an error: {}", failed.join(", "));
+    ensure!(
+        failed.is_empty(),
+        "these rows ended with an error: {}",
+        failed.join(", ")
+    );
     Ok(())
 }
 
 /// The part of [`run`] that needs the kernel of the virtual machine.
 pub fn run_in_guest(options: &Options) -> Result<()> {
-    options.rows.iter().try_for_each(|row| guest::print_figures(&row.measure(options)?))
+    options
+        .rows
+        .iter()
+        .try_for_each(|row| guest::print_figures(&row.measure(options)?))
 }

@@ -37,10 +37,26 @@ struct Setting {
 }
 
 const SETTINGS: [Setting; 4] = [
-    Setting { interval: "1", profile: "default", priorities: [150, 100] },
-    Setting { interval: "1", profile: "default", priorities: [254, 253] },
-    Setting { interval: "0.1", profile: "fast", priorities: [150, 100] },
-    Setting { interval: "0.1", profile: "fast", priorities: [254, 253] },
+    Setting {
+        interval: "1",
+        profile: "default",
+        priorities: [150, 100],
+    },
+    Setting {
+        interval: "1",
+        profile: "default",
+        priorities: [254, 253],
+    },
+    Setting {
+        interval: "0.1",
+        profile: "fast",
+        priorities: [150, 100],
+    },
+    Setting {
+        interval: "0.1",
+        profile: "fast",
+        priorities: [254, 253],
+    },
 ];
 
 #[derive(Clone, Copy, Debug)]
@@ -80,9 +96,17 @@ struct KeepalivedPair<'a> {
 
 impl KeepalivedPair<'_> {
     fn start(&mut self, number: usize) -> Result<()> {
-        let (host, priority) = (&self.topology.directors[number].host, self.setting.priorities[number]);
-        let process =
-            keepalived::start_with_interval(host, self.program, VrrpVariant::V3, priority, self.setting.interval)?;
+        let (host, priority) = (
+            &self.topology.directors[number].host,
+            self.setting.priorities[number],
+        );
+        let process = keepalived::start_with_interval(
+            host,
+            self.program,
+            VrrpVariant::V3,
+            priority,
+            self.setting.interval,
+        )?;
         self.processes[number] = Some(process);
         Ok(())
     }
@@ -90,11 +114,15 @@ impl KeepalivedPair<'_> {
 
 impl Pair for KeepalivedPair<'_> {
     fn stop_master(&mut self, shutdown: Shutdown) -> Result<()> {
-        let mut process = self.processes[0].take().context("keepalived is not running")?;
+        let mut process = self.processes[0]
+            .take()
+            .context("keepalived is not running")?;
         match shutdown {
             Shutdown::Planned => {
                 process.signal(Signal::SIGTERM)?;
-                process.wait(SETTLE_TIMEOUT)?.context("keepalived did not exit after SIGTERM")?;
+                process
+                    .wait(SETTLE_TIMEOUT)?
+                    .context("keepalived did not exit after SIGTERM")?;
             }
             Shutdown::Crash => process.kill()?,
         }
@@ -110,7 +138,12 @@ impl Pair for KeepalivedPair<'_> {
 }
 
 /// Returns the longest outage of each run, sorted.
-fn outages(topology: &Topology, pair: &mut dyn Pair, shutdown: Shutdown, runs: u32) -> Result<Vec<Duration>> {
+fn outages(
+    topology: &Topology,
+    pair: &mut dyn Pair,
+    shutdown: Shutdown,
+    runs: u32,
+) -> Result<Vec<Duration>> {
     let mut outages = Vec::new();
     for _ in 0..runs {
         let first = topology.directors[0].host.name();
@@ -134,11 +167,16 @@ fn outages(topology: &Topology, pair: &mut dyn Pair, shutdown: Shutdown, runs: u
 
 fn plug(topology: &Topology, plugged: bool) {
     topology.lan.set_plugged(topology.directors[0].lan, plugged);
-    topology.mesh.set_plugged(topology.directors[0].mesh, plugged);
+    topology
+        .mesh
+        .set_plugged(topology.directors[0].mesh, plugged);
 }
 
 fn measure(topology: &Topology, pair: &mut dyn Pair, runs: u32) -> Result<[Vec<Duration>; 2]> {
-    Ok([outages(topology, pair, Shutdown::Planned, runs)?, outages(topology, pair, Shutdown::Crash, runs)?])
+    Ok([
+        outages(topology, pair, Shutdown::Planned, runs)?,
+        outages(topology, pair, Shutdown::Crash, runs)?,
+    ])
 }
 
 pub fn run(options: &Options) -> Result<()> {
@@ -160,27 +198,41 @@ pub fn run(options: &Options) -> Result<()> {
         };
         let hamesh = {
             let topology = new_topology("hamesh")?;
-            let toml = with_profile(&cluster_toml(VrrpVariant::V3, &setting.priorities), setting.profile)
-                .replace("interval = \"1s\"", &format!("interval = \"{}ms\"", millis(setting.interval)?));
+            let toml = with_profile(
+                &cluster_toml(VrrpVariant::V3, &setting.priorities),
+                setting.profile,
+            )
+            .replace(
+                "interval = \"1s\"",
+                &format!("interval = \"{}ms\"", millis(setting.interval)?),
+            );
             let mut cluster = Cluster::form(&topology, hamesh_path, &toml, |_| {})?;
             measure(&topology, &mut cluster, options.runs)?
         };
         let keepalived = {
             let topology = new_topology("keepalived")?;
             let program = &keepalived_path;
-            let mut pair = KeepalivedPair { topology: &topology, program, setting, processes: [None, None] };
+            let mut pair = KeepalivedPair {
+                topology: &topology,
+                program,
+                setting,
+                processes: [None, None],
+            };
             pair.start(0)?;
             pair.start(1)?;
             measure(&topology, &mut pair, options.runs)?
         };
-        for ((shutdown, hamesh), keepalived) in
-            [Shutdown::Planned, Shutdown::Crash].into_iter().zip(hamesh).zip(keepalived)
+        for ((shutdown, hamesh), keepalived) in [Shutdown::Planned, Shutdown::Crash]
+            .into_iter()
+            .zip(hamesh)
+            .zip(keepalived)
         {
             let [(hamesh, hamesh_max), (keepalived, keepalived_max)] =
                 [hamesh, keepalived].map(|all| (median(&all), maximum(&all)));
             let ratio = keepalived.as_secs_f64() / hamesh.as_secs_f64().max(0.001);
-            let cell =
-                |median: Duration, worst: Duration| format!("{} ms, {} ms", median.as_millis(), worst.as_millis());
+            let cell = |median: Duration, worst: Duration| {
+                format!("{} ms, {} ms", median.as_millis(), worst.as_millis())
+            };
             println!(
                 "{:>6} s {:>9} {:8} {:>22} {:>22} {ratio:>18.1}",
                 setting.interval,

@@ -44,7 +44,10 @@ const ARMED_MARGIN: Duration = Duration::from_millis(20);
 
 fn wall_clock() -> Duration {
     let time = clock_gettime(ClockId::Realtime);
-    Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
+    Duration::new(
+        u64::try_from(time.tv_sec).unwrap_or(0),
+        u32::try_from(time.tv_nsec).unwrap_or(0),
+    )
 }
 
 /// Times are in microseconds relative to the deadline, and negative before it.
@@ -60,14 +63,19 @@ struct Trial {
 fn run_trial(gate: &mut GateFixture, lease: Duration, flush: bool) -> Result<Option<Trial>> {
     let end = LeaseInstant::now() + lease;
     let started = wall_clock();
-    let (deadline, nominal) = (started + lease, started + (lease * ARMED_PERCENT / 100).saturating_sub(ARMED_MARGIN));
+    let (deadline, nominal) = (
+        started + lease,
+        started + (lease * ARMED_PERCENT / 100).saturating_sub(ARMED_MARGIN),
+    );
     if !gate.arm(end)? {
         return Ok(None);
     }
     gate.freeze()?;
     gate.take_last_reply_time()?;
     if flush {
-        let flushed = gate.director().run(|| Ok(Command::new("nft").args(["flush", "ruleset"]).status()?))?;
+        let flushed = gate
+            .director()
+            .run(|| Ok(Command::new("nft").args(["flush", "ruleset"]).status()?))?;
         ensure!(flushed.success(), "nft flush ruleset: {flushed}");
     }
     let (mut last, mut probed, mut longest_gap) = (None, wall_clock(), Duration::ZERO);
@@ -87,15 +95,27 @@ fn run_trial(gate: &mut GateFixture, lease: Duration, flush: bool) -> Result<Opt
     gate.thaw()?;
     let last = last.context("no reply: the gate was never open")?;
     let relative = |at: Duration| {
-        let (at, deadline) = (at.as_micros().cast_signed(), deadline.as_micros().cast_signed());
+        let (at, deadline) = (
+            at.as_micros().cast_signed(),
+            deadline.as_micros().cast_signed(),
+        );
         i64::try_from(at - deadline).unwrap_or(i64::MAX)
     };
-    Ok(Some(Trial { last: relative(last), nominal: relative(nominal), inconclusive: longest_gap > MAX_PROBE_GAP }))
+    Ok(Some(Trial {
+        last: relative(last),
+        nominal: relative(nominal),
+        inconclusive: longest_gap > MAX_PROBE_GAP,
+    }))
 }
 
 pub fn run(options: &Options) -> Result<()> {
-    ensure!(options.trials > 0 && options.workers > 0, "--trials and --workers must be at least 1");
-    println!("Last reply of a frozen process in ms, relative to its deadline and to the gate's programmed timeout");
+    ensure!(
+        options.trials > 0 && options.workers > 0,
+        "--trials and --workers must be at least 1"
+    );
+    println!(
+        "Last reply of a frozen process in ms, relative to its deadline and to the gate's programmed timeout"
+    );
     println!("({ARMED_PERCENT}% of the lease minus {ARMED_MARGIN:?}). Negative is earlier.\n");
     println!(
         "     lease  trials  flushed  inconclusive  deadline: median    p99.9      max   timeout: median    p99.9      max"
@@ -107,7 +127,10 @@ pub fn run(options: &Options) -> Result<()> {
         }
     }
     measure_updates()?;
-    ensure!(violations == 0, "safety violation: {violations} trials had a reply after the deadline");
+    ensure!(
+        violations == 0,
+        "safety violation: {violations} trials had a reply after the deadline"
+    );
     Ok(())
 }
 
@@ -131,7 +154,11 @@ fn measure_lease(options: &Options, vip: IpAddr, lease: Duration) -> Result<usiz
         let workers: Vec<_> = (0..options.workers).map(|_| scope.spawn(worker)).collect();
         workers
             .into_iter()
-            .map(|worker| worker.join().map_err(|_| anyhow::anyhow!("a worker thread panicked"))?)
+            .map(|worker| {
+                worker
+                    .join()
+                    .map_err(|_| anyhow::anyhow!("a worker thread panicked"))?
+            })
             .collect()
     });
     let (mut trials, mut flushed) = (Vec::new(), 0);
@@ -142,19 +169,36 @@ fn measure_lease(options: &Options, vip: IpAddr, lease: Duration) -> Result<usiz
     }
     let inconclusive = trials.iter().filter(|trial| trial.inconclusive).count();
     let sorted = |field: &dyn Fn(&Trial) -> i64| {
-        let mut values: Vec<i64> = trials.iter().filter(|trial| !trial.inconclusive).map(field).collect();
+        let mut values: Vec<i64> = trials
+            .iter()
+            .filter(|trial| !trial.inconclusive)
+            .map(field)
+            .collect();
         values.sort_unstable();
         values
     };
-    let (last, late) = (sorted(&|trial| trial.last), sorted(&|trial| trial.last - trial.nominal));
-    ensure!(!last.is_empty(), "every trial was inconclusive: this machine is too busy");
+    let (last, late) = (
+        sorted(&|trial| trial.last),
+        sorted(&|trial| trial.last - trial.nominal),
+    );
+    ensure!(
+        !last.is_empty(),
+        "every trial was inconclusive: this machine is too busy"
+    );
     let quantile_ms = |values: &[i64], permille: usize| {
-        let index = (values.len() * permille).div_ceil(1000).clamp(1, values.len()) - 1;
+        let index = (values.len() * permille)
+            .div_ceil(1000)
+            .clamp(1, values.len())
+            - 1;
         f64::from(i32::try_from(values[index]).unwrap_or(i32::MAX)) / 1000.0
     };
     println!(
         "{:>10}  {:>6}  {flushed:>7}  {inconclusive:>12}  {:>+16.1}  {:>+7.1}  {:>+7.1}   {:>+15.1}  {:>+7.1}  {:>+7.1}",
-        format!("v{} {} ms", if vip.is_ipv4() { 4 } else { 6 }, lease.as_millis()),
+        format!(
+            "v{} {} ms",
+            if vip.is_ipv4() { 4 } else { 6 },
+            lease.as_millis()
+        ),
         trials.len(),
         quantile_ms(&last, 500),
         quantile_ms(&last, 999),
@@ -176,22 +220,38 @@ fn measure_updates() -> Result<()> {
         let names: Vec<String> = (0..interfaces).map(|number| format!("v{number}")).collect();
         for name in &names {
             netns.netlink(|handle| async move {
-                handle.link().add(LinkVeth::new(name, &format!("{name}x")).build()).execute().await?;
+                handle
+                    .link()
+                    .add(LinkVeth::new(name, &format!("{name}x")).build())
+                    .execute()
+                    .await?;
                 Ok(())
             })?;
         }
         let (mut times, rewrite) = netns.run(|| {
             let v4 = (0..vips / 2).map(|number| IpAddr::from((0x0a09_0100 + number).to_be_bytes()));
-            let v6 =
-                (0..vips / 2).map(|number| Ipv6Addr::new(0xfd09, 0, 0, 0, 0, 0, 1, u16::try_from(number).unwrap_or(0)));
+            let v6 = (0..vips / 2).map(|number| {
+                Ipv6Addr::new(0xfd09, 0, 0, 0, 0, 0, 1, u16::try_from(number).unwrap_or(0))
+            });
             let groups = [
-                GroupDefinition { family: Family::V4, vrid: 51, addresses: v4.collect() },
-                GroupDefinition { family: Family::V6, vrid: 51, addresses: v6.map(IpAddr::V6).collect() },
+                GroupDefinition {
+                    family: Family::V4,
+                    vrid: 51,
+                    addresses: v4.collect(),
+                },
+                GroupDefinition {
+                    family: Family::V6,
+                    vrid: 51,
+                    addresses: v6.map(IpAddr::V6).collect(),
+                },
             ];
             let mut gate = Gate::acquire()?.install(
                 GateId(1),
                 &groups,
-                &GateConfig { vrrp_interfaces: names, ..GateConfig::default() },
+                &GateConfig {
+                    vrrp_interfaces: names,
+                    ..GateConfig::default()
+                },
             )?;
             gate.hold(&groups)?;
             let mut times = Vec::new();

@@ -6,12 +6,18 @@ use hamesh_lab::host::Netns;
 
 /// Whether the kernel has IPVS and this process may use it.
 pub fn is_available() -> bool {
-    Netns::new().and_then(|netns| netns.run(|| Ok(Ipvs::open()?.services()?))).is_ok()
+    Netns::new()
+        .and_then(|netns| netns.run(|| Ok(Ipvs::open()?.services()?)))
+        .is_ok()
 }
 
 /// Makes the daemons of a configured cluster run with `--no-ipvs`, unless IPVS is available.
 pub fn use_if_available(cluster: Cluster) -> Cluster {
-    if is_available() { cluster } else { cluster.without_ipvs() }
+    if is_available() {
+        cluster
+    } else {
+        cluster.without_ipvs()
+    }
 }
 
 /// A remark for the name of a measurement that lacks IPVS or runs under emulation.

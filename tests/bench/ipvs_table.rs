@@ -7,7 +7,9 @@ use crate::status::{ServerStatus, Snapshot};
 use crate::{ipvs, servers};
 use anyhow::{Context, Result, ensure};
 use hamesh::kernel::ipvs::Ipvs;
-use hamesh::model::ipvs::{Endpoint, Forwarding, Protocol, RealServer, Scope, Service, ServiceKey, Settings, Table};
+use hamesh::model::ipvs::{
+    Endpoint, Forwarding, Protocol, RealServer, Scope, Service, ServiceKey, Settings, Table,
+};
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
 use nix::sys::signal::Signal;
@@ -43,7 +45,10 @@ fn service_endpoints() -> Vec<Endpoint> {
     let per_vip = SERVICES.div_ceil(VIPS.into());
     let endpoint = |n: u16| {
         let number = u8::try_from(n / per_vip).expect("fewer than VIPS");
-        Endpoint { ip: IpAddr::V4(vip(number)), port: 1000 + n % per_vip }
+        Endpoint {
+            ip: IpAddr::V4(vip(number)),
+            port: 1000 + n % per_vip,
+        }
     };
     (0..SERVICES).map(endpoint).collect()
 }
@@ -56,7 +61,11 @@ pub fn expected_table(weights: Weights) -> Table {
         let count = SERVERS / u32::from(SERVICES) + u32::from(n < SERVERS % u32::from(SERVICES));
         let server = |k: u32| {
             let address = Endpoint::from(SocketAddr::from(servers::address(next + k)));
-            let weight = if n == u32::from(SERVICES / 2) && k == 0 { weights.one } else { weights.all };
+            let weight = if n == u32::from(SERVICES / 2) && k == 0 {
+                weights.one
+            } else {
+                weights.all
+            };
             (address, RealServer::new(Forwarding::Nat, weight))
         };
         let service = Service::new(Settings::new("wrr"), (0..count).map(server).collect());
@@ -73,14 +82,20 @@ fn keepalived_conf(weights: Weights) -> Result<String> {
     (0..VIPS).try_for_each(|number| writeln!(text, "    {}/32", vip(number)))?;
     text += "  }\n}\n";
     for (key, service) in expected_table(weights) {
-        let ServiceKey::Address(_, endpoint) = key else { continue };
+        let ServiceKey::Address(_, endpoint) = key else {
+            continue;
+        };
         writeln!(
             text,
             "virtual_server {} {} {{\n  lvs_sched wrr\n  lvs_method NAT\n  protocol TCP",
             endpoint.ip, endpoint.port
         )?;
         for (address, server) in service.servers.iter() {
-            writeln!(text, "  real_server {} {} {{\n    weight {}\n  }}", address.ip, address.port, server.weight)?;
+            writeln!(
+                text,
+                "  real_server {} {} {{\n    weight {}\n  }}",
+                address.ip, address.port, server.weight
+            )?;
         }
         text += "}\n";
     }
@@ -121,9 +136,19 @@ impl Director {
         if program == Program::Hamesh {
             single_node::init(&host)?;
         }
-        let ipvs = ipvs::is_available().then(|| host.netns().run(|| Ok(Ipvs::open()?))).transpose()?;
-        let scope = Scope { addresses: (0..VIPS).map(|number| vip(number).into()).collect(), ..Scope::default() };
-        Ok(Self { program, host, ipvs, scope })
+        let ipvs = ipvs::is_available()
+            .then(|| host.netns().run(|| Ok(Ipvs::open()?)))
+            .transpose()?;
+        let scope = Scope {
+            addresses: (0..VIPS).map(|number| vip(number).into()).collect(),
+            ..Scope::default()
+        };
+        Ok(Self {
+            program,
+            host,
+            ipvs,
+            scope,
+        })
     }
 
     pub fn start(&self) -> Result<Process> {
@@ -132,7 +157,10 @@ impl Director {
 
     /// Writes the configuration and sends SIGHUP. Returns the time of the signal.
     pub fn reload(&self, weights: Weights, process: &Process) -> Result<Instant> {
-        fs::write(keepalived::config_path(&self.host), keepalived_conf(weights)?)?;
+        fs::write(
+            keepalived::config_path(&self.host),
+            keepalived_conf(weights)?,
+        )?;
         let signalled = Instant::now();
         process.signal(Signal::SIGHUP)?;
         Ok(signalled)
@@ -148,7 +176,10 @@ impl Director {
         let end = Instant::now() + STEP_TIMEOUT;
         let mut seen = self.wait_service(expected, SERVICES - 1, process)?;
         while self.ipvs.is_some() && !self.has_table(expected)? {
-            ensure!(Instant::now() < end, "timed out waiting for the complete table");
+            ensure!(
+                Instant::now() < end,
+                "timed out waiting for the complete table"
+            );
             seen = Instant::now();
         }
         Ok(seen)
@@ -165,27 +196,48 @@ impl Director {
     /// Polls one service, because reading the whole table is slow. Returns when it first matched.
     fn wait_service(&mut self, expected: &Table, index: u16, process: &Process) -> Result<Instant> {
         let end = Instant::now() + STEP_TIMEOUT;
-        let (key, service) = expected.iter().nth(index.into()).context("unknown service")?;
+        let (key, service) = expected
+            .iter()
+            .nth(index.into())
+            .context("unknown service")?;
         while !self.has_service(key, service) {
             ensure!(Instant::now() <= end, "timed out waiting for {key}");
-            ensure!(matches!(process.state(), Some('S' | 'R' | 'D')), "the daemon has exited");
+            ensure!(
+                matches!(process.state(), Some('S' | 'R' | 'D')),
+                "the daemon has exited"
+            );
             sleep(POLL_INTERVAL);
         }
         Ok(Instant::now())
     }
 
     fn has_service(&mut self, key: &ServiceKey, expected: &Service) -> bool {
-        let Some(ipvs) = &mut self.ipvs else { return self.has_first_server(key, expected).unwrap_or(false) };
+        let Some(ipvs) = &mut self.ipvs else {
+            return self.has_first_server(key, expected).unwrap_or(false);
+        };
         ipvs.servers(key).is_ok_and(|servers| {
             servers.len() == expected.servers.len()
-                && servers.iter().all(|(endpoint, server, ..)| expected.servers.get(endpoint) == Some(server))
+                && servers
+                    .iter()
+                    .all(|(endpoint, server, ..)| expected.servers.get(endpoint) == Some(server))
         })
     }
 
     /// Compares the weight of a service's first server with hamesh's API.
     fn has_first_server(&self, key: &ServiceKey, expected: &Service) -> Option<bool> {
-        let ServiceKey::Address(_, listen) = key else { return None };
-        let (Endpoint { ip: IpAddr::V4(ip), port }, server) = expected.servers.iter().next()? else { return None };
+        let ServiceKey::Address(_, listen) = key else {
+            return None;
+        };
+        let (
+            Endpoint {
+                ip: IpAddr::V4(ip),
+                port,
+            },
+            server,
+        ) = expected.servers.iter().next()?
+        else {
+            return None;
+        };
         let name = format!("{}:{}/tcp", listen.ip, listen.port);
         let status = ServerStatus::fetch(&self.host, &name, SocketAddrV4::new(*ip, *port)).ok()?;
         Some(status.effective_weight == Some(server.weight))
@@ -228,10 +280,17 @@ fn measure(program: Program, dir: &Path) -> Result<Measurement> {
     }
     let removal = signalled.elapsed();
     if process.wait(EXIT_TIMEOUT)?.is_none() {
-        println!("{program}: still running {:.0?} after SIGTERM, sending SIGKILL", signalled.elapsed());
+        println!(
+            "{program}: still running {:.0?} after SIGTERM, sending SIGKILL",
+            signalled.elapsed()
+        );
         process.kill()?;
     }
-    let cpu = [cpu[0], cpu[1].saturating_sub(cpu[0]), cpu[2].saturating_sub(cpu[1])];
+    let cpu = [
+        cpu[0],
+        cpu[1].saturating_sub(cpu[0]),
+        cpu[2].saturating_sub(cpu[1]),
+    ];
     println!(
         "{program}: load {:.1?}, reloads {small_reloads:.1?} and {full_reload:.1?}, removal {removal:.1?}",
         done - started
@@ -251,19 +310,37 @@ pub fn run(dir: &Path) -> Result<()> {
     let keepalived = measure(Program::Keepalived, dir).context("measuring keepalived")?;
     let hamesh = measure(Program::Hamesh, dir).context("measuring hamesh")?;
 
-    println!("{:44} {:>10} {:>10} {:>18}", "", "hamesh", "keepalived", "hamesh/keepalived");
+    println!(
+        "{:44} {:>10} {:>10} {:>18}",
+        "", "hamesh", "keepalived", "hamesh/keepalived"
+    );
     let print_row = |label: &str, field: fn(&Measurement) -> Duration| {
-        let (hamesh, keepalived) = (field(&hamesh).as_secs_f64(), field(&keepalived).as_secs_f64());
-        println!("{label:44} {hamesh:>8.2} s {keepalived:>8.2} s {:>18.2}", hamesh / keepalived.max(0.001));
+        let (hamesh, keepalived) = (
+            field(&hamesh).as_secs_f64(),
+            field(&keepalived).as_secs_f64(),
+        );
+        println!(
+            "{label:44} {hamesh:>8.2} s {keepalived:>8.2} s {:>18.2}",
+            hamesh / keepalived.max(0.001)
+        );
     };
     print_row("exec to complete table", |result| result.load[0]);
     print_row("first service to complete table", |result| result.load[1]);
     print_row("reload, one weight changed", |result| result.small_reload);
     print_row("reload, all weights changed", |result| result.full_reload);
-    print_row(&format!("SIGTERM to empty table (capped at {REMOVAL_TIMEOUT:?})"), |result| result.removal);
+    print_row(
+        &format!("SIGTERM to empty table (capped at {REMOVAL_TIMEOUT:?})"),
+        |result| result.removal,
+    );
     print_row("CPU time, start", |result| result.cpu[0]);
-    print_row(&format!("CPU time, {SMALL_RELOADS} reloads of one weight"), |result| result.cpu[1]);
+    print_row(
+        &format!("CPU time, {SMALL_RELOADS} reloads of one weight"),
+        |result| result.cpu[1],
+    );
     print_row("CPU time, reload of all weights", |result| result.cpu[2]);
-    println!("{:44} {:>6.0} MiB {:>6.0} MiB", "memory", hamesh.memory, keepalived.memory);
+    println!(
+        "{:44} {:>6.0} MiB {:>6.0} MiB",
+        "memory", hamesh.memory, keepalived.memory
+    );
     Ok(())
 }

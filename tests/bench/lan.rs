@@ -26,19 +26,31 @@ impl Lan {
         let bridge = Host::new("bridge", dir)?;
         bridge.bash("ip link add lan up type bridge mcast_snooping 0")?;
         let attach = |(number, name): (u32, &str)| {
-            let (host, address) = (Host::new(name, dir)?, Ipv4Addr::from_bits(NETWORK.to_bits() + number));
+            let (host, address) = (
+                Host::new(name, dir)?,
+                Ipv4Addr::from_bits(NETWORK.to_bits() + number),
+            );
             bridge.connect(name, &host, LAN_NIC)?;
             bridge.bash(&format!("ip link set dev {name} master lan up"))?;
             host.add_address(LAN_NIC, address, PREFIX)?;
             Ok((host, address))
         };
-        let hosts = (1..).zip(names.iter().map(AsRef::as_ref)).map(attach).collect::<Result<_>>()?;
-        Ok(Self { hosts, _bridge: bridge })
+        let hosts = (1..)
+            .zip(names.iter().map(AsRef::as_ref))
+            .map(attach)
+            .collect::<Result<_>>()?;
+        Ok(Self {
+            hosts,
+            _bridge: bridge,
+        })
     }
 
     /// Creates the hosts lb1 to lb`count`.
     pub fn with_directors(dir: &Path, count: usize) -> Result<Self> {
-        Self::new(dir, &Vec::from_iter((1..=count).map(|number| format!("lb{number}"))))
+        Self::new(
+            dir,
+            &Vec::from_iter((1..=count).map(|number| format!("lb{number}"))),
+        )
     }
 
     pub fn host(&self, index: usize) -> &Host {
@@ -61,7 +73,10 @@ impl Lan {
 /// status many times, which is slow and would add to the memory that is measured.
 pub fn restart_with(cluster: &mut Cluster, cluster_toml: &str) -> Result<()> {
     let nodes = Vec::from_iter((0..cluster.size()).filter(|node| cluster.process(*node).is_ok()));
-    nodes.iter().rev().try_for_each(|node| cluster.stop(*node))?;
+    nodes
+        .iter()
+        .rev()
+        .try_for_each(|node| cluster.stop(*node))?;
     for node in nodes {
         fs::write(cluster.cluster_file(node), cluster_toml)?;
         cluster.start(node, &[])?;
@@ -71,5 +86,9 @@ pub fn restart_with(cluster: &mut Cluster, cluster_toml: &str) -> Result<()> {
 
 /// Returns `cluster_toml` with the lease profile `default` replaced by `profile`.
 pub fn with_profile(cluster_toml: &str, profile: &str) -> String {
-    edit(cluster_toml, "profile = \"default\"", &format!("profile = \"{profile}\""))
+    edit(
+        cluster_toml,
+        "profile = \"default\"",
+        &format!("profile = \"{profile}\""),
+    )
 }

@@ -32,13 +32,23 @@ const REPLY_TIME: Duration = Duration::from_millis(100);
 pub fn run(options: &Options) -> Result<()> {
     let recipe = Recipe::new(Path::new(env!("CARGO_MANIFEST_DIR")));
     let program = Path::new(crate::HAMESH);
-    let events = if options.events.is_empty() { Event::value_variants() } else { &options.events };
+    let events = if options.events.is_empty() {
+        Event::value_variants()
+    } else {
+        &options.events
+    };
     println!(
         "Median / maximum of {} runs, in ms. The outage lasts from the first to the last lost request.",
         options.runs
     );
     println!("Recovery is the time from the event to the last lost request of any address.");
-    let header = ["routed IPv4", "routed IPv6", "anycast IPv4", "anycast IPv6", "recovery"];
+    let header = [
+        "routed IPv4",
+        "routed IPv6",
+        "anycast IPv4",
+        "anycast IPv6",
+        "recovery",
+    ];
     print_row("daemon", "event", header.map(String::from));
     options.daemons.iter().try_for_each(|&daemon| {
         with_fresh_dir("routed", |dir| {
@@ -46,7 +56,11 @@ pub fn run(options: &Options) -> Result<()> {
             site.form_cluster()?;
             for &event in events {
                 let outages = measure(&mut site, event, options.runs)?;
-                print_row(&daemon.to_string(), &format!("{event:?}"), outages.map(summarise));
+                print_row(
+                    &daemon.to_string(),
+                    &format!("{event:?}"),
+                    outages.map(summarise),
+                );
                 site.ensure_exclusive()?;
             }
             Ok(())
@@ -65,10 +79,20 @@ fn measure(site: &mut Site, event: Event, runs: u32) -> Result<[Vec<Duration>; 5
         sleep(SETTLE_TIME);
         let period = start..Instant::now();
         sleep(REPLY_TIME);
-        let clients = || site.routed.iter().chain(&site.anycast).map(|vip| &vip.client);
+        let clients = || {
+            site.routed
+                .iter()
+                .chain(&site.anycast)
+                .map(|vip| &vip.client)
+        };
         let recovery = clients().map(|client| client.recovery_time(&period)).max();
-        let results = clients().map(|client| client.outage(&period)).chain(recovery);
-        outages.iter_mut().zip(results).for_each(|(column, result)| column.push(result));
+        let results = clients()
+            .map(|client| client.outage(&period))
+            .chain(recovery);
+        outages
+            .iter_mut()
+            .zip(results)
+            .for_each(|(column, result)| column.push(result));
         site.revert(event)?;
     }
     Ok(outages)
@@ -76,9 +100,16 @@ fn measure(site: &mut Site, event: Event, runs: u32) -> Result<[Vec<Duration>; 5
 
 fn summarise(mut outages: Vec<Duration>) -> String {
     outages.sort_unstable();
-    format!("{} / {}", outages[outages.len() / 2].as_millis(), outages[outages.len() - 1].as_millis())
+    format!(
+        "{} / {}",
+        outages[outages.len() / 2].as_millis(),
+        outages[outages.len() - 1].as_millis()
+    )
 }
 
 fn print_row(daemon: &str, event: &str, cells: [String; 5]) {
-    println!("{daemon:7} {event:15}{}", cells.map(|cell| format!("{cell:>15}")).concat());
+    println!(
+        "{daemon:7} {event:15}{}",
+        cells.map(|cell| format!("{cell:>15}")).concat()
+    );
 }

@@ -30,19 +30,28 @@ impl Routers {
 
     /// All VIPs, in the order of the configuration.
     pub fn vips(self) -> impl Iterator<Item = Ipv4Addr> {
-        self.all().flat_map(move |(lan, vrid)| self.vips_of(lan, vrid))
+        self.all()
+            .flat_map(move |(lan, vrid)| self.vips_of(lan, vrid))
     }
 
     /// The `[vip]` sections of a `cluster.toml`. `priorities` starts with lb1.
     pub fn cluster_toml(self, priorities: &[u8]) -> String {
-        let priorities = Vec::from_iter((1..).zip(priorities).map(|(node, priority)| format!("lb{node} = {priority}")));
+        let priorities = Vec::from_iter(
+            (1..)
+                .zip(priorities)
+                .map(|(node, priority)| format!("lb{node} = {priority}")),
+        );
         let section = |(number, vrid)| {
             format!(
                 "[vip.v{number}-{vrid}]\ninterface = \"{}\"\nvrid = {vrid}\nadvertisement_interval = \"{}ms\"\n\
                  addresses = [{}]\npriority = {{ {} }}\n",
                 lan(number),
                 self.interval.as_millis(),
-                Vec::from_iter(self.vips_of(number, vrid).map(|vip| format!("\"{vip}/32\""))).join(", "),
+                Vec::from_iter(
+                    self.vips_of(number, vrid)
+                        .map(|vip| format!("\"{vip}/32\""))
+                )
+                .join(", "),
                 priorities.join(", "),
             )
         };
@@ -57,10 +66,16 @@ impl Routers {
                  priority {priority}\n advert_int {}\n virtual_ipaddress {{\n{} }}\n}}\n",
                 lan(number),
                 self.interval.as_secs_f64(),
-                String::from_iter(self.vips_of(number, vrid).map(|vip| format!("  {vip}/32\n"))),
+                String::from_iter(
+                    self.vips_of(number, vrid)
+                        .map(|vip| format!("  {vip}/32\n"))
+                ),
             )
         };
-        let text = format!("global_defs {{\n vrrp_version 3\n}}\n{}", String::from_iter(self.all().map(instance)));
+        let text = format!(
+            "global_defs {{\n vrrp_version 3\n}}\n{}",
+            String::from_iter(self.all().map(instance))
+        );
         let file = keepalived::config_path(host);
         fs::write(&file, text).with_context(|| file.display().to_string())?;
         keepalived::run_vrrp_only(host, &keepalived::program()?)
@@ -68,7 +83,12 @@ impl Routers {
 
     /// The LAN and the VRID of each virtual router.
     fn all(self) -> impl Iterator<Item = (u16, u8)> {
-        (0..self.count).filter_map(|n| Some((n / ROUTERS_PER_LAN, u8::try_from(n % ROUTERS_PER_LAN + 1).ok()?)))
+        (0..self.count).filter_map(|n| {
+            Some((
+                n / ROUTERS_PER_LAN,
+                u8::try_from(n % ROUTERS_PER_LAN + 1).ok()?,
+            ))
+        })
     }
 
     fn vips_of(self, lan: u16, vrid: u8) -> impl Iterator<Item = Ipv4Addr> {
@@ -87,7 +107,12 @@ pub fn host_addresses(lan: u16) -> [Ipv4Addr; 2] {
 }
 
 fn address(lan: u16, third: u8, fourth: u8) -> Ipv4Addr {
-    Ipv4Addr::new(10, 100 + u8::try_from(lan).unwrap_or_default(), third, fourth)
+    Ipv4Addr::new(
+        10,
+        100 + u8::try_from(lan).unwrap_or_default(),
+        third,
+        fourth,
+    )
 }
 
 /// Creates all LANs between two hosts.
@@ -103,11 +128,15 @@ pub fn connect(first: &Host, second: &Host) -> Result<()> {
 
 /// The number of VIPs that are configured on the host's interfaces.
 pub fn vip_count(host: &Host) -> Result<usize> {
-    host.netns().netlink(|handle| async move { Ok(list_vips(&handle).await?.len()) })
+    host.netns()
+        .netlink(|handle| async move { Ok(list_vips(&handle).await?.len()) })
 }
 
 /// Uses netlink directly, because `ip` also dumps the links and then blocks while addresses are being added.
 pub async fn list_vips(handle: &Handle) -> Result<Vec<AddressMessage>> {
     let all: Vec<_> = handle.address().get().execute().try_collect().await?;
-    Ok(all.into_iter().filter(|message| message.header.prefix_len == 32).collect())
+    Ok(all
+        .into_iter()
+        .filter(|message| message.header.prefix_len == 32)
+        .collect())
 }

@@ -49,13 +49,19 @@ pub fn run(options: &Options) -> Result<()> {
     let mut errors = 0;
     for &count in &options.routers {
         for &interval in &options.intervals {
-            let routers =
-                Routers { count, addresses_each: VIPS_PER_ROUTER, interval: Duration::from_millis(interval.into()) };
+            let routers = Routers {
+                count,
+                addresses_each: VIPS_PER_ROUTER,
+                interval: Duration::from_millis(interval.into()),
+            };
             for program in [Program::Hamesh, Program::Keepalived] {
                 let result = with_fresh_dir("scale", |dir| measure(dir, program, routers, options));
                 errors += usize::from(result.is_err());
                 let columns = result.unwrap_or_else(|error| format!("error: {error:#}"));
-                println!("{count:>7} {interval:>5} ms {:10} {columns}", program.to_string());
+                println!(
+                    "{count:>7} {interval:>5} ms {:10} {columns}",
+                    program.to_string()
+                );
             }
         }
     }
@@ -66,8 +72,16 @@ pub fn run(options: &Options) -> Result<()> {
 /// Returns the columns of one line.
 fn measure(dir: &Path, program: Program, routers: Routers, options: &Options) -> Result<String> {
     let mut testbed = Testbed::start(dir, program, routers, options.profile.as_deref())?;
-    let SteadyState { cpu, memory, adverts } = testbed.measure_steady_state(Duration::from_secs(options.seconds))?;
-    let Transitions { failover, failback, failback_changes } = testbed.measure_transitions()?;
+    let SteadyState {
+        cpu,
+        memory,
+        adverts,
+    } = testbed.measure_steady_state(Duration::from_secs(options.seconds))?;
+    let Transitions {
+        failover,
+        failback,
+        failback_changes,
+    } = testbed.measure_transitions()?;
     let [p50, p99, max] = adverts.spacing;
     let timed_out = || format!("over {} s", SETTLE_TIMEOUT.as_secs());
     let failback = failback.map_or_else(timed_out, |time| format!("{:.1} s", time.as_secs_f64()));

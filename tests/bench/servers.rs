@@ -38,7 +38,11 @@ pub struct Servers {
 
 impl Servers {
     /// Connects `interface` of each director directly to a new host. Director N, from 0, has the address 10.5.N.1.
-    pub fn connect<'a>(dir: &Path, directors: impl IntoIterator<Item = &'a Host>, interface: &str) -> Result<Self> {
+    pub fn connect<'a>(
+        dir: &Path,
+        directors: impl IntoIterator<Item = &'a Host>,
+        interface: &str,
+    ) -> Result<Self> {
         let host = Host::new("servers", dir)?;
         for (number, director) in (0..).zip(directors) {
             let gateway = Ipv4Addr::new(10, 5, number, 2);
@@ -55,7 +59,9 @@ impl Servers {
 
     /// Makes the addresses local to an existing host.
     pub fn on_host(host: Host) -> Result<Self> {
-        host.bash(&format!("ip route add local {NETWORK} dev lo; sysctl -qw net.core.somaxconn={BACKLOG}"))?;
+        host.bash(&format!(
+            "ip route add local {NETWORK} dev lo; sysctl -qw net.core.somaxconn={BACKLOG}"
+        ))?;
         let listener = Listener::bind(&host, SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, PORT))?;
         Ok(Self { host, listener })
     }
@@ -78,17 +84,24 @@ pub struct Listener {
 
 impl Listener {
     fn bind(host: &Host, address: SocketAddrV4) -> Result<Self> {
-        let socket = host.netns().run(|| Ok(Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?))?;
+        let socket = host
+            .netns()
+            .run(|| Ok(Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?))?;
         socket.set_reuse_address(true)?;
         socket.bind(&address.into())?;
         socket.listen(BACKLOG)?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_io()
+            .build()?;
         let listener = runtime.block_on(async { TcpListener::from_std(socket.into()) })?;
         let connections = Arc::new(AtomicU64::new(0));
         runtime.spawn(serve(listener, connections.clone()));
         let (stop, stopped) = oneshot::channel();
         let thread = thread::spawn(move || runtime.block_on(stopped).unwrap_or_default());
-        Ok(Self { connections, running: Some((stop, thread)) })
+        Ok(Self {
+            connections,
+            running: Some((stop, thread)),
+        })
     }
 }
 
@@ -103,12 +116,17 @@ impl Drop for Listener {
 
 async fn serve(listener: TcpListener, connections: Arc<AtomicU64>) {
     loop {
-        let Ok((mut stream, _)) = listener.accept().await else { continue };
+        let Ok((mut stream, _)) = listener.accept().await else {
+            continue;
+        };
         connections.fetch_add(1, Ordering::Relaxed);
         tokio::spawn(async move {
             let mut request = [0; 512];
             if stream.read(&mut request).await.is_ok_and(|read| read > 0) {
-                stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.ok();
+                stream
+                    .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
+                    .await
+                    .ok();
             }
         });
     }

@@ -40,7 +40,11 @@ impl Services {
     /// The `[service]` sections of a `cluster.toml`.
     pub fn cluster_toml(self) -> String {
         let check = |interval: Duration| {
-            let warmup = if interval < NEVER_AGAIN { interval } else { self.first_checks_time() };
+            let warmup = if interval < NEVER_AGAIN {
+                interval
+            } else {
+                self.first_checks_time()
+            };
             let [interval, warmup] = [interval, warmup].map(humantime::format_duration);
             format!(
                 "{{ tcp = {{}}, interval = \"{interval}\", warmup = \"{warmup}\", timeout = \"5s\", rise = 1, fall = 1 }}"
@@ -48,7 +52,10 @@ impl Services {
         };
         let server = |number| match number < self.switchable {
             true => {
-                let (address, check) = (servers::switchable_address(number), check(self.switchable_interval));
+                let (address, check) = (
+                    servers::switchable_address(number),
+                    check(self.switchable_interval),
+                );
                 format!("{{ address = \"{address}\", check = {check} }}")
             }
             false => format!("{{ address = \"{}\" }}", servers::address(number)),
@@ -100,11 +107,19 @@ impl ChangeReader {
     pub fn open<'a>(directors: impl IntoIterator<Item = &'a Host>) -> Result<Self> {
         let open = |host: &Host| {
             let path = host.dir().join("run").join(FIFO_NAME);
-            let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
-            Ok(BufReader::new(file.with_context(|| path.display().to_string())?))
+            let file = File::options()
+                .read(true)
+                .custom_flags(libc::O_NONBLOCK)
+                .open(&path);
+            Ok(BufReader::new(
+                file.with_context(|| path.display().to_string())?,
+            ))
         };
         let fifos = directors.into_iter().map(open).collect::<Result<_>>()?;
-        let mut reader = Self { fifos, received: VecDeque::new() };
+        let mut reader = Self {
+            fifos,
+            received: VecDeque::new(),
+        };
         reader.read_available()?;
         reader.received.clear();
         Ok(reader)
@@ -116,8 +131,15 @@ impl ChangeReader {
             if let Some(change) = self.received.pop_front() {
                 return Ok(change);
             }
-            let mut fifos = Vec::from_iter(self.fifos.iter().map(|fifo| PollFd::new(fifo.get_ref(), PollFlags::IN)));
-            ensure!(poll(&mut fifos, Some(&Timespec::try_from(TIMEOUT)?))? > 0, "no server changed in {TIMEOUT:?}");
+            let mut fifos = Vec::from_iter(
+                self.fifos
+                    .iter()
+                    .map(|fifo| PollFd::new(fifo.get_ref(), PollFlags::IN)),
+            );
+            ensure!(
+                poll(&mut fifos, Some(&Timespec::try_from(TIMEOUT)?))? > 0,
+                "no server changed in {TIMEOUT:?}"
+            );
             self.read_available()?;
         }
     }
@@ -129,7 +151,13 @@ impl ChangeReader {
             let mut line = String::new();
             while let Ok(length) = fifo.read_line(&mut line) {
                 ensure!(length > 0, "a director has closed its FIFO");
-                self.received.extend(parse(&line).map(|(server, up)| Change { director, server, up, time }));
+                self.received
+                    .extend(parse(&line).map(|(server, up)| Change {
+                        director,
+                        server,
+                        up,
+                        time,
+                    }));
                 line.clear();
             }
         }
@@ -141,5 +169,8 @@ impl ChangeReader {
 fn parse(line: &str) -> Option<(SocketAddrV4, bool)> {
     let (address, rest) = line.strip_prefix("RS [")?.split_once("]:tcp:")?;
     let (port, rest) = rest.split_once(' ')?;
-    Some((SocketAddrV4::new(address.parse().ok()?, port.parse().ok()?), rest.trim_end().ends_with(" UP")))
+    Some((
+        SocketAddrV4::new(address.parse().ok()?, port.parse().ok()?),
+        rest.trim_end().ends_with(" UP"),
+    ))
 }

@@ -19,7 +19,11 @@ pub fn start(program: Program, host: &Host) -> Result<Process> {
     if program == Program::Keepalived {
         return keepalived::run_with_lvs(host, &keepalived::program()?);
     }
-    let mut args = vec!["run".into(), "--config".into(), host.dir().join("hamesh.toml").into_os_string()];
+    let mut args = vec![
+        "run".into(),
+        "--config".into(),
+        host.dir().join("hamesh.toml").into_os_string(),
+    ];
     args.extend((!ipvs::is_available()).then(|| "--no-ipvs".into()));
     host.start("hamesh", Path::new(HAMESH), &args, &[])
 }

@@ -50,7 +50,11 @@ fn soak(dir: &Path, minutes: u64) -> Result<()> {
         );
         return Ok(());
     }
-    ensure!(growing.is_empty(), "still growing after the warm-up: {}", growing.join(", "));
+    ensure!(
+        growing.is_empty(),
+        "still growing after the warm-up: {}",
+        growing.join(", ")
+    );
     println!("memory, descriptors and disk use are flat");
     Ok(())
 }

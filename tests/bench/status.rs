@@ -59,18 +59,26 @@ pub struct Observation {
 impl Snapshot {
     /// The status without the servers.
     pub fn fetch(host: &Host) -> Result<Self> {
-        Ok(serde_json::from_str(&get(host, "/v1/status?servers=false")?)?)
+        Ok(serde_json::from_str(&get(
+            host,
+            "/v1/status?servers=false",
+        )?)?)
     }
 
     /// The number of real servers whose checks pass.
     pub fn servers_up(&self) -> u32 {
-        self.services.iter().map(|service| service.server_counts.up).sum()
+        self.services
+            .iter()
+            .map(|service| service.server_counts.up)
+            .sum()
     }
 
     /// The number of real servers in any state.
     pub fn servers(&self) -> u32 {
         let counts = self.services.iter().map(|service| &service.server_counts);
-        counts.map(|counts| counts.up + counts.down + counts.unknown).sum()
+        counts
+            .map(|counts| counts.up + counts.down + counts.unknown)
+            .sum()
     }
 }
 
@@ -79,14 +87,20 @@ impl ServerStatus {
     pub fn fetch(host: &Host, service: &str, address: SocketAddrV4) -> Result<Self> {
         let path = format!("/v1/services/{}", service.replace('/', "%2F"));
         let page: ServicePage = serde_json::from_str(&get(host, &path)?)?;
-        let server = page.service.servers.into_iter().find(|server| server.address == address);
+        let server = page
+            .service
+            .servers
+            .into_iter()
+            .find(|server| server.address == address);
         server.with_context(|| format!("{service} has no server {address}"))
     }
 }
 
 /// Returns the body of a response with status 200.
 pub fn get(host: &Host, path: &str) -> Result<String> {
-    let mut stream = host.netns().run(|| Ok(TcpStream::connect(METRICS_ADDRESS)?))?;
+    let mut stream = host
+        .netns()
+        .run(|| Ok(TcpStream::connect(METRICS_ADDRESS)?))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     http_get(&mut stream, path).with_context(|| format!("GET {path} on {}", host.name()))
 }

@@ -33,12 +33,20 @@ pub struct TestCase {
 impl TestCase {
     /// A case that `tests/run` runs. `name` has the form `area::condition_and_result`.
     pub fn new(name: impl Into<String>, body: impl FnOnce(&Path) -> Result<()> + 'static) -> Self {
-        Self { name: name.into(), programs: Vec::new(), needs_root: false, body: Box::new(body) }
+        Self {
+            name: name.into(),
+            programs: Vec::new(),
+            needs_root: false,
+            body: Box::new(body),
+        }
     }
 
     /// Leaves the case to `tests/run full`, by prefixing its name with `full::`.
     pub fn full(self) -> Self {
-        Self { name: format!("full::{}", self.name), ..self }
+        Self {
+            name: format!("full::{}", self.name),
+            ..self
+        }
     }
 
     /// Declares the installed programs that the case starts. An absolute path names any file that must exist.
@@ -49,12 +57,19 @@ impl TestCase {
 
     /// Declares that a user namespace is not enough, for example because the case changes user or mounts a disk.
     pub fn needs_root(self) -> Self {
-        Self { needs_root: true, ..self }
+        Self {
+            needs_root: true,
+            ..self
+        }
     }
 
     fn missing_prerequisites(&self) -> Option<String> {
         let root = (self.needs_root && !Uid::effective().is_root()).then_some("root");
-        let programs = self.programs.iter().copied().filter(|program| find_program(program).is_none());
+        let programs = self
+            .programs
+            .iter()
+            .copied()
+            .filter(|program| find_program(program).is_none());
         let missing: Vec<&str> = root.into_iter().chain(programs).collect();
         (!missing.is_empty()).then(|| format!("needs {}", missing.join(", ")))
     }
@@ -78,7 +93,9 @@ pub fn hamesh() -> &'static Path {
 
 /// The seed of random faults and inputs. `HAMESH_TEST_SEED` selects another one.
 pub fn seed() -> Result<u64> {
-    env::var("HAMESH_TEST_SEED").map_or(Ok(1), |seed| seed.parse().context("HAMESH_TEST_SEED is not a number"))
+    env::var("HAMESH_TEST_SEED").map_or(Ok(1), |seed| {
+        seed.parse().context("HAMESH_TEST_SEED is not a number")
+    })
 }
 
 /// Prints a latency for `tests/run bench recovery` to collect. Tests report latencies and never assert them.
@@ -107,7 +124,10 @@ pub fn run(cases: Vec<TestCase>) -> Result<ExitCode> {
 }
 
 fn spawn_case(name: &str) -> Result<()> {
-    let status = Command::new(env::current_exe()?).args([RUN_CASE, name]).status().context("starting the test")?;
+    let status = Command::new(env::current_exe()?)
+        .args([RUN_CASE, name])
+        .status()
+        .context("starting the test")?;
     ensure!(status.success(), "{status}");
     Ok(())
 }
@@ -116,7 +136,9 @@ fn run_in_sandbox(cases: Vec<TestCase>, name: &str) -> Result<ExitCode> {
     if let Some(code) = sandbox::enter()? {
         return Ok(code);
     }
-    let Some(case) = cases.into_iter().find(|case| case.name == name) else { bail!("no test is named {name}") };
+    let Some(case) = cases.into_iter().find(|case| case.name == name) else {
+        bail!("no test is named {name}")
+    };
     with_fresh_dir("e2e", case.body)?;
     Ok(ExitCode::SUCCESS)
 }

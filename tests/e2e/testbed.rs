@@ -40,21 +40,33 @@ pub struct Testbed {
 
 impl Testbed {
     /// Starts a cluster with `start`, and waits until `owner` has the VIP.
-    pub fn new(topology: Topology, owner: &str, start: impl FnOnce(&Topology) -> Result<Cluster>) -> Result<Self> {
+    pub fn new(
+        topology: Topology,
+        owner: &str,
+        start: impl FnOnce(&Topology) -> Result<Cluster>,
+    ) -> Result<Self> {
         let started = Instant::now();
         let cluster = start(&topology)?;
         topology.wait_owner(owner)?;
-        Ok(Self { cluster, topology, started })
+        Ok(Self {
+            cluster,
+            topology,
+            started,
+        })
     }
 
     /// Three directors and a witness, with the VIP on lb1.
     pub fn form(topology: Topology, config: &str) -> Result<Self> {
-        Self::new(topology, "lb1", |topology| Cluster::form(topology, hamesh(), config, |_| {}))
+        Self::new(topology, "lb1", |topology| {
+            Cluster::form(topology, hamesh(), config, |_| {})
+        })
     }
 
     /// As [`Self::form`], for a configuration with services.
     pub fn form_without_ipvs(topology: Topology, config: &str) -> Result<Self> {
-        Self::new(topology, "lb1", |topology| Cluster::form_without_ipvs(topology, hamesh(), config))
+        Self::new(topology, "lb1", |topology| {
+            Cluster::form_without_ipvs(topology, hamesh(), config)
+        })
     }
 
     pub fn host(&self, director: usize) -> &Host {
@@ -67,16 +79,22 @@ impl Testbed {
     }
 
     pub fn reload_all(&self, config: &str) -> Result<()> {
-        DIRECTORS.into_iter().try_for_each(|director| self.reload(director, config))
+        DIRECTORS
+            .into_iter()
+            .try_for_each(|director| self.reload(director, config))
     }
 
     /// The complete status, for the fields that [`Cluster::status`] omits.
     pub fn status_json(&self, node: usize) -> Result<Value> {
-        Ok(serde_json::from_str(&self.cluster.status_text(node, &["--json"])?)?)
+        Ok(serde_json::from_str(
+            &self.cluster.status_text(node, &["--json"])?,
+        )?)
     }
 
     pub fn service(&self, director: usize, name: &str) -> Result<ServiceStatus> {
-        let output = self.cluster.command(director, &["service", "show", name, "--json"])?;
+        let output = self
+            .cluster
+            .command(director, &["service", "show", name, "--json"])?;
         serde_json::from_str(&output).with_context(|| format!("parsing {output}"))
     }
 
@@ -89,36 +107,52 @@ impl Testbed {
         condition: impl Fn(&ServiceStatus) -> bool,
     ) -> Result<()> {
         directors.iter().try_for_each(|&director| {
-            wait_for(&format!("{expected} on {}", self.cluster.name(director)), || {
-                let service = self.service(director, name)?;
-                ensure!(condition(&service), "last status: {service:?}");
-                Ok(())
-            })
+            wait_for(
+                &format!("{expected} on {}", self.cluster.name(director)),
+                || {
+                    let service = self.service(director, name)?;
+                    ensure!(condition(&service), "last status: {service:?}");
+                    Ok(())
+                },
+            )
         })
     }
 
     /// Waits until a director is in the VRRP state `state` and `hamesh status` prints all of `reasons`.
     pub fn wait_state(&self, director: usize, state: &str, reasons: &[&str]) -> Result<()> {
-        self.cluster.wait(director, state, |status| status.vip().is_some_and(|vip| vip.state == state))?;
-        wait_for("the reason in the status", || ensure_contains(&self.cluster.status_text(director, &[])?, reasons))
+        self.cluster.wait(director, state, |status| {
+            status.vip().is_some_and(|vip| vip.state == state)
+        })?;
+        wait_for("the reason in the status", || {
+            ensure_contains(&self.cluster.status_text(director, &[])?, reasons)
+        })
     }
 
     /// Waits until `owner` has the VIP, and reports the time from this call to its first reply.
     pub fn wait_failover(&self, owner: &str, label: &str) -> Result<()> {
         let start = Instant::now();
         self.topology.wait_owner(owner)?;
-        let first_reply = self.topology.observer.first_reply(start, |host| host == owner).unwrap_or(start);
+        let first_reply = self
+            .topology
+            .observer
+            .first_reply(start, |host| host == owner)
+            .unwrap_or(start);
         report_latency(label, first_reply - start);
         Ok(())
     }
 
     /// Asserts that only `owner` has the VIP, without an outage, from `since` until [`FAILOVER_WINDOW`] from now.
     pub fn ensure_keeps_vip(&self, owner: &str, since: Instant) -> Result<()> {
-        holds_for(FAILOVER_WINDOW, || ensure_owned_since(&self.topology.observer, owner, since))
+        holds_for(FAILOVER_WINDOW, || {
+            ensure_owned_since(&self.topology.observer, owner, since)
+        })
     }
 
     pub fn ensure_never_two_owners(&self) -> Result<()> {
-        let overlap = self.topology.observer.overlap(self.started, Instant::now(), |_| true);
+        let overlap = self
+            .topology
+            .observer
+            .overlap(self.started, Instant::now(), |_| true);
         ensure!(overlap.is_zero(), "the VIP had two owners for {overlap:?}");
         Ok(())
     }
@@ -141,10 +175,15 @@ pub fn ip(host: &Host, arguments: &str) -> Result<String> {
 
 /// Creates an interface that carries no traffic.
 pub fn add_uplink(host: &Host) -> Result<()> {
-    ip(host, &format!("link add {UPLINK} type veth peer name {UPLINK_PEER}"))?;
+    ip(
+        host,
+        &format!("link add {UPLINK} type veth peer name {UPLINK_PEER}"),
+    )?;
     host.set_link_up(UPLINK, true)?;
     host.set_link_up(UPLINK_PEER, true)?;
-    wait_until("carrier", || ip(host, &format!("link show {UPLINK}")).is_ok_and(|link| link.contains("state UP")))
+    wait_until("carrier", || {
+        ip(host, &format!("link show {UPLINK}")).is_ok_and(|link| link.contains("state UP"))
+    })
 }
 
 pub fn ensure_contains(text: &str, phrases: &[&str]) -> Result<()> {
@@ -162,8 +201,14 @@ pub struct FifoReader {
 
 impl FifoReader {
     pub fn open(path: &Path) -> Result<Self> {
-        let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
-        Ok(Self { file: file.with_context(|| format!("opening {}", path.display()))?, text: String::new() })
+        let file = File::options()
+            .read(true)
+            .custom_flags(libc::O_NONBLOCK)
+            .open(path);
+        Ok(Self {
+            file: file.with_context(|| format!("opening {}", path.display()))?,
+            text: String::new(),
+        })
     }
 
     /// Everything received so far.
@@ -184,7 +229,9 @@ impl FifoReader {
 /// Asserts that a command failed with an error that contains all of `phrases`.
 pub fn ensure_fails(result: Result<String>, phrases: &[&str]) -> Result<()> {
     match result {
-        Ok(output) => bail!("expected an error with {phrases:?}, but the command succeeded: {output}"),
+        Ok(output) => {
+            bail!("expected an error with {phrases:?}, but the command succeeded: {output}")
+        }
         Err(error) => ensure_contains(&format!("{error:#}"), phrases),
     }
 }

@@ -55,25 +55,43 @@ impl LeaseInstant {
     ///
     /// The result is not [`Self::reached`] yet, even if a suspend has moved one clock past the timer.
     pub(crate) fn next_expiry(self, timers: impl IntoIterator<Item = Self>) -> Option<Self> {
-        Some(self + timers.into_iter().map(|timer| self.wait_time(timer)).filter(|wait| !wait.is_zero()).min()?)
+        Some(
+            self + timers
+                .into_iter()
+                .map(|timer| self.wait_time(timer))
+                .filter(|wait| !wait.is_zero())
+                .min()?,
+        )
     }
 
     /// The maximum of each clock.
     pub fn later(self, other: Self) -> Self {
-        Self { with_suspend: self.with_suspend.max(other.with_suspend), raw: self.raw.max(other.raw) }
+        Self {
+            with_suspend: self.with_suspend.max(other.with_suspend),
+            raw: self.raw.max(other.raw),
+        }
     }
 
     /// Rounds down to a whole number of `step`s after `origin` on the raw clock. Both clocks move by the same amount.
     pub fn round_down(self, origin: Self, step: Duration) -> Self {
         let elapsed = self.raw.saturating_sub(origin.raw);
-        let excess = elapsed.as_nanos().checked_rem(step.as_nanos()).unwrap_or_default();
+        let excess = elapsed
+            .as_nanos()
+            .checked_rem(step.as_nanos())
+            .unwrap_or_default();
         let excess = Duration::from_nanos(u64::try_from(excess).unwrap_or_default());
-        Self { with_suspend: self.with_suspend.saturating_sub(excess), raw: self.raw - excess }
+        Self {
+            with_suspend: self.with_suspend.saturating_sub(excess),
+            raw: self.raw - excess,
+        }
     }
 
     /// The minimum of each clock.
     pub fn earlier(self, other: Self) -> Self {
-        Self { with_suspend: self.with_suspend.min(other.with_suspend), raw: self.raw.min(other.raw) }
+        Self {
+            with_suspend: self.with_suspend.min(other.with_suspend),
+            raw: self.raw.min(other.raw),
+        }
     }
 }
 
@@ -81,7 +99,10 @@ impl Add<Duration> for LeaseInstant {
     type Output = Self;
 
     fn add(self, duration: Duration) -> Self {
-        Self { with_suspend: self.with_suspend + duration, raw: self.raw + duration }
+        Self {
+            with_suspend: self.with_suspend + duration,
+            raw: self.raw + duration,
+        }
     }
 }
 
@@ -109,10 +130,16 @@ mod tests {
         assert!(resumed.reached(start + SECOND));
         assert_eq!(resumed.since(start), Duration::ZERO);
         assert_eq!(resumed.until(start + SECOND), Duration::ZERO);
-        assert_eq!(resumed.next_expiry([start, start + SECOND]), Some(resumed + SECOND));
+        assert_eq!(
+            resumed.next_expiry([start, start + SECOND]),
+            Some(resumed + SECOND)
+        );
         assert_eq!(resumed.wait_time(start + SECOND), SECOND);
         let later = LeaseInstant::from_parts(21 * SECOND, 11 * SECOND);
-        assert_eq!((later.wait_time(start + SECOND), later.since(start)), (Duration::ZERO, SECOND));
+        assert_eq!(
+            (later.wait_time(start + SECOND), later.since(start)),
+            (Duration::ZERO, SECOND)
+        );
     }
 
     #[test]
@@ -129,7 +156,8 @@ mod tests {
             LeaseInstant::from_parts(ms(25), ms(20))
         );
         assert_eq!(
-            LeaseInstant::from_parts(ms(30), ms(28)).round_down(LeaseInstant::from_parts(ms(9), ms(3)), step),
+            LeaseInstant::from_parts(ms(30), ms(28))
+                .round_down(LeaseInstant::from_parts(ms(9), ms(3)), step),
             LeaseInstant::from_parts(ms(25), ms(23))
         );
         assert_eq!(
@@ -140,7 +168,13 @@ mod tests {
 
     #[test]
     fn promise_outlasts_lease_by_drift_and_close_delay() {
-        assert_eq!(promise_duration(SECOND, MAX_CLOSE_DELAY), Duration::from_micros(1_013_007));
-        assert!(promise_duration(Duration::from_millis(300), MAX_CLOSE_DELAY) > Duration::from_millis(312));
+        assert_eq!(
+            promise_duration(SECOND, MAX_CLOSE_DELAY),
+            Duration::from_micros(1_013_007)
+        );
+        assert!(
+            promise_duration(Duration::from_millis(300), MAX_CLOSE_DELAY)
+                > Duration::from_millis(312)
+        );
     }
 }

@@ -48,7 +48,11 @@ mod tests {
         let (with_suspend, raw) = LeaseInstant::now().to_parts();
         let [raw_after, boot_after, monotonic_after] = clocks();
         assert!((raw_before..=raw_after).contains(&raw));
-        let suspended = boot_before.saturating_sub(monotonic_after)..=boot_after.saturating_sub(monotonic_before);
-        assert!(suspended.contains(&(with_suspend - raw)), "{with_suspend:?} - {raw:?} is outside {suspended:?}");
+        let suspended = boot_before.saturating_sub(monotonic_after)
+            ..=boot_after.saturating_sub(monotonic_before);
+        assert!(
+            suspended.contains(&(with_suspend - raw)),
+            "{with_suspend:?} - {raw:?} is outside {suspended:?}"
+        );
     }
 }

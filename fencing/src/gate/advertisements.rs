@@ -37,20 +37,35 @@ pub(super) struct AdvertisementLog {
 }
 
 impl AdvertisementLog {
-    pub(super) fn update(&mut self, now: LeaseInstant, family: Family, elements: &[Vec<SetElementAttribute>]) {
-        let parsed = elements.iter().filter_map(|element| parse_element(family, element));
-        self.expiry_times.extend(parsed.map(|(advertisement, remaining)| (advertisement, now + remaining)));
+    pub(super) fn update(
+        &mut self,
+        now: LeaseInstant,
+        family: Family,
+        elements: &[Vec<SetElementAttribute>],
+    ) {
+        let parsed = elements
+            .iter()
+            .filter_map(|element| parse_element(family, element));
+        self.expiry_times
+            .extend(parsed.map(|(advertisement, remaining)| (advertisement, now + remaining)));
         self.expiry_times.retain(|_, expiry| !now.reached(*expiry));
     }
 
     pub(super) fn list(&self, now: LeaseInstant) -> Vec<ObservedAdvertisement> {
-        let ages = self.expiry_times.iter().map(|(key, expiry)| (key, RETENTION.saturating_sub(now.until(*expiry))));
-        ages.map(|(key, age)| ObservedAdvertisement { age, ..key.clone() }).collect()
+        let ages = self
+            .expiry_times
+            .iter()
+            .map(|(key, expiry)| (key, RETENTION.saturating_sub(now.until(*expiry))));
+        ages.map(|(key, age)| ObservedAdvertisement { age, ..key.clone() })
+            .collect()
     }
 }
 
 /// Returns the element's key and its remaining lifetime.
-fn parse_element(family: Family, element: &[SetElementAttribute]) -> Option<(ObservedAdvertisement, Duration)> {
+fn parse_element(
+    family: Family,
+    element: &[SetElementAttribute],
+) -> Option<(ObservedAdvertisement, Duration)> {
     let (mut key, mut remaining) = (None, None);
     for attribute in element {
         if let SetElementAttribute::Key(DataAttribute::Value(bytes)) = attribute {
@@ -59,7 +74,18 @@ fn parse_element(family: Family, element: &[SetElementAttribute]) -> Option<(Obs
             remaining = Some(Duration::from_millis(*millis).min(RETENTION));
         }
     }
-    let (name, &[vrid, priority, ..]) = key?.split_at_checked(IFNAMSIZ)? else { return None };
+    let (name, &[vrid, priority, ..]) = key?.split_at_checked(IFNAMSIZ)? else {
+        return None;
+    };
     let device = device_name(name)?;
-    Some((ObservedAdvertisement { device, family, vrid, priority, age: Duration::ZERO }, remaining?))
+    Some((
+        ObservedAdvertisement {
+            device,
+            family,
+            vrid,
+            priority,
+            age: Duration::ZERO,
+        },
+        remaining?,
+    ))
 }

@@ -101,32 +101,48 @@ pub(super) struct Chain {
 }
 
 fn regular(name: &'static str, rules: Vec<Rule>) -> Chain {
-    Chain { name, hook: None, rules }
+    Chain {
+        name,
+        hook: None,
+        rules,
+    }
 }
 
 fn base(name: &'static str, hook: u32, priority: i32, rules: Vec<Rule>) -> Chain {
-    Chain { name, hook: Some((hook, priority)), rules }
+    Chain {
+        name,
+        hook: Some((hook, priority)),
+        rules,
+    }
 }
 
 /// The chains of `table`, except the lease chains and [`EGRESS`], which are rewritten separately.
 ///
 /// The same chains exist for every `usage`. Only the rules in them differ.
 pub(super) fn chains(table: Table, features: KernelFeatures, usage: &Usage) -> Vec<Chain> {
-    let mut chains: Vec<_> = Field::all(table).iter().map(|field| field.fence_chain(table)).collect();
+    let mut chains: Vec<_> = Field::all(table)
+        .iter()
+        .map(|field| field.fence_chain(table))
+        .collect();
     match table {
         Table::Arp => chains.extend(arp_base_chains()),
         Table::Inet => {
             chains.extend(announcement_chains());
             chains.extend(translation_chains());
             chains.extend(mesh_chains(features));
-            chains.extend([record_chain(RECORD_PLAIN, 0), record_chain(RECORD_AH, AH_LENGTH)]);
+            chains.extend([
+                record_chain(RECORD_PLAIN, 0),
+                record_chain(RECORD_AH, AH_LENGTH),
+            ]);
             chains.extend(inet_base_chains(usage.guard_mode));
         }
         Table::Netdev => chains.extend(announcement_chains()),
     }
     let failing = usage.failing_lookups(table);
     for chain in &mut chains {
-        chain.rules.retain(|rule| !rule.iter().any(|expression| failing.contains(expression)));
+        chain
+            .rules
+            .retain(|rule| !rule.iter().any(|expression| failing.contains(expression)));
     }
     chains
 }
@@ -147,7 +163,14 @@ impl Field {
         use {Family::*, Field::*};
         match table {
             Table::Arp => &[OutputDevice, ArpSender, ArpTarget],
-            Table::Inet => &[InputDevice, OutputDevice, Source(V4), Source(V6), Destination(V4), Destination(V6)],
+            Table::Inet => &[
+                InputDevice,
+                OutputDevice,
+                Source(V4),
+                Source(V6),
+                Destination(V4),
+                Destination(V6),
+            ],
             Table::Netdev => &[OutputDevice, ArpSender, Source(V4), Source(V6)],
         }
     }
@@ -165,7 +188,13 @@ impl Field {
 
     /// Loads the field. The rule ends here for packets of another protocol.
     fn load(self, table: Table) -> Rule {
-        let is_arp = || if table == Table::Netdev { has_ethertype(0x0806) } else { Rule::new() };
+        let is_arp = || {
+            if table == Table::Netdev {
+                has_ethertype(0x0806)
+            } else {
+                Rule::new()
+            }
+        };
         match self {
             Self::InputDevice => meta(MetaKey::Iifname),
             Self::OutputDevice => meta(MetaKey::Oifname),
@@ -196,19 +225,36 @@ impl Field {
     fn fence_chain(self, table: Table) -> Chain {
         let mut rules = match self {
             // keepalived receives the MASTER's advertisements on this device while it is BACKUP.
-            Self::InputDevice => [VRRP, AH].map(|protocol| rule![has_protocol(protocol), leave_chain()]).into(),
+            Self::InputDevice => [VRRP, AH]
+                .map(|protocol| rule![has_protocol(protocol), leave_chain()])
+                .into(),
             Self::Destination(family) => vec![accept_for_localnode(family)],
-            Self::Source(family) => vec![rule![self.load(table), is_in(Set::Localnode(family).name()), leave_chain()]],
+            Self::Source(family) => vec![rule![
+                self.load(table),
+                is_in(Set::Localnode(family).name()),
+                leave_chain()
+            ]],
             Self::OutputDevice | Self::ArpSender | Self::ArpTarget => Vec::new(),
         };
-        rules.push(rule![self.load(table), is_not_in(self.set(Scope::Held).name()), drop_packet()]);
+        rules.push(rule![
+            self.load(table),
+            is_not_in(self.set(Scope::Held).name()),
+            drop_packet()
+        ]);
         rules.push(jump(LEASE));
         // Accept_Mode false still permits neighbour discovery (RFC 9568 section 6.1).
         if self == Self::Destination(Family::V6) {
-            rules.extend([SOLICITATION, ADVERTISEMENT].map(|kind| rule![has_icmpv6_type(kind), leave_chain()]));
+            rules.extend(
+                [SOLICITATION, ADVERTISEMENT]
+                    .map(|kind| rule![has_icmpv6_type(kind), leave_chain()]),
+            );
         }
         if let Self::Destination(family) = self {
-            rules.push(rule![self.load(table), is_in(Set::NoAccept(family).name()), drop_packet()]);
+            rules.push(rule![
+                self.load(table),
+                is_in(Set::NoAccept(family).name()),
+                drop_packet()
+            ]);
         }
         regular(self.chain_name(), rules)
     }
@@ -247,11 +293,27 @@ fn arp_base_chains() -> [Chain; 2] {
     const REQUEST: [u8; 2] = [0, 1];
     let table = Table::Arp;
     // A request from a VIP is the holder's announcement, and must update this host's cache.
-    let from_client = rule![arp_sender(), is_not_in(Field::ArpSender.set(Scope::Guarded).name())];
-    let requests = rule![arp_operation(), equal(&REQUEST), from_client, Field::ArpTarget.fence(table)];
+    let from_client = rule![
+        arp_sender(),
+        is_not_in(Field::ArpSender.set(Scope::Guarded).name())
+    ];
+    let requests = rule![
+        arp_operation(),
+        equal(&REQUEST),
+        from_client,
+        Field::ArpTarget.fence(table)
+    ];
     [
         base("input", INPUT, FIRST, vec![requests]),
-        base("output", OUTPUT, LAST, vec![Field::OutputDevice.fence(table), Field::ArpSender.fence(table)]),
+        base(
+            "output",
+            OUTPUT,
+            LAST,
+            vec![
+                Field::OutputDevice.fence(table),
+                Field::ArpSender.fence(table),
+            ],
+        ),
     ]
 }
 
@@ -263,16 +325,37 @@ fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
     const OUTPUT: u32 = 3;
     const POSTROUTING: u32 = 4;
     let table = Table::Inet;
-    let tag_destination =
-        |family| rule![Field::Destination(family).is(table, Scope::Guarded), jump(destination_tagger(family))];
-    let tag_source = |family| rule![Field::Source(family).is(table, Scope::Guarded), jump(source_tagger(family))];
+    let tag_destination = |family| {
+        rule![
+            Field::Destination(family).is(table, Scope::Guarded),
+            jump(destination_tagger(family))
+        ]
+    };
+    let tag_source = |family| {
+        rule![
+            Field::Source(family).is(table, Scope::Guarded),
+            jump(source_tagger(family))
+        ]
+    };
     let verify_destination = || rule![has_tag(DESTINATION_TAG), jump(VERIFY_DESTINATION)];
 
-    let prerouting = vec![Field::InputDevice.fence(table), tag_destination(V4), tag_destination(V6)];
+    let prerouting = vec![
+        Field::InputDevice.fence(table),
+        tag_destination(V4),
+        tag_destination(V6),
+    ];
     // A QoS rule in a mangle chain may have overwritten the tag.
-    let retag = vec![verify_destination(), tag_destination(V4), tag_destination(V6)];
+    let retag = vec![
+        verify_destination(),
+        tag_destination(V4),
+        tag_destination(V6),
+    ];
     let mut input = vec![
-        rule![is_family(table, V6), has_icmpv6_type(SOLICITATION), jump(ND_TARGET)],
+        rule![
+            is_family(table, V6),
+            has_icmpv6_type(SOLICITATION),
+            jump(ND_TARGET)
+        ],
         Field::Destination(V4).fence(table),
         Field::Destination(V6).fence(table),
     ];
@@ -302,9 +385,19 @@ fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
     [
         base("prerouting", PREROUTING, FIRST, prerouting),
         base("before_dnat", PREROUTING, BEFORE_DNAT, retag),
-        base("prerouting_end", PREROUTING, LAST, vec![verify_destination()]),
+        base(
+            "prerouting_end",
+            PREROUTING,
+            LAST,
+            vec![verify_destination()],
+        ),
         base("input", INPUT, BEFORE_IPVS, input),
-        base("forward", FORWARD, FIRST, vec![tag_source(V4), tag_source(V6)]),
+        base(
+            "forward",
+            FORWARD,
+            FIRST,
+            vec![tag_source(V4), tag_source(V6)],
+        ),
         base("output", OUTPUT, FIRST, output),
         base("local_clients", OUTPUT, BEFORE_LOCAL_IPVS, fence_services()),
         base("output_end", OUTPUT, LAST, output_end),
@@ -315,11 +408,29 @@ fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
 /// Requires the lease for the IPVS services that the rules for VIPs do not cover: those for a firewall mark, which
 /// accept any destination, and those that belong to no VIP group. Other traffic to their addresses passes.
 fn fence_services() -> Vec<Rule> {
-    let mut rules = vec![rule![meta(MetaKey::Mark), is_in(Set::ServiceMarks.name()), jump(LEASE)]];
+    let mut rules = vec![rule![
+        meta(MetaKey::Mark),
+        is_in(Set::ServiceMarks.name()),
+        jump(LEASE)
+    ]];
     for family in Family::ALL {
-        let key = || rule![Field::Destination(family).load(Table::Inet), append_meta(family, MetaKey::L4Proto)];
-        rules.push(rule![key(), append_destination_port(family), is_in(Set::Services(family).name()), jump(LEASE)]);
-        rules.push(rule![key(), is_in(Set::WildcardServices(family).name()), jump(LEASE)]);
+        let key = || {
+            rule![
+                Field::Destination(family).load(Table::Inet),
+                append_meta(family, MetaKey::L4Proto)
+            ]
+        };
+        rules.push(rule![
+            key(),
+            append_destination_port(family),
+            is_in(Set::Services(family).name()),
+            jump(LEASE)
+        ]);
+        rules.push(rule![
+            key(),
+            is_in(Set::WildcardServices(family).name()),
+            jump(LEASE)
+        ]);
     }
     rules
 }
@@ -331,11 +442,22 @@ pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
     // The comparison is always true, but loading the key fails for a packet that lacks it.
     let has = |key| rule![meta(key), at_least(&[0; 4])];
     // A packet with a route has passed the inet table.
-    let mut rules = Vec::from_iter(features.route_match.then(|| rule![has(MetaKey::Rtclassid), leave_chain()]));
+    let mut rules = Vec::from_iter(
+        features
+            .route_match
+            .then(|| rule![has(MetaKey::Rtclassid), leave_chain()]),
+    );
     rules.push(Field::OutputDevice.fence(table));
     // Frames of guests and of other namespaces have no local socket.
-    let senders = [Field::ArpSender, Field::Source(Family::V4), Field::Source(Family::V6)];
-    let local = senders.map(|field| field.fence(table)).into_iter().chain(fence_announcements(table));
+    let senders = [
+        Field::ArpSender,
+        Field::Source(Family::V4),
+        Field::Source(Family::V6),
+    ];
+    let local = senders
+        .map(|field| field.fence(table))
+        .into_iter()
+        .chain(fence_announcements(table));
     rules.extend(local.map(|fence| rule![has(MetaKey::SocketUserId), fence]));
     base(EGRESS, HOOK, LAST, rules)
 }
@@ -349,7 +471,11 @@ fn source_tagger(family: Family) -> &'static str {
 }
 
 fn has_tag(kind: u32) -> Rule {
-    rule![meta(MetaKey::Priority), and_xor(TAG_KIND, 0), equal(&kind.to_ne_bytes())]
+    rule![
+        meta(MetaKey::Priority),
+        and_xor(TAG_KIND, 0),
+        equal(&kind.to_ne_bytes())
+    ]
 }
 
 fn set_tag(tag: u32) -> Rule {
@@ -360,34 +486,63 @@ fn translation_chains() -> Vec<Chain> {
     let table = Table::Inet;
     // The sets only hold destination tags. This converts between the two kinds.
     let toggle_kind = || {
-        rule![meta(MetaKey::Priority), and_xor(u32::MAX, DESTINATION_TAG ^ SOURCE_TAG), store_meta(MetaKey::Priority)]
+        rule![
+            meta(MetaKey::Priority),
+            and_xor(u32::MAX, DESTINATION_TAG ^ SOURCE_TAG),
+            store_meta(MetaKey::Priority)
+        ]
     };
     let mut chains = Vec::new();
     let (mut verify_destination, mut verify_source) = (Vec::new(), vec![toggle_kind()]);
     for family in Family::ALL {
         let (destination, source) = (Field::Destination(family), Field::Source(family));
-        let skip_leased = |field: Field| rule![field.is(table, Scope::Held), jump(ACCEPT_IF_LEASED)];
-        let tag =
-            |field: Field| rule![field.load(table), map(Set::TagMap(family).name()), store_meta(MetaKey::Priority)];
+        let skip_leased =
+            |field: Field| rule![field.is(table, Scope::Held), jump(ACCEPT_IF_LEASED)];
+        let tag = |field: Field| {
+            rule![
+                field.load(table),
+                map(Set::TagMap(family).name()),
+                store_meta(MetaKey::Priority)
+            ]
+        };
         let is_unchanged = |field: Field| {
-            rule![field.load(table), append_meta(family, MetaKey::Priority), is_in(Set::Tags(family).name())]
+            rule![
+                field.load(table),
+                append_meta(family, MetaKey::Priority),
+                is_in(Set::Tags(family).name())
+            ]
         };
 
-        let rules = vec![skip_leased(destination), accept_for_localnode(family), tag(destination)];
+        let rules = vec![
+            skip_leased(destination),
+            accept_for_localnode(family),
+            tag(destination),
+        ];
         chains.push(regular(destination_tagger(family), rules));
-        chains.push(regular(source_tagger(family), vec![skip_leased(source), rule![tag(source), toggle_kind()]]));
+        chains.push(regular(
+            source_tagger(family),
+            vec![skip_leased(source), rule![tag(source), toggle_kind()]],
+        ));
         verify_destination.push(rule![is_unchanged(destination), set_tag(0), leave_chain()]);
         verify_source.push(rule![is_unchanged(source), set_tag(0), accept()]);
     }
     verify_destination.push(drop_packet());
     verify_source.push(set_tag(0));
-    chains.extend([regular(VERIFY_DESTINATION, verify_destination), regular(VERIFY_SOURCE, verify_source)]);
+    chains.extend([
+        regular(VERIFY_DESTINATION, verify_destination),
+        regular(VERIFY_SOURCE, verify_source),
+    ]);
     chains
 }
 
 fn is_from_mesh(family: Family) -> Rule {
     let endpoint = rule![ip_source(family), append_source_port(family)];
-    rule![is_family(Table::Inet, family), has_protocol(UDP), endpoint, is_in(Set::Mesh(family).name())]
+    rule![
+        is_family(Table::Inet, family),
+        has_protocol(UDP),
+        endpoint,
+        is_in(Set::Mesh(family).name())
+    ]
 }
 
 /// Keeps source NAT to a VIP from putting the mesh behind the gate.
@@ -399,9 +554,15 @@ fn mesh_chains(features: KernelFeatures) -> [Chain; 2] {
     if features.notrack {
         let (key, flag) = (|| meta(MetaKey::L4Proto), Set::MeshUntracked.name());
         let translated = |family| Field::Source(family).is(Table::Inet, Scope::Guarded);
-        tag = vec![rule![key(), is_in(flag), notrack(), leave_chain()], set_tag(MESH_TAG)];
+        tag = vec![
+            rule![key(), is_in(flag), notrack(), leave_chain()],
+            set_tag(MESH_TAG),
+        ];
         verify.push(set_tag(0));
-        verify.extend(Family::ALL.map(|family| rule![translated(family), key(), update(flag, None), drop_packet()]));
+        verify.extend(
+            Family::ALL
+                .map(|family| rule![translated(family), key(), update(flag, None), drop_packet()]),
+        );
     }
     [regular(TAG_MESH, tag), regular(VERIFY_MESH, verify)]
 }
@@ -414,10 +575,22 @@ fn advert_chain(family: Family) -> &'static str {
 fn fence_announcements(table: Table) -> Vec<Rule> {
     use Family::{V4, V6};
     vec![
-        rule![is_family(table, V4), has_protocol(VRRP), jump(advert_chain(V4))],
+        rule![
+            is_family(table, V4),
+            has_protocol(VRRP),
+            jump(advert_chain(V4))
+        ],
         rule![is_family(table, V4), has_protocol(AH), jump(ADVERT_AH)],
-        rule![is_family(table, V6), has_protocol(VRRP), jump(advert_chain(V6))],
-        rule![is_family(table, V6), has_icmpv6_type(ADVERTISEMENT), jump(ND_TARGET)],
+        rule![
+            is_family(table, V6),
+            has_protocol(VRRP),
+            jump(advert_chain(V6))
+        ],
+        rule![
+            is_family(table, V6),
+            has_icmpv6_type(ADVERTISEMENT),
+            jump(ND_TARGET)
+        ],
     ]
 }
 
@@ -429,7 +602,10 @@ fn announcement_chains() -> [Chain; 4] {
     [
         regular(advert_chain(Family::V4), fence_advert(0, Family::V4)),
         regular(advert_chain(Family::V6), fence_advert(0, Family::V6)),
-        regular(ADVERT_AH, [other_ah.into(), fence_advert(AH_LENGTH, Family::V4)].concat()),
+        regular(
+            ADVERT_AH,
+            [other_ah.into(), fence_advert(AH_LENGTH, Family::V4)].concat(),
+        ),
         regular(ND_TARGET, fence_payload(&transport(8, 16), Set::NdTargets)),
     ]
 }
@@ -456,14 +632,26 @@ fn fence_payload(key: &Rule, set: impl Fn(Scope) -> Set) -> Vec<Rule> {
 fn record_adverts() -> [Rule; 2] {
     [
         rule![has_protocol(VRRP), jump(RECORD_PLAIN)],
-        rule![has_protocol(AH), transport(0, 1), equal(&[VRRP]), jump(RECORD_AH)],
+        rule![
+            has_protocol(AH),
+            transport(0, 1),
+            equal(&[VRRP]),
+            jump(RECORD_AH)
+        ],
     ]
 }
 
 fn record_chain(name: &'static str, offset: u32) -> Chain {
     let record = |family| {
-        let key = rule![meta(MetaKey::Oifname), append_transport_to_name(offset + 1, 2)];
-        rule![is_family(Table::Inet, family), key, update(Set::Adverts(family).name(), Some(RETENTION))]
+        let key = rule![
+            meta(MetaKey::Oifname),
+            append_transport_to_name(offset + 1, 2)
+        ];
+        rule![
+            is_family(Table::Inet, family),
+            key,
+            update(Set::Adverts(family).name(), Some(RETENTION))
+        ]
     };
     regular(name, Family::ALL.map(record).into())
 }

@@ -28,12 +28,23 @@ pub struct GateConfig {
 impl GateConfig {
     /// Whether `group` has addresses, and the gate ignores all of them.
     pub(super) fn is_exempt(&self, group: &GroupDefinition) -> bool {
-        !group.addresses.is_empty() && group.addresses.iter().all(|address| self.exempt_addresses.contains(address))
+        !group.addresses.is_empty()
+            && group
+                .addresses
+                .iter()
+                .all(|address| self.exempt_addresses.contains(address))
     }
 
     /// The interfaces of the egress chain, without duplicates, which the kernel rejects.
     pub(super) fn egress_interfaces(&self) -> Vec<String> {
-        let devices = self.virtual_macs.iter().filter(|_| !self.guard_mode).map(|(_, device)| device);
-        BTreeSet::from_iter(self.vrrp_interfaces.iter().chain(devices)).into_iter().cloned().collect()
+        let devices = self
+            .virtual_macs
+            .iter()
+            .filter(|_| !self.guard_mode)
+            .map(|(_, device)| device);
+        BTreeSet::from_iter(self.vrrp_interfaces.iter().chain(devices))
+            .into_iter()
+            .cloned()
+            .collect()
     }
 }

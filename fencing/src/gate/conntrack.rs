@@ -18,13 +18,26 @@ use std::net::IpAddr;
 /// # Errors
 /// A netlink request failed. A kernel without connection tracking is not an error.
 pub fn delete_nat_mappings(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
-    let (reader, writer) = (Socket::new(NETLINK_NETFILTER)?, Socket::new(NETLINK_NETFILTER)?);
-    reader.send(&encode(NetfilterProtoFamily::Unspec, 0, ConntrackMessage::Get(Vec::new()), NLM_F_DUMP), 0)?;
+    let (reader, writer) = (
+        Socket::new(NETLINK_NETFILTER)?,
+        Socket::new(NETLINK_NETFILTER)?,
+    );
+    reader.send(
+        &encode(
+            NetfilterProtoFamily::Unspec,
+            0,
+            ConntrackMessage::Get(Vec::new()),
+            NLM_F_DUMP,
+        ),
+        0,
+    )?;
     loop {
         for message in split_messages(&reader.recv_from_full()?.0)? {
             match deserialize(&message)?.payload {
                 NetlinkPayload::InnerMessage(entry) => delete_if_mapped(&writer, entry, vips)?,
-                NetlinkPayload::Error(error) if !is_errno(&error.to_io(), Errno::INVAL) => return Err(error.to_io()),
+                NetlinkPayload::Error(error) if !is_errno(&error.to_io(), Errno::INVAL) => {
+                    return Err(error.to_io());
+                }
                 NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(()),
                 NetlinkPayload::Noop | NetlinkPayload::Overrun(_) | _ => {}
             }
@@ -32,9 +45,16 @@ pub fn delete_nat_mappings(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
     }
 }
 
-fn delete_if_mapped(socket: &Socket, entry: NetfilterMessage, vips: &BTreeSet<IpAddr>) -> io::Result<()> {
+fn delete_if_mapped(
+    socket: &Socket,
+    entry: NetfilterMessage,
+    vips: &BTreeSet<IpAddr>,
+) -> io::Result<()> {
     const CTA_ZONE: u16 = 18;
-    let NetfilterMessageInner::Conntrack(ConntrackMessage::New(mut attributes)) = entry.inner else { return Ok(()) };
+    let NetfilterMessageInner::Conntrack(ConntrackMessage::New(mut attributes)) = entry.inner
+    else {
+        return Ok(());
+    };
     let (mut original, mut reply) = (None, None);
     for attribute in &attributes {
         if let ConntrackAttribute::CtaTupleOrig(tuple) = attribute {
@@ -43,13 +63,24 @@ fn delete_if_mapped(socket: &Socket, entry: NetfilterMessage, vips: &BTreeSet<Ip
             reply = addresses(tuple);
         }
     }
-    let Some(((client, service), (server, client_alias))) = original.zip(reply) else { return Ok(()) };
+    let Some(((client, service), (server, client_alias))) = original.zip(reply) else {
+        return Ok(());
+    };
     let is_mapped = |outside, inside| outside != inside && vips.contains(&outside);
     if !is_mapped(service, server) && !is_mapped(client_alias, client) {
         return Ok(());
     }
-    attributes.retain(|key| matches!(key, ConntrackAttribute::CtaTupleOrig(_)) || key.kind() == CTA_ZONE);
-    match request(socket, &encode(entry.header.family, 0, ConntrackMessage::Delete(attributes), NLM_F_ACK)) {
+    attributes
+        .retain(|key| matches!(key, ConntrackAttribute::CtaTupleOrig(_)) || key.kind() == CTA_ZONE);
+    match request(
+        socket,
+        &encode(
+            entry.header.family,
+            0,
+            ConntrackMessage::Delete(attributes),
+            NLM_F_ACK,
+        ),
+    ) {
         // The connection has ended since it was listed.
         Err(error) if is_errno(&error, Errno::NOENT) => Ok(()),
         result => result,
@@ -59,8 +90,14 @@ fn delete_if_mapped(socket: &Socket, entry: NetfilterMessage, vips: &BTreeSet<Ip
 /// The source and destination of a tuple.
 fn addresses(tuple: &[Tuple]) -> Option<(IpAddr, IpAddr)> {
     tuple.iter().find_map(|part| {
-        let Tuple::Ip(addresses) = part else { return None };
-        let [IPTuple::SourceAddress(source), IPTuple::DestinationAddress(destination)] = addresses[..] else {
+        let Tuple::Ip(addresses) = part else {
+            return None;
+        };
+        let [
+            IPTuple::SourceAddress(source),
+            IPTuple::DestinationAddress(destination),
+        ] = addresses[..]
+        else {
             return None;
         };
         Some((source, destination))

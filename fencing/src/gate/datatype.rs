@@ -50,7 +50,11 @@ impl Datatype {
     fn byte_order(self) -> u32 {
         const HOST: u32 = 1;
         const NETWORK: u32 = 2;
-        if matches!(self, Self::Mark | Self::Priority | Self::InterfaceName) { HOST } else { NETWORK }
+        if matches!(self, Self::Mark | Self::Priority | Self::InterfaceName) {
+            HOST
+        } else {
+            NETWORK
+        }
     }
 }
 
@@ -60,7 +64,10 @@ pub(super) fn key_layout(key: &[Datatype]) -> (u32, u32) {
     match key {
         [only] => (only.id(), only.length()),
         parts => parts.iter().fold((0, 0), |(id, length), part| {
-            (id << TYPE_BITS | part.id(), length + part.length().next_multiple_of(4))
+            (
+                id << TYPE_BITS | part.id(),
+                length + part.length().next_multiple_of(4),
+            )
         }),
     }
 }
@@ -71,7 +78,11 @@ pub(super) fn set_user_data(key: &[Datatype], value: Option<Datatype>) -> Vec<u8
     const VALUE_BYTE_ORDER: u8 = 1;
     const KEY_TYPEOF: u8 = 3;
     let records = [
-        if let [only] = key { Some(number(KEY_BYTE_ORDER, only.byte_order())) } else { None },
+        if let [only] = key {
+            Some(number(KEY_BYTE_ORDER, only.byte_order()))
+        } else {
+            None
+        },
         value.map(|value| number(VALUE_BYTE_ORDER, value.byte_order())),
         type_expression(key).map(|expression| record(KEY_TYPEOF, &expression)),
     ];
@@ -85,16 +96,25 @@ fn type_expression(key: &[Datatype]) -> Option<Vec<u8>> {
     const EXPR_CONCAT: u32 = 13;
     const NFT_META_OIFNAME: u32 = 7;
     const PROTO_BASE_TRANSPORT_HDR: u32 = 3;
-    let expression = |kind, fields: &[Vec<u8>]| [number(0, kind), record(1, &fields.concat())].concat();
+    let expression =
+        |kind, fields: &[Vec<u8>]| [number(0, kind), record(1, &fields.concat())].concat();
     match *key {
         [Datatype::Raw { offset, length }] => {
             // No protocol, no named field, then the base, offset and length in bits.
             let fields = (0..).zip([0, 0, PROTO_BASE_TRANSPORT_HDR, offset * 8, length * 8]);
-            Some(expression(EXPR_PAYLOAD, &fields.map(|(kind, value)| number(kind, value)).collect::<Vec<_>>()))
+            Some(expression(
+                EXPR_PAYLOAD,
+                &fields
+                    .map(|(kind, value)| number(kind, value))
+                    .collect::<Vec<_>>(),
+            ))
         }
         [Datatype::InterfaceName, raw] => {
             let name = expression(EXPR_META, &[number(0, NFT_META_OIFNAME)]);
-            Some(expression(EXPR_CONCAT, &[record(0, &name), record(1, &type_expression(&[raw])?)]))
+            Some(expression(
+                EXPR_CONCAT,
+                &[record(0, &name), record(1, &type_expression(&[raw])?)],
+            ))
         }
         _ => None,
     }

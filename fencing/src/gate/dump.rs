@@ -26,13 +26,21 @@ pub(super) struct TableInfo {
 }
 
 pub(super) fn table_info(socket: &mut NftSocket, table: Table) -> io::Result<Option<TableInfo>> {
-    let query = NfTablesMessage::GetTable(TableMessage { attributes: Vec::new() });
+    let query = NfTablesMessage::GetTable(TableMessage {
+        attributes: Vec::new(),
+    });
     for reply in socket.dump(table.family(), &query)? {
-        let NfTablesMessage::NewTable(TableMessage { attributes }) = reply else { continue };
+        let NfTablesMessage::NewTable(TableMessage { attributes }) = reply else {
+            continue;
+        };
         if !attributes.contains(&TableAttribute::Name(TABLE_NAME.into())) {
             continue;
         }
-        let mut info = TableInfo { id: None, persistent: false, owner: None };
+        let mut info = TableInfo {
+            id: None,
+            persistent: false,
+            owner: None,
+        };
         for attribute in attributes {
             if let TableAttribute::UserData(bytes) = &attribute {
                 info.id = requests::gate_id(bytes);
@@ -60,18 +68,37 @@ pub(super) fn table_deletions(socket: &mut NftSocket) -> io::Result<Vec<Request>
 
 /// The request that deletes the egress chain, if it exists. The kernel may have removed it with its last interface.
 pub(super) fn egress_deletion(socket: &mut NftSocket) -> io::Result<Vec<Request>> {
-    let query = NfTablesMessage::GetChain(ChainMessage { attributes: Vec::new() });
-    let expected = [ChainAttribute::Table(TABLE_NAME.into()), ChainAttribute::Name(EGRESS.into())];
+    let query = NfTablesMessage::GetChain(ChainMessage {
+        attributes: Vec::new(),
+    });
+    let expected = [
+        ChainAttribute::Table(TABLE_NAME.into()),
+        ChainAttribute::Name(EGRESS.into()),
+    ];
     let is_egress = |reply: &NfTablesMessage| {
-        let NfTablesMessage::NewChain(chain) = reply else { return false };
-        expected.iter().all(|attribute| chain.attributes.contains(attribute))
+        let NfTablesMessage::NewChain(chain) = reply else {
+            return false;
+        };
+        expected
+            .iter()
+            .all(|attribute| chain.attributes.contains(attribute))
     };
-    let exists = socket.dump(Table::Netdev.family(), &query)?.iter().any(is_egress);
-    Ok(exists.then(|| requests::delete_chain(Table::Netdev, EGRESS)).into_iter().collect())
+    let exists = socket
+        .dump(Table::Netdev.family(), &query)?
+        .iter()
+        .any(is_egress);
+    Ok(exists
+        .then(|| requests::delete_chain(Table::Netdev, EGRESS))
+        .into_iter()
+        .collect())
 }
 
 /// The configured interfaces that this kernel can attach the egress chain to.
-pub(super) fn egress_interfaces(socket: &NftSocket, config: &GateConfig, features: KernelFeatures) -> Vec<String> {
+pub(super) fn egress_interfaces(
+    socket: &NftSocket,
+    config: &GateConfig,
+    features: KernelFeatures,
+) -> Vec<String> {
     let mut names = config.egress_interfaces();
     names.retain(|name| features.missing_interfaces || socket.has_interface(name));
     names
@@ -81,27 +108,56 @@ pub(super) fn egress_interfaces(socket: &NftSocket, config: &GateConfig, feature
 pub(super) fn is_lease_chain_intact(socket: &mut NftSocket, table: Table) -> io::Result<bool> {
     let rules = rules(socket, table, Some(LEASE))?;
     let drop_all = RuleAttribute::Expressions(drop_packet().into_iter().map(Into::into).collect());
-    Ok(rules.len() <= 2 && rules.last().is_some_and(|rule| rule.attributes.contains(&drop_all)))
+    Ok(rules.len() <= 2
+        && rules
+            .last()
+            .is_some_and(|rule| rule.attributes.contains(&drop_all)))
 }
 
-fn rules(socket: &mut NftSocket, table: Table, chain: Option<&str>) -> io::Result<Vec<RuleMessage>> {
+fn rules(
+    socket: &mut NftSocket,
+    table: Table,
+    chain: Option<&str>,
+) -> io::Result<Vec<RuleMessage>> {
     let mut attributes = vec![RuleAttribute::Table(TABLE_NAME.into())];
     attributes.extend(chain.map(|chain| RuleAttribute::Chain(chain.into())));
-    let replies = socket.dump(table.family(), &NfTablesMessage::GetRule(RuleMessage { attributes }))?;
-    let into_rule = |reply| if let NfTablesMessage::NewRule(rule) = reply { Some(rule) } else { None };
+    let replies = socket.dump(
+        table.family(),
+        &NfTablesMessage::GetRule(RuleMessage { attributes }),
+    )?;
+    let into_rule = |reply| {
+        if let NfTablesMessage::NewRule(rule) = reply {
+            Some(rule)
+        } else {
+            None
+        }
+    };
     Ok(replies.into_iter().filter_map(into_rule).collect())
 }
 
 /// Whether the tables contain `elements`, and `expected_rules` rules when counted as if the gate were disarmed.
-pub(super) fn is_intact(socket: &mut NftSocket, expected_rules: usize, elements: &Elements) -> io::Result<bool> {
+pub(super) fn is_intact(
+    socket: &mut NftSocket,
+    expected_rules: usize,
+    elements: &Elements,
+) -> io::Result<bool> {
     let lease_chains = [LEASE, ACCEPT_IF_LEASED].map(|chain| RuleAttribute::Chain(chain.into()));
-    let is_lease_rule = |rule: &RuleMessage| lease_chains.iter().any(|chain| rule.attributes.contains(chain));
+    let is_lease_rule = |rule: &RuleMessage| {
+        lease_chains
+            .iter()
+            .any(|chain| rule.attributes.contains(chain))
+    };
     let mut rule_count = 0;
     for table in Table::ALL {
-        if table_info(socket, table)?.is_none_or(|info| info.id.is_none()) || !is_lease_chain_intact(socket, table)? {
+        if table_info(socket, table)?.is_none_or(|info| info.id.is_none())
+            || !is_lease_chain_intact(socket, table)?
+        {
             return Ok(false);
         }
-        rule_count += 1 + rules(socket, table, None)?.iter().filter(|rule| !is_lease_rule(rule)).count();
+        rule_count += 1 + rules(socket, table, None)?
+            .iter()
+            .filter(|rule| !is_lease_rule(rule))
+            .count();
     }
     if rule_count != expected_rules {
         return Ok(false);
@@ -120,7 +176,9 @@ pub(super) fn resources(socket: &mut NftSocket, scope: Scope) -> io::Result<Reso
     let mut resources = Resources::default();
     for family in Family::ALL {
         let vrids = members(socket, Table::Inet, Set::Vrids(scope, family))?;
-        resources.vrids.extend(vrids.iter().filter_map(|key| Some((family, *key.first()?))));
+        resources
+            .vrids
+            .extend(vrids.iter().filter_map(|key| Some((family, *key.first()?))));
         let address = |key: &Vec<u8>| match family {
             Family::V4 => <[u8; 4]>::try_from(&key[..]).ok().map(IpAddr::from),
             Family::V6 => <[u8; 16]>::try_from(&key[..]).ok().map(IpAddr::from),
@@ -128,28 +186,50 @@ pub(super) fn resources(socket: &mut NftSocket, scope: Scope) -> io::Result<Reso
         let keys = members(socket, Table::Inet, Set::Addresses(scope, family))?;
         resources.addresses.extend(keys.iter().filter_map(address));
     }
-    resources.devices =
-        members(socket, Table::Inet, Set::Devices(scope))?.iter().filter_map(|key| device_name(key)).collect();
+    resources.devices = members(socket, Table::Inet, Set::Devices(scope))?
+        .iter()
+        .filter_map(|key| device_name(key))
+        .collect();
     Ok(resources)
 }
 
 /// The contents of the [`sets::option_sets`].
 pub(super) fn options(socket: &mut NftSocket) -> io::Result<Elements> {
-    sets::option_sets().map(|set| Ok((set, members(socket, Table::Inet, set)?))).collect()
+    sets::option_sets()
+        .map(|set| Ok((set, members(socket, Table::Inet, set)?)))
+        .collect()
 }
 
 /// The contents of a set, encoded as in [`Elements`].
 fn members(socket: &mut NftSocket, table: Table, set: Set) -> io::Result<BTreeSet<Vec<u8>>> {
     use {DataAttribute::Value, SetElementAttribute::*};
-    let bytes = |attribute| if let Key(Value(bytes)) | Data(Value(bytes)) = attribute { bytes } else { Vec::new() };
-    Ok(elements(socket, table, set)?.into_iter().map(|element| element.into_iter().flat_map(bytes).collect()).collect())
+    let bytes = |attribute| {
+        if let Key(Value(bytes)) | Data(Value(bytes)) = attribute {
+            bytes
+        } else {
+            Vec::new()
+        }
+    };
+    Ok(elements(socket, table, set)?
+        .into_iter()
+        .map(|element| element.into_iter().flat_map(bytes).collect())
+        .collect())
 }
 
 /// The attributes of each element of a set.
-pub(super) fn elements(socket: &mut NftSocket, table: Table, set: Set) -> io::Result<Vec<Vec<SetElementAttribute>>> {
-    let attributes = vec![SetElementList::Table(TABLE_NAME.into()), SetElementList::Set(set.name().into())];
+pub(super) fn elements(
+    socket: &mut NftSocket,
+    table: Table,
+    set: Set,
+) -> io::Result<Vec<Vec<SetElementAttribute>>> {
+    let attributes = vec![
+        SetElementList::Table(TABLE_NAME.into()),
+        SetElementList::Set(set.name().into()),
+    ];
     let query = NfTablesMessage::GetSetElement(SetElementMessage { attributes });
-    Ok(socket.dump_with(table.family(), &query, parse_elements)?.concat())
+    Ok(socket
+        .dump_with(table.family(), &query, parse_elements)?
+        .concat())
 }
 
 /// The names of all flowtables in this network namespace. The flows in a flowtable bypass the gate.
@@ -158,15 +238,28 @@ pub(super) fn elements(socket: &mut NftSocket, table: Table, set: Set) -> io::Re
 /// The ruleset cannot be read.
 pub fn flowtables() -> io::Result<Vec<String>> {
     const NFTA_FLOWTABLE_NAME: u16 = 2;
-    let Some(mut socket) = NftSocket::open_if_supported()? else { return Ok(Vec::new()) };
+    let Some(mut socket) = NftSocket::open_if_supported()? else {
+        return Ok(Vec::new());
+    };
     let name = |message| {
-        let NfTablesMessage::NewFlowTable(attributes) = message else { return None };
-        let name = attributes.iter().find(|attribute| attribute.kind() == NFTA_FLOWTABLE_NAME)?;
+        let NfTablesMessage::NewFlowTable(attributes) = message else {
+            return None;
+        };
+        let name = attributes
+            .iter()
+            .find(|attribute| attribute.kind() == NFTA_FLOWTABLE_NAME)?;
         let mut bytes = vec![0; name.value_len()];
         name.emit_value(&mut bytes);
-        Some(String::from_utf8_lossy(&bytes).trim_end_matches('\0').to_owned())
+        Some(
+            String::from_utf8_lossy(&bytes)
+                .trim_end_matches('\0')
+                .to_owned(),
+        )
     };
-    let messages = socket.dump(NetfilterProtoFamily::Unspec, &NfTablesMessage::GetFlowTable(Vec::new()))?;
+    let messages = socket.dump(
+        NetfilterProtoFamily::Unspec,
+        &NfTablesMessage::GetFlowTable(Vec::new()),
+    )?;
     Ok(messages.into_iter().filter_map(name).collect())
 }
 
@@ -175,7 +268,9 @@ pub fn flowtables() -> io::Result<Vec<String>> {
 /// # Errors
 /// The ruleset cannot be read.
 pub fn is_mesh_untracked() -> io::Result<bool> {
-    let Some(mut socket) = NftSocket::open_if_supported()? else { return Ok(false) };
+    let Some(mut socket) = NftSocket::open_if_supported()? else {
+        return Ok(false);
+    };
     match elements(&mut socket, Table::Inet, Set::MeshUntracked) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         elements => Ok(!elements?.is_empty()),
@@ -190,7 +285,9 @@ fn parse_elements(message: &[u8]) -> Option<io::Result<Vec<Vec<SetElementAttribu
     const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
     let elements = |message: &NetlinkBuffer<&[u8]>| {
         let mut elements = Vec::new();
-        for attribute in NlasIterator::new(message.payload().get(NFGENMSG_LENGTH..).unwrap_or_default()) {
+        for attribute in
+            NlasIterator::new(message.payload().get(NFGENMSG_LENGTH..).unwrap_or_default())
+        {
             let attribute = attribute?;
             if attribute.kind() != NFTA_SET_ELEM_LIST_ELEMENTS {
                 continue;

@@ -11,7 +11,9 @@ pub(super) const LOCK_GROUP: u16 = 7112;
 #[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum GateError {
     /// Another process holds the lock.
-    #[error("another hamesh director runs in this network namespace: NFLOG group {LOCK_GROUP} is in use")]
+    #[error(
+        "another hamesh director runs in this network namespace: NFLOG group {LOCK_GROUP} is in use"
+    )]
     Locked,
     /// The kernel does not provide the lock.
     #[error("cannot lock this network namespace: {0}. Run `modprobe nfnetlink_log`")]
@@ -39,5 +41,8 @@ pub enum GateError {
     Rejected { request: String, source: io::Error },
     /// A system call failed. A change may or may not have been committed.
     #[error("cannot {operation}: {source}")]
-    Io { operation: &'static str, source: io::Error },
+    Io {
+        operation: &'static str,
+        source: io::Error,
+    },
 }

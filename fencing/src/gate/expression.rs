@@ -33,7 +33,12 @@ pub(super) fn transport(offset: u32, length: u32) -> Part {
 /// Loads the source MAC of a packet that arrived over Ethernet.
 pub(super) fn ethernet_source() -> Part {
     const ARPHRD_ETHER: u16 = 1;
-    [meta(MetaKey::Iftype), equal(&ARPHRD_ETHER.to_ne_bytes()), payload(Register::Reg1, LINK_HEADER, 6, 6)].concat()
+    [
+        meta(MetaKey::Iftype),
+        equal(&ARPHRD_ETHER.to_ne_bytes()),
+        payload(Register::Reg1, LINK_HEADER, 6, 6),
+    ]
+    .concat()
 }
 
 pub(super) fn arp_operation() -> Part {
@@ -63,11 +68,17 @@ pub(super) fn ip_destination(family: Family) -> Part {
 }
 
 pub(super) fn meta(key: MetaKey) -> Part {
-    vec![Expressions::Meta(vec![Meta::DestinationRegister(Register::Reg1), Meta::Key(key)])]
+    vec![Expressions::Meta(vec![
+        Meta::DestinationRegister(Register::Reg1),
+        Meta::Key(key),
+    ])]
 }
 
 pub(super) fn store_meta(key: MetaKey) -> Part {
-    vec![Expressions::Meta(vec![Meta::SourceRegister(Register::Reg1), Meta::Key(key)])]
+    vec![Expressions::Meta(vec![
+        Meta::SourceRegister(Register::Reg1),
+        Meta::Key(key),
+    ])]
 }
 
 pub(super) fn constant(value: &[u8]) -> Part {
@@ -86,7 +97,10 @@ fn register_after_address(family: Family) -> Register {
 
 /// Concatenates the loaded address with a `meta` value of at most four bytes.
 pub(super) fn append_meta(family: Family, key: MetaKey) -> Part {
-    vec![Expressions::Meta(vec![Meta::DestinationRegister(register_after_address(family)), Meta::Key(key)])]
+    vec![Expressions::Meta(vec![
+        Meta::DestinationRegister(register_after_address(family)),
+        Meta::Key(key),
+    ])]
 }
 
 /// Concatenates the result of [`append_meta`] with the destination port.
@@ -139,7 +153,11 @@ pub(super) fn wall_time() -> Part {
 }
 
 pub(super) fn has_ethertype(ethertype: u16) -> Part {
-    [meta(MetaKey::EtherTypeProtocol), equal(&ethertype.to_be_bytes())].concat()
+    [
+        meta(MetaKey::EtherTypeProtocol),
+        equal(&ethertype.to_be_bytes()),
+    ]
+    .concat()
 }
 
 pub(super) fn has_protocol(protocol: u8) -> Part {
@@ -176,7 +194,11 @@ pub(super) fn at_least(value: &[u8]) -> Part {
 }
 
 fn lookup(set: &str, option: Lookup) -> Part {
-    vec![Expressions::Lookup(vec![Lookup::Set(set.into()), Lookup::SourceRegister(Register::Reg1), option])]
+    vec![Expressions::Lookup(vec![
+        Lookup::Set(set.into()),
+        Lookup::SourceRegister(Register::Reg1),
+        option,
+    ])]
 }
 
 pub(super) fn is_in(set: &str) -> Part {
@@ -207,7 +229,10 @@ pub(super) fn update(set: &str, timeout: Option<Duration>) -> Part {
     ];
     if let Some(timeout) = timeout {
         let milliseconds = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        attributes.push(DefaultNla::new(NFTA_DYNSET_TIMEOUT, milliseconds.to_be_bytes().into()));
+        attributes.push(DefaultNla::new(
+            NFTA_DYNSET_TIMEOUT,
+            milliseconds.to_be_bytes().into(),
+        ));
     }
     untyped("dynset", attributes)
 }
@@ -219,7 +244,10 @@ pub(super) fn notrack() -> Part {
 
 /// An expression that netlink-packet-netfilter has no type for.
 fn untyped(name: &str, attributes: Vec<DefaultNla>) -> Part {
-    vec![Expressions::Other { expression_type: name.into(), attributes }]
+    vec![Expressions::Other {
+        expression_type: name.into(),
+        attributes,
+    }]
 }
 
 fn number(kind: u16, value: u32) -> DefaultNla {
@@ -249,5 +277,8 @@ pub(super) fn leave_chain() -> Part {
 }
 
 pub(super) fn jump(chain: &str) -> Part {
-    verdict(vec![VerdictAttribute::Code(Verdict::Jump), VerdictAttribute::Chain(chain.into())])
+    verdict(vec![
+        VerdictAttribute::Code(Verdict::Jump),
+        VerdictAttribute::Chain(chain.into()),
+    ])
 }

@@ -65,9 +65,19 @@ pub(super) struct RepairTemplate {
 
 impl RepairTemplate {
     /// Returns `None` for a persistent gate, which other processes cannot damage.
-    fn new(id: GateId, features: KernelFeatures, interfaces: Vec<String>, usage: &Usage) -> Option<Self> {
-        let requests = (!features.persistent).then(|| requests::create_gate(id, features, &interfaces, usage))?;
-        Some(Self { interfaces, usage: usage.clone(), requests })
+    fn new(
+        id: GateId,
+        features: KernelFeatures,
+        interfaces: Vec<String>,
+        usage: &Usage,
+    ) -> Option<Self> {
+        let requests = (!features.persistent)
+            .then(|| requests::create_gate(id, features, &interfaces, usage))?;
+        Some(Self {
+            interfaces,
+            usage: usage.clone(),
+            requests,
+        })
     }
 }
 
@@ -79,7 +89,10 @@ impl Gate {
     /// also occur while the previous process is exiting or a child of it has not yet called `exec`.
     pub fn acquire() -> Result<LockedRuleset, GateError> {
         let mut socket = NftSocket::open_if_supported()
-            .map_err(|source| GateError::Io { operation: "open a netlink socket for nftables", source })?
+            .map_err(|source| GateError::Io {
+                operation: "open a netlink socket for nftables",
+                source,
+            })?
             .ok_or(GateError::NoNfTables)?;
         let lock = Lock::take()?;
         let mut tables = Vec::new();
@@ -93,13 +106,21 @@ impl Gate {
             is_intact &= info.is_some_and(|info| info.id.is_some());
             tables.extend(info);
         }
-        let existing = tables.first().filter(|first| is_intact && tables.iter().all(|other| other.id == first.id));
-        Ok(LockedRuleset { socket, lock, existing: existing.copied() })
+        let existing = tables
+            .first()
+            .filter(|first| is_intact && tables.iter().all(|other| other.id == first.id));
+        Ok(LockedRuleset {
+            socket,
+            lock,
+            existing: existing.copied(),
+        })
     }
 
     /// Whether the kernel has nf_tables. Needs `CAP_NET_ADMIN`.
     pub fn is_supported() -> Result<bool, GateError> {
-        Ok(NftSocket::open_if_supported().map_err(read_error)?.is_some())
+        Ok(NftSocket::open_if_supported()
+            .map_err(read_error)?
+            .is_some())
     }
 
     /// The random identifier that is stored in the gate's tables.
@@ -156,9 +177,18 @@ impl Gate {
         }
         let is_already_held = Resources::of(&self.held, &self.config).contains(&resources);
         let before = self.held.clone();
-        self.held.extend(groups.iter().filter(|group| !before.contains(group)).cloned());
+        self.held.extend(
+            groups
+                .iter()
+                .filter(|group| !before.contains(group))
+                .cloned(),
+        );
         let add = sets::add(&resources.elements(Scope::Held));
-        let result = if is_already_held { self.commit(&add) } else { self.commit_change(&add) };
+        let result = if is_already_held {
+            self.commit(&add)
+        } else {
+            self.commit_change(&add)
+        };
         self.repair_if_rejected(result).inspect_err(|error| {
             // After any other error the groups may be open, so they must still be released.
             if matches!(error, GateError::Rejected { .. }) {
@@ -171,7 +201,11 @@ impl Gate {
     ///
     /// # Errors
     /// As [`Gate::hold`]. If the outcome is unknown, the whole gate is closed.
-    pub fn amend(&mut self, before: &[GroupDefinition], after: &[GroupDefinition]) -> Result<(), GateError> {
+    pub fn amend(
+        &mut self,
+        before: &[GroupDefinition],
+        after: &[GroupDefinition],
+    ) -> Result<(), GateError> {
         let kept = self.held.iter().filter(|group| !before.contains(group));
         let held: Vec<_> = kept.chain(after).cloned().collect();
         let [current, wanted, guarded] =
@@ -180,7 +214,11 @@ impl Gate {
             return Err(GateError::Unguarded(*address));
         }
         let (added, removed) = (wanted.without(&current), current.without(&wanted));
-        let requests = [sets::add(&added.elements(Scope::Held)), sets::remove(&removed.elements(Scope::Held))].concat();
+        let requests = [
+            sets::add(&added.elements(Scope::Held)),
+            sets::remove(&removed.elements(Scope::Held)),
+        ]
+        .concat();
         let before = std::mem::replace(&mut self.held, held);
         if requests.is_empty() {
             return Ok(());
@@ -199,10 +237,14 @@ impl Gate {
 
     /// Closes the gate for `groups`. After an error they may stay open until the deadline.
     pub fn release(&mut self, groups: &[GroupDefinition]) -> Result<(), GateError> {
-        let (released, kept): (Vec<_>, Vec<_>) =
-            self.held.iter().cloned().partition(|held| groups.iter().any(|group| group.covers(held)));
+        let (released, kept): (Vec<_>, Vec<_>) = self
+            .held
+            .iter()
+            .cloned()
+            .partition(|held| groups.iter().any(|group| group.covers(held)));
         // Two groups on two interfaces can have the same VRID.
-        let resources = Resources::of(&released, &self.config).without(&Resources::of(&kept, &self.config));
+        let resources =
+            Resources::of(&released, &self.config).without(&Resources::of(&kept, &self.config));
         let before = std::mem::replace(&mut self.held, kept);
         let remove = sets::remove(&resources.elements(Scope::Held));
         let result = self.commit_change(&remove);
@@ -219,28 +261,51 @@ impl Gate {
     /// Disarms the gate and releases all groups. After an error they may stay open until the deadline.
     pub fn close(&mut self) -> Result<(), GateError> {
         let before = (std::mem::take(&mut self.held), self.deadline.take());
-        let requests =
-            [for_all_tables(requests::disarm), sets::replace(&Resources::default().elements(Scope::Held))].concat();
+        let requests = [
+            for_all_tables(requests::disarm),
+            sets::replace(&Resources::default().elements(Scope::Held)),
+        ]
+        .concat();
         let result = self.commit_change(&requests);
-        self.repair_if_rejected(result).inspect_err(|_| (self.held, self.deadline) = before)
+        self.repair_if_rejected(result)
+            .inspect_err(|_| (self.held, self.deadline) = before)
     }
 
     /// Replaces the guarded groups and the configuration. Held groups that `groups` do not cover are released in the
     /// same transaction.
-    pub fn reconfigure(&mut self, groups: &[GroupDefinition], config: &GateConfig) -> Result<(), GateError> {
+    pub fn reconfigure(
+        &mut self,
+        groups: &[GroupDefinition],
+        config: &GateConfig,
+    ) -> Result<(), GateError> {
         self.attach_egress(config)?;
-        let held: Vec<_> =
-            self.held.iter().filter(|held| groups.iter().any(|group| group.covers(held))).cloned().collect();
-        let before = (std::mem::replace(&mut self.groups, groups.to_vec()), std::mem::replace(&mut self.held, held));
+        let held: Vec<_> = self
+            .held
+            .iter()
+            .filter(|held| groups.iter().any(|group| group.covers(held)))
+            .cloned()
+            .collect();
+        let before = (
+            std::mem::replace(&mut self.groups, groups.to_vec()),
+            std::mem::replace(&mut self.held, held),
+        );
         let elements = sets::group_elements(&self.groups, &self.held, config);
-        self.replace_elements(&elements, requests::rewrite_table).inspect_err(|_| (self.groups, self.held) = before)
+        self.replace_elements(&elements, requests::rewrite_table)
+            .inspect_err(|_| (self.groups, self.held) = before)
     }
 
     /// Lets this host be a direct-routing real server for `addresses` without holding them. The gate passes packets
     /// that arrive from `director_macs`, and the replies.
-    pub fn set_localnode(&mut self, addresses: &[IpAddr], director_macs: &[[u8; 6]]) -> Result<(), GateError> {
+    pub fn set_localnode(
+        &mut self,
+        addresses: &[IpAddr],
+        director_macs: &[[u8; 6]],
+    ) -> Result<(), GateError> {
         let mut elements = sets::addresses(Set::Localnode, addresses);
-        elements.insert(Set::DirectorMacs, director_macs.iter().map(Vec::from).collect());
+        elements.insert(
+            Set::DirectorMacs,
+            director_macs.iter().map(Vec::from).collect(),
+        );
         self.set_options(elements)
     }
 
@@ -253,7 +318,8 @@ impl Gate {
     fn set_options(&mut self, elements: Elements) -> Result<(), GateError> {
         let before = self.options.clone();
         self.options.extend(elements.clone());
-        self.replace_elements(&elements, requests::rewrite_rules).inspect_err(|_| self.options = before)
+        self.replace_elements(&elements, requests::rewrite_rules)
+            .inspect_err(|_| self.options = before)
     }
 
     /// Replaces the contents of some sets, and adapts the `inet` table to them in the same transaction.
@@ -268,7 +334,9 @@ impl Gate {
         let mut requests = rewrite(Table::Inet, self.features, &self.usage);
         requests.extend(sets::replace(elements));
         let result = self.commit(&requests);
-        let result = self.repair_if_rejected(result).inspect_err(|_| self.usage = before);
+        let result = self
+            .repair_if_rejected(result)
+            .inspect_err(|_| self.usage = before);
         self.update_template();
         result
     }
@@ -276,7 +344,11 @@ impl Gate {
     /// Encodes the template again if the interfaces or the usage have changed.
     fn update_template(&mut self) {
         let interfaces = dump::egress_interfaces(&self.socket, &self.config, self.features);
-        if self.template.as_ref().is_some_and(|old| old.interfaces != interfaces || old.usage != self.usage) {
+        if self
+            .template
+            .as_ref()
+            .is_some_and(|old| old.interfaces != interfaces || old.usage != self.usage)
+        {
             self.template = RepairTemplate::new(self.id, self.features, interfaces, &self.usage);
         }
     }
@@ -297,7 +369,11 @@ impl Gate {
     /// Call this when a configured interface appears or disappears. Before Linux 6.16 the kernel does not attach the
     /// egress chain to new interfaces. Fails if an interface disappears during the call.
     pub fn interfaces_changed(&mut self) -> Result<(), GateError> {
-        if self.features.missing_interfaces { Ok(()) } else { self.attach_egress(&self.config.clone()) }
+        if self.features.missing_interfaces {
+            Ok(())
+        } else {
+            self.attach_egress(&self.config.clone())
+        }
     }
 
     /// Becomes readable when the wall clock is stepped. Call [`Gate::rearm_wall_clock`] immediately then.
@@ -325,7 +401,8 @@ impl Gate {
     pub fn observed_advertisements(&mut self) -> Result<Vec<ObservedAdvertisement>, GateError> {
         let now = LeaseInstant::now();
         for family in Family::ALL {
-            let elements = dump::elements(&mut self.socket, Table::Inet, Set::Adverts(family)).map_err(read_error)?;
+            let elements = dump::elements(&mut self.socket, Table::Inet, Set::Adverts(family))
+                .map_err(read_error)?;
             self.advertisements.update(now, family, &elements);
         }
         Ok(self.advertisements.list(now))
@@ -333,13 +410,19 @@ impl Gate {
 
     /// Whether the tables are unchanged by other processes. If not, call [`Gate::repair`].
     pub fn is_intact(&mut self) -> Result<bool, GateError> {
-        let Some(template) = &self.template else { return Ok(true) };
+        let Some(template) = &self.template else {
+            return Ok(true);
+        };
         let generation = self.socket.generation().map_err(read_error)?;
         if self.generation == Some(generation) {
             return Ok(true);
         }
         // Most changes concern other tables, and a needless repair would interrupt traffic.
-        let rule_count = template.requests.iter().filter(|request| request.is_rule()).count();
+        let rule_count = template
+            .requests
+            .iter()
+            .filter(|request| request.is_rule())
+            .count();
         let elements = self.expected_elements();
         match dump::is_intact(&mut self.socket, rule_count, &elements) {
             Ok(true) => self.generation = Some(generation),
@@ -365,8 +448,12 @@ impl Gate {
         let (id, features) = (self.id, self.features);
         self.update_template();
         // Deleting a missing table would fail, so each one is created first.
-        let mut requests =
-            for_all_tables(|table| vec![requests::create_table(table, id, features), requests::delete_table(table)]);
+        let mut requests = for_all_tables(|table| {
+            vec![
+                requests::create_table(table, id, features),
+                requests::delete_table(table),
+            ]
+        });
         requests.extend(match &self.template {
             Some(template) => template.requests.clone(),
             None => {
@@ -404,7 +491,9 @@ impl Gate {
         let wall_time = WallClock::now();
         let timeout = arm_timeout(LeaseInstant::now(), deadline).ok_or(GateError::Late)?;
         let valid = wall_time.saturating_sub(MAX_BACKWARD_STEP)..wall_time + timeout;
-        requests.extend(for_all_tables(|table| requests::arm(table, timeout, valid.clone())));
+        requests.extend(for_all_tables(|table| {
+            requests::arm(table, timeout, valid.clone())
+        }));
         let result = self.commit_change(&requests);
         if LeaseInstant::now().reached(start + max_arm_latency(start.until(deadline))) {
             self.deadline = None;
@@ -464,7 +553,10 @@ pub(super) fn for_all_tables(requests: impl Fn(Table) -> Vec<Request>) -> Vec<Re
 }
 
 fn read_error(source: io::Error) -> GateError {
-    GateError::Io { operation: "read the nftables ruleset", source }
+    GateError::Io {
+        operation: "read the nftables ruleset",
+        source,
+    }
 }
 
 /// Exclusive access to the gate's tables, before the caller has decided to adopt, replace or remove them.
@@ -482,7 +574,12 @@ pub(super) struct Adopted {
 
 impl Default for Adopted {
     fn default() -> Self {
-        Self { held: Vec::new(), options: sets::option_sets().map(|set| (set, BTreeSet::new())).collect() }
+        Self {
+            held: Vec::new(),
+            options: sets::option_sets()
+                .map(|set| (set, BTreeSet::new()))
+                .collect(),
+        }
     }
 }
 
@@ -494,20 +591,35 @@ impl LockedRuleset {
 
     /// The addresses that the existing gate guards and `groups` lack. Remove them from all interfaces before adopting
     /// or replacing the gate, because nothing fences them afterwards.
-    pub fn stale_addresses(&mut self, groups: &[GroupDefinition]) -> Result<Vec<IpAddr>, GateError> {
-        let stale = self.existing_resources(Scope::Guarded)?.without(&Resources::of(groups, &GateConfig::default()));
+    pub fn stale_addresses(
+        &mut self,
+        groups: &[GroupDefinition],
+    ) -> Result<Vec<IpAddr>, GateError> {
+        let stale = self
+            .existing_resources(Scope::Guarded)?
+            .without(&Resources::of(groups, &GateConfig::default()));
         Ok(stale.addresses.into_iter().collect())
     }
 
     /// As [`Self::stale_addresses`], for the virtual MAC devices that `config` lacks.
     pub fn stale_devices(&mut self, config: &GateConfig) -> Result<Vec<String>, GateError> {
         let is_stale = |name: &String| config.virtual_macs.iter().all(|(_, device)| device != name);
-        Ok(self.existing_resources(Scope::Guarded)?.devices.into_iter().filter(is_stale).collect())
+        Ok(self
+            .existing_resources(Scope::Guarded)?
+            .devices
+            .into_iter()
+            .filter(is_stale)
+            .collect())
     }
 
     /// Whether a gate exists and all its held addresses, VRIDs and devices belong to `groups`.
-    pub fn holds_only(&mut self, groups: &[GroupDefinition], config: &GateConfig) -> Result<bool, GateError> {
-        Ok(self.existing.is_some() && Resources::of(groups, config).contains(&self.existing_resources(Scope::Held)?))
+    pub fn holds_only(
+        &mut self,
+        groups: &[GroupDefinition],
+        config: &GateConfig,
+    ) -> Result<bool, GateError> {
+        Ok(self.existing.is_some()
+            && Resources::of(groups, config).contains(&self.existing_resources(Scope::Held)?))
     }
 
     fn existing_resources(&mut self, scope: Scope) -> Result<Resources, GateError> {
@@ -523,29 +635,80 @@ impl LockedRuleset {
     ///
     /// # Errors
     /// [`GateError::NotFound`] if there is no intact gate. After any error, acquire again and call [`Self::install`].
-    pub fn adopt(mut self, groups: &[GroupDefinition], config: &GateConfig) -> Result<Gate, GateError> {
-        let Some(TableInfo { id: Some(id), persistent, .. }) = self.existing else { return Err(GateError::NotFound) };
+    pub fn adopt(
+        mut self,
+        groups: &[GroupDefinition],
+        config: &GateConfig,
+    ) -> Result<Gate, GateError> {
+        let Some(TableInfo {
+            id: Some(id),
+            persistent,
+            ..
+        }) = self.existing
+        else {
+            return Err(GateError::NotFound);
+        };
         let current = self.existing_resources(Scope::Held)?;
-        let is_held = |group: &&GroupDefinition| current.contains(&Resources::of(std::slice::from_ref(*group), config));
+        let is_held = |group: &&GroupDefinition| {
+            current.contains(&Resources::of(std::slice::from_ref(*group), config))
+        };
         // The kernel does not show whether an exempt group is held, and a later configuration may end its exemption.
-        let held: Vec<_> = groups.iter().filter(is_held).filter(|group| !config.is_exempt(group)).cloned().collect();
+        let held: Vec<_> = groups
+            .iter()
+            .filter(is_held)
+            .filter(|group| !config.is_exempt(group))
+            .cloned()
+            .collect();
         let deletion = dump::egress_deletion(&mut self.socket).map_err(read_error)?;
         // The kernel cannot change a table's owner and its chains in the same transaction.
         let features = KernelFeatures::all(persistent);
-        self.socket.commit(&Table::ALL.map(|table| requests::create_table(table, id, features)))?;
-        let adopted = Adopted { held, options: dump::options(&mut self.socket).map_err(read_error)? };
-        self.into_gate(id, persistent, groups, config, adopted, |features, interfaces, usage| {
-            let tables = for_all_tables(|table| requests::rewrite_table(table, features, usage));
-            [deletion.clone(), tables, requests::create_egress(features, interfaces)].concat()
-        })
+        self.socket
+            .commit(&Table::ALL.map(|table| requests::create_table(table, id, features)))?;
+        let adopted = Adopted {
+            held,
+            options: dump::options(&mut self.socket).map_err(read_error)?,
+        };
+        self.into_gate(
+            id,
+            persistent,
+            groups,
+            config,
+            adopted,
+            |features, interfaces, usage| {
+                let tables =
+                    for_all_tables(|table| requests::rewrite_table(table, features, usage));
+                [
+                    deletion.clone(),
+                    tables,
+                    requests::create_egress(features, interfaces),
+                ]
+                .concat()
+            },
+        )
     }
 
     /// Installs a closed gate, atomically replacing any existing one.
-    pub fn install(mut self, id: GateId, groups: &[GroupDefinition], config: &GateConfig) -> Result<Gate, GateError> {
+    pub fn install(
+        mut self,
+        id: GateId,
+        groups: &[GroupDefinition],
+        config: &GateConfig,
+    ) -> Result<Gate, GateError> {
         let deletions = dump::table_deletions(&mut self.socket).map_err(read_error)?;
-        self.into_gate(id, true, groups, config, Adopted::default(), |features, interfaces, usage| {
-            [deletions.clone(), requests::create_gate(id, features, interfaces, usage)].concat()
-        })
+        self.into_gate(
+            id,
+            true,
+            groups,
+            config,
+            Adopted::default(),
+            |features, interfaces, usage| {
+                [
+                    deletions.clone(),
+                    requests::create_gate(id, features, interfaces, usage),
+                ]
+                .concat()
+            },
+        )
     }
 
     /// Deletes all tables of the gate, even if it is damaged or a restored copy.
@@ -609,23 +772,43 @@ pub(super) fn fallback_features(
     requests: &[Request],
     error: &CommitError,
 ) -> Option<KernelFeatures> {
-    let CommitError::Rejected(rejected) = error else { return None };
+    let CommitError::Rejected(rejected) = error else {
+        return None;
+    };
     let (index, errno) = rejected.iter().min_by_key(|(index, _)| *index)?;
     let request = requests.get(*index)?;
     let is_unsupported = matches!(*errno, Errno::INVAL | Errno::OPNOTSUPP | Errno::NOENT);
     if request.kind == NfTablesMessageType::NewTable && is_unsupported && features.persistent {
-        return Some(KernelFeatures { persistent: false, ..features });
+        return Some(KernelFeatures {
+            persistent: false,
+            ..features
+        });
     }
-    if request.kind == NfTablesMessageType::NewChain && request.table == Table::Netdev && features.egress {
+    if request.kind == NfTablesMessageType::NewChain
+        && request.table == Table::Netdev
+        && features.egress
+    {
         if *errno == Errno::NOENT && features.missing_interfaces {
-            return Some(KernelFeatures { missing_interfaces: false, ..features });
+            return Some(KernelFeatures {
+                missing_interfaces: false,
+                ..features
+            });
         }
-        return (*errno == Errno::OPNOTSUPP).then_some(KernelFeatures { egress: false, ..features });
+        return (*errno == Errno::OPNOTSUPP).then_some(KernelFeatures {
+            egress: false,
+            ..features
+        });
     }
     if request.kind == NfTablesMessageType::NewRule && is_unsupported {
         return match request.table {
-            Table::Inet if features.notrack => Some(KernelFeatures { notrack: false, ..features }),
-            Table::Netdev if features.route_match => Some(KernelFeatures { route_match: false, ..features }),
+            Table::Inet if features.notrack => Some(KernelFeatures {
+                notrack: false,
+                ..features
+            }),
+            Table::Netdev if features.route_match => Some(KernelFeatures {
+                route_match: false,
+                ..features
+            }),
             Table::Arp | Table::Inet | Table::Netdev => None,
         };
     }

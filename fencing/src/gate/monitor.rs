@@ -32,7 +32,10 @@ impl RulesetMonitor {
         // This socket commits nothing, so all transactions pass until `drain` learns the gate's port.
         attach_filter(&socket, own_port)?;
         socket.add_membership(NFNLGRP_NFTABLES)?;
-        Ok(Self { socket, ignored_port: None })
+        Ok(Self {
+            socket,
+            ignored_port: None,
+        })
     }
 
     /// Reads all pending notifications. Returns true if another process changed the ruleset or notifications were

@@ -6,11 +6,16 @@
 use super::error::GateError;
 use super::table::{TABLE_NAME, Table};
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage,
+    NetlinkPayload,
 };
-use netlink_packet_netfilter::nftables::{GenAttribute, GenMessage, NfTablesMessage, NfTablesMessageType};
+use netlink_packet_netfilter::nftables::{
+    GenAttribute, GenMessage, NfTablesMessage, NfTablesMessageType,
+};
 use netlink_packet_netfilter::none::ControlMessage;
-use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
+use netlink_packet_netfilter::{
+    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
+};
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 use rustix::io::Errno;
 use rustix::net::netdevice::name_to_index;
@@ -35,7 +40,11 @@ pub(super) struct Request {
 impl Request {
     /// `NLM_F_REQUEST` is added to `flags`.
     pub(super) fn new(table: Table, message: NfTablesMessage, flags: u16) -> Self {
-        Self { table, kind: message.message_type(), bytes: encode(table.family(), 0, message, flags) }
+        Self {
+            table,
+            kind: message.message_type(),
+            bytes: encode(table.family(), 0, message, flags),
+        }
     }
 
     pub(super) fn is_rule(&self) -> bool {
@@ -56,13 +65,21 @@ pub(super) enum CommitError {
 impl CommitError {
     pub(super) fn into_gate_error(self, requests: &[Request]) -> GateError {
         match self {
-            Self::Io(source) => GateError::Io { operation: "write the nftables ruleset", source },
+            Self::Io(source) => GateError::Io {
+                operation: "write the nftables ruleset",
+                source,
+            },
             Self::Rejected(rejected) => {
                 // Later errors are consequences of the first.
                 let first = rejected.into_iter().min_by_key(|(index, _)| *index);
                 let (index, errno) = first.unwrap_or((requests.len(), Errno::INVAL));
-                let request = requests.get(index).map_or_else(|| "the nftables transaction".into(), Request::to_string);
-                GateError::Rejected { request, source: errno.into() }
+                let request = requests
+                    .get(index)
+                    .map_or_else(|| "the nftables transaction".into(), Request::to_string);
+                GateError::Rejected {
+                    request,
+                    source: errno.into(),
+                }
             }
         }
     }
@@ -102,7 +119,11 @@ impl NftSocket {
         if sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_BYTES).is_err() {
             sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES)?;
         }
-        Ok(Self { socket, port, sequence: 0 })
+        Ok(Self {
+            socket,
+            port,
+            sequence: 0,
+        })
     }
 
     /// The netlink port, which identifies this socket's transactions in notifications.
@@ -117,7 +138,8 @@ impl NftSocket {
 
     /// Commits `requests` in order, as one atomic transaction.
     pub(super) fn commit(&mut self, requests: &[Request]) -> Result<(), GateError> {
-        self.try_commit(requests).map_err(|error| error.into_gate_error(requests))
+        self.try_commit(requests)
+            .map_err(|error| error.into_gate_error(requests))
     }
 
     /// As [`Self::commit`], but the error identifies the rejected requests.
@@ -127,10 +149,21 @@ impl NftSocket {
             return Ok(());
         }
         let mut bytes = Vec::new();
-        let delimiter = |delimiter| encode(NetfilterProtoFamily::Unspec, NFNL_SUBSYS_NFTABLES, delimiter, 0);
+        let delimiter = |delimiter| {
+            encode(
+                NetfilterProtoFamily::Unspec,
+                NFNL_SUBSYS_NFTABLES,
+                delimiter,
+                0,
+            )
+        };
         let begin = self.append(&mut bytes, &delimiter(ControlMessage::BatchBegin), 0);
         for (index, request) in requests.iter().enumerate() {
-            let ack = if index + 1 == requests.len() { NLM_F_ACK } else { 0 };
+            let ack = if index + 1 == requests.len() {
+                NLM_F_ACK
+            } else {
+                0
+            };
             self.append(&mut bytes, &request.bytes, ack);
         }
         let last = self.sequence;
@@ -141,20 +174,27 @@ impl NftSocket {
         let mut rejected = Vec::new();
         for reply in self.receive_all().map_err(CommitError::Io)? {
             let reply = deserialize(&reply).map_err(CommitError::Io)?;
-            let NetlinkPayload::Error(error) = reply.payload else { continue };
+            let NetlinkPayload::Error(error) = reply.payload else {
+                continue;
+            };
             let index = reply.header.sequence_number.wrapping_sub(begin);
             match error.code {
                 None => acknowledged |= reply.header.sequence_number == last,
                 // A failure of the commit itself has the sequence number of `BatchBegin`.
                 Some(code) => rejected.push((
-                    usize::try_from(index).ok().and_then(|p| p.checked_sub(1)).unwrap_or(requests.len()),
+                    usize::try_from(index)
+                        .ok()
+                        .and_then(|p| p.checked_sub(1))
+                        .unwrap_or(requests.len()),
                     Errno::from_raw_os_error(-code.get()),
                 )),
             }
         }
         match (rejected.is_empty(), acknowledged) {
             (true, true) => Ok(()),
-            (true, false) => Err(CommitError::Io(io::Error::other("the kernel did not acknowledge the transaction"))),
+            (true, false) => Err(CommitError::Io(io::Error::other(
+                "the kernel did not acknowledge the transaction",
+            ))),
             (false, _) => Err(CommitError::Rejected(rejected)),
         }
     }
@@ -176,13 +216,17 @@ impl NftSocket {
         parse: impl Fn(&[u8]) -> Option<io::Result<T>>,
     ) -> io::Result<Vec<T>> {
         let interrupted = |message: &Vec<u8>| {
-            NetlinkBuffer::new_checked(message).is_ok_and(|message| message.flags() & NLM_F_DUMP_INTR != 0)
+            NetlinkBuffer::new_checked(message)
+                .is_ok_and(|message| message.flags() & NLM_F_DUMP_INTR != 0)
         };
         let query = encode(family, 0, query.clone(), NLM_F_DUMP);
         for _ in 0..MAX_DUMP_ATTEMPTS {
             let messages = self.query(&query)?;
             if !messages.iter().any(interrupted) {
-                return messages.iter().filter_map(|message| parse(message)).collect();
+                return messages
+                    .iter()
+                    .filter_map(|message| parse(message))
+                    .collect();
             }
         }
         Err(io::Error::from(io::ErrorKind::Interrupted))
@@ -190,7 +234,9 @@ impl NftSocket {
 
     /// The ruleset's generation. Every transaction that changes anything in the namespace increments it.
     pub(super) fn generation(&mut self) -> io::Result<u32> {
-        let query = NfTablesMessage::GetGen(GenMessage { attributes: Vec::new() });
+        let query = NfTablesMessage::GetGen(GenMessage {
+            attributes: Vec::new(),
+        });
         let replies = self.query(&encode(NetfilterProtoFamily::Unspec, 0, query, 0))?;
         for reply in replies.iter().filter_map(|reply| parse_message(reply)) {
             if let NfTablesMessage::NewGen(generation) = reply?
@@ -199,7 +245,9 @@ impl NftSocket {
                 return Ok(*id);
             }
         }
-        Err(io::Error::other("the kernel's reply has no ruleset generation"))
+        Err(io::Error::other(
+            "the kernel's reply has no ruleset generation",
+        ))
     }
 
     /// Appends `message` with additional `flags` and the next sequence number, which it returns.
@@ -236,10 +284,14 @@ impl NftSocket {
 pub(super) fn split_messages(mut datagram: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let mut messages = Vec::new();
     while !datagram.is_empty() {
-        let length = NetlinkBuffer::new_checked(datagram).map_err(io::Error::other)?.length();
+        let length = NetlinkBuffer::new_checked(datagram)
+            .map_err(io::Error::other)?
+            .length();
         let length = usize::try_from(length).map_err(io::Error::other)?;
         messages.push(datagram[..length].to_vec());
-        datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
+        datagram = datagram
+            .get(length.next_multiple_of(4)..)
+            .unwrap_or_default();
     }
     Ok(messages)
 }
@@ -247,7 +299,9 @@ pub(super) fn split_messages(mut datagram: &[u8]) -> io::Result<Vec<Vec<u8>>> {
 /// Sends one message with `NLM_F_ACK` outside a transaction, and returns the kernel's result.
 pub(super) fn request(socket: &Socket, message: &[u8]) -> io::Result<()> {
     socket.send(message, 0)?;
-    parse_message(&socket.recv_from_full()?.0).transpose().map(drop)
+    parse_message(&socket.recv_from_full()?.0)
+        .transpose()
+        .map(drop)
 }
 
 /// Encodes a request without a sequence number.
@@ -257,7 +311,10 @@ pub(super) fn encode<T: Into<NetfilterMessageInner>>(
     inner: T,
     flags: u16,
 ) -> Vec<u8> {
-    let mut message = NetlinkMessage::from(NetfilterMessage::new(NetfilterHeader::new(family, 0, resource), inner));
+    let mut message = NetlinkMessage::from(NetfilterMessage::new(
+        NetfilterHeader::new(family, 0, resource),
+        inner,
+    ));
     message.header.flags = NLM_F_REQUEST | flags;
     message.finalize();
     let mut bytes = vec![0; message.buffer_len().next_multiple_of(4)];
@@ -269,7 +326,11 @@ impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // `NewSetElement` becomes "new set element".
         for (position, letter) in format!("{:?}", self.kind).chars().enumerate() {
-            let separator = if position > 0 && letter.is_uppercase() { " " } else { "" };
+            let separator = if position > 0 && letter.is_uppercase() {
+                " "
+            } else {
+                ""
+            };
             write!(f, "{separator}{}", letter.to_ascii_lowercase())?;
         }
         let family = match self.table {
@@ -296,12 +357,19 @@ pub(super) fn parse_message(message: &[u8]) -> Option<io::Result<NfTablesMessage
         Err(error) => return Some(Err(error)),
     };
     match reply.payload {
-        NetlinkPayload::InnerMessage(NetfilterMessage { inner: NetfilterMessageInner::NfTables(message), .. }) => {
-            Some(Ok(message))
-        }
-        NetlinkPayload::InnerMessage(_) => Some(Err(io::Error::other("unexpected reply to an nf_tables request"))),
-        NetlinkPayload::Error(error) => error.code.map(|code| Err(io::Error::from_raw_os_error(-code.get()))),
-        NetlinkPayload::Overrun(_) => Some(Err(io::Error::other("the netlink receive queue overflowed"))),
+        NetlinkPayload::InnerMessage(NetfilterMessage {
+            inner: NetfilterMessageInner::NfTables(message),
+            ..
+        }) => Some(Ok(message)),
+        NetlinkPayload::InnerMessage(_) => Some(Err(io::Error::other(
+            "unexpected reply to an nf_tables request",
+        ))),
+        NetlinkPayload::Error(error) => error
+            .code
+            .map(|code| Err(io::Error::from_raw_os_error(-code.get()))),
+        NetlinkPayload::Overrun(_) => Some(Err(io::Error::other(
+            "the netlink receive queue overflowed",
+        ))),
         NetlinkPayload::Done(_) | NetlinkPayload::Noop | _ => None,
     }
 }

@@ -18,18 +18,33 @@ const COMMENT: &str = "hamesh gate, layout 11. Do not edit or save this table.\0
 
 /// The chains that [`arm`] rewrites.
 fn lease_chains(table: Table) -> &'static [&'static str] {
-    if table == Table::Inet { &[LEASE, ACCEPT_IF_LEASED] } else { &[LEASE] }
+    if table == Table::Inet {
+        &[LEASE, ACCEPT_IF_LEASED]
+    } else {
+        &[LEASE]
+    }
 }
 
 /// Creates a closed gate with empty sets. The tables must not exist.
-pub(super) fn create_gate(id: GateId, features: KernelFeatures, interfaces: &[String], usage: &Usage) -> Vec<Request> {
+pub(super) fn create_gate(
+    id: GateId,
+    features: KernelFeatures,
+    interfaces: &[String],
+    usage: &Usage,
+) -> Vec<Request> {
     let mut requests = Vec::new();
     for table in Table::ALL {
         requests.push(create_table(table, id, features));
         let sets = (1..).zip(Set::all(table));
-        requests.extend(sets.map(|(id, set)| sets::declare(table, set, id, usage.capacity(table, set))));
+        requests.extend(
+            sets.map(|(id, set)| sets::declare(table, set, id, usage.capacity(table, set))),
+        );
         let mut chains = chains::chains(table, features, usage);
-        chains.extend(lease_chains(table).iter().map(|name| Chain { name, hook: None, rules: Vec::new() }));
+        chains.extend(lease_chains(table).iter().map(|name| Chain {
+            name,
+            hook: None,
+            rules: Vec::new(),
+        }));
         requests.extend(chains.iter().map(|chain| create_chain(table, chain, &[])));
         requests.extend(chains.iter().flat_map(|chain| append_rules(table, chain)));
         requests.push(rule(table, LEASE, drop_packet()));
@@ -45,16 +60,29 @@ pub(super) fn rewrite_rules(table: Table, features: KernelFeatures, usage: &Usag
 
 /// As [`rewrite_rules`], but also recreates the sets that have a fixed capacity. They are empty afterwards.
 pub(super) fn rewrite_table(table: Table, features: KernelFeatures, usage: &Usage) -> Vec<Request> {
-    let sized = (1..).zip(Set::all(table)).filter_map(|(id, set)| Some((id, set, usage.capacity(table, set)?)));
-    let recreation =
-        sized.flat_map(|(id, set, capacity)| [sets::delete(table, set), sets::declare(table, set, id, Some(capacity))]);
-    replace_rules(table, &chains::chains(table, features, usage), recreation.collect())
+    let sized = (1..)
+        .zip(Set::all(table))
+        .filter_map(|(id, set)| Some((id, set, usage.capacity(table, set)?)));
+    let recreation = sized.flat_map(|(id, set, capacity)| {
+        [
+            sets::delete(table, set),
+            sets::declare(table, set, id, Some(capacity)),
+        ]
+    });
+    replace_rules(
+        table,
+        &chains::chains(table, features, usage),
+        recreation.collect(),
+    )
 }
 
 /// `set_changes` are applied while `chains` have no rules.
 fn replace_rules(table: Table, chains: &[Chain], set_changes: Vec<Request>) -> Vec<Request> {
     let flushes = chains.iter().map(|chain| flush_chain(table, chain.name));
-    flushes.chain(set_changes).chain(chains.iter().flat_map(|chain| append_rules(table, chain))).collect()
+    flushes
+        .chain(set_changes)
+        .chain(chains.iter().flat_map(|chain| append_rules(table, chain)))
+        .collect()
 }
 
 /// Creates the egress chain, which can only exist with at least one interface.
@@ -63,30 +91,49 @@ pub(super) fn create_egress(features: KernelFeatures, interfaces: &[String]) -> 
         return Vec::new();
     }
     let chain = chains::egress_chain(features);
-    [create_chain(Table::Netdev, &chain, interfaces)].into_iter().chain(append_rules(Table::Netdev, &chain)).collect()
+    [create_chain(Table::Netdev, &chain, interfaces)]
+        .into_iter()
+        .chain(append_rules(Table::Netdev, &chain))
+        .collect()
 }
 
 /// Creates a table, or takes ownership of one that an earlier process left.
 pub(super) fn create_table(table: Table, id: GateId, features: KernelFeatures) -> Request {
-    let flags = if features.persistent { TableFlags::Owner | TableFlags::Persisent } else { TableFlags::empty() };
+    let flags = if features.persistent {
+        TableFlags::Owner | TableFlags::Persisent
+    } else {
+        TableFlags::empty()
+    };
     let attributes = vec![
         TableAttribute::Name(TABLE_NAME.into()),
         TableAttribute::Flags(flags),
         TableAttribute::UserData(user_data(id)),
     ];
-    Request::new(table, NfTablesMessage::NewTable(TableMessage { attributes }), NLM_F_CREATE)
+    Request::new(
+        table,
+        NfTablesMessage::NewTable(TableMessage { attributes }),
+        NLM_F_CREATE,
+    )
 }
 
 pub(super) fn delete_table(table: Table) -> Request {
     let attributes = vec![TableAttribute::Name(TABLE_NAME.into())];
-    Request::new(table, NfTablesMessage::DeleteTable(TableMessage { attributes }), 0)
+    Request::new(
+        table,
+        NfTablesMessage::DeleteTable(TableMessage { attributes }),
+        0,
+    )
 }
 
 /// The id is a record that nft does not print. A saved and restored copy therefore lacks it, and is never adopted.
 fn user_data(id: GateId) -> Vec<u8> {
     const COMMENT_RECORD: u8 = 0;
     const ID_RECORD: u8 = 112;
-    [record(COMMENT_RECORD, COMMENT.as_bytes()), record(ID_RECORD, &id.0.to_be_bytes())].concat()
+    [
+        record(COMMENT_RECORD, COMMENT.as_bytes()),
+        record(ID_RECORD, &id.0.to_be_bytes()),
+    ]
+    .concat()
 }
 
 /// The id in the user data of a table with the current layout.
@@ -98,11 +145,18 @@ pub(super) fn gate_id(data: &[u8]) -> Option<GateId> {
 fn create_chain(table: Table, chain: &Chain, interfaces: &[String]) -> Request {
     const DEVICE_NAME: u16 = 1;
     const ACCEPT: u32 = 1;
-    let mut attributes = vec![ChainAttribute::Table(TABLE_NAME.into()), ChainAttribute::Name(chain.name.into())];
+    let mut attributes = vec![
+        ChainAttribute::Table(TABLE_NAME.into()),
+        ChainAttribute::Name(chain.name.into()),
+    ];
     if let Some((number, priority)) = chain.hook {
-        let mut hook = vec![Hook::Number(HookNumber::Other(number)), Hook::Priority(priority.cast_unsigned())];
+        let mut hook = vec![
+            Hook::Number(HookNumber::Other(number)),
+            Hook::Priority(priority.cast_unsigned()),
+        ];
         if table == Table::Netdev {
-            let device = |name: &String| DefaultNla::new(DEVICE_NAME, format!("{name}\0").into_bytes());
+            let device =
+                |name: &String| DefaultNla::new(DEVICE_NAME, format!("{name}\0").into_bytes());
             hook.push(Hook::NetDevices(interfaces.iter().map(device).collect()));
         }
         attributes.extend([
@@ -111,21 +165,42 @@ fn create_chain(table: Table, chain: &Chain, interfaces: &[String]) -> Request {
             ChainAttribute::Hook(hook),
         ]);
     }
-    Request::new(table, NfTablesMessage::NewChain(ChainMessage { attributes }), NLM_F_CREATE)
+    Request::new(
+        table,
+        NfTablesMessage::NewChain(ChainMessage { attributes }),
+        NLM_F_CREATE,
+    )
 }
 
 fn append_rules(table: Table, chain: &Chain) -> impl Iterator<Item = Request> {
-    chain.rules.iter().map(move |expressions| rule(table, chain.name, expressions.clone()))
+    chain
+        .rules
+        .iter()
+        .map(move |expressions| rule(table, chain.name, expressions.clone()))
 }
 
 pub(super) fn delete_chain(table: Table, name: &str) -> Request {
-    let attributes = vec![ChainAttribute::Table(TABLE_NAME.into()), ChainAttribute::Name(name.into())];
-    Request::new(table, NfTablesMessage::DeleteChain(ChainMessage { attributes }), 0)
+    let attributes = vec![
+        ChainAttribute::Table(TABLE_NAME.into()),
+        ChainAttribute::Name(name.into()),
+    ];
+    Request::new(
+        table,
+        NfTablesMessage::DeleteChain(ChainMessage { attributes }),
+        0,
+    )
 }
 
 pub(super) fn flush_chain(table: Table, chain: &str) -> Request {
-    let attributes = vec![RuleAttribute::Table(TABLE_NAME.into()), RuleAttribute::Chain(chain.into())];
-    Request::new(table, NfTablesMessage::DeleteRule(RuleMessage { attributes }), 0)
+    let attributes = vec![
+        RuleAttribute::Table(TABLE_NAME.into()),
+        RuleAttribute::Chain(chain.into()),
+    ];
+    Request::new(
+        table,
+        NfTablesMessage::DeleteRule(RuleMessage { attributes }),
+        0,
+    )
 }
 
 /// Makes the lease valid for `timeout` from now, but only while the wall clock is within `valid`.
@@ -133,17 +208,33 @@ pub(super) fn flush_chain(table: Table, chain: &str) -> Request {
 /// The session set is flushed first, because adding an existing element does not restart its timeout, and deleting an
 /// expired one fails.
 pub(super) fn arm(table: Table, timeout: Duration, valid: Range<Duration>) -> Vec<Request> {
-    let [start, end] = [valid.start, valid.end].map(|time| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
+    let [start, end] =
+        [valid.start, valid.end].map(|time| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
     // The key is always zero. nft has no syntax for looking up a constant.
-    let has_session = [meta(MetaKey::Mark), and_xor(0, 0), is_in(Set::Session.name())].concat();
-    let is_valid = [wall_time(), at_least(&start.to_be_bytes()), less(&end.to_be_bytes()), has_session].concat();
+    let has_session = [
+        meta(MetaKey::Mark),
+        and_xor(0, 0),
+        is_in(Set::Session.name()),
+    ]
+    .concat();
+    let is_valid = [
+        wall_time(),
+        at_least(&start.to_be_bytes()),
+        less(&end.to_be_bytes()),
+        has_session,
+    ]
+    .concat();
     let element = vec![
         SetElementAttribute::Key(DataAttribute::Value(vec![0; 4])),
         SetElementAttribute::Timeout(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
     ];
     let mut requests = clear_lease(table);
     requests.extend([
-        Request::new(table, NfTablesMessage::NewSetElement(element_message(Set::Session, vec![element])), NLM_F_CREATE),
+        Request::new(
+            table,
+            NfTablesMessage::NewSetElement(element_message(Set::Session, vec![element])),
+            NLM_F_CREATE,
+        ),
         rule(table, LEASE, [is_valid.clone(), leave_chain()].concat()),
         rule(table, LEASE, drop_packet()),
     ]);
@@ -159,7 +250,11 @@ pub(super) fn disarm(table: Table) -> Vec<Request> {
 }
 
 fn clear_lease(table: Table) -> Vec<Request> {
-    lease_chains(table).iter().map(|chain| flush_chain(table, chain)).chain([flush(table, Set::Session)]).collect()
+    lease_chains(table)
+        .iter()
+        .map(|chain| flush_chain(table, chain))
+        .chain([flush(table, Set::Session)])
+        .collect()
 }
 
 pub(super) fn rule(table: Table, chain: &str, expressions: Rule) -> Request {
@@ -168,5 +263,9 @@ pub(super) fn rule(table: Table, chain: &str, expressions: Rule) -> Request {
         RuleAttribute::Chain(chain.into()),
         RuleAttribute::Expressions(expressions.into_iter().map(Into::into).collect()),
     ];
-    Request::new(table, NfTablesMessage::NewRule(RuleMessage { attributes }), NLM_F_CREATE | NLM_F_APPEND)
+    Request::new(
+        table,
+        NfTablesMessage::NewRule(RuleMessage { attributes }),
+        NLM_F_CREATE | NLM_F_APPEND,
+    )
 }

@@ -71,9 +71,20 @@ impl Set {
             sets.extend(Family::ALL.map(Self::Localnode));
         }
         if table == Table::Inet {
-            let per_family = [Self::TagMap, Self::Tags, Self::NoAccept, Self::Mesh, Self::Adverts];
+            let per_family = [
+                Self::TagMap,
+                Self::Tags,
+                Self::NoAccept,
+                Self::Mesh,
+                Self::Adverts,
+            ];
             sets.extend(per_family.into_iter().flat_map(|set| Family::ALL.map(set)));
-            sets.extend(Family::ALL.map(Self::Services).into_iter().chain(Family::ALL.map(Self::WildcardServices)));
+            sets.extend(
+                Family::ALL
+                    .map(Self::Services)
+                    .into_iter()
+                    .chain(Family::ALL.map(Self::WildcardServices)),
+            );
             sets.extend([Self::DirectorMacs, Self::ServiceMarks, Self::MeshUntracked]);
         }
         sets
@@ -120,11 +131,20 @@ impl Set {
     fn key(self) -> Vec<Datatype> {
         use Datatype::*;
         match self {
-            Self::Addresses(_, family) | Self::TagMap(family) | Self::Localnode(family) | Self::NoAccept(family) => {
+            Self::Addresses(_, family)
+            | Self::TagMap(family)
+            | Self::Localnode(family)
+            | Self::NoAccept(family) => {
                 vec![Address(family)]
             }
-            Self::NdTargets(_) => vec![Raw { offset: 8, length: 16 }],
-            Self::Vrids(..) => vec![Raw { offset: 1, length: 1 }],
+            Self::NdTargets(_) => vec![Raw {
+                offset: 8,
+                length: 16,
+            }],
+            Self::Vrids(..) => vec![Raw {
+                offset: 1,
+                length: 1,
+            }],
             Self::Devices(_) => vec![InterfaceName],
             Self::Session | Self::ServiceMarks => vec![Mark],
             Self::Tags(family) => vec![Address(family), Priority],
@@ -133,12 +153,21 @@ impl Set {
             Self::WildcardServices(family) => vec![Address(family), Protocol],
             Self::Mesh(family) => vec![Address(family), Port],
             Self::MeshUntracked => vec![Protocol],
-            Self::Adverts(_) => vec![InterfaceName, Raw { offset: 1, length: 2 }],
+            Self::Adverts(_) => vec![
+                InterfaceName,
+                Raw {
+                    offset: 1,
+                    length: 2,
+                },
+            ],
         }
     }
 
     pub(super) fn scope(self) -> Option<Scope> {
-        let (Self::Addresses(scope, _) | Self::NdTargets(scope) | Self::Vrids(scope, _) | Self::Devices(scope)) = self
+        let (Self::Addresses(scope, _)
+        | Self::NdTargets(scope)
+        | Self::Vrids(scope, _)
+        | Self::Devices(scope)) = self
         else {
             return None;
         };
@@ -160,12 +189,18 @@ pub(super) fn per_family<const N: usize>(
 ) -> Elements {
     let mut elements = Elements::from(Family::ALL.map(|family| (set(family), BTreeSet::new())));
     for (address, suffix) in entries {
-        elements.entry(set(Family::of(address))).or_default().insert([octets(address), suffix.into()].concat());
+        elements
+            .entry(set(Family::of(address)))
+            .or_default()
+            .insert([octets(address), suffix.into()].concat());
     }
     elements
 }
 
-pub(super) fn addresses<'a>(set: impl Fn(Family) -> Set, addresses: impl IntoIterator<Item = &'a IpAddr>) -> Elements {
+pub(super) fn addresses<'a>(
+    set: impl Fn(Family) -> Set,
+    addresses: impl IntoIterator<Item = &'a IpAddr>,
+) -> Elements {
     per_family(set, addresses.into_iter().map(|address| (*address, [])))
 }
 
@@ -179,7 +214,11 @@ pub(super) fn option_sets() -> impl Iterator<Item = Set> {
 }
 
 /// The sets that depend only on the groups and on `config`.
-pub(super) fn group_elements(guarded: &[GroupDefinition], held: &[GroupDefinition], config: &GateConfig) -> Elements {
+pub(super) fn group_elements(
+    guarded: &[GroupDefinition],
+    held: &[GroupDefinition],
+    config: &GateConfig,
+) -> Elements {
     let mut elements = config_elements(config);
     elements.extend(Resources::of(guarded, config).elements(Scope::Guarded));
     elements.extend(Resources::of(held, config).elements(Scope::Held));
@@ -188,17 +227,32 @@ pub(super) fn group_elements(guarded: &[GroupDefinition], held: &[GroupDefinitio
 
 fn config_elements(config: &GateConfig) -> Elements {
     let padded = |[high, low]: [u8; 2]| [high, low, 0, 0];
-    let mesh = config.mesh_endpoints.iter().map(|endpoint| (endpoint.ip(), padded(endpoint.port().to_be_bytes())));
+    let mesh = config
+        .mesh_endpoints
+        .iter()
+        .map(|endpoint| (endpoint.ip(), padded(endpoint.port().to_be_bytes())));
     let mut elements = per_family(Set::Mesh, mesh);
-    elements.insert(Set::ServiceMarks, config.service_marks.iter().map(|mark| mark.to_ne_bytes().into()).collect());
-    let (wildcards, services): (Vec<_>, Vec<_>) =
-        config.service_endpoints.iter().copied().partition(|(_, endpoint)| endpoint.port() == 0);
+    elements.insert(
+        Set::ServiceMarks,
+        config
+            .service_marks
+            .iter()
+            .map(|mark| mark.to_ne_bytes().into())
+            .collect(),
+    );
+    let (wildcards, services): (Vec<_>, Vec<_>) = config
+        .service_endpoints
+        .iter()
+        .copied()
+        .partition(|(_, endpoint)| endpoint.port() == 0);
     let services = services.into_iter().map(|(protocol, endpoint)| {
         let [high, low] = endpoint.port().to_be_bytes();
         (endpoint.ip(), [protocol, 0, 0, 0, high, low, 0, 0])
     });
     elements.extend(per_family(Set::Services, services));
-    let wildcards = wildcards.into_iter().map(|(protocol, endpoint)| (endpoint.ip(), [protocol, 0, 0, 0]));
+    let wildcards = wildcards
+        .into_iter()
+        .map(|(protocol, endpoint)| (endpoint.ip(), [protocol, 0, 0, 0]));
     elements.extend(per_family(Set::WildcardServices, wildcards));
     elements
 }
@@ -220,13 +274,18 @@ pub(super) struct Resources {
 
 impl Resources {
     pub(super) fn of(groups: &[GroupDefinition], config: &GateConfig) -> Self {
-        let is_included =
-            |(group, _): &&(GroupDefinition, String)| groups.iter().any(|included| group.covers(included));
+        let is_included = |(group, _): &&(GroupDefinition, String)| {
+            groups.iter().any(|included| group.covers(included))
+        };
         let virtual_macs = config.virtual_macs.iter().filter(is_included);
-        let addresses = groups.iter().flat_map(|group| group.addresses.iter().copied());
+        let addresses = groups
+            .iter()
+            .flat_map(|group| group.addresses.iter().copied());
         Self {
             devices: virtual_macs.map(|(_, device)| device.clone()).collect(),
-            addresses: addresses.filter(|address| !config.exempt_addresses.contains(address)).collect(),
+            addresses: addresses
+                .filter(|address| !config.exempt_addresses.contains(address))
+                .collect(),
             vrids: groups
                 .iter()
                 .filter(|group| !config.is_exempt(group))
@@ -254,13 +313,22 @@ impl Resources {
         let mut elements = addresses(|family| Set::Addresses(scope, family), &self.addresses);
         let ipv6 = self.addresses.iter().copied().filter(IpAddr::is_ipv6);
         elements.insert(Set::NdTargets(scope), ipv6.map(octets).collect());
-        elements.insert(Set::Devices(scope), self.devices.iter().map(|name| device_key(name)).collect());
+        elements.insert(
+            Set::Devices(scope),
+            self.devices.iter().map(|name| device_key(name)).collect(),
+        );
         for family in Family::ALL {
-            let vrids = self.vrids.iter().filter(|(of, _)| *of == family).map(|(_, vrid)| vec![*vrid]);
+            let vrids = self
+                .vrids
+                .iter()
+                .filter(|(of, _)| *of == family)
+                .map(|(_, vrid)| vec![*vrid]);
             elements.insert(Set::Vrids(scope, family), vrids.collect());
         }
         if scope == Scope::Guarded {
-            let tags = (1..=0xffff).cycle().map(|number: u32| (DESTINATION_TAG | number).to_ne_bytes());
+            let tags = (1..=0xffff)
+                .cycle()
+                .map(|number: u32| (DESTINATION_TAG | number).to_ne_bytes());
             let tagged = self.addresses.iter().copied().zip(tags);
             elements.extend(per_family(Set::TagMap, tagged.clone()));
             elements.extend(per_family(Set::Tags, tagged));
@@ -288,8 +356,14 @@ pub(super) fn device_name(key: &[u8]) -> Option<String> {
 pub(super) fn declare(table: Table, set: Set, id: u32, capacity: Option<u32>) -> Request {
     let mut flags = SetFlags::empty();
     flags.set(SetFlags::Map, set.is_map());
-    flags.set(SetFlags::Timeout, matches!(set, Set::Session | Set::Adverts(_)));
-    flags.set(SetFlags::Eval, matches!(set, Set::MeshUntracked | Set::Adverts(_)));
+    flags.set(
+        SetFlags::Timeout,
+        matches!(set, Set::Session | Set::Adverts(_)),
+    );
+    flags.set(
+        SetFlags::Eval,
+        matches!(set, Set::MeshUntracked | Set::Adverts(_)),
+    );
     let (key, value) = (set.key(), set.is_map().then_some(Datatype::Priority));
     let (key_type, key_length) = key_layout(&key);
     let mut attributes = vec![
@@ -302,32 +376,61 @@ pub(super) fn declare(table: Table, set: Set, id: u32, capacity: Option<u32>) ->
         SetAttribute::UserData(set_user_data(&key, value)),
     ];
     if let Some(value) = value {
-        attributes.extend([SetAttribute::DataType(value.id()), SetAttribute::DataLen(value.length())]);
+        attributes.extend([
+            SetAttribute::DataType(value.id()),
+            SetAttribute::DataLen(value.length()),
+        ]);
     }
-    attributes.extend(capacity.map(|size| SetAttribute::Description(vec![SetDescription::Size(size)])));
-    Request::new(table, NfTablesMessage::NewSet(SetMessage { attributes }), NLM_F_CREATE)
+    attributes
+        .extend(capacity.map(|size| SetAttribute::Description(vec![SetDescription::Size(size)])));
+    Request::new(
+        table,
+        NfTablesMessage::NewSet(SetMessage { attributes }),
+        NLM_F_CREATE,
+    )
 }
 
 /// The kernel rejects this while a rule refers to the set.
 pub(super) fn delete(table: Table, set: Set) -> Request {
-    let attributes = vec![SetAttribute::Table(TABLE_NAME.into()), SetAttribute::Name(set.name().into())];
-    Request::new(table, NfTablesMessage::DeleteSet(SetMessage { attributes }), 0)
+    let attributes = vec![
+        SetAttribute::Table(TABLE_NAME.into()),
+        SetAttribute::Name(set.name().into()),
+    ];
+    Request::new(
+        table,
+        NfTablesMessage::DeleteSet(SetMessage { attributes }),
+        0,
+    )
 }
 
 /// Each set of `elements`, once for every table that has it.
-pub(super) fn in_tables(elements: &Elements) -> impl Iterator<Item = (Table, Set, &BTreeSet<Vec<u8>>)> {
-    let sets = Table::ALL.into_iter().flat_map(|table| Set::all(table).into_iter().map(move |set| (table, set)));
+pub(super) fn in_tables(
+    elements: &Elements,
+) -> impl Iterator<Item = (Table, Set, &BTreeSet<Vec<u8>>)> {
+    let sets = Table::ALL
+        .into_iter()
+        .flat_map(|table| Set::all(table).into_iter().map(move |set| (table, set)));
     sets.filter_map(|(table, set)| Some((table, set, elements.get(&set)?)))
 }
 
 /// Replaces the contents of the sets in `elements`.
 pub(super) fn replace(elements: &Elements) -> Vec<Request> {
-    in_tables(elements).map(|(table, set, _)| flush(table, set)).chain(add(elements)).collect()
+    in_tables(elements)
+        .map(|(table, set, _)| flush(table, set))
+        .chain(add(elements))
+        .collect()
 }
 
 pub(super) fn flush(table: Table, set: Set) -> Request {
-    let attributes = vec![SetElementList::Table(TABLE_NAME.into()), SetElementList::Set(set.name().into())];
-    Request::new(table, NfTablesMessage::DeleteSetElement(SetElementMessage { attributes }), 0)
+    let attributes = vec![
+        SetElementList::Table(TABLE_NAME.into()),
+        SetElementList::Set(set.name().into()),
+    ];
+    Request::new(
+        table,
+        NfTablesMessage::DeleteSetElement(SetElementMessage { attributes }),
+        0,
+    )
 }
 
 /// The kernel ignores elements that already exist.
@@ -340,16 +443,24 @@ pub(super) fn remove(elements: &Elements) -> Vec<Request> {
     changes(elements, NfTablesMessage::DeleteSetElement, 0)
 }
 
-fn changes(all: &Elements, operation: fn(SetElementMessage) -> NfTablesMessage, flags: u16) -> Vec<Request> {
+fn changes(
+    all: &Elements,
+    operation: fn(SetElementMessage) -> NfTablesMessage,
+    flags: u16,
+) -> Vec<Request> {
     /// An attribute holds 64 KiB, and an element takes up to 40 bytes.
     const PER_MESSAGE: usize = 1024;
     let data = |bytes: &[u8]| DataAttribute::Value(bytes.into());
     let mut requests = Vec::new();
     for (table, set, members) in in_tables(all) {
-        let encode = |element: &Vec<u8>| match element.split_last_chunk::<4>().filter(|_| set.is_map()) {
-            Some((key, value)) => vec![SetElementAttribute::Key(data(key)), SetElementAttribute::Data(data(value))],
-            None => vec![SetElementAttribute::Key(data(element))],
-        };
+        let encode =
+            |element: &Vec<u8>| match element.split_last_chunk::<4>().filter(|_| set.is_map()) {
+                Some((key, value)) => vec![
+                    SetElementAttribute::Key(data(key)),
+                    SetElementAttribute::Data(data(value)),
+                ],
+                None => vec![SetElementAttribute::Key(data(element))],
+            };
         for chunk in Vec::from_iter(members).chunks(PER_MESSAGE) {
             let message = element_message(set, chunk.iter().copied().map(encode).collect());
             requests.push(Request::new(table, operation(message), flags));

@@ -41,6 +41,12 @@ pub(super) struct KernelFeatures {
 impl KernelFeatures {
     /// The features to try first. `persistent` is a parameter, because an adopted gate keeps its setting.
     pub(super) fn all(persistent: bool) -> Self {
-        Self { persistent, egress: true, missing_interfaces: true, notrack: true, route_match: true }
+        Self {
+            persistent,
+            egress: true,
+            missing_interfaces: true,
+            notrack: true,
+            route_match: true,
+        }
     }
 }

@@ -20,27 +20,38 @@ pub(super) struct Usage {
 
 impl Usage {
     pub(super) fn new(guard_mode: bool, elements: &Elements) -> Self {
-        let mut usage = Self { guard_mode, sizes: BTreeMap::new() };
+        let mut usage = Self {
+            guard_mode,
+            sizes: BTreeMap::new(),
+        };
         usage.update(elements);
         usage
     }
 
     /// Records the new contents of some sets. Held elements are ignored, because they change while the rules stay.
     pub(super) fn update(&mut self, elements: &Elements) {
-        let configured = elements.iter().filter(|(set, _)| set.scope() != Some(Scope::Held));
-        self.sizes.extend(configured.map(|(set, members)| (*set, members.len())));
+        let configured = elements
+            .iter()
+            .filter(|(set, _)| set.scope() != Some(Scope::Held));
+        self.sizes
+            .extend(configured.map(|(set, members)| (*set, members.len())));
     }
 
     /// The lookups in `table` that no packet can pass.
     pub(super) fn failing_lookups(&self, table: Table) -> Vec<Expressions> {
-        let empty = self.sizes.iter().filter(|(_, size)| table == Table::Inet && **size == 0);
+        let empty = self
+            .sizes
+            .iter()
+            .filter(|(_, size)| table == Table::Inet && **size == 0);
         empty.flat_map(|(set, _)| is_in(set.name())).collect()
     }
 
     /// The size to declare for a set that every packet is looked up in. The kernel then uses a hash table of fixed
     /// size, which is about twice as fast as a resizable one. `None` for all other sets.
     pub(super) fn capacity(&self, table: Table, set: Set) -> Option<u32> {
-        let (Table::Inet, Set::Addresses(_, family)) = (table, set) else { return None };
+        let (Table::Inet, Set::Addresses(_, family)) = (table, set) else {
+            return None;
+        };
         let guarded = self.sizes.get(&Set::Addresses(Scope::Guarded, family))?;
         u32::try_from(*guarded).ok()
     }

@@ -3,8 +3,8 @@
 use super::error::GateError;
 use rustix::io::Errno;
 use rustix::time::{
-    ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime, timerfd_create,
-    timerfd_settime,
+    ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime,
+    timerfd_create, timerfd_settime,
 };
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
@@ -15,19 +15,33 @@ pub(super) struct WallClock(OwnedFd);
 
 impl WallClock {
     pub(super) fn watch() -> Result<Self, GateError> {
-        let timer = timerfd_create(TimerfdClockId::Realtime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)
-            .map_err(watch_error)?;
-        let never =
-            Itimerspec { it_interval: Timespec::default(), it_value: Timespec { tv_sec: i64::MAX, tv_nsec: 0 } };
-        timerfd_settime(&timer, TimerfdTimerFlags::ABSTIME | TimerfdTimerFlags::CANCEL_ON_SET, &never)
-            .map_err(watch_error)?;
+        let timer = timerfd_create(
+            TimerfdClockId::Realtime,
+            TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK,
+        )
+        .map_err(watch_error)?;
+        let never = Itimerspec {
+            it_interval: Timespec::default(),
+            it_value: Timespec {
+                tv_sec: i64::MAX,
+                tv_nsec: 0,
+            },
+        };
+        timerfd_settime(
+            &timer,
+            TimerfdTimerFlags::ABSTIME | TimerfdTimerFlags::CANCEL_ON_SET,
+            &never,
+        )
+        .map_err(watch_error)?;
         Ok(Self(timer))
     }
 
     /// The time since the Unix epoch.
     pub(super) fn now() -> Duration {
         // A time before 1970 reads as zero, which keeps the gate closed.
-        clock_gettime(ClockId::Realtime).try_into().unwrap_or_default()
+        clock_gettime(ClockId::Realtime)
+            .try_into()
+            .unwrap_or_default()
     }
 
     /// Whether the clock has stepped since the last call.
@@ -45,5 +59,8 @@ impl WallClock {
 }
 
 fn watch_error(errno: Errno) -> GateError {
-    GateError::Io { operation: "watch the wall clock", source: errno.into() }
+    GateError::Io {
+        operation: "watch the wall clock",
+        source: errno.into(),
+    }
 }

@@ -48,20 +48,36 @@ impl<'s> Candidates<'_, 's> {
     /// The pinned node comes first and isolated nodes come last. Priority and then node id order the rest.
     pub(super) fn eligible(&self) -> Vec<SessionId> {
         // The group's own addresses cannot conflict, so a transfer does not need to collect those of all groups.
-        let own = self.state.holder(self.group).map_or(&[][..], |holder| &holder.definition.addresses);
+        let own = self
+            .state
+            .holder(self.group)
+            .map_or(&[][..], |holder| &holder.definition.addresses);
         let group_of = |address| match own.binary_search(&address) {
             Ok(_) => None,
-            Err(_) => self.held_addresses.get_or_init(|| self.state.held_addresses()).get(&address).copied(),
+            Err(_) => self
+                .held_addresses
+                .get_or_init(|| self.state.held_addresses())
+                .get(&address)
+                .copied(),
         };
         let mut eligible: Vec<_> = self
             .all()
             .filter(|(sid, ..)| {
-                self.responsive.contains(sid) && self.state.ineligible_reason_with(self.group, *sid, group_of).is_none()
+                self.responsive.contains(sid)
+                    && self
+                        .state
+                        .ineligible_reason_with(self.group, *sid, group_of)
+                        .is_none()
             })
             .collect();
         eligible.sort_by_key(|(_, session, candidate)| {
             let pinned = self.state.is_pinned(self.group, session.node);
-            (!pinned, self.is_isolated(session.node), Reverse(candidate.priority), session.node)
+            (
+                !pinned,
+                self.is_isolated(session.node),
+                Reverse(candidate.priority),
+                session.node,
+            )
         });
         eligible.into_iter().map(|(sid, ..)| sid).collect()
     }
@@ -71,7 +87,11 @@ impl<'s> Candidates<'_, 's> {
         let holder = self.state.holder(self.group)?;
         let holder_node = self.state.holder_node(self.group)?;
         let pinned = self.state.groups.get(self.group)?.pinned;
-        let drained = self.state.members.get(&holder_node).is_some_and(|member| member.drained);
+        let drained = self
+            .state
+            .members
+            .get(&holder_node)
+            .is_some_and(|member| member.drained);
         if !drained && pinned.is_none_or(|node| node == holder_node) {
             return None;
         }
@@ -79,7 +99,8 @@ impl<'s> Candidates<'_, 's> {
             let node = self.state.sessions.get(sid).map(|session| session.node);
             *sid != holder.sid && node.is_some() && node == pinned
         };
-        self.successors(holder).find(|sid| is_pin_target(sid) || drained)
+        self.successors(holder)
+            .find(|sid| is_pin_target(sid) || drained)
     }
 
     /// The best candidate that has a higher priority than the holder, has preemption enabled, reaches the holder on
@@ -89,7 +110,12 @@ impl<'s> Candidates<'_, 's> {
     pub(super) fn preemptor(&self, now: LeaseInstant) -> Option<SessionId> {
         let holder = self.state.holder(self.group)?;
         let holder_node = self.state.holder_node(self.group)?;
-        let holder_candidacy = self.state.groups.get(self.group)?.candidates.get(&holder.sid);
+        let holder_candidacy = self
+            .state
+            .groups
+            .get(self.group)?
+            .candidates
+            .get(&holder.sid);
         let is_yielding = holder_candidacy.is_some_and(|candidate| candidate.priority == 0);
         if self.state.is_pinned(self.group, holder_node) && !is_yielding {
             return None;
@@ -100,7 +126,11 @@ impl<'s> Candidates<'_, 's> {
                 && candidate.priority > priority
                 && matches!(
                     self.reachability(session.node),
-                    Some(LanReachability::Holder | LanReachability::AdvertsOnly | LanReachability::Routed)
+                    Some(
+                        LanReachability::Holder
+                            | LanReachability::AdvertsOnly
+                            | LanReachability::Routed
+                    )
                 )
                 && self.losses.get(now, self.group, session.node).1.is_zero()
         };
@@ -119,19 +149,28 @@ impl<'s> Candidates<'_, 's> {
         let holder = self.state.holder(self.group)?;
         let standbys = || self.all().filter(|(sid, ..)| *sid != holder.sid);
         let reporting = |reports: &[LanReachability]| -> BTreeSet<SessionId> {
-            let matches = |node| self.reachability(node).is_some_and(|report| reports.contains(&report));
-            standbys().filter(|(_, session, _)| matches(session.node)).map(|(sid, ..)| sid).collect()
+            let matches = |node| {
+                self.reachability(node)
+                    .is_some_and(|report| reports.contains(&report))
+            };
+            standbys()
+                .filter(|(_, session, _)| matches(session.node))
+                .map(|(sid, ..)| sid)
+                .collect()
         };
         let no_standby_reaches_holder = reporting(&[LanReachability::Holder]).is_empty();
         let eligible = match self.reachability(self.state.holder_node(self.group)?) {
-            Some(LanReachability::Isolated) if no_standby_reaches_holder => {
-                reporting(&[LanReachability::SomeHosts, LanReachability::Majority, LanReachability::AdvertsOnly])
-            }
+            Some(LanReachability::Isolated) if no_standby_reaches_holder => reporting(&[
+                LanReachability::SomeHosts,
+                LanReachability::Majority,
+                LanReachability::AdvertsOnly,
+            ]),
             // The report is also missing during a restart, which must not move a VIP between routed directors.
-            None if no_standby_reaches_holder => reporting(&[LanReachability::SomeHosts, LanReachability::Majority]),
-            Some(_) | None => {
-                Some(reporting(&[LanReachability::Majority])).filter(|side| side.len() * 2 > standbys().count() + 1)?
+            None if no_standby_reaches_holder => {
+                reporting(&[LanReachability::SomeHosts, LanReachability::Majority])
             }
+            Some(_) | None => Some(reporting(&[LanReachability::Majority]))
+                .filter(|side| side.len() * 2 > standbys().count() + 1)?,
         };
         if eligible.is_empty() {
             return None;
@@ -142,25 +181,40 @@ impl<'s> Candidates<'_, 's> {
     /// The eligible candidates other than the holder.
     pub(super) fn standbys(&self, holder: &Grant) -> impl Iterator<Item = SessionId> + use<> {
         let holder = holder.sid;
-        self.eligible().into_iter().filter(move |sid| *sid != holder)
+        self.eligible()
+            .into_iter()
+            .filter(move |sid| *sid != holder)
     }
 
     /// The standbys that define the group exactly as the holder does, which a transfer requires.
     pub(super) fn successors(&self, holder: &Grant) -> impl Iterator<Item = SessionId> {
         let has_same_definition = |sid: &SessionId| {
-            let candidate = self.state.groups.get(self.group).and_then(|group| group.candidates.get(sid));
+            let candidate = self
+                .state
+                .groups
+                .get(self.group)
+                .and_then(|group| group.candidates.get(sid));
             candidate.is_some_and(|candidate| candidate.definition == holder.definition)
         };
-        self.standbys(holder).filter(move |sid| has_same_definition(sid))
+        self.standbys(holder)
+            .filter(move |sid| has_same_definition(sid))
     }
 
     fn all(&self) -> impl Iterator<Item = (SessionId, &Session, &Candidate)> {
-        let candidates = self.state.groups.get(self.group).into_iter().flat_map(|group| &group.candidates);
-        candidates.filter_map(|(sid, candidate)| Some((*sid, self.state.sessions.get(sid)?, candidate)))
+        let candidates = self
+            .state
+            .groups
+            .get(self.group)
+            .into_iter()
+            .flat_map(|group| &group.candidates);
+        candidates
+            .filter_map(|(sid, candidate)| Some((*sid, self.state.sessions.get(sid)?, candidate)))
     }
 
     fn reachability(&self, node: NodeId) -> Option<LanReachability> {
-        self.lan_reports.and_then(|lan_reports| lan_reports.get(&node)).copied()
+        self.lan_reports
+            .and_then(|lan_reports| lan_reports.get(&node))
+            .copied()
     }
 
     fn is_isolated(&self, node: NodeId) -> bool {

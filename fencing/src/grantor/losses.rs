@@ -39,23 +39,38 @@ struct LossCount {
 
 impl LossHistory {
     pub(super) fn new(max_hold_down: Duration) -> Self {
-        Self { max_hold_down, grants: BTreeMap::new(), counts: BTreeMap::new() }
+        Self {
+            max_hold_down,
+            grants: BTreeMap::new(),
+            counts: BTreeMap::new(),
+        }
     }
 
     /// Counts each ended grant as a loss, unless the cause was a pin, a drain or a candidate with a higher priority.
     ///
     /// The comparison uses the holder's priority at the time of the grant, so a flapping priority does cause losses.
-    pub(super) fn update(&mut self, now: LeaseInstant, state: &State, changed_groups: &[GroupName]) {
+    pub(super) fn update(
+        &mut self,
+        now: LeaseInstant,
+        state: &State,
+        changed_groups: &[GroupName],
+    ) {
         let retention = self.max_hold_down * 2;
-        self.counts.retain(|_, count| now.since(count.last_at) < retention);
+        self.counts
+            .retain(|_, count| now.since(count.last_at) < retention);
         for group in changed_groups {
             let (old, new) = (self.grants.get(group), observe_grant(now, state, group));
             if old.map(|old| old.token) == new.as_ref().map(|new| new.token) {
                 continue;
             }
             if let Some(old) = old.filter(|old| is_loss(state, group, old, new.as_ref())) {
-                let count =
-                    self.counts.entry((group.clone(), old.node)).or_insert(LossCount { losses: 0, last_at: now });
+                let count = self
+                    .counts
+                    .entry((group.clone(), old.node))
+                    .or_insert(LossCount {
+                        losses: 0,
+                        last_at: now,
+                    });
                 (count.losses, count.last_at) = (count.losses.saturating_add(1), now);
             }
             match new {
@@ -71,27 +86,40 @@ impl LossHistory {
     }
 
     pub(super) fn all(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
-        self.counts.keys().map(|(group, node)| ((group.clone(), *node), self.get(now, group, *node))).collect()
+        self.counts
+            .keys()
+            .map(|(group, node)| ((group.clone(), *node), self.get(now, group, *node)))
+            .collect()
     }
 
     pub(super) fn hold_down_ends(&self) -> impl Iterator<Item = LeaseInstant> {
-        self.counts.values().map(|count| count.last_at + hold_down(count.losses, self.max_hold_down))
+        self.counts
+            .values()
+            .map(|count| count.last_at + hold_down(count.losses, self.max_hold_down))
     }
 
     /// The number of recent losses and the remaining hold-down.
     pub(super) fn get(&self, now: LeaseInstant, group: &str, node: NodeId) -> (u32, Duration) {
-        let Some(count) = self.counts.get(&(group.to_owned(), node)) else { return (0, Duration::ZERO) };
+        let Some(count) = self.counts.get(&(group.to_owned(), node)) else {
+            return (0, Duration::ZERO);
+        };
         let elapsed = now.since(count.last_at);
         if elapsed >= self.max_hold_down * 2 {
             return (0, Duration::ZERO);
         }
-        (count.losses, hold_down(count.losses, self.max_hold_down).saturating_sub(elapsed))
+        (
+            count.losses,
+            hold_down(count.losses, self.max_hold_down).saturating_sub(elapsed),
+        )
     }
 }
 
 fn is_loss(state: &State, group: &str, old: &ObservedGrant, new: Option<&ObservedGrant>) -> bool {
     let pinned = state.groups.get(group).and_then(|group| group.pinned);
-    let drained = state.members.get(&old.node).is_none_or(|member| member.drained);
+    let drained = state
+        .members
+        .get(&old.node)
+        .is_none_or(|member| member.drained);
     new.is_none_or(|new| new.node != old.node && new.priority <= old.priority)
         && !drained
         && pinned.is_none_or(|node| node == old.node)
@@ -99,13 +127,27 @@ fn is_loss(state: &State, group: &str, old: &ObservedGrant, new: Option<&Observe
 
 fn observe_grant(now: LeaseInstant, state: &State, group: &str) -> Option<ObservedGrant> {
     let (holder, node) = (state.holder(group)?, state.holder_node(group)?);
-    let priority = state.groups.get(group)?.candidates.get(&holder.sid).map_or(0, |candidate| candidate.priority);
-    Some(ObservedGrant { token: holder.token, node, priority, applied_at: now })
+    let priority = state
+        .groups
+        .get(group)?
+        .candidates
+        .get(&holder.sid)
+        .map_or(0, |candidate| candidate.priority);
+    Some(ObservedGrant {
+        token: holder.token,
+        node,
+        priority,
+        applied_at: now,
+    })
 }
 
 fn hold_down(losses: u32, max_hold_down: Duration) -> Duration {
-    let Some(doublings) = losses.checked_sub(TOLERATED_LOSSES + 1) else { return Duration::ZERO };
-    MIN_HOLD_DOWN.saturating_mul(2u32.saturating_pow(doublings)).min(max_hold_down)
+    let Some(doublings) = losses.checked_sub(TOLERATED_LOSSES + 1) else {
+        return Duration::ZERO;
+    };
+    MIN_HOLD_DOWN
+        .saturating_mul(2u32.saturating_pow(doublings))
+        .min(max_hold_down)
 }
 
 #[cfg(test)]
@@ -117,7 +159,11 @@ mod tests {
         let max_hold_down = Duration::from_secs(30);
         let seconds = [0, 0, 0, 0, 2, 4, 8, 16, 30, 30];
         for (losses, expected) in (0..).zip(seconds) {
-            assert_eq!(hold_down(losses, max_hold_down), Duration::from_secs(expected), "{losses}");
+            assert_eq!(
+                hold_down(losses, max_hold_down),
+                Duration::from_secs(expected),
+                "{losses}"
+            );
         }
         assert_eq!(hold_down(u32::MAX, max_hold_down), max_hold_down);
         assert_eq!(hold_down(u32::MAX, Duration::ZERO), Duration::ZERO);

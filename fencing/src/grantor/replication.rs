@@ -36,20 +36,32 @@ pub(super) struct Replication {
 
 impl Replication {
     pub(super) fn reset_progress(&mut self) {
-        *self = Self { reachable: std::mem::take(&mut self.reachable), ..Self::default() };
+        *self = Self {
+            reachable: std::mem::take(&mut self.reachable),
+            ..Self::default()
+        };
     }
 
     pub(super) fn update(&mut self, now: LeaseInstant, progress: LogProgress) {
         if progress.appended > self.progress.appended {
             self.uncommitted.push_back((progress.appended, now));
         }
-        while let Some((_, appended)) = self.uncommitted.pop_front_if(|(index, _)| *index <= progress.applied) {
+        while let Some((_, appended)) = self
+            .uncommitted
+            .pop_front_if(|(index, _)| *index <= progress.applied)
+        {
             self.commit_latency = now.since(appended);
         }
         let waiting = progress.matched.iter().filter_map(|(node, matched)| {
             let unchanged = self.progress.matched.get(node) == Some(matched);
-            let since = self.waiting_since.get(node).copied().filter(|_| unchanged).unwrap_or(now);
-            (*matched < progress.applied || !self.reachable.contains(node)).then_some((*node, since))
+            let since = self
+                .waiting_since
+                .get(node)
+                .copied()
+                .filter(|_| unchanged)
+                .unwrap_or(now);
+            (*matched < progress.applied || !self.reachable.contains(node))
+                .then_some((*node, since))
         });
         self.waiting_since = waiting.collect();
         self.progress = progress;
@@ -58,19 +70,31 @@ impl Replication {
     /// Extends timeouts while commits are slow. A follower that is as slow as the quorum has not failed, and it may
     /// have to finish one flush before it starts the next.
     pub(super) fn allowance(&self, now: LeaseInstant) -> Duration {
-        let pending = self.uncommitted.front().map_or(Duration::ZERO, |(_, appended)| now.since(*appended));
+        let pending = self
+            .uncommitted
+            .front()
+            .map_or(Duration::ZERO, |(_, appended)| now.since(*appended));
         self.commit_latency.max(pending) * 2
     }
 
     /// `min_timeout` can extend [`STALL_TIMEOUT`].
-    pub(super) fn is_stalled(&self, now: LeaseInstant, node: NodeId, min_timeout: Duration) -> bool {
+    pub(super) fn is_stalled(
+        &self,
+        now: LeaseInstant,
+        node: NodeId,
+        min_timeout: Duration,
+    ) -> bool {
         let timeout = STALL_TIMEOUT.max(min_timeout) + self.allowance(now);
-        self.waiting_since.get(&node).is_some_and(|since| now.since(*since) >= timeout)
+        self.waiting_since
+            .get(&node)
+            .is_some_and(|since| now.since(*since) >= timeout)
     }
 
     /// Whether a reachable follower lacks committed entries, so that [`Self::is_replicating`] can change over time.
     pub(super) fn has_lagging_follower(&self) -> bool {
-        self.waiting_since.keys().any(|node| self.reachable.contains(node))
+        self.waiting_since
+            .keys()
+            .any(|node| self.reachable.contains(node))
     }
 
     /// Whether `node` would apply a new entry promptly.

@@ -19,12 +19,19 @@ pub(super) struct Schedule {
 impl Schedule {
     pub(super) fn deadline(&self) -> Option<LeaseInstant> {
         let scan_at = self.scan_at.map(|at| at.later(self.throttled_until));
-        self.tick_at.into_iter().chain(scan_at).reduce(LeaseInstant::earlier)
+        self.tick_at
+            .into_iter()
+            .chain(scan_at)
+            .reduce(LeaseInstant::earlier)
     }
 
     /// Never postpones an earlier request, so a stream of other events cannot starve the tick.
     pub(super) fn request_tick(&mut self, at: Option<LeaseInstant>) {
-        self.tick_at = self.tick_at.into_iter().chain(at).reduce(LeaseInstant::earlier);
+        self.tick_at = self
+            .tick_at
+            .into_iter()
+            .chain(at)
+            .reduce(LeaseInstant::earlier);
     }
 
     pub(super) fn ticked(&mut self) {
@@ -39,7 +46,12 @@ impl Schedule {
         self.scan_at.is_some_and(|at| now.reached(at))
     }
 
-    pub(super) fn scanned(&mut self, now: LeaseInstant, groups: usize, next_scan: Option<LeaseInstant>) {
+    pub(super) fn scanned(
+        &mut self,
+        now: LeaseInstant,
+        groups: usize,
+        next_scan: Option<LeaseInstant>,
+    ) {
         let interval = SCAN_INTERVAL_PER_GROUP * u32::try_from(groups).unwrap_or(u32::MAX);
         self.throttled_until = now + interval.max(MIN_SCAN_INTERVAL);
         self.scan_at = next_scan;

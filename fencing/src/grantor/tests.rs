@@ -5,13 +5,18 @@ mod stalled;
 
 use super::*;
 use hamesh_raft::address::MeshAddress;
-use hamesh_raft::command::{ClusterEpoch, ClusterId, Family, GateId, GroupDefinition, InvitationId, NewMember, Role};
+use hamesh_raft::command::{
+    ClusterEpoch, ClusterId, Family, GateId, GroupDefinition, InvitationId, NewMember, Role,
+};
 use std::net::Ipv4Addr;
 
 const TTL: Duration = Duration::from_secs(1);
 const PROMISE: Duration = Duration::from_millis(1013);
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(30);
-const LEADERSHIP: Leadership = Leadership { term: 4, node: NodeId(1) };
+const LEADERSHIP: Leadership = Leadership {
+    term: 4,
+    node: NodeId(1),
+};
 
 fn at(millis: u64) -> LeaseInstant {
     let time = Duration::from_millis(10_000 + millis);
@@ -19,7 +24,12 @@ fn at(millis: u64) -> LeaseInstant {
 }
 
 fn voters(index: u64, ids: &[u64]) -> Membership {
-    Membership { leadership: LEADERSHIP, index, voter_sets: vec![set(ids)], learners: BTreeSet::new() }
+    Membership {
+        leadership: LEADERSHIP,
+        index,
+        voter_sets: vec![set(ids)],
+        learners: BTreeSet::new(),
+    }
 }
 
 fn set(ids: &[u64]) -> BTreeSet<NodeId> {
@@ -28,7 +38,12 @@ fn set(ids: &[u64]) -> BTreeSet<NodeId> {
 
 fn activity(idle: u64, acted_index: u64, durably_fenced: bool) -> SessionActivity {
     let idle = Duration::from_millis(idle);
-    SessionActivity { idle_time: idle, renewal_age: Some(idle), acted_index, durably_fenced }
+    SessionActivity {
+        idle_time: idle,
+        renewal_age: Some(idle),
+        acted_index,
+        durably_fenced,
+    }
 }
 
 /// Three directors that are candidates for `web` with priorities 101 to 103. The first holds it.
@@ -52,10 +67,16 @@ impl Fixture {
             now: at(0),
         };
         (1..=3).for_each(|node| fixture.add_director(node));
-        fixture.append(Command::Grant { grants: vec![("web".to_owned(), fixture.sids[0])] });
+        fixture.append(Command::Grant {
+            grants: vec![("web".to_owned(), fixture.sids[0])],
+        });
         fixture.deliver_state(&voters(1, &[1, 2, 3]));
-        fixture.grantor.handle(at(0), Event::LeadershipChanged(Some(LEADERSHIP)));
-        fixture.grantor.handle(at(0), Event::ReachableNodes(set(&[1, 2, 3])));
+        fixture
+            .grantor
+            .handle(at(0), Event::LeadershipChanged(Some(LEADERSHIP)));
+        fixture
+            .grantor
+            .handle(at(0), Event::ReachableNodes(set(&[1, 2, 3])));
         fixture
     }
 
@@ -63,8 +84,13 @@ impl Fixture {
     fn add_director(&mut self, node: u64) {
         let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
         let role = Role::Director;
-        let member =
-            NewMember { name: format!("lb{node}"), role, rack: String::new(), address: address.clone(), key: [0; 32] };
+        let member = NewMember {
+            name: format!("lb{node}"),
+            role,
+            rack: String::new(),
+            address: address.clone(),
+            key: [0; 32],
+        };
         if node == 1 {
             let epoch = ClusterEpoch::FIRST;
             self.append(Command::Bootstrap {
@@ -75,11 +101,26 @@ impl Fixture {
             });
         } else {
             let (id, expires_at) = (InvitationId(node), Duration::from_secs(9));
-            self.append(Command::Invite { id, secret_hash: [0; 32], role, expires_at, count: 1 });
-            self.append(Command::Join { invitation: id, member, at: Duration::ZERO });
+            self.append(Command::Invite {
+                id,
+                secret_hash: [0; 32],
+                role,
+                expires_at,
+                count: 1,
+            });
+            self.append(Command::Join {
+                invitation: id,
+                member,
+                at: Duration::ZERO,
+            });
         }
         let (priority, node) = (100 + u8::try_from(node).unwrap(), NodeId(node));
-        self.append(Command::Register { node, incarnation: 1, rack: String::new(), address });
+        self.append(Command::Register {
+            node,
+            incarnation: 1,
+            rack: String::new(),
+            address,
+        });
         let gate = GateId(u128::from(node.0));
         self.append(Command::OpenSession {
             node,
@@ -94,9 +135,18 @@ impl Fixture {
         let sid = SessionId(self.index);
         self.sids.push(sid);
         self.local_activity.insert(sid, activity(10, 99, false));
-        let definition =
-            GroupDefinition { family: Family::V4, vrid: 1, addresses: vec![Ipv4Addr::new(203, 0, 113, 1).into()] };
-        self.append(Command::DeclareCandidacy { sid, group: "web".to_owned(), definition, priority, preempt: false });
+        let definition = GroupDefinition {
+            family: Family::V4,
+            vrid: 1,
+            addresses: vec![Ipv4Addr::new(203, 0, 113, 1).into()],
+        };
+        self.append(Command::DeclareCandidacy {
+            sid,
+            group: "web".to_owned(),
+            definition,
+            priority,
+            preempt: false,
+        });
     }
 
     fn append(&mut self, command: Command) {
@@ -105,13 +155,18 @@ impl Fixture {
     }
 
     fn deliver_state(&mut self, membership: &Membership) -> Vec<Action> {
-        self.grantor.handle(self.now, Event::Applied(Arc::new(self.state.clone()), membership.clone()))
+        self.grantor.handle(
+            self.now,
+            Event::Applied(Arc::new(self.state.clone()), membership.clone()),
+        )
     }
 
     /// Ticks at `millis`, delivers `replies` to any query about the first session, and returns the proposals.
     fn tick(&mut self, millis: u64, replies: &[(u64, SessionActivity)]) -> Vec<Command> {
         self.now = at(millis);
-        let mut actions = self.grantor.handle(self.now, Event::Tick(self.local_activity.clone()));
+        let mut actions = self
+            .grantor
+            .handle(self.now, Event::Tick(self.local_activity.clone()));
         let queries: Vec<SessionQuery> = actions
             .iter()
             .filter_map(|action| match action {
@@ -121,8 +176,15 @@ impl Fixture {
             .collect();
         for SessionQuery { sid, round } in queries {
             for (node, activity) in replies {
-                let report = SessionReport { sid, round, activity: *activity };
-                actions.extend(self.grantor.handle(self.now, Event::ReportReceived(NodeId(*node), report)));
+                let report = SessionReport {
+                    sid,
+                    round,
+                    activity: *activity,
+                };
+                actions.extend(
+                    self.grantor
+                        .handle(self.now, Event::ReportReceived(NodeId(*node), report)),
+                );
             }
         }
         let proposed = actions.into_iter().filter_map(|action| match action {
@@ -139,7 +201,10 @@ impl Fixture {
     fn proposed_transfer(&mut self, millis: u64) -> Option<(NodeId, SessionId)> {
         self.now = at(millis);
         let mut actions = self.deliver_state(&voters(1, &[1, 2, 3]));
-        actions.extend(self.grantor.handle(self.now, Event::Tick(self.local_activity.clone())));
+        actions.extend(
+            self.grantor
+                .handle(self.now, Event::Tick(self.local_activity.clone())),
+        );
         actions.into_iter().find_map(|action| match action {
             Action::Propose(_, Command::PrepareTransfer { sid, successors }) => {
                 assert_eq!((successors.len(), successors[0].0.as_str()), (1, "web"));
@@ -158,12 +223,25 @@ impl Fixture {
 #[test]
 fn fence_needs_idle_reports_that_intersect_every_quorum() {
     let mut fixture = Fixture::new();
-    let fence = Command::Fence { sid: fixture.sids[0] };
+    let fence = Command::Fence {
+        sid: fixture.sids[0],
+    };
     let idle = activity(1020, 99, false);
-    assert_eq!(fixture.tick(2000, &[(2, idle), (3, idle)]), [], "the leader has received a renewal");
+    assert_eq!(
+        fixture.tick(2000, &[(2, idle), (3, idle)]),
+        [],
+        "the leader has received a renewal"
+    );
     fixture.local_activity.insert(fixture.sids[0], idle);
-    assert_eq!(fixture.tick(2100, &[(1, idle)]), [], "one broken link must not cause a Fence");
-    assert_eq!(fixture.tick(2200, &[(1, idle), (2, activity(5, 99, false))]), []);
+    assert_eq!(
+        fixture.tick(2100, &[(1, idle)]),
+        [],
+        "one broken link must not cause a Fence"
+    );
+    assert_eq!(
+        fixture.tick(2200, &[(1, idle), (2, activity(5, 99, false))]),
+        []
+    );
     assert_eq!(fixture.tick(2300, &[(1, idle), (3, idle)]), [fence]);
 }
 
@@ -173,16 +251,32 @@ fn outdated_report_does_not_count_towards_fence() {
     let idle = activity(1020, 99, false);
     fixture.local_activity.insert(fixture.sids[0], idle);
     assert_eq!(fixture.tick(2000, &[(2, idle)]), []);
-    assert_eq!(fixture.tick(2500, &[(3, idle)]), [], "the first report is older than a quarter lease");
+    assert_eq!(
+        fixture.tick(2500, &[(3, idle)]),
+        [],
+        "the first report is older than a quarter lease"
+    );
 }
 
 #[test]
 fn idle_session_is_fenced_after_lease_and_expired_after_promise() {
     let mut fixture = Fixture::new();
     let (sid, ms) = (fixture.sids[0], Duration::from_millis);
-    let time_to_deadline = |fixture: &Fixture| Some(fixture.now.until(fixture.grantor.next_deadline(fixture.now)?));
-    fixture.local_activity.insert(sid, activity(1000, 99, false));
-    assert_eq!(fixture.tick(2000, &[(2, activity(1000, 99, false))]), [], "the lease may still be valid");
+    let time_to_deadline = |fixture: &Fixture| {
+        Some(
+            fixture
+                .now
+                .until(fixture.grantor.next_deadline(fixture.now)?),
+        )
+    };
+    fixture
+        .local_activity
+        .insert(sid, activity(1000, 99, false));
+    assert_eq!(
+        fixture.tick(2000, &[(2, activity(1000, 99, false))]),
+        [],
+        "the lease may still be valid"
+    );
     assert_eq!(
         time_to_deadline(&fixture).map(|time_to_deadline| time_to_deadline.as_micros()),
         Some(1001),
@@ -190,13 +284,29 @@ fn idle_session_is_fenced_after_lease_and_expired_after_promise() {
     );
     let dead = activity(1002, 99, false);
     fixture.local_activity.insert(sid, dead);
-    assert_eq!(fixture.tick(2002, &[(1, dead), (2, dead)]), [Command::Fence { sid }]);
+    assert_eq!(
+        fixture.tick(2002, &[(1, dead), (2, dead)]),
+        [Command::Fence { sid }]
+    );
     fixture.now = at(2005);
     fixture.append(Command::Fence { sid });
     let actions = fixture.deliver_state(&voters(1, &[1, 2, 3]));
-    assert!(matches!(actions.as_slice(), [Action::SendQuery(..)]), "expected an immediate query: {actions:?}");
-    assert_eq!(fixture.tick(2015, &[(1, activity(1005, 0, true)), (2, activity(1006, 0, true))]), []);
-    assert_eq!(time_to_deadline(&fixture), Some(ms(7)), "until the next promise elapses");
+    assert!(
+        matches!(actions.as_slice(), [Action::SendQuery(..)]),
+        "expected an immediate query: {actions:?}"
+    );
+    assert_eq!(
+        fixture.tick(
+            2015,
+            &[(1, activity(1005, 0, true)), (2, activity(1006, 0, true))]
+        ),
+        []
+    );
+    assert_eq!(
+        time_to_deadline(&fixture),
+        Some(ms(7)),
+        "until the next promise elapses"
+    );
     assert_eq!(fixture.tick(2022, &[]), []);
     assert_eq!(time_to_deadline(&fixture), Some(ms(1)));
     assert_eq!(fixture.tick(2023, &[]).len(), 1);
@@ -214,20 +324,42 @@ fn uncommitted_proposal_is_retried_with_backoff() {
         }
     }
     let intervals: Vec<u64> = proposed.windows(2).map(|pair| pair[1] - pair[0]).collect();
-    assert_eq!(intervals, [100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000, 5000]);
+    assert_eq!(
+        intervals,
+        [100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000, 5000]
+    );
 }
 
 #[test]
 fn expire_needs_durable_fences_and_counts_time_since_report() {
     let mut fixture = Fixture::new();
     fixture.fence();
-    assert_eq!(fixture.tick(3000, &[(1, activity(2000, 0, true)), (2, activity(2000, 0, false))]), []);
+    assert_eq!(
+        fixture.tick(
+            3000,
+            &[(1, activity(2000, 0, true)), (2, activity(2000, 0, false))]
+        ),
+        []
+    );
     assert_eq!(fixture.tick(3100, &[(2, activity(900, 0, true))]), []);
     assert_eq!(fixture.tick(3205, &[]), []);
     let expires = fixture.tick(3214, &[]);
-    let [Command::Expire { sid, measured_by: leadership, grants }] = expires.as_slice() else { panic!("{expires:?}") };
+    let [
+        Command::Expire {
+            sid,
+            measured_by: leadership,
+            grants,
+        },
+    ] = expires.as_slice()
+    else {
+        panic!("{expires:?}")
+    };
     assert_eq!((*sid, *leadership), (fixture.sids[0], LEADERSHIP));
-    assert_eq!(*grants, [("web".to_owned(), fixture.sids[2])], "the highest priority wins");
+    assert_eq!(
+        *grants,
+        [("web".to_owned(), fixture.sids[2])],
+        "the highest priority wins"
+    );
 }
 
 #[test]
@@ -247,8 +379,15 @@ fn expire_under_joint_consensus_needs_both_voter_sets() {
     let mut fixture = Fixture::new();
     fixture.fence();
     let old = activity(9000, 0, true);
-    fixture.deliver_state(&Membership { voter_sets: vec![set(&[1, 2, 3]), set(&[3, 4, 5])], ..voters(9, &[]) });
-    assert_eq!(fixture.tick(3000, &[(1, old), (2, old)]), [], "4 and 5 are a quorum of the new voters");
+    fixture.deliver_state(&Membership {
+        voter_sets: vec![set(&[1, 2, 3]), set(&[3, 4, 5])],
+        ..voters(9, &[])
+    });
+    assert_eq!(
+        fixture.tick(3000, &[(1, old), (2, old)]),
+        [],
+        "4 and 5 are a quorum of the new voters"
+    );
     assert_eq!(fixture.tick(3010, &[(4, old)]), []);
     assert_eq!(fixture.tick(3020, &[(3, old)]).len(), 1);
 }
@@ -259,16 +398,30 @@ fn any_membership_entry_of_another_leader_delays_expire() {
     fixture.fence();
     let old = activity(9000, 0, true);
     fixture.now = at(3000);
-    fixture.grantor.handle(at(3000), Event::LeadershipChanged(None));
-    let leadership = Leadership { term: 3, node: NodeId(2) };
-    fixture.deliver_state(&Membership { leadership, ..voters(20, &[1, 2, 3]) });
-    fixture.grantor.handle(at(3000), Event::LeadershipChanged(Some(LEADERSHIP)));
+    fixture
+        .grantor
+        .handle(at(3000), Event::LeadershipChanged(None));
+    let leadership = Leadership {
+        term: 3,
+        node: NodeId(2),
+    };
+    fixture.deliver_state(&Membership {
+        leadership,
+        ..voters(20, &[1, 2, 3])
+    });
+    fixture
+        .grantor
+        .handle(at(3000), Event::LeadershipChanged(Some(LEADERSHIP)));
     assert_eq!(fixture.tick(3100, &[(1, old), (2, old)]), []);
     let mut fixture = Fixture::new();
     fixture.fence();
     fixture.now = at(3000);
     fixture.deliver_state(&voters(20, &[1, 2, 3]));
-    assert_eq!(fixture.tick(3100, &[(1, old), (2, old)]).len(), 1, "this leader only changed learners");
+    assert_eq!(
+        fixture.tick(3100, &[(1, old), (2, old)]).len(),
+        1,
+        "this leader only changed learners"
+    );
 }
 
 #[test]
@@ -277,20 +430,36 @@ fn reports_from_earlier_leadership_are_discarded() {
     fixture.fence();
     let old = activity(9000, 0, true);
     fixture.tick(3000, &[(1, old)]);
-    fixture.grantor.handle(at(3000), Event::LeadershipChanged(None));
-    fixture.grantor.handle(at(3000), Event::LeadershipChanged(Some(LEADERSHIP)));
+    fixture
+        .grantor
+        .handle(at(3000), Event::LeadershipChanged(None));
+    fixture
+        .grantor
+        .handle(at(3000), Event::LeadershipChanged(Some(LEADERSHIP)));
     assert_eq!(fixture.tick(3100, &[(2, old)]), []);
 }
 
 #[test]
 fn grantee_that_does_not_act_is_fenced() {
     let mut fixture = Fixture::new();
-    let (token, fence) = (fixture.index, Command::Fence { sid: fixture.sids[0] });
+    let (token, fence) = (
+        fixture.index,
+        Command::Fence {
+            sid: fixture.sids[0],
+        },
+    );
     let renews_only = activity(10, token - 1, false);
     fixture.local_activity.insert(fixture.sids[0], renews_only);
     assert_eq!(fixture.tick(500, &[(1, renews_only), (2, renews_only)]), []);
-    assert_eq!(fixture.tick(1100, &[(1, renews_only), (2, activity(10, token, false))]), [], "voter 2 has seen it act");
-    assert_eq!(fixture.tick(1200, &[(1, renews_only), (2, renews_only)]), [fence]);
+    assert_eq!(
+        fixture.tick(1100, &[(1, renews_only), (2, activity(10, token, false))]),
+        [],
+        "voter 2 has seen it act"
+    );
+    assert_eq!(
+        fixture.tick(1200, &[(1, renews_only), (2, renews_only)]),
+        [fence]
+    );
 }
 
 #[test]
@@ -300,9 +469,15 @@ fn leader_restart_delays_expire_by_one_promise() {
     fixture.now = at(3000);
     fixture.grantor = Grantor::new(fixture.now, MAX_HOLD_DOWN);
     fixture.deliver_state(&voters(1, &[1, 2, 3]));
-    fixture.grantor.handle(fixture.now, Event::LeadershipChanged(Some(LEADERSHIP)));
+    fixture
+        .grantor
+        .handle(fixture.now, Event::LeadershipChanged(Some(LEADERSHIP)));
     let old = activity(9000, 0, true);
-    assert_eq!(fixture.tick(3100, &[(1, old), (2, old)]), [], "the voters may have changed before the restart");
+    assert_eq!(
+        fixture.tick(3100, &[(1, old), (2, old)]),
+        [],
+        "the voters may have changed before the restart"
+    );
     assert_eq!(fixture.tick(4012, &[(1, old), (2, old)]), []);
     assert_eq!(fixture.tick(4014, &[(1, old), (2, old)]).len(), 1);
 }
@@ -311,14 +486,27 @@ fn leader_restart_delays_expire_by_one_promise() {
 fn release_names_a_responsive_candidate() {
     let mut fixture = Fixture::new();
     fixture.tick(100, &[]);
-    let [first, second, third] = fixture.sids.clone()[..] else { panic!() };
+    let [first, second, third] = fixture.sids.clone()[..] else {
+        panic!()
+    };
     let token = fixture.state.holder("web").unwrap().token;
-    let release = |to| Command::Release { group: "web".to_owned(), token, to };
-    assert_eq!(fixture.grantor.assign_successors(release(None)), release(Some(third)));
-    assert_eq!(fixture.grantor.assign_successors(release(Some(second))), release(Some(second)));
-    for (activity, reason) in
-        [(activity(500, 99, false), "has missed two renewals"), (activity(10, 0, false), "has no quorum yet")]
-    {
+    let release = |to| Command::Release {
+        group: "web".to_owned(),
+        token,
+        to,
+    };
+    assert_eq!(
+        fixture.grantor.assign_successors(release(None)),
+        release(Some(third))
+    );
+    assert_eq!(
+        fixture.grantor.assign_successors(release(Some(second))),
+        release(Some(second))
+    );
+    for (activity, reason) in [
+        (activity(500, 99, false), "has missed two renewals"),
+        (activity(10, 0, false), "has no quorum yet"),
+    ] {
         fixture.local_activity.insert(third, activity);
         fixture.tick(200, &[]);
         assert_eq!(
@@ -327,43 +515,88 @@ fn release_names_a_responsive_candidate() {
             "the best candidate {reason}"
         );
     }
-    fixture.grantor.handle(at(300), Event::ReachableNodes(set(&[1, 3])));
-    assert_eq!(fixture.grantor.assign_successors(release(Some(second))), release(None), "node 2 is unreachable");
-    let close = fixture.grantor.assign_successors(Command::CloseSession { sid: first, grants: Vec::new() });
-    assert_eq!(close, Command::CloseSession { sid: first, grants: Vec::new() });
+    fixture
+        .grantor
+        .handle(at(300), Event::ReachableNodes(set(&[1, 3])));
+    assert_eq!(
+        fixture.grantor.assign_successors(release(Some(second))),
+        release(None),
+        "node 2 is unreachable"
+    );
+    let close = fixture.grantor.assign_successors(Command::CloseSession {
+        sid: first,
+        grants: Vec::new(),
+    });
+    assert_eq!(
+        close,
+        Command::CloseSession {
+            sid: first,
+            grants: Vec::new()
+        }
+    );
 }
 
 #[test]
 fn pin_moves_group_and_prevents_preemption() {
     let mut fixture = Fixture::new();
-    let [first, second, third] = fixture.sids.clone()[..] else { panic!() };
+    let [first, second, third] = fixture.sids.clone()[..] else {
+        panic!()
+    };
     assert_eq!(fixture.proposed_transfer(100), None);
-    let pin = |node| Command::Pin { group: "web".to_owned(), node: Some(NodeId(node)) };
+    let pin = |node| Command::Pin {
+        group: "web".to_owned(),
+        node: Some(NodeId(node)),
+    };
     fixture.append(pin(2));
-    assert_eq!(fixture.proposed_transfer(200), Some((NodeId(1), second)), "the pin overrides priorities");
+    assert_eq!(
+        fixture.proposed_transfer(200),
+        Some((NodeId(1), second)),
+        "the pin overrides priorities"
+    );
     let token = fixture.state.holder("web").unwrap().token;
-    fixture.append(Command::Release { group: "web".to_owned(), token, to: Some(second) });
+    fixture.append(Command::Release {
+        group: "web".to_owned(),
+        token,
+        to: Some(second),
+    });
     for sid in [first, third] {
         let definition = fixture.state.holder("web").unwrap().definition.clone();
         let group = "web".to_owned();
-        fixture.append(Command::DeclareCandidacy { sid, group, definition, priority: 200, preempt: true });
+        fixture.append(Command::DeclareCandidacy {
+            sid,
+            group,
+            definition,
+            priority: 200,
+            preempt: true,
+        });
     }
     let reports = |node| (NodeId(node), LanReachability::Holder);
     let reports = BTreeMap::from([("web".to_owned(), BTreeMap::from([reports(1), reports(3)]))]);
     fixture.grantor.handle(at(300), Event::LanReports(reports));
     assert!(
-        [400, 1500, 3000, 9000].into_iter().all(|millis| fixture.proposed_transfer(millis).is_none()),
+        [400, 1500, 3000, 9000]
+            .into_iter()
+            .all(|millis| fixture.proposed_transfer(millis).is_none()),
         "a pinned holder is not preempted"
     );
-    fixture.append(Command::Pin { group: "web".to_owned(), node: None });
+    fixture.append(Command::Pin {
+        group: "web".to_owned(),
+        node: None,
+    });
     assert_eq!(fixture.proposed_transfer(10_000), None);
-    assert_eq!(fixture.proposed_transfer(11_100), Some((NodeId(2), first)), "preemption resumes after the delay");
+    assert_eq!(
+        fixture.proposed_transfer(11_100),
+        Some((NodeId(2), first)),
+        "preemption resumes after the delay"
+    );
 }
 
 #[test]
 fn holder_with_priority_zero_yields_despite_pin_and_nopreempt() {
     let mut fixture = Fixture::new();
-    let [first, second, third] = fixture.sids.clone()[..] else { panic!() };
+    let [first, second, third] = fixture.sids.clone()[..] else {
+        panic!()
+    };
     let definition = fixture.state.holder("web").unwrap().definition.clone();
     let candidacy = |sid, priority| Command::DeclareCandidacy {
         sid,
@@ -373,20 +606,38 @@ fn holder_with_priority_zero_yields_despite_pin_and_nopreempt() {
         preempt: false,
     };
     let reports = BTreeMap::from([2, 3].map(|node| (NodeId(node), LanReachability::Holder)));
-    fixture.grantor.handle(at(0), Event::LanReports(BTreeMap::from([("web".to_owned(), reports)])));
-    fixture.append(Command::Pin { group: "web".to_owned(), node: Some(NodeId(1)) });
+    fixture.grantor.handle(
+        at(0),
+        Event::LanReports(BTreeMap::from([("web".to_owned(), reports)])),
+    );
+    fixture.append(Command::Pin {
+        group: "web".to_owned(),
+        node: Some(NodeId(1)),
+    });
     fixture.append(candidacy(first, 1));
     assert!(
-        [100, 1500, 3000].into_iter().all(|millis| fixture.proposed_transfer(millis).is_none()),
+        [100, 1500, 3000]
+            .into_iter()
+            .all(|millis| fixture.proposed_transfer(millis).is_none()),
         "priority 1 does not yield"
     );
     fixture.append(candidacy(first, 0));
     fixture.append(candidacy(third, 0));
-    assert_eq!(fixture.proposed_transfer(4000), None, "the preemption delay applies");
-    assert_eq!(fixture.proposed_transfer(5100), Some((NodeId(1), second)), "the only positive priority");
+    assert_eq!(
+        fixture.proposed_transfer(4000),
+        None,
+        "the preemption delay applies"
+    );
+    assert_eq!(
+        fixture.proposed_transfer(5100),
+        Some((NodeId(1), second)),
+        "the only positive priority"
+    );
     fixture.append(candidacy(second, 0));
     assert!(
-        [6000, 7500].into_iter().all(|millis| fixture.proposed_transfer(millis).is_none()),
+        [6000, 7500]
+            .into_iter()
+            .all(|millis| fixture.proposed_transfer(millis).is_none()),
         "all priorities are zero"
     );
 }
@@ -395,12 +646,20 @@ fn holder_with_priority_zero_yields_despite_pin_and_nopreempt() {
 fn unreachable_holder_is_replaced_after_grace_period() {
     let mut fixture = Fixture::new();
     let reports = BTreeMap::from([2, 3].map(|node| (NodeId(node), LanReachability::Majority)));
-    fixture.grantor.handle(at(0), Event::LanReports(BTreeMap::from([("web".to_owned(), reports)])));
+    fixture.grantor.handle(
+        at(0),
+        Event::LanReports(BTreeMap::from([("web".to_owned(), reports)])),
+    );
     assert!(
-        [10, 500, 1900].into_iter().all(|millis| fixture.proposed_transfer(millis).is_none()),
+        [10, 500, 1900]
+            .into_iter()
+            .all(|millis| fixture.proposed_transfer(millis).is_none()),
         "within the grace period"
     );
-    assert_eq!(fixture.proposed_transfer(2100), Some((NodeId(1), fixture.sids[2])));
+    assert_eq!(
+        fixture.proposed_transfer(2100),
+        Some((NodeId(1), fixture.sids[2]))
+    );
 }
 
 /// Two equal sides would otherwise take the group from each other in turn.
@@ -408,34 +667,67 @@ fn unreachable_holder_is_replaced_after_grace_period() {
 fn split_lan_moves_group_only_to_the_larger_side() {
     let mut fixture = Fixture::new();
     fixture.add_director(4);
-    fixture.grantor.handle(at(0), Event::ReachableNodes(set(&[1, 2, 3, 4])));
+    fixture
+        .grantor
+        .handle(at(0), Event::ReachableNodes(set(&[1, 2, 3, 4])));
     let reports = |standbys: [LanReachability; 3]| {
         let reports = [2, 3, 4].map(NodeId).into_iter().zip(standbys).collect();
         Event::LanReports(BTreeMap::from([("web".to_owned(), reports)]))
     };
-    fixture
-        .grantor
-        .handle(at(0), reports([LanReachability::Holder, LanReachability::Majority, LanReachability::Majority]));
+    fixture.grantor.handle(
+        at(0),
+        reports([
+            LanReachability::Holder,
+            LanReachability::Majority,
+            LanReachability::Majority,
+        ]),
+    );
     assert!(
-        [2100, 5000, 9000].into_iter().all(|millis| fixture.proposed_transfer(millis).is_none()),
+        [2100, 5000, 9000]
+            .into_iter()
+            .all(|millis| fixture.proposed_transfer(millis).is_none()),
         "the sides are equal"
     );
-    fixture.grantor.handle(at(9000), reports([LanReachability::Majority; 3]));
-    let to = [9_100, 11_200, 13_000].into_iter().find_map(|millis| fixture.proposed_transfer(millis));
+    fixture
+        .grantor
+        .handle(at(9000), reports([LanReachability::Majority; 3]));
+    let to = [9_100, 11_200, 13_000]
+        .into_iter()
+        .find_map(|millis| fixture.proposed_transfer(millis));
     assert_eq!(to, Some((NodeId(1), fixture.sids[3])));
 }
 
 #[test]
 fn candidate_with_different_definition_is_not_a_successor() {
     let mut fixture = Fixture::new();
-    let [_, second, third] = fixture.sids.clone()[..] else { panic!() };
-    let addresses = vec![Ipv4Addr::new(203, 0, 113, 1).into(), Ipv4Addr::new(203, 0, 113, 2).into()];
-    let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses };
+    let [_, second, third] = fixture.sids.clone()[..] else {
+        panic!()
+    };
+    let addresses = vec![
+        Ipv4Addr::new(203, 0, 113, 1).into(),
+        Ipv4Addr::new(203, 0, 113, 2).into(),
+    ];
+    let definition = GroupDefinition {
+        family: Family::V4,
+        vrid: 1,
+        addresses,
+    };
     let (sid, group) = (third, "web".to_owned());
-    fixture.append(Command::DeclareCandidacy { sid, group, definition, priority: 103, preempt: false });
-    fixture.append(Command::Drain { node: NodeId(1), drained: true });
+    fixture.append(Command::DeclareCandidacy {
+        sid,
+        group,
+        definition,
+        priority: 103,
+        preempt: false,
+    });
+    fixture.append(Command::Drain {
+        node: NodeId(1),
+        drained: true,
+    });
     assert_eq!(
-        [10, 600, 2100].into_iter().find_map(|millis| fixture.proposed_transfer(millis)),
+        [10, 600, 2100]
+            .into_iter()
+            .find_map(|millis| fixture.proposed_transfer(millis)),
         Some((NodeId(1), second))
     );
 }
@@ -443,24 +735,38 @@ fn candidate_with_different_definition_is_not_a_successor() {
 #[test]
 fn successor_is_named_only_once() {
     let mut fixture = Fixture::new();
-    let [first, second, third] = fixture.sids.clone()[..] else { panic!() };
+    let [first, second, third] = fixture.sids.clone()[..] else {
+        panic!()
+    };
     let successors = vec![("web".to_owned(), third)];
     fixture.tick(10, &[]);
-    let transfer = |successors| Command::PrepareTransfer { sid: first, successors };
+    let transfer = |successors| Command::PrepareTransfer {
+        sid: first,
+        successors,
+    };
     assert_eq!(
         fixture.grantor.assign_successors(transfer(Vec::new())),
         transfer(successors.clone()),
         "the highest priority wins"
     );
-    fixture.append(Command::Drain { node: NodeId(1), drained: true });
+    fixture.append(Command::Drain {
+        node: NodeId(1),
+        drained: true,
+    });
     assert_eq!(fixture.proposed_transfer(100), Some((NodeId(1), third)));
     fixture.append(transfer(successors));
     assert!(
-        [1000, 2000, 9000].into_iter().all(|millis| fixture.proposed_transfer(millis).is_none()),
+        [1000, 2000, 9000]
+            .into_iter()
+            .all(|millis| fixture.proposed_transfer(millis).is_none()),
         "the successor may already be serving"
     );
     let token = fixture.state.successor("web").unwrap().token;
-    let release = |to| Command::Release { group: "web".to_owned(), token, to };
+    let release = |to| Command::Release {
+        group: "web".to_owned(),
+        token,
+        to,
+    };
     fixture.now = at(100);
     assert_eq!(
         fixture.grantor.assign_successors(release(None)),
@@ -476,9 +782,22 @@ fn free_groups_are_granted_in_one_entry() {
     let mut grants = Vec::new();
     for vrid in 2..=4 {
         let addresses = vec![Ipv4Addr::new(203, 0, 113, vrid).into()];
-        let (group, definition) = (format!("g{vrid}"), GroupDefinition { family: Family::V4, vrid, addresses });
+        let (group, definition) = (
+            format!("g{vrid}"),
+            GroupDefinition {
+                family: Family::V4,
+                vrid,
+                addresses,
+            },
+        );
         grants.push((group.clone(), first));
-        fixture.append(Command::DeclareCandidacy { sid: first, group, definition, priority: 100, preempt: false });
+        fixture.append(Command::DeclareCandidacy {
+            sid: first,
+            group,
+            definition,
+            priority: 100,
+            preempt: false,
+        });
     }
     fixture.deliver_state(&voters(1, &[1, 2, 3]));
     let grant = Command::Grant { grants };
@@ -492,15 +811,27 @@ fn free_groups_are_granted_in_one_entry() {
 #[test]
 fn grant_to_another_candidate_resets_backoff() {
     let mut fixture = Fixture::new();
-    let [_, second, third] = fixture.sids.clone()[..] else { panic!() };
+    let [_, second, third] = fixture.sids.clone()[..] else {
+        panic!()
+    };
     let token = fixture.state.holder("web").unwrap().token;
-    fixture.append(Command::Release { group: "web".to_owned(), token, to: None });
+    fixture.append(Command::Release {
+        group: "web".to_owned(),
+        token,
+        to: None,
+    });
     fixture.deliver_state(&voters(1, &[1, 2, 3]));
-    let grant = |to| vec![Command::Grant { grants: vec![("web".to_owned(), to)] }];
+    let grant = |to| {
+        vec![Command::Grant {
+            grants: vec![("web".to_owned(), to)],
+        }]
+    };
     for millis in [1000, 1100, 1300, 1700] {
         assert_eq!(fixture.tick(millis, &[]), grant(third), "{millis}");
     }
-    fixture.local_activity.insert(third, activity(500, 99, false));
+    fixture
+        .local_activity
+        .insert(third, activity(500, 99, false));
     assert_eq!(fixture.tick(1710, &[]), grant(second));
     assert_eq!(fixture.tick(1720, &[]), []);
 }
@@ -508,17 +839,37 @@ fn grant_to_another_candidate_resets_backoff() {
 #[test]
 fn transfers_proceed_in_batches_without_waiting_for_a_tick() {
     let mut fixture = Fixture::new();
-    let [first, _, third] = fixture.sids.clone()[..] else { panic!() };
+    let [first, _, third] = fixture.sids.clone()[..] else {
+        panic!()
+    };
     for vrid in 2..=200 {
         let addresses = vec![Ipv4Addr::new(203, 0, 113, vrid).into()];
-        let (group, definition) = (format!("g{vrid}"), GroupDefinition { family: Family::V4, vrid, addresses });
+        let (group, definition) = (
+            format!("g{vrid}"),
+            GroupDefinition {
+                family: Family::V4,
+                vrid,
+                addresses,
+            },
+        );
         for sid in [first, third] {
             let (group, definition) = (group.clone(), definition.clone());
-            fixture.append(Command::DeclareCandidacy { sid, group, definition, priority: 100, preempt: false });
+            fixture.append(Command::DeclareCandidacy {
+                sid,
+                group,
+                definition,
+                priority: 100,
+                preempt: false,
+            });
         }
-        fixture.append(Command::Grant { grants: vec![(group, first)] });
+        fixture.append(Command::Grant {
+            grants: vec![(group, first)],
+        });
     }
-    fixture.append(Command::Drain { node: NodeId(1), drained: true });
+    fixture.append(Command::Drain {
+        node: NodeId(1),
+        drained: true,
+    });
     fixture.tick(0, &[]);
     let mut named = |millis| {
         fixture.now = at(millis);
@@ -528,10 +879,17 @@ fn transfers_proceed_in_batches_without_waiting_for_a_tick() {
             Action::SendQuery(..) | Action::Propose(..) => None,
         });
         let successors = successors.flatten().collect::<Vec<_>>();
-        fixture.append(Command::PrepareTransfer { sid: first, successors: successors.clone() });
+        fixture.append(Command::PrepareTransfer {
+            sid: first,
+            successors: successors.clone(),
+        });
         for (group, _) in &successors {
             let token = fixture.state.holder(group).unwrap().token;
-            fixture.append(Command::Release { group: group.clone(), token, to: None });
+            fixture.append(Command::Release {
+                group: group.clone(),
+                token,
+                to: None,
+            });
         }
         successors.len()
     };
@@ -543,10 +901,19 @@ fn transfers_proceed_in_batches_without_waiting_for_a_tick() {
 fn drain_moves_group_to_best_eligible_candidate() {
     let mut fixture = Fixture::new();
     let third = fixture.sids[2];
-    let drain = |node| Command::Drain { node: NodeId(node), drained: true };
+    let drain = |node| Command::Drain {
+        node: NodeId(node),
+        drained: true,
+    };
     fixture.append(drain(1));
     assert_eq!(fixture.proposed_transfer(100), Some((NodeId(1), third)));
     fixture.append(drain(3));
-    fixture.grantor.handle(at(200), Event::ReachableNodes(set(&[1, 3])));
-    assert_eq!(fixture.proposed_transfer(2000), None, "without a successor the drained holder keeps the group");
+    fixture
+        .grantor
+        .handle(at(200), Event::ReachableNodes(set(&[1, 3])));
+    assert_eq!(
+        fixture.proposed_transfer(2000),
+        None,
+        "without a successor the drained holder keeps the group"
+    );
 }

@@ -25,7 +25,14 @@ pub(super) struct Candidacy {
 
 impl Candidacy {
     pub(super) fn new(candidate: Candidate) -> Self {
-        Self { candidate, wanted: true, proposed_at: None, withdrawal_delay: None, failures: 0, failed_at: None }
+        Self {
+            candidate,
+            wanted: true,
+            proposed_at: None,
+            withdrawal_delay: None,
+            failures: 0,
+            failed_at: None,
+        }
     }
 
     pub(super) fn update(&mut self, candidate: Candidate) {
@@ -57,12 +64,17 @@ impl Candidacy {
 
     /// The expiry times of the retry interval and of both backoffs.
     pub(super) fn timers(&self) -> impl Iterator<Item = LeaseInstant> {
-        let backoffs = [MAX_BACKOFF, MAX_PREEMPTION_BACKOFF].map(|limit| Some(self.failed_at? + self.backoff(limit)));
-        backoffs.into_iter().flatten().chain(self.proposed_at.map(|at| at + RETRY_INTERVAL))
+        let backoffs = [MAX_BACKOFF, MAX_PREEMPTION_BACKOFF]
+            .map(|limit| Some(self.failed_at? + self.backoff(limit)));
+        backoffs
+            .into_iter()
+            .flatten()
+            .chain(self.proposed_at.map(|at| at + RETRY_INTERVAL))
     }
 
     fn is_within_backoff(&self, now: LeaseInstant, limit: Duration) -> bool {
-        self.failed_at.is_some_and(|at| now.since(at) < self.backoff(limit))
+        self.failed_at
+            .is_some_and(|at| now.since(at) < self.backoff(limit))
     }
 
     /// Starts at one second and doubles with each failure.
@@ -82,14 +94,32 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_its_limit() {
-        let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses: Vec::new() };
-        let mut candidacy = Candidacy::new(Candidate { definition, priority: 100, preempt: false });
+        let definition = GroupDefinition {
+            family: Family::V4,
+            vrid: 1,
+            addresses: Vec::new(),
+        };
+        let mut candidacy = Candidacy::new(Candidate {
+            definition,
+            priority: 100,
+            preempt: false,
+        });
         assert!(!candidacy.is_within_backoff(at(0), MAX_BACKOFF));
-        let seconds =
-            [(1, 1, 1), (2, 2, 2), (6, 32, 32), (7, 60, 64), (8, 60, 128), (11, 60, 600), (u32::MAX, 60, 600)];
+        let seconds = [
+            (1, 1, 1),
+            (2, 2, 2),
+            (6, 32, 32),
+            (7, 60, 64),
+            (8, 60, 128),
+            (11, 60, 600),
+            (u32::MAX, 60, 600),
+        ];
         for (failures, candidacy_backoff, preemption_backoff) in seconds {
             (candidacy.failures, candidacy.failed_at) = (failures, Some(at(0)));
-            for (limit, backoff) in [(MAX_BACKOFF, candidacy_backoff), (MAX_PREEMPTION_BACKOFF, preemption_backoff)] {
+            for (limit, backoff) in [
+                (MAX_BACKOFF, candidacy_backoff),
+                (MAX_PREEMPTION_BACKOFF, preemption_backoff),
+            ] {
                 let ends = at(backoff * 1000);
                 assert!(
                     candidacy.is_within_backoff(at(backoff * 1000 - 1), limit)

@@ -6,7 +6,8 @@ use crate::clock::LeaseInstant;
 use crate::message::{GrantChange, RelayedProposal};
 use crate::record::LeaseRecord;
 use hamesh_raft::command::{
-    Command, FencingToken, GroupDefinition, GroupName, NodeId, SessionId, may_share_addresses, split_anycast_group,
+    Command, FencingToken, GroupDefinition, GroupName, NodeId, SessionId, may_share_addresses,
+    split_anycast_group,
 };
 use hamesh_raft::state::{Grant, State};
 use std::cell::OnceCell;
@@ -78,7 +79,10 @@ struct Amendment {
 
 impl Claim {
     fn is_granted(&self, group: &str, sid: SessionId, state: &State) -> bool {
-        let mut grants = state.holder(group).into_iter().chain(state.successor(group));
+        let mut grants = state
+            .holder(group)
+            .into_iter()
+            .chain(state.successor(group));
         grants.any(|grant| grant.sid == sid && grant.token == self.token)
     }
 
@@ -95,34 +99,67 @@ impl Claim {
     ) -> Option<GroupDefinition> {
         let held = &grant.definition;
         let differs = self.amendment.is_some() || wanted != held;
-        if self.step != Step::Held || !differs || (wanted.family, wanted.vrid) != (held.family, held.vrid) {
+        if self.step != Step::Held
+            || !differs
+            || (wanted.family, wanted.vrid) != (held.family, held.vrid)
+        {
             return None;
         }
         let held_addresses = held_addresses();
         let mut target = wanted.clone();
-        target
-            .addresses
-            .retain(|address| held_addresses.get(address).is_none_or(|other| may_share_addresses(group, other)));
-        Some(target).filter(|target| !intersection(self.open_addresses(grant), target).addresses.is_empty())
+        target.addresses.retain(|address| {
+            held_addresses
+                .get(address)
+                .is_none_or(|other| may_share_addresses(group, other))
+        });
+        Some(target).filter(|target| {
+            !intersection(self.open_addresses(grant), target)
+                .addresses
+                .is_empty()
+        })
     }
 
     /// Takes the next step towards `target`.
-    fn amend(&mut self, now: LeaseInstant, group: &GroupName, grant: &Grant, target: GroupDefinition) -> Vec<Action> {
+    fn amend(
+        &mut self,
+        now: LeaseInstant,
+        group: &GroupName,
+        grant: &Grant,
+        target: GroupDefinition,
+    ) -> Vec<Action> {
         let mut actions = Vec::new();
-        if self.amendment.take_if(|amendment| amendment.since != grant.since).is_some() {
-            actions.push(Action::Amend(group.clone(), self.token, grant.definition.clone()));
+        if self
+            .amendment
+            .take_if(|amendment| amendment.since != grant.since)
+            .is_some()
+        {
+            actions.push(Action::Amend(
+                group.clone(),
+                self.token,
+                grant.definition.clone(),
+            ));
         }
         if self.amendment.is_none() && target == grant.definition {
             return actions;
         }
         let open = intersection(self.open_addresses(grant), &target);
-        let is_due = |pending: &Amendment| pending.open != open || now.since(pending.proposed_at) >= RETRY_INTERVAL;
+        let is_due = |pending: &Amendment| {
+            pending.open != open || now.since(pending.proposed_at) >= RETRY_INTERVAL
+        };
         if self.amendment.as_ref().is_none_or(is_due) {
             let (since, group) = (grant.since, group.clone());
             // Repeated with every retry, so that a failure to close the addresses cancels the proposal.
             actions.push(Action::Amend(group.clone(), self.token, open.clone()));
-            actions.push(Action::Propose(Command::Amend { group, since, definition: target }));
-            self.amendment = Some(Amendment { since, open, proposed_at: now });
+            actions.push(Action::Propose(Command::Amend {
+                group,
+                since,
+                definition: target,
+            }));
+            self.amendment = Some(Amendment {
+                since,
+                open,
+                proposed_at: now,
+            });
         }
         actions
     }
@@ -133,26 +170,48 @@ impl Claim {
     }
 
     fn open_addresses<'a>(&'a self, grant: &'a Grant) -> &'a GroupDefinition {
-        let amendment = self.amendment.as_ref().filter(|amendment| amendment.since == grant.since);
+        let amendment = self
+            .amendment
+            .as_ref()
+            .filter(|amendment| amendment.since == grant.since);
         amendment.map_or(&grant.definition, |amendment| &amendment.open)
     }
 }
 
 fn intersection(one: &GroupDefinition, other: &GroupDefinition) -> GroupDefinition {
-    let addresses = one.addresses.iter().filter(|address| other.addresses.contains(address));
-    GroupDefinition { addresses: addresses.copied().collect(), ..one.clone() }
+    let addresses = one
+        .addresses
+        .iter()
+        .filter(|address| other.addresses.contains(address));
+    GroupDefinition {
+        addresses: addresses.copied().collect(),
+        ..one.clone()
+    }
 }
 
 impl Claims {
     /// For a session that this process opened. No earlier process can have released any of its grants.
     pub(super) fn new(sid: SessionId) -> Self {
-        Self { registration_token: Some(FencingToken(sid.0)), ..Self::default() }
+        Self {
+            registration_token: Some(FencingToken(sid.0)),
+            ..Self::default()
+        }
     }
 
     /// For a session that the previous process opened.
     pub(super) fn resumed(record: LeaseRecord, resume_deadline: LeaseInstant) -> Self {
-        let resumed = |token| Claim { token, step: Step::Resumed, amendment: None, to: None, proposed_at: None };
-        let groups = record.grants.iter().map(|(group, token)| (group.clone(), resumed(*token))).collect();
+        let resumed = |token| Claim {
+            token,
+            step: Step::Resumed,
+            amendment: None,
+            to: None,
+            proposed_at: None,
+        };
+        let groups = record
+            .grants
+            .iter()
+            .map(|(group, token)| (group.clone(), resumed(*token)))
+            .collect();
         Self {
             groups,
             recorded_grants: record.grants,
@@ -165,8 +224,12 @@ impl Claims {
     /// Whether the gate may be armed. Until the registration is applied, the log may still be replaying, so a resumed
     /// grant that is missing from `state` can be neither extended nor considered lost.
     pub(super) fn may_arm(&self, sid: SessionId, state: &State) -> bool {
-        let mut open = self.groups.iter().filter(|(_, claim)| claim.step != Step::Releasing);
-        self.registration_token.is_some() || open.all(|(group, claim)| claim.is_granted(group, sid, state))
+        let mut open = self
+            .groups
+            .iter()
+            .filter(|(_, claim)| claim.step != Step::Releasing);
+        self.registration_token.is_some()
+            || open.all(|(group, claim)| claim.is_granted(group, sid, state))
     }
 
     /// Whether the applied state is at least as new as the resumed record.
@@ -191,13 +254,21 @@ impl Claims {
     }
 
     pub(super) fn end_withdrawal(&mut self, now: LeaseInstant, group: &str) {
-        if let Some(Claim { step: Step::Withdrawing { until }, .. }) = self.groups.get_mut(group) {
+        if let Some(Claim {
+            step: Step::Withdrawing { until },
+            ..
+        }) = self.groups.get_mut(group)
+        {
             *until = now;
         }
     }
 
     pub(super) fn unclaimed(&mut self, group: &str, token: FencingToken) {
-        if let Some(claim) = self.groups.get_mut(group).filter(|claim| claim.token == token) {
+        if let Some(claim) = self
+            .groups
+            .get_mut(group)
+            .filter(|claim| claim.token == token)
+        {
             (claim.step, claim.proposed_at) = (Step::Releasing, None);
         }
     }
@@ -209,9 +280,15 @@ impl Claims {
     /// Forgets finished transfers. A `TransferReady` that arrived before its log entry is kept.
     pub(super) fn prune_ready_transfers(&mut self, index: u64, state: &State) {
         let is_pending = |token| {
-            state.groups.values().any(|group| group.successor.as_ref().is_some_and(|grant| grant.token == token))
+            state.groups.values().any(|group| {
+                group
+                    .successor
+                    .as_ref()
+                    .is_some_and(|grant| grant.token == token)
+            })
         };
-        self.ready_transfers.retain(|(_, token)| *token > state.token_at(index) || is_pending(*token));
+        self.ready_transfers
+            .retain(|(_, token)| *token > state.token_at(index) || is_pending(*token));
     }
 
     pub(super) fn held(&self) -> BTreeMap<GroupName, FencingToken> {
@@ -224,31 +301,59 @@ impl Claims {
 
     /// Whether the gate is closed for all groups.
     pub(super) fn is_idle(&self) -> bool {
-        self.groups.values().all(|claim| claim.step == Step::Releasing)
+        self.groups
+            .values()
+            .all(|claim| claim.step == Step::Releasing)
     }
 
     /// Whether every group is held and no change is pending.
     pub(super) fn is_settled(&self) -> bool {
         self.registration_token.is_some()
-            && self.groups.values().all(|claim| claim.step == Step::Held && claim.amendment.is_none())
+            && self
+                .groups
+                .values()
+                .all(|claim| claim.step == Step::Held && claim.amendment.is_none())
     }
 
     /// The expiry times of all retry intervals, withdrawals and the resume period.
     pub(super) fn timers(&self) -> impl Iterator<Item = LeaseInstant> {
-        let proposals = |claim: &Claim| [claim.proposed_at, claim.amendment.as_ref().map(|change| change.proposed_at)];
-        let retries = self.groups.values().flat_map(proposals).flatten().map(|at| at + RETRY_INTERVAL);
-        let withdrawal = |claim: &Claim| if let Step::Withdrawing { until } = claim.step { Some(until) } else { None };
-        retries.chain(self.groups.values().filter_map(withdrawal)).chain(self.resume_deadline)
+        let proposals = |claim: &Claim| {
+            [
+                claim.proposed_at,
+                claim.amendment.as_ref().map(|change| change.proposed_at),
+            ]
+        };
+        let retries = self
+            .groups
+            .values()
+            .flat_map(proposals)
+            .flatten()
+            .map(|at| at + RETRY_INTERVAL);
+        let withdrawal = |claim: &Claim| {
+            if let Step::Withdrawing { until } = claim.step {
+                Some(until)
+            } else {
+                None
+            }
+        };
+        retries
+            .chain(self.groups.values().filter_map(withdrawal))
+            .chain(self.resume_deadline)
     }
 
     /// Whether `group` is being withdrawn, unclaimed or released.
     pub(super) fn is_leaving(&self, group: &str) -> bool {
         let step = self.groups.get(group).map(|claim| claim.step);
-        matches!(step, Some(Step::Withdrawing { .. } | Step::Unclaiming | Step::Releasing))
+        matches!(
+            step,
+            Some(Step::Withdrawing { .. } | Step::Unclaiming | Step::Releasing)
+        )
     }
 
     pub(super) fn has_claim(&self, group: &str) -> bool {
-        self.groups.get(group).is_some_and(|claim| claim.step != Step::Releasing)
+        self.groups
+            .get(group)
+            .is_some_and(|claim| claim.step != Step::Releasing)
     }
 
     /// Unclaims all groups at the end of the session.
@@ -264,16 +369,27 @@ impl Claims {
     }
 
     /// Unclaims the groups that `state` no longer grants to this session, and forgets completed releases.
-    pub(super) fn unclaim_lost(&mut self, sid: SessionId, state: &State, actions: &mut Vec<Action>) {
+    pub(super) fn unclaim_lost(
+        &mut self,
+        sid: SessionId,
+        state: &State,
+        actions: &mut Vec<Action>,
+    ) {
         self.groups.retain(|group, claim| {
             let is_granted = claim.is_granted(group, sid, state);
             match claim.step {
-                Step::Resumed | Step::Claiming | Step::Held | Step::Withdrawing { .. } if !is_granted => {
+                Step::Resumed | Step::Claiming | Step::Held | Step::Withdrawing { .. }
+                    if !is_granted =>
+                {
                     claim.step = Step::Unclaiming;
                     actions.push(Action::Unclaim(group.clone(), claim.token));
                     true
                 }
-                Step::Resumed | Step::Claiming | Step::Held | Step::Withdrawing { .. } | Step::Unclaiming => true,
+                Step::Resumed
+                | Step::Claiming
+                | Step::Held
+                | Step::Withdrawing { .. }
+                | Step::Unclaiming => true,
                 Step::Releasing => is_granted,
             }
         });
@@ -293,37 +409,57 @@ impl Claims {
     ) {
         let sid = record.sid;
         self.unclaim_lost(sid, state, actions);
-        let mut free_slots = MAX_CONCURRENT_CLAIMS
-            .saturating_sub(self.groups.values().filter(|claim| claim.step == Step::Claiming).count());
+        let mut free_slots = MAX_CONCURRENT_CLAIMS.saturating_sub(
+            self.groups
+                .values()
+                .filter(|claim| claim.step == Step::Claiming)
+                .count(),
+        );
         let (mut claims, mut record_changed, held_addresses) = (Vec::new(), false, OnceCell::new());
-        let is_resuming = stopping_since.is_none() && self.resume_deadline.is_some_and(|until| !now.reached(until));
+        let is_resuming = stopping_since.is_none()
+            && self
+                .resume_deadline
+                .is_some_and(|until| !now.reached(until));
         let grants = self.usable_grants(sid, state);
         let awaits_successor = |group: &str, grant: &Grant| {
             stopping_since.is_some_and(|since| now.since(since) < SUCCESSOR_TIMEOUT)
-                && state.successor(group).is_none_or(|successor| successor.sid == sid)
+                && state
+                    .successor(group)
+                    .is_none_or(|successor| successor.sid == sid)
                 && has_possible_successor(group, sid, &grant.definition, state)
         };
         // Routing daemons batch updates. A batch that an anycast VIP opens early would also carry the withdrawal of a
         // routed VIP ahead of its successor's announcement.
-        let any_awaits_successor = grants.iter().any(|(group, grant)| awaits_successor(group, grant));
+        let any_awaits_successor = grants
+            .iter()
+            .any(|(group, grant)| awaits_successor(group, grant));
         for (group, grant) in grants {
             let (token, definition) = (grant.token, &grant.definition);
-            let has_successor = state.successor(group).is_some_and(|successor| successor.sid != sid);
+            let has_successor = state
+                .successor(group)
+                .is_some_and(|successor| successor.sid != sid);
             let candidacy = candidacies
                 .get(group)
                 .filter(|candidacy| candidacy.wanted && stopping_since.is_none() && !has_successor)
                 .filter(|_| !state.must_withdraw(group, sid));
             if let Some(candidacy) = candidacy
-                && let Some(claim) = self.groups.get_mut(group).filter(|claim| claim.token == token)
-                && let Some(target) = claim.amendment_target(group, grant, &candidacy.candidate.definition, || {
-                    held_addresses.get_or_init(|| state.held_addresses())
-                })
+                && let Some(claim) = self
+                    .groups
+                    .get_mut(group)
+                    .filter(|claim| claim.token == token)
+                && let Some(target) =
+                    claim.amendment_target(group, grant, &candidacy.candidate.definition, || {
+                        held_addresses.get_or_init(|| state.held_addresses())
+                    })
             {
                 // A successor cannot amend the group until it has become the holder.
                 if state.holder(group) == Some(grant) {
                     // The record's index must include an applied amendment, or the next process could compare its
                     // configuration with the old addresses and release the group.
-                    record_changed |= claim.amendment.as_ref().is_some_and(|pending| pending.since != grant.since);
+                    record_changed |= claim
+                        .amendment
+                        .as_ref()
+                        .is_some_and(|pending| pending.since != grant.since);
                     claims.extend(claim.amend(now, group, grant, target));
                     // After a crash, the next process must not resume an address that another group may hold by then.
                     let entry = (group.clone(), token);
@@ -335,20 +471,36 @@ impl Claims {
                 }
                 continue;
             }
-            let candidacy = candidacy.filter(|candidacy| candidacy.candidate.definition == *definition);
+            let candidacy =
+                candidacy.filter(|candidacy| candidacy.candidate.definition == *definition);
             let is_anycast = split_anycast_group(group).is_some();
-            let awaits_successor = if is_anycast { any_awaits_successor } else { awaits_successor(group, grant) };
+            let awaits_successor = if is_anycast {
+                any_awaits_successor
+            } else {
+                awaits_successor(group, grant)
+            };
             // Serving on only helps while routers are switching to another director.
             let is_rerouted = has_successor || (is_anycast && !awaits_successor);
-            let withdrawal_delay = candidacies.get(group).and_then(|own| own.withdrawal_delay).filter(|_| is_rerouted);
+            let withdrawal_delay = candidacies
+                .get(group)
+                .and_then(|own| own.withdrawal_delay)
+                .filter(|_| is_rerouted);
             match self.groups.get_mut(group) {
                 None => {
                     // If the registration is overdue, no grant counts as fresh, so the group is released.
-                    let overdue =
-                        self.resume_deadline.is_some_and(|until| now.reached(until)).then_some(FencingToken(u64::MAX));
-                    let Some(registration_token) = self.registration_token.or(overdue) else { continue };
+                    let overdue = self
+                        .resume_deadline
+                        .is_some_and(|until| now.reached(until))
+                        .then_some(FencingToken(u64::MAX));
+                    let Some(registration_token) = self.registration_token.or(overdue) else {
+                        continue;
+                    };
                     let fresh = token > registration_token && !self.released.contains(&token);
-                    let step = if fresh && candidacy.is_some() { Step::Claiming } else { Step::Releasing };
+                    let step = if fresh && candidacy.is_some() {
+                        Step::Claiming
+                    } else {
+                        Step::Releasing
+                    };
                     // A token that may have been released is exchanged for a newer one, which preserves a pin.
                     let to = candidacy.filter(|_| !fresh).map(|_| sid);
                     if step == Step::Claiming {
@@ -359,7 +511,16 @@ impl Claims {
                         self.recorded_grants.insert((group.clone(), token));
                         claims.push(Action::Claim(group.clone(), token, definition.clone()));
                     }
-                    self.groups.insert(group.clone(), Claim { token, step, amendment: None, to, proposed_at: None });
+                    self.groups.insert(
+                        group.clone(),
+                        Claim {
+                            token,
+                            step,
+                            amendment: None,
+                            to,
+                            proposed_at: None,
+                        },
+                    );
                 }
                 // The claim under the old token must be undone first.
                 Some(claim) if claim.token != token => {}
@@ -371,7 +532,8 @@ impl Claims {
                             claims.push(Action::Claim(group.clone(), token, definition.clone()));
                         }
                     }
-                    Step::Resumed if is_resuming && !has_successor && !candidacies.contains_key(group) => {}
+                    Step::Resumed
+                        if is_resuming && !has_successor && !candidacies.contains_key(group) => {}
                     // Only a transfer interrupts a claim, because the kernel may be slow or hang.
                     Step::Claiming if !has_successor => {}
                     // A resource that has seen a token of the overruled epoch would reject this one.
@@ -390,34 +552,59 @@ impl Claims {
                             actions.push(Action::Unclaim(group.clone(), token));
                         }
                     }
-                    Step::Resumed | Step::Claiming | Step::Held if candidacy.is_none() && !awaits_successor => {
+                    Step::Resumed | Step::Claiming | Step::Held
+                        if candidacy.is_none() && !awaits_successor =>
+                    {
                         claim.step = Step::Unclaiming;
                         actions.push(Action::Unclaim(group.clone(), token));
                     }
-                    Step::Resumed | Step::Claiming | Step::Held | Step::Unclaiming | Step::Releasing => {}
+                    Step::Resumed
+                    | Step::Claiming
+                    | Step::Held
+                    | Step::Unclaiming
+                    | Step::Releasing => {}
                 },
             }
         }
-        if record_changed || claims.iter().any(|action| matches!(action, Action::Claim(..))) {
+        if record_changed
+            || claims
+                .iter()
+                .any(|action| matches!(action, Action::Claim(..)))
+        {
             actions.push(self.write_record(record));
         }
         actions.extend(claims);
         // A stop releases all groups at once by closing the session, unless a withdrawal would keep the others down.
-        let is_withdrawing = || self.groups.values().any(|claim| matches!(claim.step, Step::Withdrawing { .. }));
+        let is_withdrawing = || {
+            self.groups
+                .values()
+                .any(|claim| matches!(claim.step, Step::Withdrawing { .. }))
+        };
         if stopping_since.is_none() || is_withdrawing() {
             self.propose_releases(now, state, actions, record);
         }
     }
 
     /// The grants that this session may serve: as the holder, or as the successor after `TransferReady`.
-    fn usable_grants<'a>(&self, sid: SessionId, state: &'a State) -> Vec<(&'a GroupName, &'a Grant)> {
+    fn usable_grants<'a>(
+        &self,
+        sid: SessionId,
+        state: &'a State,
+    ) -> Vec<(&'a GroupName, &'a Grant)> {
         let grants = state.groups.iter().filter_map(|(name, group)| {
             let successor = group.successor.as_ref().filter(|successor| {
-                let claimed = self.groups.get(name).is_some_and(|claim| claim.token == successor.token);
+                let claimed = self
+                    .groups
+                    .get(name)
+                    .is_some_and(|claim| claim.token == successor.token);
                 let is_ready = |node| self.ready_transfers.contains(&(node, successor.token));
                 claimed || state.holder_node(name).is_some_and(is_ready)
             });
-            let grant = group.holder.iter().chain(successor).find(|grant| grant.sid == sid)?;
+            let grant = group
+                .holder
+                .iter()
+                .chain(successor)
+                .find(|grant| grant.sid == sid)?;
             Some((name, grant))
         });
         grants.collect()
@@ -427,11 +614,17 @@ impl Claims {
     pub(super) fn transfer_notifications(&self, sid: SessionId, state: &State) -> Vec<Action> {
         let mut closed: BTreeMap<(NodeId, FencingToken), bool> = BTreeMap::new();
         for (group, holder) in state.held_by(sid) {
-            let Some(successor) = state.successor(group) else { continue };
-            let Some(session) = state.sessions.get(&successor.sid) else { continue };
-            let is_closed = |claim: &Claim| claim.token == holder.token && claim.step == Step::Releasing;
-            *closed.entry((session.node, successor.token)).or_insert(true) &=
-                self.groups.get(group).is_some_and(is_closed);
+            let Some(successor) = state.successor(group) else {
+                continue;
+            };
+            let Some(session) = state.sessions.get(&successor.sid) else {
+                continue;
+            };
+            let is_closed =
+                |claim: &Claim| claim.token == holder.token && claim.step == Step::Releasing;
+            *closed
+                .entry((session.node, successor.token))
+                .or_insert(true) &= self.groups.get(group).is_some_and(is_closed);
         }
         closed
             .into_iter()
@@ -449,31 +642,50 @@ impl Claims {
     ) -> Vec<RelayedProposal> {
         let unapplied = self.groups.iter().filter_map(|(group, claim)| {
             let change = match claim.step {
-                Step::Releasing => claim.proposed_at.map(|_| GrantChange::Release { to: claim.to })?,
+                Step::Releasing => claim
+                    .proposed_at
+                    .map(|_| GrantChange::Release { to: claim.to })?,
                 Step::Held => {
                     let priority = candidacies.get(group)?.candidate.priority;
                     let applied = state.groups.get(group)?.candidates.get(&sid)?.priority;
                     (priority != applied).then_some(GrantChange::Priority(priority))?
                 }
-                Step::Resumed | Step::Claiming | Step::Withdrawing { .. } | Step::Unclaiming => return None,
+                Step::Resumed | Step::Claiming | Step::Withdrawing { .. } | Step::Unclaiming => {
+                    return None;
+                }
             };
-            Some(RelayedProposal { group: group.clone(), token: claim.token, change })
+            Some(RelayedProposal {
+                group: group.clone(),
+                token: claim.token,
+                change,
+            })
         });
         unapplied.collect()
     }
 
     /// The action that writes `record` with the current grants.
     pub(super) fn write_record(&self, record: &LeaseRecord) -> Action {
-        Action::WriteRecord(Some(LeaseRecord { grants: self.recorded_grants.clone(), ..record.clone() }))
+        Action::WriteRecord(Some(LeaseRecord {
+            grants: self.recorded_grants.clone(),
+            ..record.clone()
+        }))
     }
 
     /// Proposes each pending Release until it is applied.
     ///
     /// Every attempt first writes the record without the released grants, because an earlier write may have failed.
-    fn propose_releases(&mut self, now: LeaseInstant, state: &State, actions: &mut Vec<Action>, record: &LeaseRecord) {
+    fn propose_releases(
+        &mut self,
+        now: LeaseInstant,
+        state: &State,
+        actions: &mut Vec<Action>,
+        record: &LeaseRecord,
+    ) {
         let mut releases = Vec::new();
         for (group, claim) in &mut self.groups {
-            let due = claim.proposed_at.is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
+            let due = claim
+                .proposed_at
+                .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
             if claim.step != Step::Releasing || !due {
                 continue;
             }
@@ -492,7 +704,16 @@ impl Claims {
 }
 
 /// Whether another session is a candidate for `group` with the same definition.
-fn has_possible_successor(group: &str, sid: SessionId, definition: &GroupDefinition, state: &State) -> bool {
-    let mut candidates = state.groups.get(group).into_iter().flat_map(|group| &group.candidates);
+fn has_possible_successor(
+    group: &str,
+    sid: SessionId,
+    definition: &GroupDefinition,
+    state: &State,
+) -> bool {
+    let mut candidates = state
+        .groups
+        .get(group)
+        .into_iter()
+        .flat_map(|group| &group.candidates);
     candidates.any(|(other, candidate)| *other != sid && candidate.definition == *definition)
 }

@@ -27,7 +27,13 @@ pub(super) struct Deferral {
 
 impl Deferral {
     /// Notes that the lease of `node` has expired. `state` is the applied state at the log index `applied`.
-    pub(super) fn on_lease_expired(&mut self, now: LeaseInstant, node: NodeId, applied: u64, state: &State) {
+    pub(super) fn on_lease_expired(
+        &mut self,
+        now: LeaseInstant,
+        node: NodeId,
+        applied: u64,
+        state: &State,
+    ) {
         // Otherwise the previous holders have not had their time yet.
         if self.until.is_some_and(|until| now.reached(until)) {
             self.groups.clear();
@@ -36,12 +42,22 @@ impl Deferral {
 
         self.has_expired = true;
         self.note_holders(node, state);
-        if state.groups.keys().any(|group| state.holder_node(group) == Some(node)) {
+        if state
+            .groups
+            .keys()
+            .any(|group| state.holder_node(group) == Some(node))
+        {
             self.lost_index = Some(applied);
         }
     }
 
-    pub(super) fn on_session_opened(&mut self, now: LeaseInstant, node: NodeId, state: &State, ttl: Duration) {
+    pub(super) fn on_session_opened(
+        &mut self,
+        now: LeaseInstant,
+        node: NodeId,
+        state: &State,
+        ttl: Duration,
+    ) {
         self.lost_index = None;
         if std::mem::take(&mut self.has_expired) {
             // A group may have moved while this director was cut off.
@@ -67,8 +83,13 @@ impl Deferral {
 
     /// Returns true, once per loss, when another director has opened a session and is now waiting for this one.
     pub(super) fn take_waiting_peer(&mut self, node: NodeId, state: &State) -> bool {
-        let Some(lost_index) = self.lost_index else { return false };
-        let is_waiting = state.sessions.iter().any(|(sid, session)| sid.0 > lost_index && session.node != node);
+        let Some(lost_index) = self.lost_index else {
+            return false;
+        };
+        let is_waiting = state
+            .sessions
+            .iter()
+            .any(|(sid, session)| sid.0 > lost_index && session.node != node);
         if is_waiting {
             self.lost_index = None;
         }

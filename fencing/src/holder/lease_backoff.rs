@@ -26,7 +26,11 @@ pub fn longest_promise(
 ) -> Duration {
     // Only a pair that takes over by itself requires that no third member has joined without this node's knowledge.
     let is_fixed = (has_power_fencing || state.tie_breaker.is_some()) && has_fixed_lease(state);
-    let unseen_ttl = if is_fixed { configured_ttl } else { configured_ttl.max(MAX_LENGTHENED_TTL) };
+    let unseen_ttl = if is_fixed {
+        configured_ttl
+    } else {
+        configured_ttl.max(MAX_LENGTHENED_TTL)
+    };
     let known = state.sessions.values().map(|session| session.promise);
     known.fold(promise_duration(unseen_ttl, close_delay), Ord::max)
 }
@@ -51,7 +55,13 @@ pub(super) struct LeaseBackoff {
 
 impl LeaseBackoff {
     pub(super) fn new(configured: LeaseTiming, damping: Duration) -> Self {
-        Self { configured, damping, next_ttl: configured.ttl, lost_at: None, stalled_at: None }
+        Self {
+            configured,
+            damping,
+            next_ttl: configured.ttl,
+            lost_at: None,
+            stalled_at: None,
+        }
     }
 
     pub(super) fn configured(&self) -> LeaseTiming {
@@ -63,7 +73,10 @@ impl LeaseBackoff {
         if self.damping.is_zero() {
             return;
         }
-        if self.stalled_at.is_some_and(|at| lost_at.since(at) < self.damping * 2) {
+        if self
+            .stalled_at
+            .is_some_and(|at| lost_at.since(at) < self.damping * 2)
+        {
             self.next_ttl = (ttl * GROWTH_FACTOR).min(MAX_LENGTHENED_TTL);
         }
         self.lost_at = Some(lost_at);
@@ -73,14 +86,20 @@ impl LeaseBackoff {
     /// The timing to request in an `OpenSession`.
     pub(super) fn next_timing(&mut self, now: LeaseInstant, state: &State) -> LeaseTiming {
         // No lease would have outlasted this outage, and a longer one would only have delayed the failover.
-        if self.lost_at.is_some_and(|at| now.since(at) > MAX_LENGTHENED_TTL) {
+        if self
+            .lost_at
+            .is_some_and(|at| now.since(at) > MAX_LENGTHENED_TTL)
+        {
             *self = Self::new(self.configured, self.damping);
         }
         if self.damping.is_zero() || has_fixed_lease(state) {
             return self.configured;
         }
 
-        let ttl = self.next_ttl.max(lengthened_ttl_of_holders(state)).min(MAX_LENGTHENED_TTL);
+        let ttl = self
+            .next_ttl
+            .max(lengthened_ttl_of_holders(state))
+            .min(MAX_LENGTHENED_TTL);
         let extension = ttl.saturating_sub(self.configured.ttl);
         LeaseTiming {
             ttl: self.configured.ttl + extension,
@@ -108,7 +127,10 @@ impl LeaseBackoff {
 
     /// Whether the configured lease is enough again.
     pub(super) fn may_shorten(&self, now: LeaseInstant, state: &State) -> bool {
-        has_fixed_lease(state) || self.stalled_at.is_none_or(|at| now.since(at) >= self.damping)
+        has_fixed_lease(state)
+            || self
+                .stalled_at
+                .is_none_or(|at| now.since(at) >= self.damping)
     }
 
     pub(super) fn on_shortened(&mut self) {
@@ -118,7 +140,13 @@ impl LeaseBackoff {
 
 /// The longest lengthened lease among the sessions that hold groups, or zero. Their successor will need it too.
 fn lengthened_ttl_of_holders(state: &State) -> Duration {
-    let lengthened = state.sessions.iter().filter(|(_, session)| session.lengthened);
+    let lengthened = state
+        .sessions
+        .iter()
+        .filter(|(_, session)| session.lengthened);
     let holders = lengthened.filter(|(sid, _)| state.held_by(**sid).next().is_some());
-    holders.map(|(_, session)| session.ttl).max().unwrap_or_default()
+    holders
+        .map(|(_, session)| session.ttl)
+        .max()
+        .unwrap_or_default()
 }

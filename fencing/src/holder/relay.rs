@@ -64,9 +64,15 @@ mod tests {
     #[test]
     fn thousand_releases_are_relayed_within_three_seconds() {
         let (token, change) = (FencingToken(5000), GrantChange::Release { to: None });
-        let unapplied: Vec<_> =
-            (0..1000).map(|n| RelayedProposal { group: format!("VI_{n}"), token, change }).collect();
-        let (mut timer, mut now, mut sent) = (RelayTimer::default(), LeaseInstant::default(), Vec::new());
+        let unapplied: Vec<_> = (0..1000)
+            .map(|n| RelayedProposal {
+                group: format!("VI_{n}"),
+                token,
+                change,
+            })
+            .collect();
+        let (mut timer, mut now, mut sent) =
+            (RelayTimer::default(), LeaseInstant::default(), Vec::new());
         while sent.len() < unapplied.len() {
             now = timer.deadline().unwrap_or(now);
             let batch = timer.next_batch(now, &unapplied).unwrap_or_default();
@@ -74,6 +80,9 @@ mod tests {
             sent.extend(batch);
         }
         assert_eq!(sent, unapplied);
-        assert!(now.since(LeaseInstant::default()) < Duration::from_secs(3), "{now:?}");
+        assert!(
+            now.since(LeaseInstant::default()) < Duration::from_secs(3),
+            "{now:?}"
+        );
     }
 }

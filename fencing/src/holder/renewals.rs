@@ -41,7 +41,11 @@ struct Transmission {
 
 impl Renewals {
     pub(super) fn new(now: LeaseInstant, first_quorum_deadline: LeaseInstant) -> Self {
-        Self { first_quorum_deadline: Some(first_quorum_deadline), next_send: Some(now), ..Self::default() }
+        Self {
+            first_quorum_deadline: Some(first_quorum_deadline),
+            next_send: Some(now),
+            ..Self::default()
+        }
     }
 
     pub(super) fn deadline(&self) -> Option<LeaseInstant> {
@@ -49,7 +53,9 @@ impl Renewals {
     }
 
     pub(super) fn has_expired(&self, now: LeaseInstant) -> bool {
-        self.deadline.or(self.first_quorum_deadline).is_none_or(|end| now.reached(end))
+        self.deadline
+            .or(self.first_quorum_deadline)
+            .is_none_or(|end| now.reached(end))
     }
 
     /// Stops renewing and ignores outstanding acknowledgements, so that the lease expires.
@@ -72,8 +78,14 @@ impl Renewals {
 
     /// The next transmission or the end of the session, whichever comes first.
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        let deadlines = [self.deadline.or(self.first_quorum_deadline), self.next_send.filter(|_| !self.stopped)];
-        deadlines.into_iter().flatten().reduce(LeaseInstant::earlier)
+        let deadlines = [
+            self.deadline.or(self.first_quorum_deadline),
+            self.next_send.filter(|_| !self.stopped),
+        ];
+        deadlines
+            .into_iter()
+            .flatten()
+            .reduce(LeaseInstant::earlier)
     }
 
     /// Returns the sequence number of a new renewal, if one is due. `now` must be read before it is sent.
@@ -82,7 +94,13 @@ impl Renewals {
             return None;
         }
         self.seq += 1;
-        self.in_flight.insert(self.seq, Transmission { sent_at: now, acks: Vec::new() });
+        self.in_flight.insert(
+            self.seq,
+            Transmission {
+                sent_at: now,
+                acks: Vec::new(),
+            },
+        );
         // Retry quickly until a quorum replies.
         self.next_send = Some(now + interval / 4);
         Some(self.seq)
@@ -90,7 +108,11 @@ impl Renewals {
 
     /// The recipients of a renewal. The `local` membership may be older than the acknowledged one, so both are used.
     pub(super) fn voters(&self, local: &Membership) -> BTreeSet<NodeId> {
-        local.voters().union(&self.acked_membership.voters()).copied().collect()
+        local
+            .voters()
+            .union(&self.acked_membership.voters())
+            .copied()
+            .collect()
     }
 
     /// Returns the new deadline if `ack` completes a quorum that extends the lease.
@@ -101,7 +123,8 @@ impl Renewals {
         ack: &Ack,
         timing: LeaseTiming,
     ) -> Option<LeaseInstant> {
-        self.in_flight.retain(|_, transmission| !now.reached(transmission.sent_at + timing.ttl));
+        self.in_flight
+            .retain(|_, transmission| !now.reached(transmission.sent_at + timing.ttl));
         if ack.membership.index >= self.acked_membership.index {
             self.acked_membership = ack.membership.clone();
         }
@@ -109,10 +132,16 @@ impl Renewals {
             return None;
         }
         let transmission = self.in_flight.get_mut(&ack.seq)?;
-        let acked = match transmission.acks.iter_mut().find(|(membership, _)| *membership == ack.membership) {
+        let acked = match transmission
+            .acks
+            .iter_mut()
+            .find(|(membership, _)| *membership == ack.membership)
+        {
             Some((_, acked)) => acked,
             None => {
-                transmission.acks.push((ack.membership.clone(), BTreeSet::new()));
+                transmission
+                    .acks
+                    .push((ack.membership.clone(), BTreeSet::new()));
                 &mut transmission.acks.last_mut()?.1
             }
         };
@@ -123,12 +152,19 @@ impl Renewals {
         let sent_at = transmission.sent_at;
         self.in_flight.retain(|seq, _| *seq > ack.seq);
         let renewed = sent_at + timing.ttl;
-        if self.deadline.is_some_and(|deadline| deadline.reached(renewed)) {
+        if self
+            .deadline
+            .is_some_and(|deadline| deadline.reached(renewed))
+        {
             return None;
         }
         // After the first quorum, report `acted_index` at once. The leader fences a session that does not report its
         // grants, and the process may be restarted again before the next regular renewal.
-        self.next_send = Some(if self.deadline.is_none() { now } else { sent_at + timing.renew_interval });
+        self.next_send = Some(if self.deadline.is_none() {
+            now
+        } else {
+            sent_at + timing.renew_interval
+        });
         self.deadline = Some(renewed);
         Some(renewed)
     }

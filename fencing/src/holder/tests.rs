@@ -12,10 +12,16 @@ use std::net::Ipv4Addr;
 const TTL: Duration = Duration::from_secs(1);
 const NODE: NodeId = NodeId(1);
 const GATE: GateId = GateId(7);
-const TIMING: LeaseTiming =
-    LeaseTiming { ttl: TTL, promise: Duration::from_millis(1013), renew_interval: Duration::from_millis(200) };
+const TIMING: LeaseTiming = LeaseTiming {
+    ttl: TTL,
+    promise: Duration::from_millis(1013),
+    renew_interval: Duration::from_millis(200),
+};
 const DAMPING: Duration = Duration::from_secs(30);
-const LEADERSHIP: Leadership = Leadership { term: 1, node: NODE };
+const LEADERSHIP: Leadership = Leadership {
+    term: 1,
+    node: NODE,
+};
 
 fn at(millis: u64) -> LeaseInstant {
     let time = Duration::from_millis(10_000 + millis);
@@ -24,13 +30,25 @@ fn at(millis: u64) -> LeaseInstant {
 
 fn voters(index: u64, ids: &[u64]) -> Membership {
     let voter_sets = vec![ids.iter().copied().map(NodeId).collect()];
-    Membership { leadership: LEADERSHIP, index, voter_sets, learners: BTreeSet::new() }
+    Membership {
+        leadership: LEADERSHIP,
+        index,
+        voter_sets,
+        learners: BTreeSet::new(),
+    }
 }
 
 fn candidate() -> Candidate {
-    let definition =
-        GroupDefinition { family: Family::V4, vrid: 1, addresses: vec![Ipv4Addr::new(203, 0, 113, 1).into()] };
-    Candidate { definition, priority: 100, preempt: false }
+    let definition = GroupDefinition {
+        family: Family::V4,
+        vrid: 1,
+        addresses: vec![Ipv4Addr::new(203, 0, 113, 1).into()],
+    };
+    Candidate {
+        definition,
+        priority: 100,
+        preempt: false,
+    }
 }
 
 fn web() -> GroupName {
@@ -47,9 +65,18 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let identity = Identity { node: NODE, incarnation: 1, process: 5, gate: GATE };
-        let mut fixture =
-            Self { holder: Holder::new(identity, TIMING, DAMPING), state: State::default(), index: 0, seq: 0 };
+        let identity = Identity {
+            node: NODE,
+            incarnation: 1,
+            process: 5,
+            gate: GATE,
+        };
+        let mut fixture = Self {
+            holder: Holder::new(identity, TIMING, DAMPING),
+            state: State::default(),
+            index: 0,
+            seq: 0,
+        };
         for command in first_member() {
             fixture.append(&command);
         }
@@ -63,7 +90,11 @@ impl Fixture {
     }
 
     fn deliver_state(&mut self, now: LeaseInstant) -> Vec<Action> {
-        let event = Event::Applied(self.index, Arc::new(self.state.clone()), voters(1, &[1, 2, 3]));
+        let event = Event::Applied(
+            self.index,
+            Arc::new(self.state.clone()),
+            voters(1, &[1, 2, 3]),
+        );
         self.handle(now, event)
     }
 
@@ -86,8 +117,19 @@ impl Fixture {
         }
     }
 
-    fn ack(&mut self, now: LeaseInstant, sid: SessionId, from: u64, membership: &Membership) -> Vec<Action> {
-        let ack = Ack { sid, seq: self.seq, process: 5, membership: membership.clone() };
+    fn ack(
+        &mut self,
+        now: LeaseInstant,
+        sid: SessionId,
+        from: u64,
+        membership: &Membership,
+    ) -> Vec<Action> {
+        let ack = Ack {
+            sid,
+            seq: self.seq,
+            process: 5,
+            membership: membership.clone(),
+        };
         self.handle(now, Event::AckReceived(NodeId(from), ack))
     }
 
@@ -107,23 +149,36 @@ impl Fixture {
         fixture.handle(at(0), Event::Campaign(web(), candidate()));
         let candidacy = fixture.deliver_state(at(0));
         fixture.commit(&candidacy);
-        let index = fixture.append(&Command::Grant { grants: vec![(web(), sid)] });
+        let index = fixture.append(&Command::Grant {
+            grants: vec![(web(), sid)],
+        });
         fixture.deliver_state(at(0));
         fixture.ack(at(5), sid, 2, &voters(1, &[1, 2, 3]));
         let actions = fixture.ack(at(5), sid, 3, &voters(1, &[1, 2, 3]));
         let token = FencingToken(index);
         assert!(actions.contains(&Action::Arm(at(0) + TTL)), "{actions:?}");
-        let record = actions
+        let record = actions.iter().position(
+            |a| matches!(a, Action::WriteRecord(Some(r)) if r.grants.contains(&(web(), token))),
+        );
+        let claim = actions
             .iter()
-            .position(|a| matches!(a, Action::WriteRecord(Some(r)) if r.grants.contains(&(web(), token))));
-        let claim = actions.iter().position(|a| *a == Action::Claim(web(), token, candidate().definition));
-        assert!(record.unwrap() < claim.unwrap(), "the grant must be recorded before it is claimed");
+            .position(|a| *a == Action::Claim(web(), token, candidate().definition));
+        assert!(
+            record.unwrap() < claim.unwrap(),
+            "the grant must be recorded before it is claimed"
+        );
         (fixture, sid, token)
     }
 }
 
 fn proposals(actions: &[Action]) -> Vec<&Command> {
-    let commands = actions.iter().filter_map(|a| if let Action::Propose(command) = a { Some(command) } else { None });
+    let commands = actions.iter().filter_map(|a| {
+        if let Action::Propose(command) = a {
+            Some(command)
+        } else {
+            None
+        }
+    });
     commands.collect()
 }
 
@@ -132,9 +187,20 @@ fn lease_starts_at_transmission_and_needs_a_quorum_of_one_membership() {
     let (mut fixture, sid, _) = Fixture::holding();
     fixture.handle(at(210), Event::Tick);
     assert_eq!(fixture.ack(at(215), sid, 2, &voters(1, &[1, 2, 3])), []);
-    assert_eq!(fixture.ack(at(216), sid, 3, &voters(9, &[1, 2, 3])), [], "a different membership");
-    assert_eq!(fixture.ack(at(216), sid, 2, &voters(1, &[1, 2, 3])), [], "the same voter twice");
-    assert_eq!(fixture.ack(at(300), sid, 1, &voters(1, &[1, 2, 3])), [Action::Arm(at(210) + TTL)]);
+    assert_eq!(
+        fixture.ack(at(216), sid, 3, &voters(9, &[1, 2, 3])),
+        [],
+        "a different membership"
+    );
+    assert_eq!(
+        fixture.ack(at(216), sid, 2, &voters(1, &[1, 2, 3])),
+        [],
+        "the same voter twice"
+    );
+    assert_eq!(
+        fixture.ack(at(300), sid, 1, &voters(1, &[1, 2, 3])),
+        [Action::Arm(at(210) + TTL)]
+    );
 }
 
 /// Otherwise a holder that restarts twice in quick succession would be fenced for ignoring its grants.
@@ -159,8 +225,16 @@ fn ack_for_other_process_or_transmission_is_ignored() {
     fixture.handle(at(210), Event::Tick);
     for (process, seq) in [(4, fixture.seq), (5, fixture.seq + 1)] {
         for from in [1, 2, 3] {
-            let ack = Ack { sid, seq, process, membership: voters(1, &[1, 2, 3]) };
-            assert_eq!(fixture.handle(at(215), Event::AckReceived(NodeId(from), ack)), []);
+            let ack = Ack {
+                sid,
+                seq,
+                process,
+                membership: voters(1, &[1, 2, 3]),
+            };
+            assert_eq!(
+                fixture.handle(at(215), Event::AckReceived(NodeId(from), ack)),
+                []
+            );
         }
     }
 }
@@ -169,19 +243,43 @@ fn ack_for_other_process_or_transmission_is_ignored() {
 fn expired_session_is_replaced_by_a_new_one() {
     let (mut fixture, sid, token) = Fixture::holding();
     let actions = fixture.handle(at(1000), Event::Tick);
-    assert_eq!(actions, [Action::WriteRecord(None), Action::CloseGate, Action::Unclaim(web(), token)]);
-    assert_eq!(fixture.handle(at(1010), Event::Tick), [], "nothing may be sent until the gate is closed");
+    assert_eq!(
+        actions,
+        [
+            Action::WriteRecord(None),
+            Action::CloseGate,
+            Action::Unclaim(web(), token)
+        ]
+    );
+    assert_eq!(
+        fixture.handle(at(1010), Event::Tick),
+        [],
+        "nothing may be sent until the gate is closed"
+    );
     let open = fixture.handle(at(1020), Event::GateClosed);
-    let [Action::Propose(Command::OpenSession { closed_gate, attempt, .. })] = open.as_slice() else {
+    let [
+        Action::Propose(Command::OpenSession {
+            closed_gate,
+            attempt,
+            ..
+        }),
+    ] = open.as_slice()
+    else {
         panic!("{open:?}")
     };
     assert_eq!((*closed_gate, *attempt), (Some(GATE), 2));
-    assert!(fixture.state.sessions.contains_key(&sid), "the expired session is still in the state");
+    assert!(
+        fixture.state.sessions.contains_key(&sid),
+        "the expired session is still in the state"
+    );
     assert_eq!(fixture.deliver_state(at(1030)), []);
     fixture.commit(&open);
     let actions = fixture.deliver_state(at(1040));
     let new_sid = SessionId(fixture.index);
-    assert!(matches!(actions.last(), Some(Action::SendRenew(_, renew)) if renew.sid == new_sid), "{actions:?}");
+    assert!(
+        matches!(actions.last(), Some(Action::SendRenew(_, renew)) if renew.sid == new_sid),
+        "{actions:?}"
+    );
 }
 
 #[test]
@@ -190,11 +288,18 @@ fn only_latest_open_attempt_is_used() {
     let first = fixture.deliver_state(at(0));
     let second = fixture.handle(at(300), Event::Tick);
     assert_eq!(proposals(&second).len(), 1);
-    assert_eq!(proposals(&fixture.handle(at(700), Event::Tick)), Vec::<&Command>::new(), "the timeout has doubled");
+    assert_eq!(
+        proposals(&fixture.handle(at(700), Event::Tick)),
+        Vec::<&Command>::new(),
+        "the timeout has doubled"
+    );
     fixture.commit(&first);
     assert_eq!(fixture.deliver_state(at(710)), []);
     fixture.commit(&second);
-    assert!(matches!(fixture.deliver_state(at(720)).last(), Some(Action::SendRenew(..))));
+    assert!(matches!(
+        fixture.deliver_state(at(720)).last(),
+        Some(Action::SendRenew(..))
+    ));
 }
 
 #[test]
@@ -217,13 +322,25 @@ fn release_follows_unclaim_and_record_update() {
     let (mut fixture, _, token) = Fixture::holding();
     let actions = fixture.handle(at(20), Event::Resign(web()));
     assert!(actions.contains(&Action::Unclaim(web(), token)));
-    assert!(!proposals(&actions).iter().any(|c| matches!(c, Command::Release { .. })), "the gate is not closed yet");
+    assert!(
+        !proposals(&actions)
+            .iter()
+            .any(|c| matches!(c, Command::Release { .. })),
+        "the gate is not closed yet"
+    );
     let first = fixture.handle(at(30), Event::Unclaimed(web(), token));
     let again = fixture.handle(at(300), Event::Tick);
     for actions in [first, again] {
-        let record = actions.iter().position(|a| matches!(a, Action::WriteRecord(Some(r)) if r.grants.is_empty()));
-        let release = actions.iter().position(|a| matches!(a, Action::Propose(Command::Release { .. })));
-        assert!(record.unwrap() < release.unwrap(), "every Release must follow a record write: {actions:?}");
+        let record = actions
+            .iter()
+            .position(|a| matches!(a, Action::WriteRecord(Some(r)) if r.grants.is_empty()));
+        let release = actions
+            .iter()
+            .position(|a| matches!(a, Action::Propose(Command::Release { .. })));
+        assert!(
+            record.unwrap() < release.unwrap(),
+            "every Release must follow a record write: {actions:?}"
+        );
     }
 }
 
@@ -235,7 +352,10 @@ fn released_token_is_never_claimed_again() {
     fixture.handle(at(40), Event::Campaign(web(), candidate()));
     // The Release is not committed yet, so the state still contains the grant.
     let actions = fixture.deliver_state(at(50));
-    assert!(!actions.iter().any(|a| matches!(a, Action::Claim(..))), "{actions:?}");
+    assert!(
+        !actions.iter().any(|a| matches!(a, Action::Claim(..))),
+        "{actions:?}"
+    );
 }
 
 #[test]
@@ -247,46 +367,111 @@ fn failed_claim_releases_group_and_backs_off() {
     fixture.deliver_state(at(31));
     let candidacy = fixture.handle(at(300), Event::Campaign(web(), candidate()));
     fixture.commit(&candidacy);
-    fixture.append(&Command::Grant { grants: vec![(web(), sid)] });
+    fixture.append(&Command::Grant {
+        grants: vec![(web(), sid)],
+    });
     let claims = fixture.deliver_state(at(310));
-    let Some(Action::Claim(_, token, _)) = claims.iter().find(|a| matches!(a, Action::Claim(..))).cloned() else {
+    let Some(Action::Claim(_, token, _)) = claims
+        .iter()
+        .find(|a| matches!(a, Action::Claim(..)))
+        .cloned()
+    else {
         panic!("{claims:?}")
     };
     let actions = fixture.handle(at(320), Event::ClaimFailed(web(), token));
-    assert!(matches!(proposals(&actions).as_slice(), [Command::Release { to: None, .. }]), "{actions:?}");
+    assert!(
+        matches!(
+            proposals(&actions).as_slice(),
+            [Command::Release { to: None, .. }]
+        ),
+        "{actions:?}"
+    );
     fixture.commit(&actions);
-    let declares =
-        |actions: &[Action]| proposals(actions).iter().any(|c| matches!(c, Command::DeclareCandidacy { .. }));
-    assert!(!declares(&fixture.deliver_state(at(330))), "the backoff has not elapsed");
+    let declares = |actions: &[Action]| {
+        proposals(actions)
+            .iter()
+            .any(|c| matches!(c, Command::DeclareCandidacy { .. }))
+    };
+    assert!(
+        !declares(&fixture.deliver_state(at(330))),
+        "the backoff has not elapsed"
+    );
     assert!(!declares(&fixture.handle(at(900), Event::Tick)));
 }
 
 #[test]
 fn resumed_session_claims_only_recorded_grants_that_are_still_valid() {
     let (fixture, sid, token) = Fixture::holding();
-    let record =
-        |grants| LeaseRecord { sid, ttl: TTL, promise: TIMING.promise, gate: GATE, grants, applied: fixture.index };
-    let identity = Identity { node: NODE, incarnation: 2, process: 6, gate: GATE };
+    let record = |grants| LeaseRecord {
+        sid,
+        ttl: TTL,
+        promise: TIMING.promise,
+        gate: GATE,
+        grants,
+        applied: fixture.index,
+    };
+    let identity = Identity {
+        node: NODE,
+        incarnation: 2,
+        process: 6,
+        gate: GATE,
+    };
     let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
-    let register = Command::Register { node: NODE, incarnation: 2, rack: String::new(), address };
+    let register = Command::Register {
+        node: NODE,
+        incarnation: 2,
+        rack: String::new(),
+        address,
+    };
     let claims_with = |grants: BTreeSet<(GroupName, FencingToken)>, replayed: bool| {
         let mut holder = Holder::resume(at(100), identity, TIMING, DAMPING, record(grants));
         holder.handle(at(100), Event::Campaign(web(), candidate()));
-        let mut state = if replayed { fixture.state.clone() } else { State::default() };
+        let mut state = if replayed {
+            fixture.state.clone()
+        } else {
+            State::default()
+        };
         state.apply(fixture.index + 1, LEADERSHIP, &register);
-        holder.handle(at(101), Event::Applied(fixture.index + 1, Arc::new(state), voters(1, &[1, 2, 3])));
+        holder.handle(
+            at(101),
+            Event::Applied(fixture.index + 1, Arc::new(state), voters(1, &[1, 2, 3])),
+        );
         let mut actions = holder.handle(at(102), Event::Tick);
         for from in [2, 3] {
-            let ack = Ack { sid, seq: 1, process: 6, membership: voters(1, &[1, 2, 3]) };
+            let ack = Ack {
+                sid,
+                seq: 1,
+                process: 6,
+                membership: voters(1, &[1, 2, 3]),
+            };
             actions.extend(holder.handle(at(103), Event::AckReceived(NodeId(from), ack)));
         }
         let arms = actions.iter().any(|a| matches!(a, Action::Arm(_)));
-        let exchange = Action::Propose(Command::Release { group: web(), token, to: Some(sid) });
-        (arms, actions.iter().any(|a| matches!(a, Action::Claim(..))), actions.contains(&exchange))
+        let exchange = Action::Propose(Command::Release {
+            group: web(),
+            token,
+            to: Some(sid),
+        });
+        (
+            arms,
+            actions.iter().any(|a| matches!(a, Action::Claim(..))),
+            actions.contains(&exchange),
+        )
     };
-    assert_eq!(claims_with(BTreeSet::from([(web(), token)]), true), (true, true, false));
-    assert_eq!(claims_with(BTreeSet::new(), true), (true, false, true), "the previous process may have released it");
-    assert_eq!(claims_with(BTreeSet::from([(web(), token)]), false), (false, false, false), "not replayed yet");
+    assert_eq!(
+        claims_with(BTreeSet::from([(web(), token)]), true),
+        (true, true, false)
+    );
+    assert_eq!(
+        claims_with(BTreeSet::new(), true),
+        (true, false, true),
+        "the previous process may have released it"
+    );
+    assert_eq!(
+        claims_with(BTreeSet::from([(web(), token)]), false),
+        (false, false, false),
+        "not replayed yet"
+    );
 }
 
 #[test]
@@ -300,26 +485,51 @@ fn resumed_grant_without_candidacy_is_kept_for_one_lease() {
         grants: BTreeSet::from([(web(), token)]),
         applied: 0,
     };
-    let identity = Identity { node: NODE, incarnation: 2, process: 6, gate: GATE };
+    let identity = Identity {
+        node: NODE,
+        incarnation: 2,
+        process: 6,
+        gate: GATE,
+    };
     for wanted in [false, true] {
         let mut holder = Holder::resume(at(100), identity, TIMING, DAMPING, record.clone());
         let mut actions = Vec::new();
         let mut renew = |holder: &mut Holder, ms| {
             let sent = holder.handle(at(ms), Event::Tick);
-            let seq =
-                sent.iter().find_map(|a| if let Action::SendRenew(_, renew) = a { Some(renew.seq) } else { None });
+            let seq = sent.iter().find_map(|a| {
+                if let Action::SendRenew(_, renew) = a {
+                    Some(renew.seq)
+                } else {
+                    None
+                }
+            });
             actions.extend(sent);
             for from in [2, 3] {
-                let ack = Ack { sid, seq: seq.unwrap_or(0), process: 6, membership: voters(1, &[1, 2, 3]) };
+                let ack = Ack {
+                    sid,
+                    seq: seq.unwrap_or(0),
+                    process: 6,
+                    membership: voters(1, &[1, 2, 3]),
+                };
                 actions.extend(holder.handle(at(ms + 1), Event::AckReceived(NodeId(from), ack)));
             }
             actions.extend(holder.handle(at(ms + 2), Event::Tick));
             std::mem::take(&mut actions)
         };
-        holder.handle(at(100), Event::Applied(fixture.index, Arc::new(fixture.state.clone()), voters(1, &[1, 2, 3])));
+        holder.handle(
+            at(100),
+            Event::Applied(
+                fixture.index,
+                Arc::new(fixture.state.clone()),
+                voters(1, &[1, 2, 3]),
+            ),
+        );
         let unclaims = |actions: &[Action]| actions.contains(&Action::Unclaim(web(), token));
         for ms in [101, 500, 900] {
-            assert!(!unclaims(&renew(&mut holder, ms)), "unclaimed after only {ms} ms");
+            assert!(
+                !unclaims(&renew(&mut holder, ms)),
+                "unclaimed after only {ms} ms"
+            );
         }
         if wanted {
             holder.handle(at(950), Event::Campaign(web(), candidate()));
@@ -338,22 +548,48 @@ fn many_grants_are_claimed_in_batches_with_one_record_each() {
             addresses: vec![Ipv4Addr::new(203, 0, 113, n).into()],
             ..candidate().definition
         };
-        let candidacy = fixture.handle(at(20), Event::Campaign(name.clone(), Candidate { definition, ..candidate() }));
+        let candidacy = fixture.handle(
+            at(20),
+            Event::Campaign(
+                name.clone(),
+                Candidate {
+                    definition,
+                    ..candidate()
+                },
+            ),
+        );
         fixture.commit(&candidacy);
-        fixture.append(&Command::Grant { grants: vec![(name.clone(), sid)] });
+        fixture.append(&Command::Grant {
+            grants: vec![(name.clone(), sid)],
+        });
     }
-    let (mut actions, mut claimed) = (fixture.deliver_state(at(30)), BTreeSet::from([(web(), held)]));
+    let (mut actions, mut claimed) = (
+        fixture.deliver_state(at(30)),
+        BTreeSet::from([(web(), held)]),
+    );
     for _ in 0..names.len().div_ceil(32) {
-        let Some((Action::WriteRecord(Some(record)), claims)) = actions.split_first() else { panic!("{actions:?}") };
+        let Some((Action::WriteRecord(Some(record)), claims)) = actions.split_first() else {
+            panic!("{actions:?}")
+        };
         let grant = |action: &Action| {
-            let Action::Claim(group, token, _) = action else { panic!("{action:?}") };
+            let Action::Claim(group, token, _) = action else {
+                panic!("{action:?}")
+            };
             (group.clone(), *token)
         };
         let grants: BTreeSet<_> = claims.iter().map(grant).collect();
-        assert!((1..=32).contains(&grants.len()) && grants.is_disjoint(&claimed), "{grants:?}");
+        assert!(
+            (1..=32).contains(&grants.len()) && grants.is_disjoint(&claimed),
+            "{grants:?}"
+        );
         claimed.extend(grants.iter().cloned());
-        assert_eq!(record.grants, claimed, "grants must be recorded before they are claimed");
-        let done = grants.into_iter().map(|(group, token)| Event::Claimed(group, token));
+        assert_eq!(
+            record.grants, claimed,
+            "grants must be recorded before they are claimed"
+        );
+        let done = grants
+            .into_iter()
+            .map(|(group, token)| Event::Claimed(group, token));
         actions = fixture.holder.handle_all(at(40), done);
     }
     assert_eq!((claimed.len(), actions), (101, vec![]));
@@ -371,23 +607,44 @@ fn fencing_failure_lets_lease_expire() {
             "outstanding acks must not extend the lease"
         );
     }
-    assert!(!fixture.handle(at(500), Event::Tick).iter().any(|a| matches!(a, Action::SendRenew(..))));
-    assert!(fixture.handle(at(1000), Event::Tick).contains(&Action::Unclaim(web(), token)));
+    assert!(
+        !fixture
+            .handle(at(500), Event::Tick)
+            .iter()
+            .any(|a| matches!(a, Action::SendRenew(..)))
+    );
+    assert!(
+        fixture
+            .handle(at(1000), Event::Tick)
+            .contains(&Action::Unclaim(web(), token))
+    );
     let again = fixture.handle(at(1300), Event::Tick);
-    assert_eq!(again, [Action::WriteRecord(None), Action::CloseGate], "both steps are retried");
+    assert_eq!(
+        again,
+        [Action::WriteRecord(None), Action::CloseGate],
+        "both steps are retried"
+    );
 }
 
 #[test]
 fn stop_removes_record_and_closes_session() {
     let (mut fixture, sid, token) = Fixture::holding();
     assert!(
-        fixture.handle(at(20), Event::Stop).contains(&Action::Unclaim(web(), token)),
+        fixture
+            .handle(at(20), Event::Stop)
+            .contains(&Action::Unclaim(web(), token)),
         "there is no successor to wait for"
     );
     let actions = fixture.handle(at(30), Event::Unclaimed(web(), token));
     assert_eq!(
         actions,
-        [Action::WriteRecord(None), Action::Propose(Command::CloseSession { sid, grants: Vec::new() })]
+        [
+            Action::WriteRecord(None),
+            Action::Propose(Command::CloseSession {
+                sid,
+                grants: Vec::new()
+            })
+        ]
     );
     fixture.commit(&actions);
     assert_eq!(fixture.deliver_state(at(40)), [Action::Stopped]);
@@ -398,21 +655,55 @@ fn stop_without_a_quorum_ends_after_the_gate_is_closed() {
     let (mut fixture, _, token) = Fixture::holding();
     fixture.handle(at(20), Event::Stop);
     fixture.handle(at(30), Event::Unclaimed(web(), token));
-    assert!(!fixture.handle(at(3019), Event::Tick).contains(&Action::CloseGate));
-    assert_eq!(fixture.handle(at(3020), Event::Tick), [Action::WriteRecord(None), Action::CloseGate]);
-    assert_eq!(fixture.handle(at(3021), Event::GateClosed), [Action::Stopped]);
+    assert!(
+        !fixture
+            .handle(at(3019), Event::Tick)
+            .contains(&Action::CloseGate)
+    );
+    assert_eq!(
+        fixture.handle(at(3020), Event::Tick),
+        [Action::WriteRecord(None), Action::CloseGate]
+    );
+    assert_eq!(
+        fixture.handle(at(3021), Event::GateClosed),
+        [Action::Stopped]
+    );
 }
 
 impl Fixture {
     /// Adds a second director that is a candidate for `web`.
     fn add_standby(&mut self) -> SessionId {
-        let (node, role, address) = (NodeId(2), Role::Director, MeshAddress::from((Ipv4Addr::LOCALHOST, 2)));
-        let member =
-            NewMember { name: "lb2".to_owned(), role, rack: String::new(), address: address.clone(), key: [1; 32] };
+        let (node, role, address) = (
+            NodeId(2),
+            Role::Director,
+            MeshAddress::from((Ipv4Addr::LOCALHOST, 2)),
+        );
+        let member = NewMember {
+            name: "lb2".to_owned(),
+            role,
+            rack: String::new(),
+            address: address.clone(),
+            key: [1; 32],
+        };
         let (id, expires_at) = (InvitationId(1), TTL);
-        self.append(&Command::Invite { id, secret_hash: [0; 32], role, expires_at, count: 1 });
-        self.append(&Command::Join { invitation: id, member, at: Duration::ZERO });
-        self.append(&Command::Register { node, incarnation: 1, rack: String::new(), address });
+        self.append(&Command::Invite {
+            id,
+            secret_hash: [0; 32],
+            role,
+            expires_at,
+            count: 1,
+        });
+        self.append(&Command::Join {
+            invitation: id,
+            member,
+            at: Duration::ZERO,
+        });
+        self.append(&Command::Register {
+            node,
+            incarnation: 1,
+            rack: String::new(),
+            address,
+        });
         let (ttl, promise, gate) = (TTL, TIMING.promise, GateId(8));
         let sid = SessionId(self.append(&Command::OpenSession {
             node,
@@ -424,8 +715,18 @@ impl Fixture {
             gate,
             closed_gate: None,
         }));
-        let Candidate { definition, priority, preempt } = candidate();
-        self.append(&Command::DeclareCandidacy { sid, group: web(), definition, priority, preempt });
+        let Candidate {
+            definition,
+            priority,
+            preempt,
+        } = candidate();
+        self.append(&Command::DeclareCandidacy {
+            sid,
+            group: web(),
+            definition,
+            priority,
+            preempt,
+        });
         sid
     }
 
@@ -436,7 +737,10 @@ impl Fixture {
         sid: SessionId,
         successor: SessionId,
     ) -> (Vec<Action>, FencingToken) {
-        let index = self.append(&Command::PrepareTransfer { sid, successors: vec![(web(), successor)] });
+        let index = self.append(&Command::PrepareTransfer {
+            sid,
+            successors: vec![(web(), successor)],
+        });
         (self.deliver_state(now), FencingToken(index))
     }
 
@@ -445,10 +749,22 @@ impl Fixture {
         let mut candidate = candidate();
         candidate.definition.addresses = vec![Ipv4Addr::new(203, 0, 113, 2).into()];
         for sid in [sid, standby] {
-            let Candidate { definition, priority, preempt } = candidate.clone();
-            self.append(&Command::DeclareCandidacy { sid, group: dns(), definition, priority, preempt });
+            let Candidate {
+                definition,
+                priority,
+                preempt,
+            } = candidate.clone();
+            self.append(&Command::DeclareCandidacy {
+                sid,
+                group: dns(),
+                definition,
+                priority,
+                preempt,
+            });
         }
-        let token = FencingToken(self.append(&Command::Grant { grants: vec![(dns(), sid)] }));
+        let token = FencingToken(self.append(&Command::Grant {
+            grants: vec![(dns(), sid)],
+        }));
         self.handle(at(10), Event::Campaign(dns(), candidate));
         self.deliver_state(at(10));
         self.handle(at(11), Event::Claimed(dns(), token));
@@ -470,8 +786,16 @@ fn transfer_ready_waits_until_all_transferred_groups_are_closed() {
     let index = fixture.append(&Command::PrepareTransfer { sid, successors });
     fixture.deliver_state(at(20));
     let ready = Action::SendTransferReady(NodeId(2), FencingToken(index));
-    assert!(!fixture.handle(at(21), Event::Unclaimed(web(), web_token)).contains(&ready));
-    assert!(fixture.handle(at(22), Event::Unclaimed(dns(), dns_token)).contains(&ready));
+    assert!(
+        !fixture
+            .handle(at(21), Event::Unclaimed(web(), web_token))
+            .contains(&ready)
+    );
+    assert!(
+        fixture
+            .handle(at(22), Event::Unclaimed(dns(), dns_token))
+            .contains(&ready)
+    );
 }
 
 #[test]
@@ -481,12 +805,25 @@ fn transfer_ready_follows_unclaim_and_record_update() {
     let (actions, next_token) = fixture.prepare_transfer(at(20), sid, successor);
     assert_eq!(actions, [Action::Unclaim(web(), token)]);
     let actions = fixture.handle(at(30), Event::Unclaimed(web(), token));
-    let [Action::WriteRecord(Some(record)), ready, Action::Propose(release), ..] = actions.as_slice() else {
+    let [
+        Action::WriteRecord(Some(record)),
+        ready,
+        Action::Propose(release),
+        ..,
+    ] = actions.as_slice()
+    else {
         panic!("{actions:?}")
     };
     assert!(record.grants.is_empty());
     assert_eq!(*ready, Action::SendTransferReady(NodeId(2), next_token));
-    assert_eq!(*release, Command::Release { group: web(), token, to: None });
+    assert_eq!(
+        *release,
+        Command::Release {
+            group: web(),
+            token,
+            to: None
+        }
+    );
 }
 
 const WITHDRAWAL_DELAY: Duration = Duration::from_millis(100);
@@ -496,10 +833,20 @@ fn transfer_withdraws_routes_before_it_unclaims() {
     let (mut fixture, sid, token) = Fixture::holding();
     let successor = fixture.add_standby();
     fixture.handle(at(10), Event::SetWithdrawalDelay(web(), WITHDRAWAL_DELAY));
-    assert_eq!(fixture.prepare_transfer(at(20), sid, successor).0, [Action::Withdraw(web())]);
-    assert!(!fixture.handle(at(119), Event::Tick).contains(&Action::Unclaim(web(), token)));
+    assert_eq!(
+        fixture.prepare_transfer(at(20), sid, successor).0,
+        [Action::Withdraw(web())]
+    );
+    assert!(
+        !fixture
+            .handle(at(119), Event::Tick)
+            .contains(&Action::Unclaim(web(), token))
+    );
     assert_eq!(fixture.holder.next_deadline(at(119)), Some(at(120)));
-    assert_eq!(fixture.handle(at(120), Event::Tick), [Action::Unclaim(web(), token)]);
+    assert_eq!(
+        fixture.handle(at(120), Event::Tick),
+        [Action::Unclaim(web(), token)]
+    );
 }
 
 #[test]
@@ -509,10 +856,20 @@ fn stop_releases_a_closed_group_while_another_is_withdrawing() {
     fixture.claim_dns(sid, successor);
     fixture.handle(at(12), Event::SetWithdrawalDelay(dns(), WITHDRAWAL_DELAY));
     fixture.handle(at(15), Event::Stop);
-    fixture.append(&Command::PrepareTransfer { sid, successors: vec![(web(), successor), (dns(), successor)] });
+    fixture.append(&Command::PrepareTransfer {
+        sid,
+        successors: vec![(web(), successor), (dns(), successor)],
+    });
     fixture.deliver_state(at(20));
     let actions = fixture.handle(at(21), Event::Unclaimed(web(), token));
-    assert!(actions.contains(&Action::Propose(Command::Release { group: web(), token, to: None })), "{actions:?}");
+    assert!(
+        actions.contains(&Action::Propose(Command::Release {
+            group: web(),
+            token,
+            to: None
+        })),
+        "{actions:?}"
+    );
 }
 
 #[test]
@@ -523,7 +880,9 @@ fn stop_withdraws_anycast_and_routed_groups_together() {
     candidate.definition.addresses = vec![Ipv4Addr::new(203, 0, 113, 2).into()];
     let declaration = fixture.handle(at(10), Event::Campaign(anycast(), candidate));
     fixture.commit(&declaration);
-    let token = FencingToken(fixture.append(&Command::Grant { grants: vec![(anycast(), sid)] }));
+    let token = FencingToken(fixture.append(&Command::Grant {
+        grants: vec![(anycast(), sid)],
+    }));
     fixture.deliver_state(at(10));
     fixture.handle(at(11), Event::Claimed(anycast(), token));
     for group in [web(), anycast()] {
@@ -531,14 +890,21 @@ fn stop_withdraws_anycast_and_routed_groups_together() {
     }
     assert!(claim_actions(&fixture.handle(at(15), Event::Stop)).is_empty());
     let (actions, _) = fixture.prepare_transfer(at(20), sid, successor);
-    assert_eq!(actions, [Action::Withdraw(anycast()), Action::Withdraw(web())]);
+    assert_eq!(
+        actions,
+        [Action::Withdraw(anycast()), Action::Withdraw(web())]
+    );
 }
 
 #[test]
 fn resignation_without_a_successor_skips_the_withdrawal_delay() {
     let (mut fixture, _, token) = Fixture::holding();
     fixture.handle(at(10), Event::SetWithdrawalDelay(web(), WITHDRAWAL_DELAY));
-    assert!(fixture.handle(at(20), Event::Resign(web())).contains(&Action::Unclaim(web(), token)));
+    assert!(
+        fixture
+            .handle(at(20), Event::Resign(web()))
+            .contains(&Action::Unclaim(web(), token))
+    );
 }
 
 #[test]
@@ -549,10 +915,17 @@ fn lost_grant_or_lease_ends_a_withdrawal_at_once() {
         fixture.handle(at(10), Event::SetWithdrawalDelay(web(), TTL * 2));
         fixture.prepare_transfer(at(20), sid, successor);
         if !loses_lease {
-            fixture.append(&Command::Release { group: web(), token, to: None });
+            fixture.append(&Command::Release {
+                group: web(),
+                token,
+                to: None,
+            });
         }
         let actions = fixture.deliver_state(at(if loses_lease { 1000 } else { 30 }));
-        assert!(actions.contains(&Action::Unclaim(web(), token)), "{actions:?}");
+        assert!(
+            actions.contains(&Action::Unclaim(web(), token)),
+            "{actions:?}"
+        );
     }
 }
 
@@ -563,9 +936,16 @@ fn transfer_interrupts_pending_claim() {
     assert_eq!(fixture.deliver_state(at(10)), []);
     let (actions, next_token) = fixture.prepare_transfer(at(20), sid, successor);
     assert_eq!(actions, [Action::Unclaim(web(), token)]);
-    assert_eq!(fixture.handle(at(25), Event::Claimed(web(), token)), [], "the claim was cancelled");
+    assert_eq!(
+        fixture.handle(at(25), Event::Claimed(web(), token)),
+        [],
+        "the claim was cancelled"
+    );
     let actions = fixture.handle(at(30), Event::Unclaimed(web(), token));
-    assert!(actions.contains(&Action::SendTransferReady(NodeId(2), next_token)), "{actions:?}");
+    assert!(
+        actions.contains(&Action::SendTransferReady(NodeId(2), next_token)),
+        "{actions:?}"
+    );
 }
 
 #[test]
@@ -573,17 +953,40 @@ fn stopping_holder_serves_until_successor_is_named_or_timeout() {
     let (mut fixture, sid, token) = Fixture::holding();
     let successor = fixture.add_standby();
     fixture.deliver_state(at(10));
-    let request = Action::Propose(Command::PrepareTransfer { sid, successors: Vec::new() });
-    assert_eq!(fixture.handle(at(20), Event::Stop), std::slice::from_ref(&request));
+    let request = Action::Propose(Command::PrepareTransfer {
+        sid,
+        successors: Vec::new(),
+    });
+    assert_eq!(
+        fixture.handle(at(20), Event::Stop),
+        std::slice::from_ref(&request)
+    );
     let mut leaderless = fixture.holder.clone();
-    assert!(!leaderless.handle(at(269), Event::Tick).contains(&Action::Unclaim(web(), token)));
-    assert!(leaderless.handle(at(271), Event::Tick).contains(&Action::Unclaim(web(), token)), "the wait has timed out");
+    assert!(
+        !leaderless
+            .handle(at(269), Event::Tick)
+            .contains(&Action::Unclaim(web(), token))
+    );
+    assert!(
+        leaderless
+            .handle(at(271), Event::Tick)
+            .contains(&Action::Unclaim(web(), token)),
+        "the wait has timed out"
+    );
     let (actions, next_token) = fixture.prepare_transfer(at(30), sid, successor);
     assert_eq!(actions, [Action::Unclaim(web(), token)]);
-    let (close, ready) =
-        (Command::CloseSession { sid, grants: Vec::new() }, Action::SendTransferReady(NodeId(2), next_token));
+    let (close, ready) = (
+        Command::CloseSession {
+            sid,
+            grants: Vec::new(),
+        },
+        Action::SendTransferReady(NodeId(2), next_token),
+    );
     let actions = fixture.handle(at(40), Event::Unclaimed(web(), token));
-    assert_eq!(actions, [Action::WriteRecord(None), ready, Action::Propose(close)]);
+    assert_eq!(
+        actions,
+        [Action::WriteRecord(None), ready, Action::Propose(close)]
+    );
 }
 
 #[test]
@@ -593,34 +996,80 @@ fn successor_claims_after_transfer_ready_or_end_of_holders_session() {
     let (_, to_other) = fixture.prepare_transfer(at(20), sid, other);
     // Release the group and become a candidate again.
     let held = fixture.state.holder("web").unwrap().token;
-    fixture.append(&Command::Release { group: web(), token: held, to: None });
-    let Candidate { definition, priority, preempt } = candidate();
-    fixture.append(&Command::DeclareCandidacy { sid, group: web(), definition, priority, preempt });
+    fixture.append(&Command::Release {
+        group: web(),
+        token: held,
+        to: None,
+    });
+    let Candidate {
+        definition,
+        priority,
+        preempt,
+    } = candidate();
+    fixture.append(&Command::DeclareCandidacy {
+        sid,
+        group: web(),
+        definition,
+        priority,
+        preempt,
+    });
     fixture.handle(at(30), Event::Unclaimed(web(), held));
     fixture.deliver_state(at(30));
     let (actions, token) = fixture.prepare_transfer(at(40), other, sid);
-    let claims = |actions: &[Action]| actions.contains(&Action::Claim(web(), token, candidate().definition));
+    let claims =
+        |actions: &[Action]| actions.contains(&Action::Claim(web(), token, candidate().definition));
     assert!(!claims(&actions), "the holder's gate may still be open");
-    assert!(!claims(&fixture.handle(at(41), Event::TransferReady(NodeId(3), token))), "not the holder's node");
-    assert!(!claims(&fixture.handle(at(42), Event::TransferReady(NodeId(2), to_other))), "another grant");
+    assert!(
+        !claims(&fixture.handle(at(41), Event::TransferReady(NodeId(3), token))),
+        "not the holder's node"
+    );
+    assert!(
+        !claims(&fixture.handle(at(42), Event::TransferReady(NodeId(2), to_other))),
+        "another grant"
+    );
     let mut unnotified = (fixture.holder.clone(), fixture.state.clone());
-    assert!(claims(&fixture.handle(at(43), Event::TransferReady(NodeId(2), token))));
+    assert!(claims(
+        &fixture.handle(at(43), Event::TransferReady(NodeId(2), token))
+    ));
     fixture.handle(at(44), Event::Claimed(web(), token));
-    for (state, holder) in [(&mut unnotified.1, &mut unnotified.0), (&mut fixture.state, &mut fixture.holder)] {
-        state.apply(fixture.index + 1, LEADERSHIP, &Command::CloseSession { sid: other, grants: Vec::new() });
-        let event = Event::Applied(fixture.index + 1, Arc::new(state.clone()), voters(1, &[1, 2, 3]));
+    for (state, holder) in [
+        (&mut unnotified.1, &mut unnotified.0),
+        (&mut fixture.state, &mut fixture.holder),
+    ] {
+        state.apply(
+            fixture.index + 1,
+            LEADERSHIP,
+            &Command::CloseSession {
+                sid: other,
+                grants: Vec::new(),
+            },
+        );
+        let event = Event::Applied(
+            fixture.index + 1,
+            Arc::new(state.clone()),
+            voters(1, &[1, 2, 3]),
+        );
         let actions = holder.handle(at(50), event);
-        assert!(!actions.iter().any(|action| matches!(action, Action::Unclaim(..))), "{actions:?}");
+        assert!(
+            !actions
+                .iter()
+                .any(|action| matches!(action, Action::Unclaim(..))),
+            "{actions:?}"
+        );
         assert_eq!(claims(&actions), holder.status(at(50)).held.is_empty());
     }
 }
 
 fn claim_actions(actions: &[Action]) -> Vec<&Action> {
     let is_relevant = |action: &&Action| match action {
-        Action::WriteRecord(_) | Action::Amend(..) | Action::Claim(..) | Action::Withdraw(_) | Action::Unclaim(..) => {
-            true
+        Action::WriteRecord(_)
+        | Action::Amend(..)
+        | Action::Claim(..)
+        | Action::Withdraw(_)
+        | Action::Unclaim(..) => true,
+        Action::Propose(command) => {
+            matches!(command, Command::Amend { .. } | Command::Release { .. })
         }
-        Action::Propose(command) => matches!(command, Command::Amend { .. } | Command::Release { .. }),
         Action::SendRenew(..)
         | Action::Arm(_)
         | Action::CloseGate
@@ -635,21 +1084,48 @@ fn claim_actions(actions: &[Action]) -> Vec<&Action> {
 fn amendment_closes_removed_addresses_before_proposing_and_keeps_the_rest() {
     let (mut fixture, sid, token) = Fixture::holding();
     let with_addresses = |addresses: &[u8]| {
-        let addresses = addresses.iter().map(|last| Ipv4Addr::new(203, 0, 113, *last).into()).collect();
-        Candidate { definition: GroupDefinition { addresses, ..candidate().definition }, ..candidate() }
+        let addresses = addresses
+            .iter()
+            .map(|last| Ipv4Addr::new(203, 0, 113, *last).into())
+            .collect();
+        Candidate {
+            definition: GroupDefinition {
+                addresses,
+                ..candidate().definition
+            },
+            ..candidate()
+        }
     };
     let amend = |candidate: &Candidate| Action::Amend(web(), token, candidate.definition.clone());
     let propose = |since: u64, candidate: &Candidate| {
-        Action::Propose(Command::Amend { group: web(), since, definition: candidate.definition.clone() })
+        Action::Propose(Command::Amend {
+            group: web(),
+            since,
+            definition: candidate.definition.clone(),
+        })
     };
     let record = |applied, grants: &[(GroupName, FencingToken)]| {
         let grants = grants.iter().cloned().collect();
-        Action::WriteRecord(Some(LeaseRecord { sid, ttl: TTL, promise: TIMING.promise, gate: GATE, grants, applied }))
+        Action::WriteRecord(Some(LeaseRecord {
+            sid,
+            ttl: TTL,
+            promise: TIMING.promise,
+            gate: GATE,
+            grants,
+            applied,
+        }))
     };
-    let (one, two, other) = (with_addresses(&[1]), with_addresses(&[1, 2]), with_addresses(&[3]));
+    let (one, two, other) = (
+        with_addresses(&[1]),
+        with_addresses(&[1, 2]),
+        with_addresses(&[3]),
+    );
 
     let added = fixture.handle(at(20), Event::Campaign(web(), two.clone()));
-    assert_eq!(claim_actions(&added), [&amend(&one), &propose(token.0, &two)]);
+    assert_eq!(
+        claim_actions(&added),
+        [&amend(&one), &propose(token.0, &two)]
+    );
     fixture.commit(&added);
     let since = fixture.state.holder("web").unwrap().since;
     assert_eq!(
@@ -658,7 +1134,14 @@ fn amendment_closes_removed_addresses_before_proposing_and_keeps_the_rest() {
     );
 
     let removed = fixture.handle(at(30), Event::Campaign(web(), one.clone()));
-    assert_eq!(claim_actions(&removed), [&record(fixture.index, &[]), &amend(&one), &propose(since, &one)]);
+    assert_eq!(
+        claim_actions(&removed),
+        [
+            &record(fixture.index, &[]),
+            &amend(&one),
+            &propose(since, &one)
+        ]
+    );
     // The change is reverted before it is committed. The removed address must stay closed.
     let reverted = fixture.handle(at(31), Event::Campaign(web(), two.clone()));
     assert_eq!(claim_actions(&reverted), Vec::<&Action>::new());
@@ -667,76 +1150,179 @@ fn amendment_closes_removed_addresses_before_proposing_and_keeps_the_rest() {
     let again = fixture.deliver_state(at(35));
     assert_eq!(
         claim_actions(&again),
-        [&record(fixture.index, &[(web(), token)]), &amend(&one), &amend(&one), &propose(since, &two)]
+        [
+            &record(fixture.index, &[(web(), token)]),
+            &amend(&one),
+            &amend(&one),
+            &propose(since, &two)
+        ]
     );
 
     fixture.commit(&again);
     fixture.deliver_state(at(40));
     let unclaims = fixture.handle(at(45), Event::Campaign(web(), other));
-    assert_eq!(claim_actions(&unclaims), [&Action::Unclaim(web(), token)], "no address would stay open");
+    assert_eq!(
+        claim_actions(&unclaims),
+        [&Action::Unclaim(web(), token)],
+        "no address would stay open"
+    );
 }
 
 #[test]
 fn resumed_session_keeps_arming_if_a_release_is_applied_before_its_registration() {
     let (mut fixture, sid, token) = Fixture::holding();
-    let identity = Identity { node: NODE, incarnation: 2, process: 5, gate: GATE };
+    let identity = Identity {
+        node: NODE,
+        incarnation: 2,
+        process: 5,
+        gate: GATE,
+    };
     let grants = BTreeSet::from([(web(), token)]);
-    let record = LeaseRecord { sid, ttl: TTL, promise: TIMING.promise, gate: GATE, grants, applied: fixture.index };
+    let record = LeaseRecord {
+        sid,
+        ttl: TTL,
+        promise: TIMING.promise,
+        gate: GATE,
+        grants,
+        applied: fixture.index,
+    };
     fixture.holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
     fixture.handle(at(100), Event::Unclaimed(web(), token));
-    fixture.append(&Command::Release { group: web(), token, to: None });
+    fixture.append(&Command::Release {
+        group: web(),
+        token,
+        to: None,
+    });
     fixture.deliver_state(at(100));
-    let actions = [2, 3].map(|from| fixture.ack(at(105), sid, from, &voters(1, &[1, 2, 3]))).concat();
+    let actions = [2, 3]
+        .map(|from| fixture.ack(at(105), sid, from, &voters(1, &[1, 2, 3])))
+        .concat();
     assert!(actions.contains(&Action::Arm(at(100) + TTL)), "{actions:?}");
 }
 
 #[test]
 fn resumed_session_ends_if_log_does_not_catch_up() {
     let (mut fixture, sid, token) = Fixture::holding();
-    let identity = Identity { node: NODE, incarnation: 2, process: 5, gate: GATE };
+    let identity = Identity {
+        node: NODE,
+        incarnation: 2,
+        process: 5,
+        gate: GATE,
+    };
     let (grants, applied) = (BTreeSet::from([(web(), token)]), fixture.index + 1);
-    let record = LeaseRecord { sid, ttl: TTL, promise: TIMING.promise, gate: GATE, grants, applied };
+    let record = LeaseRecord {
+        sid,
+        ttl: TTL,
+        promise: TIMING.promise,
+        gate: GATE,
+        grants,
+        applied,
+    };
     fixture.holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
     fixture.deliver_state(at(600));
     for voter in [2, 3] {
         fixture.ack(at(600), sid, voter, &voters(1, &[1, 2, 3]));
     }
     assert_eq!(fixture.holder.status(at(600)).remaining, Some(TTL));
-    assert!(!fixture.handle(at(1099), Event::Tick).contains(&Action::CloseGate));
-    assert!(fixture.handle(at(1100), Event::Tick).contains(&Action::CloseGate));
+    assert!(
+        !fixture
+            .handle(at(1099), Event::Tick)
+            .contains(&Action::CloseGate)
+    );
+    assert!(
+        fixture
+            .handle(at(1100), Event::Tick)
+            .contains(&Action::CloseGate)
+    );
 }
 
 #[test]
 fn resumed_grant_is_not_claimed_from_state_older_than_record() {
     let (fixture, sid, token) = Fixture::holding();
-    let identity = Identity { node: NODE, incarnation: 2, process: 6, gate: GATE };
+    let identity = Identity {
+        node: NODE,
+        incarnation: 2,
+        process: 6,
+        gate: GATE,
+    };
     for (applied, claims) in [(fixture.index, true), (fixture.index + 1, false)] {
         let grants = BTreeSet::from([(web(), token)]);
-        let record = LeaseRecord { sid, ttl: TTL, promise: TIMING.promise, gate: GATE, grants, applied };
+        let record = LeaseRecord {
+            sid,
+            ttl: TTL,
+            promise: TIMING.promise,
+            gate: GATE,
+            grants,
+            applied,
+        };
         let mut holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
         holder.handle(at(100), Event::Campaign(web(), candidate()));
-        holder.handle(at(101), Event::Applied(fixture.index, Arc::new(fixture.state.clone()), voters(1, &[1, 2, 3])));
-        let acks = [2, 3].map(|from| (from, Ack { sid, seq: 1, process: 6, membership: voters(1, &[1, 2, 3]) }));
-        let actions =
-            acks.into_iter().flat_map(|(from, ack)| holder.handle(at(103), Event::AckReceived(NodeId(from), ack)));
-        assert_eq!(actions.filter(|action| matches!(action, Action::Claim(..))).count(), usize::from(claims));
+        holder.handle(
+            at(101),
+            Event::Applied(
+                fixture.index,
+                Arc::new(fixture.state.clone()),
+                voters(1, &[1, 2, 3]),
+            ),
+        );
+        let acks = [2, 3].map(|from| {
+            (
+                from,
+                Ack {
+                    sid,
+                    seq: 1,
+                    process: 6,
+                    membership: voters(1, &[1, 2, 3]),
+                },
+            )
+        });
+        let actions = acks
+            .into_iter()
+            .flat_map(|(from, ack)| holder.handle(at(103), Event::AckReceived(NodeId(from), ack)));
+        assert_eq!(
+            actions
+                .filter(|action| matches!(action, Action::Claim(..)))
+                .count(),
+            usize::from(claims)
+        );
     }
 }
 
 #[test]
 fn unapplied_release_is_relayed_after_the_record_is_written() {
     let (mut fixture, _, token) = Fixture::holding();
-    let relays = |actions: Vec<Action>| actions.iter().any(|action| matches!(action, Action::Relay(..)));
+    let relays = |actions: Vec<Action>| {
+        actions
+            .iter()
+            .any(|action| matches!(action, Action::Relay(..)))
+    };
     fixture.handle(at(10), Event::Resign(web()));
-    assert!(!relays(fixture.handle(at(300), Event::Tick)), "the gate may still be open");
-    assert!(!relays(fixture.handle(at(310), Event::Unclaimed(web(), token))));
+    assert!(
+        !relays(fixture.handle(at(300), Event::Tick)),
+        "the gate may still be open"
+    );
+    assert!(!relays(
+        fixture.handle(at(310), Event::Unclaimed(web(), token))
+    ));
     let actions = fixture.handle(at(560), Event::Tick);
-    let [.., Action::WriteRecord(Some(record)), Action::Relay(_, batch), Action::SendRenew(..)] = actions.as_slice()
+    let [
+        ..,
+        Action::WriteRecord(Some(record)),
+        Action::Relay(_, batch),
+        Action::SendRenew(..),
+    ] = actions.as_slice()
     else {
         panic!("{actions:?}")
     };
     assert!(record.grants.is_empty());
-    assert_eq!(*batch, [RelayedProposal { group: web(), token, change: GrantChange::Release { to: None } }]);
+    assert_eq!(
+        *batch,
+        [RelayedProposal {
+            group: web(),
+            token,
+            change: GrantChange::Release { to: None }
+        }]
+    );
     fixture.commit(&actions);
     assert!(!relays(fixture.deliver_state(at(900))));
 }
@@ -744,17 +1330,32 @@ fn unapplied_release_is_relayed_after_the_record_is_written() {
 #[test]
 fn resumed_session_that_cannot_register_releases_unrecorded_grant() {
     let (mut fixture, sid, token) = Fixture::holding();
-    let identity = Identity { incarnation: 2, ..fixture.holder.identity };
-    fixture.holder = Holder::resume(at(0), identity, TIMING, DAMPING, fixture.holder.empty_record(sid));
+    let identity = Identity {
+        incarnation: 2,
+        ..fixture.holder.identity
+    };
+    fixture.holder = Holder::resume(
+        at(0),
+        identity,
+        TIMING,
+        DAMPING,
+        fixture.holder.empty_record(sid),
+    );
     for millis in [0, 500] {
         fixture.deliver_state(at(millis));
         for voter in [2, 3] {
-            assert!(proposals(&fixture.ack(at(millis), sid, voter, &voters(1, &[1, 2, 3]))).is_empty());
+            assert!(
+                proposals(&fixture.ack(at(millis), sid, voter, &voters(1, &[1, 2, 3]))).is_empty()
+            );
         }
     }
     assert_eq!(
         proposals(&fixture.handle(at(1000), Event::Tick)),
-        [&Command::Release { group: web(), token, to: None }]
+        [&Command::Release {
+            group: web(),
+            token,
+            to: None
+        }]
     );
 }
 
@@ -765,13 +1366,29 @@ fn holder_is_confirmed_only_by_a_renewal_and_a_current_log() {
         let response = SessionReport {
             sid,
             round: STANDBY_ROUND,
-            activity: SessionActivity { idle_time: TTL, renewal_age, acted_index, durably_fenced: false },
+            activity: SessionActivity {
+                idle_time: TTL,
+                renewal_age,
+                acted_index,
+                durably_fenced: false,
+            },
         };
-        fixture.holder.confirm_holder("web", &response).map(|holder| holder.age)
+        fixture
+            .holder
+            .confirm_holder("web", &response)
+            .map(|holder| holder.age)
     };
     assert_eq!(age(Some(TTL / 5), fixture.index), Some(Duration::ZERO));
     assert_eq!(age(Some(TTL), fixture.index), Some(TTL / 2));
-    assert_eq!(age(Some(TTL / 5), fixture.index + 1), None, "the local log is stale");
+    assert_eq!(
+        age(Some(TTL / 5), fixture.index + 1),
+        None,
+        "the local log is stale"
+    );
     assert_eq!(age(Some(TTL / 5), 0), None, "the holder has no quorum");
-    assert_eq!(age(None, fixture.index), None, "the voter has received no renewal");
+    assert_eq!(
+        age(None, fixture.index),
+        None,
+        "the voter has received no renewal"
+    );
 }

@@ -5,7 +5,11 @@ const PEER: NodeId = NodeId(2);
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn membership(index: u64, voters: &[NodeId]) -> Membership {
-    Membership { index, voter_sets: vec![voters.iter().copied().collect()], ..Membership::default() }
+    Membership {
+        index,
+        voter_sets: vec![voters.iter().copied().collect()],
+        ..Membership::default()
+    }
 }
 
 /// A node whose peer has answered under the membership with index 1, and whose agent works.
@@ -26,10 +30,20 @@ fn lose_peer(fencing: &mut PowerFencing, membership: &Membership) -> Option<Agen
 
 #[test]
 fn only_a_node_without_a_vote_powers_off_its_peer() {
-    assert_eq!(lose_peer(&mut ready(), &membership(1, &[PEER])), Some(AgentTask::PowerOff));
-    assert_eq!(lose_peer(&mut ready(), &membership(1, &[LOCAL, PEER])), Some(AgentTask::Query));
+    assert_eq!(
+        lose_peer(&mut ready(), &membership(1, &[PEER])),
+        Some(AgentTask::PowerOff)
+    );
+    assert_eq!(
+        lose_peer(&mut ready(), &membership(1, &[LOCAL, PEER])),
+        Some(AgentTask::Query)
+    );
     assert_eq!(lose_peer(&mut ready(), &membership(1, &[LOCAL])), None);
-    assert_eq!(lose_peer(&mut ready(), &membership(2, &[PEER])), Some(AgentTask::Query), "no answer since the change");
+    assert_eq!(
+        lose_peer(&mut ready(), &membership(2, &[PEER])),
+        Some(AgentTask::Query),
+        "no answer since the change"
+    );
 }
 
 #[test]
@@ -41,7 +55,11 @@ fn useless_takeover_powers_nothing_off() {
     let mut fencing = ready();
     lose_peer(&mut fencing, &membership(1, &[PEER]));
     fencing.on_missed(FAILURE_TIMEOUT, &membership(1, &[PEER]), false);
-    assert_eq!(fencing.agent_task(), Some(AgentTask::Query), "the node has become unable to serve meanwhile");
+    assert_eq!(
+        fencing.agent_task(),
+        Some(AgentTask::Query),
+        "the node has become unable to serve meanwhile"
+    );
 }
 
 #[test]
@@ -50,7 +68,10 @@ fn booted_node_waits_until_its_peer_answers_or_is_off() {
         let mut fencing = PowerFencing::new(LOCAL, ready().record().after_boot());
         assert!(fencing.on_heartbeat());
         for power in [None, Some(Power::On), Some(Power::Off)] {
-            assert_eq!(lose_peer(&mut fencing, &membership(1, &[voter])), Some(AgentTask::Query));
+            assert_eq!(
+                lose_peer(&mut fencing, &membership(1, &[voter])),
+                Some(AgentTask::Query)
+            );
             assert_eq!(fencing.record().stage, Stage::Booted);
             fencing.on_agent_exit(power);
         }
@@ -63,7 +84,10 @@ fn returning_peer_cancels_the_agent_but_not_a_confirmation() {
     let mut fencing = ready();
     lose_peer(&mut fencing, &membership(1, &[PEER]));
     assert!(fencing.on_heartbeat());
-    assert_eq!((fencing.agent_task(), fencing.record().stage), (None, Stage::Cleared));
+    assert_eq!(
+        (fencing.agent_task(), fencing.record().stage),
+        (None, Stage::Cleared)
+    );
     lose_peer(&mut fencing, &membership(1, &[PEER]));
     fencing.on_agent_exit(Some(Power::Off));
     fencing.on_answer(Answer::Active, 1);
@@ -75,10 +99,16 @@ fn returning_peer_cancels_the_agent_but_not_a_confirmation() {
 fn next_process_continues_to_power_off() {
     let mut fencing = ready();
     let mut restarted = PowerFencing::new(LOCAL, fencing.record());
-    assert_eq!(lose_peer(&mut restarted, &membership(1, &[PEER])), Some(AgentTask::Query));
+    assert_eq!(
+        lose_peer(&mut restarted, &membership(1, &[PEER])),
+        Some(AgentTask::Query)
+    );
     lose_peer(&mut fencing, &membership(1, &[PEER]));
     let mut restarted = PowerFencing::new(LOCAL, fencing.record());
-    assert_eq!(lose_peer(&mut restarted, &membership(1, &[PEER])), Some(AgentTask::PowerOff));
+    assert_eq!(
+        lose_peer(&mut restarted, &membership(1, &[PEER])),
+        Some(AgentTask::PowerOff)
+    );
 }
 
 #[test]

@@ -1,7 +1,10 @@
 use super::*;
 
 const TTL: Duration = Duration::from_secs(1);
-const NEXT_EPOCH: ClusterEpoch = ClusterEpoch { counter: 2, first_token: 1000 };
+const NEXT_EPOCH: ClusterEpoch = ClusterEpoch {
+    counter: 2,
+    first_token: 1000,
+};
 const STANDBY: Conditions = Conditions {
     epoch: ClusterEpoch::FIRST,
     next_epoch: NEXT_EPOCH,
@@ -11,8 +14,16 @@ const STANDBY: Conditions = Conditions {
     ttl: TTL,
     promise: TTL,
 };
-const VOTER: Conditions = Conditions { is_sole_voter: true, ..STANDBY };
-const WAITING_PEER: Beacon = Beacon { has_mandate: false, epoch: 1, is_sole_voter: false, has_lower_id: true };
+const VOTER: Conditions = Conditions {
+    is_sole_voter: true,
+    ..STANDBY
+};
+const WAITING_PEER: Beacon = Beacon {
+    has_mandate: false,
+    epoch: 1,
+    is_sole_voter: false,
+    has_lower_id: true,
+};
 /// More rounds than a wait takes, or than a mandate lasts.
 const LONG: u32 = 20;
 
@@ -41,7 +52,9 @@ impl Director {
     }
 
     fn may_promise(&self) -> bool {
-        self.machine.promises_until().is_some_and(|end| !self.now.reached(end))
+        self.machine
+            .promises_until()
+            .is_some_and(|end| !self.now.reached(end))
     }
 }
 
@@ -52,7 +65,10 @@ fn answer(machine: &mut TieBreaker, now: LeaseInstant) {
 #[test]
 fn dead_tie_breaker_changes_nothing_while_the_peer_answers() {
     let mut voter = Director::connected(VOTER);
-    assert_eq!(voter.run(LONG * 2, |machine, now| machine.on_pong(now, now)), Stage::Connected);
+    assert_eq!(
+        voter.run(LONG * 2, |machine, now| machine.on_pong(now, now)),
+        Stage::Connected
+    );
     assert!(voter.may_promise());
     assert!(!voter.machine.status(voter.now).is_answering);
     assert_eq!(voter.machine.stored_mandate(), None);
@@ -69,7 +85,10 @@ fn lapsed_voter_must_wait_and_begin_an_epoch() {
     assert_eq!(voter.run(LONG / 2, answer), Stage::TakingOver(NEXT_EPOCH));
     assert!(!voter.may_promise());
 
-    voter.machine.set_conditions(Conditions { epoch: NEXT_EPOCH, ..VOTER });
+    voter.machine.set_conditions(Conditions {
+        epoch: NEXT_EPOCH,
+        ..VOTER
+    });
     assert!(voter.may_promise());
 }
 
@@ -98,11 +117,21 @@ fn sign_of_the_peer_or_gap_in_the_answers_restarts_the_wait() {
 
 #[test]
 fn director_that_cannot_serve_leaves_the_vips_to_its_peer() {
-    let mut standby = Director::connected(Conditions { can_serve: false, ..STANDBY });
+    let mut standby = Director::connected(Conditions {
+        can_serve: false,
+        ..STANDBY
+    });
     assert_eq!(standby.run(LONG * 2, answer), Stage::Waiting);
 
-    let mut voter = Director::connected(Conditions { can_serve: false, ..VOTER });
-    assert_eq!(voter.run(LONG, answer), Stage::Alone, "nobody else wants them");
+    let mut voter = Director::connected(Conditions {
+        can_serve: false,
+        ..VOTER
+    });
+    assert_eq!(
+        voter.run(LONG, answer),
+        Stage::Alone,
+        "nobody else wants them"
+    );
     voter.machine.on_beacon(voter.now, WAITING_PEER);
     assert_eq!(voter.run(LONG, answer), Stage::Waiting);
 }
@@ -120,14 +149,24 @@ fn ping_is_not_answered_until_an_unfinished_takeover_has_lapsed() {
             answered_at.get_or_insert(now);
         }
     });
-    assert!(answered_at.unwrap().reached(stored.confirmed_at + MANDATE_DURATION + TTL));
+    assert!(
+        answered_at
+            .unwrap()
+            .reached(stored.confirmed_at + MANDATE_DURATION + TTL)
+    );
 }
 
 #[test]
 fn beacon_of_another_cluster_or_an_ordinary_request_is_ignored() {
     let cluster = ClusterId(0);
-    assert_eq!(Beacon::decode(WAITING_PEER.encode(cluster), cluster), Some(WAITING_PEER));
-    assert_eq!(Beacon::decode(WAITING_PEER.encode(ClusterId(1)), cluster), None);
+    assert_eq!(
+        Beacon::decode(WAITING_PEER.encode(cluster), cluster),
+        Some(WAITING_PEER)
+    );
+    assert_eq!(
+        Beacon::decode(WAITING_PEER.encode(ClusterId(1)), cluster),
+        None
+    );
     assert_eq!(Beacon::decode([0; 6], cluster), None);
     assert_eq!(Beacon::decode([0xff; 6], ClusterId(u128::MAX)), None);
 }

@@ -16,7 +16,15 @@ fn at(millis: u64) -> LeaseInstant {
 
 fn voters(index: u64, ids: &[u64]) -> Membership {
     let voter_sets = vec![ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>()];
-    Membership { leadership: Leadership { term: 1, node: NODE }, index, voter_sets, learners: BTreeSet::new() }
+    Membership {
+        leadership: Leadership {
+            term: 1,
+            node: NODE,
+        },
+        index,
+        voter_sets,
+        learners: BTreeSet::new(),
+    }
 }
 
 fn open(closed_gate: Option<GateId>, attempt: u64) -> Command {
@@ -35,9 +43,16 @@ fn open(closed_gate: Option<GateId>, attempt: u64) -> Command {
 
 /// A cluster with one registered director, which has opened session [`SID`].
 fn state() -> State {
-    let leadership = Leadership { term: 1, node: NODE };
+    let leadership = Leadership {
+        term: 1,
+        node: NODE,
+    };
     let commands = Vec::from_iter(first_member().into_iter().chain([open(None, 1)]));
-    State::default().replayed((1..).zip(&commands).map(|(index, command)| (index, leadership, command)))
+    State::default().replayed(
+        (1..)
+            .zip(&commands)
+            .map(|(index, command)| (index, leadership, command)),
+    )
 }
 
 fn voter(state: &State) -> Voter {
@@ -48,9 +63,18 @@ fn voter(state: &State) -> Voter {
 }
 
 fn renew(voter: &mut Voter, now: LeaseInstant) -> Option<Ack> {
-    let message = Message::Renew(Renew { sid: SID, seq: 9, process: 5, acted_index: 3 });
+    let message = Message::Renew(Renew {
+        sid: SID,
+        seq: 9,
+        process: 5,
+        acted_index: 3,
+    });
     let Action::Reply(reply) = voter.handle(now, Event::Received(NODE, &message)).pop()?;
-    if let Message::Ack(ack) = reply { Some(ack) } else { None }
+    if let Message::Ack(ack) = reply {
+        Some(ack)
+    } else {
+        None
+    }
 }
 
 #[test]
@@ -61,9 +85,16 @@ fn voter_that_lost_its_log_ignores_earlier_memberships() {
     assert_eq!(voter.activity(at(2), SID), None);
 
     voter.handle(at(3), Event::Applied(7, &state(), &voters(7, &[1, 2, 3])));
-    assert_eq!(renew(&mut voter, at(4)), None, "it is still replaying the log");
+    assert_eq!(
+        renew(&mut voter, at(4)),
+        None,
+        "it is still replaying the log"
+    );
     voter.handle(at(5), Event::Applied(9, &state(), &voters(9, &[1, 2, 3])));
-    assert_eq!(voter.activity(at(6), SID).unwrap().idle_time, Duration::from_millis(1));
+    assert_eq!(
+        voter.activity(at(6), SID).unwrap().idle_time,
+        Duration::from_millis(1)
+    );
     assert!(renew(&mut voter, at(6)).is_some());
 }
 
@@ -71,9 +102,14 @@ fn voter_that_lost_its_log_ignores_earlier_memberships() {
 fn voter_of_a_pair_with_a_tie_breaker_promises_only_under_its_mandate() {
     let mut state = state();
     state.tie_breaker = Some([10, 0, 0, 1].into());
-    assert!(renew(&mut voter(&state), at(1)).is_some(), "a single node needs no mandate");
+    assert!(
+        renew(&mut voter(&state), at(1)).is_some(),
+        "a single node needs no mandate"
+    );
 
-    state.members.insert(NodeId(2), state.members[&NODE].clone());
+    state
+        .members
+        .insert(NodeId(2), state.members[&NODE].clone());
     let mut voter = voter(&state);
     assert_eq!(renew(&mut voter, at(1)), None);
 
@@ -89,22 +125,37 @@ fn ack_echoes_renewal_and_carries_effective_membership() {
     assert_eq!((ack.sid, ack.seq, ack.process), (SID, 9, 5));
     assert_eq!(ack.membership, voters(1, &[1, 2, 3]));
     voter.handle(at(6), Event::MembershipAppended(voters(4, &[1, 4, 5])));
-    assert_eq!(renew(&mut voter, at(7)).unwrap().membership.index, 4, "effective once appended");
+    assert_eq!(
+        renew(&mut voter, at(7)).unwrap().membership.index,
+        4,
+        "effective once appended"
+    );
     voter.handle(at(8), Event::MembershipAppended(voters(5, &[2, 4, 5])));
     assert_eq!(renew(&mut voter, at(9)), None, "only voters ack");
     voter.handle(at(10), Event::Truncated(4));
     assert_eq!(renew(&mut voter, at(11)).unwrap().membership.index, 1);
     voter.handle(at(12), Event::MembershipAppended(voters(4, &[1, 4, 5])));
     voter.handle(at(13), Event::Applied(9, &state(), &voters(1, &[1, 2, 3])));
-    assert_eq!(renew(&mut voter, at(14)).unwrap().membership.index, 1, "a snapshot replaced the entry");
+    assert_eq!(
+        renew(&mut voter, at(14)).unwrap().membership.index,
+        1,
+        "a snapshot replaced the entry"
+    );
 }
 
 #[test]
 fn appended_session_end_stops_acks_until_truncated() {
     let endings = [
         Command::Fence { sid: SID },
-        Command::Expire { sid: SID, measured_by: Leadership::default(), grants: Vec::new() },
-        Command::CloseSession { sid: SID, grants: Vec::new() },
+        Command::Expire {
+            sid: SID,
+            measured_by: Leadership::default(),
+            grants: Vec::new(),
+        },
+        Command::CloseSession {
+            sid: SID,
+            grants: Vec::new(),
+        },
         open(Some(GATE), 2),
     ];
     for ending in endings {
@@ -113,17 +164,30 @@ fn appended_session_end_stops_acks_until_truncated() {
         voter.handle(at(2), Event::Appended(4, &ending));
         assert_eq!(renew(&mut voter, at(3)), None, "{ending:?}");
         voter.handle(at(4), Event::Truncated(4));
-        assert!(renew(&mut voter, at(5)).is_some(), "{ending:?} was truncated");
+        assert!(
+            renew(&mut voter, at(5)).is_some(),
+            "{ending:?} was truncated"
+        );
     }
     let mut voter = voter(&state());
     voter.handle(at(2), Event::Appended(4, &open(Some(GateId(8)), 2)));
-    assert!(renew(&mut voter, at(3)).is_some(), "a session with another gate is not superseded");
+    assert!(
+        renew(&mut voter, at(3)).is_some(),
+        "a session with another gate is not superseded"
+    );
 }
 
 #[test]
 fn fence_in_snapshot_stops_acks() {
     let mut fenced = state();
-    fenced.apply(4, Leadership { term: 1, node: NODE }, &Command::Fence { sid: SID });
+    fenced.apply(
+        4,
+        Leadership {
+            term: 1,
+            node: NODE,
+        },
+        &Command::Fence { sid: SID },
+    );
     let mut voter = Voter::new(NODE, at(0));
     voter.handle(at(0), Event::Applied(4, &fenced, &voters(1, &[1])));
     assert_eq!(renew(&mut voter, at(1)), None);
@@ -135,9 +199,19 @@ fn fence_is_durable_only_after_flush() {
     let mut voter = voter(&fenced);
     let fence = Command::Fence { sid: SID };
     voter.handle(at(1), Event::Appended(4, &fence));
-    fenced.apply(4, Leadership { term: 1, node: NODE }, &fence);
+    fenced.apply(
+        4,
+        Leadership {
+            term: 1,
+            node: NODE,
+        },
+        &fence,
+    );
     voter.handle(at(2), Event::Applied(4, &fenced, &voters(1, &[1, 2, 3])));
-    assert!(!voter.activity(at(3), SID).unwrap().durably_fenced, "applied but not flushed");
+    assert!(
+        !voter.activity(at(3), SID).unwrap().durably_fenced,
+        "applied but not flushed"
+    );
     voter.handle(at(4), Event::Flushed(4));
     assert!(voter.activity(at(5), SID).unwrap().durably_fenced);
 }
@@ -149,15 +223,30 @@ fn idle_time_restarts_on_promotion_session_open_and_ack() {
     new_voter.handle(at(100), Event::Applied(3, &state, &voters(1, &[2, 3, 4])));
     assert_eq!(new_voter.activity(at(200), SID), None, "not a voter yet");
     new_voter.handle(at(500), Event::Applied(4, &state, &voters(4, &[1, 2, 3])));
-    let idle_millis = |voter: &Voter, now| voter.activity(at(now), SID).map(|activity| activity.idle_time.as_millis());
-    assert_eq!(idle_millis(&new_voter, 600), Some(100), "promoted at 500 ms");
+    let idle_millis = |voter: &Voter, now| {
+        voter
+            .activity(at(now), SID)
+            .map(|activity| activity.idle_time.as_millis())
+    };
+    assert_eq!(
+        idle_millis(&new_voter, 600),
+        Some(100),
+        "promoted at 500 ms"
+    );
     assert!(renew(&mut new_voter, at(700)).is_some());
     assert_eq!(idle_millis(&new_voter, 750), Some(50));
     new_voter.handle(at(800), Event::Applied(5, &state, &voters(4, &[1, 2, 3])));
-    assert_eq!(idle_millis(&new_voter, 850), Some(150), "other entries do not restart it");
+    assert_eq!(
+        idle_millis(&new_voter, 850),
+        Some(150),
+        "other entries do not restart it"
+    );
 
     let mut old_voter = Voter::new(NODE, at(0));
-    old_voter.handle(at(0), Event::Applied(2, &State::default(), &voters(1, &[1])));
+    old_voter.handle(
+        at(0),
+        Event::Applied(2, &State::default(), &voters(1, &[1])),
+    );
     old_voter.handle(at(5000), Event::Applied(3, &state, &voters(1, &[1])));
     assert_eq!(idle_millis(&old_voter, 5010), Some(10), "opened at 5000 ms");
 }
@@ -165,6 +254,15 @@ fn idle_time_restarts_on_promotion_session_open_and_ack() {
 #[test]
 fn renewal_from_another_node_is_ignored() {
     let mut voter = voter(&state());
-    let message = Message::Renew(Renew { sid: SID, seq: 1, process: 1, acted_index: 0 });
-    assert!(voter.handle(at(1), Event::Received(NodeId(2), &message)).is_empty());
+    let message = Message::Renew(Renew {
+        sid: SID,
+        seq: 1,
+        process: 1,
+        acted_index: 0,
+    });
+    assert!(
+        voter
+            .handle(at(1), Event::Received(NodeId(2), &message))
+            .is_empty()
+    );
 }

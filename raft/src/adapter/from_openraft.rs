@@ -10,15 +10,24 @@ use openraft::alias::{EntryOf, LeaderIdOf, LogIdOf, SnapshotMetaOf, VoteOf};
 use std::sync::Arc;
 
 pub(crate) fn leadership(id: &LeaderIdOf<TypeConfig>) -> Leadership {
-    Leadership { term: id.term, node: NodeId(id.node_id) }
+    Leadership {
+        term: id.term,
+        node: NodeId(id.node_id),
+    }
 }
 
 pub(crate) fn log_id(id: &LogIdOf<TypeConfig>) -> LogId {
-    LogId { leadership: leadership(id.committed_leader_id()), index: id.index }
+    LogId {
+        leadership: leadership(id.committed_leader_id()),
+        index: id.index,
+    }
 }
 
 pub(crate) fn vote(vote: &VoteOf<TypeConfig>) -> Vote {
-    Vote { leadership: leadership(&vote.leader_id), committed: vote.committed }
+    Vote {
+        leadership: leadership(&vote.leader_id),
+        committed: vote.committed,
+    }
 }
 
 pub(crate) fn entry(entry: EntryOf<TypeConfig>) -> LogEntry {
@@ -26,15 +35,25 @@ pub(crate) fn entry(entry: EntryOf<TypeConfig>) -> LogEntry {
     let payload = match entry.payload {
         openraft::EntryPayload::Blank => EntryPayload::Blank,
         openraft::EntryPayload::Normal(proposal) => EntryPayload::Command(proposal.0),
-        openraft::EntryPayload::Membership(members) => EntryPayload::Membership(membership(Some(id), &members)),
+        openraft::EntryPayload::Membership(members) => {
+            EntryPayload::Membership(membership(Some(id), &members))
+        }
     };
-    LogEntry { index: id.index, leadership: id.leadership, payload }
+    LogEntry {
+        index: id.index,
+        leadership: id.leadership,
+        payload,
+    }
 }
 
 pub(crate) fn snapshot(meta: &SnapshotMetaOf<TypeConfig>, state: Arc<State>) -> Snapshot {
     let stored = &meta.last_membership;
     let membership = membership(stored.log_id().as_ref().map(log_id), stored.membership());
-    Snapshot { last: meta.last_log_id.as_ref().map(log_id), membership, state }
+    Snapshot {
+        last: meta.last_log_id.as_ref().map(log_id),
+        membership,
+        state,
+    }
 }
 
 /// `id` is `None` for the empty membership of a new node.
@@ -43,7 +62,11 @@ fn membership(id: Option<LogId>, members: &openraft::Membership<u64, EmptyNode>)
     Membership {
         leadership,
         index,
-        voter_sets: members.get_joint_config().iter().map(|set| set.iter().copied().map(NodeId).collect()).collect(),
+        voter_sets: members
+            .get_joint_config()
+            .iter()
+            .map(|set| set.iter().copied().map(NodeId).collect())
+            .collect(),
         learners: members.learner_ids().map(NodeId).collect(),
     }
 }

@@ -23,7 +23,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: R,
     ) -> io::Result<Vec<EntryOf<TypeConfig>>> {
-        Ok(self.store.entries(range).into_iter().map(to_openraft::entry).collect())
+        Ok(self
+            .store
+            .entries(range)
+            .into_iter()
+            .map(to_openraft::entry)
+            .collect())
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<VoteOf<TypeConfig>>> {
@@ -36,7 +41,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let (purged, last) = self.store.log_bounds();
-        Ok(LogState { last_purged_log_id: purged.map(to_openraft::log_id), last_log_id: last.map(to_openraft::log_id) })
+        Ok(LogState {
+            last_purged_log_id: purged.map(to_openraft::log_id),
+            last_log_id: last.map(to_openraft::log_id),
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
@@ -48,7 +56,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogIdOf<TypeConfig>>) -> io::Result<()> {
-        self.store.save_committed(committed.as_ref().map(from_openraft::log_id));
+        self.store
+            .save_committed(committed.as_ref().map(from_openraft::log_id));
         Ok(())
     }
 
@@ -90,7 +99,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, last: LogIdOf<TypeConfig>) -> io::Result<()> {
         // Nothing depends on this flush, and a leader sends no heartbeats while it waits here.
-        self.store.purge(from_openraft::log_id(&last), Box::new(drop));
+        self.store
+            .purge(from_openraft::log_id(&last), Box::new(drop));
         Ok(())
     }
 }

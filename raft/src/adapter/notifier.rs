@@ -27,7 +27,11 @@ pub(crate) struct LogGeneration(u64);
 
 impl LogNotifier {
     pub(crate) fn new(observer: Arc<dyn LogObserver>) -> Self {
-        Self { observer, views: watch::Sender::new(ClusterView::default()), inner: Mutex::default() }
+        Self {
+            observer,
+            views: watch::Sender::new(ClusterView::default()),
+            inner: Mutex::default(),
+        }
     }
 
     pub(crate) fn views(&self) -> watch::Receiver<ClusterView> {
@@ -51,7 +55,9 @@ impl LogNotifier {
     pub(crate) fn truncated(&self, from: u64) -> LogGeneration {
         let mut inner = self.inner();
         inner.generation += 1;
-        inner.unapplied_memberships.retain(|membership| membership.index < from);
+        inner
+            .unapplied_memberships
+            .retain(|membership| membership.index < from);
         self.observer.truncated(from);
         self.publish_effective(&mut inner);
         LogGeneration(inner.generation)
@@ -80,15 +86,24 @@ impl LogNotifier {
     pub(crate) fn applied(&self, applied: ClusterView) {
         let mut inner = self.inner();
         // This also drops uncommitted memberships that a snapshot has replaced.
-        inner.unapplied_memberships.retain(|membership| membership.index > applied.applied);
+        inner
+            .unapplied_memberships
+            .retain(|membership| membership.index > applied.applied);
         inner.view = applied;
-        inner.view.effective = inner.unapplied_memberships.last().unwrap_or(&inner.view.membership).clone();
+        inner.view.effective = inner
+            .unapplied_memberships
+            .last()
+            .unwrap_or(&inner.view.membership)
+            .clone();
         self.observer.applied(&inner.view);
         self.views.send_replace(inner.view.clone());
     }
 
     fn publish_effective(&self, inner: &mut Inner) {
-        let effective = inner.unapplied_memberships.last().unwrap_or(&inner.view.membership);
+        let effective = inner
+            .unapplied_memberships
+            .last()
+            .unwrap_or(&inner.view.membership);
         if inner.view.effective != *effective {
             inner.view.effective = effective.clone();
             self.views.send_replace(inner.view.clone());
@@ -120,7 +135,14 @@ mod tests {
     }
 
     fn blank(index: u64) -> LogEntry {
-        LogEntry { index, leadership: Leadership { term: 1, node: NodeId(1) }, payload: EntryPayload::Blank }
+        LogEntry {
+            index,
+            leadership: Leadership {
+                term: 1,
+                node: NodeId(1),
+            },
+            payload: EntryPayload::Blank,
+        }
     }
 
     #[test]
@@ -141,12 +163,22 @@ mod tests {
     fn truncation_reverts_effective_membership() {
         let notifier = LogNotifier::new(Arc::new(FlushRecorder::default()));
         let views = notifier.views();
-        let voters =
-            |index, node| Membership { index, voter_sets: vec![[NodeId(node)].into()], ..Membership::default() };
-        let applied = ClusterView { applied: 1, membership: voters(1, 1), ..ClusterView::default() };
+        let voters = |index, node| Membership {
+            index,
+            voter_sets: vec![[NodeId(node)].into()],
+            ..Membership::default()
+        };
+        let applied = ClusterView {
+            applied: 1,
+            membership: voters(1, 1),
+            ..ClusterView::default()
+        };
         notifier.applied(applied.clone());
         for index in [2, 3] {
-            notifier.appended(&[LogEntry { payload: EntryPayload::Membership(voters(index, index)), ..blank(index) }]);
+            notifier.appended(&[LogEntry {
+                payload: EntryPayload::Membership(voters(index, index)),
+                ..blank(index)
+            }]);
             assert_eq!(views.borrow().effective, voters(index, index));
         }
         notifier.truncated(3);
@@ -154,8 +186,14 @@ mod tests {
         notifier.truncated(2);
         assert_eq!(views.borrow().effective, applied.membership);
         // openraft reports no truncation when a snapshot replaces a shorter log with uncommitted entries.
-        notifier.appended(&[LogEntry { payload: EntryPayload::Membership(voters(2, 2)), ..blank(2) }]);
-        notifier.applied(ClusterView { applied: 9, ..applied.clone() });
+        notifier.appended(&[LogEntry {
+            payload: EntryPayload::Membership(voters(2, 2)),
+            ..blank(2)
+        }]);
+        notifier.applied(ClusterView {
+            applied: 9,
+            ..applied.clone()
+        });
         assert_eq!(views.borrow().effective, applied.membership);
     }
 }

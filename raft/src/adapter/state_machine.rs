@@ -33,15 +33,28 @@ impl StateMachine {
     /// Loads the last snapshot and replays the committed entries after it. Then reports to the observer the unapplied
     /// entries, the flushed index and the state, in that order.
     pub(crate) fn restore(store: Store, notifier: Arc<LogNotifier>) -> Self {
-        let current = store.snapshot().map(|snapshot| snapshot.as_ref().clone()).unwrap_or_default();
-        let mut machine = Self { store, notifier, current };
+        let current = store
+            .snapshot()
+            .map(|snapshot| snapshot.as_ref().clone())
+            .unwrap_or_default();
+        let mut machine = Self {
+            store,
+            notifier,
+            current,
+        };
         if let Some(committed) = machine.store.committed() {
-            for entry in machine.store.entries(machine.next_index()..=committed.index) {
+            for entry in machine
+                .store
+                .entries(machine.next_index()..=committed.index)
+            {
                 machine.apply_one(&entry);
             }
         }
         let unapplied = machine.store.entries(machine.next_index()..);
-        let last = unapplied.last().map(LogEntry::log_id).or(machine.current.last);
+        let last = unapplied
+            .last()
+            .map(LogEntry::log_id)
+            .or(machine.current.last);
         let generation = machine.notifier.appended(&unapplied);
         if let Some(last) = last {
             machine.notifier.flushed(generation, last.index);
@@ -82,8 +95,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = Arc<State>;
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(&mut self) -> io::Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>)> {
-        Ok((self.current.last.map(to_openraft::log_id), to_openraft::stored_membership(&self.current.membership)))
+    async fn applied_state(
+        &mut self,
+    ) -> io::Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>)> {
+        Ok((
+            self.current.last.map(to_openraft::log_id),
+            to_openraft::stored_membership(&self.current.membership),
+        ))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
@@ -104,10 +122,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { store: self.store.clone(), snapshot: self.current.clone() }
+        SnapshotBuilder {
+            store: self.store.clone(),
+            snapshot: self.current.clone(),
+        }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<TypeConfig>, state: Arc<State>) -> io::Result<()> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMetaOf<TypeConfig>,
+        state: Arc<State>,
+    ) -> io::Result<()> {
         let snapshot = from_openraft::snapshot(meta, state);
         wait_for_flush(|done| self.store.save_snapshot(Arc::new(snapshot.clone()), done)).await?;
         self.current = snapshot;
@@ -119,7 +144,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<TypeConfig, Arc<State>>>> {
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> io::Result<Option<SnapshotOf<TypeConfig, Arc<State>>>> {
         Ok(self.store.snapshot().as_deref().map(to_openraft::snapshot))
     }
 }
@@ -128,7 +155,11 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = Arc<State>;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, Arc<State>>> {
-        wait_for_flush(|done| self.store.save_snapshot(Arc::new(self.snapshot.clone()), done)).await?;
+        wait_for_flush(|done| {
+            self.store
+                .save_snapshot(Arc::new(self.snapshot.clone()), done)
+        })
+        .await?;
         Ok(to_openraft::snapshot(&self.snapshot))
     }
 }

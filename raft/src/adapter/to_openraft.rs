@@ -6,11 +6,16 @@ use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
 use crate::membership::Membership;
 use crate::state::State;
 use openraft::EmptyNode;
-use openraft::alias::{EntryOf, LeaderIdOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
+use openraft::alias::{
+    EntryOf, LeaderIdOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
+};
 use std::sync::Arc;
 
 pub(crate) fn leader_id(leadership: Leadership) -> LeaderIdOf<TypeConfig> {
-    LeaderIdOf::<TypeConfig> { term: leadership.term, node_id: leadership.node.0 }
+    LeaderIdOf::<TypeConfig> {
+        term: leadership.term,
+        node_id: leadership.node.0,
+    }
 }
 
 pub(crate) fn log_id(id: LogId) -> LogIdOf<TypeConfig> {
@@ -18,7 +23,10 @@ pub(crate) fn log_id(id: LogId) -> LogIdOf<TypeConfig> {
 }
 
 pub(crate) fn vote(vote: Vote) -> VoteOf<TypeConfig> {
-    VoteOf::<TypeConfig> { leader_id: leader_id(vote.leadership), committed: vote.committed }
+    VoteOf::<TypeConfig> {
+        leader_id: leader_id(vote.leadership),
+        committed: vote.committed,
+    }
 }
 
 pub(crate) fn entry(entry: LogEntry) -> EntryOf<TypeConfig> {
@@ -26,20 +34,33 @@ pub(crate) fn entry(entry: LogEntry) -> EntryOf<TypeConfig> {
     let payload = match entry.payload {
         EntryPayload::Blank => openraft::EntryPayload::Blank,
         EntryPayload::Command(command) => openraft::EntryPayload::Normal(Proposal(command)),
-        EntryPayload::Membership(members) => openraft::EntryPayload::Membership(membership(&members)),
+        EntryPayload::Membership(members) => {
+            openraft::EntryPayload::Membership(membership(&members))
+        }
     };
     EntryOf::<TypeConfig> { log_id, payload }
 }
 
 pub(crate) fn snapshot(snapshot: &Snapshot) -> SnapshotOf<TypeConfig, Arc<State>> {
     let last_membership = stored_membership(&snapshot.membership);
-    let meta = SnapshotMetaOf::<TypeConfig> { last_log_id: snapshot.last.map(log_id), last_membership };
-    SnapshotOf::<TypeConfig, _> { meta, snapshot: snapshot.state.clone() }
+    let meta = SnapshotMetaOf::<TypeConfig> {
+        last_log_id: snapshot.last.map(log_id),
+        last_membership,
+    };
+    SnapshotOf::<TypeConfig, _> {
+        meta,
+        snapshot: snapshot.state.clone(),
+    }
 }
 
 /// Returns `None` for the empty membership of a new node.
 pub(crate) fn membership_log_id(members: &Membership) -> Option<LogIdOf<TypeConfig>> {
-    (*members != Membership::default()).then(|| log_id(LogId { leadership: members.leadership, index: members.index }))
+    (*members != Membership::default()).then(|| {
+        log_id(LogId {
+            leadership: members.leadership,
+            index: members.index,
+        })
+    })
 }
 
 pub(crate) fn stored_membership(members: &Membership) -> StoredMembershipOf<TypeConfig> {
@@ -47,6 +68,10 @@ pub(crate) fn stored_membership(members: &Membership) -> StoredMembershipOf<Type
 }
 
 fn membership(members: &Membership) -> openraft::Membership<u64, EmptyNode> {
-    let voter_sets = members.voter_sets.iter().map(|set| set.iter().map(|node| node.0).collect()).collect();
+    let voter_sets = members
+        .voter_sets
+        .iter()
+        .map(|set| set.iter().map(|node| node.0).collect())
+        .collect();
     openraft::Membership::new_with_defaults(voter_sets, members.learners.iter().map(|node| node.0))
 }

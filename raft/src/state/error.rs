@@ -26,7 +26,11 @@ pub enum CommandError {
     #[error(
         "incarnation {incarnation} of {name} is not newer than the registered {registered}: its disk is an old copy"
     )]
-    StaleIncarnation { name: String, incarnation: u64, registered: u64 },
+    StaleIncarnation {
+        name: String,
+        incarnation: u64,
+        registered: u64,
+    },
     #[error("the cluster's tokens are already higher")]
     StaleEpoch,
     #[error("{0} has restarted or opened a newer session")]
@@ -71,9 +75,13 @@ pub enum CommandError {
     DefinitionMismatch(String, GroupName),
     #[error("{0} still has a lease: stop hamesh on that node, or wait for the lease to expire")]
     SessionOpen(String),
-    #[error("revision {0} is still pending; wait, or run `hamesh config confirm` or `hamesh config rollback`")]
+    #[error(
+        "revision {0} is still pending; wait, or run `hamesh config confirm` or `hamesh config rollback`"
+    )]
     RevisionPending(u64),
-    #[error("revision {0} was created in the meantime; review the differences and apply the file again")]
+    #[error(
+        "revision {0} was created in the meantime; review the differences and apply the file again"
+    )]
     RevisionConflict(u64),
     #[error("revision {0} is not pending; see `hamesh config history`")]
     RevisionNotPending(u64),

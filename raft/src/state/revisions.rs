@@ -43,7 +43,11 @@ pub enum RevisionStatus {
 impl Revision {
     /// Returns the trial if the revision is pending.
     pub fn trial(&self) -> Option<&Trial> {
-        if let RevisionStatus::Pending(trial) = &self.status { Some(trial) } else { None }
+        if let RevisionStatus::Pending(trial) = &self.status {
+            Some(trial)
+        } else {
+            None
+        }
     }
 }
 
@@ -65,21 +69,29 @@ impl Revisions {
 
     /// The revision that is on trial.
     pub fn pending(&self) -> Option<(&Revision, &Trial)> {
-        self.0.last().and_then(|revision| Some((revision, revision.trial()?)))
+        self.0
+            .last()
+            .and_then(|revision| Some((revision, revision.trial()?)))
     }
 
     /// The revision that all nodes are to install: the pending one, or else the last confirmed one.
     pub fn current(&self) -> Option<&Revision> {
-        self.pending().map(|(revision, _)| revision).or_else(|| self.last_confirmed())
+        self.pending()
+            .map(|(revision, _)| revision)
+            .or_else(|| self.last_confirmed())
     }
 
     fn last_confirmed(&self) -> Option<&Revision> {
-        self.iter().rfind(|revision| revision.status == RevisionStatus::Confirmed)
+        self.iter()
+            .rfind(|revision| revision.status == RevisionStatus::Confirmed)
     }
 
     pub(super) fn start_trial(&mut self, new: &NewRevision) -> Result<(), CommandError> {
         // This is a retry after a lost response.
-        if self.iter().any(|revision| (revision.digest, revision.time) == (new.digest, new.time)) {
+        if self
+            .iter()
+            .any(|revision| (revision.digest, revision.time) == (new.digest, new.time))
+        {
             return Ok(());
         }
         if let Some((pending, _)) = self.pending() {
@@ -89,19 +101,41 @@ impl Revisions {
             return Err(CommandError::RevisionConflict(self.last_number()));
         }
         let local = new.local.map(|digest| (digest, RevisionStatus::Local));
-        for (digest, status) in local.into_iter().chain([(new.digest, RevisionStatus::Pending(new.trial.clone()))]) {
+        for (digest, status) in local
+            .into_iter()
+            .chain([(new.digest, RevisionStatus::Pending(new.trial.clone()))])
+        {
             let (number, author) = (self.last_number() + 1, new.author.clone());
-            Arc::make_mut(&mut self.0).push(Revision { number, digest, author, time: new.time, status });
+            Arc::make_mut(&mut self.0).push(Revision {
+                number,
+                digest,
+                author,
+                time: new.time,
+                status,
+            });
         }
-        let (last, confirmed) = (self.last_number(), self.last_confirmed().map(|revision| revision.number));
+        let (last, confirmed) = (
+            self.last_number(),
+            self.last_confirmed().map(|revision| revision.number),
+        );
         let is_recent = |number| last - number < MAX_REVISIONS as u64;
-        Arc::make_mut(&mut self.0).retain(|revision| is_recent(revision.number) || Some(revision.number) == confirmed);
+        Arc::make_mut(&mut self.0)
+            .retain(|revision| is_recent(revision.number) || Some(revision.number) == confirmed);
         Ok(())
     }
 
-    pub(super) fn end_trial(&mut self, number: u64, failure: Option<&str>) -> Result<(), CommandError> {
-        let status = failure.map_or(RevisionStatus::Confirmed, |reason| RevisionStatus::RolledBack(reason.to_owned()));
-        match Arc::make_mut(&mut self.0).iter_mut().find(|revision| revision.number == number) {
+    pub(super) fn end_trial(
+        &mut self,
+        number: u64,
+        failure: Option<&str>,
+    ) -> Result<(), CommandError> {
+        let status = failure.map_or(RevisionStatus::Confirmed, |reason| {
+            RevisionStatus::RolledBack(reason.to_owned())
+        });
+        match Arc::make_mut(&mut self.0)
+            .iter_mut()
+            .find(|revision| revision.number == number)
+        {
             Some(revision) if revision.trial().is_some() || revision.status == status => {
                 revision.status = status;
                 Ok(())
@@ -117,7 +151,14 @@ mod tests {
 
     fn proposal(previous: u64, text: u8) -> NewRevision {
         let (digest, time) = (ConfigDigest([text; 32]), WallTime::from_secs(previous));
-        NewRevision { previous, local: None, digest, author: "root@lb1".into(), time, trial: Trial::default() }
+        NewRevision {
+            previous,
+            local: None,
+            digest,
+            author: "root@lb1".into(),
+            time,
+            trial: Trial::default(),
+        }
     }
 
     fn current(revisions: &Revisions) -> Option<u64> {
@@ -129,21 +170,38 @@ mod tests {
         let mut revisions = Revisions::default();
         assert_eq!(revisions.start_trial(&proposal(0, 1)), Ok(()));
         assert_eq!(revisions.start_trial(&proposal(0, 1)), Ok(()));
-        assert_eq!(revisions.start_trial(&proposal(1, 2)), Err(CommandError::RevisionPending(1)));
+        assert_eq!(
+            revisions.start_trial(&proposal(1, 2)),
+            Err(CommandError::RevisionPending(1))
+        );
         assert_eq!(revisions.end_trial(1, None), Ok(()));
-        assert_eq!(revisions.start_trial(&proposal(0, 2)), Err(CommandError::RevisionConflict(1)));
+        assert_eq!(
+            revisions.start_trial(&proposal(0, 2)),
+            Err(CommandError::RevisionConflict(1))
+        );
         assert_eq!(revisions.last_number(), 1);
     }
 
     #[test]
     fn ended_trial_is_final_and_local_file_is_never_current() {
         let mut revisions = Revisions::default();
-        revisions.start_trial(&NewRevision { local: Some(ConfigDigest([9; 32])), ..proposal(0, 1) }).unwrap();
+        revisions
+            .start_trial(&NewRevision {
+                local: Some(ConfigDigest([9; 32])),
+                ..proposal(0, 1)
+            })
+            .unwrap();
         assert_eq!(current(&revisions), Some(2));
         assert_eq!(revisions.end_trial(2, Some("no holder")), Ok(()));
         assert_eq!(revisions.end_trial(2, Some("no holder")), Ok(()));
-        assert_eq!(revisions.end_trial(2, None), Err(CommandError::RevisionNotPending(2)));
-        assert_eq!(revisions.end_trial(1, None), Err(CommandError::RevisionNotPending(1)));
+        assert_eq!(
+            revisions.end_trial(2, None),
+            Err(CommandError::RevisionNotPending(2))
+        );
+        assert_eq!(
+            revisions.end_trial(1, None),
+            Err(CommandError::RevisionNotPending(1))
+        );
         assert_eq!(current(&revisions), None);
     }
 
@@ -152,8 +210,13 @@ mod tests {
         let mut revisions = Revisions::default();
         for previous in 0..100 {
             revisions.start_trial(&proposal(previous, 1)).unwrap();
-            revisions.end_trial(previous + 1, (previous > 0).then_some("no holder")).unwrap();
+            revisions
+                .end_trial(previous + 1, (previous > 0).then_some("no holder"))
+                .unwrap();
         }
-        assert_eq!((current(&revisions), revisions.iter().count()), (Some(1), MAX_REVISIONS + 1));
+        assert_eq!(
+            (current(&revisions), revisions.iter().count()),
+            (Some(1), MAX_REVISIONS + 1)
+        );
     }
 }

@@ -3,7 +3,10 @@ use crate::address::MeshAddress;
 use crate::command::{ConfigDigest, Family, NewRevision, Trial};
 use std::net::Ipv4Addr;
 
-const LEADERSHIP: Leadership = Leadership { term: 1, node: NodeId(1) };
+const LEADERSHIP: Leadership = Leadership {
+    term: 1,
+    node: NodeId(1),
+};
 const TTL: Duration = Duration::from_secs(1);
 
 /// A state that starts with two registered directors, and the index of its last entry.
@@ -14,7 +17,10 @@ struct Log {
 
 impl Log {
     fn new() -> Self {
-        let mut log = Self { state: State::default(), index: 0 };
+        let mut log = Self {
+            state: State::default(),
+            index: 0,
+        };
         let member = |name: &str| NewMember {
             name: name.to_owned(),
             role: Role::Director,
@@ -30,8 +36,18 @@ impl Log {
             first_member: member("lb1"),
         });
         let (id, role, expires_at) = (InvitationId(1), Role::Director, Duration::from_secs(9));
-        log.apply(&Command::Invite { id, secret_hash: [0; 32], role, expires_at, count: 1 });
-        let joined = log.apply(&Command::Join { invitation: id, member: member("lb2"), at: Duration::ZERO });
+        log.apply(&Command::Invite {
+            id,
+            secret_hash: [0; 32],
+            role,
+            expires_at,
+            count: 1,
+        });
+        let joined = log.apply(&Command::Join {
+            invitation: id,
+            member: member("lb2"),
+            at: Duration::ZERO,
+        });
         assert_eq!(joined, Outcome::Joined(NodeId(2)));
         log.register(1, 1);
         log.register(2, 1);
@@ -45,10 +61,21 @@ impl Log {
 
     fn register(&mut self, node: u64, incarnation: u64) -> Outcome {
         let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
-        self.apply(&Command::Register { node: NodeId(node), incarnation, rack: String::new(), address })
+        self.apply(&Command::Register {
+            node: NodeId(node),
+            incarnation,
+            rack: String::new(),
+            address,
+        })
     }
 
-    fn open(&mut self, node: u64, incarnation: u64, attempt: u64, closed_gate: bool) -> Option<SessionId> {
+    fn open(
+        &mut self,
+        node: u64,
+        incarnation: u64,
+        attempt: u64,
+        closed_gate: bool,
+    ) -> Option<SessionId> {
         let gate = GateId(u128::from(node));
         let (ttl, promise, closed_gate) = (TTL, TTL + TTL, closed_gate.then_some(gate));
         match self.apply(&Command::OpenSession {
@@ -62,13 +89,19 @@ impl Log {
             closed_gate,
         }) {
             Outcome::Opened(sid) => Some(sid),
-            Outcome::Done | Outcome::Joined(_) | Outcome::Rejoining(..) | Outcome::Refused(_) => None,
+            Outcome::Done | Outcome::Joined(_) | Outcome::Rejoining(..) | Outcome::Refused(_) => {
+                None
+            }
         }
     }
 
     fn declare(&mut self, sid: SessionId, group: &str, address: u8) -> Outcome {
         let addresses = vec![Ipv4Addr::new(203, 0, 113, address).into()];
-        let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses };
+        let definition = GroupDefinition {
+            family: Family::V4,
+            vrid: 1,
+            addresses,
+        };
         self.apply(&Command::DeclareCandidacy {
             sid,
             group: group.to_owned(),
@@ -79,15 +112,23 @@ impl Log {
     }
 
     fn grant(&mut self, group: &str, to: SessionId) -> bool {
-        self.apply(&Command::Grant { grants: vec![(group.to_owned(), to)] }) == Outcome::Done
+        self.apply(&Command::Grant {
+            grants: vec![(group.to_owned(), to)],
+        }) == Outcome::Done
     }
 
     fn holder(&self, group: &str) -> Option<(SessionId, u64)> {
-        self.state.holder(group).map(|holder| (holder.sid, holder.token.0))
+        self.state
+            .holder(group)
+            .map(|holder| (holder.sid, holder.token.0))
     }
 
     fn expire(&mut self, sid: SessionId, measured_by: Leadership, to: SessionId) -> bool {
-        self.apply(&Command::Expire { sid, measured_by, grants: vec![("web".to_owned(), to)] }) == Outcome::Done
+        self.apply(&Command::Expire {
+            sid,
+            measured_by,
+            grants: vec![("web".to_owned(), to)],
+        }) == Outcome::Done
     }
 }
 
@@ -104,7 +145,10 @@ fn delayed_or_duplicate_open_is_refused() {
     assert!(log.state.sessions.contains_key(&second));
     assert_eq!(
         log.register(1, 2),
-        Outcome::Refused("incarnation 2 of lb1 is not newer than the registered 2: its disk is an old copy".to_owned(),)
+        Outcome::Refused(
+            "incarnation 2 of lb1 is not newer than the registered 2: its disk is an old copy"
+                .to_owned(),
+        )
     );
 }
 
@@ -130,7 +174,10 @@ fn named_successor_is_not_replaced() {
         sid
     });
     assert!(log.grant("web", holder));
-    let transfer = |to| Command::PrepareTransfer { sid: holder, successors: vec![("web".to_owned(), to)] };
+    let transfer = |to| Command::PrepareTransfer {
+        sid: holder,
+        successors: vec![("web".to_owned(), to)],
+    };
     assert_eq!(log.apply(&transfer(first)), Outcome::Done);
     assert!(matches!(log.apply(&transfer(second)), Outcome::Refused(_)));
     assert_eq!(log.state.successor("web").unwrap().sid, first);
@@ -139,14 +186,31 @@ fn named_successor_is_not_replaced() {
 #[test]
 fn expire_requires_fence_and_same_leadership() {
     let mut log = Log::new();
-    let (one, two) = (log.open(1, 1, 1, false).unwrap(), log.open(2, 1, 1, false).unwrap());
+    let (one, two) = (
+        log.open(1, 1, 1, false).unwrap(),
+        log.open(2, 1, 1, false).unwrap(),
+    );
     log.declare(one, "web", 1);
     log.declare(two, "web", 1);
     assert!(log.grant("web", one));
     assert!(!log.expire(one, LEADERSHIP, two), "not fenced");
     assert_eq!(log.apply(&Command::Fence { sid: one }), Outcome::Done);
-    assert!(!log.expire(one, Leadership { term: 1, node: NodeId(2) }, two), "two nodes can lead in one term");
-    assert_eq!(log.holder("web").unwrap().0, one, "fencing alone does not end a grant");
+    assert!(
+        !log.expire(
+            one,
+            Leadership {
+                term: 1,
+                node: NodeId(2)
+            },
+            two
+        ),
+        "two nodes can lead in one term"
+    );
+    assert_eq!(
+        log.holder("web").unwrap().0,
+        one,
+        "fencing alone does not end a grant"
+    );
     assert!(log.expire(one, LEADERSHIP, two));
     assert_eq!(log.holder("web"), Some((two, log.index)));
 }
@@ -175,14 +239,23 @@ fn repeated_fence_keeps_first_index() {
 #[test]
 fn held_address_blocks_grant_of_other_group() {
     let mut log = Log::new();
-    let (one, two) = (log.open(1, 1, 1, false).unwrap(), log.open(2, 1, 1, false).unwrap());
+    let (one, two) = (
+        log.open(1, 1, 1, false).unwrap(),
+        log.open(2, 1, 1, false).unwrap(),
+    );
     log.declare(one, "VI_1", 10);
     log.declare(two, "VI_WEB", 10);
     assert!(log.grant("VI_1", one));
     assert!(!log.grant("VI_WEB", two), "the address is already held");
     let reason = log.state.ineligible_reason("VI_WEB", two).unwrap();
-    assert_eq!(reason.to_string(), "203.0.113.10 belongs to vip.VI_1, which is held");
-    log.apply(&Command::CloseSession { sid: one, grants: vec![("VI_1".to_owned(), two)] });
+    assert_eq!(
+        reason.to_string(),
+        "203.0.113.10 belongs to vip.VI_1, which is held"
+    );
+    log.apply(&Command::CloseSession {
+        sid: one,
+        grants: vec![("VI_1".to_owned(), two)],
+    });
     assert_eq!(log.holder("VI_1"), None, "the grantee is not a candidate");
     assert!(log.grant("VI_WEB", two));
 }
@@ -195,43 +268,80 @@ fn batch_skips_invalid_grants() {
         log.declare(sid, group, address);
     }
     let mut grant = |grants: &[(&str, SessionId)]| {
-        let grants = grants.iter().map(|(group, to)| ((*group).to_owned(), *to)).collect();
+        let grants = grants
+            .iter()
+            .map(|(group, to)| ((*group).to_owned(), *to))
+            .collect();
         log.apply(&Command::Grant { grants })
     };
-    assert!(matches!(grant(&[("web", unknown), ("none", sid)]), Outcome::Refused(_)));
-    assert_eq!(grant(&[("web", sid), ("same", sid), ("mail", unknown), ("mail", sid)]), Outcome::Done);
-    let held: Vec<_> = log.state.held_by(sid).map(|(group, _)| group.as_str()).collect();
+    assert!(matches!(
+        grant(&[("web", unknown), ("none", sid)]),
+        Outcome::Refused(_)
+    ));
+    assert_eq!(
+        grant(&[
+            ("web", sid),
+            ("same", sid),
+            ("mail", unknown),
+            ("mail", sid)
+        ]),
+        Outcome::Done
+    );
+    let held: Vec<_> = log
+        .state
+        .held_by(sid)
+        .map(|(group, _)| group.as_str())
+        .collect();
     assert_eq!(held, ["mail", "web"], "an address belongs to one group");
 }
 
 #[test]
 fn release_to_fenced_session_frees_group_and_withdraws_candidacy() {
     let mut log = Log::new();
-    let (one, two) = (log.open(1, 1, 1, false).unwrap(), log.open(2, 1, 1, false).unwrap());
+    let (one, two) = (
+        log.open(1, 1, 1, false).unwrap(),
+        log.open(2, 1, 1, false).unwrap(),
+    );
     log.declare(one, "web", 1);
     log.declare(two, "web", 1);
     assert!(log.grant("web", one));
     let token = log.state.holder("web").unwrap().token;
     log.apply(&Command::Fence { sid: two });
-    let release = Command::Release { group: "web".to_owned(), token, to: Some(two) };
+    let release = Command::Release {
+        group: "web".to_owned(),
+        token,
+        to: Some(two),
+    };
     assert_eq!(log.apply(&release), Outcome::Done);
     assert_eq!(log.holder("web"), None);
-    assert!(matches!(log.apply(&release), Outcome::Refused(_)), "duplicate");
+    assert!(
+        matches!(log.apply(&release), Outcome::Refused(_)),
+        "duplicate"
+    );
     assert!(!log.grant("web", one), "the release withdrew the candidacy");
     log.declare(one, "web", 1);
     assert!(log.grant("web", one));
-    assert!(matches!(log.apply(&release), Outcome::Refused(_)), "the token is outdated");
+    assert!(
+        matches!(log.apply(&release), Outcome::Refused(_)),
+        "the token is outdated"
+    );
     assert_eq!(log.holder("web"), Some((one, log.index - 1)));
 }
 
 fn pin(node: Option<u64>) -> Command {
-    Command::Pin { group: "web".to_owned(), node: node.map(NodeId) }
+    Command::Pin {
+        group: "web".to_owned(),
+        node: node.map(NodeId),
+    }
 }
 
 /// lb1 holds web, lb2 is a candidate.
 fn holder_and_standby() -> (Log, SessionId, SessionId) {
     let mut log = Log::new();
-    let (one, two) = (log.open(1, 1, 1, false).unwrap(), log.open(2, 1, 1, false).unwrap());
+    let (one, two) = (
+        log.open(1, 1, 1, false).unwrap(),
+        log.open(2, 1, 1, false).unwrap(),
+    );
     log.declare(one, "web", 1);
     log.declare(two, "web", 1);
     assert!(log.grant("web", one));
@@ -241,18 +351,40 @@ fn holder_and_standby() -> (Log, SessionId, SessionId) {
 #[test]
 fn pin_ends_with_candidacy_or_drain() {
     let endings: [fn(&mut Log, SessionId); 4] = [
-        |log, sid| drop(log.apply(&Command::CloseSession { sid, grants: vec![] })),
+        |log, sid| {
+            drop(log.apply(&Command::CloseSession {
+                sid,
+                grants: vec![],
+            }))
+        },
         |log, sid| drop(log.apply(&Command::Fence { sid })),
-        |log, sid| drop(log.apply(&Command::WithdrawCandidacy { sid, group: "web".to_owned() })),
-        |log, _| drop(log.apply(&Command::Drain { node: NodeId(2), drained: true })),
+        |log, sid| {
+            drop(log.apply(&Command::WithdrawCandidacy {
+                sid,
+                group: "web".to_owned(),
+            }))
+        },
+        |log, _| {
+            drop(log.apply(&Command::Drain {
+                node: NodeId(2),
+                drained: true,
+            }))
+        },
     ];
     for ending in endings {
         let (mut log, one, two) = holder_and_standby();
         assert_eq!(log.apply(&pin(Some(2))), Outcome::Done);
         let token = log.state.holder("web").unwrap().token;
-        log.apply(&Command::Release { group: "web".to_owned(), token, to: Some(two) });
+        log.apply(&Command::Release {
+            group: "web".to_owned(),
+            token,
+            to: Some(two),
+        });
         log.declare(one, "web", 1);
-        assert!(log.state.is_pinned("web", NodeId(2)), "the pin survives the move");
+        assert!(
+            log.state.is_pinned("web", NodeId(2)),
+            "the pin survives the move"
+        );
         assert_eq!(log.holder("web").map(|(sid, _)| sid), Some(two));
         ending(&mut log, two);
         assert!(!log.state.is_pinned("web", NodeId(2)));
@@ -264,11 +396,18 @@ fn release_to_self_issues_newer_token() {
     let (mut log, one, _) = holder_and_standby();
     log.apply(&pin(Some(1)));
     let token = log.state.holder("web").unwrap().token;
-    let exchange = Command::Release { group: "web".to_owned(), token, to: Some(one) };
+    let exchange = Command::Release {
+        group: "web".to_owned(),
+        token,
+        to: Some(one),
+    };
     assert_eq!(log.apply(&exchange), Outcome::Done);
     let holder = log.state.holder("web").unwrap();
     assert!(holder.sid == one && holder.token > token && log.state.is_pinned("web", NodeId(1)));
-    assert!(matches!(log.apply(&exchange), Outcome::Refused(_)), "duplicate");
+    assert!(
+        matches!(log.apply(&exchange), Outcome::Refused(_)),
+        "duplicate"
+    );
 }
 
 #[test]
@@ -276,52 +415,129 @@ fn pin_to_ineligible_node_is_refused() {
     let (mut log, one, two) = holder_and_standby();
     let refused = |log: &mut Log, node: u64| match log.apply(&pin(Some(node))) {
         Outcome::Refused(reason) => reason,
-        Outcome::Done | Outcome::Joined(_) | Outcome::Rejoining(..) | Outcome::Opened(_) => panic!("not refused"),
+        Outcome::Done | Outcome::Joined(_) | Outcome::Rejoining(..) | Outcome::Opened(_) => {
+            panic!("not refused")
+        }
     };
     assert!(refused(&mut log, 9).contains("not a member"));
-    log.apply(&Command::Drain { node: NodeId(2), drained: true });
+    log.apply(&Command::Drain {
+        node: NodeId(2),
+        drained: true,
+    });
     assert!(refused(&mut log, 2).contains("lb2 is drained"));
-    log.apply(&Command::Drain { node: NodeId(2), drained: false });
+    log.apply(&Command::Drain {
+        node: NodeId(2),
+        drained: false,
+    });
     log.declare(two, "web", 2);
     assert!(refused(&mut log, 2).contains("differs from the holder's"));
-    log.apply(&Command::WithdrawCandidacy { sid: two, group: "web".to_owned() });
+    log.apply(&Command::WithdrawCandidacy {
+        sid: two,
+        group: "web".to_owned(),
+    });
     assert!(refused(&mut log, 2).contains("not a candidate"));
-    assert_eq!(log.apply(&pin(Some(1))), Outcome::Done, "pin to the current holder");
+    assert_eq!(
+        log.apply(&pin(Some(1))),
+        Outcome::Done,
+        "pin to the current holder"
+    );
     assert_eq!(log.apply(&pin(None)), Outcome::Done);
-    log.apply(&Command::CloseSession { sid: one, grants: vec![] });
-    assert!(matches!(log.apply(&pin(None)), Outcome::Refused(_)), "the group no longer exists");
+    log.apply(&Command::CloseSession {
+        sid: one,
+        grants: vec![],
+    });
+    assert!(
+        matches!(log.apply(&pin(None)), Outcome::Refused(_)),
+        "the group no longer exists"
+    );
 }
 
 #[test]
 fn drained_node_keeps_groups_but_receives_no_grants() {
     let (mut log, one, two) = holder_and_standby();
     for node in [1, 2] {
-        log.apply(&Command::Drain { node: NodeId(node), drained: true });
+        log.apply(&Command::Drain {
+            node: NodeId(node),
+            drained: true,
+        });
     }
-    assert_eq!(log.holder("web").map(|(sid, _)| sid), Some(one), "draining alone moves nothing");
-    log.apply(&Command::CloseSession { sid: one, grants: vec![("web".to_owned(), two)] });
+    assert_eq!(
+        log.holder("web").map(|(sid, _)| sid),
+        Some(one),
+        "draining alone moves nothing"
+    );
+    log.apply(&Command::CloseSession {
+        sid: one,
+        grants: vec![("web".to_owned(), two)],
+    });
     assert_eq!(log.holder("web"), None);
-    log.apply(&Command::Drain { node: NodeId(2), drained: false });
+    log.apply(&Command::Drain {
+        node: NodeId(2),
+        drained: false,
+    });
     assert!(log.grant("web", two));
 }
 
 #[test]
 fn removal_frees_name_but_not_id() {
     let (mut log, one, two) = holder_and_standby();
-    assert!(matches!(log.apply(&Command::Remove { node: NodeId(2) }), Outcome::Refused(_)), "it has a session");
-    log.apply(&Command::CloseSession { sid: two, grants: vec![] });
+    assert!(
+        matches!(
+            log.apply(&Command::Remove { node: NodeId(2) }),
+            Outcome::Refused(_)
+        ),
+        "it has a session"
+    );
+    log.apply(&Command::CloseSession {
+        sid: two,
+        grants: vec![],
+    });
     assert!(!log.state.was_removed(NodeId(2)));
-    assert_eq!(log.apply(&Command::Remove { node: NodeId(2) }), Outcome::Done);
-    assert!(log.state.was_removed(NodeId(2)) && !log.state.was_removed(NodeId(3)), "ID 3 is not assigned yet");
+    assert_eq!(
+        log.apply(&Command::Remove { node: NodeId(2) }),
+        Outcome::Done
+    );
+    assert!(
+        log.state.was_removed(NodeId(2)) && !log.state.was_removed(NodeId(3)),
+        "ID 3 is not assigned yet"
+    );
     assert!(matches!(log.register(2, 2), Outcome::Refused(_)));
     let (id, role, expires_at) = (InvitationId(2), Role::Director, Duration::from_secs(9));
-    log.apply(&Command::Invite { id, secret_hash: [0; 32], role, expires_at, count: 1 });
+    log.apply(&Command::Invite {
+        id,
+        secret_hash: [0; 32],
+        role,
+        expires_at,
+        count: 1,
+    });
     let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
-    let member = NewMember { name: "lb2".to_owned(), role, rack: String::new(), address, key: [1; 32] };
-    assert_eq!(log.apply(&Command::Join { invitation: id, member, at: Duration::ZERO }), Outcome::Joined(NodeId(3)));
+    let member = NewMember {
+        name: "lb2".to_owned(),
+        role,
+        rack: String::new(),
+        address,
+        key: [1; 32],
+    };
+    assert_eq!(
+        log.apply(&Command::Join {
+            invitation: id,
+            member,
+            at: Duration::ZERO
+        }),
+        Outcome::Joined(NodeId(3))
+    );
     log.apply(&Command::Remove { node: NodeId(3) });
-    log.apply(&Command::CloseSession { sid: one, grants: vec![] });
-    assert!(matches!(log.apply(&Command::Remove { node: NodeId(1) }), Outcome::Refused(_)), "the last member");
+    log.apply(&Command::CloseSession {
+        sid: one,
+        grants: vec![],
+    });
+    assert!(
+        matches!(
+            log.apply(&Command::Remove { node: NodeId(1) }),
+            Outcome::Refused(_)
+        ),
+        "the last member"
+    );
 }
 
 #[test]
@@ -334,8 +550,14 @@ fn removal_of_a_director_revokes_only_unused_invitations() {
         expires_at: TTL,
         count: 1,
     });
-    assert_eq!(log.apply(&Command::Remove { node: NodeId(2) }), Outcome::Done);
-    assert_eq!(Vec::from_iter(log.state.invitations.keys().copied()), [InvitationId(1)]);
+    assert_eq!(
+        log.apply(&Command::Remove { node: NodeId(2) }),
+        Outcome::Done
+    );
+    assert_eq!(
+        Vec::from_iter(log.state.invitations.keys().copied()),
+        [InvitationId(1)]
+    );
 }
 
 #[test]
@@ -345,9 +567,19 @@ fn amend_keeps_token_and_frees_removed_addresses() {
     log.grant("mail", two);
     let before = log.state.holder("web").unwrap().clone();
     let amend = |since, addresses: &[u8]| {
-        let addresses = addresses.iter().map(|address| Ipv4Addr::new(203, 0, 113, *address).into()).collect();
-        let definition = GroupDefinition { addresses, ..before.definition.clone() };
-        Command::Amend { group: "web".to_owned(), since, definition }
+        let addresses = addresses
+            .iter()
+            .map(|address| Ipv4Addr::new(203, 0, 113, *address).into())
+            .collect();
+        let definition = GroupDefinition {
+            addresses,
+            ..before.definition.clone()
+        };
+        Command::Amend {
+            group: "web".to_owned(),
+            since,
+            definition,
+        }
     };
     assert!(
         matches!(log.apply(&amend(before.since, &[1, 3])), Outcome::Refused(reason) if reason.contains("vip.mail")),
@@ -356,18 +588,32 @@ fn amend_keeps_token_and_frees_removed_addresses() {
     assert_eq!(log.apply(&amend(before.since, &[1, 2])), Outcome::Done);
     let after = log.state.holder("web").unwrap().clone();
     assert_eq!(
-        (after.sid, after.token, after.since, after.definition.addresses.len()),
+        (
+            after.sid,
+            after.token,
+            after.since,
+            after.definition.addresses.len()
+        ),
         (one, before.token, log.index, 2)
     );
-    assert!(matches!(log.apply(&amend(before.since, &[1])), Outcome::Refused(_)), "delayed: .2 may be open by now");
+    assert!(
+        matches!(log.apply(&amend(before.since, &[1])), Outcome::Refused(_)),
+        "delayed: .2 may be open by now"
+    );
     log.declare(two, "new", 2);
     assert!(!log.grant("new", two));
     assert_eq!(log.apply(&amend(after.since, &[1])), Outcome::Done);
     assert!(log.grant("new", two));
     let since = log.index - 1;
-    log.apply(&Command::PrepareTransfer { sid: one, successors: vec![("web".to_owned(), two)] });
+    log.apply(&Command::PrepareTransfer {
+        sid: one,
+        successors: vec![("web".to_owned(), two)],
+    });
     assert!(log.state.successor("web").is_some());
-    assert!(matches!(log.apply(&amend(since, &[1, 4])), Outcome::Refused(_)), "a transfer is in progress");
+    assert!(
+        matches!(log.apply(&amend(since, &[1, 4])), Outcome::Refused(_)),
+        "a transfer is in progress"
+    );
 }
 
 #[test]
@@ -376,20 +622,53 @@ fn recovered_state_has_one_member_and_grants_higher_tokens() {
     let one = log.open(1, 1, 1, true).unwrap();
     log.declare(one, "web", 1);
     assert!(log.grant("web", one));
-    log.apply(&Command::Drain { node: NodeId(2), drained: true });
+    log.apply(&Command::Drain {
+        node: NodeId(2),
+        drained: true,
+    });
     let (digest, author, trial) = (ConfigDigest([1; 32]), String::new(), Trial::default());
-    log.apply(&Command::StartTrial(NewRevision { previous: 0, local: None, digest, author, time: TTL, trial }.into()));
+    log.apply(&Command::StartTrial(
+        NewRevision {
+            previous: 0,
+            local: None,
+            digest,
+            author,
+            time: TTL,
+            trial,
+        }
+        .into(),
+    ));
     assert!(log.state.revisions.pending().is_some());
     let (_, old_token) = log.holder("web").unwrap();
 
     let epoch = ClusterEpoch::FIRST.next(log.index, Duration::ZERO);
     assert_eq!(log.state.recovered(NodeId(3), &[].into(), epoch), None);
-    assert_eq!(log.state.recovered(NodeId(2), &[].into(), epoch).unwrap().members.len(), 2);
-    let mut log =
-        Log { state: log.state.recovered(NodeId(2), &[NodeId(1)].into(), epoch).unwrap(), index: epoch.first_token };
+    assert_eq!(
+        log.state
+            .recovered(NodeId(2), &[].into(), epoch)
+            .unwrap()
+            .members
+            .len(),
+        2
+    );
+    let mut log = Log {
+        state: log
+            .state
+            .recovered(NodeId(2), &[NodeId(1)].into(), epoch)
+            .unwrap(),
+        index: epoch.first_token,
+    };
     assert!(log.state.was_removed(NodeId(1)) && log.state.invitations.is_empty());
-    assert_eq!(log.state.revisions.current(), None, "the trial cannot be completed without the other directors");
-    assert_eq!(log.register(2, 1), Outcome::Done, "a restored node counts its starts from the beginning");
+    assert_eq!(
+        log.state.revisions.current(),
+        None,
+        "the trial cannot be completed without the other directors"
+    );
+    assert_eq!(
+        log.register(2, 1),
+        Outcome::Done,
+        "a restored node counts its starts from the beginning"
+    );
     let two = log.open(2, 1, 1, true).unwrap();
     log.declare(two, "web", 1);
     assert!(log.grant("web", two));
@@ -406,43 +685,80 @@ fn advanced_epoch_raises_later_tokens_once() {
 
     let old_token = FencingToken(old_token);
     let foreign_token = FencingToken(5000);
-    let advance =
-        |first_token| Command::AdvanceEpoch { epoch: ClusterEpoch { counter: 2, first_token }, foreign_token };
-    assert!(matches!(log.apply(&advance(1)), Outcome::Refused(_)), "tokens would go back");
-    assert!(matches!(log.apply(&advance(u64::MAX)), Outcome::Refused(_)), "tokens would overflow");
+    let advance = |first_token| Command::AdvanceEpoch {
+        epoch: ClusterEpoch {
+            counter: 2,
+            first_token,
+        },
+        foreign_token,
+    };
+    assert!(
+        matches!(log.apply(&advance(1)), Outcome::Refused(_)),
+        "tokens would go back"
+    );
+    assert!(
+        matches!(log.apply(&advance(u64::MAX)), Outcome::Refused(_)),
+        "tokens would overflow"
+    );
     assert_eq!(log.apply(&advance(6000)), Outcome::Done);
-    assert!(matches!(log.apply(&advance(7000)), Outcome::Refused(_)), "a second member has met the same log");
+    assert!(
+        matches!(log.apply(&advance(7000)), Outcome::Refused(_)),
+        "a second member has met the same log"
+    );
     assert!(log.state.is_superseded(old_token));
     assert_eq!(log.state.cluster.as_ref().unwrap().log_origin, LogOrigin(0));
 
-    log.apply(&Command::Release { group: "web".to_owned(), token: old_token, to: Some(one) });
+    log.apply(&Command::Release {
+        group: "web".to_owned(),
+        token: old_token,
+        to: Some(one),
+    });
     assert_eq!(log.holder("web"), Some((one, 6002)));
 }
 
 #[test]
 fn member_is_rejoining_until_it_registers() {
     let mut log = Log::new();
-    let rejoin =
-        |incarnation| Command::Rejoin { node: NodeId(2), incarnation, address: (Ipv4Addr::LOCALHOST, 1).into() };
+    let rejoin = |incarnation| Command::Rejoin {
+        node: NodeId(2),
+        incarnation,
+        address: (Ipv4Addr::LOCALHOST, 1).into(),
+    };
     for _ in 0..2 {
-        assert_eq!(log.apply(&rejoin(5)), Outcome::Rejoining(log.index, LEADERSHIP));
+        assert_eq!(
+            log.apply(&rejoin(5)),
+            Outcome::Rejoining(log.index, LEADERSHIP)
+        );
     }
     assert!(log.state.members[&NodeId(2)].rejoining);
 
     assert_eq!(log.register(2, 6), Outcome::Done);
-    assert!(matches!(log.apply(&rejoin(5)), Outcome::Refused(_)), "a delayed request must not demote it again");
+    assert!(
+        matches!(log.apply(&rejoin(5)), Outcome::Refused(_)),
+        "a delayed request must not demote it again"
+    );
     assert!(!log.state.members[&NodeId(2)].rejoining);
 }
 
 #[test]
 fn epoch_from_an_old_backup_supersedes_a_later_recovery() {
-    let (now, hour) = (Duration::from_secs(1_800_000_000), Duration::from_secs(3600));
+    let (now, hour) = (
+        Duration::from_secs(1_800_000_000),
+        Duration::from_secs(3600),
+    );
     let recovered = ClusterEpoch::FIRST.next(500, now);
     let last_index = recovered.first_token + 10_000 * hour.as_secs();
     assert!(ClusterEpoch::FIRST.next(20, now + hour).first_token > last_index);
-    assert!(recovered.next(last_index, Duration::ZERO).first_token > last_index, "the clock was reset");
+    assert!(
+        recovered.next(last_index, Duration::ZERO).first_token > last_index,
+        "the clock was reset"
+    );
     let second = recovered.next(recovered.first_token + 20, now + Duration::from_secs(10));
-    assert!(ClusterEpoch::FIRST.next(20, now + Duration::from_secs(20)).supersedes(second));
+    assert!(
+        ClusterEpoch::FIRST
+            .next(20, now + Duration::from_secs(20))
+            .supersedes(second)
+    );
     assert!(recovered.supersedes(ClusterEpoch::FIRST) && !recovered.supersedes(recovered));
 }
 
@@ -462,19 +778,34 @@ fn recovery_supersedes_an_overruling_epoch_that_it_has_missed() {
 #[test]
 fn anycast_groups_share_an_address_only_with_each_other() {
     let mut log = Log::new();
-    let (one, two) = (log.open(1, 1, 1, true).unwrap(), log.open(2, 1, 1, true).unwrap());
-    for (sid, group) in [(one, "web@lb1"), (two, "web@lb2"), (two, "web"), (two, "web2@lb2")] {
+    let (one, two) = (
+        log.open(1, 1, 1, true).unwrap(),
+        log.open(2, 1, 1, true).unwrap(),
+    );
+    for (sid, group) in [
+        (one, "web@lb1"),
+        (two, "web@lb2"),
+        (two, "web"),
+        (two, "web2@lb2"),
+    ] {
         log.declare(sid, group, 1);
     }
     assert!(log.grant("web@lb1", one));
     assert!(!log.grant("web", two) && !log.grant("web2@lb2", two));
     assert!(log.grant("web@lb2", two));
-    assert_eq!(Vec::from_iter(log.state.anycast_groups("web").map(|(name, _)| name)), ["web@lb1", "web@lb2"]);
+    assert_eq!(
+        Vec::from_iter(log.state.anycast_groups("web").map(|(name, _)| name)),
+        ["web@lb1", "web@lb2"]
+    );
 
     for group in ["web@lb1", "web@lb2"] {
         assert!(!log.grant("web", two), "{group} still holds the address");
         let token = log.state.holder(group).unwrap().token;
-        log.apply(&Command::Release { group: group.to_owned(), token, to: None });
+        log.apply(&Command::Release {
+            group: group.to_owned(),
+            token,
+            to: None,
+        });
     }
     assert!(log.grant("web", two));
     log.declare(one, "web@lb1", 1);
@@ -485,20 +816,40 @@ fn anycast_groups_share_an_address_only_with_each_other() {
 fn unfit_anycast_director_withdraws_only_while_a_fit_one_announces() {
     for by_drain in [true, false] {
         let mut log = Log::new();
-        let (one, two) = (log.open(1, 1, 1, true).unwrap(), log.open(2, 1, 1, true).unwrap());
+        let (one, two) = (
+            log.open(1, 1, 1, true).unwrap(),
+            log.open(2, 1, 1, true).unwrap(),
+        );
         log.declare(one, "web@lb1", 1);
         log.declare(two, "web@lb2", 1);
         let make_unfit = |log: &mut Log, node, sid, group: &str| {
             let definition = log.state.groups[group].candidates[&sid].definition.clone();
-            let degrade =
-                Command::DeclareCandidacy { sid, group: group.into(), definition, priority: 0, preempt: false };
-            log.apply(&if by_drain { Command::Drain { node: NodeId(node), drained: true } } else { degrade });
+            let degrade = Command::DeclareCandidacy {
+                sid,
+                group: group.into(),
+                definition,
+                priority: 0,
+                preempt: false,
+            };
+            log.apply(&if by_drain {
+                Command::Drain {
+                    node: NodeId(node),
+                    drained: true,
+                }
+            } else {
+                degrade
+            });
         };
         assert!(log.grant("web@lb1", one));
         make_unfit(&mut log, 1, one, "web@lb1");
-        assert!(!log.state.must_withdraw("web@lb1", one), "no other director announces");
+        assert!(
+            !log.state.must_withdraw("web@lb1", one),
+            "no other director announces"
+        );
         assert!(log.grant("web@lb2", two));
-        assert!(log.state.must_withdraw("web@lb1", one) && !log.state.must_withdraw("web@lb2", two));
+        assert!(
+            log.state.must_withdraw("web@lb1", one) && !log.state.must_withdraw("web@lb2", two)
+        );
         assert!(log.state.ineligible_reason("web@lb1", one).is_some());
         make_unfit(&mut log, 2, two, "web@lb2");
         assert!(!log.state.must_withdraw("web@lb2", two));
@@ -508,7 +859,10 @@ fn unfit_anycast_director_withdraws_only_while_a_fit_one_announces() {
 #[test]
 fn changed_groups_lists_added_changed_and_removed_groups() {
     let with_groups = |names: &[&str]| State {
-        groups: names.iter().map(|name| (name.to_string(), Arc::default())).collect(),
+        groups: names
+            .iter()
+            .map(|name| (name.to_string(), Arc::default()))
+            .collect(),
         ..State::default()
     };
     let before = with_groups(&["a", "c", "d", "e", "g"]);
@@ -524,10 +878,16 @@ fn lease_of_a_session_can_only_become_shorter() {
     let mut log = Log::new();
     let sid = log.open(1, 1, 1, true).unwrap();
     let short = TTL / 2;
-    for (ttl, promise, is_accepted) in
-        [(short, TTL, true), (TTL, TTL, false), (short, TTL * 2, false), (short, short / 2, false)]
-    {
-        assert_eq!(log.apply(&Command::ShortenLease { sid, ttl, promise }) == Outcome::Done, is_accepted);
+    for (ttl, promise, is_accepted) in [
+        (short, TTL, true),
+        (TTL, TTL, false),
+        (short, TTL * 2, false),
+        (short, short / 2, false),
+    ] {
+        assert_eq!(
+            log.apply(&Command::ShortenLease { sid, ttl, promise }) == Outcome::Done,
+            is_accepted
+        );
         let session = &log.state.sessions[&sid];
         assert_eq!((session.ttl, session.promise), (short, TTL));
     }
@@ -536,7 +896,10 @@ fn lease_of_a_session_can_only_become_shorter() {
 #[test]
 fn stop_lasts_until_the_next_start_and_cannot_be_replayed() {
     let mut log = Log::new();
-    let stop = Command::AnnounceStop { node: NodeId(2), incarnation: 1 };
+    let stop = Command::AnnounceStop {
+        node: NodeId(2),
+        incarnation: 1,
+    };
     assert_eq!(log.apply(&stop), Outcome::Done);
     assert!(log.state.members[&NodeId(2)].stopping);
 
@@ -548,7 +911,10 @@ fn stop_lasts_until_the_next_start_and_cannot_be_replayed() {
 #[test]
 fn member_with_a_session_cannot_be_replaced() {
     let mut log = Log::new();
-    assert_eq!(log.state.replaceable_member("lb2", Role::Director), Some(NodeId(2)));
+    assert_eq!(
+        log.state.replaceable_member("lb2", Role::Director),
+        Some(NodeId(2))
+    );
     log.open(2, 1, 1, true).unwrap();
     assert_eq!(log.state.replaceable_member("lb2", Role::Director), None);
 }

@@ -9,8 +9,8 @@ use crate::entry::{LogEntry, LogId, Snapshot, Vote};
 use crate::log_status::LogStatus;
 use redb::backends::FileBackend;
 use redb::{
-    Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend, StorageError, Table,
-    TableDefinition,
+    Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend,
+    StorageError, Table, TableDefinition,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -108,7 +108,9 @@ impl Write {
 
     /// The index of the first entry that this write appends.
     pub(super) fn first_index(&self) -> Option<u64> {
-        let Self::Append(entries, _) = self else { return None };
+        let Self::Append(entries, _) = self else {
+            return None;
+        };
         Some(entries.first()?.index)
     }
 
@@ -136,7 +138,9 @@ pub(super) fn commit(
     committed: &mut Option<Option<LogId>>,
 ) -> Result<(), redb::Error> {
     let mut transaction = database.begin_write()?;
-    transaction.set_durability(Durability::Immediate).map_err(|error| redb::Error::Corrupted(error.to_string()))?;
+    transaction
+        .set_durability(Durability::Immediate)
+        .map_err(|error| redb::Error::Corrupted(error.to_string()))?;
     // With a one-phase commit, redb treats a corrupt last transaction as a torn write and rolls it back. That would
     // silently lose an acknowledged vote or entry. With two phases, it reports the corruption.
     transaction.set_two_phase_commit(true);
@@ -144,7 +148,11 @@ pub(super) fn commit(
         let mut log = transaction.open_table(LOG)?;
         let mut meta = transaction.open_table(META)?;
         let stored = read_level(&meta)?;
-        let level = batch.iter().filter_map(Write::required_level).chain(stored).fold(LEVELS.oldest, Ord::max);
+        let level = batch
+            .iter()
+            .filter_map(Write::required_level)
+            .chain(stored)
+            .fold(LEVELS.oldest, Ord::max);
         if stored != Some(level) {
             convert(&mut log, &mut meta, level)?;
         }
@@ -161,10 +169,16 @@ pub(super) fn commit(
                     log.retain_in(..=last.index, |_, _| false)?;
                     meta.insert(PURGED, encode(level, last).as_slice())?;
                 }
-                Write::Vote(vote, _) | Write::Elected(vote) => drop(meta.insert(VOTE, encode(level, vote).as_slice())?),
+                Write::Vote(vote, _) | Write::Elected(vote) => {
+                    drop(meta.insert(VOTE, encode(level, vote).as_slice())?)
+                }
                 Write::Snapshot(newest, _) => snapshot = Some(newest),
-                Write::Incarnation(count, _) => drop(meta.insert(INCARNATION, encode(level, count).as_slice())?),
-                Write::Status(status, _) => drop(meta.insert(STATUS, encode(level, status).as_slice())?),
+                Write::Incarnation(count, _) => {
+                    drop(meta.insert(INCARNATION, encode(level, count).as_slice())?)
+                }
+                Write::Status(status, _) => {
+                    drop(meta.insert(STATUS, encode(level, status).as_slice())?)
+                }
                 Write::Clear(vote, status, _) => {
                     log.retain(|_, _| false)?;
                     for key in [VOTE, PURGED, COMMITTED, SNAPSHOT] {
@@ -214,13 +228,19 @@ fn convert(
         level: FormatLevel,
     ) -> Result<Vec<u8>, redb::Error> {
         let value = codec::LOG.decode::<T>(bytes, MAX_RECORD_SIZE);
-        Ok(encode(level, &value.map_err(|error| redb::Error::Corrupted(error.to_string()))?))
+        Ok(encode(
+            level,
+            &value.map_err(|error| redb::Error::Corrupted(error.to_string()))?,
+        ))
     }
 
     let mut entries = Vec::new();
     for item in log.iter()? {
         let (index, record) = item?;
-        entries.push((index.value(), convert_record::<LogEntry>(record.value(), level)?));
+        entries.push((
+            index.value(),
+            convert_record::<LogEntry>(record.value(), level)?,
+        ));
     }
     for (index, record) in entries {
         log.insert(index, record.as_slice())?;
@@ -234,7 +254,10 @@ fn convert(
         (STATUS, convert_record::<LogStatus>),
     ];
     for (key, conversion) in conversions {
-        let converted = meta.get(key)?.map(|record| conversion(record.value(), level)).transpose()?;
+        let converted = meta
+            .get(key)?
+            .map(|record| conversion(record.value(), level))
+            .transpose()?;
         if let Some(record) = converted {
             meta.insert(key, record.as_slice())?;
         }
@@ -243,29 +266,46 @@ fn convert(
     Ok(())
 }
 
-fn read_level(meta: &impl ReadableTable<&'static str, &'static [u8]>) -> Result<Option<FormatLevel>, StorageError> {
-    Ok(meta.get(LEVEL)?.and_then(|record| record.value().first().copied()))
+fn read_level(
+    meta: &impl ReadableTable<&'static str, &'static [u8]>,
+) -> Result<Option<FormatLevel>, StorageError> {
+    Ok(meta
+        .get(LEVEL)?
+        .and_then(|record| record.value().first().copied()))
 }
 
 /// Writes an empty database to the new `file`.
 pub(super) fn initialize(file: File, path: &Path) -> Result<(), StoreError> {
     let backend = FileBackend::new(file).map_err(|error| open_error(path, error))?;
-    let database = Database::builder().create_with_backend(backend).map_err(|error| open_error(path, error))?;
-    commit(&database, &[], &mut None)
-        .map_err(|error| StoreError::WriteFailed { path: path.to_owned(), reason: error.to_string() })?;
+    let database = Database::builder()
+        .create_with_backend(backend)
+        .map_err(|error| open_error(path, error))?;
+    commit(&database, &[], &mut None).map_err(|error| StoreError::WriteFailed {
+        path: path.to_owned(),
+        reason: error.to_string(),
+    })?;
     database.close().map_err(|error| open_error(path, error))
 }
 
 /// Opens the database and verifies all its checksums.
 pub(super) fn open(backend: impl StorageBackend, path: &Path) -> Result<Database, StoreError> {
     let mut builder = Database::builder();
-    builder.set_check_integrity_on_open(true).set_cache_size(CACHE_BYTES);
-    builder.create_with_backend(backend).map_err(|error| open_error(path, error))
+    builder
+        .set_check_integrity_on_open(true)
+        .set_cache_size(CACHE_BYTES);
+    builder
+        .create_with_backend(backend)
+        .map_err(|error| open_error(path, error))
 }
 
 fn open_error(path: &Path, error: DatabaseError) -> StoreError {
-    if matches!(error, DatabaseError::DatabaseAlreadyOpen | DatabaseError::LockProtocolMismatch) {
-        return StoreError::InUse { path: path.to_owned() };
+    if matches!(
+        error,
+        DatabaseError::DatabaseAlreadyOpen | DatabaseError::LockProtocolMismatch
+    ) {
+        return StoreError::InUse {
+            path: path.to_owned(),
+        };
     }
     if let DatabaseError::Storage(StorageError::Io(io)) = &error
         && !matches!(io.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
@@ -278,11 +318,20 @@ fn open_error(path: &Path, error: DatabaseError) -> StoreError {
 /// Reads the whole file and checks that the log and the snapshot are consistent.
 pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreError> {
     let corrupt_file = |error: &dyn std::fmt::Display| StoreError::corrupt(path, "file", error);
-    let transaction = database.begin_read().map_err(|error| corrupt_file(&error))?;
-    let meta = transaction.open_table(META).map_err(|error| corrupt_file(&error))?;
-    let level = read_level(&meta).map_err(|error| corrupt_file(&error))?.unwrap_or(FIRST_LEVEL);
+    let transaction = database
+        .begin_read()
+        .map_err(|error| corrupt_file(&error))?;
+    let meta = transaction
+        .open_table(META)
+        .map_err(|error| corrupt_file(&error))?;
+    let level = read_level(&meta)
+        .map_err(|error| corrupt_file(&error))?
+        .unwrap_or(FIRST_LEVEL);
     if !LEVELS.contains(level) {
-        return Err(StoreError::UnsupportedVersion { path: path.to_owned(), found: level });
+        return Err(StoreError::UnsupportedVersion {
+            path: path.to_owned(),
+            found: level,
+        });
     }
     let mut contents = Contents {
         level,
@@ -294,27 +343,55 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
         snapshot: read_meta::<Snapshot>(&meta, path, SNAPSHOT)?.map(Arc::new),
         ..Contents::default()
     };
-    let log = transaction.open_table(LOG).map_err(|error| corrupt_file(&error))?;
+    let log = transaction
+        .open_table(LOG)
+        .map_err(|error| corrupt_file(&error))?;
     for item in log.iter().map_err(|error| corrupt_file(&error))? {
         let (index, value) = item.map_err(|error| corrupt_file(&error))?;
         let key = format!("log/{}", index.value());
         let entry: LogEntry = decode_record(path, &key, value.value())?;
         if entry.index != index.value() {
-            return Err(StoreError::corrupt(path, key, format!("the record contains entry {}", entry.index)));
+            return Err(StoreError::corrupt(
+                path,
+                key,
+                format!("the record contains entry {}", entry.index),
+            ));
         }
-        if contents.log.last_key_value().is_some_and(|(last, _)| last + 1 != entry.index) {
-            return Err(StoreError::corrupt(path, key, "entries are missing before it"));
+        if contents
+            .log
+            .last_key_value()
+            .is_some_and(|(last, _)| last + 1 != entry.index)
+        {
+            return Err(StoreError::corrupt(
+                path,
+                key,
+                "entries are missing before it",
+            ));
         }
         contents.log.insert(entry.index, entry);
     }
     let index = |log_id: Option<LogId>| log_id.map(|log_id| log_id.index);
-    if index(contents.purged) > index(contents.snapshot.as_ref().and_then(|snapshot| snapshot.last)) {
-        return Err(StoreError::corrupt(path, SNAPSHOT, "the snapshot does not cover the purged entries"));
+    if index(contents.purged)
+        > index(
+            contents
+                .snapshot
+                .as_ref()
+                .and_then(|snapshot| snapshot.last),
+        )
+    {
+        return Err(StoreError::corrupt(
+            path,
+            SNAPSHOT,
+            "the snapshot does not cover the purged entries",
+        ));
     }
     if let (Some(purged), Some((first, _))) = (contents.purged, contents.log.first_key_value())
         && *first != purged.index + 1
     {
-        let reason = format!("the log starts at {first}, but the last purged entry is {}", purged.index);
+        let reason = format!(
+            "the log starts at {first}, but the last purged entry is {}",
+            purged.index
+        );
         return Err(StoreError::corrupt(path, PURGED, reason));
     }
     Ok(contents)
@@ -322,14 +399,29 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
 
 type MetaTable = redb::ReadOnlyTable<&'static str, &'static [u8]>;
 
-fn read_meta<T: DeserializeOwned>(meta: &MetaTable, path: &Path, key: &str) -> Result<Option<T>, StoreError> {
-    let record = meta.get(key).map_err(|error| StoreError::corrupt(path, key, error))?;
-    record.map(|record| decode_record(path, key, record.value())).transpose()
+fn read_meta<T: DeserializeOwned>(
+    meta: &MetaTable,
+    path: &Path,
+    key: &str,
+) -> Result<Option<T>, StoreError> {
+    let record = meta
+        .get(key)
+        .map_err(|error| StoreError::corrupt(path, key, error))?;
+    record
+        .map(|record| decode_record(path, key, record.value()))
+        .transpose()
 }
 
-fn decode_record<T: DeserializeOwned>(path: &Path, key: &str, bytes: &[u8]) -> Result<T, StoreError> {
+fn decode_record<T: DeserializeOwned>(
+    path: &Path,
+    key: &str,
+    bytes: &[u8],
+) -> Result<T, StoreError> {
     match codec::LOG.decode(bytes, MAX_RECORD_SIZE) {
-        Err(DecodeError::Version { found, .. }) => Err(StoreError::UnsupportedVersion { path: path.to_owned(), found }),
+        Err(DecodeError::Version { found, .. }) => Err(StoreError::UnsupportedVersion {
+            path: path.to_owned(),
+            found,
+        }),
         result => result.map_err(|error| StoreError::corrupt(path, key, error)),
     }
 }

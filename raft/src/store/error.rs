@@ -10,13 +10,20 @@ use std::sync::Arc;
 pub enum StoreError {
     /// A system call failed.
     #[error("{}: {error}", path.display())]
-    Io { path: PathBuf, error: Arc<std::io::Error> },
+    Io {
+        path: PathBuf,
+        error: Arc<std::io::Error>,
+    },
     /// Another process holds the file lock.
     #[error("{} is in use by another process", path.display())]
     InUse { path: PathBuf },
     /// The record `key` is corrupt, so the node must not vote. The key `file` stands for the database structure.
     #[error("{} is corrupt at `{key}`: {reason}", path.display())]
-    Corrupt { path: PathBuf, key: String, reason: String },
+    Corrupt {
+        path: PathBuf,
+        key: String,
+        reason: String,
+    },
     /// The file is intact, but has an unsupported format. It is left unchanged.
     #[error(
         "{} has format level {found}, but this binary supports {LEVELS}; run the version of hamesh that wrote it, or \
@@ -34,10 +41,17 @@ pub enum StoreError {
 
 impl StoreError {
     pub(super) fn corrupt(path: &Path, key: impl Into<String>, reason: impl ToString) -> Self {
-        Self::Corrupt { path: path.to_owned(), key: key.into(), reason: reason.to_string() }
+        Self::Corrupt {
+            path: path.to_owned(),
+            key: key.into(),
+            reason: reason.to_string(),
+        }
     }
 
     pub(super) fn io(path: &Path, error: std::io::Error) -> Self {
-        Self::Io { path: path.to_owned(), error: Arc::new(error) }
+        Self::Io {
+            path: path.to_owned(),
+            error: Arc::new(error),
+        }
     }
 }

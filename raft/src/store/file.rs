@@ -37,15 +37,28 @@ impl StoreFile {
     /// Locks the file at `path` in `dir`. Creates both if they are missing.
     pub(super) fn lock(dir: &Path, path: &Path) -> Result<Self, StoreError> {
         let io = |error| StoreError::io(path, error);
-        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| StoreError::io(dir, error))?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir)
+            .map_err(|error| StoreError::io(dir, error))?;
         if !path.try_exists().map_err(io)? {
             create(dir, path)?;
         }
 
-        let file = File::options().read(true).write(true).open(path).map_err(io)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .open(path)
+            .map_err(io)?;
         match file.try_lock() {
-            Ok(()) => Ok(Self { path: path.to_owned(), file: Arc::new(file) }),
-            Err(TryLockError::WouldBlock) => Err(StoreError::InUse { path: path.to_owned() }),
+            Ok(()) => Ok(Self {
+                path: path.to_owned(),
+                file: Arc::new(file),
+            }),
+            Err(TryLockError::WouldBlock) => Err(StoreError::InUse {
+                path: path.to_owned(),
+            }),
             Err(TryLockError::Error(error)) => Err(io(error)),
         }
     }
@@ -72,21 +85,41 @@ pub(super) fn set_aside(path: &Path, new_path: &Path) -> Result<(), StoreError> 
 fn create(dir: &Path, path: &Path) -> Result<(), StoreError> {
     let temporary = path.with_extension("new");
     drop(std::fs::remove_file(&temporary)); // An interrupted start may have left one.
-    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&temporary);
-    database::initialize(file.map_err(|error| StoreError::io(&temporary, error))?, &temporary)?;
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&temporary);
+    database::initialize(
+        file.map_err(|error| StoreError::io(&temporary, error))?,
+        &temporary,
+    )?;
 
     std::fs::rename(&temporary, path).map_err(|error| StoreError::io(path, error))?;
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| StoreError::io(dir, error))
+    File::open(dir)
+        .and_then(|dir| dir.sync_all())
+        .map_err(|error| StoreError::io(dir, error))
 }
 
 impl Medium for StoreFile {
     fn open(&self) -> Result<Database, StoreError> {
-        let length = self.file.metadata().map_err(|error| StoreError::io(&self.path, error))?.len();
+        let length = self
+            .file
+            .metadata()
+            .map_err(|error| StoreError::io(&self.path, error))?
+            .len();
         // redb would initialise an empty file.
         if length == 0 {
             return Err(StoreError::corrupt(&self.path, "file", "the file is empty"));
         }
-        database::open(ReservingBackend { file: self.file.clone(), length: length.into() }, &self.path)
+        database::open(
+            ReservingBackend {
+                file: self.file.clone(),
+                length: length.into(),
+            },
+            &self.path,
+        )
     }
 
     fn reserve_space(&self) -> Option<DiskSpace> {
@@ -99,7 +132,12 @@ impl Medium for StoreFile {
 fn reserve(file: &File) {
     let length = file.metadata().map_or(0, |metadata| metadata.len());
     // redb grows the file by doubling it.
-    if let Err(error) = fallocate(file, FallocateFlags::KEEP_SIZE, 0, MIN_RESERVATION.max(2 * length)) {
+    if let Err(error) = fallocate(
+        file,
+        FallocateFlags::KEEP_SIZE,
+        0,
+        MIN_RESERVATION.max(2 * length),
+    ) {
         tracing::debug!(%error, "cannot reserve space for the Raft store");
     }
 }
@@ -129,7 +167,10 @@ impl StorageBackend for ReservingBackend {
         let file_length = self.file.metadata()?.len();
         // redb requires that new space reads as zero.
         let reused = length.min(file_length).saturating_sub(self.len()?);
-        self.file.write_all_at(&vec![0; usize::try_from(reused).map_err(io::Error::other)?], self.len()?)?;
+        self.file.write_all_at(
+            &vec![0; usize::try_from(reused).map_err(io::Error::other)?],
+            self.len()?,
+        )?;
 
         // Truncation frees the reserved blocks, and another process could take them.
         let has_room = || space(&self.file).is_some_and(|space| !space.is_nearly_full());

@@ -57,8 +57,19 @@ impl Store {
     fn load(medium: impl Medium, path: PathBuf) -> Result<Self, StoreError> {
         let database = medium.open()?;
         let contents = database::load(&database, &path)?;
-        let writer = Writer::start(medium, database, path.clone(), contents.vote.map(|vote| vote.leadership))?;
-        Ok(Self { inner: Arc::new(Inner { path, contents: Mutex::new(contents), writer }) })
+        let writer = Writer::start(
+            medium,
+            database,
+            path.clone(),
+            contents.vote.map(|vote| vote.leadership),
+        )?;
+        Ok(Self {
+            inner: Arc::new(Inner {
+                path,
+                contents: Mutex::new(contents),
+                writer,
+            }),
+        })
     }
 
     /// Atomically replaces the log with `state` at log index `index`, and blocks until that is durable. Raft must not
@@ -71,12 +82,29 @@ impl Store {
     pub fn replace(&self, state: State, index: u64, voter: NodeId) -> Result<(), StoreError> {
         let term = self.vote().map_or(0, |vote| vote.leadership.term) + 1;
         let leadership = Leadership { term, node: voter };
-        let vote = Vote { leadership, committed: false };
+        let vote = Vote {
+            leadership,
+            committed: false,
+        };
         let last = LogId { leadership, index };
 
-        let learners = state.members.keys().copied().filter(|node| *node != voter).collect();
-        let membership = Membership { leadership, index, voter_sets: vec![[voter].into()], learners };
-        let snapshot = Arc::new(Snapshot { last: Some(last), membership, state: state.into() });
+        let learners = state
+            .members
+            .keys()
+            .copied()
+            .filter(|node| *node != voter)
+            .collect();
+        let membership = Membership {
+            leadership,
+            index,
+            voter_sets: vec![[voter].into()],
+            learners,
+        };
+        let snapshot = Arc::new(Snapshot {
+            last: Some(last),
+            membership,
+            state: state.into(),
+        });
 
         self.write_and_wait(|contents, done| {
             // An incarnation of 0 would indicate a lost log.
@@ -90,7 +118,15 @@ impl Store {
                 level: contents.level,
                 ..Contents::default()
             };
-            Write::Replace(NewLog { vote, last, snapshot, incarnation }, done)
+            Write::Replace(
+                NewLog {
+                    vote,
+                    last,
+                    snapshot,
+                    incarnation,
+                },
+                done,
+            )
         })
     }
 
@@ -100,19 +136,42 @@ impl Store {
     pub fn latest_state(&self) -> (u64, State) {
         let snapshot = self.snapshot().unwrap_or_default();
         let entries = self.entries(snapshot.last.map_or(0, |last| last.index + 1)..);
-        let state = snapshot.state.replayed(entries.iter().filter_map(LogEntry::command));
-        (self.log_bounds().1.into_iter().chain(snapshot.last).map(|last| last.index).max().unwrap_or(0), state)
+        let state = snapshot
+            .state
+            .replayed(entries.iter().filter_map(LogEntry::command));
+        (
+            self.log_bounds()
+                .1
+                .into_iter()
+                .chain(snapshot.last)
+                .map(|last| last.index)
+                .max()
+                .unwrap_or(0),
+            state,
+        )
     }
 
     /// Returns the last membership in the log, committed or not.
     pub fn latest_membership(&self) -> Membership {
         let contents = self.contents();
-        let in_snapshot = contents.snapshot.as_ref().map(|snapshot| &snapshot.membership);
-        let in_log = contents.log.values().rev().find_map(|entry| match &entry.payload {
-            EntryPayload::Membership(membership) => Some(membership),
-            EntryPayload::Blank | EntryPayload::Command(_) => None,
-        });
-        in_snapshot.into_iter().chain(in_log).max_by_key(|membership| membership.index).cloned().unwrap_or_default()
+        let in_snapshot = contents
+            .snapshot
+            .as_ref()
+            .map(|snapshot| &snapshot.membership);
+        let in_log = contents
+            .log
+            .values()
+            .rev()
+            .find_map(|entry| match &entry.payload {
+                EntryPayload::Membership(membership) => Some(membership),
+                EntryPayload::Blank | EntryPayload::Command(_) => None,
+            });
+        in_snapshot
+            .into_iter()
+            .chain(in_log)
+            .max_by_key(|membership| membership.index)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Returns the format level of the file, including queued writes. Only a build that supports it can open the file.
@@ -136,7 +195,11 @@ impl Store {
     /// Returns the log that the entries belong to, or `None` if there are none.
     pub fn log_origin(&self) -> Option<LogOrigin> {
         let contents = self.contents();
-        match contents.snapshot.as_ref().and_then(|snapshot| snapshot.state.cluster.as_ref()) {
+        match contents
+            .snapshot
+            .as_ref()
+            .and_then(|snapshot| snapshot.state.cluster.as_ref())
+        {
             Some(cluster) => Some(cluster.log_origin),
             // Every later log begins with a snapshot.
             None => (!contents.log.is_empty()).then(|| ClusterEpoch::FIRST.log_origin()),
@@ -173,27 +236,47 @@ impl Store {
         self.write_and_wait(|contents, done| {
             let (vote, status) = match contents.status {
                 // The vote keeps out earlier leaders, for which this node may still be a voter.
-                LogStatus::Demoted { index, leadership } => {
-                    (Some(Vote { leadership, committed: false }), LogStatus::Usable { votes_from: index })
-                }
+                LogStatus::Demoted { index, leadership } => (
+                    Some(Vote {
+                        leadership,
+                        committed: false,
+                    }),
+                    LogStatus::Usable { votes_from: index },
+                ),
                 LogStatus::Unusable(fault) => (None, LogStatus::Unusable(fault)),
                 LogStatus::Usable { .. } => (None, LogStatus::Unusable(LogFault::Lost)),
             };
-            let Contents { incarnation, level, .. } = *contents;
-            *contents = Contents { vote, status, incarnation, level, ..Contents::default() };
+            let Contents {
+                incarnation, level, ..
+            } = *contents;
+            *contents = Contents {
+                vote,
+                status,
+                incarnation,
+                level,
+                ..Contents::default()
+            };
             Write::Clear(vote, status, done)
         })
     }
 
     /// Queues the write that `change` returns, and blocks until it is durable.
-    fn write_and_wait(&self, change: impl FnOnce(&mut Contents, FlushCallback) -> Write) -> Result<(), StoreError> {
+    fn write_and_wait(
+        &self,
+        change: impl FnOnce(&mut Contents, FlushCallback) -> Write,
+    ) -> Result<(), StoreError> {
         let (sender, flushed) = std::sync::mpsc::sync_channel(1);
         {
             let mut contents = self.contents();
-            let write = change(&mut contents, Box::new(move |result| drop(sender.send(result))));
+            let write = change(
+                &mut contents,
+                Box::new(move |result| drop(sender.send(result))),
+            );
             self.queue(&mut contents, write);
         }
-        flushed.recv().map_err(|_| StoreError::Closed { path: self.inner.path.clone() })?
+        flushed.recv().map_err(|_| StoreError::Closed {
+            path: self.inner.path.clone(),
+        })?
     }
 
     /// Returns the current state of the disk.
@@ -210,7 +293,11 @@ impl Store {
         let contents = self.contents();
         let progress = self.inner.writer.progress();
         let is_flushed = contents.vote.map(|vote| vote.leadership) == progress.flushed_vote;
-        if is_flushed { progress.voted_at } else { Some(Instant::now()) }
+        if is_flushed {
+            progress.voted_at
+        } else {
+            Some(Instant::now())
+        }
     }
 
     /// Returns how many of `ids`, counted from the first, are durable in this log.
@@ -225,7 +312,11 @@ impl Store {
 
         let first_unflushed = progress.unflushed_appends.iter().min();
         let is_durable = |id: &&LogId| {
-            let stored = contents.log.get(&id.index).map(LogEntry::log_id).or(contents.purged);
+            let stored = contents
+                .log
+                .get(&id.index)
+                .map(LogEntry::log_id)
+                .or(contents.purged);
             stored == Some(**id) && first_unflushed.is_none_or(|first| id.index < *first)
         };
         Some(ids.iter().take_while(is_durable).count())
@@ -239,22 +330,34 @@ impl Store {
     /// Returns the state of the last snapshot and the committed entries after it, for use while Raft is not running.
     pub fn history(&self) -> (Arc<State>, Vec<LogEntry>) {
         let (state, first) = match self.snapshot() {
-            Some(snapshot) => (snapshot.state.clone(), snapshot.last.map_or(0, |last| last.index + 1)),
+            Some(snapshot) => (
+                snapshot.state.clone(),
+                snapshot.last.map_or(0, |last| last.index + 1),
+            ),
             None => (Arc::default(), 0),
         };
-        let entries = self.committed().map_or_else(Vec::new, |committed| self.entries(first..=committed.index));
+        let entries = self
+            .committed()
+            .map_or_else(Vec::new, |committed| self.entries(first..=committed.index));
         (state, entries)
     }
 
     /// Returns the IDs of the last purged entry and of the last entry, purged or not.
     pub(crate) fn log_bounds(&self) -> (Option<LogId>, Option<LogId>) {
         let contents = self.contents();
-        let last = contents.log.last_key_value().map(|(_, entry)| entry.log_id());
+        let last = contents
+            .log
+            .last_key_value()
+            .map(|(_, entry)| entry.log_id());
         (contents.purged, last.or(contents.purged))
     }
 
     pub(crate) fn follower_log(&self) -> FollowerLog {
-        FollowerLog { vote: self.vote(), last: self.log_bounds().1, committed: self.committed() }
+        FollowerLog {
+            vote: self.vote(),
+            last: self.log_bounds().1,
+            committed: self.committed(),
+        }
     }
 
     /// Makes the log unusable with immediate effect. The write is only queued.
@@ -269,24 +372,39 @@ impl Store {
     pub(crate) fn entries(&self, range: impl RangeBounds<u64>) -> Vec<LogEntry> {
         let contents = self.contents();
         // `BTreeMap::range` would panic if the end preceded the start.
-        let found = contents.log.range((range.start_bound().cloned(), Bound::Unbounded)).map(|(_, entry)| entry);
-        found.take_while(|entry| range.contains(&entry.index)).cloned().collect()
+        let found = contents
+            .log
+            .range((range.start_bound().cloned(), Bound::Unbounded))
+            .map(|(_, entry)| entry);
+        found
+            .take_while(|entry| range.contains(&entry.index))
+            .cloned()
+            .collect()
     }
 
     /// Appends `entries`. They are readable immediately, and durable when `done` is called.
     ///
     /// # Errors
     /// Fails without calling `done` if the indexes are not consecutive.
-    pub(crate) fn append(&self, entries: Vec<LogEntry>, done: FlushCallback) -> Result<(), std::io::Error> {
+    pub(crate) fn append(
+        &self,
+        entries: Vec<LogEntry>,
+        done: FlushCallback,
+    ) -> Result<(), std::io::Error> {
         let mut contents = self.contents();
         let mut next = contents.log.last_key_value().map(|(index, _)| index + 1);
         for entry in &entries {
             if next.is_some_and(|next| next != entry.index) {
-                return Err(std::io::Error::other(format!("entry {} would leave a gap in the log", entry.index)));
+                return Err(std::io::Error::other(format!(
+                    "entry {} would leave a gap in the log",
+                    entry.index
+                )));
             }
             next = Some(entry.index + 1);
         }
-        contents.log.extend(entries.iter().map(|entry| (entry.index, entry.clone())));
+        contents
+            .log
+            .extend(entries.iter().map(|entry| (entry.index, entry.clone())));
         self.queue(&mut contents, Write::Append(entries, done));
         Ok(())
     }
@@ -302,7 +420,10 @@ impl Store {
     pub(crate) fn purge(&self, last: LogId, done: FlushCallback) {
         let mut contents = self.contents();
         contents.log = contents.log.split_off(&(last.index + 1));
-        if contents.purged.is_none_or(|purged| purged.index < last.index) {
+        if contents
+            .purged
+            .is_none_or(|purged| purged.index < last.index)
+        {
             contents.purged = Some(last);
         }
         self.queue(&mut contents, Write::Purge(last, done));
@@ -345,7 +466,11 @@ impl Store {
     pub(crate) fn save_snapshot(&self, snapshot: Arc<Snapshot>, done: FlushCallback) {
         let mut contents = self.contents();
         let index = |snapshot: &Snapshot| snapshot.last.map(|last| last.index);
-        if contents.snapshot.as_ref().is_none_or(|newest| index(newest) <= index(&snapshot)) {
+        if contents
+            .snapshot
+            .as_ref()
+            .is_none_or(|newest| index(newest) <= index(&snapshot))
+        {
             contents.snapshot = Some(snapshot);
         }
         // Write even an unchanged snapshot, so that `done` is not called before it is durable.
@@ -356,13 +481,19 @@ impl Store {
 
     /// Takes the locked contents, so that memory and disk change in the same order.
     fn queue(&self, contents: &mut Contents, write: Write) {
-        contents.level = write.required_level().into_iter().fold(contents.level, Ord::max);
+        contents.level = write
+            .required_level()
+            .into_iter()
+            .fold(contents.level, Ord::max);
         self.inner.writer.queue(write);
     }
 
     fn contents(&self) -> MutexGuard<'_, Contents> {
         // No code under this lock can panic half-way through a change.
-        self.inner.contents.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner
+            .contents
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

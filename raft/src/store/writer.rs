@@ -28,7 +28,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn wait_for_flush(queue_write: impl FnOnce(FlushCallback)) -> io::Result<()> {
     let (sender, flushed) = oneshot::channel();
     queue_write(Box::new(move |result| drop(sender.send(result))));
-    flushed.await.map_err(|_| io::Error::other("the Raft store thread has exited"))?.map_err(io::Error::other)
+    flushed
+        .await
+        .map_err(|_| io::Error::other("the Raft store thread has exited"))?
+        .map_err(io::Error::other)
 }
 
 /// The state of the queued writes.
@@ -60,7 +63,10 @@ impl Writer {
         flushed_vote: Option<Leadership>,
     ) -> Result<Self, StoreError> {
         let (queue, writes) = channel();
-        let progress = Arc::new(Mutex::new(Progress { flushed_vote, ..Progress::default() }));
+        let progress = Arc::new(Mutex::new(Progress {
+            flushed_vote,
+            ..Progress::default()
+        }));
         let worker = Worker {
             database: Some(database),
             medium: Box::new(medium),
@@ -73,13 +79,22 @@ impl Writer {
             .name("raft-store".into())
             .spawn(move || worker.run(&writes))
             .map_err(|error| StoreError::io(&path, error))?;
-        Ok(Self { path, queue, progress, thread: Mutex::new(Some(thread)) })
+        Ok(Self {
+            path,
+            queue,
+            progress,
+            thread: Mutex::new(Some(thread)),
+        })
     }
 
     pub(super) fn queue(&self, write: Write) {
-        self.progress().unflushed_appends.extend(write.first_index());
+        self.progress()
+            .unflushed_appends
+            .extend(write.first_index());
         if let Err(unsent) = self.queue.send(write) {
-            unsent.0.report(Err(StoreError::Closed { path: self.path.clone() }));
+            unsent.0.report(Err(StoreError::Closed {
+                path: self.path.clone(),
+            }));
         }
     }
 
@@ -142,10 +157,15 @@ impl Worker {
             }
 
             let result = self.flush();
-            let is_closing = self.batch.iter().any(|write| matches!(write, Write::Close(_)));
+            let is_closing = self
+                .batch
+                .iter()
+                .any(|write| matches!(write, Write::Close(_)));
             // A node that cannot count its start, or begin its new log, must not run.
-            let is_starting =
-                self.batch.iter().any(|write| matches!(write, Write::Incarnation(..) | Write::Replace(..)));
+            let is_starting = self
+                .batch
+                .iter()
+                .any(|write| matches!(write, Write::Incarnation(..) | Write::Replace(..)));
             if is_closing || (is_starting && result.is_err()) {
                 return self.close(&result);
             }
@@ -169,13 +189,19 @@ impl Worker {
         let mut received = 0;
         while received < MAX_BATCH || self.database.is_none() {
             let waits = received == 0 || self.database.is_none();
-            let timeout = if waits { deadline.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
+            let timeout = if waits {
+                deadline.saturating_duration_since(Instant::now())
+            } else {
+                Duration::ZERO
+            };
             match writes.recv_timeout(timeout) {
                 Ok(Write::Committed(log_id)) => self.committed = Some(log_id),
                 Ok(close @ Write::Close(_)) => return self.batch.push(close),
                 Ok(write) => self.batch.push(write),
                 Err(RecvTimeoutError::Timeout) => return,
-                Err(RecvTimeoutError::Disconnected) => return self.batch.push(Write::Close(Box::new(drop))),
+                Err(RecvTimeoutError::Disconnected) => {
+                    return self.batch.push(Write::Close(Box::new(drop)));
+                }
             }
             received += 1;
         }
@@ -186,7 +212,10 @@ impl Worker {
         let had_failed = self.database.is_none();
         lock(&self.progress).disk.write_started(Instant::now());
         let result = self.commit();
-        lock(&self.progress).disk.write_ended(Instant::now(), result.as_ref().err().map(ToString::to_string));
+        lock(&self.progress).disk.write_ended(
+            Instant::now(),
+            result.as_ref().err().map(ToString::to_string),
+        );
 
         match &result {
             Ok(()) if had_failed => info!("Raft store works again"),
@@ -204,8 +233,12 @@ impl Worker {
             None => self.medium.open()?,
         };
         let mut committed = self.committed;
-        commit(&database, &self.batch, &mut committed)
-            .map_err(|error| StoreError::WriteFailed { path: self.path.clone(), reason: error.to_string() })?;
+        commit(&database, &self.batch, &mut committed).map_err(|error| {
+            StoreError::WriteFailed {
+                path: self.path.clone(),
+                reason: error.to_string(),
+            }
+        })?;
         self.committed = None;
         self.database = Some(database);
         Ok(())

@@ -24,13 +24,28 @@ async fn child() {
     store.save_incarnation(store.incarnation() + 1).unwrap();
     println!("\nincarnation {} 0", store.incarnation());
     let (me, first) = (NodeId(1), store.is_blank());
-    let transport = Arc::new(TestTransport { me, network: Arc::default() });
-    let raft = Raft::start(me, store, SINGLE_NODE_TIMING, transport, Arc::new(NoopObserver)).await.unwrap();
+    let transport = Arc::new(TestTransport {
+        me,
+        network: Arc::default(),
+    });
+    let raft = Raft::start(
+        me,
+        store,
+        SINGLE_NODE_TIMING,
+        transport,
+        Arc::new(NoopObserver),
+    )
+    .await
+    .unwrap();
     if first {
         raft.bootstrap().await.unwrap();
     }
     let mut status = raft.status();
-    let term = status.wait_for(|status| status.leading.is_some()).await.unwrap().term;
+    let term = status
+        .wait_for(|status| status.leading.is_some())
+        .await
+        .unwrap()
+        .term;
     println!("term {term} 0");
     let next = Arc::new(AtomicU64::new(term << 32));
     for _ in 0..8 {
@@ -50,7 +65,12 @@ async fn child() {
 /// Kills the child `lifetime` after its first report. Returns its reports, each a keyword and two numbers.
 fn run_and_kill(dir: &Path, lifetime: Duration) -> Vec<(String, u64, u64)> {
     let mut child = Process::new(std::env::current_exe().unwrap())
-        .args(["--exact", "tests::crash::child", "--nocapture", "--test-threads=1"])
+        .args([
+            "--exact",
+            "tests::crash::child",
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .env(DIR, dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::inherit())
@@ -59,10 +79,17 @@ fn run_and_kill(dir: &Path, lifetime: Duration) -> Vec<(String, u64, u64)> {
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let parse = |line: &str| {
         let mut words = line.split(' ');
-        let (kind, first, second) = (words.next()?, words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let (kind, first, second) = (
+            words.next()?,
+            words.next()?.parse().ok()?,
+            words.next()?.parse().ok()?,
+        );
         Some((kind.to_owned(), first, second))
     };
-    let first = lines.by_ref().find_map(|line| parse(&line.unwrap())).expect("the child prints a report");
+    let first = lines
+        .by_ref()
+        .find_map(|line| parse(&line.unwrap()))
+        .expect("the child prints a report");
     let killer = std::thread::spawn(move || {
         std::thread::sleep(lifetime);
         child.kill().unwrap();
@@ -80,7 +107,10 @@ fn run_and_kill(dir: &Path, lifetime: Duration) -> Vec<(String, u64, u64)> {
 #[ignore = "slow"]
 fn acknowledged_entries_and_votes_survive_sigkill() {
     let dir = tempfile::tempdir().unwrap();
-    let seed = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap().subsec_nanos();
+    let seed = std::time::SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap()
+        .subsec_nanos();
     let mut entries = BTreeMap::new();
     let (mut vote, mut incarnation) = (None, 0);
     // A slow machine needs more runs to acknowledge enough entries.
@@ -94,14 +124,24 @@ fn acknowledged_entries_and_votes_survive_sigkill() {
             match kind.as_str() {
                 "incarnation" => incarnation = first,
                 "term" => term = first,
-                "entry" => assert_eq!(entries.insert(first, second), None, "two entries at {first}"),
+                "entry" => assert_eq!(
+                    entries.insert(first, second),
+                    None,
+                    "two entries at {first}"
+                ),
                 other => panic!("unexpected report {other}"),
             }
         }
         let store = Store::open(dir.path()).unwrap();
-        assert!(store.incarnation() >= incarnation, "run {run}: the incarnation decreased");
+        assert!(
+            store.incarnation() >= incarnation,
+            "run {run}: the incarnation decreased"
+        );
         let stored = store.vote();
-        assert!(stored >= vote || vote.is_none(), "run {run}: {stored:?} after {vote:?}");
+        assert!(
+            stored >= vote || vote.is_none(),
+            "run {run}: {stored:?} after {vote:?}"
+        );
         assert!(
             stored.map_or(0, |stored: Vote| stored.leadership.term) >= term,
             "run {run}: lost the vote of term {term}"
@@ -118,12 +158,22 @@ fn acknowledged_entries_and_votes_survive_sigkill() {
                 "run {run}: entry {index} after {lifetime:?}"
             );
         }
-        let snapshot = store.snapshot().and_then(|snapshot| snapshot.last).map_or(0, |last| last.index);
+        let snapshot = store
+            .snapshot()
+            .and_then(|snapshot| snapshot.last)
+            .map_or(0, |last| last.index);
         assert!(
             first_index <= snapshot + 1,
             "run {run}: the log begins at {first_index}, the snapshot ends at {snapshot}"
         );
     }
-    println!("{} entries acknowledged, incarnation {incarnation}, vote {vote:?}", entries.len());
-    assert!(entries.len() > 100, "only {} entries were acknowledged", entries.len());
+    println!(
+        "{} entries acknowledged, incarnation {incarnation}, vote {vote:?}",
+        entries.len()
+    );
+    assert!(
+        entries.len() > 100,
+        "only {} entries were acknowledged",
+        entries.len()
+    );
 }

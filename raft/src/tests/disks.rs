@@ -12,7 +12,9 @@ const FAST_TIMING: Timing = Timing {
 };
 
 /// Starts three voters with the given timing. Any of them may become the leader.
-async fn cluster_on_faulty_disks(timing: Timing) -> (Arc<TestNetwork>, Vec<TestNode>, [FaultyDisk; 3]) {
+async fn cluster_on_faulty_disks(
+    timing: Timing,
+) -> (Arc<TestNetwork>, Vec<TestNode>, [FaultyDisk; 3]) {
     let network = Arc::new(TestNetwork::default());
     let disks = [(); 3].map(|()| FaultyDisk::new());
     let mut members = Vec::new();
@@ -43,7 +45,9 @@ async fn wait_until(condition: impl Fn() -> bool) {
 async fn commit_on_leader(members: &[TestNode]) -> usize {
     let propose = async {
         loop {
-            let leader = members.iter().position(|member| member.raft.status().borrow().leading.is_some());
+            let leader = members
+                .iter()
+                .position(|member| member.raft.status().borrow().leading.is_some());
             if let Some(leader) = leader
                 && members[leader].raft.propose(invite(1)).await.is_ok()
             {
@@ -52,7 +56,9 @@ async fn commit_on_leader(members: &[TestNode]) -> usize {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(TIMEOUT, propose).await.expect("no leader has committed an entry")
+    timeout(TIMEOUT, propose)
+        .await
+        .expect("no leader has committed an entry")
 }
 
 #[tokio::test]
@@ -88,7 +94,11 @@ async fn failed_disks_confirm_nothing_and_resume_after_repair() {
     tokio::spawn(async move { proposer.propose(command).await });
     wait_until(|| raft.lagging_followers().len() == 2).await;
     assert_eq!(raft.view().borrow().applied, applied);
-    assert!(followers.iter().all(|follower| members[*follower].raft.disk_health().fault.is_some()));
+    assert!(
+        followers
+            .iter()
+            .all(|follower| members[*follower].raft.disk_health().fault.is_some())
+    );
 
     disks.iter().for_each(FaultyDisk::repair);
     let leader = commit_on_leader(&members).await;
@@ -96,7 +106,12 @@ async fn failed_disks_confirm_nothing_and_resume_after_repair() {
     for member in &members {
         member.wait_for_view(|view| view.applied >= applied).await;
     }
-    wait_until(|| members.iter().all(|member| member.raft.lagging_followers().is_empty())).await;
+    wait_until(|| {
+        members
+            .iter()
+            .all(|member| member.raft.lagging_followers().is_empty())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -105,10 +120,15 @@ async fn leader_with_failed_disk_is_replaced_and_can_stop() {
     let leader = commit_on_leader(&members).await;
     disks[leader].fail_after(0);
     let failed = members.remove(leader);
-    timeout(Duration::from_secs(1), failed.raft.propose(invite(2))).await.ok();
+    timeout(Duration::from_secs(1), failed.raft.propose(invite(2)))
+        .await
+        .ok();
 
     commit_on_leader(&members).await;
     let me = failed.raft.me();
-    wait_for(failed.raft.status(), |status| status.leader.is_some_and(|leader| leader != me)).await;
+    wait_for(failed.raft.status(), |status| {
+        status.leader.is_some_and(|leader| leader != me)
+    })
+    .await;
     timeout(TIMEOUT, failed.stop(&network)).await.unwrap();
 }

@@ -10,7 +10,9 @@ use crate::command::{Command, InvitationId, NodeId, Role};
 use crate::entry::{EntryPayload, LogEntry};
 use crate::membership::Membership;
 use crate::store::Store;
-use crate::{ClusterView, LogObserver, Raft, RaftTransport, ReplicationStatus, Timing, Unreachable};
+use crate::{
+    ClusterView, LogObserver, Raft, RaftTransport, ReplicationStatus, Timing, Unreachable,
+};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,8 +30,11 @@ const SINGLE_NODE_TIMING: Timing = Timing {
 };
 
 /// The election timeout is long so that a busy machine does not change the leader.
-const TIMING: Timing =
-    Timing { election_min: Duration::from_secs(2), election_max: Duration::from_secs(3), ..SINGLE_NODE_TIMING };
+const TIMING: Timing = Timing {
+    election_min: Duration::from_secs(2),
+    election_max: Duration::from_secs(3),
+    ..SINGLE_NODE_TIMING
+};
 
 /// Limits the wait for an event that must happen.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,7 +74,11 @@ impl TestNetwork {
 
     fn isolate(&self, node: NodeId) {
         let others: Vec<NodeId> = self.nodes.lock().unwrap().keys().copied().collect();
-        self.blocked.lock().unwrap().extend(others.into_iter().flat_map(|other| [(node, other), (other, node)]));
+        self.blocked.lock().unwrap().extend(
+            others
+                .into_iter()
+                .flat_map(|other| [(node, other), (other, node)]),
+        );
     }
 
     fn heal(&self) {
@@ -88,13 +97,22 @@ impl RaftTransport for TestTransport {
         LEVELS.newest
     }
 
-    fn call(&self, to: NodeId, mut request: Vec<u8>, _: Duration) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
+    fn call(
+        &self,
+        to: NodeId,
+        mut request: Vec<u8>,
+        _: Duration,
+    ) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
         let (me, network) = (self.me, self.network.clone());
         let version_mismatch = {
             let other = network.other_version.lock().unwrap();
             other.contains(&me) != other.contains(&to)
         };
-        let too_long = network.max_request_size.lock().unwrap().is_some_and(|limit| request.len() > limit);
+        let too_long = network
+            .max_request_size
+            .lock()
+            .unwrap()
+            .is_some_and(|limit| request.len() > limit);
         if version_mismatch {
             request[0] = LEVELS.newest + 1;
         }
@@ -104,11 +122,20 @@ impl RaftTransport for TestTransport {
             }
             let target = network.nodes.lock().unwrap().get(&to).cloned();
             let down = || Unreachable(format!("{to} is down"));
-            let target = target.filter(|_| network.is_connected(me, to)).ok_or_else(down)?;
-            let response = target.serve(me, request).await.map_err(|error| Unreachable(error.to_string()))?;
+            let target = target
+                .filter(|_| network.is_connected(me, to))
+                .ok_or_else(down)?;
+            let response = target
+                .serve(me, request)
+                .await
+                .map_err(|error| Unreachable(error.to_string()))?;
             let response_delay = *network.response_delay.lock().unwrap();
             tokio::time::sleep(response_delay).await;
-            if network.is_connected(to, me) { Ok(response) } else { Err(down()) }
+            if network.is_connected(to, me) {
+                Ok(response)
+            } else {
+                Err(down())
+            }
         }
         .boxed()
     }
@@ -153,7 +180,10 @@ impl LogObserver for Recorder {
     }
 
     fn truncated(&self, from: u64) {
-        assert!(from > *self.applied.lock().unwrap(), "an applied entry was truncated");
+        assert!(
+            from > *self.applied.lock().unwrap(),
+            "an applied entry was truncated"
+        );
         self.log.lock().unwrap().split_off(&from);
         self.push(Event::Truncated(from));
     }
@@ -167,14 +197,20 @@ impl LogObserver for Recorder {
         assert!(view.applied >= *applied, "the applied index decreased");
         *applied = view.applied;
         let mut log = self.log.lock().unwrap();
-        if log.last_key_value().is_some_and(|(last, _)| *last < view.applied) {
+        if log
+            .last_key_value()
+            .is_some_and(|(last, _)| *last < view.applied)
+        {
             log.clear(); // A snapshot has replaced the log.
         }
         let mut memberships = log.values().filter_map(|entry| match &entry.payload {
             EntryPayload::Membership(membership) => Some(membership),
             EntryPayload::Blank | EntryPayload::Command(_) => None,
         });
-        let effective = memberships.next_back().filter(|last| last.index > view.applied).unwrap_or(&view.membership);
+        let effective = memberships
+            .next_back()
+            .filter(|last| last.index > view.applied)
+            .unwrap_or(&view.membership);
         assert_eq!(&view.effective, effective);
         self.push(Event::Applied(view.clone()));
     }
@@ -198,13 +234,24 @@ struct TestNode {
 }
 
 async fn start(network: &Arc<TestNetwork>, id: u64, dir: &Path) -> TestNode {
-    start_on(network, id, Store::open(&dir.join(id.to_string())).unwrap(), TIMING).await
+    start_on(
+        network,
+        id,
+        Store::open(&dir.join(id.to_string())).unwrap(),
+        TIMING,
+    )
+    .await
 }
 
 async fn start_on(network: &Arc<TestNetwork>, id: u64, store: Store, timing: Timing) -> TestNode {
     let (me, recorder) = (NodeId(id), Arc::new(Recorder::default()));
-    let transport = Arc::new(TestTransport { me, network: network.clone() });
-    let raft = Raft::start(me, store, timing, transport, recorder.clone()).await.unwrap();
+    let transport = Arc::new(TestTransport {
+        me,
+        network: network.clone(),
+    });
+    let raft = Raft::start(me, store, timing, transport, recorder.clone())
+        .await
+        .unwrap();
     network.nodes.lock().unwrap().insert(me, raft.clone());
     TestNode { raft, recorder }
 }
@@ -215,7 +262,10 @@ impl TestNode {
         self.raft.stop().await;
     }
 
-    async fn wait_for_replication(&self, condition: impl FnMut(&ReplicationStatus) -> bool) -> ReplicationStatus {
+    async fn wait_for_replication(
+        &self,
+        condition: impl FnMut(&ReplicationStatus) -> bool,
+    ) -> ReplicationStatus {
         wait_for(self.raft.replication(), condition).await
     }
 
@@ -224,12 +274,20 @@ impl TestNode {
     }
 
     async fn wait_until_leader(&self) -> crate::command::Leadership {
-        wait_for(self.raft.status(), |status| status.leading.is_some()).await.leading.unwrap()
+        wait_for(self.raft.status(), |status| status.leading.is_some())
+            .await
+            .leading
+            .unwrap()
     }
 }
 
-async fn wait_for<T: Clone + std::fmt::Debug>(mut watch: watch::Receiver<T>, condition: impl FnMut(&T) -> bool) -> T {
-    let result = timeout(TIMEOUT, watch.wait_for(condition)).await.map(|value| value.unwrap().clone());
+async fn wait_for<T: Clone + std::fmt::Debug>(
+    mut watch: watch::Receiver<T>,
+    condition: impl FnMut(&T) -> bool,
+) -> T {
+    let result = timeout(TIMEOUT, watch.wait_for(condition))
+        .await
+        .map(|value| value.unwrap().clone());
     result.unwrap_or_else(|_| panic!("timed out with {:?}", *watch.borrow()))
 }
 
@@ -260,9 +318,15 @@ async fn form_cluster(members: &[TestNode]) {
     if n > 1 {
         let expected = first.raft.view().borrow().effective.clone();
         let all: Vec<u64> = (1..=n).collect();
-        let change = first.raft.change_voters(ids(&all), &expected).await.unwrap();
+        let change = first
+            .raft
+            .change_voters(ids(&all), &expected)
+            .await
+            .unwrap();
         for member in members {
-            member.wait_for_view(|view| view.applied >= change.index).await;
+            member
+                .wait_for_view(|view| view.applied >= change.index)
+                .await;
         }
     }
 }

@@ -13,7 +13,11 @@ type Asset = (&'static str, &'static str, &'static str);
 
 macro_rules! asset {
     ($name:literal, $media_type:literal) => {
-        (concat!("/assets/", $name), $media_type, include_str!(concat!("assets/", $name)))
+        (
+            concat!("/assets/", $name),
+            $media_type,
+            include_str!(concat!("assets/", $name)),
+        )
     };
     ($script:literal) => {
         asset!($script, "text/javascript; charset=utf-8")
@@ -45,10 +49,15 @@ const ASSETS: &[Asset] = &[
 
 /// Serves `/` and `/assets/*`.
 pub(super) fn routes() -> Router {
-    ASSETS.iter().fold(Router::new(), |router, &(path, media_type, content)| {
-        let headers = [(CONTENT_TYPE, media_type), (CONTENT_SECURITY_POLICY, POLICY)];
-        router.route(path, get(async move || (headers, content)))
-    })
+    ASSETS
+        .iter()
+        .fold(Router::new(), |router, &(path, media_type, content)| {
+            let headers = [
+                (CONTENT_TYPE, media_type),
+                (CONTENT_SECURITY_POLICY, POLICY),
+            ];
+            router.route(path, get(async move || (headers, content)))
+        })
 }
 
 #[cfg(test)]
@@ -60,9 +69,16 @@ mod tests {
     #[test]
     fn served_assets_are_exactly_those_referenced() {
         let reference = Regex::new(r#""(?:\./|assets/)([^"]+)""#).unwrap();
-        let captures = ASSETS.iter().flat_map(|(_, _, content)| reference.captures_iter(content));
-        let referenced: BTreeSet<_> = captures.map(|capture| capture.extract::<1>().1[0]).collect();
-        let served: BTreeSet<_> = ASSETS.iter().filter_map(|(path, ..)| path.strip_prefix("/assets/")).collect();
+        let captures = ASSETS
+            .iter()
+            .flat_map(|(_, _, content)| reference.captures_iter(content));
+        let referenced: BTreeSet<_> = captures
+            .map(|capture| capture.extract::<1>().1[0])
+            .collect();
+        let served: BTreeSet<_> = ASSETS
+            .iter()
+            .filter_map(|(path, ..)| path.strip_prefix("/assets/"))
+            .collect();
         assert_eq!(served, referenced);
     }
 }

@@ -6,7 +6,9 @@
 use crate::model::histogram::Histogram;
 use metrics::{Key, Label};
 use metrics_exporter_prometheus::LabelSet;
-use metrics_exporter_prometheus::formatting::{write_help_line, write_metric_line, write_type_line};
+use metrics_exporter_prometheus::formatting::{
+    write_help_line, write_metric_line, write_type_line,
+};
 use std::fmt::Display;
 
 /// The values of a sample's labels, in the order of their names.
@@ -60,7 +62,11 @@ impl Page {
     ) -> Family<'_, N> {
         write_help_line(&mut self.0, name, None, None, help);
         write_type_line(&mut self.0, name, None, None, kind);
-        Family { output: &mut self.0, name, labels }
+        Family {
+            output: &mut self.0,
+            name,
+            labels,
+        }
     }
 
     pub fn finish(mut self) -> String {
@@ -90,8 +96,15 @@ impl<const N: usize> Family<'_, N> {
     }
 
     fn label_set(&self, values: LabelValues<'_, N>) -> LabelSet {
-        let labels = self.labels.into_iter().zip(values).map(|(name, value)| Label::new(name, value.to_string()));
-        LabelSet::from_key_and_global(&Key::from_parts(self.name, Vec::from_iter(labels)), &Default::default())
+        let labels = self
+            .labels
+            .into_iter()
+            .zip(values)
+            .map(|(name, value)| Label::new(name, value.to_string()));
+        LabelSet::from_key_and_global(
+            &Key::from_parts(self.name, Vec::from_iter(labels)),
+            &Default::default(),
+        )
     }
 
     fn write(
@@ -101,7 +114,15 @@ impl<const N: usize> Family<'_, N> {
         bound: Option<&dyn Display>,
         value: &dyn Display,
     ) {
-        write_metric_line(self.output, self.name, suffix, labels, bound.map(|bound| ("le", bound)), value, None);
+        write_metric_line(
+            self.output,
+            self.name,
+            suffix,
+            labels,
+            bound.map(|bound| ("le", bound)),
+            value,
+            None,
+        );
     }
 }
 
@@ -114,7 +135,8 @@ mod tests {
     fn label_values_are_escaped() {
         let mut page = Page::default();
         page.gauge("a", [], "A.").add([], 1.5);
-        page.counter("b_total", ["x", "y"], "B.").add([&"\"\né", &7], 2);
+        page.counter("b_total", ["x", "y"], "B.")
+            .add([&"\"\né", &7], 2);
         let expected = "# HELP a A.\n# TYPE a gauge\na 1.5\n\
                         # HELP b_total B.\n# TYPE b_total counter\nb_total{x=\"\\\"\\né\",y=\"7\"} 2\n";
         assert_eq!(page.finish(), expected);
@@ -123,12 +145,21 @@ mod tests {
     #[test]
     fn histogram_buckets_are_cumulative_and_include_their_bound() {
         let (mut page, mut histogram) = (Page::default(), Histogram::default());
-        [1000, 1001, 60_000].into_iter().for_each(|millis| histogram.record(Duration::from_millis(millis)));
-        page.histogram("h", ["x"], "H.").add_histogram([&"y"], &histogram);
+        [1000, 1001, 60_000]
+            .into_iter()
+            .for_each(|millis| histogram.record(Duration::from_millis(millis)));
+        page.histogram("h", ["x"], "H.")
+            .add_histogram([&"y"], &histogram);
         let page = page.finish();
         for (bound, count) in [("0.5", 0), ("1", 1), ("1.5", 2), ("10", 2), ("+Inf", 3)] {
-            assert!(page.contains(&format!("\nh_bucket{{x=\"y\",le=\"{bound}\"}} {count}\n")), "{bound}: {page}");
+            assert!(
+                page.contains(&format!("\nh_bucket{{x=\"y\",le=\"{bound}\"}} {count}\n")),
+                "{bound}: {page}"
+            );
         }
-        assert!(page.ends_with("h_sum{x=\"y\"} 62.001\nh_count{x=\"y\"} 3\n"), "{page}");
+        assert!(
+            page.ends_with("h_sum{x=\"y\"} 62.001\nh_count{x=\"y\"} 3\n"),
+            "{page}"
+        );
     }
 }

@@ -41,7 +41,10 @@ pub(super) async fn get_access(
 ) -> Json<Access> {
     let token = &api.config().admin.token;
     let write = peer.authorize_command(&headers, token.as_ref()).is_ok();
-    Json(Access { write, token_accepted: peer.accepts_token(token.as_ref()) })
+    Json(Access {
+        write,
+        token_accepted: peer.accepts_token(token.as_ref()),
+    })
 }
 
 /// A client that may send commands. The request is rejected before its body is read otherwise.
@@ -89,27 +92,45 @@ pub(super) async fn send_command(
     }
 }
 
-async fn execute_and_record(api: Api, peer: Peer, command: AdminCommand) -> Result<String, AdminError> {
+async fn execute_and_record(
+    api: Api,
+    peer: Peer,
+    command: AdminCommand,
+) -> Result<String, AdminError> {
     let (received, sender) = (Utc::now(), spawn_blocking(move || peer.look_up_name()));
     tracing::info!(command = command.to_string(), "command received");
     let result = api.commands.execute(command.clone()).await;
     let sender = sender.await.unwrap_or_default();
     // The time of receipt places the command before the events that it causes.
-    api.history().record(describe(&command, &sender, &result, &api.config()).at(received));
+    api.history()
+        .record(describe(&command, &sender, &result, &api.config()).at(received));
     result
 }
 
-fn describe(command: &AdminCommand, sender: &str, result: &Result<String, AdminError>, config: &Config) -> NewEvent {
+fn describe(
+    command: &AdminCommand,
+    sender: &str,
+    result: &Result<String, AdminError>,
+    config: &Config,
+) -> NewEvent {
     let (code, severity, outcome) = match result {
         // The output is the secret.
-        Ok(_) if matches!(command, AdminCommand::CreateToken { .. }) => {
-            ("command_succeeded", Severity::Info, "created a join token".to_owned())
-        }
-        Ok(_) if matches!(command, AdminCommand::ExportState) => {
-            ("command_succeeded", Severity::Info, "exported the state".to_owned())
-        }
+        Ok(_) if matches!(command, AdminCommand::CreateToken { .. }) => (
+            "command_succeeded",
+            Severity::Info,
+            "created a join token".to_owned(),
+        ),
+        Ok(_) if matches!(command, AdminCommand::ExportState) => (
+            "command_succeeded",
+            Severity::Info,
+            "exported the state".to_owned(),
+        ),
         Ok(output) => ("command_succeeded", Severity::Info, output.clone()),
-        Err(error) => ("command_failed", Severity::Warning, format!("failed: {error}")),
+        Err(error) => (
+            "command_failed",
+            Severity::Warning,
+            format!("failed: {error}"),
+        ),
     };
     let local = &config.node.name;
     let (subject, vips) = match command {
@@ -119,9 +140,15 @@ fn describe(command: &AdminCommand, sender: &str, result: &Result<String, AdminE
         AdminCommand::DrainNode { node, .. }
         | AdminCommand::UndrainNode { node }
         | AdminCommand::RemoveNode { node, .. } => (node, Vec::new()),
-        AdminCommand::OverrideServer { service, .. } => {
-            (service, Vec::from_iter(config.services.get(service).and_then(|service| service.vip.clone())))
-        }
+        AdminCommand::OverrideServer { service, .. } => (
+            service,
+            Vec::from_iter(
+                config
+                    .services
+                    .get(service)
+                    .and_then(|service| service.vip.clone()),
+            ),
+        ),
         AdminCommand::CreateToken { .. }
         | AdminCommand::RevokeToken { .. }
         | AdminCommand::RotateCertificate

@@ -1,6 +1,9 @@
 //! The routes of the replicated configuration.
 
-#![expect(unused_qualifications, reason = "in the code that utoipa generates for query parameters")]
+#![expect(
+    unused_qualifications,
+    reason = "in the code that utoipa generates for query parameters"
+)]
 
 use super::commands::Operator;
 use super::context::{Api, NoParameters};
@@ -32,13 +35,17 @@ impl FromRequestParts<Api> for LocalOperator {
         if let Some(peer) = request.extensions.get::<Peer>() {
             peer.ensure_local("config")?;
         }
-        Operator::from_request_parts(request, api).await.map(|Operator(peer)| Self(peer))
+        Operator::from_request_parts(request, api)
+            .await
+            .map(|Operator(peer)| Self(peer))
     }
 }
 
 impl LocalOperator {
     async fn name(self) -> String {
-        spawn_blocking(move || self.0.look_up_name()).await.unwrap_or_default()
+        spawn_blocking(move || self.0.look_up_name())
+            .await
+            .unwrap_or_default()
     }
 }
 
@@ -47,8 +54,12 @@ impl From<RolloutError> for ApiError {
         let status = match error {
             RolloutError::Witness => StatusCode::FORBIDDEN,
             RolloutError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-            RolloutError::UnknownRevision(_) | RolloutError::TextUnavailable(_) => StatusCode::NOT_FOUND,
-            RolloutError::Rejected(_) | RolloutError::Proposal(ProposalError::Refused(_)) => StatusCode::CONFLICT,
+            RolloutError::UnknownRevision(_) | RolloutError::TextUnavailable(_) => {
+                StatusCode::NOT_FOUND
+            }
+            RolloutError::Rejected(_) | RolloutError::Proposal(ProposalError::Refused(_)) => {
+                StatusCode::CONFLICT
+            }
             RolloutError::Proposal(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, error)
@@ -75,7 +86,9 @@ pub(super) async fn get_config(
     _: LocalOperator,
     Query(query): Query<TextParameters>,
 ) -> Result<Json<ConfigText>, ApiError> {
-    Ok(Json(ConfigText { text: api.commands.rollout.text(query.revision).await? }))
+    Ok(Json(ConfigText {
+        text: api.commands.rollout.text(query.revision).await?,
+    }))
 }
 
 /// Validates a `cluster.toml` on all reachable directors, and commits it as a pending revision. Not permitted over TCP.
@@ -96,9 +109,17 @@ pub(super) async fn apply_config(
     body: Body,
 ) -> Result<Json<Plan>, ApiError> {
     let _exemption = connection.exempt();
-    let body = to_bytes(body, MAX_CHANGE_BYTES).await.map_err(|_| RolloutError::TooLarge)?;
-    let change = serde_json::from_slice(&body).map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, error))?;
-    Ok(Json(api.commands.rollout.apply(change, &operator.name().await).await?))
+    let body = to_bytes(body, MAX_CHANGE_BYTES)
+        .await
+        .map_err(|_| RolloutError::TooLarge)?;
+    let change = serde_json::from_slice(&body)
+        .map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, error))?;
+    Ok(Json(
+        api.commands
+            .rollout
+            .apply(change, &operator.name().await)
+            .await?,
+    ))
 }
 
 /// Lists the recent revisions. Not permitted over TCP.
@@ -141,6 +162,9 @@ pub(super) async fn decide_revision(
     Json(decision): Json<Decision>,
 ) -> Result<Json<Decision>, ApiError> {
     let _exemption = connection.exempt();
-    api.commands.rollout.decide(decision.revision, decision.confirm, &operator.name().await).await?;
+    api.commands
+        .rollout
+        .decide(decision.revision, decision.confirm, &operator.name().await)
+        .await?;
     Ok(Json(decision))
 }

@@ -1,6 +1,9 @@
 //! The routes of the event history.
 
-#![expect(unused_qualifications, reason = "in the code that utoipa generates for query parameters")]
+#![expect(
+    unused_qualifications,
+    reason = "in the code that utoipa generates for query parameters"
+)]
 
 use super::context::Api;
 use crate::api::error::ApiError;
@@ -48,17 +51,35 @@ pub(super) struct EventParameters {
 impl EventParameters {
     /// Fails if `vip` is neither a VIP, nor a sync group, nor a removed VIP that is still in the history.
     fn into_filter(self, api: &Api) -> Result<EventFilter, ApiError> {
-        let Self { since, after, vip, kind, limit } = self;
-        if let Some(name) = vip.as_ref().filter(|name| !api.config().sync_groups.contains_key(*name))
+        let Self {
+            since,
+            after,
+            vip,
+            kind,
+            limit,
+        } = self;
+        if let Some(name) = vip
+            .as_ref()
+            .filter(|name| !api.config().sync_groups.contains_key(*name))
             && let Err(unknown) = api.find_vip(name)
             && api
                 .history()
-                .query(&EventFilter { vip: vip.clone(), limit: Some(1), ..EventFilter::default() })
+                .query(&EventFilter {
+                    vip: vip.clone(),
+                    limit: Some(1),
+                    ..EventFilter::default()
+                })
                 .is_empty()
         {
             return Err(unknown.into());
         }
-        Ok(EventFilter { since, after, vip, kind, limit })
+        Ok(EventFilter {
+            since,
+            after,
+            vip,
+            kind,
+            limit,
+        })
     }
 }
 
@@ -77,7 +98,11 @@ pub(super) async fn list_events(
     let filter = parameters.into_filter(&api)?;
     api.summaries
         .clone()
-        .json(uri.to_string(), async move { Ok(EventList { events: api.history().query(&filter) }) })
+        .json(uri.to_string(), async move {
+            Ok(EventList {
+                events: api.history().query(&filter),
+            })
+        })
         .await
 }
 
@@ -99,23 +124,42 @@ pub(super) async fn stream_events(
 ) -> Result<Response, ApiError> {
     let mut filter = parameters.into_filter(&api)?;
     if let Some(id) = headers.get("last-event-id") {
-        let invalid = || ApiError::new(StatusCode::BAD_REQUEST, "Last-Event-ID must be the sequence of an event");
-        (filter.after, filter.limit) =
-            (Some(id.to_str().ok().and_then(|id| id.parse().ok()).ok_or_else(invalid)?), None);
+        let invalid = || {
+            ApiError::new(
+                StatusCode::BAD_REQUEST,
+                "Last-Event-ID must be the sequence of an event",
+            )
+        };
+        (filter.after, filter.limit) = (
+            Some(
+                id.to_str()
+                    .ok()
+                    .and_then(|id| id.parse().ok())
+                    .ok_or_else(invalid)?,
+            ),
+            None,
+        );
     }
     let permit = api.streams.clone().try_acquire_owned().map_err(|_| {
-        ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too many event streams are open; close one or poll /v1/events")
+        ApiError::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            "too many event streams are open; close one or poll /v1/events",
+        )
     })?;
     let reservation = (permit, connection.exempt());
     let (start, events) = follow(api.history().clone(), filter);
     let events = events.map(move |event| {
         let _held_by_stream = &reservation;
-        sse::Event::default().id(event.sequence.to_string()).json_data(&*event)
+        sse::Event::default()
+            .id(event.sequence.to_string())
+            .json_data(&*event)
     });
     // With this ID, a client that reconnects before its first event also misses nothing.
     let messages = stream::iter([Ok(sse::Event::default().id(start.to_string()))]).chain(events);
     let messages = messages.take_until(connection.wait_for_shutdown());
-    Ok(Sse::new(messages).keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL)).into_response())
+    Ok(Sse::new(messages)
+        .keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL))
+        .into_response())
 }
 
 /// Returns the sequence after which the stream starts, and the stream. A slow client needs no queue: the stream reads
@@ -124,17 +168,38 @@ fn follow(history: History, mut filter: EventFilter) -> (u64, impl Stream<Item =
     let mut sequences = history.subscribe();
     let newest = *sequences.borrow();
     // The client can be ahead if this node has lost the end of its history.
-    let start = filter.after.or(filter.since.map(|_| 0)).map_or(newest, |after| after.min(newest));
+    let start = filter
+        .after
+        .or(filter.since.map(|_| 0))
+        .map_or(newest, |after| after.min(newest));
     filter.after = Some(start);
     filter.limit.take_if(|_| start == newest);
     sequences.mark_changed();
-    let batches = stream::unfold((history, sequences, filter), |(history, mut sequences, filter)| async move {
-        sequences.changed().await.ok()?;
-        let examined = *sequences.borrow_and_update();
-        let events = history.query(&filter);
-        let after = Some(events.last().map_or(examined, |event| event.sequence.max(examined)));
-        Some((stream::iter(events), (history, sequences, EventFilter { after, limit: None, ..filter })))
-    });
+    let batches = stream::unfold(
+        (history, sequences, filter),
+        |(history, mut sequences, filter)| async move {
+            sequences.changed().await.ok()?;
+            let examined = *sequences.borrow_and_update();
+            let events = history.query(&filter);
+            let after = Some(
+                events
+                    .last()
+                    .map_or(examined, |event| event.sequence.max(examined)),
+            );
+            Some((
+                stream::iter(events),
+                (
+                    history,
+                    sequences,
+                    EventFilter {
+                        after,
+                        limit: None,
+                        ..filter
+                    },
+                ),
+            ))
+        },
+    );
     (start, batches.flatten())
 }
 
@@ -147,23 +212,61 @@ mod tests {
 
     #[tokio::test]
     async fn stream_sends_each_matching_event_once() {
-        let all = || EventFilter { kind: Some(EventKind::Node), ..EventFilter::default() };
+        let all = || EventFilter {
+            kind: Some(EventKind::Node),
+            ..EventFilter::default()
+        };
         for (filter, past) in [
             (all(), vec![]),
-            (EventFilter { after: Some(1), ..all() }, vec![3]),
-            (EventFilter { after: Some(99), ..all() }, vec![]),
-            (EventFilter { since: Some(DateTime::UNIX_EPOCH), ..all() }, vec![1, 3]),
-            (EventFilter { after: Some(0), limit: Some(1), ..all() }, vec![3]),
+            (
+                EventFilter {
+                    after: Some(1),
+                    ..all()
+                },
+                vec![3],
+            ),
+            (
+                EventFilter {
+                    after: Some(99),
+                    ..all()
+                },
+                vec![],
+            ),
+            (
+                EventFilter {
+                    since: Some(DateTime::UNIX_EPOCH),
+                    ..all()
+                },
+                vec![1, 3],
+            ),
+            (
+                EventFilter {
+                    after: Some(0),
+                    limit: Some(1),
+                    ..all()
+                },
+                vec![3],
+            ),
         ] {
             let history = History::detached(NodeId(1), "lb1");
             let record = || {
                 for kind in [EventKind::Node, EventKind::Server, EventKind::Node] {
-                    history.record(NewEvent::new(kind, "test", Severity::Info, "lb1", "message"));
+                    history.record(NewEvent::new(
+                        kind,
+                        "test",
+                        Severity::Info,
+                        "lb1",
+                        "message",
+                    ));
                 }
             };
             record();
             let mut events = Box::pin(follow(history.clone(), filter).1);
-            let mut receive = || Vec::from_iter(std::iter::from_fn(|| Some(events.next().now_or_never()??.sequence)));
+            let mut receive = || {
+                Vec::from_iter(std::iter::from_fn(|| {
+                    Some(events.next().now_or_never()??.sequence)
+                }))
+            };
             assert_eq!(receive(), past);
             record();
             assert_eq!(receive(), [4, 6]);

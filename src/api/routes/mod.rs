@@ -71,10 +71,16 @@ pub(super) fn router(api: Api) -> Router {
 /// Adds the behaviour that does not depend on the route.
 fn with_common_rules(router: Router) -> Router {
     let unknown_path = async |uri: Uri| {
-        ApiError::new(StatusCode::NOT_FOUND, format!("there is no path {}; see /v1/openapi.json", uri.path()))
+        ApiError::new(
+            StatusCode::NOT_FOUND,
+            format!("there is no path {}; see /v1/openapi.json", uri.path()),
+        )
     };
     let unknown_method = async |method: Method, uri: Uri| {
-        ApiError::new(StatusCode::METHOD_NOT_ALLOWED, format!("{} does not support {method}", uri.path()))
+        ApiError::new(
+            StatusCode::METHOD_NOT_ALLOWED,
+            format!("{} does not support {method}", uri.path()),
+        )
     };
     router
         .fallback(unknown_path)
@@ -85,8 +91,14 @@ fn with_common_rules(router: Router) -> Router {
 }
 
 async fn add_default_headers(mut response: Response) -> Response {
-    for (name, value) in [(CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff")] {
-        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+    for (name, value) in [
+        (CACHE_CONTROL, "no-store"),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ] {
+        response
+            .headers_mut()
+            .entry(name)
+            .or_insert(HeaderValue::from_static(value));
     }
     response
 }
@@ -100,15 +112,26 @@ async fn get_openapi(_: Query<NoParameters>) -> Json<utoipa::openapi::OpenApi> {
 fn openapi_document() -> utoipa::openapi::OpenApi {
     let mut document = documented_routes().into_openapi();
     let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
-    document.components.get_or_insert_default().add_security_scheme("token", bearer);
+    document
+        .components
+        .get_or_insert_default()
+        .add_security_scheme("token", bearer);
     let content = Content::new(Some(Ref::from_schema_name("ErrorResponse")));
     let rejected = ResponseBuilder::new().description("The request is invalid or not permitted");
     let rejected = rejected.content("application/json", content).build();
     for path in document.paths.paths.values_mut() {
         // The probes have one handler for GET and OPTIONS, but operation IDs must be unique.
-        path.options.iter_mut().for_each(|operation| operation.operation_id = None);
-        for operation in [&mut path.get, &mut path.options, &mut path.post].into_iter().flatten() {
-            operation.responses.responses.insert("4XX".to_owned(), rejected.clone().into());
+        path.options
+            .iter_mut()
+            .for_each(|operation| operation.operation_id = None);
+        for operation in [&mut path.get, &mut path.options, &mut path.post]
+            .into_iter()
+            .flatten()
+        {
+            operation
+                .responses
+                .responses
+                .insert("4XX".to_owned(), rejected.clone().into());
         }
     }
     document
@@ -129,25 +152,90 @@ mod tests {
     #[tokio::test]
     async fn invalid_requests_get_a_reason_in_json() {
         let router = Router::new().route("/document", get(get_openapi));
-        let router = with_common_rules(router.route("/command", post(async |_: Json<AdminCommand>| ())));
+        let router =
+            with_common_rules(router.route("/command", post(async |_: Json<AdminCommand>| ())));
         let json = ("content-type", "application/json");
         for (method, uri, (header, value), body, status, reason) in [
-            ("GET", "/missing", json, "", 404, "there is no path /missing"),
-            ("DELETE", "/document", json, "", 405, "does not support DELETE"),
+            (
+                "GET",
+                "/missing",
+                json,
+                "",
+                404,
+                "there is no path /missing",
+            ),
+            (
+                "DELETE",
+                "/document",
+                json,
+                "",
+                405,
+                "does not support DELETE",
+            ),
             ("GET", "/document?x=1", json, "", 400, "unknown field `x`"),
-            ("GET", "/document", ("host", "example.com"), "", 403, "Host header"),
-            ("GET", "/missing", ("host", "example.com"), "", 403, "Host header"),
+            (
+                "GET",
+                "/document",
+                ("host", "example.com"),
+                "",
+                403,
+                "Host header",
+            ),
+            (
+                "GET",
+                "/missing",
+                ("host", "example.com"),
+                "",
+                403,
+                "Host header",
+            ),
             ("POST", "/command", json, "{", 400, "EOF"),
-            ("POST", "/command", json, r#""reboot""#, 422, "unknown variant `reboot`"),
-            ("POST", "/command", json, r#"{"drain_node":{"node":"a","now":true}}"#, 422, "unknown field `now`"),
+            (
+                "POST",
+                "/command",
+                json,
+                r#""reboot""#,
+                422,
+                "unknown variant `reboot`",
+            ),
+            (
+                "POST",
+                "/command",
+                json,
+                r#"{"drain_node":{"node":"a","now":true}}"#,
+                422,
+                "unknown field `now`",
+            ),
             // A form on another site can send only such types without the browser asking for permission first.
-            ("POST", "/command", ("content-type", "text/plain"), r#""reload""#, 415, "application/json"),
+            (
+                "POST",
+                "/command",
+                ("content-type", "text/plain"),
+                r#""reload""#,
+                415,
+                "application/json",
+            ),
         ] {
-            let request = Request::builder().method(method).uri(uri).header(header, value);
-            let request = request.extension(Peer::Unix(0.into())).body(Body::from(body)).unwrap();
-            let (head, body) = TowerToHyperService::new(router.clone()).call(request).await.unwrap().into_parts();
-            let ErrorResponse { error } = serde_json::from_slice(&to_bytes(body, usize::MAX).await.unwrap()).unwrap();
-            assert!(head.status == status && error.contains(reason), "{method} {uri}: {}: {error}", head.status);
+            let request = Request::builder()
+                .method(method)
+                .uri(uri)
+                .header(header, value);
+            let request = request
+                .extension(Peer::Unix(0.into()))
+                .body(Body::from(body))
+                .unwrap();
+            let (head, body) = TowerToHyperService::new(router.clone())
+                .call(request)
+                .await
+                .unwrap()
+                .into_parts();
+            let ErrorResponse { error } =
+                serde_json::from_slice(&to_bytes(body, usize::MAX).await.unwrap()).unwrap();
+            assert!(
+                head.status == status && error.contains(reason),
+                "{method} {uri}: {}: {error}",
+                head.status
+            );
             assert_eq!(head.headers["content-type"], "application/json");
             assert_eq!(head.headers.contains_key("allow"), status == 405);
         }
@@ -156,9 +244,16 @@ mod tests {
     #[test]
     fn document_defines_every_schema_that_it_refers_to() {
         let document = openapi_document();
-        let (text, schemas) = (document.to_json().unwrap(), document.components.unwrap().schemas);
+        let (text, schemas) = (
+            document.to_json().unwrap(),
+            document.components.unwrap().schemas,
+        );
         let pattern = Regex::new(r##""#/components/schemas/([^"]+)""##).unwrap();
-        let names = Vec::from_iter(pattern.captures_iter(&text).map(|found| found[1].to_owned()));
+        let names = Vec::from_iter(
+            pattern
+                .captures_iter(&text)
+                .map(|found| found[1].to_owned()),
+        );
         assert!(names.iter().any(|name| name == "Event"));
         assert_eq!(names.iter().find(|name| !schemas.contains_key(*name)), None);
     }
@@ -167,7 +262,10 @@ mod tests {
     fn manual_describes_every_path() {
         let manual = include_str!("../../../deploy/docs/api.md");
         for path in openapi_document().paths.paths.keys() {
-            assert!(manual.contains(&format!(" {}`", path.replace("{name}", "NAME"))), "api.md lacks {path}");
+            assert!(
+                manual.contains(&format!(" {}`", path.replace("{name}", "NAME"))),
+                "api.md lacks {path}"
+            );
         }
     }
 }

@@ -24,14 +24,21 @@ type ProbeResult = Result<Json<ProbeResponse>, ApiError>;
 fn conclude(api: &Api, failure: Option<String>) -> ProbeResult {
     match failure {
         Some(reason) => Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)),
-        None => Ok(Json(ProbeResponse { node: api.collector.identity.record.name.clone() })),
+        None => Ok(Json(ProbeResponse {
+            node: api.collector.identity.record.name.clone(),
+        })),
     }
 }
 
 /// Returns a snapshot that is newer than this call.
 async fn query_lease_thread(api: &Api) -> Result<Arc<FailoverStatus>, ApiError> {
     let status = api.collector.failover.current_status().await;
-    status.ok_or_else(|| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "the lease thread does not respond"))
+    status.ok_or_else(|| {
+        ApiError::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the lease thread does not respond",
+        )
+    })
 }
 
 /// Checks that the daemon works, with or without a quorum.
@@ -49,7 +56,10 @@ pub(super) async fn check_liveness(State(api): State<Api>, _: Query<NoParameters
     (status = OK, description = "Ready", body = ProbeResponse),
     (status = SERVICE_UNAVAILABLE, description = "There is no quorum, or a VIP is not served", body = ErrorResponse),
 ))]
-pub(super) async fn check_readiness(State(api): State<Api>, _: Query<NoParameters>) -> Result<Response, ApiError> {
+pub(super) async fn check_readiness(
+    State(api): State<Api>,
+    _: Query<NoParameters>,
+) -> Result<Response, ApiError> {
     let renderer = api.readiness.clone();
     let check = async move {
         query_lease_thread(&api).await?;
@@ -74,11 +84,17 @@ pub(super) async fn check_master(
     _: Query<NoParameters>,
 ) -> ProbeResult {
     api.find_vip(&name)?;
-    let failure = match query_lease_thread(&api).await?.director.instances.get(&name) {
+    let failure = match query_lease_thread(&api)
+        .await?
+        .director
+        .instances
+        .get(&name)
+    {
         None => Some(format!("this node is not a candidate for {name}")),
-        Some(vip) if vip.vrrp.state.kind() != StateKind::Master => {
-            Some(format!("{name} is in the state {} on this node", vip.vrrp.state.kind()))
-        }
+        Some(vip) if vip.vrrp.state.kind() != StateKind::Master => Some(format!(
+            "{name} is in the state {} on this node",
+            vip.vrrp.state.kind()
+        )),
         Some(vip) => (!vip.gate_open).then(|| format!("this node has no valid lease for {name}")),
     };
     conclude(&api, failure)

@@ -1,6 +1,9 @@
 //! The routes that describe the present state of the cluster.
 
-#![expect(unused_qualifications, reason = "in the code that utoipa generates for query parameters")]
+#![expect(
+    unused_qualifications,
+    reason = "in the code that utoipa generates for query parameters"
+)]
 
 use super::context::{Api, NoParameters};
 use crate::api::error::{ApiError, NotFound};
@@ -39,7 +42,11 @@ pub(super) async fn get_status(
 ) -> Result<Response, ApiError> {
     let servers = parameters.servers.unwrap_or(true);
     let renderer = if servers { api.listings } else { api.summaries };
-    renderer.json("status".to_owned(), async move { Ok(api.collector.collect(servers).await) }).await
+    renderer
+        .json("status".to_owned(), async move {
+            Ok(api.collector.collect(servers).await)
+        })
+        .await
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -69,14 +76,27 @@ pub(super) struct ServiceParameters {
 pub(super) async fn get_service(
     State(api): State<Api>,
     Path(name): Path<String>,
-    Query(ServiceParameters { offset, limit, state, search }): Query<ServiceParameters>,
+    Query(ServiceParameters {
+        offset,
+        limit,
+        state,
+        search,
+    }): Query<ServiceParameters>,
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let (config, limit) = (api.config(), limit.unwrap_or(DEFAULT_PAGE_SIZE));
     if limit > MAX_PAGE_SIZE {
-        return Err(ApiError::new(StatusCode::BAD_REQUEST, format!("limit must be at most {MAX_PAGE_SIZE}")));
+        return Err(ApiError::new(
+            StatusCode::BAD_REQUEST,
+            format!("limit must be at most {MAX_PAGE_SIZE}"),
+        ));
     }
-    let query = ServerQuery { state, search: search.unwrap_or_default(), offset: offset.unwrap_or(0), limit };
+    let query = ServerQuery {
+        state,
+        search: search.unwrap_or_default(),
+        offset: offset.unwrap_or(0),
+        limit,
+    };
     let collect = async move {
         let page = api.collector.service_page(&name, &query);
         Ok(page.ok_or_else(|| NotFound::new("service", name, config.services.keys()))?)
@@ -99,7 +119,12 @@ pub(super) async fn get_vip(
 ) -> Result<Response, ApiError> {
     api.find_vip(&name)?;
     let explain = async move {
-        let removed = || ApiError::new(StatusCode::NOT_FOUND, format!("the VIP `{name}` has been removed"));
+        let removed = || {
+            ApiError::new(
+                StatusCode::NOT_FOUND,
+                format!("the VIP `{name}` has been removed"),
+            )
+        };
         api.collector.explain(&name).await.ok_or_else(removed)
     };
     api.summaries.json(uri.to_string(), explain).await
@@ -111,7 +136,16 @@ pub(super) async fn get_vip(
     path = "/metrics",
     responses((status = OK, description = "The Prometheus text format", body = String, content_type = "text/plain"))
 )]
-pub(super) async fn get_metrics(State(api): State<Api>, _: Query<NoParameters>) -> Result<Response, ApiError> {
+pub(super) async fn get_metrics(
+    State(api): State<Api>,
+    _: Query<NoParameters>,
+) -> Result<Response, ApiError> {
     let render = async move { Ok(metrics::render(&api.collector.collect(true).await).into()) };
-    api.listings.respond("metrics".to_owned(), "text/plain; version=0.0.4; charset=utf-8", render).await
+    api.listings
+        .respond(
+            "metrics".to_owned(),
+            "text/plain; version=0.0.4; charset=utf-8",
+            render,
+        )
+        .await
 }

@@ -12,6 +12,13 @@ use axum::response::Response;
     path = "/v1/survey",
     responses((status = OK, description = "Also sent without a quorum", body = Survey))
 )]
-pub(super) async fn get_survey(State(api): State<Api>, _: Query<NoParameters>) -> Result<Response, ApiError> {
-    api.surveys.json("survey".to_owned(), async move { Ok(survey::collect(&api.collector).await) }).await
+pub(super) async fn get_survey(
+    State(api): State<Api>,
+    _: Query<NoParameters>,
+) -> Result<Response, ApiError> {
+    api.surveys
+        .json("survey".to_owned(), async move {
+            Ok(survey::collect(&api.collector).await)
+        })
+        .await
 }

@@ -42,12 +42,17 @@ pub(super) async fn list_tokens(
 ) -> Result<Json<TokenList>, ApiError> {
     peer.ensure_local("token list")?;
     let state = api.collector.raft.view().borrow().state.clone();
-    let mut tokens = Vec::from_iter(state.open_invitations(wall_now()).map(|(id, invitation)| TokenStatus {
-        id: id.to_string(),
-        role: invitation.role,
-        expires_at: (UNIX_EPOCH + invitation.expires_at).into(),
-        remaining: invitation.remaining(),
-    }));
+    let mut tokens =
+        Vec::from_iter(
+            state
+                .open_invitations(wall_now())
+                .map(|(id, invitation)| TokenStatus {
+                    id: id.to_string(),
+                    role: invitation.role,
+                    expires_at: (UNIX_EPOCH + invitation.expires_at).into(),
+                    remaining: invitation.remaining(),
+                }),
+        );
     tokens.sort_by_key(|token| token.expires_at);
     Ok(Json(TokenList { tokens }))
 }

@@ -46,25 +46,48 @@ pub(super) async fn get_traffic(
     Path(name): Path<String>,
     _: Query<NoParameters>,
 ) -> Result<Json<ServiceTraffic>, ApiError> {
-    let (config, state) = (api.config(), api.collector.raft.view().borrow().state.clone());
-    let service = config.services.get(&name).ok_or_else(|| NotFound::new("service", &name, config.services.keys()))?;
-    let serving = state.members.iter().filter(|(node, member)| match &service.vip {
-        Some(vip) => [config.group_of(vip), &anycast_group(vip, &member.name)]
-            .iter()
-            .any(|group| state.holder_node(group) == Some(**node)),
-        None => member.role == Role::Director,
-    });
+    let (config, state) = (
+        api.config(),
+        api.collector.raft.view().borrow().state.clone(),
+    );
+    let service = config
+        .services
+        .get(&name)
+        .ok_or_else(|| NotFound::new("service", &name, config.services.keys()))?;
+    let serving = state
+        .members
+        .iter()
+        .filter(|(node, member)| match &service.vip {
+            Some(vip) => [config.group_of(vip), &anycast_group(vip, &member.name)]
+                .iter()
+                .any(|group| state.holder_node(group) == Some(**node)),
+            None => member.role == Role::Director,
+        });
     let serving = Vec::from_iter(serving.map(|(node, _)| *node));
-    let results = join_all(serving.iter().map(|node| read_counters(&api.collector, *node, &name, service))).await;
+    let results = join_all(
+        serving
+            .iter()
+            .map(|node| read_counters(&api.collector, *node, &name, service)),
+    )
+    .await;
     let nodes = serving.into_iter().zip(results).map(|(node, result)| {
         let (counters, error) = match result {
             Ok(Some(counters)) => (Some(counters), None),
-            Ok(None) => (None, Some("the service is not programmed in IPVS".to_owned())),
+            Ok(None) => (
+                None,
+                Some("the service is not programmed in IPVS".to_owned()),
+            ),
             Err(error) => (None, Some(error)),
         };
-        NodeTraffic { node: state.node_name(node), counters, error }
+        NodeTraffic {
+            node: state.node_name(node),
+            counters,
+            error,
+        }
     });
-    Ok(Json(ServiceTraffic { nodes: nodes.collect() }))
+    Ok(Json(ServiceTraffic {
+        nodes: nodes.collect(),
+    }))
 }
 
 async fn read_counters(
@@ -76,8 +99,14 @@ async fn read_counters(
     if node == collector.identity.record.id {
         return Ok(collector.lvs.counters(service));
     }
-    let _permit = timeout(REQUEST_TIMEOUT, MESH_REQUESTS.acquire()).await.map_err(|_| "too many requests")?;
-    match collector.rpc.request(node, &Request::Counters(name.to_owned()), REQUEST_TIMEOUT).await {
+    let _permit = timeout(REQUEST_TIMEOUT, MESH_REQUESTS.acquire())
+        .await
+        .map_err(|_| "too many requests")?;
+    match collector
+        .rpc
+        .request(node, &Request::Counters(name.to_owned()), REQUEST_TIMEOUT)
+        .await
+    {
         Ok(Reply::Counters(counters)) => Ok(counters),
         Ok(_) => Err(RpcError::UnexpectedMessage.to_string()),
         Err(error) => Err(error.to_string()),

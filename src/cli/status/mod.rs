@@ -53,13 +53,19 @@ impl StatusArgs {
         }
         let status = self.fetch(&client)?;
         output::print(&self.format(&status)?)?;
-        Ok(self.error_code(&status).map_or(ExitCode::SUCCESS, ExitCode::from))
+        Ok(self
+            .error_code(&status)
+            .map_or(ExitCode::SUCCESS, ExitCode::from))
     }
 
     fn fetch(&self, client: &Client) -> Result<Status, Failure> {
         let summary = client.summary()?;
         // The list of all real servers can take much longer than the summary, which has shown that the daemon runs.
-        if self.query.json && !summary.services.is_empty() { self.query.daemon.client()?.status() } else { Ok(summary) }
+        if self.query.json && !summary.services.is_empty() {
+            self.query.daemon.client()?.status()
+        } else {
+            Ok(summary)
+        }
     }
 
     fn format(&self, status: &Status) -> Result<String, Failure> {
@@ -82,13 +88,21 @@ impl StatusArgs {
     fn wait(&self, client: &Client, timeout: Duration) -> Result<(), Failure> {
         let start = Instant::now();
         loop {
-            let Err(failure) = client.summary().and_then(|status| self.check_ready(&status)) else { return Ok(()) };
+            let Err(failure) = client
+                .summary()
+                .and_then(|status| self.check_ready(&status))
+            else {
+                return Ok(());
+            };
             if failure.code() == ErrorCode::NotPermitted {
                 return Err(failure);
             }
             if start.elapsed() >= timeout {
                 let (code, timeout) = (failure.code(), humantime::format_duration(timeout));
-                return Err(Failure::new(code, format!("timed out after {timeout}: {}", failure.into_message())));
+                return Err(Failure::new(
+                    code,
+                    format!("timed out after {timeout}: {}", failure.into_message()),
+                ));
             }
             sleep(WAIT_INTERVAL);
         }
@@ -96,10 +110,19 @@ impl StatusArgs {
 
     /// Fails with the problems that keep the exit code from being 0.
     fn check_ready(&self, status: &Status) -> Result<(), Failure> {
-        let Some(code) = self.error_code(status) else { return Ok(()) };
-        let obstacles = status.problems.iter().filter(|problem| problem.severity > Severity::Info).take(MAX_OBSTACLES);
+        let Some(code) = self.error_code(status) else {
+            return Ok(());
+        };
+        let obstacles = status
+            .problems
+            .iter()
+            .filter(|problem| problem.severity > Severity::Info)
+            .take(MAX_OBSTACLES);
         let list = String::from_iter(obstacles.map(|problem| format!("\n  {problem}")));
-        Err(Failure::new(code, format!("the cluster is {}{list}", status.health)))
+        Err(Failure::new(
+            code,
+            format!("the cluster is {}{list}", status.health),
+        ))
     }
 
     /// Keeps running while the daemon is unreachable, so that it also shows a restart.
@@ -110,7 +133,9 @@ impl StatusArgs {
             let mut frame = match self.fetch(client) {
                 Ok(status) => self.format(&status)?,
                 Err(failure) if failure.code() == ErrorCode::NotPermitted => return Err(failure),
-                Err(failure) if self.query.json => serde_json::json!({ "error": failure.into_message() }).to_string(),
+                Err(failure) if self.query.json => {
+                    serde_json::json!({ "error": failure.into_message() }).to_string()
+                }
                 Err(failure) => paint(BAD, failure.into_message()),
             };
             if redraws && let Some((Width(columns), Height(rows))) = terminal_size() {
@@ -136,7 +161,10 @@ impl StatusArgs {
 fn crop(frame: &str, columns: usize, rows: usize) -> String {
     let mut used = 0;
     let lines = frame.lines().take_while(|line| {
-        let width = anstream::adapter::strip_str(line).to_string().chars().count();
+        let width = anstream::adapter::strip_str(line)
+            .to_string()
+            .chars()
+            .count();
         used += width.div_ceil(columns.max(1)).max(1);
         used < rows
     });

@@ -1,6 +1,8 @@
 //! The text of `hamesh status`. Long reasons go below the tables, so that the tables fit a terminal.
 
-use crate::api::status::{ClusterFormats, ClusterStatus, Guarantee, Health, NodeStatus, Status, VipStatus};
+use crate::api::status::{
+    ClusterFormats, ClusterStatus, Guarantee, Health, NodeStatus, Status, VipStatus,
+};
 use crate::api::warning::NO_LEASE_QUORUM;
 use crate::bfd::SessionStatus;
 use crate::cli::output::{BAD, HEADING, PLAIN, WARNING, health_style, paint, severity_style};
@@ -24,9 +26,18 @@ pub fn render(status: &Status, all: bool) -> String {
         Some(headline(status)),
         (!status.problems.is_empty()).then(|| problem_list(&status.problems, limit)),
         Some(
-            [node_table(&status.nodes, &status.node), guarantee_line(&status.cluster), format_line(status)].join("\n"),
+            [
+                node_table(&status.nodes, &status.node),
+                guarantee_line(&status.cluster),
+                format_line(status),
+            ]
+            .join("\n"),
         ),
-        status.nodes.iter().any(|node| node.links.len() > 1).then(|| link_table(&status.nodes)),
+        status
+            .nodes
+            .iter()
+            .any(|node| node.links.len() > 1)
+            .then(|| link_table(&status.nodes)),
         (!status.vips.is_empty()).then(|| vip_tables(&status.vips, status.cluster.quorum, limit)),
         (!status.services.is_empty()).then(|| service_table(&status.services, limit)),
         (!status.bfd.is_empty()).then(|| bfd_table(&status.bfd)),
@@ -36,8 +47,12 @@ pub fn render(status: &Status, all: bool) -> String {
 
 fn headline(status: &Status) -> String {
     let Status { cluster, node, .. } = status;
-    let health = paint(health_style(status.health).bold(), status.health.to_string().to_uppercase());
-    let is_blocked = |problem: &Problem| problem.code == NO_LEASE_QUORUM && problem.node.as_ref() == Some(node);
+    let health = paint(
+        health_style(status.health).bold(),
+        status.health.to_string().to_uppercase(),
+    );
+    let is_blocked =
+        |problem: &Problem| problem.code == NO_LEASE_QUORUM && problem.node.as_ref() == Some(node);
     let quorum = match (cluster.quorum, status.problems.iter().any(is_blocked)) {
         (false, _) => paint(BAD, "NO QUORUM"),
         (true, true) => paint(BAD, "no quorum on the lease port"),
@@ -45,7 +60,10 @@ fn headline(status: &Status) -> String {
     };
     let leader = cluster.leader.as_deref().unwrap_or("none");
     let mode = if status.guard { " (guard mode)" } else { "" };
-    format!("cluster {}: {health}   {quorum}   leader {leader}   seen from {node}{mode}", cluster.name)
+    format!(
+        "cluster {}: {health}   {quorum}   leader {leader}   seen from {node}{mode}",
+        cluster.name
+    )
 }
 
 /// Returns the line that stands for the items beyond `limit`.
@@ -58,19 +76,31 @@ fn omitted(total: usize, limit: usize, noun: &str) -> String {
 
 pub fn problem_list(problems: &[Problem], limit: usize) -> String {
     let lines = problems.iter().take(limit).map(|problem| {
-        let severity = paint(severity_style(problem.severity), format!("{:8}", problem.severity.to_string()));
+        let severity = paint(
+            severity_style(problem.severity),
+            format!("{:8}", problem.severity.to_string()),
+        );
         format!("\n{severity}  {}", paint(PLAIN, problem))
     });
     let rest = omitted(problems.len(), limit, "problems");
-    format!("{}{}{rest}", paint(HEADING, "PROBLEMS"), String::from_iter(lines))
+    format!(
+        "{}{}{rest}",
+        paint(HEADING, "PROBLEMS"),
+        String::from_iter(lines)
+    )
 }
 
 fn node_table(nodes: &[NodeStatus], local: &str) -> String {
     let rows = nodes.iter().map(|node| {
         let (style, state) = match node {
-            NodeStatus { reachable: false, .. } => (BAD, "unreachable"),
+            NodeStatus {
+                reachable: false, ..
+            } => (BAD, "unreachable"),
             NodeStatus { faults, .. } if !faults.is_empty() => (WARNING, "FAULT"),
-            NodeStatus { lease_port_reachable: false, .. } => (WARNING, "no lease port"),
+            NodeStatus {
+                lease_port_reachable: false,
+                ..
+            } => (WARNING, "no lease port"),
             NodeStatus { lagging: true, .. } => (WARNING, "lagging"),
             NodeStatus { drained: true, .. } => (WARNING, "drained"),
             NodeStatus { .. } => (PLAIN, "up"),
@@ -86,12 +116,29 @@ fn node_table(nodes: &[NodeStatus], local: &str) -> String {
         ];
         (style, cells)
     });
-    let mut text = styled_table(["NODE", "STATE", "ROLE", "RACK", "ADDRESS", "VOTER", "VERSION"], rows);
+    let mut text = styled_table(
+        [
+            "NODE", "STATE", "ROLE", "RACK", "ADDRESS", "VOTER", "VERSION",
+        ],
+        rows,
+    );
     for node in nodes {
-        let subject = if node.reachable { "not a voter" } else { "unreachable" };
-        text.extend(node.reason.iter().map(|reason| paint(PLAIN, format!("\n{}: {subject}, {reason}", node.name))));
+        let subject = if node.reachable {
+            "not a voter"
+        } else {
+            "unreachable"
+        };
+        text.extend(
+            node.reason
+                .iter()
+                .map(|reason| paint(PLAIN, format!("\n{}: {subject}, {reason}", node.name))),
+        );
         if let [first, others @ ..] = &node.faults[..] {
-            let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
+            let more = if others.is_empty() {
+                String::new()
+            } else {
+                format!(" (and {} more)", others.len())
+            };
             text += &paint(PLAIN, format!("\n{}: FAULT, {first}{more}", node.name));
         }
     }
@@ -110,8 +157,17 @@ pub fn guarantee_line(cluster: &ClusterStatus) -> String {
 }
 
 fn format_line(status: &Status) -> String {
-    let ClusterFormats { level, log, lease_record } = status.cluster.formats;
-    let wire = BTreeSet::from_iter(status.nodes.iter().filter_map(|node| Some(node.formats.as_ref()?.wire)));
+    let ClusterFormats {
+        level,
+        log,
+        lease_record,
+    } = status.cluster.formats;
+    let wire = BTreeSet::from_iter(
+        status
+            .nodes
+            .iter()
+            .filter_map(|node| Some(node.formats.as_ref()?.wire)),
+    );
     let wire = Vec::from_iter(wire.iter().map(u8::to_string)).join(" and ");
     format!("format level {level}: log {log}, lease record {lease_record}, wire {wire}")
 }
@@ -119,8 +175,20 @@ fn format_line(status: &Status) -> String {
 fn link_table(nodes: &[NodeStatus]) -> String {
     let rows = nodes.iter().flat_map(|node| {
         node.links.iter().zip(1_usize..).map(|(link, number)| {
-            let (style, state) = if link.up { (PLAIN, "up") } else { (BAD, "down") };
-            (style, [node.name.clone(), number.to_string(), link.address.clone(), state.to_owned()])
+            let (style, state) = if link.up {
+                (PLAIN, "up")
+            } else {
+                (BAD, "down")
+            };
+            (
+                style,
+                [
+                    node.name.clone(),
+                    number.to_string(),
+                    link.address.clone(),
+                    state.to_owned(),
+                ],
+            )
         })
     });
     styled_table(["PEER", "LINK", "ADDRESS", "STATE"], rows)
@@ -130,27 +198,77 @@ fn link_table(nodes: &[NodeStatus]) -> String {
 fn vip_tables(vips: &[VipStatus], quorum: bool, limit: usize) -> String {
     let mut sorted = Vec::from_iter(vips);
     sorted.sort_by_key(|vip| Reverse(vip.health));
-    let (vrrp, routed): (Vec<_>, Vec<_>) = sorted.into_iter().take(limit).partition(|vip| vip.mode == VipMode::Vrrp);
-    let style = |vip: &VipStatus| if vip.health == Health::Ok { PLAIN } else { health_style(vip.health) };
+    let (vrrp, routed): (Vec<_>, Vec<_>) = sorted
+        .into_iter()
+        .take(limit)
+        .partition(|vip| vip.mode == VipMode::Vrrp);
+    let style = |vip: &VipStatus| {
+        if vip.health == Health::Ok {
+            PLAIN
+        } else {
+            health_style(vip.health)
+        }
+    };
     let mut tables = Vec::new();
     if !vrrp.is_empty() {
-        let rows = vrrp.into_iter().map(|vip| (style(vip), vip_cells(vip, quorum)));
-        tables.push(styled_table(["VIP", "ADDRESS", "HEALTH", "HOLDER", "STANDBYS", "TOKEN", "STATE", "GATE"], rows));
+        let rows = vrrp
+            .into_iter()
+            .map(|vip| (style(vip), vip_cells(vip, quorum)));
+        tables.push(styled_table(
+            [
+                "VIP", "ADDRESS", "HEALTH", "HOLDER", "STANDBYS", "TOKEN", "STATE", "GATE",
+            ],
+            rows,
+        ));
     }
     if !routed.is_empty() {
         let rows = routed.into_iter().map(|vip| {
-            let [name, address, health, holder, standbys, token, state, gate] = vip_cells(vip, quorum);
-            (style(vip), [name, address, vip.mode.to_string(), health, holder, standbys, token, state, gate])
+            let [name, address, health, holder, standbys, token, state, gate] =
+                vip_cells(vip, quorum);
+            (
+                style(vip),
+                [
+                    name,
+                    address,
+                    vip.mode.to_string(),
+                    health,
+                    holder,
+                    standbys,
+                    token,
+                    state,
+                    gate,
+                ],
+            )
         });
-        let header = ["VIP", "ADDRESS", "MODE", "HEALTH", "ANNOUNCED BY", "STANDBYS", "TOKEN", "STATE", "GATE"];
+        let header = [
+            "VIP",
+            "ADDRESS",
+            "MODE",
+            "HEALTH",
+            "ANNOUNCED BY",
+            "STANDBYS",
+            "TOKEN",
+            "STATE",
+            "GATE",
+        ];
         tables.push(styled_table(header, rows));
     }
     let mut text = tables.join("\n\n");
     if vips.len() > limit {
-        let unheld = vips.iter().filter(|vip| vip.holders().is_empty()).map(|_| "none");
-        let holders = vips.iter().flat_map(VipStatus::holders).map(String::as_str).chain(unheld);
+        let unheld = vips
+            .iter()
+            .filter(|vip| vip.holders().is_empty())
+            .map(|_| "none");
+        let holders = vips
+            .iter()
+            .flat_map(VipStatus::holders)
+            .map(String::as_str)
+            .chain(unheld);
         text += &omitted(vips.len(), limit, "VIPs");
-        text += &format!("\nVIPs by health: {}", tally(vips.iter().map(|vip| vip.health)));
+        text += &format!(
+            "\nVIPs by health: {}",
+            tally(vips.iter().map(|vip| vip.health))
+        );
         text += &format!("\nVIPs by holder: {}", tally(holders));
     }
     text
@@ -158,9 +276,16 @@ fn vip_tables(vips: &[VipStatus], quorum: bool, limit: usize) -> String {
 
 fn vip_cells(vip: &VipStatus, quorum: bool) -> [String; 8] {
     let standbys = Vec::from_iter(vip.standbys.iter().map(|node| with_priority(vip, node)));
-    let no_standby = if vip.mode == VipMode::Anycast { "-" } else { "none" };
+    let no_standby = if vip.mode == VipMode::Anycast {
+        "-"
+    } else {
+        "none"
+    };
     [
-        vip.sync.as_ref().map_or_else(|| vip.name.clone(), |sync| format!("{} (in {sync})", vip.name)),
+        vip.sync.as_ref().map_or_else(
+            || vip.name.clone(),
+            |sync| format!("{} (in {sync})", vip.name),
+        ),
         shorten(&vip.addresses, 1).unwrap_or_else(|| "-".to_owned()),
         vip.health.to_string(),
         holders(vip, quorum),
@@ -173,7 +298,10 @@ fn vip_cells(vip: &VipStatus, quorum: bool) -> [String; 8] {
 
 fn holders(vip: &VipStatus, quorum: bool) -> String {
     let Some(holders) = shorten(vip.holders(), MAX_ANNOUNCERS) else {
-        return vip.external_master.map_or_else(|| "none".to_owned(), |router| format!("{router} (external)"));
+        return vip.external_master.map_or_else(
+            || "none".to_owned(),
+            |router| format!("{router} (external)"),
+        );
     };
     match &vip.pinned {
         _ if !quorum => format!("{holders} (last known)"),
@@ -185,8 +313,14 @@ fn holders(vip: &VipStatus, quorum: bool) -> String {
 }
 
 fn with_priority(vip: &VipStatus, node: &str) -> String {
-    let candidate = vip.candidates.iter().find(|candidate| candidate.node == node);
-    candidate.map_or_else(|| node.to_owned(), |candidate| format!("{node} {}", candidate.priority))
+    let candidate = vip
+        .candidates
+        .iter()
+        .find(|candidate| candidate.node == node);
+    candidate.map_or_else(
+        || node.to_owned(),
+        |candidate| format!("{node} {}", candidate.priority),
+    )
 }
 
 /// Lists `shown` items and counts the others, as in `a, b, 3 more`. Returns `None` if there are no items.
@@ -202,7 +336,12 @@ fn shorten(items: &[impl ToString], shown: usize) -> Option<String> {
 fn tally<T: Ord + std::fmt::Display>(values: impl Iterator<Item = T>) -> String {
     let mut counts: BTreeMap<T, usize> = BTreeMap::new();
     values.for_each(|value| *counts.entry(value).or_default() += 1);
-    Vec::from_iter(counts.iter().map(|(value, count)| format!("{value} {count}"))).join(", ")
+    Vec::from_iter(
+        counts
+            .iter()
+            .map(|(value, count)| format!("{value} {count}")),
+    )
+    .join(", ")
 }
 
 fn service_table(services: &[ServiceStatus], limit: usize) -> String {
@@ -226,8 +365,12 @@ fn service_table(services: &[ServiceStatus], limit: usize) -> String {
         };
         (style, cells)
     });
-    styled_table(["SERVICE", "VIP", "LISTEN", "UP", "DOWN", "UNKNOWN", "QUORUM"], rows)
-        + &omitted(services.len(), limit, "services")
+    styled_table(
+        [
+            "SERVICE", "VIP", "LISTEN", "UP", "DOWN", "UNKNOWN", "QUORUM",
+        ],
+        rows,
+    ) + &omitted(services.len(), limit, "services")
 }
 
 fn bfd_table(sessions: &[SessionStatus]) -> String {

@@ -38,21 +38,38 @@ pub enum DepartureStep {
 impl Departure {
     /// Begins a departure at `now`. It ends within 10 s.
     pub fn new(now: LeaseInstant) -> Self {
-        Self { started_at: now, announce_at: now }
+        Self {
+            started_at: now,
+            announce_at: now,
+        }
     }
 
     /// Advances the departure. The local planner must keep running, because this node may be the leader.
     pub fn next_step(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) -> DepartureStep {
         let is_needed = is_needed(cluster);
-        let deadline = self.started_at + if is_needed { HANDOVER_TIMEOUT } else { ANNOUNCEMENT_TIMEOUT };
+        let deadline = self.started_at
+            + if is_needed {
+                HANDOVER_TIMEOUT
+            } else {
+                ANNOUNCEMENT_TIMEOUT
+            };
         if now.reached(deadline) || !cluster.view.effective.is_quorum(&cluster.connected()) {
             return DepartureStep::Done;
         }
 
         // The log orders the announcements. Of two nodes that stop together, the second thus knows of the first.
-        let is_announced = cluster.view.state.members.get(&cluster.node).is_none_or(|member| member.stopping);
+        let is_announced = cluster
+            .view
+            .state
+            .members
+            .get(&cluster.node)
+            .is_none_or(|member| member.stopping);
         if is_announced {
-            return if is_needed { DepartureStep::Wait(deadline) } else { DepartureStep::Done };
+            return if is_needed {
+                DepartureStep::Wait(deadline)
+            } else {
+                DepartureStep::Done
+            };
         }
         if !now.reached(self.announce_at) {
             return DepartureStep::Wait(deadline.earlier(self.announce_at));
@@ -72,7 +89,9 @@ fn is_needed(cluster: &ClusterSnapshot) -> bool {
 
     let mut others = cluster.staying();
     others.remove(&cluster.node);
-    let has_successor = others.iter().any(|node| voters::may_succeed(&cluster.view.state, *node, cluster.node));
+    let has_successor = others
+        .iter()
+        .any(|node| voters::may_succeed(&cluster.view.state, *node, cluster.node));
     is_changing || (has_successor && !membership.is_quorum(&others))
 }
 
@@ -91,7 +110,11 @@ pub fn successor_deadline(
 
     let ready = cluster.ready_to_vote();
     let mut timeout = None;
-    for (&node, member) in state.members.iter().filter(|(node, _)| **node != cluster.node) {
+    for (&node, member) in state
+        .members
+        .iter()
+        .filter(|(node, _)| **node != cluster.node)
+    {
         if !voters::may_succeed(state, node, cluster.node) {
             continue;
         }
@@ -99,7 +122,11 @@ pub fn successor_deadline(
             return None;
         }
         let is_starting = cluster.mesh_peers.contains(&node) && !member.stopping;
-        timeout = timeout.max(Some(if is_starting { SUCCESSOR_START_TIMEOUT } else { SUCCESSOR_CONNECT_TIMEOUT }));
+        timeout = timeout.max(Some(if is_starting {
+            SUCCESSOR_START_TIMEOUT
+        } else {
+            SUCCESSOR_CONNECT_TIMEOUT
+        }));
     }
     let deadline = stop_requested + timeout?;
     (!now.reached(deadline)).then_some(deadline)
@@ -109,7 +136,9 @@ pub fn successor_deadline(
 mod tests {
     use super::DepartureStep::{Announce, Done, Wait};
     use super::*;
-    use crate::cluster::membership::planner::tests::{announce_stop, at, cluster, disconnect, nodes};
+    use crate::cluster::membership::planner::tests::{
+        announce_stop, at, cluster, disconnect, nodes,
+    };
 
     #[test]
     fn voter_of_a_healthy_cluster_only_announces_its_stop() {

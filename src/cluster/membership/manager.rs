@@ -31,9 +31,22 @@ pub struct MembershipManager {
 }
 
 impl MembershipManager {
-    pub fn new(node: NodeId, raft: Raft, mesh: &Mesh, lease_peers: watch::Receiver<BTreeSet<NodeId>>) -> Self {
+    pub fn new(
+        node: NodeId,
+        raft: Raft,
+        mesh: &Mesh,
+        lease_peers: watch::Receiver<BTreeSet<NodeId>>,
+    ) -> Self {
         let (view, status, replication) = (raft.view(), raft.status(), raft.replication());
-        Self { node, raft, view, status, replication, connectivity: mesh.connectivity(), lease_peers }
+        Self {
+            node,
+            raft,
+            view,
+            status,
+            replication,
+            connectivity: mesh.connectivity(),
+            lease_peers,
+        }
     }
 
     /// Adjusts learners, voters and leadership whenever this node is the leader. Never returns.
@@ -52,7 +65,9 @@ impl MembershipManager {
     /// If this node is the only voter, waits briefly for another director to become ready.
     pub async fn wait_for_successor(&mut self) {
         let stop_requested = LeaseInstant::now();
-        while let Some(deadline) = successor_deadline(stop_requested, LeaseInstant::now(), &self.snapshot()) {
+        while let Some(deadline) =
+            successor_deadline(stop_requested, LeaseInstant::now(), &self.snapshot())
+        {
             self.wait_for_change(Some(deadline)).await;
         }
     }
@@ -72,8 +87,13 @@ impl MembershipManager {
 
     /// Uses the registered incarnation, so that it also works for a process that stops before its own registration.
     fn announce_stop(&self, proposer: &Proposer, cluster: &ClusterSnapshot) {
-        let Some(member) = cluster.view.state.members.get(&self.node) else { return };
-        let command = Command::AnnounceStop { node: self.node, incarnation: member.incarnation };
+        let Some(member) = cluster.view.state.members.get(&self.node) else {
+            return;
+        };
+        let command = Command::AnnounceStop {
+            node: self.node,
+            incarnation: member.incarnation,
+        };
         let proposer = proposer.clone();
         tokio::spawn(async move { proposer.propose(command, Duration::ZERO).await.is_ok() });
     }
@@ -90,12 +110,18 @@ impl MembershipManager {
         // The view is read after the status, so that it contains everything that a new leader has applied.
         let is_leader = self.status.borrow_and_update().leading.is_some();
         let view = self.view.borrow_and_update().clone();
-        let ReplicationStatus { last_log_index, matched: mut reachable, responsive, .. } =
-            self.replication.borrow_and_update().clone();
+        let ReplicationStatus {
+            last_log_index,
+            matched: mut reachable,
+            responsive,
+            ..
+        } = self.replication.borrow_and_update().clone();
         reachable.retain(|node, _| self.raft.responded_within(*node, REACHABLE_WINDOW));
         let lease_peers = self.lease_peers.borrow_and_update().clone();
         let connectivity = self.connectivity.borrow_and_update();
-        let connected = connectivity.iter().filter(|(_, peer)| peer.incoming.is_some() || peer.outgoing.is_some());
+        let connected = connectivity
+            .iter()
+            .filter(|(_, peer)| peer.incoming.is_some() || peer.outgoing.is_some());
         let mesh_peers = connected.map(|(node, _)| *node).collect();
         ClusterSnapshot {
             node: self.node,
@@ -122,22 +148,38 @@ impl MembershipManager {
 
     async fn execute(&self, action: &Action, cluster: &ClusterSnapshot) {
         let state = &cluster.view.state;
-        let name =
-            |node: &NodeId| if state.was_removed(*node) { "a removed node".to_owned() } else { state.node_name(*node) };
+        let name = |node: &NodeId| {
+            if state.was_removed(*node) {
+                "a removed node".to_owned()
+            } else {
+                state.node_name(*node)
+            }
+        };
         let (change, nodes) = match action {
             Action::AddLearner(node) => ("add-learner", name(node)),
             Action::RemoveLearner(node) => ("remove-learner", name(node)),
-            Action::ChangeVoters(voters) => ("set-voters", Vec::from_iter(voters.iter().map(name)).join(",")),
+            Action::ChangeVoters(voters) => (
+                "set-voters",
+                Vec::from_iter(voters.iter().map(name)).join(","),
+            ),
             Action::TransferLeadership(node) => ("transfer-leadership", name(node)),
         };
         tracing::info!(%change, %nodes, "changing Raft membership");
         if let Err(error) = self.try_execute(action, cluster).await {
-            let error = if error.is::<Elapsed>() { "timed out".into() } else { error };
+            let error = if error.is::<Elapsed>() {
+                "timed out".into()
+            } else {
+                error
+            };
             tracing::warn!(%change, %nodes, %error, "Raft membership change failed");
         }
     }
 
-    async fn try_execute(&self, action: &Action, cluster: &ClusterSnapshot) -> Result<(), Box<dyn Error>> {
+    async fn try_execute(
+        &self,
+        action: &Action,
+        cluster: &ClusterSnapshot,
+    ) -> Result<(), Box<dyn Error>> {
         let (raft, expected) = (&self.raft, &cluster.view.effective);
         match action {
             Action::AddLearner(node) => {
@@ -152,7 +194,11 @@ impl MembershipManager {
             Action::TransferLeadership(node) => {
                 timeout(LEADERSHIP_TRANSFER_TIMEOUT, raft.transfer_leadership(*node)).await??;
                 let mut status = raft.status();
-                timeout(LEADERSHIP_TRANSFER_TIMEOUT, status.wait_for(|status| status.leading.is_none())).await??;
+                timeout(
+                    LEADERSHIP_TRANSFER_TIMEOUT,
+                    status.wait_for(|status| status.leading.is_none()),
+                )
+                .await??;
             }
         }
         Ok(())
@@ -160,9 +206,18 @@ impl MembershipManager {
 }
 
 fn warn_if_quorum_ends(cluster: &ClusterSnapshot) {
-    let ClusterView { state, effective, .. } = &cluster.view;
-    let others: BTreeSet<NodeId> = state.members.keys().copied().filter(|node| *node != cluster.node).collect();
+    let ClusterView {
+        state, effective, ..
+    } = &cluster.view;
+    let others: BTreeSet<NodeId> = state
+        .members
+        .keys()
+        .copied()
+        .filter(|node| *node != cluster.node)
+        .collect();
     if effective.is_voter(cluster.node) && !others.is_empty() && !effective.is_quorum(&others) {
-        tracing::warn!("cannot transfer the only vote: no other director is ready. Start this node first next time");
+        tracing::warn!(
+            "cannot transfer the only vote: no other director is ready. Start this node first next time"
+        );
     }
 }

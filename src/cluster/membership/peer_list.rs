@@ -51,10 +51,16 @@ pub async fn maintain(
             add_later_directors(&mut received, &refused, log.last_node);
             received.clone()
         } else {
-            MemberList { applied: view.applied, members: peers(&view.state) }
+            MemberList {
+                applied: view.applied,
+                members: peers(&view.state),
+            }
         };
 
-        let previous = std::mem::replace(&mut registered, newer_list(node, &local, &received).members.clone());
+        let previous = std::mem::replace(
+            &mut registered,
+            newer_list(node, &local, &received).members.clone(),
+        );
         let members = &relocations.apply(&previous, &registered);
         if *members != installed && !members.is_empty() {
             rpc.mesh.set_members(members.clone());
@@ -64,7 +70,13 @@ pub async fn maintain(
         }
 
         let mut has_unknown_peer = false;
-        for (peer, RefusedPeer { address, reason, .. }) in &refused {
+        for (
+            peer,
+            RefusedPeer {
+                address, reason, ..
+            },
+        ) in &refused
+        {
             if *reason != HandshakeRefusal::Unknown || installed.contains_key(peer) {
                 continue;
             }
@@ -92,13 +104,32 @@ pub async fn maintain(
 }
 
 /// Adds the refused directors that have joined after `last_node`, unless a member has already sent its list.
-fn add_later_directors(list: &mut MemberList, refused: &BTreeMap<NodeId, RefusedPeer>, last_node: NodeId) {
+fn add_later_directors(
+    list: &mut MemberList,
+    refused: &BTreeMap<NodeId, RefusedPeer>,
+    last_node: NodeId,
+) {
     if list.applied > 0 {
         return;
     }
-    for (&node, &RefusedPeer { address, role, key, ref reason }) in refused {
+    for (
+        &node,
+        &RefusedPeer {
+            address,
+            role,
+            key,
+            ref reason,
+        },
+    ) in refused
+    {
         if node > last_node && role == Role::Director && *reason == HandshakeRefusal::Unknown {
-            let peer = Peer { name: format!("node {node}"), role, address: address.into(), key, incarnation: 0 };
+            let peer = Peer {
+                name: format!("node {node}"),
+                role,
+                address: address.into(),
+                key,
+                incarnation: 0,
+            };
             list.members.entry(node).or_insert(peer);
         }
     }
@@ -132,14 +163,19 @@ pub async fn reset_backoff_on_reconnect(mesh: Mesh, raft: Raft) {
 
 /// A local list without `node` predates that node's join.
 fn newer_list<'a>(node: NodeId, local: &'a MemberList, received: &'a MemberList) -> &'a MemberList {
-    if local.applied >= received.applied && local.members.contains_key(&node) { local } else { received }
+    if local.applied >= received.applied && local.members.contains_key(&node) {
+        local
+    } else {
+        received
+    }
 }
 
 async fn request_list(rpc: &RpcClient, newer_than: u64) -> Option<MemberList> {
     let connectivity = rpc.mesh.connectivity().borrow().clone();
     for (node, peer) in connectivity {
         if peer.outgoing.is_some()
-            && let Ok(Reply::Members(list)) = rpc.request(node, &Request::Members, REQUEST_TIMEOUT).await
+            && let Ok(Reply::Members(list)) =
+                rpc.request(node, &Request::Members, REQUEST_TIMEOUT).await
             && list.applied > newer_than
         {
             return Some(list);
@@ -160,7 +196,13 @@ mod tests {
             key: [0; 32],
             incarnation: 1,
         };
-        MemberList { applied, members: nodes.iter().map(|node| (NodeId(*node), peer.clone())).collect() }
+        MemberList {
+            applied,
+            members: nodes
+                .iter()
+                .map(|node| (NodeId(*node), peer.clone()))
+                .collect(),
+        }
     }
 
     #[test]
@@ -176,20 +218,38 @@ mod tests {
     #[test]
     fn only_later_directors_are_added_and_only_to_the_own_list() {
         let address = ([10, 0, 0, 2], 7112).into();
-        let unknown = |role| RefusedPeer { address, role, key: [0; 32], reason: HandshakeRefusal::Unknown };
+        let unknown = |role| RefusedPeer {
+            address,
+            role,
+            key: [0; 32],
+            reason: HandshakeRefusal::Unknown,
+        };
         let removed = (NodeId(2), unknown(Role::Director));
-        let refused = [removed, (NodeId(3), unknown(Role::Witness)), (NodeId(4), unknown(Role::Director))].into();
+        let refused = [
+            removed,
+            (NodeId(3), unknown(Role::Witness)),
+            (NodeId(4), unknown(Role::Director)),
+        ]
+        .into();
 
-        for (mut members, expected) in [(list(0, &[1]), vec![1, 4]), (list(50, &[1, 5]), vec![1, 5])] {
+        for (mut members, expected) in
+            [(list(0, &[1]), vec![1, 4]), (list(50, &[1, 5]), vec![1, 5])]
+        {
             add_later_directors(&mut members, &refused, NodeId(2));
-            assert_eq!(Vec::from_iter(members.members.keys().map(|node| node.0)), expected);
+            assert_eq!(
+                Vec::from_iter(members.members.keys().map(|node| node.0)),
+                expected
+            );
         }
     }
 
     #[test]
     fn received_list_is_used_until_local_state_catches_up() {
         let received = list(50, &[1, 2, 3, 4, 5]);
-        assert_eq!(newer_list(NodeId(2), &list(30, &[1, 2]), &received), &received);
+        assert_eq!(
+            newer_list(NodeId(2), &list(30, &[1, 2]), &received),
+            &received
+        );
         let local = list(50, &[2, 3, 4, 5]);
         assert_eq!(newer_list(NodeId(2), &local, &received), &local);
     }

@@ -64,7 +64,11 @@ pub enum Action {
 ///
 /// An entry that the leader appends from then on, and commits, allows the node to discard its log.
 pub fn is_demoted(view: &ClusterView, node: NodeId) -> bool {
-    let is_rejoining = view.state.members.get(&node).is_some_and(|member| member.rejoining);
+    let is_rejoining = view
+        .state
+        .members
+        .get(&node)
+        .is_some_and(|member| member.rejoining);
     is_rejoining && !view.membership.has_member(node) && !view.effective.has_member(node)
 }
 
@@ -72,8 +76,13 @@ impl ClusterSnapshot {
     /// The transfer that a leader makes before it exits, so that the cluster does not wait for an election.
     pub fn resignation(&self) -> Option<Action> {
         let voters = self.view.membership.voters();
-        let successor = self.responsive.iter().chain(self.reachable.keys()).find(|node| voters.contains(node))?;
-        self.is_leader.then_some(Action::TransferLeadership(*successor))
+        let successor = self
+            .responsive
+            .iter()
+            .chain(self.reachable.keys())
+            .find(|node| voters.contains(node))?;
+        self.is_leader
+            .then_some(Action::TransferLeadership(*successor))
     }
 
     /// The members that can take part in a quorum with the local node now, including that node.
@@ -85,21 +94,31 @@ impl ClusterSnapshot {
 
     /// The [connected](Self::connected) members that are not stopping.
     pub(super) fn staying(&self) -> BTreeSet<NodeId> {
-        let is_staying = |node: &NodeId| self.view.state.members.get(node).is_some_and(|member| !member.stopping);
+        let is_staying = |node: &NodeId| {
+            self.view
+                .state
+                .members
+                .get(node)
+                .is_some_and(|member| !member.stopping)
+        };
         self.connected().into_iter().filter(is_staying).collect()
     }
 
     /// Whether the quorum depends on a node that is stopping.
     fn is_stop_blocked(&self) -> bool {
-        self.view.effective.is_quorum(&self.connected()) && !self.view.effective.is_quorum(&self.staying())
+        self.view.effective.is_quorum(&self.connected())
+            && !self.view.effective.is_quorum(&self.staying())
     }
 
     /// The next step towards the `target` voters. A leader never demotes itself, but makes one of them the leader first.
     fn approach(&self, target: BTreeSet<NodeId>) -> Option<Action> {
-        let ClusterView { state, effective, .. } = &self.view;
+        let ClusterView {
+            state, effective, ..
+        } = &self.view;
         let current = effective.voters();
-        let change_to =
-            |voters| (state.may_change_voters() && voters != current).then_some(Action::ChangeVoters(voters));
+        let change_to = |voters| {
+            (state.may_change_voters() && voters != current).then_some(Action::ChangeVoters(voters))
+        };
         if target.contains(&self.node) {
             return change_to(target);
         }
@@ -114,38 +133,63 @@ impl ClusterSnapshot {
     }
 
     fn other_members(&self) -> impl Iterator<Item = NodeId> {
-        self.view.state.members.keys().copied().filter(|node| *node != self.node)
+        self.view
+            .state
+            .members
+            .keys()
+            .copied()
+            .filter(|node| *node != self.node)
     }
 
     fn is_caught_up(&self, node: NodeId) -> bool {
-        self.reachable.get(&node).is_some_and(|matched| matched + MAX_LAG >= self.last_log_index)
+        self.reachable
+            .get(&node)
+            .is_some_and(|matched| matched + MAX_LAG >= self.last_log_index)
     }
 
     fn rejoining(&self) -> BTreeSet<NodeId> {
-        self.other_members().filter(|node| self.view.state.members[node].rejoining).collect()
+        self.other_members()
+            .filter(|node| self.view.state.members[node].rejoining)
+            .collect()
     }
 
     /// A voter also acknowledges renewals, so its lease port must be open. A node that has discarded its log votes only
     /// once it has the current membership.
     pub(super) fn ready_to_vote(&self) -> BTreeSet<NodeId> {
-        let has_membership =
-            |node| self.reachable.get(&node).is_some_and(|matched| *matched >= self.view.effective.index);
-        let is_ready = |node: &NodeId| *node == self.node || (self.is_caught_up(*node) && has_membership(*node));
-        self.staying().into_iter().filter(is_ready).filter(|node| !self.may_be_cut_off(*node)).collect()
+        let has_membership = |node| {
+            self.reachable
+                .get(&node)
+                .is_some_and(|matched| *matched >= self.view.effective.index)
+        };
+        let is_ready = |node: &NodeId| {
+            *node == self.node || (self.is_caught_up(*node) && has_membership(*node))
+        };
+        self.staying()
+            .into_iter()
+            .filter(is_ready)
+            .filter(|node| !self.may_be_cut_off(*node))
+            .collect()
     }
 
     /// Whether a learner shows the first signs of a lost connection. Its promotion would then end the quorum, which is
     /// worth the risk only if a stop ends it anyway.
     fn may_be_cut_off(&self, node: NodeId) -> bool {
-        let ClusterView { state, effective, .. } = &self.view;
+        let ClusterView {
+            state, effective, ..
+        } = &self.view;
         if node == self.node || effective.is_voter(node) || self.is_stop_blocked() {
             return false;
         }
 
         // The only vote follows the groups, so it must not follow a grant that has not arrived.
         let matched = self.reachable.get(&node).copied().unwrap_or(0);
-        let held = state.groups.keys().filter(|group| state.holder_node(group) == Some(node));
-        let lacks_grant = held.filter_map(|group| state.holder(group)).any(|grant| grant.since > matched);
+        let held = state
+            .groups
+            .keys()
+            .filter(|group| state.holder_node(group) == Some(node));
+        let lacks_grant = held
+            .filter_map(|group| state.holder(group))
+            .any(|grant| grant.since > matched);
         lacks_grant || !self.responsive.contains(&node)
     }
 
@@ -159,11 +203,20 @@ impl ClusterSnapshot {
             let is_drained = member.is_some_and(|member| member.drained);
             let is_witness = member.is_some_and(|member| member.role == Role::Witness);
             let is_stopping = member.is_some_and(|member| member.stopping);
-            (node == self.node && own_port_blocked, is_stopping, is_drained, !is_witness, state.count_held_groups(node))
+            (
+                node == self.node && own_port_blocked,
+                is_stopping,
+                is_drained,
+                !is_witness,
+                state.count_held_groups(node),
+            )
         };
         self.other_members()
             .filter(|node| self.view.membership.is_voter(*node) && self.is_caught_up(*node))
-            .filter(|node| self.responsive.contains(node) && (own_port_blocked || self.lease_peers.contains(node)))
+            .filter(|node| {
+                self.responsive.contains(node)
+                    && (own_port_blocked || self.lease_peers.contains(node))
+            })
             .min_by_key(|node| cost(*node))
             .filter(|best| cost(*best) < cost(self.node))
     }
@@ -192,25 +245,52 @@ impl Planner {
         let leading_since = *self.leading_since.get_or_insert(now);
         self.unavailable_since = cluster
             .other_members()
-            .filter(|node| !cluster.reachable.contains_key(node) || !cluster.lease_peers.contains(node))
-            .map(|node| (node, self.unavailable_since.get(&node).copied().unwrap_or(now)))
+            .filter(|node| {
+                !cluster.reachable.contains_key(node) || !cluster.lease_peers.contains(node)
+            })
+            .map(|node| {
+                (
+                    node,
+                    self.unavailable_since.get(&node).copied().unwrap_or(now),
+                )
+            })
             .collect();
-        if cluster.rejoining().iter().any(|node| cluster.view.effective.is_voter(*node)) {
+        if cluster
+            .rejoining()
+            .iter()
+            .any(|node| cluster.view.effective.is_voter(*node))
+        {
             self.demoted_at = Some(now);
         }
-        self.demoted_at.take_if(|demoted_at| now.since(*demoted_at) >= REJOIN_TIMEOUT);
-        let min_leadership = if cluster.lease_peers.is_empty() { MIN_BLOCKED_LEADERSHIP } else { MIN_LEADERSHIP };
+        self.demoted_at
+            .take_if(|demoted_at| now.since(*demoted_at) >= REJOIN_TIMEOUT);
+        let min_leadership = if cluster.lease_peers.is_empty() {
+            MIN_BLOCKED_LEADERSHIP
+        } else {
+            MIN_LEADERSHIP
+        };
         let may_yield = now.since(leading_since) >= min_leadership;
         // No event announces that an unresponsive follower has left the reachable window.
-        let all_responsive = cluster.other_members().all(|node| cluster.responsive.contains(&node));
-        let is_stable = may_yield && all_responsive && self.unavailable_since.is_empty() && self.demoted_at.is_none();
+        let all_responsive = cluster
+            .other_members()
+            .all(|node| cluster.responsive.contains(&node));
+        let is_stable = may_yield
+            && all_responsive
+            && self.unavailable_since.is_empty()
+            && self.demoted_at.is_none();
         self.recheck_at = (!is_stable).then(|| now + REACHABLE_WINDOW / 2);
 
         let previous = self.pending.take();
         let action = self.choose_action(now, cluster, may_yield)?;
         let is_urgent = cluster.is_stop_blocked() || cluster.view.effective.voters().len() == 2;
-        let delay = if is_urgent { URGENT_ACTION_DELAY } else { ACTION_DELAY };
-        let due = previous.filter(|(pending, _)| *pending == action).map_or(now + delay, |(_, due)| due);
+        let delay = if is_urgent {
+            URGENT_ACTION_DELAY
+        } else {
+            ACTION_DELAY
+        };
+        let due = previous
+            .filter(|(pending, _)| *pending == action)
+            .map_or(now + delay, |(_, due)| due);
         if !now.reached(due) {
             self.pending = Some((action, due));
             return None;
@@ -223,14 +303,28 @@ impl Planner {
 
     /// When to call [`Self::poll_action`] if nothing changes. A stable cluster has no deadline.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
-        self.pending.as_ref().map(|(_, due)| *due).or(self.recheck_at)
+        self.pending
+            .as_ref()
+            .map(|(_, due)| *due)
+            .or(self.recheck_at)
     }
 
-    fn choose_action(&self, now: LeaseInstant, cluster: &ClusterSnapshot, may_yield: bool) -> Option<Action> {
-        let ClusterView { state, effective, .. } = &cluster.view;
+    fn choose_action(
+        &self,
+        now: LeaseInstant,
+        cluster: &ClusterSnapshot,
+        may_yield: bool,
+    ) -> Option<Action> {
+        let ClusterView {
+            state, effective, ..
+        } = &cluster.view;
         let replicas = effective.members();
         let rejoining = cluster.rejoining();
-        if let Some(joined) = state.members.keys().find(|node| !replicas.contains(node) && !rejoining.contains(node)) {
+        if let Some(joined) = state
+            .members
+            .keys()
+            .find(|node| !replicas.contains(node) && !rejoining.contains(node))
+        {
             return Some(Action::AddLearner(*joined));
         }
         if let [_, target] = effective.voter_sets.as_slice() {
@@ -239,7 +333,9 @@ impl Planner {
         }
         let current = effective.voters();
         if !current.is_disjoint(&rejoining) {
-            return state.may_change_voters().then(|| Action::ChangeVoters(&current - &rejoining));
+            return state
+                .may_change_voters()
+                .then(|| Action::ChangeVoters(&current - &rejoining));
         }
         // The removal also makes the leader forget which entries the node had.
         if let Some(demoted) = effective.learners.intersection(&rejoining).next() {
@@ -249,15 +345,29 @@ impl Planner {
         if let Some(target) = self.choose_voters(now, cluster) {
             return cluster.approach(target);
         }
-        if let Some(removed) = effective.learners.iter().find(|node| !state.members.contains_key(node)) {
+        if let Some(removed) = effective
+            .learners
+            .iter()
+            .find(|node| !state.members.contains_key(node))
+        {
             return Some(Action::RemoveLearner(*removed));
         }
-        cluster.better_leader().filter(|_| may_yield).map(Action::TransferLeadership)
+        cluster
+            .better_leader()
+            .filter(|_| may_yield)
+            .map(Action::TransferLeadership)
     }
 
-    fn choose_voters(&self, now: LeaseInstant, cluster: &ClusterSnapshot) -> Option<BTreeSet<NodeId>> {
+    fn choose_voters(
+        &self,
+        now: LeaseInstant,
+        cluster: &ClusterSnapshot,
+    ) -> Option<BTreeSet<NodeId>> {
         let unavailable_for = |time| {
-            let nodes = self.unavailable_since.iter().filter(|(_, since)| now.since(**since) >= time);
+            let nodes = self
+                .unavailable_since
+                .iter()
+                .filter(|(_, since)| now.since(**since) >= time);
             nodes.map(|(node, _)| *node).collect()
         };
         let nodes = Availability {
@@ -303,13 +413,26 @@ pub(super) mod tests {
                 "stopping": false,
             });
             let (ttl, gate) = (Duration::from_secs(1), GateId(1));
-            let session =
-                Session { node, incarnation: 1, attempt: 1, ttl, promise: ttl, lengthened: false, gate, fenced: None };
-            state.members.insert(node, serde_json::from_value(member).unwrap());
+            let session = Session {
+                node,
+                incarnation: 1,
+                attempt: 1,
+                ttl,
+                promise: ttl,
+                lengthened: false,
+                gate,
+                fenced: None,
+            };
+            state
+                .members
+                .insert(node, serde_json::from_value(member).unwrap());
             state.sessions.insert(SessionId(node.0), session);
         }
         let peers: BTreeSet<NodeId> = (2..=size).map(NodeId).collect();
-        let mut view = ClusterView { state: Arc::new(state), ..ClusterView::default() };
+        let mut view = ClusterView {
+            state: Arc::new(state),
+            ..ClusterView::default()
+        };
         view.effective.voter_sets = vec![nodes(voters)];
         view.effective.learners = &peers - &nodes(voters);
         view.membership = view.effective.clone();
@@ -333,13 +456,19 @@ pub(super) mod tests {
                 return Some((now, action));
             }
             now = planner.next_deadline()?;
-            assert!(!now.reached(at(0) + ABSENCE_TIMEOUT * 2), "the planner neither acts nor becomes idle");
+            assert!(
+                !now.reached(at(0) + ABSENCE_TIMEOUT * 2),
+                "the planner neither acts nor becomes idle"
+            );
         }
     }
 
     #[test]
     fn ready_learners_are_promoted_and_a_stable_cluster_is_idle() {
-        assert_eq!(first_action(&cluster(3, &[1])), Some((at(250), Action::ChangeVoters(nodes(&[1, 2, 3])))));
+        assert_eq!(
+            first_action(&cluster(3, &[1])),
+            Some((at(250), Action::ChangeVoters(nodes(&[1, 2, 3]))))
+        );
         assert_eq!(first_action(&cluster(3, &[1, 2, 3])), None);
     }
 
@@ -354,7 +483,11 @@ pub(super) mod tests {
     }
 
     fn set_rejoining(cluster: &mut ClusterSnapshot, node: u64, rejoining: bool) {
-        Arc::make_mut(&mut cluster.view.state).members.get_mut(&NodeId(node)).unwrap().rejoining = rejoining;
+        Arc::make_mut(&mut cluster.view.state)
+            .members
+            .get_mut(&NodeId(node))
+            .unwrap()
+            .rejoining = rejoining;
     }
 
     pub fn announce_stop(cluster: &mut ClusterSnapshot, node: u64) {
@@ -365,13 +498,21 @@ pub(super) mod tests {
 
     pub fn disconnect(cluster: &mut ClusterSnapshot, node: u64) {
         cluster.reachable.remove(&NodeId(node));
-        for peers in [&mut cluster.responsive, &mut cluster.mesh_peers, &mut cluster.lease_peers] {
+        for peers in [
+            &mut cluster.responsive,
+            &mut cluster.mesh_peers,
+            &mut cluster.lease_peers,
+        ] {
             peers.remove(&NodeId(node));
         }
     }
 
     /// Commits the planner's next action.
-    fn follow(planner: &mut Planner, now: &mut LeaseInstant, cluster: &mut ClusterSnapshot) -> Action {
+    fn follow(
+        planner: &mut Planner,
+        now: &mut LeaseInstant,
+        cluster: &mut ClusterSnapshot,
+    ) -> Action {
         let action = loop {
             match planner.poll_action(*now, cluster) {
                 Some(action) => break action,
@@ -399,17 +540,29 @@ pub(super) mod tests {
         let mut now = at(0);
         set_rejoining(&mut cluster, 3, true);
 
-        assert_eq!(follow(&mut planner, &mut now, &mut cluster), Action::ChangeVoters(nodes(&[1, 2])));
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut cluster),
+            Action::ChangeVoters(nodes(&[1, 2]))
+        );
         assert!(!is_demoted(&cluster.view, NodeId(3)));
-        assert_eq!(follow(&mut planner, &mut now, &mut cluster), Action::RemoveLearner(NodeId(3)));
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut cluster),
+            Action::RemoveLearner(NodeId(3))
+        );
         assert!(is_demoted(&cluster.view, NodeId(3)));
 
         set_rejoining(&mut cluster, 3, false);
-        assert_eq!(follow(&mut planner, &mut now, &mut cluster), Action::AddLearner(NodeId(3)));
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut cluster),
+            Action::AddLearner(NodeId(3))
+        );
         cluster.view.effective.index = 9;
         assert_eq!(cluster.ready_to_vote(), nodes(&[1]));
         cluster.reachable.insert(NodeId(3), 9);
-        assert_eq!(follow(&mut planner, &mut now, &mut cluster), Action::ChangeVoters(nodes(&[1, 2, 3])));
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut cluster),
+            Action::ChangeVoters(nodes(&[1, 2, 3]))
+        );
     }
 
     #[test]
@@ -421,20 +574,36 @@ pub(super) mod tests {
         follow(&mut planner, &mut now, &mut cluster);
         follow(&mut planner, &mut now, &mut cluster);
 
-        assert_eq!(follow(&mut planner, &mut now, &mut cluster), Action::ChangeVoters(nodes(&[1])));
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut cluster),
+            Action::ChangeVoters(nodes(&[1]))
+        );
         assert!(now.since(at(0)) >= REJOIN_TIMEOUT);
     }
 
     #[test]
     fn voter_with_blocked_lease_port_is_replaced_after_timeout() {
-        let cluster = ClusterSnapshot { lease_peers: nodes(&[2, 4]), ..cluster(4, &[1, 2, 3]) };
-        assert_eq!(first_action(&cluster), Some((at(30_250), Action::ChangeVoters(nodes(&[1, 2, 4])))));
+        let cluster = ClusterSnapshot {
+            lease_peers: nodes(&[2, 4]),
+            ..cluster(4, &[1, 2, 3])
+        };
+        assert_eq!(
+            first_action(&cluster),
+            Some((at(30_250), Action::ChangeVoters(nodes(&[1, 2, 4]))))
+        );
     }
 
     #[test]
     fn leader_with_blocked_lease_port_yields_to_responsive_voter() {
-        let cluster = ClusterSnapshot { lease_peers: nodes(&[]), responsive: nodes(&[3]), ..cluster(3, &[1, 2, 3]) };
-        assert_eq!(first_action(&cluster), Some((at(1_250), Action::TransferLeadership(NodeId(3)))));
+        let cluster = ClusterSnapshot {
+            lease_peers: nodes(&[]),
+            responsive: nodes(&[3]),
+            ..cluster(3, &[1, 2, 3])
+        };
+        assert_eq!(
+            first_action(&cluster),
+            Some((at(1_250), Action::TransferLeadership(NodeId(3))))
+        );
     }
 
     #[test]
@@ -443,7 +612,10 @@ pub(super) mod tests {
         announce_stop(&mut cluster, 3);
         assert_eq!(first_action(&cluster), None);
         disconnect(&mut cluster, 3);
-        assert_eq!(first_action(&cluster), Some((at(600_250), Action::ChangeVoters(nodes(&[1])))));
+        assert_eq!(
+            first_action(&cluster),
+            Some((at(600_250), Action::ChangeVoters(nodes(&[1]))))
+        );
     }
 
     #[test]
@@ -452,12 +624,22 @@ pub(super) mod tests {
         disconnect(&mut cluster, 3);
         let state = Arc::make_mut(&mut cluster.view.state);
         state.members.get_mut(&NodeId(1)).unwrap().drained = true;
-        let nodes_away = Availability { ready: nodes(&[1, 2]), failed: nodes(&[3]), absent: nodes(&[3]) };
+        let nodes_away = Availability {
+            ready: nodes(&[1, 2]),
+            failed: nodes(&[3]),
+            absent: nodes(&[3]),
+        };
         let target = voters::next(state, &nodes(&[1, 2, 3]), &nodes_away, NodeId(1)).unwrap();
-        assert_eq!(cluster.approach(target.clone()), Some(Action::ChangeVoters(nodes(&[1, 2]))));
+        assert_eq!(
+            cluster.approach(target.clone()),
+            Some(Action::ChangeVoters(nodes(&[1, 2])))
+        );
 
         cluster.view.effective.voter_sets = vec![nodes(&[1, 2])];
-        assert_eq!(cluster.approach(target), Some(Action::TransferLeadership(NodeId(2))));
+        assert_eq!(
+            cluster.approach(target),
+            Some(Action::TransferLeadership(NodeId(2)))
+        );
     }
 
     #[test]
@@ -466,7 +648,10 @@ pub(super) mod tests {
             let mut cluster = cluster(3, &[1, 2, 3]);
             disconnect(&mut cluster, 3);
             announce_stop(&mut cluster, stopping);
-            assert_eq!(first_action(&cluster), Some((at(20), Action::ChangeVoters(voters))));
+            assert_eq!(
+                first_action(&cluster),
+                Some((at(20), Action::ChangeVoters(voters)))
+            );
         }
     }
 
@@ -476,10 +661,19 @@ pub(super) mod tests {
         let mut planner = Planner::default();
         let mut now = at(0);
         announce_stop(&mut pair, 1);
-        assert_eq!(follow(&mut planner, &mut now, &mut pair), Action::ChangeVoters(nodes(&[1, 2])));
-        assert_eq!(follow(&mut planner, &mut now, &mut pair), Action::TransferLeadership(NodeId(2)));
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut pair),
+            Action::ChangeVoters(nodes(&[1, 2]))
+        );
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut pair),
+            Action::TransferLeadership(NodeId(2))
+        );
 
         announce_stop(&mut pair, 2);
-        assert_eq!(follow(&mut planner, &mut now, &mut pair), Action::ChangeVoters(nodes(&[1])));
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut pair),
+            Action::ChangeVoters(nodes(&[1]))
+        );
     }
 }

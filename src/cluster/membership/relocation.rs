@@ -20,9 +20,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum RelocationError {
-    #[error("no other member answers at {0}. Check that hamesh runs there, and that its UDP ports are open")]
+    #[error(
+        "no other member answers at {0}. Check that hamesh runs there, and that its UDP ports are open"
+    )]
     NoMember(SocketAddr),
-    #[error("cannot connect to {node}: {reason}. Run this command on {node} instead, with this node's address")]
+    #[error(
+        "cannot connect to {node}: {reason}. Run this command on {node} instead, with this node's address"
+    )]
     NotConnected { node: String, reason: String },
 }
 
@@ -38,14 +42,26 @@ impl Relocations {
         address: SocketAddr,
         own: &MeshAddress,
     ) -> Result<String, RelocationError> {
-        let node = rpc.mesh.identify(address).await.ok_or(RelocationError::NoMember(address))?;
-        let is_connected = rpc.mesh.connectivity().borrow().get(&node).is_some_and(PeerConnectivity::is_up);
+        let node = rpc
+            .mesh
+            .identify(address)
+            .await
+            .ok_or(RelocationError::NoMember(address))?;
+        let is_connected = rpc
+            .mesh
+            .connectivity()
+            .borrow()
+            .get(&node)
+            .is_some_and(PeerConnectivity::is_up);
         if !is_connected {
             self.introduce(rpc, node, address.into(), own).await?;
         }
 
         // The member with the longest log may be any of them, and must reach a majority.
-        if let Ok(Reply::Relocations(others)) = rpc.request(node, &Request::Relocations, REQUEST_TIMEOUT).await {
+        if let Ok(Reply::Relocations(others)) = rpc
+            .request(node, &Request::Relocations, REQUEST_TIMEOUT)
+            .await
+        {
             let peers = rpc.mesh.connectivity().borrow().clone();
             for (other, address) in others {
                 if peers.get(&other).is_some_and(|peer| !peer.is_up()) {
@@ -67,12 +83,15 @@ impl Relocations {
         wait_for_peer(rpc, node, CONNECT_TIMEOUT, |peer| peer.outgoing.is_some()).await?;
 
         // The member reconnects when it has the address, so its reply may be lost.
-        rpc.request(node, &Request::Relocate(own.clone()), REQUEST_TIMEOUT).await.ok();
+        rpc.request(node, &Request::Relocate(own.clone()), REQUEST_TIMEOUT)
+            .await
+            .ok();
         wait_for_peer(rpc, node, CONNECT_TIMEOUT, PeerConnectivity::is_up).await
     }
 
     pub fn insert(&self, node: NodeId, address: MeshAddress) {
-        self.0.send_modify(|relocations| drop(relocations.insert(node, address)));
+        self.0
+            .send_modify(|relocations| drop(relocations.insert(node, address)));
     }
 
     pub fn list(&self) -> BTreeMap<NodeId, MeshAddress> {
@@ -101,7 +120,9 @@ impl Relocations {
 
         let mut members = members.clone();
         for (node, address) in self.list() {
-            members.entry(node).and_modify(|member| member.address = address);
+            members
+                .entry(node)
+                .and_modify(|member| member.address = address);
         }
         members
     }
@@ -114,10 +135,19 @@ async fn wait_for_peer(
     condition: fn(&PeerConnectivity) -> bool,
 ) -> Result<(), RelocationError> {
     let mut connectivity = rpc.mesh.connectivity();
-    if timeout(limit, connectivity.wait_for(|peers| peers.get(&node).is_some_and(condition))).await.is_ok() {
+    if timeout(
+        limit,
+        connectivity.wait_for(|peers| peers.get(&node).is_some_and(condition)),
+    )
+    .await
+    .is_ok()
+    {
         return Ok(());
     }
-    let reason = connectivity.borrow().get(&node).and_then(|peer| peer.last_error.clone());
+    let reason = connectivity
+        .borrow()
+        .get(&node)
+        .and_then(|peer| peer.last_error.clone());
     Err(RelocationError::NotConnected {
         node: rpc.mesh.node_name(node),
         reason: reason.unwrap_or_else(|| "timed out".to_owned()),

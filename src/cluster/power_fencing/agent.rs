@@ -32,9 +32,19 @@ impl AgentError {
         }
     }
 
-    fn new(config: &PowerFencingConfig, script: &TrackScript, action: &'static str, failure: Completion) -> Self {
+    fn new(
+        config: &PowerFencingConfig,
+        script: &TrackScript,
+        action: &'static str,
+        failure: Completion,
+    ) -> Self {
         let output = redact(&failure.output, &config.secrets);
-        Self::Failed { command: script.command.to_string(), action, cause: failure.outcome, output }
+        Self::Failed {
+            command: script.command.to_string(),
+            action,
+            cause: failure.outcome,
+            output,
+        }
     }
 }
 
@@ -44,9 +54,12 @@ pub async fn read_power(config: &PowerFencingConfig) -> Result<Power, AgentError
     match completion.outcome {
         Outcome::Exited(0) => Ok(Power::On),
         Outcome::Exited(OFF_EXIT_CODE) if completion.output.contains(OFF_OUTPUT) => Ok(Power::Off),
-        Outcome::Exited(_) | Outcome::Aborted(_) | Outcome::NotStarted(_) => {
-            Err(AgentError::new(config, &config.status, "status", completion))
-        }
+        Outcome::Exited(_) | Outcome::Aborted(_) | Outcome::NotStarted(_) => Err(AgentError::new(
+            config,
+            &config.status,
+            "status",
+            completion,
+        )),
     }
 }
 
@@ -65,7 +78,11 @@ pub async fn power_off(config: &PowerFencingConfig) -> Result<(), AgentError> {
 async fn run(script: &TrackScript) -> Completion {
     let job = Job::new(script.command.clone(), script.timeout, Output::Capture);
     // An agent that outlived a killed supervisor could power off a peer that has reconnected since.
-    privsep::run_script(Job { dies_with_parent: true, ..job }).await
+    privsep::run_script(Job {
+        dies_with_parent: true,
+        ..job
+    })
+    .await
 }
 
 /// Agents repeat options that they do not know, with their values.
@@ -74,7 +91,14 @@ fn redact(output: &str, secrets: &[String]) -> String {
     let skipped = if output.starts_with('…') { 2 } else { 0 };
     let parts = Vec::from_iter(secrets.iter().flat_map(|secret| secret.split_whitespace()));
     let words = output.split_whitespace().skip(skipped);
-    Vec::from_iter(words.map(|word| if parts.iter().any(|part| word.contains(part)) { "***" } else { word })).join(" ")
+    Vec::from_iter(words.map(|word| {
+        if parts.iter().any(|part| word.contains(part)) {
+            "***"
+        } else {
+            word
+        }
+    }))
+    .join(" ")
 }
 
 #[cfg(test)]
@@ -84,23 +108,53 @@ mod tests {
     use std::time::Duration;
 
     fn agent(script: &str) -> PowerFencingConfig {
-        let (command, timeout) = (ScriptCommand::new(["/bin/sh", "-c", script]), Duration::from_secs(60));
-        let status = TrackScript { command, interval: timeout, timeout, rise: 1, fall: 1, init_fail: false };
+        let (command, timeout) = (
+            ScriptCommand::new(["/bin/sh", "-c", script]),
+            Duration::from_secs(60),
+        );
+        let status = TrackScript {
+            command,
+            interval: timeout,
+            timeout,
+            rise: 1,
+            fall: 1,
+            init_fail: false,
+        };
         let secrets = vec!["open sesame".to_owned()];
-        PowerFencingConfig { peer: "lb2".into(), delay: Duration::ZERO, off: status.clone(), status, secrets }
+        PowerFencingConfig {
+            peer: "lb2".into(),
+            delay: Duration::ZERO,
+            off: status.clone(),
+            status,
+            secrets,
+        }
     }
 
     #[tokio::test]
     async fn off_needs_both_the_exit_code_and_the_output() {
-        assert_eq!(read_power(&agent("echo Status: OFF; exit 2")).await.unwrap(), Power::Off);
+        assert_eq!(
+            read_power(&agent("echo Status: OFF; exit 2"))
+                .await
+                .unwrap(),
+            Power::Off
+        );
         assert!(read_power(&agent("syntax error (")).await.is_err());
-        assert!(read_power(&agent("echo Status: OFF; exit 1")).await.is_err());
-        assert!(matches!(power_off(&agent("exit 0")).await, Err(AgentError::StillOn(_))));
+        assert!(
+            read_power(&agent("echo Status: OFF; exit 1"))
+                .await
+                .is_err()
+        );
+        assert!(matches!(
+            power_off(&agent("exit 0")).await,
+            Err(AgentError::StillOn(_))
+        ));
     }
 
     #[tokio::test]
     async fn secrets_are_removed_from_the_output() {
-        let error = read_power(&agent("echo unknown: pasword=open sesame; exit 1")).await.unwrap_err();
+        let error = read_power(&agent("echo unknown: pasword=open sesame; exit 1"))
+            .await
+            .unwrap_err();
         assert_eq!(error.output(), "unknown: *** ***");
         assert_eq!(redact("… same is wrong", &agent("").secrets), "is wrong");
     }

@@ -20,7 +20,11 @@ pub struct StoredRecord {
 impl StoredRecord {
     /// The record as it applies to the running kernel.
     pub fn current(&self) -> Result<Record> {
-        Ok(if self.boot_id == boot_id()? { self.record } else { self.record.after_boot() })
+        Ok(if self.boot_id == boot_id()? {
+            self.record
+        } else {
+            self.record.after_boot()
+        })
     }
 }
 
@@ -32,7 +36,12 @@ pub fn load(data_dir: &Path) -> Result<Option<StoredRecord>> {
         Err(error) => Err(error.into()),
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(Into::into),
     };
-    stored.with_context(|| format!("cannot read {}. Delete it only while the peer is off or connected", path.display()))
+    stored.with_context(|| {
+        format!(
+            "cannot read {}. Delete it only while the peer is off or connected",
+            path.display()
+        )
+    })
 }
 
 /// Replaces or removes the record, and blocks until that is durable.
@@ -42,5 +51,12 @@ pub fn store(data_dir: &Path, record: Option<Record>) -> Result<()> {
         let removed = fs::remove_file(&path).and_then(|()| File::open(data_dir)?.sync_all());
         return removed.with_context(|| format!("cannot remove {}", path.display()));
     };
-    Ok(write_atomically(&path, &serde_json::to_vec(&StoredRecord { boot_id: boot_id()?, record })?, 0o600)?)
+    Ok(write_atomically(
+        &path,
+        &serde_json::to_vec(&StoredRecord {
+            boot_id: boot_id()?,
+            record,
+        })?,
+        0o600,
+    )?)
 }

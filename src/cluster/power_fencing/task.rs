@@ -6,7 +6,9 @@ use crate::cluster::rpc::{Reply, Request, RpcClient};
 use crate::config::{Config, PowerFencingConfig};
 use anyhow::Result;
 use futures_util::future::BoxFuture;
-use hamesh_fencing::power::{AgentTask, Answer, HEARTBEAT_INTERVAL, Power, PowerFencing, Record, Stage};
+use hamesh_fencing::power::{
+    AgentTask, Answer, HEARTBEAT_INTERVAL, Power, PowerFencing, Record, Stage,
+};
 use hamesh_raft::ClusterView;
 use hamesh_raft::Raft;
 use hamesh_raft::command::NodeId;
@@ -33,7 +35,8 @@ pub struct PowerStatus {
 impl PowerStatus {
     /// Whether this node must not serve, because its peer may have taken over.
     pub fn is_waiting(&self) -> bool {
-        self.record.is_some_and(|record| matches!(record.stage, Stage::Booted | Stage::PeerOff))
+        self.record
+            .is_some_and(|record| matches!(record.stage, Stage::Booted | Stage::PeerOff))
     }
 }
 
@@ -54,8 +57,13 @@ impl PowerHandle {
         could_restore_vip: VipCheck,
     ) -> Result<Self> {
         let data_dir = config.borrow().node.data_dir.clone();
-        let stored = record::load(&data_dir)?.map(|stored| stored.current()).transpose()?;
-        let (status_sender, status) = watch::channel(PowerStatus { record: stored, error: None });
+        let stored = record::load(&data_dir)?
+            .map(|stored| stored.current())
+            .transpose()?;
+        let (status_sender, status) = watch::channel(PowerStatus {
+            record: stored,
+            error: None,
+        });
         let (heartbeats, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let task = PowerTask {
             node,
@@ -92,8 +100,10 @@ impl PowerHandle {
 
     /// Waits until the record says that the peer is off. The next process then takes over.
     pub async fn wait_for_takeover(&self) {
-        self.wait_for(|status| status.error.is_none() && status.record.is_some_and(|it| it.stage == Stage::PeerOff))
-            .await;
+        self.wait_for(|status| {
+            status.error.is_none() && status.record.is_some_and(|it| it.stage == Stage::PeerOff)
+        })
+        .await;
     }
 
     async fn wait_for(&self, condition: impl FnMut(&PowerStatus) -> bool) {
@@ -127,10 +137,7 @@ struct AgentRun {
 
 enum HeartbeatResult {
     /// `membership` is the index of the membership under which the heartbeat was sent.
-    Answered {
-        answer: Answer,
-        membership: u64,
-    },
+    Answered { answer: Answer, membership: u64 },
     Missed {
         peer: NodeId,
         could_restore_vip: bool,
@@ -143,9 +150,13 @@ impl PowerTask {
         let mut next_heartbeat = Instant::now();
         loop {
             let config = self.config.borrow_and_update().clone();
-            let active = config.power_fencing.as_ref().and_then(|settings| Some((settings, self.find_peer(settings)?)));
+            let active = config
+                .power_fencing
+                .as_ref()
+                .and_then(|settings| Some((settings, self.find_peer(settings)?)));
             if let Some((_, peer)) = active {
-                self.fencing.get_or_insert_with(|| PowerFencing::new(self.node, Record::NEW));
+                self.fencing
+                    .get_or_insert_with(|| PowerFencing::new(self.node, Record::NEW));
                 if heartbeat.is_none() {
                     let send_at = next_heartbeat.max(Instant::now());
                     heartbeat = Some(self.send_heartbeat(peer, send_at));
@@ -180,48 +191,83 @@ impl PowerTask {
     /// Returns the configured peer, if it and this node are a pair. A tie-breaker replaces power fencing on both.
     fn find_peer(&self, settings: &PowerFencingConfig) -> Option<NodeId> {
         let state = self.view.borrow().state.clone();
-        let peer = state.peer_of(self.node).filter(|_| state.tie_breaker.is_none())?;
+        let peer = state
+            .peer_of(self.node)
+            .filter(|_| state.tie_breaker.is_none())?;
         (state.member_named(&settings.peer) == Some(peer)).then_some(peer)
     }
 
-    fn send_heartbeat(&self, peer: NodeId, send_at: Instant) -> BoxFuture<'static, HeartbeatResult> {
+    fn send_heartbeat(
+        &self,
+        peer: NodeId,
+        send_at: Instant,
+    ) -> BoxFuture<'static, HeartbeatResult> {
         let rpc = self.rpc.clone();
         let view = self.view.clone();
         let could_restore_vip = self.could_restore_vip.clone();
         Box::pin(async move {
             sleep_until(send_at).await;
             let membership = view.borrow().effective.index;
-            match rpc.request(peer, &Request::Heartbeat, HEARTBEAT_INTERVAL).await {
+            match rpc
+                .request(peer, &Request::Heartbeat, HEARTBEAT_INTERVAL)
+                .await
+            {
                 Ok(Reply::Heartbeat(answer)) => HeartbeatResult::Answered { answer, membership },
-                Ok(_) | Err(_) => HeartbeatResult::Missed { peer, could_restore_vip: could_restore_vip().await },
+                Ok(_) | Err(_) => HeartbeatResult::Missed {
+                    peer,
+                    could_restore_vip: could_restore_vip().await,
+                },
             }
         })
     }
 
     fn on_heartbeat_result(&mut self, result: &HeartbeatResult, config: &Config) {
-        let (Some(fencing), Some(settings)) = (&mut self.fencing, &config.power_fencing) else { return };
+        let (Some(fencing), Some(settings)) = (&mut self.fencing, &config.power_fencing) else {
+            return;
+        };
         match *result {
-            HeartbeatResult::Answered { answer, membership } => fencing.on_answer(answer, membership),
-            HeartbeatResult::Missed { peer, could_restore_vip } => {
-                let ClusterView { state, effective, .. } = self.view.borrow().clone();
-                let is_in_service = state.members.get(&self.node).is_some_and(|own| !own.drained && !own.stopping);
+            HeartbeatResult::Answered { answer, membership } => {
+                fencing.on_answer(answer, membership)
+            }
+            HeartbeatResult::Missed {
+                peer,
+                could_restore_vip,
+            } => {
+                let ClusterView {
+                    state, effective, ..
+                } = self.view.borrow().clone();
+                let is_in_service = state
+                    .members
+                    .get(&self.node)
+                    .is_some_and(|own| !own.drained && !own.stopping);
                 let has_peer_stopped = state.members.get(&peer).is_some_and(|peer| peer.stopping);
                 let can_begin_epoch = self.raft.disk_health().fault.is_none();
 
-                let is_useful = could_restore_vip && is_in_service && can_begin_epoch && !has_peer_stopped;
+                let is_useful =
+                    could_restore_vip && is_in_service && can_begin_epoch && !has_peer_stopped;
                 fencing.on_missed(config.lease.ttl + settings.delay, &effective, is_useful);
             }
         }
     }
 
     fn answer(&mut self, reply: oneshot::Sender<Answer>) {
-        if self.fencing.as_mut().is_some_and(|fencing| !fencing.on_heartbeat()) {
+        if self
+            .fencing
+            .as_mut()
+            .is_some_and(|fencing| !fencing.on_heartbeat())
+        {
             return;
         }
         let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
         self.agent.take_if(|run| Some(run.task) != task);
         let is_active = self.fencing.is_some() && self.stored.is_some();
-        reply.send(if is_active { Answer::Active } else { Answer::Inactive }).ok();
+        reply
+            .send(if is_active {
+                Answer::Active
+            } else {
+                Answer::Inactive
+            })
+            .ok();
     }
 
     fn update_agent(&mut self, settings: Option<&PowerFencingConfig>) {
@@ -230,7 +276,9 @@ impl PowerTask {
         let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
         let task = task.filter(|task| is_stored || *task != AgentTask::PowerOff);
         self.agent.take_if(|run| Some(run.task) != task);
-        let (None, Some(task), Some(settings)) = (&self.agent, task, settings) else { return };
+        let (None, Some(task), Some(settings)) = (&self.agent, task, settings) else {
+            return;
+        };
         let settings = settings.clone();
         let result: BoxFuture<'static, _> = if task == AgentTask::PowerOff {
             tracing::warn!(peer = settings.peer, "peer is unreachable; powering it off");
@@ -242,7 +290,9 @@ impl PowerTask {
     }
 
     fn on_agent_exit(&mut self, result: Result<Power, AgentError>) {
-        let (Some(fencing), Some(run)) = (&mut self.fencing, self.agent.take()) else { return };
+        let (Some(fencing), Some(run)) = (&mut self.fencing, self.agent.take()) else {
+            return;
+        };
         fencing.on_agent_exit(result.as_ref().ok().copied());
         let previous = self.agent_error.take();
         match result {
@@ -262,15 +312,22 @@ impl PowerTask {
 
     /// A failed write is repeated after the next event.
     async fn store_and_publish(&mut self, config: &Config) {
-        let (record, mut error) = (self.fencing.as_ref().map(PowerFencing::record), self.agent_error.clone());
+        let (record, mut error) = (
+            self.fencing.as_ref().map(PowerFencing::record),
+            self.agent_error.clone(),
+        );
         if record != self.stored {
             let data_dir = config.node.data_dir.clone();
-            match spawn_blocking(move || record::store(&data_dir, record)).await.unwrap_or_else(|e| Err(e.into())) {
+            match spawn_blocking(move || record::store(&data_dir, record))
+                .await
+                .unwrap_or_else(|e| Err(e.into()))
+            {
                 Ok(()) => self.stored = record,
                 Err(cause) => error = Some(format!("{cause:#}")),
             }
         }
         let status = PowerStatus { record, error };
-        self.status.send_if_modified(|current| std::mem::replace(current, status.clone()) != status);
+        self.status
+            .send_if_modified(|current| std::mem::replace(current, status.clone()) != status);
     }
 }

@@ -34,12 +34,21 @@ const SCRIPT_DIFFERENCES: &str = "\
 ///
 /// # Errors
 /// The file cannot be read, is not a `keepalived.conf`, or is invalid.
-pub fn convert(path: &Path, node: Option<&str>, config_id: Option<&str>) -> Result<String, ConfigErrors> {
+pub fn convert(
+    path: &Path,
+    node: Option<&str>,
+    config_id: Option<&str>,
+) -> Result<String, ConfigErrors> {
     let mut cx = ParseContext::new(Disk);
     cx.is_converting = true;
-    let Some(file) = cx.open(path) else { return cx.finish(|_| None) };
+    let Some(file) = cx.open(path) else {
+        return cx.finish(|_| None);
+    };
     if FileFormat::detect(&file.text) != FileFormat::Keepalived {
-        let error = Diagnostic::error(&Span::whole_file(&file), "this is a hamesh TOML file, not a keepalived.conf");
+        let error = Diagnostic::error(
+            &Span::whole_file(&file),
+            "this is a hamesh TOML file, not a keepalived.conf",
+        );
         cx.report(error.help("it needs no conversion; validate it with `hamesh config check`"));
         return cx.finish(|_| None);
     }
@@ -66,11 +75,19 @@ pub fn convert(path: &Path, node: Option<&str>, config_id: Option<&str>) -> Resu
 fn render(config: &Validated, node: &str) -> String {
     [
         notify::global(&config.notify).section(&["notify"]),
-        sections("vip", &config.instances, |name, instance| vrrp::instance(name, instance, node)),
-        sections("sync", &config.sync_groups, |_, group| vrrp::sync_group(group)),
-        sections("track_script", &config.scripts, |_, script| vrrp::track_script(script)),
+        sections("vip", &config.instances, |name, instance| {
+            vrrp::instance(name, instance, node)
+        }),
+        sections("sync", &config.sync_groups, |_, group| {
+            vrrp::sync_group(group)
+        }),
+        sections("track_script", &config.scripts, |_, script| {
+            vrrp::track_script(script)
+        }),
         sections("bfd", &config.bfd, |_, session| vrrp::bfd(session, node)),
-        sections("service", &config.services, |_, config| service::service(config)),
+        sections("service", &config.services, |_, config| {
+            service::service(config)
+        }),
         sections("interface", &config.interface_delays, |_, delays| {
             Table::with("down_delay", delays.down).set("up_delay", delays.up)
         }),

@@ -1,12 +1,15 @@
 //! Builds the TOML tables for notification scripts, FIFOs and mail.
 
 use super::table::{Table, array, name_of};
-use crate::config::schema::{FifoConfig, InstanceNotify, LifecycleScript, MailConfig, NotifyConfig, ScriptCommand};
+use crate::config::schema::{
+    FifoConfig, InstanceNotify, LifecycleScript, MailConfig, NotifyConfig, ScriptCommand,
+};
 use crate::config::syntax::{FIFO_TOPICS, NOTIFY_TRIGGERS};
 
 /// The `[notify]` section.
 pub(super) fn global(config: &NotifyConfig) -> Table {
-    let lifecycle = |script: &LifecycleScript| command(&script.command).set("timeout", script.timeout);
+    let lifecycle =
+        |script: &LifecycleScript| command(&script.command).set("timeout", script.timeout);
     Table::default()
         .set_unless("timeout", config.timeout, NotifyConfig::default().timeout)
         .optional("fifo", array(&config.fifos, fifo))
@@ -17,21 +20,39 @@ pub(super) fn global(config: &NotifyConfig) -> Table {
 }
 
 /// The `notify` value of an instance or a sync group.
-pub(super) fn instance(InstanceNotify { scripts, priority_changes, mail }: &InstanceNotify) -> Table {
+pub(super) fn instance(
+    InstanceNotify {
+        scripts,
+        priority_changes,
+        mail,
+    }: &InstanceNotify,
+) -> Table {
     let mut table = Table::default();
     for (trigger, script) in scripts {
         table = table.set(name_of(&NOTIFY_TRIGGERS, *trigger), command(script));
     }
-    table.optional("priority_changes", *priority_changes).optional("mail", *mail)
+    table
+        .optional("priority_changes", *priority_changes)
+        .optional("mail", *mail)
 }
 
 pub(super) fn command(ScriptCommand { argv, user, .. }: &ScriptCommand) -> Table {
     Table::with("command", argv).set("user", user)
 }
 
-fn fifo(FifoConfig { path, user, topic, script }: &FifoConfig) -> Table {
+fn fifo(
+    FifoConfig {
+        path,
+        user,
+        topic,
+        script,
+    }: &FifoConfig,
+) -> Table {
     let topic = topic.map(|topic| name_of(&FIFO_TOPICS, topic));
-    Table::with("path", path).set("user", user).set("topic", topic).set("script", script.as_ref().map(command))
+    Table::with("path", path)
+        .set("user", user)
+        .set("topic", topic)
+        .set("script", script.as_ref().map(command))
 }
 
 fn mail(mail: &MailConfig) -> Table {

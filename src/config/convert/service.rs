@@ -4,8 +4,12 @@
 
 use super::notify::command;
 use super::table::{Table, ToToml, array, name_of};
-use crate::config::schema::{Check, HttpProbe, IpvsConfig, Probe, RealServerConfig, ServiceConfig, UdpReply};
-use crate::config::syntax::{DNS_RECORD_TYPES, FAMILIES, FORWARDING_METHODS, HTTP_VERSIONS, TUNNEL_CHECKSUMS};
+use crate::config::schema::{
+    Check, HttpProbe, IpvsConfig, Probe, RealServerConfig, ServiceConfig, UdpReply,
+};
+use crate::config::syntax::{
+    DNS_RECORD_TYPES, FAMILIES, FORWARDING_METHODS, HTTP_VERSIONS, TUNNEL_CHECKSUMS,
+};
 use crate::model::ipvs::{Forwarding, Granularity, ServiceKey, Tunnel};
 
 /// A `[service.NAME]` section.
@@ -14,11 +18,20 @@ pub(super) fn service(config: &ServiceConfig) -> Table {
     for key in &config.listen {
         match key {
             ServiceKey::Address(_, address) => addresses.push(address.to_string()),
-            ServiceKey::Mark(mark, family) => marks.push(Table::with(name_of(&FAMILIES, *family), mark)),
+            ServiceKey::Mark(mark, family) => {
+                marks.push(Table::with(name_of(&FAMILIES, *family), mark))
+            }
         }
     }
-    let flags = [("flag-1", config.flags.first), ("flag-2", config.flags.second), ("flag-3", config.flags.third)];
-    let flags: Vec<_> = flags.into_iter().filter_map(|(name, set)| set.then_some(name)).collect();
+    let flags = [
+        ("flag-1", config.flags.first),
+        ("flag-2", config.flags.second),
+        ("flag-3", config.flags.third),
+    ];
+    let flags: Vec<_> = flags
+        .into_iter()
+        .filter_map(|(name, set)| set.then_some(name))
+        .collect();
     let granularity = config.granularity.map(|granularity| match granularity {
         Granularity::Netmask(mask) => mask.to_string(),
         Granularity::Prefix(length) => length.to_string(),
@@ -26,12 +39,24 @@ pub(super) fn service(config: &ServiceConfig) -> Table {
     // In TOML the sorry server uses the service's forwarding method, while real servers can override it.
     let (sorry_server, sorry_forwarding) = config.sorry_server.unzip();
     let first = config.servers.first();
-    let forwarding = sorry_forwarding.or(first.map(|server| server.forwarding)).unwrap_or(Forwarding::Nat);
+    let forwarding = sorry_forwarding
+        .or(first.map(|server| server.forwarding))
+        .unwrap_or(Forwarding::Nat);
     let shared_checks = match first {
-        Some(first) if config.servers.iter().all(|server| server.checks == first.checks) => &first.checks[..],
+        Some(first)
+            if config
+                .servers
+                .iter()
+                .all(|server| server.checks == first.checks) =>
+        {
+            &first.checks[..]
+        }
         _ => &[],
     };
-    let servers = config.servers.iter().map(|server| real_server(server, forwarding, shared_checks, config.mail));
+    let servers = config
+        .servers
+        .iter()
+        .map(|server| real_server(server, forwarding, shared_checks, config.mail));
     Table::with("vip", &config.vip)
         .one_or_many("listen", addresses)
         .one_or_many("mark", marks)
@@ -57,11 +82,23 @@ pub(super) fn service(config: &ServiceConfig) -> Table {
 }
 
 /// Omits the settings that equal the service's `forwarding`, `checks` and `mail`.
-fn real_server(server: &RealServerConfig, forwarding: Forwarding, checks: &[Check], mail: bool) -> Table {
+fn real_server(
+    server: &RealServerConfig,
+    forwarding: Forwarding,
+    checks: &[Check],
+    mail: bool,
+) -> Table {
     Table::with("address", server.address)
         .set("weight", server.weight)
         .set_unless("forwarding", server.forwarding, forwarding)
-        .one_or_many("check", if *server.checks == *checks { Vec::new() } else { array(server.checks.iter(), check) })
+        .one_or_many(
+            "check",
+            if *server.checks == *checks {
+                Vec::new()
+            } else {
+                array(server.checks.iter(), check)
+            },
+        )
         .optional("inhibit_on_failure", server.inhibit_on_failure)
         .optional("upper_threshold", server.upper_threshold)
         .optional("lower_threshold", server.lower_threshold)
@@ -80,7 +117,11 @@ impl ToToml for Forwarding {
                 return name_of(&FORWARDING_METHODS, *self).to_toml();
             }
         };
-        Table::with(kind, Table::with("port", port).set("checksum", name_of(&TUNNEL_CHECKSUMS, checksum))).to_toml()
+        Table::with(
+            kind,
+            Table::with("port", port).set("checksum", name_of(&TUNNEL_CHECKSUMS, checksum)),
+        )
+        .to_toml()
     }
 }
 
@@ -107,15 +148,29 @@ fn probe(probe: &Probe) -> Table {
         Probe::Tcp => ("tcp", Table::default()),
         Probe::Ping => ("ping", Table::default()),
         Probe::Udp { payload, reply } => ("udp", udp_probe(payload.as_deref(), reply.as_ref())),
-        Probe::Dns { name, record } => {
-            ("dns", Table::with("name", name).set("type", name_of(&DNS_RECORD_TYPES, *record)))
-        }
+        Probe::Dns { name, record } => (
+            "dns",
+            Table::with("name", name).set("type", name_of(&DNS_RECORD_TYPES, *record)),
+        ),
         Probe::Smtp { helo } => ("smtp", Table::with("helo", helo)),
-        Probe::Http(http) => (if http.tls.is_some() { "https" } else { "http" }, http_probe(http)),
-        Probe::Script { command: script, dynamic } => ("script", command(script).set("dynamic", dynamic)),
-        Probe::File { path, weight, reverse } => {
-            ("file", Table::with("path", path).set("weight", weight).optional("reverse", *reverse))
-        }
+        Probe::Http(http) => (
+            if http.tls.is_some() { "https" } else { "http" },
+            http_probe(http),
+        ),
+        Probe::Script {
+            command: script,
+            dynamic,
+        } => ("script", command(script).set("dynamic", dynamic)),
+        Probe::File {
+            path,
+            weight,
+            reverse,
+        } => (
+            "file",
+            Table::with("path", path)
+                .set("weight", weight)
+                .optional("reverse", *reverse),
+        ),
         Probe::Process(name) => ("process", Table::with("name", name)),
         Probe::Bfd(name) => return Table::with("bfd", name),
     };
@@ -124,14 +179,36 @@ fn probe(probe: &Probe) -> Table {
 
 fn udp_probe(payload: Option<&[u8]>, reply: Option<&UdpReply>) -> Table {
     let table = Table::with("payload", payload.map_or_else(|| "random".to_owned(), hex));
-    let Some(UdpReply { prefix, length }) = reply else { return table };
-    let table = if prefix.is_empty() { table.set("reply", true) } else { table.set("reply", prefix) };
-    table.set("min_reply_length", length.start()).set("max_reply_length", length.end())
+    let Some(UdpReply { prefix, length }) = reply else {
+        return table;
+    };
+    let table = if prefix.is_empty() {
+        table.set("reply", true)
+    } else {
+        table.set("reply", prefix)
+    };
+    table
+        .set("min_reply_length", length.start())
+        .set("max_reply_length", length.end())
 }
 
-fn http_probe(HttpProbe { path, host, version, status, digest, regex, no_regex, tls }: &HttpProbe) -> Table {
+fn http_probe(
+    HttpProbe {
+        path,
+        host,
+        version,
+        status,
+        digest,
+        regex,
+        no_regex,
+        tls,
+    }: &HttpProbe,
+) -> Table {
     let table = Table::with("path", path)
-        .set("status", array(status, |range| format!("{}-{}", range.start(), range.end())).join(", "))
+        .set(
+            "status",
+            array(status, |range| format!("{}-{}", range.start(), range.end())).join(", "),
+        )
         .set("host", host)
         .set("version", name_of(&HTTP_VERSIONS, *version))
         .set("digest", digest.map(|digest| hex(&digest)))
@@ -140,7 +217,10 @@ fn http_probe(HttpProbe { path, host, version, status, digest, regex, no_regex, 
     let Some(tls) = tls else { return table };
     let (certificate, key) = tls.files.client.clone().unzip();
     // An empty name disables SNI.
-    table.set("sni", tls.server_name.as_deref().unwrap_or_default()).set("certificate", certificate).set("key", key)
+    table
+        .set("sni", tls.server_name.as_deref().unwrap_or_default())
+        .set("certificate", certificate)
+        .set("key", key)
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -148,7 +228,13 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// The `[ipvs]` section.
-pub(super) fn ipvs(IpvsConfig { sync, timeouts, flush }: &IpvsConfig) -> Table {
+pub(super) fn ipvs(
+    IpvsConfig {
+        sync,
+        timeouts,
+        flush,
+    }: &IpvsConfig,
+) -> Table {
     let sync = sync.as_ref().map(|sync| {
         Table::with("interface", &sync.interface)
             .set("id", sync.id)
@@ -162,5 +248,7 @@ pub(super) fn ipvs(IpvsConfig { sync, timeouts, flush }: &IpvsConfig) -> Table {
         .optional("tcp", timeouts.tcp)
         .optional("tcp_fin", timeouts.tcp_fin)
         .optional("udp", timeouts.udp);
-    Table::with("sync", sync).optional("timeouts", timeouts).optional("flush", *flush)
+    Table::with("sync", sync)
+        .optional("timeouts", timeouts)
+        .optional("flush", *flush)
 }

@@ -23,7 +23,11 @@ impl Table {
 
     /// Adds an entry, unless `value` is `None`.
     pub fn set(mut self, key: &str, value: impl ToToml) -> Self {
-        self.0.extend(value.to_toml().map(|value| format!("{} = {value}", quote_key(key))));
+        self.0.extend(
+            value
+                .to_toml()
+                .map(|value| format!("{} = {value}", quote_key(key))),
+        );
         self
     }
 
@@ -39,12 +43,19 @@ impl Table {
 
     /// Adds a single value, an array of several values, or nothing if there are none.
     pub fn one_or_many<T: ToToml>(self, key: &str, values: Vec<T>) -> Self {
-        if values.len() > 1 { self.set(key, values) } else { self.set(key, values.first()) }
+        if values.len() > 1 {
+            self.set(key, values)
+        } else {
+            self.set(key, values.first())
+        }
     }
 
     /// Adds an array with one element per line.
     pub fn rows(mut self, key: &str, rows: impl Iterator<Item = Self>) -> Self {
-        let rows: String = rows.filter_map(|row| row.to_toml()).map(|row| format!("    {row},\n")).collect();
+        let rows: String = rows
+            .filter_map(|row| row.to_toml())
+            .map(|row| format!("    {row},\n"))
+            .collect();
         self.0.push(format!("{key} = [\n{rows}]"));
         self
     }
@@ -63,13 +74,24 @@ impl Table {
     /// Writes the table under a `[dotted.header]`. An empty table produces no text.
     pub fn section(&self, header: &[&str]) -> String {
         let header: Vec<_> = header.iter().copied().map(quote_key).collect();
-        if self.0.is_empty() { String::new() } else { format!("\n[{}]\n{}\n", header.join("."), self.0.join("\n")) }
+        if self.0.is_empty() {
+            String::new()
+        } else {
+            format!("\n[{}]\n{}\n", header.join("."), self.0.join("\n"))
+        }
     }
 }
 
 /// Writes one `[kind.NAME]` section per item.
-pub(super) fn sections<T>(kind: &str, items: &BTreeMap<String, T>, table: impl Fn(&str, &T) -> Table) -> String {
-    items.iter().map(|(name, item)| table(name, item).section(&[kind, name])).collect()
+pub(super) fn sections<T>(
+    kind: &str,
+    items: &BTreeMap<String, T>,
+    table: impl Fn(&str, &T) -> Table,
+) -> String {
+    items
+        .iter()
+        .map(|(name, item)| table(name, item).section(&[kind, name]))
+        .collect()
 }
 
 pub(super) fn array<T, U>(items: impl IntoIterator<Item = T>, convert: impl Fn(T) -> U) -> Vec<U> {
@@ -78,7 +100,10 @@ pub(super) fn array<T, U>(items: impl IntoIterator<Item = T>, convert: impl Fn(T
 
 /// Returns the name under which `choices` lists `value`.
 pub(super) fn name_of<T: PartialEq>(choices: &[(&'static str, T)], value: T) -> &'static str {
-    choices.iter().find(|(_, choice)| *choice == value).map_or("", |(name, _)| name)
+    choices
+        .iter()
+        .find(|(_, choice)| *choice == value)
+        .map_or("", |(name, _)| name)
 }
 
 fn quote(text: impl ToString) -> String {
@@ -86,7 +111,10 @@ fn quote(text: impl ToString) -> String {
 }
 
 fn quote_key(key: &str) -> String {
-    let bare = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
+    let bare = !key.is_empty()
+        && key
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
     if bare { key.to_owned() } else { quote(key) }
 }
 
@@ -108,13 +136,23 @@ to_toml_with!(Duration => |duration: &Self| quote(humantime::format_duration(*du
 
 impl ToToml for Table {
     fn to_toml(&self) -> Option<String> {
-        Some(if self.0.is_empty() { "{}".to_owned() } else { format!("{{ {} }}", self.0.join(", ")) })
+        Some(if self.0.is_empty() {
+            "{}".to_owned()
+        } else {
+            format!("{{ {} }}", self.0.join(", "))
+        })
     }
 }
 
 impl<T: ToToml> ToToml for Vec<T> {
     fn to_toml(&self) -> Option<String> {
-        Some(format!("[{}]", self.iter().filter_map(T::to_toml).collect::<Vec<_>>().join(", ")))
+        Some(format!(
+            "[{}]",
+            self.iter()
+                .filter_map(T::to_toml)
+                .collect::<Vec<_>>()
+                .join(", ")
+        ))
     }
 }
 

@@ -3,7 +3,8 @@
 use super::notify;
 use super::table::{Table, array, name_of};
 use crate::config::schema::{
-    AddressOptions, BfdConfig, InstanceConfig, StaticConfig, SyncGroup, Track, TrackScript, TrackTarget,
+    AddressOptions, BfdConfig, InstanceConfig, StaticConfig, SyncGroup, Track, TrackScript,
+    TrackTarget,
 };
 use crate::config::syntax::{ARGUMENT_MATCHES, HMAC_MODES};
 use crate::model::route::Routing;
@@ -17,10 +18,18 @@ use std::net::IpAddr;
 /// A `[vip.NAME]` section. Per-node values are written for `node`.
 pub(super) fn instance(name: &str, config: &InstanceConfig, node: &str) -> Table {
     let address = |address: &IpNet| {
-        let options = config.address_options.get(&address.addr()).cloned().unwrap_or_default();
+        let options = config
+            .address_options
+            .get(&address.addr())
+            .cloned()
+            .unwrap_or_default();
         format_address(*address, options.attributes.peer, &format_options(&options))
     };
-    let legacy_peers = if let LegacyPeers::Only(peers) = &config.legacy_peers { Some(peers) } else { None };
+    let legacy_peers = if let LegacyPeers::Only(peers) = &config.legacy_peers {
+        Some(peers)
+    } else {
+        None
+    };
     Table::with("interface", &config.interface)
         .set("vrid", config.vrid)
         .set("version", config.version.number())
@@ -30,7 +39,10 @@ pub(super) fn instance(name: &str, config: &InstanceConfig, node: &str) -> Table
         .optional("priority", Table::with(node, config.priority))
         .set_unless("accept", config.accept, true)
         .optional("nopreempt", config.nopreempt)
-        .set("checksum", (config.checksum == ChecksumMode::Plain).then_some("plain"))
+        .set(
+            "checksum",
+            (config.checksum == ChecksumMode::Plain).then_some("plain"),
+        )
         .set("virtual_mac", &config.virtual_mac)
         .optional("vmac_xmit_base", config.vmac_xmit_base)
         .set_unless("track_primary", config.track_primary, true)
@@ -49,46 +61,92 @@ pub(super) fn instance(name: &str, config: &InstanceConfig, node: &str) -> Table
 
 /// Formats an address as ip-address(8) does. If there is a peer, the prefix length follows the peer in `options`.
 fn format_address(address: IpNet, peer: Option<IpAddr>, options: &str) -> String {
-    let Some(peer) = peer else { return format!("{address}{options}") };
-    let options = options.replacen(&format!(" peer {peer}"), &format!(" peer {peer}/{}", address.prefix_len()), 1);
+    let Some(peer) = peer else {
+        return format!("{address}{options}");
+    };
+    let options = options.replacen(
+        &format!(" peer {peer}"),
+        &format!(" peer {peer}/{}", address.prefix_len()),
+        1,
+    );
     format!("{}{options}", address.addr())
 }
 
-fn format_options(AddressOptions { device, parent, untracked, attributes }: &AddressOptions) -> String {
-    let device = device.as_ref().map(|device| format!(" dev {device}")).unwrap_or_default();
-    let parent = parent.as_ref().map(|parent| format!("@{parent}")).unwrap_or_default();
-    format!("{device}{parent}{attributes}{}", if *untracked { " no_track" } else { "" })
+fn format_options(
+    AddressOptions {
+        device,
+        parent,
+        untracked,
+        attributes,
+    }: &AddressOptions,
+) -> String {
+    let device = device
+        .as_ref()
+        .map(|device| format!(" dev {device}"))
+        .unwrap_or_default();
+    let parent = parent
+        .as_ref()
+        .map(|parent| format!("@{parent}"))
+        .unwrap_or_default();
+    format!(
+        "{device}{parent}{attributes}{}",
+        if *untracked { " no_track" } else { "" }
+    )
 }
 
 /// Refers to secrets by file name, so that the output contains none.
 fn authentication(name: &str, config: &InstanceConfig) -> Table {
     let (secret, value) = match (&config.hmac, &config.auth) {
         (Some(hmac), _) => {
-            let add_file = |files: Table, id: &u8| files.set(&id.to_string(), format!("{name}.{id}.key"));
-            let value = Table::with("hmac_files", hmac.keys.keys().fold(Table::default(), add_file))
-                .set("active_key", hmac.active)
-                .set("mode", name_of(&HMAC_MODES, hmac.mode))
-                .set("window", hmac.window.unwrap_or_default());
+            let add_file =
+                |files: Table, id: &u8| files.set(&id.to_string(), format!("{name}.{id}.key"));
+            let value = Table::with(
+                "hmac_files",
+                hmac.keys.keys().fold(Table::default(), add_file),
+            )
+            .set("active_key", hmac.active)
+            .set("mode", name_of(&HMAC_MODES, hmac.mode))
+            .set("window", hmac.window.unwrap_or_default());
             ("each key", value)
         }
-        (None, Auth::Pass(_)) => ("auth_pass", Table::with("pass_file", format!("{name}.pass"))),
+        (None, Auth::Pass(_)) => (
+            "auth_pass",
+            Table::with("pass_file", format!("{name}.pass")),
+        ),
         (None, Auth::Ah(_)) => ("auth_pass", Table::with("ah_file", format!("{name}.pass"))),
         (None, Auth::None) => return Table::default(),
     };
     let instruction = format!("Write {secret} to the file named below, with mode 0600.");
-    Table::default().comment(&instruction).set("authentication", value)
+    Table::default()
+        .comment(&instruction)
+        .set("authentication", value)
 }
 
-fn unicast(Unicast { peers, check_source, ttl }: &Unicast) -> Table {
-    let peer =
-        |peer: &Peer| Table::with("address", peer.address).set("min_ttl", peer.min_ttl).set("max_ttl", peer.max_ttl);
-    Table::with("peers", array(peers, peer)).set("check_source", check_source).set("ttl", ttl)
+fn unicast(
+    Unicast {
+        peers,
+        check_source,
+        ttl,
+    }: &Unicast,
+) -> Table {
+    let peer = |peer: &Peer| {
+        Table::with("address", peer.address)
+            .set("min_ttl", peer.min_ttl)
+            .set("max_ttl", peer.max_ttl)
+    };
+    Table::with("peers", array(peers, peer))
+        .set("check_source", check_source)
+        .set("ttl", ttl)
 }
 
 fn timing(timing: &Timing) -> Table {
     let default = Timing::default();
     Table::default()
-        .set_unless("down_timer_adverts", timing.down_timer_adverts, default.down_timer_adverts)
+        .set_unless(
+            "down_timer_adverts",
+            timing.down_timer_adverts,
+            default.down_timer_adverts,
+        )
         .optional("startup_delay", timing.startup_delay)
         .optional("delay_after_boot", timing.delay_after_boot)
         .optional("preempt_delay", timing.preempt_delay)
@@ -113,7 +171,13 @@ fn routing(Routing { routes, rules }: &Routing) -> Table {
         .optional("rules", array(rules, ToString::to_string))
 }
 
-fn track(Track { target, weight, reverse }: &Track) -> Table {
+fn track(
+    Track {
+        target,
+        weight,
+        reverse,
+    }: &Track,
+) -> Table {
     let target = match target {
         TrackTarget::Interface(name) => Table::with("interface", name),
         TrackTarget::Script(name) => Table::with("script", name),
@@ -147,7 +211,11 @@ pub(super) fn track_script(script: &TrackScript) -> Table {
 
 /// A `[bfd.NAME]` section.
 pub(super) fn bfd(session: &BfdConfig, node: &str) -> Table {
-    let zone = session.interface.as_ref().map(|interface| format!("%{interface}")).unwrap_or_default();
+    let zone = session
+        .interface
+        .as_ref()
+        .map(|interface| format!("%{interface}"))
+        .unwrap_or_default();
     Table::with("neighbour", format!("{}{zone}", session.neighbour))
         .optional("source", Table::with(node, session.source))
         .set("min_tx", session.min_tx)
@@ -171,7 +239,12 @@ pub(super) fn statics(config: &StaticConfig) -> Table {
         }
     }
     let files = array(&config.files, |(path, init)| {
-        Table::with("path", path).set("initial_value", init.initial_value).set("overwrite", init.overwrite)
+        Table::with("path", path)
+            .set("initial_value", init.initial_value)
+            .set("overwrite", init.overwrite)
     });
-    Table::default().optional("addresses", addresses).append(routing(&config.routing)).optional("files", files)
+    Table::default()
+        .optional("addresses", addresses)
+        .append(routing(&config.routing))
+        .optional("files", files)
 }

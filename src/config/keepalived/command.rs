@@ -30,23 +30,41 @@ impl Scripts {
     pub fn new(statements: &[Statement], cx: &ParseContext) -> Self {
         let mut settings = with_keyword(statements, "global_defs").flat_map(Statement::children);
         let security = settings.any(|line| line.keyword() == "enable_script_security");
-        let user = cx.files.user_exists(DEFAULT_USER).then(|| DEFAULT_USER.to_owned());
-        let mut scripts = Self { security, user, ..Self::default() };
+        let user = cx
+            .files
+            .user_exists(DEFAULT_USER)
+            .then(|| DEFAULT_USER.to_owned());
+        let mut scripts = Self {
+            security,
+            user,
+            ..Self::default()
+        };
         scripts.record_default_users(statements, &mut false, cx);
-        scripts.earlier_users.retain(|(_, user)| *user != scripts.user);
+        scripts
+            .earlier_users
+            .retain(|(_, user)| *user != scripts.user);
         scripts
     }
 
     /// keepalived assigns users while it reads the file, so both settings affect only the lines below them.
-    fn record_default_users(&mut self, statements: &[Statement], is_decided: &mut bool, cx: &ParseContext) {
+    fn record_default_users(
+        &mut self,
+        statements: &[Statement],
+        is_decided: &mut bool,
+        cx: &ParseContext,
+    ) {
         for line in statements {
             match line.keyword() {
                 "script_user" => self.user = parse_user(line, cx).or(self.user.take()),
                 // There is no fallback to root, unless an earlier script has already caused it.
-                "enable_script_security" if !*is_decided => drop(self.user.get_or_insert(DEFAULT_USER.to_owned())),
+                "enable_script_security" if !*is_decided => {
+                    drop(self.user.get_or_insert(DEFAULT_USER.to_owned()))
+                }
                 keyword if takes_user(keyword) => {
-                    self.earlier_users.push((line.span().clone(), self.user.clone()));
-                    let names_user = line.arguments.len() > 1 || statements.iter().any(|line| line.keyword() == "user");
+                    self.earlier_users
+                        .push((line.span().clone(), self.user.clone()));
+                    let names_user = line.arguments.len() > 1
+                        || statements.iter().any(|line| line.keyword() == "user");
                     *is_decided |= !names_user && !keyword.ends_with("_fifo");
                 }
                 _ => self.record_default_users(line.children(), is_decided, cx),
@@ -56,7 +74,10 @@ impl Scripts {
 
     /// The user of a script or FIFO on `line` that names none. `None` is the daemon's user.
     pub fn default_user(&self, line: &Statement) -> Option<String> {
-        let earlier = self.earlier_users.iter().find(|(span, _)| span == line.span());
+        let earlier = self
+            .earlier_users
+            .iter()
+            .find(|(span, _)| span == line.span());
         earlier.map_or(&self.user, |(_, user)| user).clone()
     }
 
@@ -69,36 +90,79 @@ impl Scripts {
     ///
     /// Returns `None`, after a warning, if keepalived ignores the script.
     pub fn parse_notify(&self, line: &Statement, cx: &ParseContext) -> Option<ScriptCommand> {
-        self.parse(line, user_spec(line.arguments.get(1..).unwrap_or_default()), cx)
+        self.parse(
+            line,
+            user_spec(line.arguments.get(1..).unwrap_or_default()),
+            cx,
+        )
     }
 
     /// Parses the `keyword` and `user` lines of a `vrrp_script` or `MISC_CHECK` block.
     ///
     /// Returns `None`, after a warning, if keepalived ignores the block.
-    pub fn parse_check(&self, block: &Statement, keyword: &'static str, cx: &ParseContext) -> Option<ScriptCommand> {
+    pub fn parse_check(
+        &self,
+        block: &Statement,
+        keyword: &'static str,
+        cx: &ParseContext,
+    ) -> Option<ScriptCommand> {
         let Some(line) = with_keyword(block.children(), keyword).last() else {
-            cx.warn(block.span(), format!("`{}` has no `{keyword}` and is ignored, as in keepalived", block.keyword()));
+            cx.warn(
+                block.span(),
+                format!(
+                    "`{}` has no `{keyword}` and is ignored, as in keepalived",
+                    block.keyword()
+                ),
+            );
             return None;
         };
         if let Some(extra) = line.arguments.get(1) {
-            let message = format!("`{}` is not passed to the script, as in keepalived", extra.value);
-            cx.report(Diagnostic::warning(&extra.span, message).help("quote the command together with its arguments"));
+            let message = format!(
+                "`{}` is not passed to the script, as in keepalived",
+                extra.value
+            );
+            cx.report(
+                Diagnostic::warning(&extra.span, message)
+                    .help("quote the command together with its arguments"),
+            );
         }
-        let user = with_keyword(block.children(), "user").filter_map(|line| parse_user(line, cx)).last();
+        let user = with_keyword(block.children(), "user")
+            .filter_map(|line| parse_user(line, cx))
+            .last();
         self.parse(line, user, cx)
     }
 
-    fn parse(&self, line: &Statement, user: Option<String>, cx: &ParseContext) -> Option<ScriptCommand> {
+    fn parse(
+        &self,
+        line: &Statement,
+        user: Option<String>,
+        cx: &ParseContext,
+    ) -> Option<ScriptCommand> {
         let word = line.arguments.first().unwrap_or(&line.head);
-        let argv = line.arguments.first().map_or(Some(Vec::new()), |word| split(&word.value));
+        let argv = line
+            .arguments
+            .first()
+            .map_or(Some(Vec::new()), |word| split(&word.value));
         let Some(argv) = argv.filter(|argv| !argv.is_empty()) else {
-            let message = format!("`{}` has no complete command and is ignored, as in keepalived", line.keyword());
+            let message = format!(
+                "`{}` has no complete command and is ignored, as in keepalived",
+                line.keyword()
+            );
             return cx.reject(Diagnostic::warning(&word.span, message).help("check the quotes"));
         };
         let user = user.or_else(|| self.default_user(line));
-        let rules = ScriptRules::Keepalived { script_security: self.security };
-        let command =
-            check_on_host(ScriptCommand { user, rules, ..ScriptCommand::new(interpret(argv, word, cx)) }, line, cx)?;
+        let rules = ScriptRules::Keepalived {
+            script_security: self.security,
+        };
+        let command = check_on_host(
+            ScriptCommand {
+                user,
+                rules,
+                ..ScriptCommand::new(interpret(argv, word, cx))
+            },
+            line,
+            cx,
+        )?;
         if command.user.is_none() {
             let help = match &self.user {
                 Some(_) => "`script_user` applies only to the scripts below it, as in keepalived",
@@ -107,7 +171,9 @@ impl Scripts {
             let message = format!("`{}` runs as root", line.keyword());
             cx.report(Diagnostic::warning(line.span(), message).help(help));
         }
-        self.accepted.borrow_mut().push((line.clone(), command.argv.clone()));
+        self.accepted
+            .borrow_mut()
+            .push((line.clone(), command.argv.clone()));
         Some(command)
     }
 }
@@ -120,13 +186,23 @@ fn takes_user(keyword: &str) -> bool {
         || keyword.ends_with("_fifo_script")
         || matches!(
             keyword,
-            "script" | "misc_path" | "quorum_up" | "quorum_down" | "startup_script" | "shutdown_script"
+            "script"
+                | "misc_path"
+                | "quorum_up"
+                | "quorum_down"
+                | "startup_script"
+                | "shutdown_script"
         )
 }
 
 /// Parses a `script_user` or `user` line.
 fn parse_user(line: &Statement, cx: &ParseContext) -> Option<String> {
-    let warning = || Diagnostic::warning(line.span(), format!("`{}` has no user name and is ignored", line.keyword()));
+    let warning = || {
+        Diagnostic::warning(
+            line.span(),
+            format!("`{}` has no user name and is ignored", line.keyword()),
+        )
+    };
     user_spec(&line.arguments).or_else(|| cx.reject(warning()))
 }
 
@@ -169,23 +245,41 @@ fn split(command: &str) -> Option<Vec<String>> {
 
 /// Returns the command that has the effect of `argv` under keepalived, which uses a shell only for `</PATH`.
 fn interpret(mut argv: Vec<String>, word: &Word, cx: &ParseContext) -> Vec<String> {
-    if argv[0].strip_prefix('<').is_some_and(|path| path.trim_start().starts_with('/')) {
+    if argv[0]
+        .strip_prefix('<')
+        .is_some_and(|path| path.trim_start().starts_with('/'))
+    {
         let needs_bash = argv[0].contains("/dev/tcp/") || argv[0].contains("/dev/udp/");
         if needs_bash && !cx.files.canonical(Path::new("/bin/sh")).ends_with("bash") {
-            let message = "hamesh runs this check with bash; keepalived uses /bin/sh, where it always fails";
+            let message =
+                "hamesh runs this check with bash; keepalived uses /bin/sh, where it always fails";
             cx.warn(&word.span, message);
         }
-        let arguments: String = argv[1..].iter().map(|argument| format!(" '{argument}'")).collect();
+        let arguments: String = argv[1..]
+            .iter()
+            .map(|argument| format!(" '{argument}'"))
+            .collect();
         let shell = if needs_bash { "/bin/bash" } else { "/bin/sh" };
-        return vec![shell.to_owned(), "-c".to_owned(), format!("{}{arguments}", argv[0])];
+        return vec![
+            shell.to_owned(),
+            "-c".to_owned(),
+            format!("{}{arguments}", argv[0]),
+        ];
     }
     // The search is by unquoted word, so that `sh -c 'a | b'` and URLs cause no warning.
     let is_operator = |argument: &&String| {
-        argument.trim_start_matches(['1', '2']).starts_with(SHELL_METACHARACTERS)
-            && word.value.split_whitespace().any(|unquoted| unquoted == *argument)
+        argument
+            .trim_start_matches(['1', '2'])
+            .starts_with(SHELL_METACHARACTERS)
+            && word
+                .value
+                .split_whitespace()
+                .any(|unquoted| unquoted == *argument)
     };
     if let Some(operator) = argv[1..].iter().find(is_operator) {
-        let message = format!("`{operator}` is passed as an argument, as in keepalived: no shell reads the command");
+        let message = format!(
+            "`{operator}` is passed as an argument, as in keepalived: no shell reads the command"
+        );
         let help = "move the command into a script file, or use /bin/sh -c '...'";
         cx.report(Diagnostic::warning(&word.span, message).help(help));
     }
@@ -197,9 +291,16 @@ fn interpret(mut argv: Vec<String>, word: &Word, cx: &ParseContext) -> Vec<Strin
 }
 
 /// Applies the checks that keepalived makes when it loads the file. Returns `None` if it ignores the script.
-fn check_on_host(mut command: ScriptCommand, line: &Statement, cx: &ParseContext) -> Option<ScriptCommand> {
+fn check_on_host(
+    mut command: ScriptCommand,
+    line: &Statement,
+    cx: &ParseContext,
+) -> Option<ScriptCommand> {
     let span = &line.arguments[0].span;
-    let find = |protect_root| cx.files.find_program(&command.argv[0], command.user.as_deref(), protect_root);
+    let find = |protect_root| {
+        cx.files
+            .find_program(&command.argv[0], command.user.as_deref(), protect_root)
+    };
     let result = match find(true) {
         Err(ProgramError::InsecurePath(part)) if !command.rules.protects_root() => find(false).inspect(|_| {
             let message = if cx.is_converting {
@@ -216,13 +317,17 @@ fn check_on_host(mut command: ScriptCommand, line: &Statement, cx: &ParseContext
         result => result,
     };
     let (problem, is_dropped) = match result.map(|path| read_interpreter(&path, cx)) {
-        Err(error @ (ProgramError::UnknownUser(_) | ProgramError::UnknownGroup(_))) => {
-            (format!("{error}{}", explain_unknown_user(&command, line)), true)
-        }
+        Err(error @ (ProgramError::UnknownUser(_) | ProgramError::UnknownGroup(_))) => (
+            format!("{error}{}", explain_unknown_user(&command, line)),
+            true,
+        ),
         Err(error) => (error.to_string(), true),
-        Ok(Interpreter::Missing(path)) => (format!("its interpreter {path:?} does not exist"), false),
+        Ok(Interpreter::Missing(path)) => {
+            (format!("its interpreter {path:?} does not exist"), false)
+        }
         Ok(Interpreter::Unnamed) => {
-            let message = "the script has no `#!` line: hamesh runs it with /bin/sh and acts on a failure";
+            let message =
+                "the script has no `#!` line: hamesh runs it with /bin/sh and acts on a failure";
             let help = "Debian's keepalived never runs such a script and counts it as successful; add `#!/bin/sh`";
             cx.report(Diagnostic::warning(span, message).help(help));
             return Some(command);
@@ -231,13 +336,24 @@ fn check_on_host(mut command: ScriptCommand, line: &Statement, cx: &ParseContext
     };
     if cx.is_converting {
         // The output may be meant for another host, so it keeps the script.
-        cx.warn(span, format!("keepalived ignores this script here, but in cluster.toml it fails: {problem}"));
+        cx.warn(
+            span,
+            format!("keepalived ignores this script here, but in cluster.toml it fails: {problem}"),
+        );
     } else if is_dropped {
-        cx.warn(span, format!("the script is ignored, as in keepalived: {problem}"));
+        cx.warn(
+            span,
+            format!("the script is ignored, as in keepalived: {problem}"),
+        );
         return None;
     } else {
         // Unlike an ignored script, it still adds a positive weight.
-        cx.warn(span, format!("the script does not run and counts as successful, as in keepalived: {problem}"));
+        cx.warn(
+            span,
+            format!(
+                "the script does not run and counts as successful, as in keepalived: {problem}"
+            ),
+        );
         command.argv = vec!["/bin/true".to_owned()];
     }
     Some(command)
@@ -264,10 +380,21 @@ enum Interpreter {
 }
 
 fn read_interpreter(program: &Path, cx: &ParseContext) -> Interpreter {
-    let Some(file) = cx.read_script(program, INTERPRETER_LINE_LEN) else { return Interpreter::Usable };
-    let Some(line) = file.text.strip_prefix("#!") else { return Interpreter::Unnamed };
-    let path = line.trim_start_matches([' ', '\t']).split([' ', '\t', '\n']).next().unwrap_or_default();
-    match cx.files.find_program(&Path::new("/").join(path).to_string_lossy(), None, false) {
+    let Some(file) = cx.read_script(program, INTERPRETER_LINE_LEN) else {
+        return Interpreter::Usable;
+    };
+    let Some(line) = file.text.strip_prefix("#!") else {
+        return Interpreter::Unnamed;
+    };
+    let path = line
+        .trim_start_matches([' ', '\t'])
+        .split([' ', '\t', '\n'])
+        .next()
+        .unwrap_or_default();
+    match cx
+        .files
+        .find_program(&Path::new("/").join(path).to_string_lossy(), None, false)
+    {
         Ok(_) => Interpreter::Usable,
         Err(_) => Interpreter::Missing(path.to_owned()),
     }

@@ -23,13 +23,19 @@ pub(super) fn retain_relevant(statements: &mut Vec<Statement>) {
     statements.retain_mut(|statement| {
         let relevant: &[KeywordSet] = match statement.keyword() {
             "global_defs" => &[GLOBAL_KEYWORDS, timing::GLOBAL_KEYWORDS],
-            "vrrp_instance" => &[INSTANCE_KEYWORDS, timing::INSTANCE_KEYWORDS, vrrp::TRANSPORT_KEYWORDS],
+            "vrrp_instance" => &[
+                INSTANCE_KEYWORDS,
+                timing::INSTANCE_KEYWORDS,
+                vrrp::TRANSPORT_KEYWORDS,
+            ],
             "vrrp_sync_group" => &[KeywordSet("group")],
             keyword => return matches!(keyword, "garp_group" | "net_namespace"),
         };
         if let Some(block) = &mut statement.block {
             block.retain(|line| relevant.iter().any(|set| set.contains(line.keyword())));
-            let lists = block.iter_mut().filter(|line| line.keyword().starts_with("virtual_ipaddress"));
+            let lists = block
+                .iter_mut()
+                .filter(|line| line.keyword().starts_with("virtual_ipaddress"));
             for address in lists.filter_map(|list| list.block.as_mut()).flatten() {
                 retain_interface_options(&mut address.arguments);
             }
@@ -54,10 +60,18 @@ pub(super) fn reject_hidden_vips(statements: &[Statement], cx: &ParseContext) {
     for line in with_keyword(statements, "vrrp_instance").flat_map(Statement::children) {
         let feature = match line.keyword() {
             "use_ipvlan" => "`use_ipvlan`",
-            "use_vmac" if line.arguments.iter().any(|word| word.value.contains(':')) => "a custom virtual MAC address",
+            "use_vmac" if line.arguments.iter().any(|word| word.value.contains(':')) => {
+                "a custom virtual MAC address"
+            }
             _ => continue,
         };
-        cx.report(Diagnostic::error(line.span(), format!("guard mode does not support {feature}")).help("remove it"));
+        cx.report(
+            Diagnostic::error(
+                line.span(),
+                format!("guard mode does not support {feature}"),
+            )
+            .help("remove it"),
+        );
     }
 }
 
@@ -66,9 +80,15 @@ pub(super) fn reject_address_vmacs(instances: &[RawInstance], cx: &ParseContext)
     for instance in instances {
         for address in instance.all_addresses() {
             let ip = address.value.addr();
-            if instance.address_options.get(&ip).is_some_and(|options| options.parent.is_some()) {
-                let message = format!("guard mode does not support a separate virtual MAC for `{ip}`");
-                let help = "remove `use_vmac` from the address, or `use_vmac_addr` from its instance";
+            if instance
+                .address_options
+                .get(&ip)
+                .is_some_and(|options| options.parent.is_some())
+            {
+                let message =
+                    format!("guard mode does not support a separate virtual MAC for `{ip}`");
+                let help =
+                    "remove `use_vmac` from the address, or `use_vmac_addr` from its instance";
                 cx.report(Diagnostic::error(&address.span, message).help(help));
             }
         }

@@ -98,30 +98,60 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
 /// An index of [`UNSUPPORTED`], because `~SEQ` can repeat a bad keyword 500,000 times.
 static BY_KEYWORD: LazyLock<BTreeMap<&str, (Handling, &str)>> = LazyLock::new(|| {
     let rows = UNSUPPORTED.iter();
-    rows.flat_map(|&(handling, words, help)| KeywordSet(words).iter().map(move |word| (word, (handling, help))))
-        .collect()
+    rows.flat_map(|&(handling, words, help)| {
+        KeywordSet(words)
+            .iter()
+            .map(move |word| (word, (handling, help)))
+    })
+    .collect()
 });
 
 /// Reports a keyword that the current block does not handle. `expected` provides spelling suggestions.
 pub(super) fn report_unexpected(word: &Word, expected: &[KeywordSet], cx: &ParseContext) {
-    let Word { value: keyword, span } = word;
+    let Word {
+        value: keyword,
+        span,
+    } = word;
     let error = |problem: &str| Diagnostic::error(span, format!("`{keyword}` {problem}"));
     match BY_KEYWORD.get(keyword.as_str()) {
-        Some((Ignored, help)) => cx.report(Diagnostic::warning(span, format!("`{keyword}` has no effect")).help(*help)),
+        Some((Ignored, help)) => {
+            cx.report(Diagnostic::warning(span, format!("`{keyword}` has no effect")).help(*help))
+        }
         Some((Misplaced, help)) => cx.report(error("is not valid here").help(*help)),
-        Some((Rejected, help)) => cx.without_recovery(|| cx.report(error("is not supported").help(*help))),
+        Some((Rejected, help)) => {
+            cx.without_recovery(|| cx.report(error("is not supported").help(*help)))
+        }
         None => cx.report(describe_unknown(word, expected, cx)),
     }
 }
 
-fn describe_unknown(Word { value: keyword, span }: &Word, expected: &[KeywordSet], cx: &ParseContext) -> Diagnostic {
+fn describe_unknown(
+    Word {
+        value: keyword,
+        span,
+    }: &Word,
+    expected: &[KeywordSet],
+    cx: &ParseContext,
+) -> Diagnostic {
     let error = Diagnostic::error(span, format!("unknown keyword `{keyword}`"));
-    if let Some(c) = keyword.chars().find(|c| c.is_whitespace() || *c == '\u{feff}') {
-        error.help(format!("it contains the invisible character U+{:04X}", u32::from(c)))
+    if let Some(c) = keyword
+        .chars()
+        .find(|c| c.is_whitespace() || *c == '\u{feff}')
+    {
+        error.help(format!(
+            "it contains the invisible character U+{:04X}",
+            u32::from(c)
+        ))
     } else if cx.has_too_many_diagnostics() {
         error
     } else {
-        error.did_you_mean(keyword, expected.iter().flat_map(|set| set.iter()).chain(BY_KEYWORD.keys().copied()))
+        error.did_you_mean(
+            keyword,
+            expected
+                .iter()
+                .flat_map(|set| set.iter())
+                .chain(BY_KEYWORD.keys().copied()),
+        )
     }
 }
 
@@ -307,7 +337,10 @@ mod tests {
         let mut unknown = Vec::new();
         for (block, words) in KEYWORDS {
             // The options of an address, route or rule are on its line.
-            let inline = block.lines().last().is_some_and(|line| line.contains('/') || line.starts_with("10."));
+            let inline = block
+                .lines()
+                .last()
+                .is_some_and(|line| line.contains('/') || line.starts_with("10."));
             for word in words.split_whitespace() {
                 let depth = block.lines().count();
                 let text = match depth {
@@ -320,8 +353,14 @@ mod tests {
                         unknown.push(format!("{word} in {block}: {message}"));
                     }
                     let is_rejected = message == format!("`{word}` is not supported");
-                    assert!(!is_rejected || help.is_some(), "{word} in {block} has no help text");
-                    assert!(!message.starts_with(&format!("`{word}` is not valid here")), "{word} is valid in {block}");
+                    assert!(
+                        !is_rejected || help.is_some(),
+                        "{word} in {block} has no help text"
+                    );
+                    assert!(
+                        !message.starts_with(&format!("`{word}` is not valid here")),
+                        "{word} is valid in {block}"
+                    );
                 }
             }
         }
@@ -331,24 +370,48 @@ mod tests {
     #[test]
     fn ignored_keywords_produce_warnings() {
         let text = "global_defs {\n enable_dbus\n process_names\n}\n";
-        let describe = |warning: &Diagnostic| format!("{}: {}", warning.span.line_column().0, warning.message);
+        let describe =
+            |warning: &Diagnostic| format!("{}: {}", warning.span.line_column().0, warning.message);
         let warnings: Vec<_> = diagnostics(text).iter().map(describe).collect();
-        assert_eq!(warnings, ["3: `enable_dbus` has no effect", "4: `process_names` has no effect"]);
+        assert_eq!(
+            warnings,
+            [
+                "3: `enable_dbus` has no effect",
+                "4: `process_names` has no effect"
+            ]
+        );
     }
 
     #[test]
     fn manual_lists_every_unsupported_keyword() {
         let manual = include_str!("../../../deploy/docs/migrating-from-keepalived.md");
-        let (_, lists) = manual.split_once("## Rejected keywords").expect("a section of rejected keywords");
-        let (rejected, ignored) = lists.split_once("## Ignored keywords").expect("a section of ignored keywords");
-        for (handling, words, _) in UNSUPPORTED.iter().filter(|(handling, ..)| *handling != Misplaced) {
-            let section = if *handling == Ignored { ignored } else { rejected };
+        let (_, lists) = manual
+            .split_once("## Rejected keywords")
+            .expect("a section of rejected keywords");
+        let (rejected, ignored) = lists
+            .split_once("## Ignored keywords")
+            .expect("a section of ignored keywords");
+        for (handling, words, _) in UNSUPPORTED
+            .iter()
+            .filter(|(handling, ..)| *handling != Misplaced)
+        {
+            let section = if *handling == Ignored {
+                ignored
+            } else {
+                rejected
+            };
             for word in words.split_whitespace() {
-                assert!(section.contains(&format!("`{word}`")), "the manual omits the keyword `{word}`");
+                assert!(
+                    section.contains(&format!("`{word}`")),
+                    "the manual omits the keyword `{word}`"
+                );
             }
         }
         for (word, _) in crate::config::syntax::UNSUPPORTED_ROUTE_OPTIONS {
-            assert!(lists.contains(&format!("`{word}`")), "the manual omits the route option `{word}`");
+            assert!(
+                lists.contains(&format!("`{word}`")),
+                "the manual omits the route option `{word}`"
+            );
         }
     }
 }

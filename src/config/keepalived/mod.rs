@@ -45,10 +45,18 @@ const KEYWORDS: KeywordSet = KeywordSet(
 ///
 /// `config_id` selects `@id` lines, like keepalived's `--config-id`, and defaults to the short host name. With
 /// `guard_mode`, only the statements that guard mode needs are parsed.
-pub(super) fn parse(file: &Arc<SourceFile>, config_id: Option<&str>, guard_mode: bool, cx: &ParseContext) -> RawConfig {
+pub(super) fn parse(
+    file: &Arc<SourceFile>,
+    config_id: Option<&str>,
+    guard_mode: bool,
+    cx: &ParseContext,
+) -> RawConfig {
     if file.text.trim().is_empty() {
         // The loss would go unnoticed if cluster.toml also defines VIPs.
-        let error = Diagnostic::error(&Span::at(file, 0..0), "the file is empty and may be truncated");
+        let error = Diagnostic::error(
+            &Span::at(file, 0..0),
+            "the file is empty and may be truncated",
+        );
         cx.report(error.help("add a comment line if this is intended"));
     }
     let config_id = config_id.map_or_else(|| cx.files.short_host_name(), str::to_owned);
@@ -66,26 +74,39 @@ pub(super) fn parse(file: &Arc<SourceFile>, config_id: Option<&str>, guard_mode:
 }
 
 fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
-    for statement in statements.iter().filter(|statement| !KEYWORDS.contains(statement.keyword())) {
+    for statement in statements
+        .iter()
+        .filter(|statement| !KEYWORDS.contains(statement.keyword()))
+    {
         report_unexpected(&statement.head, &[KEYWORDS], cx);
     }
 
     // Each step depends on the ones before it, whatever the order of the blocks in the file.
-    let mut config = RawConfig { net_namespace: parse_net_namespace(statements, cx), ..RawConfig::default() };
+    let mut config = RawConfig {
+        net_namespace: parse_net_namespace(statements, cx),
+        ..RawConfig::default()
+    };
     let globals = Globals::parse(statements, cx);
     let trackers = Trackers::parse(statements, &globals.scripts, &mut config, cx);
     vrrp::parse(statements, &globals, &trackers, &mut config, cx);
     config.ipvs = globals.ipvs.build(&config.instances, cx);
     reconcile::vrrp(&mut config, cx);
-    config.services = reconcile::services(lvs::parse(statements, &globals, &trackers, &config, cx), cx);
+    config.services =
+        reconcile::services(lvs::parse(statements, &globals, &trackers, &config, cx), cx);
     config.notify = globals.notify.build(cx);
     control::report(globals.scripts.accepted(), &config, cx);
     config
 }
 
 fn parse_net_namespace(statements: &[Statement], cx: &ParseContext) -> Option<String> {
-    let mut names = with_keyword(statements, "net_namespace").filter_map(|line| value::optional_argument(line, cx));
+    let mut names = with_keyword(statements, "net_namespace")
+        .filter_map(|line| value::optional_argument(line, cx));
     let first = names.next()?;
-    names.for_each(|name| cx.error(&name.span, format!("`net_namespace` is already set to `{}`", first.value)));
+    names.for_each(|name| {
+        cx.error(
+            &name.span,
+            format!("`net_namespace` is already set to `{}`", first.value),
+        )
+    });
     Some(first.value)
 }

@@ -21,7 +21,11 @@ pub(super) fn vrrp(config: &mut RawConfig, cx: &ParseContext) {
 
 /// Removes undefined members, members of an earlier group, and groups that are then empty.
 fn prune_sync_groups(config: &mut RawConfig, cx: &ParseContext) {
-    let defined: BTreeSet<_> = config.instances.iter().map(|instance| instance.name.value.as_str()).collect();
+    let defined: BTreeSet<_> = config
+        .instances
+        .iter()
+        .map(|instance| instance.name.value.as_str())
+        .collect();
     let mut grouped = BTreeSet::new();
     config.sync_groups.retain_mut(|group| {
         group.instances.retain(|Spanned { value: name, span }| {
@@ -46,19 +50,31 @@ fn prune_sync_groups(config: &mut RawConfig, cx: &ParseContext) {
 /// Turns the names of instances and sync groups into valid, distinct lease names.
 fn encode_names(config: &mut RawConfig, cx: &ParseContext) {
     let encode = |name: &str| {
-        let encode_char = |c| if is_group_name_char(c) { String::from(c) } else { format!("_{:x}", u32::from(c)) };
+        let encode_char = |c| {
+            if is_group_name_char(c) {
+                String::from(c)
+            } else {
+                format!("_{:x}", u32::from(c))
+            }
+        };
         let mut encoded: String = name.chars().map(encode_char).collect();
         encoded.truncate(MAX_GROUP_NAME_LEN);
         encoded
     };
     let rename = |name: &mut Spanned<String>, new: String, problem: &str| {
         if new != name.value {
-            let message = format!("`{}` {problem}; commands and notify scripts use `{new}`", name.value);
+            let message = format!(
+                "`{}` {problem}; commands and notify scripts use `{new}`",
+                name.value
+            );
             cx.report(Diagnostic::warning(&name.span, message).help("rename it on every node"));
             name.value = new;
         }
     };
-    let instances = config.instances.iter_mut().map(|instance| &mut instance.name);
+    let instances = config
+        .instances
+        .iter_mut()
+        .map(|instance| &mut instance.name);
     for name in instances.chain(config.sync_groups.iter_mut().map(|group| &mut group.name)) {
         rename(name, encode(&name.value), "is not a valid group name");
     }
@@ -66,9 +82,15 @@ fn encode_names(config: &mut RawConfig, cx: &ParseContext) {
         *name = encode(name);
     }
     for group in &mut config.sync_groups {
-        group.instances.iter_mut().for_each(|member| member.value = encode(&member.value));
+        group
+            .instances
+            .iter_mut()
+            .for_each(|member| member.value = encode(&member.value));
         let name = &group.name.value;
-        if config.instances.iter().any(|instance| instance.name.value == *name)
+        if config
+            .instances
+            .iter()
+            .any(|instance| instance.name.value == *name)
             && group.instances.iter().all(|member| member.value != *name)
         {
             let new = format!("{name}.group");
@@ -84,19 +106,37 @@ fn assign_shared_addresses(instances: &mut [RawInstance], cx: &ParseContext) {
     by_name.sort_by(|a, b| a.name.value.cmp(&b.name.value));
     let mut owners = BTreeMap::new();
     for instance in by_name {
-        for Spanned { value: address, span } in instance.all_addresses().cloned().collect::<Vec<_>>() {
+        for Spanned {
+            value: address,
+            span,
+        } in instance.all_addresses().cloned().collect::<Vec<_>>()
+        {
             let ip = address.addr();
-            let primary = instance.interface.as_ref().map(|interface| &interface.value);
+            let primary = instance
+                .interface
+                .as_ref()
+                .map(|interface| &interface.value);
             let interface = instance.secondary_interface(ip).or(primary).cloned();
             let name = &instance.name.value;
-            let (owner, first) = owners.entry((ip, interface)).or_insert_with(|| (name.clone(), span.clone()));
+            let (owner, first) = owners
+                .entry((ip, interface))
+                .or_insert_with(|| (name.clone(), span.clone()));
             if owner != name {
-                let message = format!("`{ip}` is in two instances; it fails over only with `{owner}`");
+                let message =
+                    format!("`{ip}` is in two instances; it fails over only with `{owner}`");
                 let help = "only one lease can cover an address: remove it from one instance on every router";
-                cx.report(Diagnostic::warning(&span, message).related(first, "also listed here").help(help));
-                instance
-                    .advertised_only
-                    .extend(instance.addresses.iter().any(|own| own.value == address).then_some(ip));
+                cx.report(
+                    Diagnostic::warning(&span, message)
+                        .related(first, "also listed here")
+                        .help(help),
+                );
+                instance.advertised_only.extend(
+                    instance
+                        .addresses
+                        .iter()
+                        .any(|own| own.value == address)
+                        .then_some(ip),
+                );
                 instance.addresses.retain(|own| own.value != address);
                 instance.excluded.retain(|own| own.value != address);
                 instance.address_options.remove(&ip);
@@ -109,9 +149,15 @@ fn remove_static_vips(config: &mut RawConfig, cx: &ParseContext) {
     config.statics.addresses.retain(|_, entries| {
         entries.retain(|entry| {
             let ip = entry.address;
-            let vip = config.instances.iter().find_map(|instance| instance.find_address(ip));
+            let vip = config
+                .instances
+                .iter()
+                .find_map(|instance| instance.find_address(ip));
             if let Some(vip) = vip {
-                cx.warn(&vip.span, format!("`{ip}` is also in `static_ipaddress`; only the MASTER has it"));
+                cx.warn(
+                    &vip.span,
+                    format!("`{ip}` is also in `static_ipaddress`; only the MASTER has it"),
+                );
             }
             vip.is_none()
         });
@@ -121,14 +167,36 @@ fn remove_static_vips(config: &mut RawConfig, cx: &ParseContext) {
 
 /// A BACKUP does not have the VIPs, so it can neither send nor receive advertisements with them.
 fn remove_vips_from_routers(instance: &mut RawInstance, cx: &ParseContext) {
-    let vips: BTreeSet<IpAddr> = instance.all_addresses().map(|address| address.value.addr()).collect();
-    if let Some(Spanned { value: ip, span }) = instance.source.take_if(|source| vips.contains(&source.value)) {
-        cx.warn(&span, format!("`{ip}` is a VIP of this instance; advertisements use the interface's address"));
+    let vips: BTreeSet<IpAddr> = instance
+        .all_addresses()
+        .map(|address| address.value.addr())
+        .collect();
+    if let Some(Spanned { value: ip, span }) = instance
+        .source
+        .take_if(|source| vips.contains(&source.value))
+    {
+        cx.warn(
+            &span,
+            format!("`{ip}` is a VIP of this instance; advertisements use the interface's address"),
+        );
         instance.track_src_ip = true;
     }
-    if let Some(Spanned { value: unicast, span }) = &mut instance.unicast {
-        for peer in unicast.peers.extract_if(.., |peer| vips.contains(&peer.address)) {
-            cx.warn(span, format!("`{}` is a VIP of this instance; the peer is ignored", peer.address));
+    if let Some(Spanned {
+        value: unicast,
+        span,
+    }) = &mut instance.unicast
+    {
+        for peer in unicast
+            .peers
+            .extract_if(.., |peer| vips.contains(&peer.address))
+        {
+            cx.warn(
+                span,
+                format!(
+                    "`{}` is a VIP of this instance; the peer is ignored",
+                    peer.address
+                ),
+            );
         }
     }
 }
@@ -139,21 +207,28 @@ pub(super) fn services(parsed: Vec<RawService>, cx: &ParseContext) -> Vec<RawSer
     let mut first_uses = BTreeMap::new();
     for mut service in parsed {
         if service.servers.is_empty() {
-            cx.warn(&service.name.span, "this virtual server has no `real_server`; it is ignored, as in keepalived");
+            cx.warn(
+                &service.name.span,
+                "this virtual server has no `real_server`; it is ignored, as in keepalived",
+            );
             continue;
         }
         let keys: BTreeSet<_> = service.keys().into_iter().map(|key| key.value).collect();
-        let is_other_family = |server: SocketAddr| keys.iter().any(|key| key.family() != Family::of(server.ip()));
-        if service
-            .destinations()
-            .any(|(server, method, _)| !matches!(method, Forwarding::Tunnel(_)) && is_other_family(server))
-        {
-            let message =
-                "only tunnels can serve both address families; the virtual server is ignored, as in keepalived";
+        let is_other_family = |server: SocketAddr| {
+            keys.iter()
+                .any(|key| key.family() != Family::of(server.ip()))
+        };
+        if service.destinations().any(|(server, method, _)| {
+            !matches!(method, Forwarding::Tunnel(_)) && is_other_family(server)
+        }) {
+            let message = "only tunnels can serve both address families; the virtual server is ignored, as in keepalived";
             cx.warn(&service.name.span, message);
             continue;
         }
-        let used: BTreeMap<_, usize> = keys.iter().filter_map(|key| Some((*key, *first_uses.get(key)?))).collect();
+        let used: BTreeMap<_, usize> = keys
+            .iter()
+            .filter_map(|key| Some((*key, *first_uses.get(key)?)))
+            .collect();
         for index in BTreeSet::from_iter(used.values().copied()) {
             merge_servers(&mut services[index], &service, &keys, cx);
         }
@@ -162,10 +237,22 @@ pub(super) fn services(parsed: Vec<RawService>, cx: &ParseContext) -> Vec<RawSer
             continue;
         }
         // One mark can have a separate service for each family.
-        if services.iter().any(|other| other.name.value == service.name.value) {
-            service.name.value += if keys.iter().all(|key| key.family() == Family::V6) { " inet6" } else { " inet" };
+        if services
+            .iter()
+            .any(|other| other.name.value == service.name.value)
+        {
+            service.name.value += if keys.iter().all(|key| key.family() == Family::V6) {
+                " inet6"
+            } else {
+                " inet"
+            };
         }
-        first_uses.extend(service.keys().into_iter().map(|key| (key.value, services.len())));
+        first_uses.extend(
+            service
+                .keys()
+                .into_iter()
+                .map(|key| (key.value, services.len())),
+        );
         services.push(service);
     }
     services
@@ -173,14 +260,36 @@ pub(super) fn services(parsed: Vec<RawService>, cx: &ParseContext) -> Vec<RawSer
 
 /// IPVS keeps the options of the `first` definition, and accepts the real servers of both. This is possible only if the
 /// `second` has all addresses of the first.
-fn merge_servers(first: &mut RawService, second: &RawService, second_keys: &BTreeSet<ServiceKey>, cx: &ParseContext) {
-    let effect = if first.keys().iter().all(|key| second_keys.contains(&key.value)) {
-        let known: BTreeSet<SocketAddr> = first.servers.iter().map(|server| server.value.address).collect();
-        first.servers.extend(second.servers.iter().filter(|server| !known.contains(&server.value.address)).cloned());
+fn merge_servers(
+    first: &mut RawService,
+    second: &RawService,
+    second_keys: &BTreeSet<ServiceKey>,
+    cx: &ParseContext,
+) {
+    let effect = if first
+        .keys()
+        .iter()
+        .all(|key| second_keys.contains(&key.value))
+    {
+        let known: BTreeSet<SocketAddr> = first
+            .servers
+            .iter()
+            .map(|server| server.value.address)
+            .collect();
+        first.servers.extend(
+            second
+                .servers
+                .iter()
+                .filter(|server| !known.contains(&server.value.address))
+                .cloned(),
+        );
         "its real servers are added to the first, as in keepalived"
     } else {
         "the shared addresses use only the real servers of the first"
     };
-    let warning = Diagnostic::warning(&second.name.span, format!("duplicate virtual server; {effect}"));
+    let warning = Diagnostic::warning(
+        &second.name.span,
+        format!("duplicate virtual server; {effect}"),
+    );
     cx.report(warning.related(&first.name.span, "first defined here"));
 }

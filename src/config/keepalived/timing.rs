@@ -44,25 +44,37 @@ impl TimingOptions {
         let (keyword, timing) = (line.keyword(), &mut self.timing);
         match keyword.strip_prefix("vrrp_").unwrap_or(keyword) {
             "garp_master_delay" => {
-                self.garp_master_delay = whole_seconds(MAX_DELAY, line, cx).or(self.garp_master_delay);
+                self.garp_master_delay =
+                    whole_seconds(MAX_DELAY, line, cx).or(self.garp_master_delay);
             }
-            "garp_master_repeat" => self.garp_master_repeat = repeat_count(line, 1, cx).or(self.garp_master_repeat),
+            "garp_master_repeat" => {
+                self.garp_master_repeat = repeat_count(line, 1, cx).or(self.garp_master_repeat)
+            }
             "garp_master_refresh" => {
-                self.garp_master_refresh = whole_seconds(MAX_GARP_REFRESH, line, cx).or(self.garp_master_refresh);
+                self.garp_master_refresh =
+                    whole_seconds(MAX_GARP_REFRESH, line, cx).or(self.garp_master_refresh);
             }
-            "garp_master_refresh_repeat" => timing.garp.refresh_repeat = repeat_count(line, 1, cx).unwrap_or(1),
+            "garp_master_refresh_repeat" => {
+                timing.garp.refresh_repeat = repeat_count(line, 1, cx).unwrap_or(1)
+            }
             "garp_lower_prio_delay" => {
-                self.garp_lower_prio_delay = whole_seconds(MAX_DELAY, line, cx).or(self.garp_lower_prio_delay);
+                self.garp_lower_prio_delay =
+                    whole_seconds(MAX_DELAY, line, cx).or(self.garp_lower_prio_delay);
             }
             "garp_lower_prio_repeat" => {
-                self.garp_lower_prio_repeat = repeat_count(line, 0, cx).or(self.garp_lower_prio_repeat);
+                self.garp_lower_prio_repeat =
+                    repeat_count(line, 0, cx).or(self.garp_lower_prio_repeat);
             }
-            "garp_extra_if" | "vmac_garp_intvl" => self.garp_extra_if = extra_interval(line, cx).or(self.garp_extra_if),
+            "garp_extra_if" | "vmac_garp_intvl" => {
+                self.garp_extra_if = extra_interval(line, cx).or(self.garp_extra_if)
+            }
             "garp_interval" => timing.garp.interval = delay(line, cx).unwrap_or_default(),
             "gna_interval" => self.gna_interval = delay(line, cx).unwrap_or_default(),
             "min_garp" => self.min_garp = flag(line, cx),
             // keepalived raises 0 to 1.
-            "down_timer_adverts" => timing.down_timer_adverts = value::number(line, 0..=100, cx).unwrap_or(1_u8).max(1),
+            "down_timer_adverts" => {
+                timing.down_timer_adverts = value::number(line, 0..=100, cx).unwrap_or(1_u8).max(1)
+            }
             "lower_prio_no_advert" => timing.lower_prio_no_advert = flag(line, cx),
             "higher_prio_send_advert" => timing.higher_prio_send_advert = flag(line, cx),
             "startup_delay" => timing.startup_delay = delay(line, cx).unwrap_or_default(),
@@ -74,7 +86,10 @@ impl TimingOptions {
     /// Discards `preempt_delay` with a warning. `reason` completes the phrase "has no effect ...".
     pub fn ignore_preempt_delay(&mut self, reason: &str, cx: &ParseContext) {
         if let Some((_, span)) = self.preempt_delay.take() {
-            cx.warn(&span, format!("`preempt_delay` has no effect {reason}, as in keepalived"));
+            cx.warn(
+                &span,
+                format!("`preempt_delay` has no effect {reason}, as in keepalived"),
+            );
         }
     }
 
@@ -93,28 +108,59 @@ impl TimingOptions {
         let mut garp = self.timing.garp;
         // `vrrp_min_garp` means a single GARP, without a second burst or refreshes.
         if self.min_garp {
-            garp = Garp { repeat: 1, delay: Duration::ZERO, refresh: Duration::ZERO, ..garp };
+            garp = Garp {
+                repeat: 1,
+                delay: Duration::ZERO,
+                refresh: Duration::ZERO,
+                ..garp
+            };
         }
         let refresh = self.garp_master_refresh.unwrap_or(garp.refresh);
-        let extra = self.garp_extra_if.filter(|extra| has_secondary_interface && !extra.is_zero());
+        let extra = self
+            .garp_extra_if
+            .filter(|extra| has_secondary_interface && !extra.is_zero());
         let garp = Garp {
             repeat: self.garp_master_repeat.unwrap_or(garp.repeat),
             delay: self.garp_master_delay.unwrap_or(garp.delay),
             // hamesh refreshes all addresses together, so the shorter of the two intervals applies.
-            refresh: extra.filter(|extra| refresh.is_zero() || *extra < refresh).unwrap_or(refresh),
+            refresh: extra
+                .filter(|extra| refresh.is_zero() || *extra < refresh)
+                .unwrap_or(refresh),
             // The `lower_prio` settings default to the global `master` settings, not to those of the instance.
-            lower_prio_repeat: self.garp_lower_prio_repeat.or(globals.garp_master_repeat).unwrap_or(garp.repeat),
-            lower_prio_delay: self.garp_lower_prio_delay.or(globals.garp_master_delay).unwrap_or(garp.delay),
-            interval: if family == Family::V6 { self.gna_interval } else { garp.interval },
+            lower_prio_repeat: self
+                .garp_lower_prio_repeat
+                .or(globals.garp_master_repeat)
+                .unwrap_or(garp.repeat),
+            lower_prio_delay: self
+                .garp_lower_prio_delay
+                .or(globals.garp_master_delay)
+                .unwrap_or(garp.delay),
+            interval: if family == Family::V6 {
+                self.gna_interval
+            } else {
+                garp.interval
+            },
             ..garp
         };
-        Timing { garp, preempt_delay: self.preempt_delay.map(|(delay, _)| delay).unwrap_or_default(), ..self.timing }
+        Timing {
+            garp,
+            preempt_delay: self
+                .preempt_delay
+                .map(|(delay, _)| delay)
+                .unwrap_or_default(),
+            ..self.timing
+        }
     }
 }
 
 /// Parses seconds up to [`MAX_DELAY`].
 pub(super) fn delay(line: &Statement, cx: &ParseContext) -> Option<Duration> {
-    limit_duration(MAX_DELAY, value::spanned_seconds(line, cx)?, line.keyword(), cx)
+    limit_duration(
+        MAX_DELAY,
+        value::spanned_seconds(line, cx)?,
+        line.keyword(),
+        cx,
+    )
 }
 
 fn whole_seconds(max: Duration, line: &Statement, cx: &ParseContext) -> Option<Duration> {
@@ -133,7 +179,10 @@ fn extra_interval(line: &Statement, cx: &ParseContext) -> Option<Duration> {
 fn repeat_count(line: &Statement, min: u8, cx: &ParseContext) -> Option<u8> {
     let count: u32 = value::number(line, 0..=u32::MAX, cx)?;
     if count > u8::MAX.into() {
-        cx.warn(line.span(), format!("`{}` is reduced to the maximum of 255", line.keyword()));
+        cx.warn(
+            line.span(),
+            format!("`{}` is reduced to the maximum of 255", line.keyword()),
+        );
     }
     Some(u8::try_from(count).unwrap_or(u8::MAX).max(min))
 }

@@ -8,7 +8,8 @@ use super::value;
 use crate::config::diagnostic::ParseContext;
 use crate::config::raw::{RawBfd, RawConfig};
 use crate::config::schema::{
-    ArgumentMatch, BFD_IDLE_TX, BFD_TTL, BfdConfig, FileInit, TrackProcess, TrackScript, UpDownDelays,
+    ArgumentMatch, BFD_IDLE_TX, BFD_TTL, BfdConfig, FileInit, TrackProcess, TrackScript,
+    UpDownDelays,
 };
 use crate::config::syntax::{BfdNeighbour, check_bfd_interval};
 use std::collections::BTreeMap;
@@ -39,7 +40,13 @@ impl Weight {
     }
 
     /// Parses the `arguments` after the word `weight`. `reverse` keeps its value unless they specify it.
-    pub fn overridden(self, keyword: &Word, arguments: &[Word], max: i32, cx: &ParseContext) -> Option<Self> {
+    pub fn overridden(
+        self,
+        keyword: &Word,
+        arguments: &[Word],
+        max: i32,
+        cx: &ParseContext,
+    ) -> Option<Self> {
         let Some((number, options)) = arguments.split_first() else {
             return cx.fail(&keyword.span, "expected `weight N [reverse|noreverse]`");
         };
@@ -47,7 +54,13 @@ impl Weight {
             Some(word) if word.value == "reverse" => true,
             Some(word) if word.value == "noreverse" => false,
             Some(word) => {
-                cx.warn(&word.span, format!("unknown option `{}`; it is ignored, as in keepalived", word.value));
+                cx.warn(
+                    &word.span,
+                    format!(
+                        "unknown option `{}`; it is ignored, as in keepalived",
+                        word.value
+                    ),
+                );
                 self.reverse
             }
             None => self.reverse,
@@ -82,18 +95,39 @@ pub(super) struct Trackers {
 
 impl Trackers {
     /// Parses the definitions, and adds the scripts, BFD sessions and initial file contents to `config`.
-    pub fn parse(statements: &[Statement], scripts: &Scripts, config: &mut RawConfig, cx: &ParseContext) -> Self {
+    pub fn parse(
+        statements: &[Statement],
+        scripts: &Scripts,
+        config: &mut RawConfig,
+        cx: &ParseContext,
+    ) -> Self {
         let blocks = |keyword| with_keyword(statements, keyword);
-        let scripts = collect_named(blocks("vrrp_script"), cx, |block| parse_script(block, scripts, cx));
-        config.scripts = scripts.iter().map(|(name, script)| (name.clone(), script.object.clone())).collect();
-        let names = blocks("vrrp_script").filter_map(|block| Some((block.arguments.first()?.value.clone(), None)));
-        let scripts = names.chain(scripts.into_iter().map(|(name, script)| (name, Some(script)))).collect();
+        let scripts = collect_named(blocks("vrrp_script"), cx, |block| {
+            parse_script(block, scripts, cx)
+        });
+        config.scripts = scripts
+            .iter()
+            .map(|(name, script)| (name.clone(), script.object.clone()))
+            .collect();
+        let names = blocks("vrrp_script")
+            .filter_map(|block| Some((block.arguments.first()?.value.clone(), None)));
+        let scripts = names
+            .chain(
+                scripts
+                    .into_iter()
+                    .map(|(name, script)| (name, Some(script))),
+            )
+            .collect();
         let files = blocks("track_file").chain(blocks("vrrp_track_file"));
         Self {
             scripts,
-            processes: collect_named(blocks("vrrp_track_process"), cx, |block| parse_process(block, cx)),
+            processes: collect_named(blocks("vrrp_track_process"), cx, |block| {
+                parse_process(block, cx)
+            }),
             files: collect_named(files, cx, |block| parse_file(block, config, cx)),
-            bfd: blocks("bfd_instance").filter_map(|block| parse_bfd(block, config, cx)).collect(),
+            bfd: blocks("bfd_instance")
+                .filter_map(|block| parse_bfd(block, config, cx))
+                .collect(),
         }
     }
 }
@@ -106,18 +140,27 @@ fn collect_named<'a, T>(
 ) -> BTreeMap<String, T> {
     let mut by_name = BTreeMap::new();
     for block in blocks {
-        let Some(name) = value::argument(block, cx) else { continue };
+        let Some(name) = value::argument(block, cx) else {
+            continue;
+        };
         let Some(parsed) = parse(block) else { continue };
         match by_name.entry(name.value) {
             Entry::Vacant(entry) => drop(entry.insert(parsed)),
-            Entry::Occupied(first) => value::warn_duplicate(block, &format!("{} {}", block.keyword(), first.key()), cx),
+            Entry::Occupied(first) => {
+                value::warn_duplicate(block, &format!("{} {}", block.keyword(), first.key()), cx)
+            }
         }
     }
     by_name
 }
 
-fn parse_script(block: &Statement, scripts: &Scripts, cx: &ParseContext) -> Option<Tracker<TrackScript>> {
-    const KEYWORDS: KeywordSet = KeywordSet("script interval timeout weight rise fall user init_fail");
+fn parse_script(
+    block: &Statement,
+    scripts: &Scripts,
+    cx: &ParseContext,
+) -> Option<Tracker<TrackScript>> {
+    const KEYWORDS: KeywordSet =
+        KeywordSet("script interval timeout weight rise fall user init_fail");
     let mut weight = Weight::default();
     let (mut interval, mut timeout) = (Duration::from_secs(1), None);
     let (mut rise, mut fall, mut init_fail) = (1, 1, false);
@@ -134,16 +177,34 @@ fn parse_script(block: &Statement, scripts: &Scripts, cx: &ParseContext) -> Opti
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
     }
-    let (command, timeout) = (scripts.parse_check(block, "script", cx)?, timeout.unwrap_or(interval));
-    Some(Tracker { object: TrackScript { command, interval, timeout, rise, fall, init_fail }, weight })
+    let (command, timeout) = (
+        scripts.parse_check(block, "script", cx)?,
+        timeout.unwrap_or(interval),
+    );
+    Some(Tracker {
+        object: TrackScript {
+            command,
+            interval,
+            timeout,
+            rise,
+            fall,
+            init_fail,
+        },
+        weight,
+    })
 }
 
 /// keepalived applies even a weight that is out of range, which gives the lowest or highest priority.
 fn script_weight(line: &Statement, cx: &ParseContext) -> Option<Weight> {
     let weight = Weight::parse(line, i32::MAX, cx)?;
-    let value = weight.value.clamp(-MAX_PRIORITY_WEIGHT, MAX_PRIORITY_WEIGHT);
+    let value = weight
+        .value
+        .clamp(-MAX_PRIORITY_WEIGHT, MAX_PRIORITY_WEIGHT);
     if value != weight.value {
-        cx.warn(line.span(), format!("`weight` is out of range; {value} is used, which has the same effect"));
+        cx.warn(
+            line.span(),
+            format!("`weight` is out of range; {value} is used, which has the same effect"),
+        );
     }
     Some(Weight { value, ..weight })
 }
@@ -152,34 +213,49 @@ fn script_weight(line: &Statement, cx: &ParseContext) -> Option<Weight> {
 fn script_duration(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     let (keyword, word) = (line.keyword(), line.arguments.first().unwrap_or(&line.head));
     match value::decimal_seconds(&word.value).filter(|duration| duration.subsec_nanos() > 0) {
-        Some(duration) if duration < MIN_SCRIPT_INTERVAL => {
-            cx.fail(&word.span, format!("`{keyword}` must be at least {MIN_SCRIPT_INTERVAL:?}"))
-        }
+        Some(duration) if duration < MIN_SCRIPT_INTERVAL => cx.fail(
+            &word.span,
+            format!("`{keyword}` must be at least {MIN_SCRIPT_INTERVAL:?}"),
+        ),
         Some(duration) => {
-            cx.warn(&word.span, format!("keepalived 2.2.7 rounds `{keyword}` to whole seconds; {duration:?} is used"));
+            cx.warn(
+                &word.span,
+                format!(
+                    "keepalived 2.2.7 rounds `{keyword}` to whole seconds; {duration:?} is used"
+                ),
+            );
             Some(duration)
         }
-        None => {
-            value::number(line, 0..=value::MAX_TIMEOUT.as_secs(), cx).map(|seconds| Duration::from_secs(seconds.max(1)))
-        }
+        None => value::number(line, 0..=value::MAX_TIMEOUT.as_secs(), cx)
+            .map(|seconds| Duration::from_secs(seconds.max(1))),
     }
 }
 
 fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackProcess>> {
-    const KEYWORDS: KeywordSet =
-        KeywordSet("process param_match weight quorum quorum_max delay fork_delay terminate_delay full_command");
+    const KEYWORDS: KeywordSet = KeywordSet(
+        "process param_match weight quorum quorum_max delay fork_delay terminate_delay full_command",
+    );
     let (mut command, mut arguments, mut weight) = (Vec::new(), None, Weight::default());
     let (mut min_count, mut max_count, mut delays) = (1, None, UpDownDelays::default());
     for line in block.children() {
         let count = || value::number(line, 0..=u32::MAX, cx);
         let warn_conflict = || {
-            cx.warn(line.span(), "`quorum` exceeds `quorum_max`; this line is ignored, as in keepalived");
+            cx.warn(
+                line.span(),
+                "`quorum` exceeds `quorum_max`; this line is ignored, as in keepalived",
+            );
         };
         match line.keyword() {
             "process" if !command.is_empty() => value::warn_duplicate(line, "process", cx),
             "weight" if weight.value != 0 => value::warn_duplicate(line, "weight", cx),
             // Unlike `script`, a quoted argument is not split further.
-            "process" => command = line.arguments.iter().map(|word| word.value.clone()).collect(),
+            "process" => {
+                command = line
+                    .arguments
+                    .iter()
+                    .map(|word| word.value.clone())
+                    .collect()
+            }
             "param_match" => match line.arguments.first().map(|word| word.value.as_str()) {
                 None => arguments = Some(ArgumentMatch::Exact),
                 Some("initial") => arguments = Some(ArgumentMatch::Initial),
@@ -196,7 +272,10 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
                 Some(max) if min_count > max.max(1) => warn_conflict(),
                 max => max_count = max.or(max_count),
             },
-            "delay" => delays = value::seconds(line, cx).map_or(delays, |down| UpDownDelays { down, up: down }),
+            "delay" => {
+                delays =
+                    value::seconds(line, cx).map_or(delays, |down| UpDownDelays { down, up: down })
+            }
             "fork_delay" => delays.up = value::seconds(line, cx).unwrap_or(delays.up),
             "terminate_delay" => delays.down = value::seconds(line, cx).unwrap_or(delays.down),
             // hamesh always matches both the short name and the full command.
@@ -205,13 +284,37 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
         }
     }
     value::require(command.first(), "process", block, cx)?;
-    let arguments = arguments.unwrap_or(if command.len() > 1 { ArgumentMatch::Exact } else { ArgumentMatch::Any });
+    let arguments = arguments.unwrap_or(if command.len() > 1 {
+        ArgumentMatch::Exact
+    } else {
+        ArgumentMatch::Any
+    });
     let min_count = if max_count == Some(0) { 0 } else { min_count };
-    Some(Tracker { object: TrackProcess { command, arguments, min_count, max_count, delays }, weight })
+    Some(Tracker {
+        object: TrackProcess {
+            command,
+            arguments,
+            min_count,
+            max_count,
+            delays,
+        },
+        weight,
+    })
 }
 
-fn parse_file(block: &Statement, config: &mut RawConfig, cx: &ParseContext) -> Option<Tracker<PathBuf>> {
-    let (mut path, mut weight, mut init) = (None, Weight { value: 1, reverse: false }, None);
+fn parse_file(
+    block: &Statement,
+    config: &mut RawConfig,
+    cx: &ParseContext,
+) -> Option<Tracker<PathBuf>> {
+    let (mut path, mut weight, mut init) = (
+        None,
+        Weight {
+            value: 1,
+            reverse: false,
+        },
+        None,
+    );
     for line in block.children() {
         match line.keyword() {
             "file" if path.is_some() => value::warn_duplicate(line, "file", cx),
@@ -224,24 +327,43 @@ fn parse_file(block: &Statement, config: &mut RawConfig, cx: &ParseContext) -> O
         }
     }
     let path = value::require(path, "file", block, cx)?;
-    config.statics.files.extend(init.map(|init| (path.clone(), init)));
-    Some(Tracker { object: path, weight })
+    config
+        .statics
+        .files
+        .extend(init.map(|init| (path.clone(), init)));
+    Some(Tracker {
+        object: path,
+        weight,
+    })
 }
 
 fn parse_init_file(line: &Statement, cx: &ParseContext) -> FileInit {
-    let mut init = FileInit { initial_value: 0, overwrite: false };
+    let mut init = FileInit {
+        initial_value: 0,
+        overwrite: false,
+    };
     for word in &line.arguments {
         match word.value.parse() {
             Ok(number) => init.initial_value = number,
             Err(_) if word.value == "overwrite" => init.overwrite = true,
-            Err(_) => cx.warn(&word.span, format!("unknown option `{}`; it is ignored, as in keepalived", word.value)),
+            Err(_) => cx.warn(
+                &word.span,
+                format!(
+                    "unknown option `{}`; it is ignored, as in keepalived",
+                    word.value
+                ),
+            ),
         }
     }
     init
 }
 
 /// Adds the session to `config`, and returns its name and tracker.
-fn parse_bfd(block: &Statement, config: &mut RawConfig, cx: &ParseContext) -> Option<(String, Tracker<BfdUsers>)> {
+fn parse_bfd(
+    block: &Statement,
+    config: &mut RawConfig,
+    cx: &ParseContext,
+) -> Option<(String, Tracker<BfdUsers>)> {
     const KEYWORDS: KeywordSet = KeywordSet(
         "neighbor_ip neighbour_ip source_ip min_rx min_tx idle_tx multiplier passive ttl hoplimit max_hops multihop
          weight vrrp checker",
@@ -269,7 +391,9 @@ fn parse_bfd(block: &Statement, config: &mut RawConfig, cx: &ParseContext) -> Op
             "min_rx" => session.min_rx = bfd_interval(line, cx).unwrap_or(session.min_rx),
             "min_tx" => session.min_tx = bfd_interval(line, cx).unwrap_or(session.min_tx),
             "idle_tx" => session.idle_tx = bfd_interval(line, cx).unwrap_or(session.idle_tx),
-            "multiplier" => session.multiplier = value::number(line, 1..=255, cx).unwrap_or(session.multiplier),
+            "multiplier" => {
+                session.multiplier = value::number(line, 1..=255, cx).unwrap_or(session.multiplier)
+            }
             "passive" => session.passive = true,
             "ttl" | "hoplimit" => ttl = value::number(line, 1..=255, cx),
             // Both -1 and 255 disable the hop check.
@@ -285,26 +409,60 @@ fn parse_bfd(block: &Statement, config: &mut RawConfig, cx: &ParseContext) -> Op
         }
     }
     let BfdNeighbour { address, interface } = value::require(neighbour, "neighbor_ip", block, cx)?;
-    let ttl = ttl.unwrap_or(if address.is_ipv4() { BFD_TTL } else { DEFAULT_BFD_HOP_LIMIT });
-    let session = BfdConfig { neighbour: address, interface, ttl, ..session };
-    let endpoints =
-        |session: &BfdConfig| (session.neighbour, session.interface.clone(), session.source, session.multihop);
-    let repeats = |other: &&RawBfd| other.name.value == name.value || endpoints(&other.config) == endpoints(&session);
+    let ttl = ttl.unwrap_or(if address.is_ipv4() {
+        BFD_TTL
+    } else {
+        DEFAULT_BFD_HOP_LIMIT
+    });
+    let session = BfdConfig {
+        neighbour: address,
+        interface,
+        ttl,
+        ..session
+    };
+    let endpoints = |session: &BfdConfig| {
+        (
+            session.neighbour,
+            session.interface.clone(),
+            session.source,
+            session.multihop,
+        )
+    };
+    let repeats = |other: &&RawBfd| {
+        other.name.value == name.value || endpoints(&other.config) == endpoints(&session)
+    };
     if let Some(first) = config.bfd.iter().find(repeats) {
-        let message = format!("`bfd_instance {}` has the same name or endpoints", first.name.value);
+        let message = format!(
+            "`bfd_instance {}` has the same name or endpoints",
+            first.name.value
+        );
         return cx.recover(value::BLOCK_IGNORED, || cx.fail(&name.span, message));
     }
-    config.bfd.push(RawBfd { name: name.clone(), config: session, node_sources: BTreeMap::new() });
+    config.bfd.push(RawBfd {
+        name: name.clone(),
+        config: session,
+        node_sources: BTreeMap::new(),
+    });
     let users = match (vrrp, checker) {
         (true, false) => BfdUsers::Vrrp,
         (false, true) => BfdUsers::Checker,
         _ => BfdUsers::Both,
     };
-    Some((name.value, Tracker { object: users, weight }))
+    Some((
+        name.value,
+        Tracker {
+            object: users,
+            weight,
+        },
+    ))
 }
 
 /// Parses decimal milliseconds.
 fn bfd_interval(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     let convert = |text: &str| Some(value::decimal_seconds(text)? / 1000);
-    check_bfd_interval(value::parse_with(line, "a number of milliseconds", cx, convert)?, line.keyword(), cx)
+    check_bfd_interval(
+        value::parse_with(line, "a number of milliseconds", cx, convert)?,
+        line.keyword(),
+        cx,
+    )
 }

@@ -27,13 +27,19 @@ pub(super) fn argument(line: &Statement, cx: &ParseContext) -> Option<Word> {
 /// Like [`argument`], for the keywords that keepalived ignores without one.
 pub(super) fn optional_argument(line: &Statement, cx: &ParseContext) -> Option<Word> {
     ignore_surplus(line, 1, cx);
-    line.arguments.first().cloned().or_else(|| cx.fail(line.span(), format!("`{}` needs a value", line.keyword())))
+    line.arguments
+        .first()
+        .cloned()
+        .or_else(|| cx.fail(line.span(), format!("`{}` needs a value", line.keyword())))
 }
 
 /// Warns if `line` has more than `count` arguments.
 pub(super) fn ignore_surplus(line: &Statement, count: usize, cx: &ParseContext) {
     if let Some(Word { value, span }) = line.arguments.get(count) {
-        cx.warn(span, format!("unexpected `{value}`; the rest of the line is ignored, as in keepalived"));
+        cx.warn(
+            span,
+            format!("unexpected `{value}`; the rest of the line is ignored, as in keepalived"),
+        );
     }
 }
 
@@ -49,9 +55,16 @@ pub(super) fn parse_with<T>(
     convert: impl FnOnce(&str) -> Option<T>,
 ) -> Option<Spanned<T>> {
     let word = argument(line, cx)?;
-    let value =
-        convert(&word.value).or_else(|| cx.fail(&word.span, format!("`{}` must be {expected}", line.keyword())));
-    Some(Spanned { value: value?, span: word.span })
+    let value = convert(&word.value).or_else(|| {
+        cx.fail(
+            &word.span,
+            format!("`{}` must be {expected}", line.keyword()),
+        )
+    });
+    Some(Spanned {
+        value: value?,
+        span: word.span,
+    })
 }
 
 /// Like [`parse_with`], using `FromStr`.
@@ -61,7 +74,10 @@ pub(super) fn parse<T: FromStr>(line: &Statement, expected: &str, cx: &ParseCont
 
 /// Parses any word of a line. `expected` completes the error message "WORD is not ...".
 pub(super) fn parse_word<T: FromStr>(word: &Word, expected: &str, cx: &ParseContext) -> Option<T> {
-    word.value.parse().inspect_err(|_| cx.error(&word.span, format!("`{}` is not {expected}", word.value))).ok()
+    word.value
+        .parse()
+        .inspect_err(|_| cx.error(&word.span, format!("`{}` is not {expected}", word.value)))
+        .ok()
 }
 
 /// Parses a number in `range` that is followed by no other text.
@@ -71,7 +87,12 @@ pub(super) fn exact_number<T: FromStr + Ord + Display>(
     cx: &ParseContext,
 ) -> Option<Spanned<T>> {
     let convert = |text: &str| text.parse().ok().filter(|number| range.contains(number));
-    parse_with(line, format_args!("between {} and {}", range.start(), range.end()), cx, convert)
+    parse_with(
+        line,
+        format_args!("between {} and {}", range.start(), range.end()),
+        cx,
+        convert,
+    )
 }
 
 /// Parses the number at the start of `word` like strtol(3): `3s` is 3, and `x` is 0. `subject` names it in errors.
@@ -81,13 +102,32 @@ pub(super) fn leading_number<T: FromStr + Ord + Display>(
     range: RangeInclusive<T>,
     cx: &ParseContext,
 ) -> Option<T> {
-    let rest = text.strip_prefix(['+', '-']).unwrap_or(text).trim_start_matches(|c: char| c.is_ascii_digit());
-    let digits = Some(&text[..text.len() - rest.len()]).filter(|digits| digits.ends_with(|c: char| c.is_ascii_digit()));
-    let Some(number) = digits.unwrap_or("0").parse().ok().filter(|number| range.contains(number)) else {
-        return cx.fail(span, format!("{subject} must be between {} and {}", range.start(), range.end()));
+    let rest = text
+        .strip_prefix(['+', '-'])
+        .unwrap_or(text)
+        .trim_start_matches(|c: char| c.is_ascii_digit());
+    let digits = Some(&text[..text.len() - rest.len()])
+        .filter(|digits| digits.ends_with(|c: char| c.is_ascii_digit()));
+    let Some(number) = digits
+        .unwrap_or("0")
+        .parse()
+        .ok()
+        .filter(|number| range.contains(number))
+    else {
+        return cx.fail(
+            span,
+            format!(
+                "{subject} must be between {} and {}",
+                range.start(),
+                range.end()
+            ),
+        );
     };
     if digits != Some(text) {
-        cx.warn(span, format!("`{text}` is not a whole number; {number} is used, as in keepalived"));
+        cx.warn(
+            span,
+            format!("`{text}` is not a whole number; {number} is used, as in keepalived"),
+        );
     }
     Some(number)
 }
@@ -100,7 +140,10 @@ pub(super) fn spanned_number<T: FromStr + Ord + Display>(
 ) -> Option<Spanned<T>> {
     let word = argument(line, cx)?;
     let value = leading_number(&word, &format!("`{}`", line.keyword()), range, cx)?;
-    Some(Spanned { value, span: word.span })
+    Some(Spanned {
+        value,
+        span: word.span,
+    })
 }
 
 pub(super) fn number<T: FromStr + Ord + Display>(
@@ -115,18 +158,29 @@ pub(super) fn number<T: FromStr + Ord + Display>(
 pub(super) fn number_ignoring_zero(line: &Statement, max: u32, cx: &ParseContext) -> Option<u32> {
     let number = number(line, 0..=max, cx)?;
     if number == 0 {
-        cx.warn(line.span(), format!("`{} 0` is ignored in this block, as in keepalived", line.keyword()));
+        cx.warn(
+            line.span(),
+            format!(
+                "`{} 0` is ignored in this block, as in keepalived",
+                line.keyword()
+            ),
+        );
     }
     (number > 0).then_some(number)
 }
 
 /// Parses a keyword with an optional Boolean argument, which defaults to true.
 pub(super) fn boolean(line: &Statement, cx: &ParseContext) -> Option<bool> {
-    let Some(word) = line.arguments.first() else { return Some(true) };
+    let Some(word) = line.arguments.first() else {
+        return Some(true);
+    };
     match word.value.as_str() {
         "true" | "on" | "yes" => Some(true),
         "false" | "off" | "no" => Some(false),
-        _ => cx.fail(&word.span, format!("`{}` must be true or false", line.keyword())),
+        _ => cx.fail(
+            &word.span,
+            format!("`{}` must be true or false", line.keyword()),
+        ),
     }
 }
 
@@ -138,18 +192,32 @@ pub(super) fn flag(line: &Statement, cx: &ParseContext) -> bool {
 /// Parses a keyword that enables a setting whatever follows it, even `off`.
 pub(super) fn switch(line: &Statement, cx: &ParseContext) -> bool {
     if let Some(word) = line.arguments.first() {
-        cx.warn(&word.span, format!("`{}` takes no value; it is enabled, as in keepalived", line.keyword()));
+        cx.warn(
+            &word.span,
+            format!(
+                "`{}` takes no value; it is enabled, as in keepalived",
+                line.keyword()
+            ),
+        );
     }
     true
 }
 
 /// Looks up the first argument in `choices`, ignoring case.
-pub(super) fn choice<T: Copy>(line: &Statement, choices: &[(&str, T)], cx: &ParseContext) -> Option<T> {
+pub(super) fn choice<T: Copy>(
+    line: &Statement,
+    choices: &[(&str, T)],
+    cx: &ParseContext,
+) -> Option<T> {
     choose(line, choices, str::eq_ignore_ascii_case, cx)
 }
 
 /// Like [`choice`], but case-sensitive.
-pub(super) fn exact_choice<T: Copy>(line: &Statement, choices: &[(&str, T)], cx: &ParseContext) -> Option<T> {
+pub(super) fn exact_choice<T: Copy>(
+    line: &Statement,
+    choices: &[(&str, T)],
+    cx: &ParseContext,
+) -> Option<T> {
     choose(line, choices, str::eq, cx)
 }
 
@@ -160,25 +228,49 @@ fn choose<T: Copy>(
     cx: &ParseContext,
 ) -> Option<T> {
     let word = argument(line, cx)?;
-    choices.iter().find(|(name, _)| eq(name, &word.value)).map(|(_, value)| *value).or_else(|| {
-        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
-        let error = Diagnostic::error(&word.span, format!("`{}` must be one of {}", line.keyword(), names.join(", ")));
-        cx.reject(error.did_you_mean(&word.value, names))
-    })
+    choices
+        .iter()
+        .find(|(name, _)| eq(name, &word.value))
+        .map(|(_, value)| *value)
+        .or_else(|| {
+            let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+            let error = Diagnostic::error(
+                &word.span,
+                format!("`{}` must be one of {}", line.keyword(), names.join(", ")),
+            );
+            cx.reject(error.did_you_mean(&word.value, names))
+        })
 }
 
 pub(super) fn vrrp_version(line: &Statement, cx: &ParseContext) -> Option<Version> {
-    number(line, 2..=3, cx).map(|number| if number == 2 { Version::V2 } else { Version::V3 })
+    number(line, 2..=3, cx).map(|number| {
+        if number == 2 {
+            Version::V2
+        } else {
+            Version::V3
+        }
+    })
 }
 
 /// Parses an IP address, and ignores a prefix length or range after it.
-pub(super) fn host_address(Word { value: text, span }: &Word, cx: &ParseContext) -> Option<Spanned<IpAddr>> {
+pub(super) fn host_address(
+    Word { value: text, span }: &Word,
+    cx: &ParseContext,
+) -> Option<Spanned<IpAddr>> {
     let host = text.split(['/', '-']).next().unwrap_or_default();
-    let Ok(value) = host.parse() else { return cx.fail(span, format!("`{text}` is not an IP address")) };
+    let Ok(value) = host.parse() else {
+        return cx.fail(span, format!("`{text}` is not an IP address"));
+    };
     if host != text {
-        cx.warn(span, format!("`{text}` is not a single address; {value} is used, as in keepalived"));
+        cx.warn(
+            span,
+            format!("`{text}` is not a single address; {value} is used, as in keepalived"),
+        );
     }
-    Some(Spanned { value, span: span.clone() })
+    Some(Spanned {
+        value,
+        span: span.clone(),
+    })
 }
 
 pub(super) fn ip_address(line: &Statement, cx: &ParseContext) -> Option<Spanned<IpAddr>> {
@@ -189,7 +281,10 @@ pub(super) fn ip_address(line: &Statement, cx: &ParseContext) -> Option<Spanned<
 pub(super) fn multicast_group(line: &Statement, cx: &ParseContext) -> Option<Spanned<IpAddr>> {
     let group = ip_address(line, cx)?;
     if !is_advert_group(group.value) {
-        return cx.fail(&group.span, format!("`{}` is not a link-local multicast group", group.value));
+        return cx.fail(
+            &group.span,
+            format!("`{}` is not a link-local multicast group", group.value),
+        );
     }
     Some(group)
 }
@@ -203,10 +298,16 @@ pub(super) fn port(word: &Word, cx: &ParseContext) -> Option<u16> {
 /// Parses `IP [PORT]`. The port defaults to 0.
 pub(super) fn endpoint(line: &Statement, cx: &ParseContext) -> Option<Spanned<SocketAddr>> {
     let Some(ip) = line.arguments.first() else {
-        return cx.refuse(Diagnostic::error(line.span(), format!("`{}` needs an address", line.keyword())));
+        return cx.refuse(Diagnostic::error(
+            line.span(),
+            format!("`{}` needs an address", line.keyword()),
+        ));
     };
     let address = host_address(ip, cx)?;
-    let port = line.arguments.get(1).map_or(Some(0), |word| port(word, cx))?;
+    let port = line
+        .arguments
+        .get(1)
+        .map_or(Some(0), |word| port(word, cx))?;
     ignore_surplus(line, 2, cx);
     Some(address.map(|address| SocketAddr::new(address, port)))
 }
@@ -216,7 +317,8 @@ pub(super) fn decimal_seconds(text: &str) -> Option<Duration> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let is_digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
     let nanos = format!("{whole}{fraction:0<9.9}").parse().ok()?;
-    (is_digits(whole) && is_digits(fraction) && !matches!(text, "" | ".")).then(|| Duration::from_nanos(nanos))
+    (is_digits(whole) && is_digits(fraction) && !matches!(text, "" | "."))
+        .then(|| Duration::from_nanos(nanos))
 }
 
 pub(super) fn spanned_seconds(line: &Statement, cx: &ParseContext) -> Option<Spanned<Duration>> {
@@ -230,10 +332,24 @@ pub(super) fn seconds(line: &Statement, cx: &ParseContext) -> Option<Duration> {
 /// Parses the interval or timeout of a check. keepalived reads `3s` as 3 microseconds, which is never intended.
 pub(super) fn positive_seconds(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     let leading = |text: &str| decimal_seconds(text.trim_end_matches(['s', 'S', ';', ',']));
-    let convert = |text: &str| Some((leading(text).filter(|seconds| !seconds.is_zero())?, decimal_seconds(text)));
-    let Spanned { value: (seconds, exact), span } = parse_with(line, "a number of seconds above 0", cx, convert)?;
+    let convert = |text: &str| {
+        Some((
+            leading(text).filter(|seconds| !seconds.is_zero())?,
+            decimal_seconds(text),
+        ))
+    };
+    let Spanned {
+        value: (seconds, exact),
+        span,
+    } = parse_with(line, "a number of seconds above 0", cx, convert)?;
     if exact.is_none() {
-        cx.warn(&span, format!("`{}` must be a plain number; {seconds:?} is used", line.keyword()));
+        cx.warn(
+            &span,
+            format!(
+                "`{}` must be a plain number; {seconds:?} is used",
+                line.keyword()
+            ),
+        );
     }
     Some(seconds)
 }
@@ -244,11 +360,18 @@ pub(super) fn names(list: &Statement) -> Vec<Word> {
 }
 
 /// Returns the name in `KEYWORD NAME { ... }`, unless it is missing or in `defined`, to which it is added.
-pub(super) fn new_name(block: &Statement, defined: &mut BTreeSet<String>, cx: &ParseContext) -> Option<Word> {
+pub(super) fn new_name(
+    block: &Statement,
+    defined: &mut BTreeSet<String>,
+    cx: &ParseContext,
+) -> Option<Word> {
     let keyword = block.keyword();
     cx.recover(BLOCK_IGNORED, || match block.arguments.as_slice() {
         [name] if defined.insert(name.value.clone()) => Some(name.clone()),
-        [name] => cx.fail(&name.span, format!("`{keyword} {}` is already defined", name.value)),
+        [name] => cx.fail(
+            &name.span,
+            format!("`{keyword} {}` is already defined", name.value),
+        ),
         _ => cx.fail(block.span(), format!("`{keyword}` needs exactly one name")),
     })
 }
@@ -261,27 +384,44 @@ pub(super) fn lookup<'a, T>(
     cx: &ParseContext,
 ) -> Option<&'a T> {
     defined.get(&name.value).or_else(|| {
-        let error = Diagnostic::error(&name.span, format!("`{keyword} {}` is not defined", name.value));
+        let error = Diagnostic::error(
+            &name.span,
+            format!("`{keyword} {}` is not defined", name.value),
+        );
         cx.reject(error.did_you_mean(&name.value, defined.keys().map(String::as_str)))
     })
 }
 
 /// Passes `value` through. If it is `None`, warns that `block` is ignored because it lacks `keyword`.
-pub(super) fn require<T>(value: Option<T>, keyword: &str, block: &Statement, cx: &ParseContext) -> Option<T> {
+pub(super) fn require<T>(
+    value: Option<T>,
+    keyword: &str,
+    block: &Statement,
+    cx: &ParseContext,
+) -> Option<T> {
     value.or_else(|| cx.recover(BLOCK_IGNORED, || cx.reject(missing(keyword, block))))
 }
 
 /// Returns the error that `block` lacks `keyword`.
 pub(super) fn missing(keyword: &str, block: &Statement) -> Diagnostic {
     match block.arguments.first() {
-        Some(name) => Diagnostic::error(&name.span, format!("`{} {}` needs `{keyword}`", block.keyword(), name.value)),
-        None => Diagnostic::error(block.span(), format!("`{}` needs `{keyword}`", block.keyword())),
+        Some(name) => Diagnostic::error(
+            &name.span,
+            format!("`{} {}` needs `{keyword}`", block.keyword(), name.value),
+        ),
+        None => Diagnostic::error(
+            block.span(),
+            format!("`{}` needs `{keyword}`", block.keyword()),
+        ),
     }
 }
 
 /// Warns that `line` is ignored because it repeats `item`.
 pub(super) fn warn_duplicate(line: &Statement, item: &str, cx: &ParseContext) {
-    cx.warn(line.span(), format!("duplicate `{item}`; the first is used, as in keepalived"));
+    cx.warn(
+        line.span(),
+        format!("duplicate `{item}`; the first is used, as in keepalived"),
+    );
 }
 
 #[cfg(test)]
@@ -290,10 +430,32 @@ mod tests {
 
     #[test]
     fn decimal_seconds_accepts_only_plain_decimals() {
-        for (text, millis) in [("0", 0), ("2", 2000), ("0.01", 10), (".5", 500), ("1.", 1000), ("1.5000000009", 1500)] {
-            assert_eq!(decimal_seconds(text), Some(Duration::from_millis(millis)), "{text}");
+        for (text, millis) in [
+            ("0", 0),
+            ("2", 2000),
+            ("0.01", 10),
+            (".5", 500),
+            ("1.", 1000),
+            ("1.5000000009", 1500),
+        ] {
+            assert_eq!(
+                decimal_seconds(text),
+                Some(Duration::from_millis(millis)),
+                "{text}"
+            );
         }
-        for text in ["", ".", "-1", "+1", "1 ", "1.2.3", "1e3", "1s", "99999999999999999999", "18446744073.9"] {
+        for text in [
+            "",
+            ".",
+            "-1",
+            "+1",
+            "1 ",
+            "1.2.3",
+            "1e3",
+            "1s",
+            "99999999999999999999",
+            "18446744073.9",
+        ] {
             assert_eq!(decimal_seconds(text), None, "{text}");
         }
     }

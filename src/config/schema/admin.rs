@@ -34,7 +34,12 @@ impl AdminConfig {
 impl Default for AdminConfig {
     fn default() -> Self {
         let socket = "/run/hamesh/hamesh.sock".into();
-        Self { socket, metrics: Some(DEFAULT_API_ADDRESS), token: None, certificate: None }
+        Self {
+            socket,
+            metrics: Some(DEFAULT_API_ADDRESS),
+            token: None,
+            certificate: None,
+        }
     }
 }
 
@@ -48,13 +53,16 @@ impl ApiToken {
 
     /// Returns `None` unless `text` consists of at least [`Self::MIN_LEN`] visible ASCII characters.
     pub fn new(text: &str) -> Option<Self> {
-        let is_valid = text.len() >= Self::MIN_LEN && text.bytes().all(|byte| byte.is_ascii_graphic());
+        let is_valid =
+            text.len() >= Self::MIN_LEN && text.bytes().all(|byte| byte.is_ascii_graphic());
         is_valid.then(|| Self(digest(&SHA256, text.as_bytes()).as_ref().to_vec()))
     }
 
     /// Compares in constant time.
     pub fn matches(&self, presented: &str) -> bool {
-        self.0.ct_eq(digest(&SHA256, presented.as_bytes()).as_ref()).into()
+        self.0
+            .ct_eq(digest(&SHA256, presented.as_bytes()).as_ref())
+            .into()
     }
 }
 

@@ -106,12 +106,19 @@ impl Probe {
 
     /// Returns true if the probe connects to a TCP or UDP port.
     pub(crate) fn uses_port(&self) -> bool {
-        matches!(self, Self::Tcp | Self::Http(_) | Self::Udp { .. } | Self::Dns { .. } | Self::Smtp { .. })
+        matches!(
+            self,
+            Self::Tcp | Self::Http(_) | Self::Udp { .. } | Self::Dns { .. } | Self::Smtp { .. }
+        )
     }
 
     /// Builds a file probe. `reverse` negates a non-zero weight.
     pub(crate) fn file(path: PathBuf, weight: i32, reverse: bool) -> Self {
-        Self::File { path, weight: if reverse { -weight } else { weight }, reverse: reverse && weight == 0 }
+        Self::File {
+            path,
+            weight: if reverse { -weight } else { weight },
+            reverse: reverse && weight == 0,
+        }
     }
 }
 

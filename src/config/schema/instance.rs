@@ -117,12 +117,18 @@ impl InstanceConfig {
     /// Whether `host` is link-local, or in the subnet of a VIP on the primary interface.
     pub fn is_beside_vips(&self, host: IpAddr) -> bool {
         let is_link_local = matches!(host, IpAddr::V6(host) if host.is_unicast_link_local());
-        is_link_local || self.addresses_on(&self.interface).any(|vip| vip.network().contains(&host))
+        is_link_local
+            || self
+                .addresses_on(&self.interface)
+                .any(|vip| vip.network().contains(&host))
     }
 
     /// Returns the name of the lease: that of the sync group or anycast group, or else the instance's own `name`.
     pub fn group_name<'a>(&'a self, name: &'a str) -> &'a str {
-        self.sync_group.as_deref().or(self.anycast_group.as_deref()).unwrap_or(name)
+        self.sync_group
+            .as_deref()
+            .or(self.anycast_group.as_deref())
+            .unwrap_or(name)
     }
 
     /// Returns true if the instance sends and receives VRRP, ARP and NDP packets.
@@ -137,20 +143,34 @@ impl InstanceConfig {
 
     /// Returns the `dev` of an address, or else the primary interface.
     pub fn interface_of(&self, address: IpAddr) -> &str {
-        self.address_options.get(&address).and_then(|options| options.device.as_deref()).unwrap_or(&self.interface)
+        self.address_options
+            .get(&address)
+            .and_then(|options| options.device.as_deref())
+            .unwrap_or(&self.interface)
     }
 
     /// Returns the VIPs on `interface`. Those on the instance's macvlan count as being on the primary interface.
     pub fn addresses_on<'a>(&'a self, interface: &'a str) -> impl Iterator<Item = Vip> + 'a {
-        self.all_addresses().filter(move |net| self.interface_of(net.addr()) == interface).map(|net| {
-            let attributes = self.address_options.get(&net.addr()).map(|options| options.attributes);
-            Vip { attributes: attributes.unwrap_or_default(), ..net.into() }
-        })
+        self.all_addresses()
+            .filter(move |net| self.interface_of(net.addr()) == interface)
+            .map(|net| {
+                let attributes = self
+                    .address_options
+                    .get(&net.addr())
+                    .map(|options| options.attributes);
+                Vip {
+                    attributes: attributes.unwrap_or_default(),
+                    ..net.into()
+                }
+            })
     }
 
     /// Returns the interfaces other than the primary one that carry VIPs.
     pub fn secondary_interfaces(&self) -> BTreeSet<&str> {
-        self.address_options.values().filter_map(|options| options.device.as_deref()).collect()
+        self.address_options
+            .values()
+            .filter_map(|options| options.device.as_deref())
+            .collect()
     }
 
     /// Returns true if the MASTER accepts packets sent to the VIPs. The address owner always does.
@@ -160,12 +180,17 @@ impl InstanceConfig {
 
     /// Returns the destination of multicast advertisements.
     pub fn multicast_group(&self) -> IpAddr {
-        self.multicast.unwrap_or(crate::vrrp::multicast_group(self.family))
+        self.multicast
+            .unwrap_or(crate::vrrp::multicast_group(self.family))
     }
 
     /// Returns true if all VIPs on a secondary interface have `no_track`, so that its failure does not cause FAULT.
     pub fn is_untracked_interface(&self, interface: &str) -> bool {
-        let untracked = |vip: Vip| self.address_options.get(&vip.address).is_some_and(|options| options.untracked);
+        let untracked = |vip: Vip| {
+            self.address_options
+                .get(&vip.address)
+                .is_some_and(|options| options.untracked)
+        };
         self.addresses_on(interface).all(untracked)
     }
 
@@ -173,45 +198,91 @@ impl InstanceConfig {
     #[must_use]
     pub fn restricted_to(&self, lease: &GroupDefinition) -> Self {
         let mut instance = self.clone();
-        instance.addresses.retain(|address| lease.addresses.contains(&address.addr()));
-        instance.excluded.retain(|address| lease.addresses.contains(&address.addr()));
+        instance
+            .addresses
+            .retain(|address| lease.addresses.contains(&address.addr()));
+        instance
+            .excluded
+            .retain(|address| lease.addresses.contains(&address.addr()));
         instance
     }
 
     /// Returns the properties on which all nodes must agree.
     pub fn definition(&self) -> GroupDefinition {
-        let mut addresses: Vec<IpAddr> = self.all_addresses().map(|address| address.addr()).collect();
+        let mut addresses: Vec<IpAddr> =
+            self.all_addresses().map(|address| address.addr()).collect();
         addresses.sort_unstable();
-        GroupDefinition { family: self.family, vrid: self.vrid, addresses }
+        GroupDefinition {
+            family: self.family,
+            vrid: self.vrid,
+            addresses,
+        }
     }
 
     /// Returns the name and MAC address of the macvlan on the primary interface.
     pub fn virtual_mac(&self) -> Option<(&str, [u8; 6])> {
-        self.virtual_mac.as_deref().map(|device| (device, virtual_mac(self.family, self.vrid)))
+        self.virtual_mac
+            .as_deref()
+            .map(|device| (device, virtual_mac(self.family, self.vrid)))
     }
 
     /// Returns all macvlans that hamesh creates for this instance.
     pub fn macvlans(&self) -> BTreeSet<Macvlan<'_>> {
-        let primary = self.virtual_mac().map(|(name, mac)| Macvlan { name, parent: &self.interface, mac });
-        let secondary = self.address_options.iter().filter_map(|(address, options)| {
-            let (name, parent) = (options.device.as_deref()?, options.parent.as_deref()?);
-            Some(Macvlan { name, parent, mac: virtual_mac(Family::of(*address), self.vrid) })
+        let primary = self.virtual_mac().map(|(name, mac)| Macvlan {
+            name,
+            parent: &self.interface,
+            mac,
         });
+        let secondary = self
+            .address_options
+            .iter()
+            .filter_map(|(address, options)| {
+                let (name, parent) = (options.device.as_deref()?, options.parent.as_deref()?);
+                Some(Macvlan {
+                    name,
+                    parent,
+                    mac: virtual_mac(Family::of(*address), self.vrid),
+                })
+            });
         secondary.chain(primary).collect()
     }
 
     /// Returns the interfaces that the instance uses and that hamesh does not create.
     pub fn required_interfaces(&self) -> BTreeSet<&str> {
-        let secondary =
-            self.address_options.values().filter_map(|options| options.parent.as_deref().or(options.device.as_deref()));
+        let secondary = self
+            .address_options
+            .values()
+            .filter_map(|options| options.parent.as_deref().or(options.device.as_deref()));
         secondary.chain([self.interface.as_str()]).collect()
     }
 
     /// Returns the codec for this instance's advertisements.
     pub fn advert_format(&self) -> AdvertCodec {
-        let Self { family, version, vrid, interval, auth, checksum, .. } = *self;
-        let addresses = self.addresses.iter().map(IpNet::addr).chain(self.advertised_only.iter().copied()).collect();
-        AdvertCodec { family, version, vrid, interval, auth, checksum, addresses, unicast: self.unicast.clone() }
+        let Self {
+            family,
+            version,
+            vrid,
+            interval,
+            auth,
+            checksum,
+            ..
+        } = *self;
+        let addresses = self
+            .addresses
+            .iter()
+            .map(IpNet::addr)
+            .chain(self.advertised_only.iter().copied())
+            .collect();
+        AdvertCodec {
+            family,
+            version,
+            vrid,
+            interval,
+            auth,
+            checksum,
+            addresses,
+            unicast: self.unicast.clone(),
+        }
     }
 
     /// Returns the parameters of the VRRP state machine, or `None` if this node has no priority.
@@ -231,7 +302,14 @@ impl InstanceConfig {
 
 /// 00-00-5e-00-01-VRID, or 00-00-5e-00-02-VRID for IPv6 (RFC 9568 section 7.3).
 fn virtual_mac(family: Family, vrid: u8) -> [u8; 6] {
-    [0, 0, 0x5e, 0, if family == Family::V4 { 1 } else { 2 }, vrid]
+    [
+        0,
+        0,
+        0x5e,
+        0,
+        if family == Family::V4 { 1 } else { 2 },
+        vrid,
+    ]
 }
 
 /// The options that follow an address, as in `203.0.113.10/24 dev eth1 label eth1:1`.

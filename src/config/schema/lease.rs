@@ -52,13 +52,29 @@ impl LeaseProfile {
         }
         let renew = ttl / 5;
         let fits = |raft: &RaftTiming| 2 * raft.election_max + renew <= ttl;
-        let raft = LEASE_PROFILES.iter().rev().map(|(_, profile)| profile.raft).find(fits).unwrap_or(fastest.raft);
-        Ok(Self { ttl, renew, raft, damping: DEFAULT_DAMPING })
+        let raft = LEASE_PROFILES
+            .iter()
+            .rev()
+            .map(|(_, profile)| profile.raft)
+            .find(fits)
+            .unwrap_or(fastest.raft);
+        Ok(Self {
+            ttl,
+            renew,
+            raft,
+            damping: DEFAULT_DAMPING,
+        })
     }
 }
 
 /// All arguments are in milliseconds.
-const fn profile(ttl: u64, renew: u64, heartbeat: u64, election_min: u64, election_max: u64) -> LeaseProfile {
+const fn profile(
+    ttl: u64,
+    renew: u64,
+    heartbeat: u64,
+    election_min: u64,
+    election_max: u64,
+) -> LeaseProfile {
     LeaseProfile {
         ttl: Duration::from_millis(ttl),
         renew: Duration::from_millis(renew),
@@ -79,11 +95,23 @@ mod tests {
 
     #[test]
     fn custom_ttl_uses_slowest_raft_timing_that_fits() {
-        for (ttl, profile_index) in
-            [(125, 0), (300, 0), (500, 0), (749, 0), (750, 1), (1000, 1), (1500, 2), (2000, 2), (3000, 3), (9000, 3)]
-        {
+        for (ttl, profile_index) in [
+            (125, 0),
+            (300, 0),
+            (500, 0),
+            (749, 0),
+            (750, 1),
+            (1000, 1),
+            (1500, 2),
+            (2000, 2),
+            (3000, 3),
+            (9000, 3),
+        ] {
             let profile = LeaseProfile::with_ttl(ttl * MS).unwrap();
-            assert_eq!(profile.raft, LEASE_PROFILES[profile_index].1.raft, "{ttl} ms");
+            assert_eq!(
+                profile.raft, LEASE_PROFILES[profile_index].1.raft,
+                "{ttl} ms"
+            );
             assert_eq!(profile.renew, ttl * MS / 5);
         }
     }
@@ -97,7 +125,10 @@ mod tests {
     fn named_profiles_tolerate_lost_renewals_and_heartbeats() {
         for (name, profile) in LEASE_PROFILES {
             assert_eq!(profile.renew * 5, profile.ttl, "{name}");
-            assert!(profile.raft.heartbeat * 2 < profile.raft.election_min, "{name}");
+            assert!(
+                profile.raft.heartbeat * 2 < profile.raft.election_min,
+                "{name}"
+            );
         }
     }
 }

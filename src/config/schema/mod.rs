@@ -14,6 +14,6 @@ mod tls;
 mod track;
 
 pub use self::{
-    admin::*, bfd::*, check::*, instance::*, lease::*, node::*, notify::*, power_fencing::*, root::*, service::*,
-    tls::*, track::*,
+    admin::*, bfd::*, check::*, instance::*, lease::*, node::*, notify::*, power_fencing::*,
+    root::*, service::*, tls::*, track::*,
 };

@@ -68,7 +68,10 @@ impl StaticConfig {
 
     pub(crate) fn extend(&mut self, other: Self) {
         for (interface, addresses) in other.addresses {
-            self.addresses.entry(interface).or_default().extend(addresses);
+            self.addresses
+                .entry(interface)
+                .or_default()
+                .extend(addresses);
         }
         self.routing.routes.extend(other.routing.routes);
         self.routing.rules.extend(other.routing.rules);

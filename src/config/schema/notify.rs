@@ -57,14 +57,21 @@ impl ScriptCommand {
     /// A command with the native rules that runs as the default user, without input.
     pub fn new(argv: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let argv = argv.into_iter().map(Into::into).collect();
-        Self { argv, user: None, input: String::new(), rules: ScriptRules::Native }
+        Self {
+            argv,
+            user: None,
+            input: String::new(),
+            rules: ScriptRules::Native,
+        }
     }
 }
 
 /// Omits the input.
 impl fmt::Debug for ScriptCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { argv, user, rules, .. } = self;
+        let Self {
+            argv, user, rules, ..
+        } = self;
         f.debug_struct("ScriptCommand")
             .field("argv", argv)
             .field("user", user)
@@ -88,7 +95,9 @@ pub enum ScriptRules {
 impl ScriptRules {
     /// Returns true if a program that another user could replace must not run as root.
     pub fn protects_root(self) -> bool {
-        self != Self::Keepalived { script_security: false }
+        self != Self::Keepalived {
+            script_security: false,
+        }
     }
 }
 
@@ -112,7 +121,14 @@ pub struct NotifyConfig {
 impl Default for NotifyConfig {
     fn default() -> Self {
         let timeout = Duration::from_secs(60);
-        Self { fifos: Vec::new(), fifo_on_reload: false, mail: None, timeout, startup: None, shutdown: None }
+        Self {
+            fifos: Vec::new(),
+            fifo_on_reload: false,
+            mail: None,
+            timeout,
+            startup: None,
+            shutdown: None,
+        }
     }
 }
 
@@ -182,6 +198,12 @@ pub struct MailLogin {
 impl MailConfig {
     /// Returns keepalived's defaults with the given recipients.
     pub(crate) fn new(to: Vec<String>) -> Self {
-        Self { server: "127.0.0.1:25".into(), to, timeout: Duration::from_secs(30), faults: true, ..Self::default() }
+        Self {
+            server: "127.0.0.1:25".into(),
+            to,
+            timeout: Duration::from_secs(30),
+            faults: true,
+            ..Self::default()
+        }
     }
 }

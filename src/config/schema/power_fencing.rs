@@ -21,6 +21,8 @@ pub struct PowerFencingConfig {
 
 impl fmt::Debug for PowerFencingConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PowerFencingConfig").field("peer", &self.peer).finish_non_exhaustive()
+        f.debug_struct("PowerFencingConfig")
+            .field("peer", &self.peer)
+            .finish_non_exhaustive()
     }
 }

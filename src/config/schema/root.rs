@@ -71,27 +71,43 @@ impl Config {
 
     /// Returns how long a node must wait until every lease has ended, even one that its `state` does not show.
     pub fn longest_promise(&self, state: &State) -> Duration {
-        holder::longest_promise(state, self.lease.ttl, self.power_fencing.is_some(), MAX_CLOSE_DELAY)
+        holder::longest_promise(
+            state,
+            self.lease.ttl,
+            self.power_fencing.is_some(),
+            MAX_CLOSE_DELAY,
+        )
     }
 
     /// Returns the definitions of all instances.
     pub fn definitions(&self) -> Vec<GroupDefinition> {
-        self.instances.values().map(InstanceConfig::definition).collect()
+        self.instances
+            .values()
+            .map(InstanceConfig::definition)
+            .collect()
     }
 
     /// Returns the addresses of all instances.
     pub fn vips(&self) -> BTreeSet<IpAddr> {
-        self.instances.values().flat_map(InstanceConfig::all_addresses).map(|address| address.addr()).collect()
+        self.instances
+            .values()
+            .flat_map(InstanceConfig::all_addresses)
+            .map(|address| address.addr())
+            .collect()
     }
 
     /// Returns an instance if this node has a priority for it.
     pub fn local_instance(&self, name: &str) -> Option<&InstanceConfig> {
-        self.instances.get(name).filter(|instance| instance.priority.is_some())
+        self.instances
+            .get(name)
+            .filter(|instance| instance.priority.is_some())
     }
 
     /// Returns the name of the group whose lease covers `instance`. An unknown name is returned unchanged.
     pub fn group_of<'a>(&'a self, instance: &'a str) -> &'a str {
-        self.instances.get(instance).map_or(instance, |config| config.group_name(instance))
+        self.instances
+            .get(instance)
+            .map_or(instance, |config| config.group_name(instance))
     }
 
     /// Returns the sorted names of the instances that the lease of `group` covers.
@@ -108,25 +124,49 @@ impl Config {
     ///
     /// A macvlan goes down with its parent, so it inherits the down delay. It needs no up delay beyond the parent's.
     pub fn link_delays(&self) -> BTreeMap<String, UpDownDelays> {
-        let inherited = self.instances.values().flat_map(InstanceConfig::macvlans).filter_map(|macvlan| {
-            let delays = UpDownDelays { up: Duration::ZERO, ..*self.interface_delays.get(macvlan.parent)? };
-            Some((macvlan.name.to_owned(), delays))
-        });
+        let inherited = self
+            .instances
+            .values()
+            .flat_map(InstanceConfig::macvlans)
+            .filter_map(|macvlan| {
+                let delays = UpDownDelays {
+                    up: Duration::ZERO,
+                    ..*self.interface_delays.get(macvlan.parent)?
+                };
+                Some((macvlan.name.to_owned(), delays))
+            });
         inherited.chain(self.interface_delays.clone()).collect()
     }
 
     /// Lists the interfaces without which an instance is in FAULT on this node, as pairs of instance and interface.
     pub fn required_interfaces(&self) -> Vec<(&str, &str)> {
         let mut pairs = Vec::new();
-        for (name, instance) in self.instances.iter().filter(|(_, instance)| instance.priority.is_some()) {
+        for (name, instance) in self
+            .instances
+            .iter()
+            .filter(|(_, instance)| instance.priority.is_some())
+        {
             // hamesh creates the macvlan devices, so only their parents must exist.
             let macvlans = instance.macvlans();
-            let underlying =
-                |name| macvlans.iter().find(|device| device.name == name).map_or(name, |device| device.parent);
-            let tracked =
-                instance.secondary_interfaces().into_iter().filter(|name| !instance.is_untracked_interface(name));
-            let required: BTreeSet<&str> = tracked.map(underlying).chain([instance.interface.as_str()]).collect();
-            pairs.extend(required.into_iter().map(|interface| (name.as_str(), interface)));
+            let underlying = |name| {
+                macvlans
+                    .iter()
+                    .find(|device| device.name == name)
+                    .map_or(name, |device| device.parent)
+            };
+            let tracked = instance
+                .secondary_interfaces()
+                .into_iter()
+                .filter(|name| !instance.is_untracked_interface(name));
+            let required: BTreeSet<&str> = tracked
+                .map(underlying)
+                .chain([instance.interface.as_str()])
+                .collect();
+            pairs.extend(
+                required
+                    .into_iter()
+                    .map(|interface| (name.as_str(), interface)),
+            );
         }
         pairs
     }
@@ -135,12 +175,17 @@ impl Config {
     pub fn uses_ipvs(&self, instance: &str) -> bool {
         let sync_instance = self.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_deref());
         sync_instance == Some(instance)
-            || self.services.values().any(|service| service.vip.as_deref() == Some(instance))
+            || self
+                .services
+                .values()
+                .any(|service| service.vip.as_deref() == Some(instance))
     }
 
     /// Iterates over the services that belong to no instance.
     pub fn standalone_services(&self) -> impl Iterator<Item = &ServiceConfig> {
-        self.services.values().filter(|service| service.vip.is_none())
+        self.services
+            .values()
+            .filter(|service| service.vip.is_none())
     }
 }
 

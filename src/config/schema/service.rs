@@ -2,7 +2,9 @@
 
 use super::check::Check;
 use super::notify::ScriptCommand;
-use crate::model::ipvs::{Forwarding, Granularity, Protocol, SchedulerFlags, ServiceGroup, ServiceKey};
+use crate::model::ipvs::{
+    Forwarding, Granularity, Protocol, SchedulerFlags, ServiceGroup, ServiceKey,
+};
 use hamesh_raft::command::Family;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -62,20 +64,24 @@ pub struct ServiceConfig {
 impl ServiceConfig {
     /// Whether a real server of this address family is reached by NAT, which needs IP forwarding.
     pub fn uses_nat(&self, family: Family) -> bool {
-        self.servers
-            .iter()
-            .any(|server| server.forwarding == Forwarding::Nat && Family::of(server.address.ip()) == family)
+        self.servers.iter().any(|server| {
+            server.forwarding == Forwarding::Nat && Family::of(server.address.ip()) == family
+        })
     }
 
     /// Returns the group that the service is programmed with.
     pub fn group(&self) -> ServiceGroup {
-        self.vip.clone().map_or(ServiceGroup::Standalone, ServiceGroup::Instance)
+        self.vip
+            .clone()
+            .map_or(ServiceGroup::Standalone, ServiceGroup::Instance)
     }
 
     /// Returns the name that keepalived would use for this service in notifications.
     pub fn keepalived_name(&self, name: &str) -> String {
         match self.listen.as_slice() {
-            [ServiceKey::Address(protocol, endpoint)] => keepalived_endpoint(*protocol, endpoint.ip, endpoint.port),
+            [ServiceKey::Address(protocol, endpoint)] => {
+                keepalived_endpoint(*protocol, endpoint.ip, endpoint.port)
+            }
             [ServiceKey::Mark(mark, _)] => format!("FWM {mark}"),
             _ => format!("[{}]:0", name.split('/').next().unwrap_or(name)),
         }
@@ -117,7 +123,10 @@ pub struct RealServerConfig {
 impl RealServerConfig {
     /// Iterates over `notify_up` and `notify_down`.
     pub fn notify_scripts(&self) -> impl Iterator<Item = &ScriptCommand> {
-        self.notify_up.as_deref().into_iter().chain(self.notify_down.as_deref())
+        self.notify_up
+            .as_deref()
+            .into_iter()
+            .chain(self.notify_down.as_deref())
     }
 }
 
@@ -150,7 +159,10 @@ pub struct HealthConfig {
 
 impl Default for HealthConfig {
     fn default() -> Self {
-        Self { observers: 3, min_agreement: 2 }
+        Self {
+            observers: 3,
+            min_agreement: 2,
+        }
     }
 }
 

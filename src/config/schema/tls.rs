@@ -56,7 +56,11 @@ pub enum TlsError {
 
 impl TlsConfig {
     /// Reads `files` from `source` and checks that a TLS client can use them.
-    pub fn load(server_name: Option<String>, files: TlsFiles, source: &dyn FileSource) -> Result<Self, TlsError> {
+    pub fn load(
+        server_name: Option<String>,
+        files: TlsFiles,
+        source: &dyn FileSource,
+    ) -> Result<Self, TlsError> {
         if let Some(name) = &server_name {
             ServerName::try_from(name.as_str()).map_err(|_| TlsError::ServerName(name.clone()))?;
         }
@@ -64,7 +68,9 @@ impl TlsConfig {
         if let Some(path) = &files.ca {
             let roots = read_certificates(path, source)?;
             for root in &roots {
-                RootCertStore::empty().add(root.clone()).map_err(|error| TlsError::InvalidCa(path.clone(), error))?;
+                RootCertStore::empty()
+                    .add(root.clone())
+                    .map_err(|error| TlsError::InvalidCa(path.clone(), error))?;
             }
             material.roots = Some(roots);
         }
@@ -72,7 +78,11 @@ impl TlsConfig {
             let (certified, key) = read_key_pair(chain_path, key_path, source)?;
             material.client = Some((certified.cert, key));
         }
-        Ok(Self { server_name, files, material: Arc::new(material) })
+        Ok(Self {
+            server_name,
+            files,
+            material: Arc::new(material),
+        })
     }
 }
 
@@ -83,16 +93,33 @@ pub(crate) fn read_key_pair(
     source: &dyn FileSource,
 ) -> Result<(CertifiedKey, PrivateKeyDer<'static>), TlsError> {
     let chain = read_certificates(chain_path, source)?;
-    let key = source.read(key_path).map_err(pem::Error::Io).and_then(|pem| PrivateKeyDer::from_pem_slice(&pem));
+    let key = source
+        .read(key_path)
+        .map_err(pem::Error::Io)
+        .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem));
     let key = key.map_err(|error| TlsError::PrivateKey(key_path.to_owned(), error))?;
     let certified = CertifiedKey::from_der(chain, key.clone_key(), &ring::default_provider())
-        .map_err(|error| TlsError::InvalidKeyPair(chain_path.to_owned(), key_path.to_owned(), error))?;
+        .map_err(|error| {
+            TlsError::InvalidKeyPair(chain_path.to_owned(), key_path.to_owned(), error)
+        })?;
     Ok((certified, key))
 }
 
-fn read_certificates(path: &Path, source: &dyn FileSource) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn read_certificates(
+    path: &Path,
+    source: &dyn FileSource,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let with_path = |error| TlsError::Certificates(path.to_owned(), error);
-    let pem = source.read(path).map_err(pem::Error::Io).map_err(with_path)?;
-    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(with_path)?;
-    if certificates.is_empty() { Err(with_path(pem::Error::NoItemsFound)) } else { Ok(certificates) }
+    let pem = source
+        .read(path)
+        .map_err(pem::Error::Io)
+        .map_err(with_path)?;
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem)
+        .collect::<Result<_, _>>()
+        .map_err(with_path)?;
+    if certificates.is_empty() {
+        Err(with_path(pem::Error::NoItemsFound))
+    } else {
+        Ok(certificates)
+    }
 }

@@ -70,7 +70,11 @@ pub struct TrackCheck {
 /// An arbitrary order, for use as a map key. Patterns and TLS settings have none of their own.
 impl Ord for TrackCheck {
     fn cmp(&self, other: &Self) -> Ordering {
-        if self == other { Ordering::Equal } else { format!("{self:?}").cmp(&format!("{other:?}")) }
+        if self == other {
+            Ordering::Equal
+        } else {
+            format!("{self:?}").cmp(&format!("{other:?}"))
+        }
     }
 }
 
@@ -91,7 +95,9 @@ impl fmt::Display for TrackCheck {
             Probe::Dns { .. } => write!(f, "dns {address}"),
             Probe::Smtp { .. } => write!(f, "smtp {address}"),
             Probe::Ping => write!(f, "ping {}", address.ip()),
-            Probe::Script { .. } | Probe::File { .. } | Probe::Process(_) | Probe::Bfd(_) => address.fmt(f),
+            Probe::Script { .. } | Probe::File { .. } | Probe::Process(_) | Probe::Bfd(_) => {
+                address.fmt(f)
+            }
         }
     }
 }

@@ -22,7 +22,9 @@ pub fn parse_address(
     let mut words = words.iter();
     let first = words.next()?;
     let help = "for example \"203.0.113.10/24\"";
-    let report = |error: &AddressError<'_>| cx.report(Diagnostic::error(&first.span, error.to_string()).help(help));
+    let report = |error: &AddressError<'_>| {
+        cx.report(Diagnostic::error(&first.span, error.to_string()).help(help))
+    };
     let mut address = parse_assignable(&first.value).inspect_err(report).ok();
     let mut options = AddressOptions::default();
     while let Some(keyword) = words.next() {
@@ -42,7 +44,13 @@ pub fn parse_address(
             },
         }
     }
-    Some((Spanned { value: address?, span: first.span.clone() }, options))
+    Some((
+        Spanned {
+            value: address?,
+            span: first.span.clone(),
+        },
+        options,
+    ))
 }
 
 /// Parses a static address and returns it with its interface.
@@ -53,7 +61,13 @@ pub fn parse_static_address(
 ) -> Option<(String, Vip)> {
     const EXAMPLE: &str = "for example `10.0.5.1/24 dev eth1`";
     let on_unknown = |word: &Spanned<String>| {
-        cx.report(Diagnostic::error(&word.span, format!("unsupported address option `{}`", word.value)).help(EXAMPLE));
+        cx.report(
+            Diagnostic::error(
+                &word.span,
+                format!("unsupported address option `{}`", word.value),
+            )
+            .help(EXAMPLE),
+        );
         false
     };
     let (Spanned { value: net, span }, options) = parse_address(words, on_unknown, cx)?;
@@ -62,14 +76,25 @@ pub fn parse_static_address(
         cx.report(error.help(format!("use `dev {parent}`")));
     }
     let Some(interface) = options.device.or(default_interface.map(str::to_owned)) else {
-        return cx.reject(Diagnostic::error(&span, format!("`{}` needs an interface", words[0].value)).help(EXAMPLE));
+        return cx.reject(
+            Diagnostic::error(&span, format!("`{}` needs an interface", words[0].value))
+                .help(EXAMPLE),
+        );
     };
-    Some((interface, Vip { attributes: options.attributes, ..net.into() }))
+    Some((
+        interface,
+        Vip {
+            attributes: options.attributes,
+            ..net.into()
+        },
+    ))
 }
 
 /// Warns and returns true if a static address, route or rule has `no_track`.
 pub fn warn_static_no_track(words: &[Spanned<String>], cx: &ParseContext) -> bool {
-    let Some(word) = words.iter().find(|word| word.value == "no_track") else { return false };
+    let Some(word) = words.iter().find(|word| word.value == "no_track") else {
+        return false;
+    };
     let warning = Diagnostic::warning(&word.span, "`no_track` has no effect on static entries");
     cx.report(warning.help("hamesh restores deleted entries without a failover"));
     true
@@ -97,7 +122,9 @@ fn parse_assignable(text: &str) -> Result<IpNet, AddressError<'_>> {
         return Err(AddressError::Reserved(ip));
     }
     let max_length = IpNet::from(ip).max_prefix_len();
-    parse_prefix(text).filter(|net| net.prefix_len() > 0).ok_or(AddressError::PrefixLength(length, max_length))
+    parse_prefix(text)
+        .filter(|net| net.prefix_len() > 0)
+        .ok_or(AddressError::PrefixLength(length, max_length))
 }
 
 fn set_option(
@@ -111,27 +138,48 @@ fn set_option(
     let attributes = &mut options.attributes;
     match (keyword.value.as_str(), address) {
         ("dev", _) => {
-            let (device, parent) =
-                text.split_once('@').map_or((text.as_str(), None), |(device, parent)| (device, Some(parent)));
-            parent.into_iter().chain([device]).for_each(|name| check_interface_name(name, span, cx));
+            let (device, parent) = text
+                .split_once('@')
+                .map_or((text.as_str(), None), |(device, parent)| {
+                    (device, Some(parent))
+                });
+            parent
+                .into_iter()
+                .chain([device])
+                .for_each(|name| check_interface_name(name, span, cx));
             (options.device, options.parent) = (Some(device.to_owned()), parent.map(str::to_owned));
         }
         // Lifetimes are refreshed while the address is held, so any non-zero value means forever.
         ("preferred_lft", _) => match text.parse::<u32>() {
             Ok(seconds) => attributes.preferred = Some(seconds > 0),
             Err(_) if text == "forever" => attributes.preferred = Some(true),
-            Err(_) => cx.error(span, format!("`{text}` is not a number of seconds or `forever`")),
+            Err(_) => cx.error(
+                span,
+                format!("`{text}` is not a number of seconds or `forever`"),
+            ),
         },
         (_, None) => {}
         ("peer", Some(local)) => match parse_assignable(text) {
-            Ok(peer) if peer.addr().is_ipv4() == local.addr().is_ipv4() && peer.addr() != local.addr() => {
+            Ok(peer)
+                if peer.addr().is_ipv4() == local.addr().is_ipv4()
+                    && peer.addr() != local.addr() =>
+            {
                 attributes.peer = Some(peer.addr());
                 // As in `ip address`, the peer's prefix length replaces the local one.
                 *local = IpNet::new_assert(local.addr(), peer.prefix_len());
             }
-            Ok(_) | Err(_) => cx.error(span, format!("`{text}` is not a valid peer address for `{}`", local.addr())),
+            Ok(_) | Err(_) => cx.error(
+                span,
+                format!(
+                    "`{text}` is not a valid peer address for `{}`",
+                    local.addr()
+                ),
+            ),
         },
-        (name, Some(IpNet::V6(_))) => cx.warn(&keyword.span, format!("`{name}` is ignored for IPv6 addresses")),
+        (name, Some(IpNet::V6(_))) => cx.warn(
+            &keyword.span,
+            format!("`{name}` is ignored for IPv6 addresses"),
+        ),
         ("scope", _) => attributes.scope = parse_scope(value, cx).unwrap_or_default(),
         ("label", _) => match Label::new(text) {
             Some(label) => attributes.label = Some(label),
@@ -139,7 +187,10 @@ fn set_option(
         },
         (_broadcast, Some(IpNet::V4(net))) => match parse_broadcast(text, *net) {
             Some(broadcast) => attributes.broadcast = Some(broadcast),
-            None => cx.error(span, format!("`{text}` is not a valid broadcast address for `{net}`")),
+            None => cx.error(
+                span,
+                format!("`{text}` is not a valid broadcast address for `{net}`"),
+            ),
         },
     }
 }

@@ -7,8 +7,11 @@ use hamesh_raft::command::Family;
 
 pub const FAMILIES: [(&str, Family); 2] = [("inet", Family::V4), ("inet6", Family::V6)];
 
-pub const HMAC_MODES: [(&str, Mode); 3] =
-    [("enforce", Mode::Enforce), ("permissive", Mode::Permissive), ("receive-only", Mode::ReceiveOnly)];
+pub const HMAC_MODES: [(&str, Mode); 3] = [
+    ("enforce", Mode::Enforce),
+    ("permissive", Mode::Permissive),
+    ("receive-only", Mode::ReceiveOnly),
+];
 
 pub const DNS_RECORD_TYPES: [(&str, DnsRecordType); 9] = [
     ("A", DnsRecordType::A),
@@ -22,8 +25,11 @@ pub const DNS_RECORD_TYPES: [(&str, DnsRecordType); 9] = [
     ("DNSKEY", DnsRecordType::Dnskey),
 ];
 
-pub const HTTP_VERSIONS: [(&str, HttpVersion); 3] =
-    [("1.0", HttpVersion::Http10), ("1.0C", HttpVersion::Http10Close), ("1.1", HttpVersion::Http11)];
+pub const HTTP_VERSIONS: [(&str, HttpVersion); 3] = [
+    ("1.0", HttpVersion::Http10),
+    ("1.0C", HttpVersion::Http10Close),
+    ("1.1", HttpVersion::Http11),
+];
 
 pub const ARGUMENT_MATCHES: [(&str, ArgumentMatch); 4] = [
     ("any", ArgumentMatch::Any),
@@ -42,14 +48,21 @@ pub const NOTIFY_TRIGGERS: [(&str, NotifyTrigger); 7] = [
     ("any", NotifyTrigger::Any),
 ];
 
-pub const FIFO_TOPICS: [(&str, FifoTopic); 2] = [("vips", FifoTopic::Vips), ("services", FifoTopic::Services)];
+pub const FIFO_TOPICS: [(&str, FifoTopic); 2] =
+    [("vips", FifoTopic::Vips), ("services", FifoTopic::Services)];
 
-pub const FORWARDING_METHODS: [(&str, Forwarding); 3] =
-    [("nat", Forwarding::Nat), ("direct", Forwarding::Direct), ("tunnel", Forwarding::Tunnel(Tunnel::Ipip))];
+pub const FORWARDING_METHODS: [(&str, Forwarding); 3] = [
+    ("nat", Forwarding::Nat),
+    ("direct", Forwarding::Direct),
+    ("tunnel", Forwarding::Tunnel(Tunnel::Ipip)),
+];
 
 /// GUE supports all three. GRE supports the first two.
-pub const TUNNEL_CHECKSUMS: [(&str, Checksum); 3] =
-    [("none", Checksum::None), ("full", Checksum::Full), ("remote", Checksum::Remote)];
+pub const TUNNEL_CHECKSUMS: [(&str, Checksum); 3] = [
+    ("none", Checksum::None),
+    ("full", Checksum::Full),
+    ("remote", Checksum::Remote),
+];
 
 pub const PERSISTENCE_ENGINES: [(&str, &str); 1] = [("sip", "sip")];
 

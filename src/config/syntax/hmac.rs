@@ -26,9 +26,17 @@ pub fn hmac_settings(
     cx: &ParseContext,
 ) -> Option<Settings> {
     if !keys.contains_key(&active.value) {
-        return cx.fail(&active.span, format!("the active key {} is not defined", active.value));
+        return cx.fail(
+            &active.span,
+            format!("the active key {} is not defined", active.value),
+        );
     }
-    Some(Settings { keys, active: active.value, mode, window })
+    Some(Settings {
+        keys,
+        active: active.value,
+        mode,
+        window,
+    })
 }
 
 /// Reads a key or password file, without trailing line breaks.
@@ -38,18 +46,33 @@ pub fn read_secret(path: &Path, cx: &ParseContext) -> io::Result<String> {
 }
 
 pub fn read_hmac_key(path: &Path, span: &Span, cx: &ParseContext) -> Option<Key> {
-    let text = read_secret(path, cx).inspect_err(|error| cx.error(span, format!("cannot read the key: {error}")));
+    let text = read_secret(path, cx)
+        .inspect_err(|error| cx.error(span, format!("cannot read the key: {error}")));
     parse_hmac_key(&text.ok()?, span, cx)
 }
 
 /// Parses a key that is either literal text or `hex:` followed by hexadecimal digits.
 pub fn parse_hmac_key(text: &str, span: &Span, cx: &ParseContext) -> Option<Key> {
-    let Some(key) = text.strip_prefix("hex:").map_or_else(|| Some(text.into()), decode_hex) else {
-        return cx.fail(span, "`hex:` must be followed by pairs of hexadecimal digits");
+    let Some(key) = text
+        .strip_prefix("hex:")
+        .map_or_else(|| Some(text.into()), decode_hex)
+    else {
+        return cx.fail(
+            span,
+            "`hex:` must be followed by pairs of hexadecimal digits",
+        );
     };
     if !KEY_LEN.contains(&key.len()) {
-        let message = format!("the key has {} bytes: {} to {} are needed", key.len(), KEY_LEN.start(), KEY_LEN.end());
-        cx.report(Diagnostic::error(span, message).help("use `hex:` followed by the output of `openssl rand -hex 32`"));
+        let message = format!(
+            "the key has {} bytes: {} to {} are needed",
+            key.len(),
+            KEY_LEN.start(),
+            KEY_LEN.end()
+        );
+        cx.report(
+            Diagnostic::error(span, message)
+                .help("use `hex:` followed by the output of `openssl rand -hex 32`"),
+        );
         return None;
     }
     Some(Key(key))

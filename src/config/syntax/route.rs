@@ -2,7 +2,9 @@
 
 use super::value::{is_interface_name, lookup, parse_prefix};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
-use crate::model::route::{MAIN_TABLE, METRICS, NextHop, PREFERENCES, Realms, Route, RouteAction, Rule};
+use crate::model::route::{
+    MAIN_TABLE, METRICS, NextHop, PREFERENCES, Realms, Route, RouteAction, Rule,
+};
 use hamesh_raft::command::Family;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::IpAddr;
@@ -27,13 +29,25 @@ const RULE_USAGE: &str = "syntax: [not] [from NETWORK] [to NETWORK] [tos N] [fwm
 
 /// Route options of keepalived that hamesh rejects, each with a help text.
 pub const UNSUPPORTED_ROUTE_OPTIONS: [(&str, &str); 8] = [
-    ("add", "routes are always prepended; use a higher `metric` to prefer existing routes"),
-    ("append", "routes are always prepended; use a higher `metric` to prefer existing routes"),
-    ("expires", "a route stays installed while the node holds its VIP"),
+    (
+        "add",
+        "routes are always prepended; use a higher `metric` to prefer existing routes",
+    ),
+    (
+        "append",
+        "routes are always prepended; use a higher `metric` to prefer existing routes",
+    ),
+    (
+        "expires",
+        "a route stays installed while the node holds its VIP",
+    ),
     ("encap", "create a tunnel interface and route through it"),
     ("ttl-propagate", "MPLS routes are not supported"),
     ("as", "MPLS routes are not supported"),
-    ("from", "put the route in a separate table and select that with a `from` rule"),
+    (
+        "from",
+        "put the route in a separate table and select that with a `from` rule",
+    ),
     ("vrf", "use `table N` with the table of the VRF"),
 ];
 
@@ -84,7 +98,10 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
                 route.congestion_locked = parser.skip(&["lock"]);
                 route.congestion = Some(parser.value()?.value.clone());
             }
-            "pref" => route.preference = Some(parser.parse("low, medium or high", |text| lookup(&PREFERENCES, text))?),
+            "pref" => {
+                route.preference =
+                    Some(parser.parse("low, medium or high", |text| lookup(&PREFERENCES, text))?)
+            }
             "onlink" => route.onlink = true,
             "nexthop" => route.hops = parse_next_hops(&mut parser)?,
             "no_track" => route.untracked = true,
@@ -94,7 +111,10 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
                     if parser.skip(&["lock"]) {
                         route.locked.insert(index);
                     }
-                    route.metrics.insert(index, parser.parse("a number", |text| parse_metric(keyword, text))?);
+                    route.metrics.insert(
+                        index,
+                        parser.parse("a number", |text| parse_metric(keyword, text))?,
+                    );
                 }
                 None if destination.is_none() => destination = Some(parser.keyword),
                 None => return parser.unsupported("route"),
@@ -104,14 +124,28 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
     if second_gateway.is_some() {
         // keepalived's `via A or B` is an equal-cost multipath route.
         let (device, onlink) = (route.device.take(), std::mem::take(&mut route.onlink));
-        let hop = |via| NextHop { via, device: device.clone(), weight: 1, onlink, realms: None };
+        let hop = |via| NextHop {
+            via,
+            device: device.clone(),
+            weight: 1,
+            onlink,
+            realms: None,
+        };
         route.hops = vec![hop(route.via.take()), hop(second_gateway)];
     }
     let Some(destination) = destination else {
-        return cx.reject(Diagnostic::error(&words[0].span, "a route needs a destination").help(ROUTE_USAGE));
+        return cx.reject(
+            Diagnostic::error(&words[0].span, "a route needs a destination").help(ROUTE_USAGE),
+        );
     };
-    let default_family = if words.iter().any(|word| word.value == "inet6") { Family::V6 } else { Family::V4 };
-    let family = route_addresses(&route).next().map_or(default_family, Family::of);
+    let default_family = if words.iter().any(|word| word.value == "inet6") {
+        Family::V6
+    } else {
+        Family::V4
+    };
+    let family = route_addresses(&route)
+        .next()
+        .map_or(default_family, Family::of);
     route.to = parse_network(destination, family, cx)?;
     if let Some(message) = find_route_error(&route) {
         return cx.reject(Diagnostic::error(&destination.span, message).help(ROUTE_USAGE));
@@ -121,7 +155,10 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
 
 /// Returns the gateways and the source address.
 fn route_addresses(route: &Route) -> impl Iterator<Item = IpAddr> {
-    [route.via, route.source].into_iter().chain(route.hops.iter().map(|hop| hop.via)).flatten()
+    [route.via, route.source]
+        .into_iter()
+        .chain(route.hops.iter().map(|hop| hop.via))
+        .flatten()
 }
 
 /// Describes an invalid combination of options, if there is one.
@@ -130,21 +167,36 @@ fn find_route_error(route: &Route) -> Option<String> {
     let forwards = route.action == RouteAction::Forward;
     let has_single_hop = route.via.is_some() || route.device.is_some();
     if let Some(ip) = route_addresses(route).find(|ip| Family::of(*ip) != family) {
-        Some(format!("`{ip}` has a different address family than the route's destination"))
-    } else if family == Family::V6 && (route.realms.is_some() || route.hops.iter().any(|hop| hop.realms.is_some())) {
+        Some(format!(
+            "`{ip}` has a different address family than the route's destination"
+        ))
+    } else if family == Family::V6
+        && (route.realms.is_some() || route.hops.iter().any(|hop| hop.realms.is_some()))
+    {
         Some("`realms` is only valid for IPv4".into())
     } else if route.hops.is_empty() {
         (forwards && !has_single_hop).then(|| "a route needs `via`, `dev` or `nexthop`".into())
     } else {
-        (!forwards || has_single_hop).then(|| "`nexthop` cannot follow `via`, `dev` or a route type".into())
+        (!forwards || has_single_hop)
+            .then(|| "`nexthop` cannot follow `via`, `dev` or a route type".into())
     }
 }
 
 /// Parses the rest of the line after the first `nexthop`.
 fn parse_next_hops(parser: &mut OptionParser<'_>) -> Option<Vec<NextHop>> {
-    let empty = || NextHop { via: None, device: None, weight: 1, onlink: false, realms: None };
+    let empty = || NextHop {
+        via: None,
+        device: None,
+        weight: 1,
+        onlink: false,
+        realms: None,
+    };
     let (mut hops, mut hop) = (Vec::new(), empty());
-    let parse_weight = |text: &str| text.parse().ok().filter(|weight| (1..=256).contains(weight));
+    let parse_weight = |text: &str| {
+        text.parse()
+            .ok()
+            .filter(|weight| (1..=256).contains(weight))
+    };
     while let Some(keyword) = parser.next_keyword() {
         match keyword {
             "nexthop" => hops.push(std::mem::replace(&mut hop, empty())),
@@ -160,8 +212,16 @@ fn parse_next_hops(parser: &mut OptionParser<'_>) -> Option<Vec<NextHop>> {
     Some(hops)
 }
 
-pub fn parse_rule(words: &[Spanned<String>], default_priority: Option<u32>, cx: &ParseContext) -> Option<Rule> {
-    let family = if is_ipv6_rule(words) { Family::V6 } else { Family::V4 };
+pub fn parse_rule(
+    words: &[Spanned<String>],
+    default_priority: Option<u32>,
+    cx: &ParseContext,
+) -> Option<Rule> {
+    let family = if is_ipv6_rule(words) {
+        Family::V6
+    } else {
+        Family::V4
+    };
     let mut rule = Rule::new(family);
     let (mut table, mut priority) = (None, default_priority);
     let mut parser = OptionParser::new(words, cx)?;
@@ -169,8 +229,14 @@ pub fn parse_rule(words: &[Spanned<String>], default_priority: Option<u32>, cx: 
         match keyword {
             "inet" | "inet6" | "type" => {}
             "not" => rule.invert = true,
-            "from" => rule.from = Some(parse_network(parser.value()?, family, cx)?).filter(|net| net.prefix_len() > 0),
-            "to" => rule.to = Some(parse_network(parser.value()?, family, cx)?).filter(|net| net.prefix_len() > 0),
+            "from" => {
+                rule.from = Some(parse_network(parser.value()?, family, cx)?)
+                    .filter(|net| net.prefix_len() > 0)
+            }
+            "to" => {
+                rule.to = Some(parse_network(parser.value()?, family, cx)?)
+                    .filter(|net| net.prefix_len() > 0)
+            }
             "tos" | "dsfield" => rule.tos = parser.tos()?,
             "fwmark" => rule.mark = Some(parser.parse("a firewall mark", parse_mark)?),
             "iif" | "dev" => rule.iif = Some(parser.interface()?),
@@ -198,20 +264,32 @@ pub fn parse_rule(words: &[Spanned<String>], default_priority: Option<u32>, cx: 
     }
     let span = &words[0].span;
     if table.is_none() && rule.action == RouteAction::Forward && !rule.l3mdev {
-        return cx.reject(Diagnostic::error(span, "a rule needs a table or an action").help(RULE_USAGE));
+        return cx
+            .reject(Diagnostic::error(span, "a rule needs a table or an action").help(RULE_USAGE));
     }
     // If the kernel chose the priority, hamesh could not identify the rule later.
     let Some(priority) = priority.filter(|priority| (1..32766).contains(priority)) else {
-        return cx.reject(Diagnostic::error(span, "a rule needs a `priority` from 1 to 32765").help(RULE_USAGE));
+        return cx.reject(
+            Diagnostic::error(span, "a rule needs a `priority` from 1 to 32765").help(RULE_USAGE),
+        );
     };
     if matches!(rule.action, RouteAction::Goto(target) if target <= priority) {
-        return cx.fail(span, format!("the `goto` target must be greater than the rule's priority, {priority}"));
+        return cx.fail(
+            span,
+            format!("the `goto` target must be greater than the rule's priority, {priority}"),
+        );
     }
-    Some(Rule { table: table.unwrap_or(0), priority, ..rule })
+    Some(Rule {
+        table: table.unwrap_or(0),
+        priority,
+        ..rule
+    })
 }
 
 pub fn is_ipv6_rule(words: &[Spanned<String>]) -> bool {
-    words.iter().any(|word| word.value.contains(':') || ["inet6", "default6"].contains(&word.value.as_str()))
+    words.iter().any(|word| {
+        word.value.contains(':') || ["inet6", "default6"].contains(&word.value.as_str())
+    })
 }
 
 /// A cursor over a line of `KEYWORD [VALUE]` options.
@@ -224,7 +302,11 @@ struct OptionParser<'a> {
 
 impl<'a> OptionParser<'a> {
     fn new(words: &'a [Spanned<String>], cx: &'a ParseContext) -> Option<Self> {
-        Some(Self { keyword: words.first()?, remaining: words, cx })
+        Some(Self {
+            keyword: words.first()?,
+            remaining: words,
+            cx,
+        })
     }
 
     fn next_keyword(&mut self) -> Option<&'a str> {
@@ -234,15 +316,22 @@ impl<'a> OptionParser<'a> {
 
     /// Consumes the next word and returns true if it is one of `optional`.
     fn skip(&mut self, optional: &[&str]) -> bool {
-        self.remaining.first().is_some_and(|word| optional.contains(&word.value.as_str()))
+        self.remaining
+            .first()
+            .is_some_and(|word| optional.contains(&word.value.as_str()))
             && self.remaining.split_off_first().is_some()
     }
 
     fn value(&mut self) -> Option<&'a Spanned<String>> {
         // keepalived allows an address family before an address.
         self.skip(&["inet", "inet6"]);
-        let Spanned { value: keyword, span } = self.keyword;
-        self.remaining.split_off_first().or_else(|| self.cx.fail(span, format!("`{keyword}` needs a value")))
+        let Spanned {
+            value: keyword,
+            span,
+        } = self.keyword;
+        self.remaining
+            .split_off_first()
+            .or_else(|| self.cx.fail(span, format!("`{keyword}` needs a value")))
     }
 
     fn parse<T>(&mut self, expected: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
@@ -254,7 +343,9 @@ impl<'a> OptionParser<'a> {
     }
 
     fn interface(&mut self) -> Option<String> {
-        self.parse("a valid interface name", |text| is_interface_name(text).then(|| text.to_owned()))
+        self.parse("a valid interface name", |text| {
+            is_interface_name(text).then(|| text.to_owned())
+        })
     }
 
     fn number<T: FromStr>(&mut self) -> Option<T> {
@@ -264,46 +355,65 @@ impl<'a> OptionParser<'a> {
     fn range<T: FromStr + PartialOrd>(&mut self) -> Option<(T, T)> {
         self.parse("a number or a range such as 7-9", |text| {
             let (first, last) = text.split_once('-').unwrap_or((text, text));
-            first.parse().ok().zip(last.parse().ok()).filter(|(first, last)| first <= last)
+            first
+                .parse()
+                .ok()
+                .zip(last.parse().ok())
+                .filter(|(first, last)| first <= last)
         })
     }
 
     fn ip_protocol(&mut self) -> Option<u8> {
-        self.parse("an IP protocol name or number", |text| lookup(&IP_PROTOCOLS, text).or_else(|| text.parse().ok()))
+        self.parse("an IP protocol name or number", |text| {
+            lookup(&IP_PROTOCOLS, text).or_else(|| text.parse().ok())
+        })
     }
 
     /// Parses `[FROM/]TO`.
     fn realms(&mut self) -> Option<Realms> {
         let cx = self.cx;
-        self.parse(&format!("a realm number or a name in {REALM_NAMES_FILE}"), |text| {
-            let (from, to) = text.split_once('/').unwrap_or(("0", text));
-            Some(Realms { from: parse_id(from, REALM_NAMES_FILE, cx)?, to: parse_id(to, REALM_NAMES_FILE, cx)? })
-        })
+        self.parse(
+            &format!("a realm number or a name in {REALM_NAMES_FILE}"),
+            |text| {
+                let (from, to) = text.split_once('/').unwrap_or(("0", text));
+                Some(Realms {
+                    from: parse_id(from, REALM_NAMES_FILE, cx)?,
+                    to: parse_id(to, REALM_NAMES_FILE, cx)?,
+                })
+            },
+        )
     }
 
     fn tos(&mut self) -> Option<u8> {
         let cx = self.cx;
-        self.parse(&format!("a number up to 255 or a name in {TOS_NAMES_FILE}"), |text| {
-            parse_id(text, TOS_NAMES_FILE, cx)
-        })
+        self.parse(
+            &format!("a number up to 255 or a name in {TOS_NAMES_FILE}"),
+            |text| parse_id(text, TOS_NAMES_FILE, cx),
+        )
     }
 
     fn ignore_protocol(&mut self) -> Option<()> {
         if self.value()?.value != "112" {
             let warning = Diagnostic::warning(&self.keyword.span, "`protocol` is ignored");
-            self.cx.report(warning.help("hamesh identifies its routes and rules by protocol 112"));
+            self.cx
+                .report(warning.help("hamesh identifies its routes and rules by protocol 112"));
         }
         Some(())
     }
 
     /// Rejects the current keyword. `object` is `route`, `nexthop` or `rule`.
     fn unsupported<T>(&self, object: &str) -> Option<T> {
-        let Spanned { value: keyword, span } = self.keyword;
+        let Spanned {
+            value: keyword,
+            span,
+        } = self.keyword;
         let help = match object {
             "rule" => RULE_USAGE,
             _ => lookup(&UNSUPPORTED_ROUTE_OPTIONS, keyword).unwrap_or(ROUTE_USAGE),
         };
-        self.cx.reject(Diagnostic::error(span, format!("unsupported {object} option `{keyword}`")).help(help))
+        self.cx.reject(
+            Diagnostic::error(span, format!("unsupported {object} option `{keyword}`")).help(help),
+        )
     }
 }
 
@@ -314,7 +424,8 @@ fn parse_word<T>(
     cx: &ParseContext,
     parse: impl FnOnce(&str) -> Option<T>,
 ) -> Option<T> {
-    parse(&word.value).or_else(|| cx.fail(&word.span, format!("`{}` is not {expected}", word.value)))
+    parse(&word.value)
+        .or_else(|| cx.fail(&word.span, format!("`{}` is not {expected}", word.value)))
 }
 
 /// Converts a route metric to the kernel's unit. Accepts a raw number, a time in `ms` or `s`, or a boolean.
@@ -334,12 +445,17 @@ fn parse_metric(metric: &str, text: &str) -> Option<u32> {
 }
 
 fn parse_table(word: &Spanned<String>, cx: &ParseContext) -> Option<u32> {
-    parse_word(word, &format!("a table number or a name in {TABLE_NAMES_FILE}"), cx, |text| match text {
-        "default" => Some(DEFAULT_TABLE),
-        "main" => Some(MAIN_TABLE),
-        "local" => Some(LOCAL_TABLE),
-        _ => parse_id(text, TABLE_NAMES_FILE, cx).filter(|table| *table != 0),
-    })
+    parse_word(
+        word,
+        &format!("a table number or a name in {TABLE_NAMES_FILE}"),
+        cx,
+        |text| match text {
+            "default" => Some(DEFAULT_TABLE),
+            "main" => Some(MAIN_TABLE),
+            "local" => Some(LOCAL_TABLE),
+            _ => parse_id(text, TABLE_NAMES_FILE, cx).filter(|table| *table != 0),
+        },
+    )
 }
 
 /// Parses a number, or looks up a name in an iproute2 file of `NUMBER NAME` lines.
@@ -349,23 +465,37 @@ fn parse_id<T: TryFrom<u32>>(text: &str, names_file: &str, cx: &ParseContext) ->
         let number = words.next()?;
         (words.next()? == text).then(|| parse_integer(number))?
     };
-    let id = parse_integer(text).or_else(|| cx.read(Path::new(names_file)).ok()?.text.lines().find_map(match_line));
+    let id = parse_integer(text).or_else(|| {
+        cx.read(Path::new(names_file))
+            .ok()?
+            .text
+            .lines()
+            .find_map(match_line)
+    });
     id?.try_into().ok()
 }
 
 /// Parses a decimal number, or a hexadecimal one with the prefix `0x`.
 fn parse_integer(text: &str) -> Option<u32> {
-    text.strip_prefix("0x").map_or_else(|| text.parse().ok(), |hex| u32::from_str_radix(hex, 16).ok())
+    text.strip_prefix("0x").map_or_else(
+        || text.parse().ok(),
+        |hex| u32::from_str_radix(hex, 16).ok(),
+    )
 }
 
 pub(super) fn parse_scope(word: &Spanned<String>, cx: &ParseContext) -> Option<u8> {
-    parse_word(word, "a scope: global, site, link, host or a number", cx, |text| match text {
-        "global" | "universe" => Some(0),
-        "site" => Some(200),
-        "link" => Some(253),
-        "host" => Some(254),
-        number => number.parse().ok(),
-    })
+    parse_word(
+        word,
+        "a scope: global, site, link, host or a number",
+        cx,
+        |text| match text {
+            "global" | "universe" => Some(0),
+            "site" => Some(200),
+            "link" => Some(253),
+            "host" => Some(254),
+            number => number.parse().ok(),
+        },
+    )
 }
 
 /// Parses `MARK[/MASK]`.
@@ -384,5 +514,9 @@ fn parse_network(word: &Spanned<String>, family: Family, cx: &ParseContext) -> O
 }
 
 fn default_prefix(family: Family) -> IpNet {
-    if family == Family::V4 { Ipv4Net::default().into() } else { Ipv6Net::default().into() }
+    if family == Family::V4 {
+        Ipv4Net::default().into()
+    } else {
+        Ipv6Net::default().into()
+    }
 }

@@ -22,7 +22,9 @@ const SMTP_PORT: u16 = 25;
 
 /// Parses `ADDRESS/LENGTH`, or `ADDRESS` as a host prefix. Host bits are kept.
 pub fn parse_prefix(text: &str) -> Option<IpNet> {
-    text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+    text.parse()
+        .ok()
+        .or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
 }
 
 pub fn is_ipv6_link_local(ip: IpAddr) -> bool {
@@ -41,7 +43,10 @@ pub fn is_group_name_char(c: char) -> bool {
 
 pub fn is_interface_name(name: &str) -> bool {
     let forbidden = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
-    (1..=MAX_INTERFACE_NAME_LEN).contains(&name.len()) && name != "." && name != ".." && !name.contains(forbidden)
+    (1..=MAX_INTERFACE_NAME_LEN).contains(&name.len())
+        && name != "."
+        && name != ".."
+        && !name.contains(forbidden)
 }
 
 pub fn check_interface_name(name: &str, span: &Span, cx: &ParseContext) {
@@ -52,17 +57,33 @@ pub fn check_interface_name(name: &str, span: &Span, cx: &ParseContext) {
 
 /// Returns the value that a `(name, value)` table has for `name`.
 pub fn lookup<T: Copy>(table: &[(&str, T)], name: &str) -> Option<T> {
-    table.iter().find(|(key, _)| *key == name).map(|(_, value)| *value)
+    table
+        .iter()
+        .find(|(key, _)| *key == name)
+        .map(|(_, value)| *value)
 }
 
 /// Decodes pairs of hexadecimal digits.
 pub(super) fn decode_hex(text: &str) -> Option<Vec<u8>> {
-    let digits: Vec<u8> = text.chars().map(|c| u8::try_from(c.to_digit(16)?).ok()).collect::<Option<_>>()?;
-    digits.len().is_multiple_of(2).then(|| digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect())
+    let digits: Vec<u8> = text
+        .chars()
+        .map(|c| u8::try_from(c.to_digit(16)?).ok())
+        .collect::<Option<_>>()?;
+    digits.len().is_multiple_of(2).then(|| {
+        digits
+            .chunks_exact(2)
+            .map(|pair| pair[0] << 4 | pair[1])
+            .collect()
+    })
 }
 
 /// Rejects a value of `key` that exceeds `max`.
-pub fn limit_duration(max: Duration, duration: Spanned<Duration>, key: &str, cx: &ParseContext) -> Option<Duration> {
+pub fn limit_duration(
+    max: Duration,
+    duration: Spanned<Duration>,
+    key: &str,
+    cx: &ParseContext,
+) -> Option<Duration> {
     if duration.value > max {
         return cx.fail(&duration.span, format!("`{key}` is longer than {max:?}"));
     }
@@ -70,10 +91,21 @@ pub fn limit_duration(max: Duration, duration: Spanned<Duration>, key: &str, cx:
 }
 
 /// Rejects a value of `min_tx`, `min_rx` or `idle_tx` that is out of range.
-pub fn check_bfd_interval(interval: Spanned<Duration>, key: &str, cx: &ParseContext) -> Option<Duration> {
-    let min = if key == "idle_tx" { BFD_IDLE_TX } else { Duration::from_millis(1) };
+pub fn check_bfd_interval(
+    interval: Spanned<Duration>,
+    key: &str,
+    cx: &ParseContext,
+) -> Option<Duration> {
+    let min = if key == "idle_tx" {
+        BFD_IDLE_TX
+    } else {
+        Duration::from_millis(1)
+    };
     if !(min..=MAX_BFD_INTERVAL).contains(&interval.value) {
-        return cx.fail(&interval.span, format!("`{key}` must be between {min:?} and {MAX_BFD_INTERVAL:?}"));
+        return cx.fail(
+            &interval.span,
+            format!("`{key}` must be between {min:?} and {MAX_BFD_INTERVAL:?}"),
+        );
     }
     Some(interval.value)
 }
@@ -88,40 +120,64 @@ impl FromStr for BfdNeighbour {
     type Err = AddrParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (address, interface) = text.split_once('%').map_or((text, None), |(address, name)| (address, Some(name)));
-        Ok(Self { address: address.parse()?, interface: interface.map(str::to_owned) })
+        let (address, interface) = text
+            .split_once('%')
+            .map_or((text, None), |(address, name)| (address, Some(name)));
+        Ok(Self {
+            address: address.parse()?,
+            interface: interface.map(str::to_owned),
+        })
     }
 }
 
 /// Parses a persistence granularity: an IPv4 netmask or an IPv6 prefix length.
 pub fn parse_granularity(text: &Spanned<String>, cx: &ParseContext) -> Option<Granularity> {
     let mask = text.value.parse().ok().map(Granularity::Netmask);
-    let prefix = text.value.parse().ok().filter(|prefix| (1..=128).contains(prefix)).map(Granularity::Prefix);
+    let prefix = text
+        .value
+        .parse()
+        .ok()
+        .filter(|prefix| (1..=128).contains(prefix))
+        .map(Granularity::Prefix);
     mask.or(prefix).or_else(|| {
-        let message = format!("`{}` is neither a netmask nor the length of an IPv6 prefix", text.value);
-        cx.reject(Diagnostic::error(&text.span, message).help("for example \"255.255.255.0\", or \"64\""))
+        let message = format!(
+            "`{}` is neither a netmask nor the length of an IPv6 prefix",
+            text.value
+        );
+        cx.reject(
+            Diagnostic::error(&text.span, message).help("for example \"255.255.255.0\", or \"64\""),
+        )
     })
 }
 
 /// Normalises `HOST` or `HOST:PORT` to `HOST:PORT`. A separate `port`, as in keepalived, takes precedence.
 pub fn smtp_server_address(text: &str, port: Option<u16>) -> String {
     let (host, inline_port) = match text.rsplit_once(':') {
-        Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, port.parse().ok()),
+        Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
+            (host, port.parse().ok())
+        }
         Some(_) | None => (text, None),
     };
     let port = port.or(inline_port).unwrap_or(SMTP_PORT);
-    if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    if host.contains(':') && !host.starts_with('[') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 /// Returns true if a mail address or host name is safe to insert into an SMTP command.
 pub fn is_smtp_word(text: &str) -> bool {
-    !text.is_empty() && !text.contains(|c: char| c.is_control() || c.is_whitespace() || matches!(c, '<' | '>'))
+    !text.is_empty()
+        && !text.contains(|c: char| c.is_control() || c.is_whitespace() || matches!(c, '<' | '>'))
 }
 
 /// Parses a duration such as `200ms` or `1h`. The limit of 584 years keeps deadline arithmetic from overflowing.
 pub fn parse_duration(text: &str) -> Result<Duration, humantime::DurationError> {
     // humantime panics on "18446744073709551615s 1000ms", where the carry overflows the seconds.
-    let duration = (text.len() <= 24).then(|| humantime::parse_duration(text)).transpose()?;
+    let duration = (text.len() <= 24)
+        .then(|| humantime::parse_duration(text))
+        .transpose()?;
     duration
         .filter(|duration| *duration <= Duration::from_nanos(u64::MAX))
         .ok_or(humantime::DurationError::NumberOverflow)

@@ -10,7 +10,11 @@ fn node(admin: &str) -> String {
 
 #[test]
 fn tcp_listener_is_on_loopback_unless_disabled() {
-    let address = |admin| load_files(&[("hamesh.toml", &node(admin)), ("cluster.toml", WEB)]).admin.metrics;
+    let address = |admin| {
+        load_files(&[("hamesh.toml", &node(admin)), ("cluster.toml", WEB)])
+            .admin
+            .metrics
+    };
     assert_eq!(address(""), "127.0.0.1:9746".parse().ok());
     assert_eq!(address("metrics = false"), None);
     assert_eq!(address("metrics = '0.0.0.0:80'"), "0.0.0.0:80".parse().ok());
@@ -31,28 +35,50 @@ fn token_off_loopback_needs_tls() {
         ])
     };
     assert_eq!(check("metrics = '[::1]:80'"), "");
-    assert_eq!(check("metrics = '[::]:80'\ntls = { certificate = 'c', key = 'k' }"), "");
-    assert!(check("metrics = '[::]:80'").contains("needs `admin.tls`, because [::]:80 is not a loopback address"));
-    assert!(check("tls = { certificate = 'c', key = 'c' }").contains("cannot read a private key from c"));
+    assert_eq!(
+        check("metrics = '[::]:80'\ntls = { certificate = 'c', key = 'k' }"),
+        ""
+    );
+    assert!(
+        check("metrics = '[::]:80'")
+            .contains("needs `admin.tls`, because [::]:80 is not a loopback address")
+    );
+    assert!(
+        check("tls = { certificate = 'c', key = 'c' }")
+            .contains("cannot read a private key from c")
+    );
     assert!(check("tls = { certificate = 'c' }").contains("`admin.tls` needs `key`"));
 }
 
 #[test]
 fn token_must_be_long_and_match_exactly() {
     let node = node("token_file = 'token'");
-    let config = load_files(&[("hamesh.toml", &node), ("cluster.toml", WEB), ("token", &format!("{TOKEN}\n"))]);
+    let config = load_files(&[
+        ("hamesh.toml", &node),
+        ("cluster.toml", WEB),
+        ("token", &format!("{TOKEN}\n")),
+    ]);
     let token = config.admin.token.unwrap();
     assert!(token.matches(TOKEN) && !token.matches(&TOKEN[..15]) && !token.matches(""));
     for invalid in ["", "short", "two lines of text\nare not a token"] {
-        let errors = diagnostics(&[("hamesh.toml", &node), ("cluster.toml", WEB), ("token", invalid)]);
-        assert!(errors.contains("at least 16 visible ASCII characters"), "{errors}");
+        let errors = diagnostics(&[
+            ("hamesh.toml", &node),
+            ("cluster.toml", WEB),
+            ("token", invalid),
+        ]);
+        assert!(
+            errors.contains("at least 16 visible ASCII characters"),
+            "{errors}"
+        );
     }
 }
 
 #[test]
 fn command_line_does_not_need_the_credentials() {
     let node = node("token_file = 'missing'\ntls = { certificate = 'missing', key = 'missing' }");
-    in_temp_dir(&[("hamesh.toml", &node)], |dir| load_node_settings(&dir.join("hamesh.toml")).unwrap());
+    in_temp_dir(&[("hamesh.toml", &node)], |dir| {
+        load_node_settings(&dir.join("hamesh.toml")).unwrap()
+    });
 }
 
 #[test]
@@ -77,9 +103,20 @@ fn diagnostic_reveals_no_password() {
         );
         let (result, _) = in_temp_dir(&[("k.conf", &text)], |dir| check(&dir.join("k.conf"), None));
         let found = result.unwrap_or_else(|errors| errors.iter().cloned().collect());
-        assert!(found.iter().any(|diagnostic| diagnostic.to_string().contains("*******")), "{line}");
-        for output in found.iter().flat_map(|diagnostic| [diagnostic.summary(), diagnostic.to_string()]) {
-            assert!(output.contains("k.conf:") && !output.contains("hunter2"), "{output}");
+        assert!(
+            found
+                .iter()
+                .any(|diagnostic| diagnostic.to_string().contains("*******")),
+            "{line}"
+        );
+        for output in found
+            .iter()
+            .flat_map(|diagnostic| [diagnostic.summary(), diagnostic.to_string()])
+        {
+            assert!(
+                output.contains("k.conf:") && !output.contains("hunter2"),
+                "{output}"
+            );
         }
     }
 }

@@ -124,9 +124,14 @@ const EXAMPLES: &[&str] = &[
 /// Formats `value` as if its scripts had the native rules. The output of a conversion states that difference.
 fn with_native_rules(value: &impl std::fmt::Debug) -> String {
     let replace = |text: String, script_security| {
-        text.replace(&format!("{:?}", ScriptRules::Keepalived { script_security }), "Native")
+        text.replace(
+            &format!("{:?}", ScriptRules::Keepalived { script_security }),
+            "Native",
+        )
     };
-    [false, true].into_iter().fold(format!("{value:?}"), replace)
+    [false, true]
+        .into_iter()
+        .fold(format!("{value:?}"), replace)
 }
 
 #[test]
@@ -136,22 +141,51 @@ fn converted_file_loads_to_the_same_configuration() {
         let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
         write("k.conf", text);
         write("old.one.pass", "secret\n");
-        write("six.3.key", "hex:000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f\n");
+        write(
+            "six.3.key",
+            "hex:000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f\n",
+        );
         let head = "[node]\nname = \"lb1\"\nlisten = \"10.9.9.9:7112\"\n";
-        write("old.toml", &format!("{head}keepalived_config = \"k.conf\"\n"));
+        write(
+            "old.toml",
+            &format!("{head}keepalived_config = \"k.conf\"\n"),
+        );
         write("new.toml", &format!("{head}cluster = \"c.toml\"\n"));
-        let converted = convert(&dir.path().join("k.conf"), Some("lb1"), None).unwrap_or_else(|e| panic!("{e}"));
+        let converted = convert(&dir.path().join("k.conf"), Some("lb1"), None)
+            .unwrap_or_else(|e| panic!("{e}"));
         write("c.toml", &converted);
-        let load = |name: &str| load(&dir.path().join(name)).unwrap_or_else(|e| panic!("{e}\n{converted}"));
+        let load = |name: &str| {
+            load(&dir.path().join(name)).unwrap_or_else(|e| panic!("{e}\n{converted}"))
+        };
         let (old, new) = (load("old.toml"), load("new.toml"));
-        assert_eq!(with_native_rules(&old.instances), format!("{:?}", new.instances), "{converted}");
-        assert_eq!(with_native_rules(&old.sync_groups), format!("{:?}", new.sync_groups), "{converted}");
-        assert_eq!(with_native_rules(&old.services), format!("{:?}", new.services), "{converted}");
-        assert_eq!(with_native_rules(&old.scripts), format!("{:?}", new.scripts), "{converted}");
+        assert_eq!(
+            with_native_rules(&old.instances),
+            format!("{:?}", new.instances),
+            "{converted}"
+        );
+        assert_eq!(
+            with_native_rules(&old.sync_groups),
+            format!("{:?}", new.sync_groups),
+            "{converted}"
+        );
+        assert_eq!(
+            with_native_rules(&old.services),
+            format!("{:?}", new.services),
+            "{converted}"
+        );
+        assert_eq!(
+            with_native_rules(&old.scripts),
+            format!("{:?}", new.scripts),
+            "{converted}"
+        );
         assert_eq!(old.bfd, new.bfd, "{converted}");
         assert_eq!(old.interface_delays, new.interface_delays, "{converted}");
         assert_eq!(old.statics, new.statics, "{converted}");
-        assert_eq!(with_native_rules(&old.notify), format!("{:?}", new.notify), "{converted}");
+        assert_eq!(
+            with_native_rules(&old.notify),
+            format!("{:?}", new.notify),
+            "{converted}"
+        );
         assert_eq!(old.ipvs, new.ipvs, "{converted}");
         assert!(!old.instances.is_empty());
     }
@@ -159,26 +193,52 @@ fn converted_file_loads_to_the_same_configuration() {
 
 #[test]
 fn output_omits_passwords_and_includes_warnings() {
-    let (text, dir) =
-        in_temp_dir(&[("k.conf", EXAMPLES[1])], |dir| convert(&dir.join("k.conf"), Some("lb1"), None).unwrap());
+    let (text, dir) = in_temp_dir(&[("k.conf", EXAMPLES[1])], |dir| {
+        convert(&dir.join("k.conf"), Some("lb1"), None).unwrap()
+    });
     assert!(!text.contains("secret"), "{text}");
     assert!(text.contains("pass_file = \"old.one.pass\""), "{text}");
-    let (text, _) = in_temp_dir(&[("k.conf", EXAMPLES[3])], |dir| convert(&dir.join("k.conf"), None, None).unwrap());
-    assert!(text.contains("without `protocol` this is a UDP service, as in keepalived\n"), "{dir}: {text}");
+    let (text, _) = in_temp_dir(&[("k.conf", EXAMPLES[3])], |dir| {
+        convert(&dir.join("k.conf"), None, None).unwrap()
+    });
+    assert!(
+        text.contains("without `protocol` this is a UDP service, as in keepalived\n"),
+        "{dir}: {text}"
+    );
 }
 
 #[test]
 fn toml_input_is_rejected() {
-    let convert = |text| in_temp_dir(&[("k.conf", text)], |dir| convert(&dir.join("k.conf"), None, None)).0;
+    let convert = |text| {
+        in_temp_dir(&[("k.conf", text)], |dir| {
+            convert(&dir.join("k.conf"), None, None)
+        })
+        .0
+    };
     let errors = convert(WEB).unwrap_err();
-    assert_eq!((errors.iter().count(), errors.to_string().contains("not a keepalived.conf")), (1, true), "{errors}");
+    assert_eq!(
+        (
+            errors.iter().count(),
+            errors.to_string().contains("not a keepalived.conf")
+        ),
+        (1, true),
+        "{errors}"
+    );
     assert!(convert("! of = ours\nvrrp_instance v {\n interface eth0\n virtual_router_id 1\n virtual_ipaddress {\n 10.0.0.1\n }\n}\n").is_ok());
 }
 
 #[test]
 fn tolerated_mistakes_become_comments() {
     let text = "vrrp_instance VI:1 {\ninterface eth0\nvirtual_router_id 1\npriority x\nvirtual_ipaddress {\n10.0.0.1\n10.0.0.1\n";
-    let (toml, _) = in_temp_dir(&[("k.conf", text)], |dir| convert(&dir.join("k.conf"), Some("lb1"), None).unwrap());
-    assert!(toml.contains("k.conf:4:10: `priority` must be between 1 and 255; 100 is used"), "{toml}");
-    assert_eq!(load_cluster(&toml).definitions(), load_conf(text).definitions());
+    let (toml, _) = in_temp_dir(&[("k.conf", text)], |dir| {
+        convert(&dir.join("k.conf"), Some("lb1"), None).unwrap()
+    });
+    assert!(
+        toml.contains("k.conf:4:10: `priority` must be between 1 and 255; 100 is used"),
+        "{toml}"
+    );
+    assert_eq!(
+        load_cluster(&toml).definitions(),
+        load_conf(text).definitions()
+    );
 }

@@ -9,24 +9,52 @@ fn node(keys: &str) -> String {
 #[test]
 fn options_and_secrets_become_the_input_of_the_agent() {
     let node = node("options = { ip = '10.0.1.12' }\nsecret_files = { password = 'bmc' }");
-    let config = load_files(&[("hamesh.toml", &node), ("cluster.toml", WEB), ("bmc", "hunter2\n")]);
+    let config = load_files(&[
+        ("hamesh.toml", &node),
+        ("cluster.toml", WEB),
+        ("bmc", "hunter2\n"),
+    ]);
     assert!(!format!("{config:?}").contains("hunter2"));
     let command = config.power_fencing.unwrap().off.command;
     assert_eq!(command.argv, ["fence_ipmilan"]);
-    assert_eq!(command.input, "ip=10.0.1.12\npassword=hunter2\naction=off\n");
+    assert_eq!(
+        command.input,
+        "ip=10.0.1.12\npassword=hunter2\naction=off\n"
+    );
 }
 
 #[test]
 fn unsafe_and_contradictory_settings_are_rejected() {
     for (node, error) in [
-        (node("options = { action = 'reboot' }"), "hamesh chooses the action"),
-        (node("options = { '--ip' = 'bmc' }"), "invalid agent option `--ip`"),
-        (node("options = { ip = \"bmc\\naction=on\" }"), "single line"),
-        (node("options = { password = 'hunter2' }"), "use secret_files"),
-        (node("secret_files = { password = 'missing' }"), "cannot read missing"),
+        (
+            node("options = { action = 'reboot' }"),
+            "hamesh chooses the action",
+        ),
+        (
+            node("options = { '--ip' = 'bmc' }"),
+            "invalid agent option `--ip`",
+        ),
+        (
+            node("options = { ip = \"bmc\\naction=on\" }"),
+            "single line",
+        ),
+        (
+            node("options = { password = 'hunter2' }"),
+            "use secret_files",
+        ),
+        (
+            node("secret_files = { password = 'missing' }"),
+            "cannot read missing",
+        ),
         (node("timeout = '0s'"), "zero"),
-        (node("").replace("lb2", "lb1"), "must name the other director"),
-        (node("").replace("[node]", "[node]\nrole = 'witness'"), "a witness"),
+        (
+            node("").replace("lb2", "lb1"),
+            "must name the other director",
+        ),
+        (
+            node("").replace("[node]", "[node]\nrole = 'witness'"),
+            "a witness",
+        ),
     ] {
         let found = diagnostics(&[("hamesh.toml", &node), ("cluster.toml", WEB)]);
         assert!(found.contains(error), "{error}: {found}");

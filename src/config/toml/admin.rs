@@ -3,7 +3,9 @@
 use super::reader::{Section, Value};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::config::raw::RawAdmin;
-use crate::config::schema::{AdminConfig, ApiToken, DEFAULT_API_ADDRESS, ServerCertificate, read_key_pair};
+use crate::config::schema::{
+    AdminConfig, ApiToken, DEFAULT_API_ADDRESS, ServerCertificate, read_key_pair,
+};
 use crate::config::syntax::read_secret;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +17,9 @@ pub(super) fn read_admin(section: &Section<'_>) -> RawAdmin {
     let mut config = AdminConfig::default();
     match section.get("metrics") {
         None => {}
-        Some(value) if value.is_boolean() => config.metrics = section.flag("metrics").then_some(DEFAULT_API_ADDRESS),
+        Some(value) if value.is_boolean() => {
+            config.metrics = section.flag("metrics").then_some(DEFAULT_API_ADDRESS)
+        }
         Some(value) => {
             let address = value.parse("an address and port", &DEFAULT_API_ADDRESS.to_string());
             config.metrics = address.map(|address| address.value).or(config.metrics);
@@ -23,7 +27,10 @@ pub(super) fn read_admin(section: &Section<'_>) -> RawAdmin {
     }
     if let Some(Spanned { value: path, span }) = section.get("socket").and_then(Value::string) {
         if !(1..=MAX_SOCKET_PATH_LEN).contains(&path.len()) {
-            let message = format!("the socket path must have 1 to {MAX_SOCKET_PATH_LEN} bytes, but has {}", path.len());
+            let message = format!(
+                "the socket path must have 1 to {MAX_SOCKET_PATH_LEN} bytes, but has {}",
+                path.len()
+            );
             section.cx.error(&span, message);
         }
         config.socket = span.file.resolve(&path);
@@ -31,35 +38,62 @@ pub(super) fn read_admin(section: &Section<'_>) -> RawAdmin {
     let token_file = section.get("token_file").and_then(Value::path);
     let tls_files = section.read_table("tls", |tls| {
         let [certificate, key] = ["certificate", "key"].map(|key| tls.required(key)?.path());
-        Some(Spanned { value: (certificate?.value, key?.value), span: tls.span.clone() })
+        Some(Spanned {
+            value: (certificate?.value, key?.value),
+            span: tls.span.clone(),
+        })
     });
-    if let (Some(token_file), Some(address), None) = (&token_file, config.metrics, section.get("tls"))
+    if let (Some(token_file), Some(address), None) =
+        (&token_file, config.metrics, section.get("tls"))
         && !address.ip().to_canonical().is_loopback()
     {
-        let message = format!("`admin.token_file` needs `admin.tls`, because {address} is not a loopback address");
+        let message = format!(
+            "`admin.token_file` needs `admin.tls`, because {address} is not a loopback address"
+        );
         let help = "set tls = { certificate = \"FILE\", key = \"FILE\" }, or remove `token_file` for read-only access";
-        section.cx.report(Diagnostic::error(&token_file.span, message).help(help));
+        section
+            .cx
+            .report(Diagnostic::error(&token_file.span, message).help(help));
     }
-    RawAdmin { config, token_file, tls_files }
+    RawAdmin {
+        config,
+        token_file,
+        tls_files,
+    }
 }
 
 /// Reads the token, the certificate and the key.
 pub fn load_credentials(admin: RawAdmin, cx: &ParseContext) -> AdminConfig {
-    let certificate = admin.tls_files.and_then(|Spanned { value: (chain, key), span }| {
-        match read_key_pair(&chain, &key, cx.files.as_ref()) {
-            Ok((certified, _)) => Some(ServerCertificate(Arc::new(certified))),
-            Err(error) => cx.fail(&span, error.to_string()),
-        }
-    });
-    AdminConfig { token: admin.token_file.and_then(|path| read_token(&path, cx)), certificate, ..admin.config }
+    let certificate = admin.tls_files.and_then(
+        |Spanned {
+             value: (chain, key),
+             span,
+         }| {
+            match read_key_pair(&chain, &key, cx.files.as_ref()) {
+                Ok((certified, _)) => Some(ServerCertificate(Arc::new(certified))),
+                Err(error) => cx.fail(&span, error.to_string()),
+            }
+        },
+    );
+    AdminConfig {
+        token: admin.token_file.and_then(|path| read_token(&path, cx)),
+        certificate,
+        ..admin.config
+    }
 }
 
 fn read_token(path: &Spanned<PathBuf>, cx: &ParseContext) -> Option<ApiToken> {
     let message = match read_secret(&path.value, cx).map(|text| ApiToken::new(&text)) {
         Ok(Some(token)) => return Some(token),
-        Ok(None) => format!("the token must be one line of at least {} visible ASCII characters", ApiToken::MIN_LEN),
+        Ok(None) => format!(
+            "the token must be one line of at least {} visible ASCII characters",
+            ApiToken::MIN_LEN
+        ),
         Err(error) => format!("cannot read the token: {error}"),
     };
-    let help = format!("create one with `(umask 077; openssl rand -hex 32 > {})`", path.value.display());
+    let help = format!(
+        "create one with `(umask 077; openssl rand -hex 32 > {})`",
+        path.value.display()
+    );
     cx.reject(Diagnostic::error(&path.span, message).help(help))
 }

@@ -8,7 +8,8 @@ use super::track::{read_interface_delays, read_track_script};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::config::raw::{RawBfd, RawConfig};
 use crate::config::schema::{
-    ANY_HOPS, BFD_IDLE_TX, BFD_TTL, BfdConfig, FileInit, LEASE_PROFILES, LeaseProfile, MAX_LEASE_TTL, StaticConfig,
+    ANY_HOPS, BFD_IDLE_TX, BFD_TTL, BfdConfig, FileInit, LEASE_PROFILES, LeaseProfile,
+    MAX_LEASE_TTL, StaticConfig,
 };
 use crate::config::source::SourceFile;
 use crate::config::syntax::{self, BfdNeighbour, MAX_DELAY};
@@ -25,21 +26,33 @@ pub fn parse_cluster(file: &Arc<SourceFile>, cx: &ParseContext) -> RawConfig {
         // These sections are read first because the others refer to them.
         let globals = RawConfig {
             lease: root.read_section("lease", read_lease).unwrap_or_default(),
-            scripts: root
-                .read_sections("track_script", |name, section| Some((name.value, read_track_script(section)?))),
+            scripts: root.read_sections("track_script", |name, section| {
+                Some((name.value, read_track_script(section)?))
+            }),
             bfd: root.read_sections("bfd", read_bfd),
             ..RawConfig::default()
         };
         RawConfig {
-            instances: root.read_sections("vip", |name, section| Some(read_instance(name, section, &globals))),
-            sync_groups: root.read_sections("sync", |name, section| Some(read_sync_group(name, section, &globals))),
-            services: root.read_sections("service", |name, section| Some(read_service(name, section, &globals.bfd))),
+            instances: root.read_sections("vip", |name, section| {
+                Some(read_instance(name, section, &globals))
+            }),
+            sync_groups: root.read_sections("sync", |name, section| {
+                Some(read_sync_group(name, section, &globals))
+            }),
+            services: root.read_sections("service", |name, section| {
+                Some(read_service(name, section, &globals.bfd))
+            }),
             health: root.read_section("health", read_health).unwrap_or_default(),
-            notify: root.read_section("notify", read_global_notify).unwrap_or_default(),
+            notify: root
+                .read_section("notify", read_global_notify)
+                .unwrap_or_default(),
             ipvs: root.read_section("ipvs", read_ipvs).unwrap_or_default(),
-            interface_delays: root
-                .read_sections("interface", |name, section| Some((name.value, read_interface_delays(section)?))),
-            node_statics: root.read_sections("static", |node, section| Some((node.value, read_static(section)))),
+            interface_delays: root.read_sections("interface", |name, section| {
+                Some((name.value, read_interface_delays(section)?))
+            }),
+            node_statics: root.read_sections("static", |node, section| {
+                Some((node.value, read_static(section)))
+            }),
             ..globals
         }
     })
@@ -48,36 +61,58 @@ pub fn parse_cluster(file: &Arc<SourceFile>, cx: &ParseContext) -> RawConfig {
 
 fn read_lease(section: &Section<'_>) -> LeaseProfile {
     let cx = section.cx;
-    let profile = section.get("profile").and_then(|value| value.choice(&LEASE_PROFILES));
+    let profile = section
+        .get("profile")
+        .and_then(|value| value.choice(&LEASE_PROFILES));
     let lease = match (profile, section.get("ttl").and_then(Value::duration)) {
         (None, None) => LeaseProfile::default(),
         (None, Some(ttl)) => custom_lease(&ttl, cx),
         (Some(profile), None) => profile.value,
         (Some(profile), Some(ttl)) => {
-            let error = Diagnostic::error(&ttl.span, "`lease.profile` and `lease.ttl` are mutually exclusive");
+            let error = Diagnostic::error(
+                &ttl.span,
+                "`lease.profile` and `lease.ttl` are mutually exclusive",
+            );
             cx.report(error.related(&profile.span, "the profile already sets the lease duration"));
             profile.value
         }
     };
-    LeaseProfile { damping: section.duration_up_to("damping", MAX_DELAY).unwrap_or(lease.damping), ..lease }
+    LeaseProfile {
+        damping: section
+            .duration_up_to("damping", MAX_DELAY)
+            .unwrap_or(lease.damping),
+        ..lease
+    }
 }
 
 fn custom_lease(ttl: &Spanned<Duration>, cx: &ParseContext) -> LeaseProfile {
     if ttl.value > MAX_LEASE_TTL {
-        let help = format!("VIPs are unreachable for this long after a crash; the maximum is {MAX_LEASE_TTL:?}");
-        cx.report(Diagnostic::error(&ttl.span, format!("a lease of {:?} is too long", ttl.value)).help(help));
+        let help = format!(
+            "VIPs are unreachable for this long after a crash; the maximum is {MAX_LEASE_TTL:?}"
+        );
+        cx.report(
+            Diagnostic::error(&ttl.span, format!("a lease of {:?} is too long", ttl.value))
+                .help(help),
+        );
     }
     LeaseProfile::with_ttl(ttl.value).unwrap_or_else(|min| {
         let help = format!("the gate needs a safety margin: use {min:?} or more");
-        cx.report(Diagnostic::error(&ttl.span, format!("a lease of {:?} is too short", ttl.value)).help(help));
+        cx.report(
+            Diagnostic::error(
+                &ttl.span,
+                format!("a lease of {:?} is too short", ttl.value),
+            )
+            .help(help),
+        );
         LeaseProfile::default()
     })
 }
 
 fn read_bfd(name: Spanned<String>, section: &Section<'_>) -> Option<RawBfd> {
     let interval = |key| syntax::check_bfd_interval(section.get(key)?.duration()?, key, section.cx);
-    let neighbour =
-        section.required("neighbour").and_then(|value| value.parse::<BfdNeighbour>("an address", "10.0.0.254"));
+    let neighbour = section
+        .required("neighbour")
+        .and_then(|value| value.parse::<BfdNeighbour>("an address", "10.0.0.254"));
     let (source, node_sources) = read_source(section);
     let multihop = section.flag("multihop");
     let config = BfdConfig {
@@ -88,12 +123,20 @@ fn read_bfd(name: Spanned<String>, section: &Section<'_>) -> Option<RawBfd> {
         multiplier: section.integer("multiplier", 1..=255).unwrap_or(3),
         passive: section.flag("passive"),
         ttl: section.integer("ttl", 1..=255).unwrap_or(BFD_TTL),
-        max_hops: section.integer("max_hops", 0..=255).unwrap_or(if multihop { ANY_HOPS } else { 0 }),
+        max_hops: section.integer("max_hops", 0..=255).unwrap_or(if multihop {
+            ANY_HOPS
+        } else {
+            0
+        }),
         multihop,
         neighbour: neighbour.as_ref()?.value.address,
         interface: neighbour?.value.interface,
     };
-    Some(RawBfd { name, config, node_sources })
+    Some(RawBfd {
+        name,
+        config,
+        node_sources,
+    })
 }
 
 fn read_static(section: &Section<'_>) -> StaticConfig {
@@ -104,17 +147,34 @@ fn read_static(section: &Section<'_>) -> StaticConfig {
         })
     };
     let mut statics = StaticConfig::default();
-    for (interface, vip) in lines("addresses").filter_map(|words| syntax::parse_static_address(&words, None, cx)) {
+    for (interface, vip) in
+        lines("addresses").filter_map(|words| syntax::parse_static_address(&words, None, cx))
+    {
         statics.addresses.entry(interface).or_default().push(vip);
     }
-    statics.routing.routes.extend(lines("routes").filter_map(|words| syntax::parse_route(&words, cx)));
-    statics.routing.rules.extend(lines("rules").filter_map(|words| syntax::parse_rule(&words, None, cx)));
-    statics.files.extend(section.list("files").filter_map(|file| file.read_table(read_file_init)));
+    statics
+        .routing
+        .routes
+        .extend(lines("routes").filter_map(|words| syntax::parse_route(&words, cx)));
+    statics
+        .routing
+        .rules
+        .extend(lines("rules").filter_map(|words| syntax::parse_rule(&words, None, cx)));
+    statics.files.extend(
+        section
+            .list("files")
+            .filter_map(|file| file.read_table(read_file_init)),
+    );
     statics
 }
 
 fn read_file_init(section: &Section<'_>) -> Option<(PathBuf, FileInit)> {
-    let initial_value = section.integer("initial_value", i32::MIN..=i32::MAX).unwrap_or(0);
-    let init = FileInit { initial_value, overwrite: section.flag("overwrite") };
+    let initial_value = section
+        .integer("initial_value", i32::MIN..=i32::MAX)
+        .unwrap_or(0);
+    let init = FileInit {
+        initial_value,
+        overwrite: section.flag("overwrite"),
+    };
     Some((section.required("path")?.path()?.value, init))
 }

@@ -19,8 +19,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-const MODES: [(&str, VipMode); 3] =
-    [("vrrp", VipMode::Vrrp), ("routed", VipMode::Routed), ("anycast", VipMode::Anycast)];
+const MODES: [(&str, VipMode); 3] = [
+    ("vrrp", VipMode::Vrrp),
+    ("routed", VipMode::Routed),
+    ("anycast", VipMode::Anycast),
+];
 /// Whether an anycast group is served without a quorum.
 const ANYCAST_QUORUM_LOSS: [(&str, bool); 2] = [("release", false), ("serve", true)];
 /// The keys that only `mode = "vrrp"` accepts.
@@ -57,24 +60,49 @@ const ANYCAST_WITHDRAWAL_DELAY: Duration = Duration::from_secs(1);
 const MAX_WITHDRAWAL_DELAY: Duration = Duration::from_secs(2);
 
 /// `globals` provides the lease duration, scripts and BFD sessions.
-pub fn read_instance(name: Spanned<String>, section: &Section<'_>, globals: &RawConfig) -> RawInstance {
+pub fn read_instance(
+    name: Spanned<String>,
+    section: &Section<'_>,
+    globals: &RawConfig,
+) -> RawInstance {
     let cx = section.cx;
     let mode = section.choice("mode", &MODES).unwrap_or_default();
     reject_other_modes_keys(section, mode);
-    let version = if section.integer("version", 2..=3) == Some(2) { Version::V2 } else { Version::V3 };
-    let interval = section.get("advertisement_interval").and_then(Value::duration);
-    let interval = interval.unwrap_or_else(|| Spanned { value: DEFAULT_ADVERT_INTERVAL, span: name.span.clone() });
+    let version = if section.integer("version", 2..=3) == Some(2) {
+        Version::V2
+    } else {
+        Version::V3
+    };
+    let interval = section
+        .get("advertisement_interval")
+        .and_then(Value::duration);
+    let interval = interval.unwrap_or_else(|| Spanned {
+        value: DEFAULT_ADVERT_INTERVAL,
+        span: name.span.clone(),
+    });
     let (interface, vrid) = if mode == VipMode::Vrrp {
         let interface = section.required("interface").and_then(Value::string);
-        (interface, section.required("vrid").and_then(|value| value.integer(1..=255)))
+        (
+            interface,
+            section
+                .required("vrid")
+                .and_then(|value| value.integer(1..=255)),
+        )
     } else {
         let loopback = || Some(name.clone().map(|_| LOOPBACK.to_owned()));
-        (section.get("interface").map_or_else(loopback, Value::string), Some(name.clone().map(|_| 0)))
+        (
+            section
+                .get("interface")
+                .map_or_else(loopback, Value::string),
+            Some(name.clone().map(|_| 0)),
+        )
     };
     let mut address_options = BTreeMap::new();
     let addresses = read_addresses(section.required("addresses"), &mut address_options, cx);
     let excluded = read_addresses(section.get("excluded_addresses"), &mut address_options, cx);
-    let family = addresses.first().map(|first| Family::of(first.value.addr()));
+    let family = addresses
+        .first()
+        .map(|first| Family::of(first.value.addr()));
     let (auth, hmac) = section
         .read_table("authentication", |table| match table.get("hmac_files") {
             Some(files) => Some((Auth::None, read_hmac(table, files, interval.value))),
@@ -85,8 +113,10 @@ pub fn read_instance(name: Spanned<String>, section: &Section<'_>, globals: &Raw
         Some(value) => value.per_node(|priority| Some(priority.integer(1..=255)?.value)),
         None => (Some(DEFAULT_PRIORITY), BTreeMap::new()),
     };
-    let rack_weight =
-        section.get("rack_weight").map(|racks| racks.read_map(|weight| weight.integer(-254..=254))).unwrap_or_default();
+    let rack_weight = section
+        .get("rack_weight")
+        .map(|racks| racks.read_map(|weight| weight.integer(-254..=254)))
+        .unwrap_or_default();
     let (source, node_sources) = read_source(section);
     let vmac_xmit_base = section.get("vmac_xmit_base").and_then(Value::boolean);
     RawInstance {
@@ -111,29 +141,49 @@ pub fn read_instance(name: Spanned<String>, section: &Section<'_>, globals: &Raw
         auth,
         hmac,
         checksum: read_checksum(section, version, family).unwrap_or_default(),
-        legacy_peers: read_legacy_peers(section, family).map_or(LegacyPeers::Any, LegacyPeers::Only),
+        legacy_peers: read_legacy_peers(section, family)
+            .map_or(LegacyPeers::Any, LegacyPeers::Only),
         localnode: section.flag("localnode"),
         source,
         track_src_ip: section.boolean("track_src_ip").unwrap_or(true),
         unicast: section.read_table("unicast", read_unicast),
-        multicast: section.get("multicast").and_then(|value| value.parse("an address", "224.0.0.77")),
+        multicast: section
+            .get("multicast")
+            .and_then(|value| value.parse("an address", "224.0.0.77")),
         timing: read_timing(section),
         garp_group: section.string("garp_group"),
         track: read_track_list(section, globals),
         notify: read_instance_notify(section),
         routing: Routing {
-            routes: section.list("routes").filter_map(|route| syntax::parse_route(&route.words()?, cx)).collect(),
-            rules: section.list("rules").filter_map(|rule| syntax::parse_rule(&rule.words()?, None, cx)).collect(),
+            routes: section
+                .list("routes")
+                .filter_map(|route| syntax::parse_route(&route.words()?, cx))
+                .collect(),
+            rules: section
+                .list("rules")
+                .filter_map(|rule| syntax::parse_rule(&rule.words()?, None, cx))
+                .collect(),
         },
         sync_group: None,
         serves_without_quorum: mode == VipMode::Anycast
             && section.choice("quorum_loss", &ANYCAST_QUORUM_LOSS) == Some(true),
-        overrides: NodeOverrides { priority: node_priorities, source: node_sources, rack_weight },
+        overrides: NodeOverrides {
+            priority: node_priorities,
+            source: node_sources,
+            rack_weight,
+        },
     }
 }
 
-pub fn read_sync_group(name: Spanned<String>, section: &Section<'_>, globals: &RawConfig) -> RawSyncGroup {
-    let members = section.required("vips").and_then(Value::list).unwrap_or_default();
+pub fn read_sync_group(
+    name: Spanned<String>,
+    section: &Section<'_>,
+    globals: &RawConfig,
+) -> RawSyncGroup {
+    let members = section
+        .required("vips")
+        .and_then(Value::list)
+        .unwrap_or_default();
     RawSyncGroup {
         name,
         instances: members.into_iter().filter_map(Value::string).collect(),
@@ -151,8 +201,13 @@ fn reject_other_modes_keys(section: &Section<'_>, mode: VipMode) {
     };
     for key in keys {
         if let Some(value) = section.get(key) {
-            let error = Diagnostic::error(&value.span, format!("`{key}` does not apply with mode = \"{mode}\""));
-            section.cx.report(error.help(format!("remove `{key}`, or change `mode`")));
+            let error = Diagnostic::error(
+                &value.span,
+                format!("`{key}` does not apply with mode = \"{mode}\""),
+            );
+            section
+                .cx
+                .report(error.help(format!("remove `{key}`, or change `mode`")));
         }
     }
 }
@@ -163,12 +218,19 @@ fn read_withdrawal_delay(section: &Section<'_>, mode: VipMode) -> Duration {
         VipMode::Routed => ROUTED_WITHDRAWAL_DELAY,
         VipMode::Anycast => ANYCAST_WITHDRAWAL_DELAY,
     };
-    section.duration_up_to("withdrawal_delay", MAX_WITHDRAWAL_DELAY).unwrap_or(default)
+    section
+        .duration_up_to("withdrawal_delay", MAX_WITHDRAWAL_DELAY)
+        .unwrap_or(default)
 }
 
 /// Reads `source`: one address for all nodes, or a table by node name.
-pub fn read_source(section: &Section<'_>) -> (Option<Spanned<IpAddr>>, BTreeMap<String, Spanned<IpAddr>>) {
-    section.get("source").map(|value| value.per_node(|ip| ip.parse("an address", "10.0.0.11"))).unwrap_or_default()
+pub fn read_source(
+    section: &Section<'_>,
+) -> (Option<Spanned<IpAddr>>, BTreeMap<String, Spanned<IpAddr>>) {
+    section
+        .get("source")
+        .map(|value| value.per_node(|ip| ip.parse("an address", "10.0.0.11")))
+        .unwrap_or_default()
 }
 
 fn read_addresses(
@@ -176,31 +238,54 @@ fn read_addresses(
     address_options: &mut BTreeMap<IpAddr, AddressOptions>,
     cx: &ParseContext,
 ) -> Vec<Spanned<IpNet>> {
-    let on_unknown = |word: &Spanned<String>| {
-        let error = Diagnostic::error(&word.span, format!("unsupported address option `{}`", word.value));
-        cx.report(error.help("for example \"203.0.113.10/24\" or \"203.0.113.10/24 dev eth1 label eth1:1\""));
-        false
-    };
+    let on_unknown =
+        |word: &Spanned<String>| {
+            let error = Diagnostic::error(
+                &word.span,
+                format!("unsupported address option `{}`", word.value),
+            );
+            cx.report(error.help(
+                "for example \"203.0.113.10/24\" or \"203.0.113.10/24 dev eth1 label eth1:1\"",
+            ));
+            false
+        };
     let read_address = |item: Value<'_>| {
         let (address, options) = syntax::parse_address(&item.words()?, on_unknown, cx)?;
         address_options.insert(address.value.addr(), options);
         Some(address)
     };
-    list.and_then(Value::list).into_iter().flatten().filter_map(read_address).collect()
+    list.and_then(Value::list)
+        .into_iter()
+        .flatten()
+        .filter_map(read_address)
+        .collect()
 }
 
 /// Reads an interface name or a boolean. `true` becomes an empty string, which selects the default name.
 fn read_virtual_mac(value: Value<'_>) -> Option<Spanned<String>> {
     if value.is_boolean() {
-        return value.boolean().filter(|flag| flag.value).map(|flag| flag.map(|_| String::new()));
+        return value
+            .boolean()
+            .filter(|flag| flag.value)
+            .map(|flag| flag.map(|_| String::new()));
     }
     value.string()
 }
 
-fn read_checksum(section: &Section<'_>, version: Version, family: Option<Family>) -> Option<ChecksumMode> {
-    let mode = section.get("checksum")?.choice(&[("pseudo", ChecksumMode::Pseudo), ("plain", ChecksumMode::Plain)])?;
+fn read_checksum(
+    section: &Section<'_>,
+    version: Version,
+    family: Option<Family>,
+) -> Option<ChecksumMode> {
+    let mode = section.get("checksum")?.choice(&[
+        ("pseudo", ChecksumMode::Pseudo),
+        ("plain", ChecksumMode::Plain),
+    ])?;
     if version == Version::V2 || family == Some(Family::V6) {
-        let error = Diagnostic::error(&mode.span, "`checksum` only applies to VRRP version 3 over IPv4");
+        let error = Diagnostic::error(
+            &mode.span,
+            "`checksum` only applies to VRRP version 3 over IPv4",
+        );
         section.cx.report(error.help("remove `checksum`"));
     }
     Some(mode.value)
@@ -216,50 +301,92 @@ fn read_legacy_peers(section: &Section<'_>, family: Option<Family>) -> Option<Ve
             Some(Family::V6) if !syntax::is_ipv6_link_local(peer) => "link-local IPv6 address",
             Some(_) | None => return Some(peer),
         };
-        let error = Diagnostic::error(&span, format!("advertisements for this group cannot come from `{peer}`"));
-        section.cx.reject(error.help(format!("use the {expected} that the peer sends from")))
+        let error = Diagnostic::error(
+            &span,
+            format!("advertisements for this group cannot come from `{peer}`"),
+        );
+        section
+            .cx
+            .reject(error.help(format!("use the {expected} that the peer sends from")))
     };
-    Some(section.get("legacy_peers")?.list()?.into_iter().filter_map(read_peer).collect())
+    Some(
+        section
+            .get("legacy_peers")?
+            .list()?
+            .into_iter()
+            .filter_map(read_peer)
+            .collect(),
+    )
 }
 
 fn read_unicast(section: &Section<'_>) -> Option<Spanned<Unicast>> {
-    let (check_source, ttl) = (section.boolean("check_source"), section.integer("ttl", 0..=255));
-    let mut unicast = Unicast::new(section.required("peers")?.list()?.into_iter().filter_map(read_unicast_peer));
+    let (check_source, ttl) = (
+        section.boolean("check_source"),
+        section.integer("ttl", 0..=255),
+    );
+    let mut unicast = Unicast::new(
+        section
+            .required("peers")?
+            .list()?
+            .into_iter()
+            .filter_map(read_unicast_peer),
+    );
     unicast.check_source = check_source.unwrap_or(unicast.check_source);
     unicast.ttl = ttl.unwrap_or(unicast.ttl);
-    Some(Spanned { value: unicast, span: section.span.clone() })
+    Some(Spanned {
+        value: unicast,
+        span: section.span.clone(),
+    })
 }
 
 /// Reads `"10.0.0.12"` or `{ address = "10.0.0.12", min_ttl = 250 }`.
 fn read_unicast_peer(value: Value<'_>) -> Option<Peer> {
-    let read_address = |value: Value<'_>| Some(value.parse::<IpAddr>("an address", "10.0.0.12")?.value);
+    let read_address =
+        |value: Value<'_>| Some(value.parse::<IpAddr>("an address", "10.0.0.12")?.value);
     if !value.is_table() {
         return read_address(value).map(Peer::from);
     }
     value.read_table(|peer| {
         let min_ttl = peer.integer("min_ttl", 0..=255).unwrap_or(0);
         let max_ttl = peer.integer("max_ttl", 0..=255).unwrap_or(255);
-        Some(Peer { address: read_address(peer.required("address")?)?, min_ttl, max_ttl })
+        Some(Peer {
+            address: read_address(peer.required("address")?)?,
+            min_ttl,
+            max_ttl,
+        })
     })
 }
 
 /// Reads `{ pass_file = "..." }` or `{ ah_file = "..." }`. Passwords cannot be written inline.
 fn read_password(section: &Section<'_>, version: Version) -> Option<Auth> {
     if version == Version::V3 {
-        let error = Diagnostic::error(&section.span, "VRRP version 3 has no authentication (RFC 9568 section 9)");
-        section.cx.report(error.help("remove `authentication`, set version = 2, or use `hmac_files`"));
+        let error = Diagnostic::error(
+            &section.span,
+            "VRRP version 3 has no authentication (RFC 9568 section 9)",
+        );
+        section
+            .cx
+            .report(error.help("remove `authentication`, set version = 2, or use `hmac_files`"));
     }
     let (pass_file, ah_file) = (section.get("pass_file"), section.get("ah_file"));
     if pass_file.is_some() == ah_file.is_some() {
         section.error("`authentication` needs either `pass_file`, `ah_file` or `hmac_files`");
     }
-    let method = if ah_file.is_some() { Auth::Ah } else { Auth::Pass };
+    let method = if ah_file.is_some() {
+        Auth::Ah
+    } else {
+        Auth::Pass
+    };
     let path = pass_file.or(ah_file)?.path()?;
     let message = match syntax::read_secret(&path.value, section.cx) {
         Err(error) => format!("cannot read the password: {error}"),
         Ok(password) if password.is_empty() => "the password is empty".to_owned(),
         Ok(password) if password.len() > Password::MAX_LEN => {
-            format!("the password has {} bytes and VRRP sends only {}", password.len(), Password::MAX_LEN)
+            format!(
+                "the password has {} bytes and VRRP sends only {}",
+                password.len(),
+                Password::MAX_LEN
+            )
         }
         Ok(password) => return Some(method(Password::truncated(&password))),
     };
@@ -267,14 +394,25 @@ fn read_password(section: &Section<'_>, version: Version) -> Option<Auth> {
 }
 
 /// Reads `{ hmac_files = { 1 = "web.key" }, active_key = 1, mode = "enforce", window = "5s" }`.
-fn read_hmac(section: &Section<'_>, files: Value<'_>, advert_interval: Duration) -> Option<hmac::Settings> {
+fn read_hmac(
+    section: &Section<'_>,
+    files: Value<'_>,
+    advert_interval: Duration,
+) -> Option<hmac::Settings> {
     let cx = section.cx;
-    let active_key = section.required("active_key").and_then(|value| value.integer(1..=255));
-    let mode = section.choice("mode", &HMAC_MODES).unwrap_or(hmac::Mode::Enforce);
+    let active_key = section
+        .required("active_key")
+        .and_then(|value| value.integer(1..=255));
+    let mode = section
+        .choice("mode", &HMAC_MODES)
+        .unwrap_or(hmac::Mode::Enforce);
     let window = match section.get("window").and_then(Value::duration) {
         None => Some(syntax::default_hmac_window(advert_interval)),
         Some(window) if window.value.is_zero() => None,
-        Some(Spanned { value: window, span }) => {
+        Some(Spanned {
+            value: window,
+            span,
+        }) => {
             if window.subsec_nanos() > 0 || !HMAC_WINDOW_SECS.contains(&window.as_secs()) {
                 cx.error(&span, "`window` must be 1s to 300s in whole seconds, or 0s to disable the clock check");
             }
@@ -292,33 +430,61 @@ fn read_hmac(section: &Section<'_>, files: Value<'_>, advert_interval: Duration)
 }
 
 fn read_timing(section: &Section<'_>) -> Timing {
-    if let Some(delay) = section.get("preempt_delay").filter(|_| section.flag("nopreempt")) {
-        let error = Diagnostic::error(&delay.span, "`preempt_delay` has no effect with `nopreempt`");
+    if let Some(delay) = section
+        .get("preempt_delay")
+        .filter(|_| section.flag("nopreempt"))
+    {
+        let error = Diagnostic::error(
+            &delay.span,
+            "`preempt_delay` has no effect with `nopreempt`",
+        );
         section.cx.report(error.help("remove one of them"));
     }
     let default = Timing::default();
     Timing {
-        down_timer_adverts: section.integer("down_timer_adverts", 1..=100).unwrap_or(default.down_timer_adverts),
-        startup_delay: section.duration_up_to("startup_delay", MAX_DELAY).unwrap_or(default.startup_delay),
-        delay_after_boot: section.duration_up_to("delay_after_boot", MAX_DELAY).unwrap_or(default.delay_after_boot),
-        preempt_delay: section.duration_up_to("preempt_delay", MAX_DELAY).unwrap_or(default.preempt_delay),
+        down_timer_adverts: section
+            .integer("down_timer_adverts", 1..=100)
+            .unwrap_or(default.down_timer_adverts),
+        startup_delay: section
+            .duration_up_to("startup_delay", MAX_DELAY)
+            .unwrap_or(default.startup_delay),
+        delay_after_boot: section
+            .duration_up_to("delay_after_boot", MAX_DELAY)
+            .unwrap_or(default.delay_after_boot),
+        preempt_delay: section
+            .duration_up_to("preempt_delay", MAX_DELAY)
+            .unwrap_or(default.preempt_delay),
         higher_prio_send_advert: section.flag("higher_prio_send_advert"),
         lower_prio_no_advert: section.flag("lower_prio_no_advert"),
-        garp: section.read_table("garp", |table| Some(read_garp(table))).unwrap_or(default.garp),
+        garp: section
+            .read_table("garp", |table| Some(read_garp(table)))
+            .unwrap_or(default.garp),
     }
 }
 
 fn read_garp(section: &Section<'_>) -> Garp {
     let default = Garp::default();
     let repeat = section.integer("repeat", 1..=255).unwrap_or(default.repeat);
-    let delay = section.duration_up_to("delay", MAX_DELAY).unwrap_or(default.delay);
+    let delay = section
+        .duration_up_to("delay", MAX_DELAY)
+        .unwrap_or(default.delay);
     Garp {
         repeat,
         delay,
-        refresh: section.duration_up_to("refresh", MAX_GARP_REFRESH).unwrap_or(default.refresh),
-        refresh_repeat: section.integer("refresh_repeat", 1..=255).unwrap_or(default.refresh_repeat),
-        lower_prio_repeat: section.integer("lower_prio_repeat", 0..=255).unwrap_or(repeat),
-        lower_prio_delay: section.duration_up_to("lower_prio_delay", MAX_DELAY).unwrap_or(delay),
-        interval: section.duration_up_to("interval", MAX_DELAY).unwrap_or(default.interval),
+        refresh: section
+            .duration_up_to("refresh", MAX_GARP_REFRESH)
+            .unwrap_or(default.refresh),
+        refresh_repeat: section
+            .integer("refresh_repeat", 1..=255)
+            .unwrap_or(default.refresh_repeat),
+        lower_prio_repeat: section
+            .integer("lower_prio_repeat", 0..=255)
+            .unwrap_or(repeat),
+        lower_prio_delay: section
+            .duration_up_to("lower_prio_delay", MAX_DELAY)
+            .unwrap_or(delay),
+        interval: section
+            .duration_up_to("interval", MAX_DELAY)
+            .unwrap_or(default.interval),
     }
 }

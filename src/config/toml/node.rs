@@ -20,23 +20,40 @@ const ROLES: [(&str, Role); 2] = [("director", Role::Director), ("witness", Role
 pub fn parse_node(file: &Arc<SourceFile>, cx: &ParseContext) -> Option<RawNode> {
     read_document(file, cx, |root| {
         let admin = root.read_section("admin", read_admin).unwrap_or_default();
-        let power_fencing = root.read_section("power_fencing", read_power_fencing).flatten();
+        let power_fencing = root
+            .read_section("power_fencing", read_power_fencing)
+            .flatten();
         root.required("node")?;
         root.read_section("node", |node| read_node(node, admin, power_fencing))
     })?
 }
 
-fn read_node(node: &Section<'_>, admin: RawAdmin, power_fencing: Option<RawPowerFencing>) -> RawNode {
+fn read_node(
+    node: &Section<'_>,
+    admin: RawAdmin,
+    power_fencing: Option<RawPowerFencing>,
+) -> RawNode {
     let (name, listen) = (read_name(node), read_listen(node));
     let rack = node.string("rack").unwrap_or_else(|| DEFAULT_RACK.into());
     let role = node.choice("role", &ROLES).unwrap_or(Role::Director);
-    let data_dir = node.path("data_dir").unwrap_or_else(|| DEFAULT_DATA_DIR.into());
+    let data_dir = node
+        .path("data_dir")
+        .unwrap_or_else(|| DEFAULT_DATA_DIR.into());
     let (guard, watchdog) = (node.flag("guard"), node.path("watchdog"));
     let interface = node.string("interface");
     let required = name.zip(read_mesh_address(node, &listen));
-    let config =
-        required.map(|(name, address)| NodeConfig { name, rack, role, address, interface, data_dir, guard, watchdog });
-    let [cluster, keepalived_config] = ["cluster", "keepalived_config"].map(|key| node.get(key)?.path());
+    let config = required.map(|(name, address)| NodeConfig {
+        name,
+        rack,
+        role,
+        address,
+        interface,
+        data_dir,
+        guard,
+        watchdog,
+    });
+    let [cluster, keepalived_config] =
+        ["cluster", "keepalived_config"].map(|key| node.get(key)?.path());
     let keepalived_id = node.string("keepalived_id");
     RawNode {
         span: node.span.clone(),
@@ -55,40 +72,86 @@ fn read_node(node: &Section<'_>, admin: RawAdmin, power_fencing: Option<RawPower
 fn read_name(section: &Section<'_>) -> Option<String> {
     let Spanned { value: name, span } = section.required("name")?.string()?;
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    if !(1..=MAX_NAME_LEN).contains(&name.len()) || !name.chars().all(allowed) || name.trim_matches('-') != name {
-        let help = format!("use a DNS label: up to {MAX_NAME_LEN} of a-z, 0-9 and `-`, with no `-` at either end");
-        section.cx.report(Diagnostic::error(&span, format!("invalid node name `{name}`")).help(help));
+    if !(1..=MAX_NAME_LEN).contains(&name.len())
+        || !name.chars().all(allowed)
+        || name.trim_matches('-') != name
+    {
+        let help = format!(
+            "use a DNS label: up to {MAX_NAME_LEN} of a-z, 0-9 and `-`, with no `-` at either end"
+        );
+        section
+            .cx
+            .report(Diagnostic::error(&span, format!("invalid node name `{name}`")).help(help));
     }
     Some(name)
 }
 
 fn read_listen(section: &Section<'_>) -> Vec<Spanned<SocketAddr>> {
-    let values = section.required("listen").map(Value::one_or_more).unwrap_or_default();
-    let parse = |value: Value<'_>| value.parse::<SocketAddr>("an address and port", "10.0.0.11:7112");
+    let values = section
+        .required("listen")
+        .map(Value::one_or_more)
+        .unwrap_or_default();
+    let parse =
+        |value: Value<'_>| value.parse::<SocketAddr>("an address and port", "10.0.0.11:7112");
     let listen = Vec::from_iter(values.into_iter().filter_map(parse));
-    for (index, Spanned { value: address, span }) in listen.iter().enumerate() {
+    for (
+        index,
+        Spanned {
+            value: address,
+            span,
+        },
+    ) in listen.iter().enumerate()
+    {
         check_reachable("listen", &DialAddress::Ip(*address), span, section.cx);
-        if listen[..index].iter().any(|earlier| earlier.value.ip() == address.ip()) {
-            let error = Diagnostic::error(span, format!("`node.listen` has `{}` twice", address.ip()));
-            section.cx.report(error.help("use one address on each network"));
+        if listen[..index]
+            .iter()
+            .any(|earlier| earlier.value.ip() == address.ip())
+        {
+            let error =
+                Diagnostic::error(span, format!("`node.listen` has `{}` twice", address.ip()));
+            section
+                .cx
+                .report(error.help("use one address on each network"));
         }
     }
     if let Some(excess) = listen.get(MAX_LINKS) {
-        section.cx.error(&excess.span, format!("`node.listen` has more than {MAX_LINKS} addresses"));
+        section.cx.error(
+            &excess.span,
+            format!("`node.listen` has more than {MAX_LINKS} addresses"),
+        );
     }
     listen
 }
 
 /// Pairs each address of `listen` with its entry in `advertise`.
 fn read_mesh_address(section: &Section<'_>, listen: &[Spanned<SocketAddr>]) -> Option<MeshAddress> {
-    let mut links = Vec::from_iter(listen.iter().map(|listen| LinkAddress::direct(listen.value)));
-    let values = section.get("advertise").map(Value::one_or_more).unwrap_or_default();
-    let parse =
-        |value: Value<'_>| value.parse::<DialAddress>("an address or host name with a port", "lb1.example.com:7112");
+    let mut links = Vec::from_iter(
+        listen
+            .iter()
+            .map(|listen| LinkAddress::direct(listen.value)),
+    );
+    let values = section
+        .get("advertise")
+        .map(Value::one_or_more)
+        .unwrap_or_default();
+    let parse = |value: Value<'_>| {
+        value.parse::<DialAddress>(
+            "an address or host name with a port",
+            "lb1.example.com:7112",
+        )
+    };
     let advertise = Option::<Vec<_>>::from_iter(values.into_iter().map(parse))?;
-    if let Some(last) = advertise.last().filter(|_| !links.is_empty() && advertise.len() != links.len()) {
-        let error = Diagnostic::error(&last.span, "`node.advertise` and `node.listen` differ in length");
-        section.cx.report(error.help("give one entry for each address of `listen`, in the same order"));
+    if let Some(last) = advertise
+        .last()
+        .filter(|_| !links.is_empty() && advertise.len() != links.len())
+    {
+        let error = Diagnostic::error(
+            &last.span,
+            "`node.advertise` and `node.listen` differ in length",
+        );
+        section
+            .cx
+            .report(error.help("give one entry for each address of `listen`, in the same order"));
     }
     for (link, Spanned { value, span }) in links.iter_mut().zip(advertise) {
         check_reachable("advertise", &value, &span, section.cx);

@@ -3,8 +3,8 @@
 use super::reader::{Section, Value};
 use crate::config::diagnostic::{Diagnostic, Spanned};
 use crate::config::schema::{
-    FifoConfig, InstanceNotify, LIFECYCLE_SCRIPT_TIMEOUT, LifecycleScript, MailConfig, MailLogin, NotifyConfig,
-    ScriptCommand,
+    FifoConfig, InstanceNotify, LIFECYCLE_SCRIPT_TIMEOUT, LifecycleScript, MailConfig, MailLogin,
+    NotifyConfig, ScriptCommand,
 };
 use crate::config::syntax::{self, FIFO_TOPICS, NOTIFY_TRIGGERS};
 use std::time::Duration;
@@ -13,10 +13,14 @@ const MIN_SCRIPT_DURATION: Duration = Duration::from_millis(10);
 
 pub fn read_global_notify(section: &Section<'_>) -> NotifyConfig {
     NotifyConfig {
-        fifos: section.list("fifo").filter_map(|fifo| fifo.read_table(read_fifo)).collect(),
+        fifos: section
+            .list("fifo")
+            .filter_map(|fifo| fifo.read_table(read_fifo))
+            .collect(),
         fifo_on_reload: section.flag("fifo_on_reload"),
         mail: section.read_table("mail", |table| Some(read_mail(table))),
-        timeout: read_script_duration(section, "timeout").unwrap_or(NotifyConfig::default().timeout),
+        timeout: read_script_duration(section, "timeout")
+            .unwrap_or(NotifyConfig::default().timeout),
         startup: section.read_table("startup", read_lifecycle_script),
         shutdown: section.read_table("shutdown", read_lifecycle_script),
     }
@@ -25,8 +29,15 @@ pub fn read_global_notify(section: &Section<'_>) -> NotifyConfig {
 pub fn read_instance_notify(parent: &Section<'_>) -> InstanceNotify {
     let notify = parent.read_table("notify", |section| {
         let read_script = |(key, trigger)| Some((trigger, section.read_table(key, read_command)?));
-        let scripts = NOTIFY_TRIGGERS.into_iter().filter_map(read_script).collect();
-        Some(InstanceNotify { scripts, priority_changes: section.flag("priority_changes"), mail: section.flag("mail") })
+        let scripts = NOTIFY_TRIGGERS
+            .into_iter()
+            .filter_map(read_script)
+            .collect();
+        Some(InstanceNotify {
+            scripts,
+            priority_changes: section.flag("priority_changes"),
+            mail: section.flag("mail"),
+        })
     });
     notify.unwrap_or_default()
 }
@@ -36,29 +47,48 @@ pub fn read_command(section: &Section<'_>) -> Option<ScriptCommand> {
     let user = section.string("user");
     let command = section.required("command")?;
     let span = command.span.clone();
-    let argv: Vec<String> = command.list()?.into_iter().filter_map(Value::string).map(|word| word.value).collect();
+    let argv: Vec<String> = command
+        .list()?
+        .into_iter()
+        .filter_map(Value::string)
+        .map(|word| word.value)
+        .collect();
     // A relative path would depend on the daemon's working directory.
-    if !argv.first().is_some_and(|program| program.starts_with('/') || !program.is_empty() && !program.contains('/')) {
-        let error = Diagnostic::error(&span, "a command must start with an absolute path or a program in `PATH`");
-        return section
-            .cx
-            .reject(error.help("no shell is used; for example [\"/usr/bin/pgrep\", \"-x\", \"haproxy\"]"));
+    if !argv.first().is_some_and(|program| {
+        program.starts_with('/') || !program.is_empty() && !program.contains('/')
+    }) {
+        let error = Diagnostic::error(
+            &span,
+            "a command must start with an absolute path or a program in `PATH`",
+        );
+        return section.cx.reject(
+            error.help("no shell is used; for example [\"/usr/bin/pgrep\", \"-x\", \"haproxy\"]"),
+        );
     }
-    Some(ScriptCommand { user, ..ScriptCommand::new(argv) })
+    Some(ScriptCommand {
+        user,
+        ..ScriptCommand::new(argv)
+    })
 }
 
 /// Reads the timeout or interval of a script.
 pub fn read_script_duration(section: &Section<'_>, key: &'static str) -> Option<Duration> {
     let duration = section.get(key)?.duration()?;
     if duration.value < MIN_SCRIPT_DURATION {
-        section.cx.error(&duration.span, format!("`{key}` must be at least {MIN_SCRIPT_DURATION:?}"));
+        section.cx.error(
+            &duration.span,
+            format!("`{key}` must be at least {MIN_SCRIPT_DURATION:?}"),
+        );
     }
     Some(duration.value)
 }
 
 fn read_lifecycle_script(section: &Section<'_>) -> Option<LifecycleScript> {
     let timeout = read_script_duration(section, "timeout").unwrap_or(LIFECYCLE_SCRIPT_TIMEOUT);
-    Some(LifecycleScript { command: read_command(section)?, timeout })
+    Some(LifecycleScript {
+        command: read_command(section)?,
+        timeout,
+    })
 }
 
 fn read_fifo(section: &Section<'_>) -> Option<FifoConfig> {
@@ -75,34 +105,51 @@ fn read_mail(section: &Section<'_>) -> MailConfig {
     let read_word = |value: Value<'_>| {
         let Spanned { value, span } = value.string()?;
         if !syntax::is_smtp_word(&value) {
-            cx.error(&span, format!("invalid mail address or host name `{value}`"));
+            cx.error(
+                &span,
+                format!("invalid mail address or host name `{value}`"),
+            );
         }
         Some(value)
     };
-    let recipients = section.required("to").and_then(Value::list).unwrap_or_default();
+    let recipients = section
+        .required("to")
+        .and_then(Value::list)
+        .unwrap_or_default();
     let default = MailConfig::new(recipients.into_iter().filter_map(read_word).collect());
     if default.to.is_empty() {
         let error = Diagnostic::error(&section.span, "`notify.mail` needs a recipient");
         cx.report(error.help("for example to = [\"root@localhost\"]"));
     }
     let name = section.get("name").and_then(Value::string);
-    if let Some(name) = name.as_ref().filter(|name| name.value.contains(char::is_control)) {
-        cx.error(&name.span, "`notify.mail.name` cannot contain control characters");
+    if let Some(name) = name
+        .as_ref()
+        .filter(|name| name.value.contains(char::is_control))
+    {
+        cx.error(
+            &name.span,
+            "`notify.mail.name` cannot contain control characters",
+        );
     }
     let server = section.get("server").and_then(read_word);
     let starttls = section.boolean("starttls").unwrap_or(default.starttls);
-    let login = match ["username", "password_file"].map(|key| section.get(key).and_then(Value::string)) {
-        [None, None] => None,
-        [Some(username), Some(path)] if starttls => {
-            Some(MailLogin { username: username.value, password_file: path.span.file.resolve(&path.value) })
-        }
-        [Some(key), _] | [_, Some(key)] => {
-            cx.fail(&key.span, "SMTP authentication needs `username`, `password_file` and `starttls = true`")
-        }
-    };
+    let login =
+        match ["username", "password_file"].map(|key| section.get(key).and_then(Value::string)) {
+            [None, None] => None,
+            [Some(username), Some(path)] if starttls => Some(MailLogin {
+                username: username.value,
+                password_file: path.span.file.resolve(&path.value),
+            }),
+            [Some(key), _] | [_, Some(key)] => cx.fail(
+                &key.span,
+                "SMTP authentication needs `username`, `password_file` and `starttls = true`",
+            ),
+        };
     MailConfig {
         name: name.map(|name| name.value),
-        server: server.map_or(default.server, |server| syntax::smtp_server_address(&server, None)),
+        server: server.map_or(default.server, |server| {
+            syntax::smtp_server_address(&server, None)
+        }),
         helo: section.get("helo").and_then(read_word),
         from: section.get("from").and_then(read_word),
         timeout: section.duration("timeout").unwrap_or(default.timeout),

@@ -19,49 +19,107 @@ const SECRET_OPTIONS: [&str; 4] = ["password", "passwd", "snmp_priv_passwd", "co
 
 pub(super) fn read_power_fencing(section: &Section<'_>) -> Option<RawPowerFencing> {
     let cx = section.cx;
-    let entries = |key| section.get(key).and_then(Value::entries).unwrap_or_default().into_iter();
-    let options = entries("options").filter(|(name, _)| check_name(name, cx)).filter_map(|(name, value)| {
-        if SECRET_OPTIONS.contains(&name.value.as_str()) {
-            let error = Diagnostic::error(&name.span, format!("`{}` must not be in hamesh.toml", name.value));
-            return cx.reject(error.help(format!("use secret_files = {{ {} = \"FILE\" }}", name.value)));
-        }
-        Some((name.value, check_value(value.string()?, cx)?))
-    });
+    let entries = |key| {
+        section
+            .get(key)
+            .and_then(Value::entries)
+            .unwrap_or_default()
+            .into_iter()
+    };
+    let options = entries("options")
+        .filter(|(name, _)| check_name(name, cx))
+        .filter_map(|(name, value)| {
+            if SECRET_OPTIONS.contains(&name.value.as_str()) {
+                let error = Diagnostic::error(
+                    &name.span,
+                    format!("`{}` must not be in hamesh.toml", name.value),
+                );
+                return cx.reject(error.help(format!(
+                    "use secret_files = {{ {} = \"FILE\" }}",
+                    name.value
+                )));
+            }
+            Some((name.value, check_value(value.string()?, cx)?))
+        });
     let options = options.collect();
     let files = entries("secret_files").filter(|(name, _)| check_name(name, cx));
-    let secret_files = files.filter_map(|(name, value)| Some((name.value, value.path()?))).collect();
-    let delay = section.duration_up_to("delay", MAX_DURATION).unwrap_or(DEFAULT_DELAY);
-    let timeout = section.duration_up_to("timeout", MAX_DURATION).unwrap_or(DEFAULT_TIMEOUT);
+    let secret_files = files
+        .filter_map(|(name, value)| Some((name.value, value.path()?)))
+        .collect();
+    let delay = section
+        .duration_up_to("delay", MAX_DURATION)
+        .unwrap_or(DEFAULT_DELAY);
+    let timeout = section
+        .duration_up_to("timeout", MAX_DURATION)
+        .unwrap_or(DEFAULT_TIMEOUT);
     if timeout.is_zero() {
         section.error("`power_fencing.timeout` cannot be zero");
     }
     let [peer, agent] = ["peer", "agent"].map(|key| section.required(key)?.string());
-    Some(RawPowerFencing { peer: peer?, agent: agent?.value, options, secret_files, delay, timeout })
+    Some(RawPowerFencing {
+        peer: peer?,
+        agent: agent?.value,
+        options,
+        secret_files,
+        delay,
+        timeout,
+    })
 }
 
 /// Reads the secret files, and builds the agent's commands.
 pub fn load_power_fencing(raw: RawPowerFencing, cx: &ParseContext) -> PowerFencingConfig {
-    let RawPowerFencing { peer, agent, options, secret_files, delay, timeout } = raw;
-    let secrets =
-        Vec::from_iter(secret_files.into_iter().filter_map(|(name, Spanned { value: path, span })| match read_secret(
-            &path, cx,
-        ) {
+    let RawPowerFencing {
+        peer,
+        agent,
+        options,
+        secret_files,
+        delay,
+        timeout,
+    } = raw;
+    let secrets = Vec::from_iter(secret_files.into_iter().filter_map(
+        |(name, Spanned { value: path, span })| match read_secret(&path, cx) {
             Ok(value) => Some((name, check_value(Spanned { value, span }, cx)?)),
             Err(error) => cx.fail(&span, format!("cannot read {}: {error}", path.display())),
-        }));
-    let lines = String::from_iter(options.iter().chain(&secrets).map(|(name, value)| format!("{name}={value}\n")));
+        },
+    ));
+    let lines = String::from_iter(
+        options
+            .iter()
+            .chain(&secrets)
+            .map(|(name, value)| format!("{name}={value}\n")),
+    );
     let [off, status] = ["off", "status"].map(|action| {
-        let command = ScriptCommand { input: format!("{lines}action={action}\n"), ..ScriptCommand::new([&agent]) };
-        TrackScript { command, interval: timeout, timeout, rise: 1, fall: 1, init_fail: false }
+        let command = ScriptCommand {
+            input: format!("{lines}action={action}\n"),
+            ..ScriptCommand::new([&agent])
+        };
+        TrackScript {
+            command,
+            interval: timeout,
+            timeout,
+            rise: 1,
+            fall: 1,
+            init_fail: false,
+        }
     });
     let secrets = secrets.into_iter().map(|(_, value)| value).collect();
-    PowerFencingConfig { peer: peer.value, delay, off, status, secrets }
+    PowerFencingConfig {
+        peer: peer.value,
+        delay,
+        off,
+        status,
+        secrets,
+    }
 }
 
 fn check_name(Spanned { value: name, span }: &Spanned<String>, cx: &ParseContext) -> bool {
     let help = if RESERVED_OPTIONS.contains(&name.as_str()) {
         "hamesh chooses the action"
-    } else if name.starts_with(char::is_alphabetic) && name.chars().all(|c| c.is_alphanumeric() || "_-".contains(c)) {
+    } else if name.starts_with(char::is_alphabetic)
+        && name
+            .chars()
+            .all(|c| c.is_alphanumeric() || "_-".contains(c))
+    {
         return true;
     } else {
         "use a name from STDIN PARAMETERS in the agent's manual page"
@@ -71,5 +129,9 @@ fn check_name(Spanned { value: name, span }: &Spanned<String>, cx: &ParseContext
 }
 
 fn check_value(Spanned { value, span }: Spanned<String>, cx: &ParseContext) -> Option<String> {
-    if value.contains(char::is_control) { cx.fail(&span, "an agent option must be a single line") } else { Some(value) }
+    if value.contains(char::is_control) {
+        cx.fail(&span, "an agent option must be a single line")
+    } else {
+        Some(value)
+    }
 }

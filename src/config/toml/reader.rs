@@ -17,13 +17,29 @@ use std::time::Duration;
 use toml::de::{DeTable, DeValue};
 
 /// Reads the root table of a TOML document with [`Section::read`]. Returns `None` if it has syntax errors.
-pub fn read_document<T>(file: &Arc<SourceFile>, cx: &ParseContext, read: impl FnOnce(&Section<'_>) -> T) -> Option<T> {
+pub fn read_document<T>(
+    file: &Arc<SourceFile>,
+    cx: &ParseContext,
+    read: impl FnOnce(&Section<'_>) -> T,
+) -> Option<T> {
     let (table, errors) = DeTable::parse_recoverable(&file.text);
     for error in &errors {
-        cx.error(&Span { file: file.clone(), range: error.span() }, error.message());
+        cx.error(
+            &Span {
+                file: file.clone(),
+                range: error.span(),
+            },
+            error.message(),
+        );
     }
     let (table, span) = (table.into_inner(), Span::whole_file(file));
-    let root = Section { table: &table, name: String::new(), known_keys: RefCell::default(), span, cx };
+    let root = Section {
+        table: &table,
+        name: String::new(),
+        known_keys: RefCell::default(),
+        span,
+        cx,
+    };
     errors.is_empty().then(|| root.read(read))
 }
 
@@ -45,7 +61,9 @@ impl<'a> Section<'a> {
 
     pub fn required(&self, key: &'static str) -> Option<Value<'a>> {
         self.get(key).or_else(|| match self.name.as_str() {
-            "" => self.cx.fail(&self.span, format!("section [{key}] is missing")),
+            "" => self
+                .cx
+                .fail(&self.span, format!("section [{key}] is missing")),
             name => self.cx.fail(&self.span, format!("`{name}` needs `{key}`")),
         })
     }
@@ -96,19 +114,30 @@ impl<'a> Section<'a> {
     ) -> Option<String> {
         let Spanned { value: name, span } = self.get(key)?.string()?;
         if !defined.clone().any(|defined| *defined == name) {
-            let error = Diagnostic::error(&span, format!("there is no section [{target_section}.{name}]"));
-            self.cx.report(error.did_you_mean(&name, defined.map(String::as_str)));
+            let error = Diagnostic::error(
+                &span,
+                format!("there is no section [{target_section}.{name}]"),
+            );
+            self.cx
+                .report(error.did_you_mean(&name, defined.map(String::as_str)));
         }
         Some(name)
     }
 
     /// Iterates over a list that defaults to empty.
     pub fn list(&self, key: &'static str) -> std::vec::IntoIter<Value<'a>> {
-        self.get(key).and_then(Value::list).unwrap_or_default().into_iter()
+        self.get(key)
+            .and_then(Value::list)
+            .unwrap_or_default()
+            .into_iter()
     }
 
     /// Reads an inline table with [`Value::read_table`].
-    pub fn read_table<T>(&self, key: &'static str, read: impl FnOnce(&Self) -> Option<T>) -> Option<T> {
+    pub fn read_table<T>(
+        &self,
+        key: &'static str,
+        read: impl FnOnce(&Self) -> Option<T>,
+    ) -> Option<T> {
         self.get(key)?.read_table(read)
     }
 
@@ -125,9 +154,17 @@ impl<'a> Section<'a> {
         key: &'static str,
         read: impl Fn(Spanned<String>, &Self) -> Option<T>,
     ) -> C {
-        let entries = self.get(key).and_then(Value::entries).unwrap_or_default().into_iter();
+        let entries = self
+            .get(key)
+            .and_then(Value::entries)
+            .unwrap_or_default()
+            .into_iter();
         entries
-            .filter_map(|(name, value)| value.section(name.span.clone())?.read(|section| read(name, section)))
+            .filter_map(|(name, value)| {
+                value
+                    .section(name.span.clone())?
+                    .read(|section| read(name, section))
+            })
             .collect()
     }
 
@@ -136,10 +173,19 @@ impl<'a> Section<'a> {
     pub fn read<T>(self, read: impl FnOnce(&Self) -> T) -> T {
         let result = read(&self);
         let known_keys = self.known_keys.borrow();
-        for (key, value) in self.entries().iter().filter(|(key, _)| !known_keys.contains(&key.value.as_str())) {
-            let kind = if value.is_table() && self.name.is_empty() { "section" } else { "key" };
+        for (key, value) in self
+            .entries()
+            .iter()
+            .filter(|(key, _)| !known_keys.contains(&key.value.as_str()))
+        {
+            let kind = if value.is_table() && self.name.is_empty() {
+                "section"
+            } else {
+                "key"
+            };
             let error = Diagnostic::error(&key.span, format!("unknown {kind} `{}`", value.name));
-            self.cx.report(error.did_you_mean(&key.value, known_keys.iter().copied()));
+            self.cx
+                .report(error.did_you_mean(&key.value, known_keys.iter().copied()));
         }
         result
     }
@@ -152,7 +198,10 @@ impl<'a> Section<'a> {
     fn entries(&self) -> Vec<(Spanned<String>, Value<'a>)> {
         let mut entries = Vec::new();
         for (key, value) in self.table {
-            let name = Spanned { value: key.get_ref().to_string(), span: Span::at(&self.span.file, key.span()) };
+            let name = Spanned {
+                value: key.get_ref().to_string(),
+                span: Span::at(&self.span.file, key.span()),
+            };
             entries.push((name, self.child(key.get_ref(), value)));
         }
         entries.sort_by_key(|(key, _)| key.span.start());
@@ -160,8 +209,17 @@ impl<'a> Section<'a> {
     }
 
     fn child(&self, key: &str, value: &'a toml::Spanned<DeValue<'a>>) -> Value<'a> {
-        let name = if self.name.is_empty() { key.to_owned() } else { format!("{}.{key}", self.name) };
-        Value { value: value.get_ref(), name, span: Span::at(&self.span.file, value.span()), cx: self.cx }
+        let name = if self.name.is_empty() {
+            key.to_owned()
+        } else {
+            format!("{}.{key}", self.name)
+        };
+        Value {
+            value: value.get_ref(),
+            name,
+            span: Span::at(&self.span.file, value.span()),
+            cx: self.cx,
+        }
     }
 }
 
@@ -189,7 +247,13 @@ impl<'a> Value<'a> {
 
     fn section(&self, span: Span) -> Option<Section<'a>> {
         let table = self.value.as_table().or_else(|| self.expected("a table"))?;
-        Some(Section { table, name: self.name.clone(), known_keys: RefCell::default(), span, cx: self.cx })
+        Some(Section {
+            table,
+            name: self.name.clone(),
+            known_keys: RefCell::default(),
+            span,
+            cx: self.cx,
+        })
     }
 
     /// Reads a table with a fixed set of keys. See [`Section::read`].
@@ -204,12 +268,20 @@ impl<'a> Value<'a> {
 
     /// Reads each value of a table with arbitrary keys.
     pub fn read_map<T>(self, read: impl Fn(Self) -> Option<T>) -> BTreeMap<String, T> {
-        self.entries().into_iter().flatten().filter_map(|(key, value)| Some((key.value, read(value)?))).collect()
+        self.entries()
+            .into_iter()
+            .flatten()
+            .filter_map(|(key, value)| Some((key.value, read(value)?)))
+            .collect()
     }
 
     /// Reads either one value for all nodes, or a table of values by node name.
     pub fn per_node<T>(self, read: impl Fn(Self) -> Option<T>) -> (Option<T>, BTreeMap<String, T>) {
-        if self.is_table() { (None, self.read_map(read)) } else { (read(self), BTreeMap::new()) }
+        if self.is_table() {
+            (None, self.read_map(read))
+        } else {
+            (read(self), BTreeMap::new())
+        }
     }
 
     pub fn list(self) -> Option<Vec<Self>> {
@@ -227,7 +299,9 @@ impl<'a> Value<'a> {
     pub fn one_or_more(self) -> Vec<Self> {
         match self.value.as_array() {
             None => vec![self],
-            Some(array) if array.is_empty() => self.expected("a value or a non-empty list").unwrap_or_default(),
+            Some(array) if array.is_empty() => self
+                .expected("a value or a non-empty list")
+                .unwrap_or_default(),
             Some(_) => self.list().unwrap_or_default(),
         }
     }
@@ -240,49 +314,88 @@ impl<'a> Value<'a> {
     /// Reads a path, relative to the directory of the configuration file.
     pub fn path(self) -> Option<Spanned<PathBuf>> {
         let Spanned { value, span } = self.string()?;
-        Some(Spanned { value: span.file.resolve(&value), span })
+        Some(Spanned {
+            value: span.file.resolve(&value),
+            span,
+        })
     }
 
     /// Splits a string at whitespace. A blank string yields one empty word, so that its parser reports an error.
     pub fn words(self) -> Option<Vec<Spanned<String>>> {
         let Spanned { value: text, span } = self.string()?;
-        let words = text.split_whitespace().chain(text.trim().is_empty().then_some(""));
-        Some(words.map(|word| Spanned { value: word.to_owned(), span: span.clone() }).collect())
+        let words = text
+            .split_whitespace()
+            .chain(text.trim().is_empty().then_some(""));
+        Some(
+            words
+                .map(|word| Spanned {
+                    value: word.to_owned(),
+                    span: span.clone(),
+                })
+                .collect(),
+        )
     }
 
     pub fn boolean(self) -> Option<Spanned<bool>> {
-        let value = self.value.as_bool().or_else(|| self.expected("true or false"))?;
+        let value = self
+            .value
+            .as_bool()
+            .or_else(|| self.expected("true or false"))?;
         self.accept(value)
     }
 
-    pub fn integer<T: PartialOrd + TryFrom<i64> + Display>(self, range: RangeInclusive<T>) -> Option<Spanned<T>> {
-        let integer = self.value.as_integer().or_else(|| self.expected("a whole number"))?;
-        let number = i64::from_str_radix(integer.as_str(), integer.radix()).ok().and_then(|n| T::try_from(n).ok());
+    pub fn integer<T: PartialOrd + TryFrom<i64> + Display>(
+        self,
+        range: RangeInclusive<T>,
+    ) -> Option<Spanned<T>> {
+        let integer = self
+            .value
+            .as_integer()
+            .or_else(|| self.expected("a whole number"))?;
+        let number = i64::from_str_radix(integer.as_str(), integer.radix())
+            .ok()
+            .and_then(|n| T::try_from(n).ok());
         match number.filter(|number| range.contains(number)) {
             Some(number) => self.accept(number),
-            None => self.cx.reject(self.error(format!("must be between {} and {}", range.start(), range.end()))),
+            None => self.cx.reject(self.error(format!(
+                "must be between {} and {}",
+                range.start(),
+                range.end()
+            ))),
         }
     }
 
     pub fn duration(self) -> Option<Spanned<Duration>> {
-        let text = self.value.as_str().or_else(|| self.expected("a duration such as \"1s\" or \"200ms\""))?;
+        let text = self
+            .value
+            .as_str()
+            .or_else(|| self.expected("a duration such as \"1s\" or \"200ms\""))?;
         match parse_duration(text) {
             Ok(duration) => self.accept(duration),
-            Err(humantime::DurationError::NumberOverflow) => self.cx.reject(self.error("is too long")),
+            Err(humantime::DurationError::NumberOverflow) => {
+                self.cx.reject(self.error("is too long"))
+            }
             Err(reason) => {
                 let error = self.error(format!("is not a duration: {reason}"));
-                self.cx.reject(error.help("write \"1s\", \"200ms\", \"1.5s\" or \"2m\""))
+                self.cx
+                    .reject(error.help("write \"1s\", \"200ms\", \"1.5s\" or \"2m\""))
             }
         }
     }
 
     /// Parses a string with [`FromStr`]. `description` and `example` appear in the error.
     pub fn parse<T: FromStr>(self, description: &str, example: &str) -> Option<Spanned<T>> {
-        let text = self.value.as_str().or_else(|| self.expected(&format!("{description} such as \"{example}\"")))?;
+        let text = self
+            .value
+            .as_str()
+            .or_else(|| self.expected(&format!("{description} such as \"{example}\"")))?;
         if let Ok(value) = text.parse() {
             return self.accept(value);
         }
-        self.cx.reject(self.error(format!("is not {description}")).help(format!("for example \"{example}\"")))
+        self.cx.reject(
+            self.error(format!("is not {description}"))
+                .help(format!("for example \"{example}\"")),
+        )
     }
 
     /// Looks a string up in a table of `(name, value)` pairs.
@@ -292,15 +405,24 @@ impl<'a> Value<'a> {
             return self.accept(value);
         }
         let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
-        let error = self.error(format!("cannot be \"{text}\"")).label(format!("one of \"{}\"", names.join("\", \"")));
+        let error = self
+            .error(format!("cannot be \"{text}\""))
+            .label(format!("one of \"{}\"", names.join("\", \"")));
         self.cx.reject(error.did_you_mean(text, names))
     }
 
     /// Reports that the value has the wrong type.
     pub fn expected<T>(&self, description: &str) -> Option<T> {
         let found = self.value.type_str();
-        let article = if found.starts_with(['a', 'i', 'o']) { "an" } else { "a" };
-        self.cx.reject(self.error(format!("must be {description}")).label(format!("this is {article} {found}")))
+        let article = if found.starts_with(['a', 'i', 'o']) {
+            "an"
+        } else {
+            "a"
+        };
+        self.cx.reject(
+            self.error(format!("must be {description}"))
+                .label(format!("this is {article} {found}")),
+        )
     }
 
     /// Builds an error whose message starts with the value's key.
@@ -309,6 +431,9 @@ impl<'a> Value<'a> {
     }
 
     fn accept<T>(self, value: T) -> Option<Spanned<T>> {
-        Some(Spanned { value, span: self.span })
+        Some(Spanned {
+            value,
+            span: self.span,
+        })
     }
 }

@@ -6,7 +6,8 @@ use super::reader::{Section, Value};
 use crate::config::diagnostic::Diagnostic;
 use crate::config::raw::RawConfig;
 use crate::config::schema::{
-    ArgumentMatch, MAX_INTERFACE_DELAY, Probe, Track, TrackCheck, TrackProcess, TrackScript, TrackTarget, UpDownDelays,
+    ArgumentMatch, MAX_INTERFACE_DELAY, Probe, Track, TrackCheck, TrackProcess, TrackScript,
+    TrackTarget, UpDownDelays,
 };
 use crate::config::syntax::ARGUMENT_MATCHES;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,8 +16,13 @@ use std::time::Duration;
 pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
     let read_delay = |key| section.duration_up_to(key, MAX_INTERFACE_DELAY);
     let up = read_delay("up_delay");
-    let down = section.required("down_delay").and(read_delay("down_delay"))?;
-    Some(UpDownDelays { down, up: up.unwrap_or(down) })
+    let down = section
+        .required("down_delay")
+        .and(read_delay("down_delay"))?;
+    Some(UpDownDelays {
+        down,
+        up: up.unwrap_or(down),
+    })
 }
 
 pub fn read_track_script(section: &Section<'_>) -> Option<TrackScript> {
@@ -24,7 +30,14 @@ pub fn read_track_script(section: &Section<'_>) -> Option<TrackScript> {
     let timeout = read_script_duration(section, "timeout").unwrap_or(interval);
     let [rise, fall] = ["rise", "fall"].map(|key| section.integer(key, 1..=u32::MAX).unwrap_or(1));
     let init_fail = section.flag("init_fail");
-    Some(TrackScript { command: read_command(section)?, interval, timeout, rise, fall, init_fail })
+    Some(TrackScript {
+        command: read_command(section)?,
+        interval,
+        timeout,
+        rise,
+        fall,
+        init_fail,
+    })
 }
 
 /// Reads the `track` key. `globals` provides the scripts and BFD sessions that it can refer to.
@@ -32,7 +45,9 @@ pub fn read_track_list(parent: &Section<'_>, globals: &RawConfig) -> Vec<Track> 
     let mut tracks: Vec<Track> = Vec::new();
     for item in parent.list("track") {
         let span = item.span.clone();
-        let Some(track) = item.read_table(|section| read_track(section, globals)) else { continue };
+        let Some(track) = item.read_table(|section| read_track(section, globals)) else {
+            continue;
+        };
         if tracks.iter().any(|earlier| earlier.target == track.target) {
             parent.cx.error(&span, "duplicate entry in `track`");
         }
@@ -45,13 +60,19 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
     let file = section.path("file");
     // These are keepalived's values. A file's weight can be -254, so that the value 1 can cause FAULT.
     let (default_weight, max_weight) = if file.is_some() { (1, 254) } else { (0, 253) };
-    let weight = section.integer("weight", -max_weight..=max_weight).unwrap_or(default_weight);
+    let weight = section
+        .integer("weight", -max_weight..=max_weight)
+        .unwrap_or(default_weight);
     let reverse = section.flag("reverse");
-    let check = section.get("check").map(|value| value.read_table(|check| read_track_check(check, globals)));
+    let check = section
+        .get("check")
+        .map(|value| value.read_table(|check| read_track_check(check, globals)));
     let has_invalid_check = matches!(check, Some(None));
     let targets = [
         section.string("interface").map(TrackTarget::Interface),
-        section.reference("script", "track_script", globals.scripts.keys()).map(TrackTarget::Script),
+        section
+            .reference("script", "track_script", globals.scripts.keys())
+            .map(TrackTarget::Script),
         file.map(TrackTarget::File),
         read_bfd_reference(section, &globals.bfd).map(TrackTarget::Bfd),
         read_process(section).map(TrackTarget::Process),
@@ -66,14 +87,21 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
         }
         return None;
     };
-    Some(Track { target, weight, reverse })
+    Some(Track {
+        target,
+        weight,
+        reverse,
+    })
 }
 
 /// Reads a health check with a network probe. It connects to this host by default.
 fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<TrackCheck>> {
     for key in ["retry_interval", "warmup", "slow", "loss"] {
         if let Some(value) = section.get(key) {
-            section.cx.error(&value.span, format!("`{key}` applies only to the checks of real servers"));
+            section.cx.error(
+                &value.span,
+                format!("`{key}` applies only to the checks of real servers"),
+            );
         }
     }
     let check = read_check(section, &globals.bfd)?;
@@ -82,10 +110,18 @@ fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<Tr
     } else if check.probe == Probe::Ping {
         section.required("address").map(|_| 0)?
     } else {
-        let error = Diagnostic::error(&section.span, "a tracked check needs a network probe, such as `http` or `tcp`");
-        return section.cx.reject(error.help("`track` has its own keys `script`, `file`, `process` and `bfd`"));
+        let error = Diagnostic::error(
+            &section.span,
+            "a tracked check needs a network probe, such as `http` or `tcp`",
+        );
+        return section
+            .cx
+            .reject(error.help("`track` has its own keys `script`, `file`, `process` and `bfd`"));
     };
-    let address = SocketAddr::new(check.connect.address.unwrap_or(Ipv4Addr::LOCALHOST.into()), port);
+    let address = SocketAddr::new(
+        check.connect.address.unwrap_or(Ipv4Addr::LOCALHOST.into()),
+        port,
+    );
     Some(Box::new(TrackCheck { address, check }))
 }
 
@@ -93,22 +129,44 @@ fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<Tr
 fn read_process(section: &Section<'_>) -> Option<TrackProcess> {
     let process = section.get("process")?;
     let span = process.span.clone();
-    let words = if process.is_list() { process.list()? } else { vec![process] };
-    let command: Vec<String> = words.into_iter().filter_map(Value::string).map(|word| word.value).collect();
+    let words = if process.is_list() {
+        process.list()?
+    } else {
+        vec![process]
+    };
+    let command: Vec<String> = words
+        .into_iter()
+        .filter_map(Value::string)
+        .map(|word| word.value)
+        .collect();
     if command.first().is_none_or(String::is_empty) {
         section.cx.error(&span, "`process` needs a process name");
     }
     let min_count = section.integer("min_count", 0..=u32::MAX).unwrap_or(1);
-    let max_count = section.get("max_count").and_then(|value| value.integer(0..=u32::MAX));
-    if let Some(max_count) = max_count.as_ref().filter(|max_count| (1..min_count).contains(&max_count.value)) {
-        section.cx.error(&max_count.span, "`max_count` is less than `min_count`");
+    let max_count = section
+        .get("max_count")
+        .and_then(|value| value.integer(0..=u32::MAX));
+    if let Some(max_count) = max_count
+        .as_ref()
+        .filter(|max_count| (1..min_count).contains(&max_count.value))
+    {
+        section
+            .cx
+            .error(&max_count.span, "`max_count` is less than `min_count`");
     }
     let max_count = max_count.map(|count| count.value);
-    let default_match = if command.len() > 1 { ArgumentMatch::Exact } else { ArgumentMatch::Any };
-    let [down, up] = ["down_delay", "up_delay"].map(|key| section.duration(key).unwrap_or_default());
+    let default_match = if command.len() > 1 {
+        ArgumentMatch::Exact
+    } else {
+        ArgumentMatch::Any
+    };
+    let [down, up] =
+        ["down_delay", "up_delay"].map(|key| section.duration(key).unwrap_or_default());
     Some(TrackProcess {
         command,
-        arguments: section.choice("arguments", &ARGUMENT_MATCHES).unwrap_or(default_match),
+        arguments: section
+            .choice("arguments", &ARGUMENT_MATCHES)
+            .unwrap_or(default_match),
         // A maximum of 0 means that the process must not run.
         min_count: if max_count == Some(0) { 0 } else { min_count },
         max_count,

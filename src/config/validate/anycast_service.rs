@@ -14,16 +14,30 @@ pub fn validate(service: &mut RawService, instance: &RawInstance, cx: &ParseCont
         service.config.scheduler = MAGLEV;
     }
     let reject = |span: &Span, option: &str, cause: &str, help: &str| {
-        let error = Diagnostic::error(span, format!("an anycast service cannot use {option}: {cause}"));
-        cx.report(error.related(&instance.name.span, "the anycast VIP group").help(help));
+        let error = Diagnostic::error(
+            span,
+            format!("an anycast service cannot use {option}: {cause}"),
+        );
+        cx.report(
+            error
+                .related(&instance.name.span, "the anycast VIP group")
+                .help(help),
+        );
     };
     check_options(service, reject);
     check_servers(service, reject);
 
     // A failed server stays in the lookup table at weight 0, so that the clients of the other servers do not move.
-    service.servers.iter_mut().for_each(|server| server.value.inhibit_on_failure = true);
+    service
+        .servers
+        .iter_mut()
+        .for_each(|server| server.value.inhibit_on_failure = true);
     let config = &mut service.config;
-    (config.anycast, config.flags.first, config.sorry_server_inhibit) = (true, true, true);
+    (
+        config.anycast,
+        config.flags.first,
+        config.sorry_server_inhibit,
+    ) = (true, true, true);
 }
 
 fn check_options(service: &RawService, reject: impl Fn(&Span, &str, &str, &str)) {
@@ -39,40 +53,93 @@ fn check_options(service: &RawService, reject: impl Fn(&Span, &str, &str, &str))
     }
     if config.persistence.is_some() {
         let help = "remove it; without the flag `mh-port`, all connections of a client reach the same server";
-        reject(span, "`persistence`", "each director would record its own server for a client", help);
+        reject(
+            span,
+            "`persistence`",
+            "each director would record its own server for a client",
+            help,
+        );
     }
     if !config.slow_start.is_zero() {
         let help = "remove it, or delay the recovery with the check's `rise`";
-        reject(span, "`slow_start`", "each director would raise the weight at its own time", help);
+        reject(
+            span,
+            "`slow_start`",
+            "each director would raise the weight at its own time",
+            help,
+        );
     }
     if config.drain.is_some() {
         let help = "remove it, and end a drain with `hamesh service disable`";
-        reject(span, "`drain_timeout`", "each director would remove the server at its own time", help);
+        reject(
+            span,
+            "`drain_timeout`",
+            "each director would remove the server at its own time",
+            help,
+        );
     }
     if config.hysteresis > 0 {
         let help = "remove it, and damp changes with the check's `rise` and `fall`";
-        reject(span, "`hysteresis`", "a director that starts later could disagree about the quorum", help);
+        reject(
+            span,
+            "`hysteresis`",
+            "a director that starts later could disagree about the quorum",
+            help,
+        );
     }
     if config.ha_suspend {
-        reject(span, "`ha_suspend`", "a director needs check results before it announces the VIP", "remove it");
+        reject(
+            span,
+            "`ha_suspend`",
+            "a director needs check results before it announces the VIP",
+            "remove it",
+        );
     }
 }
 
 fn check_servers(service: &RawService, reject: impl Fn(&Span, &str, &str, &str)) {
     // The servers usually inherit these options, so one error for each option is enough.
-    if let Some((.., span)) = service.destinations().find(|(_, forwarding, _)| *forwarding == Forwarding::Nat) {
-        let cause =
-            "replies must return through the director that translated the request, and routers may choose another";
-        reject(span, "NAT", cause, "set `forwarding` to \"direct\" or a tunnel, or use mode = \"routed\"");
+    if let Some((.., span)) = service
+        .destinations()
+        .find(|(_, forwarding, _)| *forwarding == Forwarding::Nat)
+    {
+        let cause = "replies must return through the director that translated the request, and routers may choose another";
+        reject(
+            span,
+            "NAT",
+            cause,
+            "set `forwarding` to \"direct\" or a tunnel, or use mode = \"routed\"",
+        );
     }
-    if let Some(Spanned { span, .. }) = service.servers.iter().find(|server| server.value.upper_threshold > 0) {
+    if let Some(Spanned { span, .. }) = service
+        .servers
+        .iter()
+        .find(|server| server.value.upper_threshold > 0)
+    {
         let help = "remove it, and limit the connections on the server";
-        reject(span, "`upper_threshold`", "each director counts only its own connections", help);
+        reject(
+            span,
+            "`upper_threshold`",
+            "each director counts only its own connections",
+            help,
+        );
     }
     let is_local = |probe: &Probe| matches!(probe, Probe::File { .. } | Probe::Process(_));
     let mut servers = service.servers.iter();
-    if let Some(server) = servers.find(|server| server.value.checks.iter().any(|check| is_local(&check.probe))) {
-        let help = "use `hamesh service drain` for a server, or the VIP group's `track` for a director";
-        reject(&server.span, "a file or process check", "the result applies to one director only", help);
+    if let Some(server) = servers.find(|server| {
+        server
+            .value
+            .checks
+            .iter()
+            .any(|check| is_local(&check.probe))
+    }) {
+        let help =
+            "use `hamesh service drain` for a server, or the VIP group's `track` for a director";
+        reject(
+            &server.span,
+            "a file or process check",
+            "the result applies to one director only",
+            help,
+        );
     }
 }

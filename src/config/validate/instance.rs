@@ -4,7 +4,8 @@ use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::raw::RawInstance;
 use crate::config::schema::VipMode;
 use crate::config::syntax::{
-    MAX_GROUP_NAME_LEN, check_interface_name, is_advert_group, is_group_name_char, is_ipv6_link_local,
+    MAX_GROUP_NAME_LEN, check_interface_name, is_advert_group, is_group_name_char,
+    is_ipv6_link_local,
 };
 use crate::vrrp::Version;
 use crate::vrrp::advert::MAX_ADDRESSES;
@@ -46,10 +47,21 @@ pub fn validate(instances: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &
 }
 
 /// Returns the index of the named instance, or reports that it does not exist.
-pub fn find_instance(name: &Spanned<String>, instances: &[RawInstance], cx: &ParseContext) -> Option<usize> {
-    let names = instances.iter().map(|instance| instance.name.value.as_str());
+pub fn find_instance(
+    name: &Spanned<String>,
+    instances: &[RawInstance],
+    cx: &ParseContext,
+) -> Option<usize> {
+    let names = instances
+        .iter()
+        .map(|instance| instance.name.value.as_str());
     let index = names.clone().position(|defined| defined == name.value);
-    let error = || Diagnostic::error(&name.span, format!("there is no VIP group `{}`", name.value));
+    let error = || {
+        Diagnostic::error(
+            &name.span,
+            format!("there is no VIP group `{}`", name.value),
+        )
+    };
     index.or_else(|| cx.reject(error().did_you_mean(&name.value, names)))
 }
 
@@ -63,12 +75,21 @@ pub fn check_group_name(Spanned { value: name, span }: &Spanned<String>, cx: &Pa
 
 /// An overloaded lease thread delays advertisements, and eventually renewals.
 fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
-    let advertising = instances.iter().filter(|instance| instance.priority.is_some() && instance.mode == VipMode::Vrrp);
+    let advertising = instances
+        .iter()
+        .filter(|instance| instance.priority.is_some() && instance.mode == VipMode::Vrrp);
     let intervals = advertising.map(|instance| &instance.interval);
-    let rate: u128 = intervals.clone().map(|interval| 1_000_000_000 / interval.value.as_nanos().max(1)).sum();
-    if let Some(shortest) = intervals.min_by_key(|interval| interval.value).filter(|_| rate > MAX_ADVERTS_PER_SECOND) {
+    let rate: u128 = intervals
+        .clone()
+        .map(|interval| 1_000_000_000 / interval.value.as_nanos().max(1))
+        .sum();
+    if let Some(shortest) = intervals
+        .min_by_key(|interval| interval.value)
+        .filter(|_| rate > MAX_ADVERTS_PER_SECOND)
+    {
         let message = format!("{rate} advertisements per second may overload a director");
-        let help = format!("use longer intervals or fewer groups to stay below {MAX_ADVERTS_PER_SECOND}");
+        let help =
+            format!("use longer intervals or fewer groups to stay below {MAX_ADVERTS_PER_SECOND}");
         cx.report(Diagnostic::warning(&shortest.span, message).help(help));
     }
 }
@@ -79,33 +100,68 @@ fn check_host_routes(instance: &RawInstance, cx: &ParseContext) {
     if instance.addresses.is_empty() {
         cx.error(span, format!("`{name}` has no addresses to announce"));
     }
-    for Spanned { value: address, span } in &instance.addresses {
+    for Spanned {
+        value: address,
+        span,
+    } in &instance.addresses
+    {
         let host = IpNet::from(address.addr());
         let options = instance.address_options.get(&address.addr());
         if is_ipv6_link_local(address.addr()) {
-            cx.error(span, format!("the link-local address `{}` cannot be routed", address.addr()));
+            cx.error(
+                span,
+                format!(
+                    "the link-local address `{}` cannot be routed",
+                    address.addr()
+                ),
+            );
         } else if *address != host {
-            let error = Diagnostic::error(span, format!("mode = \"{mode}\" announces only host routes"));
+            let error = Diagnostic::error(
+                span,
+                format!("mode = \"{mode}\" announces only host routes"),
+            );
             cx.report(error.help(format!("write \"{host}\"")));
-        } else if options.is_some_and(|options| options.device.is_some() || options.attributes.peer.is_some()) {
-            let error = Diagnostic::error(span, format!("`dev` and `peer` do not apply with mode = \"{mode}\""));
+        } else if options
+            .is_some_and(|options| options.device.is_some() || options.attributes.peer.is_some())
+        {
+            let error = Diagnostic::error(
+                span,
+                format!("`dev` and `peer` do not apply with mode = \"{mode}\""),
+            );
             cx.report(error.help("`interface` selects the device for all addresses"));
         }
     }
-    if let Some(sync_group) = instance.sync_group.as_ref().filter(|_| mode == VipMode::Anycast) {
-        let error = Diagnostic::error(span, "an anycast group does not fail over, so it cannot be in a sync group");
+    if let Some(sync_group) = instance
+        .sync_group
+        .as_ref()
+        .filter(|_| mode == VipMode::Anycast)
+    {
+        let error = Diagnostic::error(
+            span,
+            "an anycast group does not fail over, so it cannot be in a sync group",
+        );
         cx.report(error.help(format!("remove `{name}` from `{sync_group}`")));
     }
 }
 
 fn check_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext) {
-    let (Some(Spanned { value: name, .. }), Some(vrid)) = (&instance.interface, &instance.vrid) else { return };
+    let (Some(Spanned { value: name, .. }), Some(vrid)) = (&instance.interface, &instance.vrid)
+    else {
+        return;
+    };
     for other in earlier {
         if let (Some(other_interface), Some(other_vrid)) = (&other.interface, &other.vrid)
-            && (other_vrid.value, &other_interface.value, other.family()) == (vrid.value, name, instance.family())
+            && (other_vrid.value, &other_interface.value, other.family())
+                == (vrid.value, name, instance.family())
         {
-            let error = Diagnostic::error(&vrid.span, format!("VRID {} is used twice on `{name}`", vrid.value));
-            return cx.report(error.related(&other_vrid.span, format!("first used by `{}`", other.name.value)));
+            let error = Diagnostic::error(
+                &vrid.span,
+                format!("VRID {} is used twice on `{name}`", vrid.value),
+            );
+            return cx.report(error.related(
+                &other_vrid.span,
+                format!("first used by `{}`", other.name.value),
+            ));
         }
     }
 }
@@ -122,39 +178,79 @@ struct PlannedMacvlan<'a> {
 
 /// Lists the macvlans of `virtual_mac` and of `dev NAME@PARENT`. One that several addresses share is repeated.
 fn planned_macvlans(instance: &RawInstance) -> Vec<(PlannedMacvlan<'_>, &Span)> {
-    let (Some(vrid), Some(interface)) = (&instance.vrid, &instance.interface) else { return Vec::new() };
+    let (Some(vrid), Some(interface)) = (&instance.vrid, &instance.interface) else {
+        return Vec::new();
+    };
     let (vrid, instance_name) = (vrid.value, instance.name.value.as_str());
-    let plan = |name, parent, family| PlannedMacvlan { name, parent, family, vrid, instance: instance_name };
-    let primary = instance
-        .virtual_mac
-        .iter()
-        .filter_map(|setting| Some((plan(instance.vmac_name()?, &interface.value, instance.family()), &setting.span)));
+    let plan = |name, parent, family| PlannedMacvlan {
+        name,
+        parent,
+        family,
+        vrid,
+        instance: instance_name,
+    };
+    let primary = instance.virtual_mac.iter().filter_map(|setting| {
+        Some((
+            plan(instance.vmac_name()?, &interface.value, instance.family()),
+            &setting.span,
+        ))
+    });
     let secondary = instance.all_addresses().filter_map(|address| {
         let ip = address.value.addr();
         let parent = instance.address_options.get(&ip)?.parent.as_ref()?;
-        Some((plan(instance.secondary_interface(ip)?.clone(), parent, Family::of(ip)), &address.span))
+        Some((
+            plan(
+                instance.secondary_interface(ip)?.clone(),
+                parent,
+                Family::of(ip),
+            ),
+            &address.span,
+        ))
     });
     primary.chain(secondary).collect()
 }
 
 fn check_macvlans(instances: &[RawInstance], cx: &ParseContext) {
-    const RENAME_HELP: &str = "choose another name with `virtual_mac = \"NAME\"` or `dev NAME@INTERFACE`";
+    const RENAME_HELP: &str =
+        "choose another name with `virtual_mac = \"NAME\"` or `dev NAME@INTERFACE`";
     let macvlans: Vec<_> = instances.iter().flat_map(planned_macvlans).collect();
     for (index, (macvlan, span)) in macvlans.iter().enumerate() {
-        let PlannedMacvlan { ref name, parent, family, vrid, .. } = *macvlan;
+        let PlannedMacvlan {
+            ref name,
+            parent,
+            family,
+            vrid,
+            ..
+        } = *macvlan;
         check_interface_name(name, span, cx);
-        for (other, other_span) in macvlans[..index].iter().filter(|(other, _)| other != macvlan) {
+        for (other, other_span) in macvlans[..index]
+            .iter()
+            .filter(|(other, _)| other != macvlan)
+        {
             let error = if other.name == *name {
-                Diagnostic::error(span, format!("two virtual MAC interfaces are named `{name}`")).help(RENAME_HELP)
+                Diagnostic::error(
+                    span,
+                    format!("two virtual MAC interfaces are named `{name}`"),
+                )
+                .help(RENAME_HELP)
             } else if (other.parent, other.family, other.vrid) == (parent, family, vrid) {
-                Diagnostic::error(span, format!("the virtual MAC of VRID {vrid} is used twice on `{parent}`"))
+                Diagnostic::error(
+                    span,
+                    format!("the virtual MAC of VRID {vrid} is used twice on `{parent}`"),
+                )
             } else {
                 continue;
             };
             cx.report(error.related(other_span, format!("first used by `{}`", other.instance)));
         }
-        if let Some(other_span) = instances.iter().find_map(|instance| find_interface_use(instance, name)) {
-            let error = Diagnostic::error(span, format!("the interface name `{name}` is already in use"));
+        if let Some(other_span) = instances
+            .iter()
+            .find_map(|instance| find_interface_use(instance, name))
+        {
+            let error = Diagnostic::error(
+                span,
+                format!("the interface name `{name}` is already in use"),
+            );
             cx.report(error.related(other_span, "used here").help(RENAME_HELP));
         }
     }
@@ -162,7 +258,11 @@ fn check_macvlans(instances: &[RawInstance], cx: &ParseContext) {
 
 /// Returns the location at which `instance` refers to `name` as an existing interface.
 fn find_interface_use<'a>(instance: &'a RawInstance, name: &str) -> Option<&'a Span> {
-    if let Some(interface) = instance.interface.as_ref().filter(|interface| interface.value == name) {
+    if let Some(interface) = instance
+        .interface
+        .as_ref()
+        .filter(|interface| interface.value == name)
+    {
         return Some(&interface.span);
     }
     instance.all_addresses().find_map(|address| {
@@ -173,7 +273,10 @@ fn find_interface_use<'a>(instance: &'a RawInstance, name: &str) -> Option<&'a S
 }
 
 fn check_interval(instance: &RawInstance, cx: &ParseContext) {
-    let Spanned { value: interval, span } = &instance.interval;
+    let Spanned {
+        value: interval,
+        span,
+    } = &instance.interval;
     let (help, is_valid) = match instance.version {
         Version::V2 => (
             "VRRP version 2 takes whole seconds from 1s to 255s",
@@ -181,11 +284,15 @@ fn check_interval(instance: &RawInstance, cx: &ParseContext) {
         ),
         Version::V3 => (
             "VRRP version 3 takes 10ms to 40.95s in steps of 10ms",
-            interval.as_nanos().is_multiple_of(10_000_000) && (10..=40_950).contains(&interval.as_millis()),
+            interval.as_nanos().is_multiple_of(10_000_000)
+                && (10..=40_950).contains(&interval.as_millis()),
         ),
     };
     if !is_valid {
-        cx.report(Diagnostic::error(span, format!("invalid advertisement interval {interval:?}")).help(help));
+        cx.report(
+            Diagnostic::error(span, format!("invalid advertisement interval {interval:?}"))
+                .help(help),
+        );
     }
 }
 
@@ -193,35 +300,62 @@ fn check_interval(instance: &RawInstance, cx: &ParseContext) {
 fn check_family(instance: &RawInstance, cx: &ParseContext) {
     let family = instance.family();
     if family == Family::V6 && instance.version == Version::V2 {
-        let span = instance.addresses.first().map_or(&instance.name.span, |first| &first.span);
-        cx.report(Diagnostic::error(span, "VRRP version 2 does not support IPv6").help("use version 3"));
+        let span = instance
+            .addresses
+            .first()
+            .map_or(&instance.name.span, |first| &first.span);
+        cx.report(
+            Diagnostic::error(span, "VRRP version 2 does not support IPv6").help("use version 3"),
+        );
     }
-    let [first, others @ ..] = &instance.addresses[..] else { return };
-    for other in others.iter().filter(|other| Family::of(other.value.addr()) != family) {
-        let error = family_mismatch(other.value.addr(), &other.span).related(&first.span, "sets the family");
+    let [first, others @ ..] = &instance.addresses[..] else {
+        return;
+    };
+    for other in others
+        .iter()
+        .filter(|other| Family::of(other.value.addr()) != family)
+    {
+        let error = family_mismatch(other.value.addr(), &other.span)
+            .related(&first.span, "sets the family");
         cx.report(error.help("use a separate group for each family; both may have the same vrid"));
     }
     if family == Family::V6
         && !is_ipv6_link_local(first.value.addr())
-        && let Some(link_local) = others.iter().find(|other| is_ipv6_link_local(other.value.addr()))
+        && let Some(link_local) = others
+            .iter()
+            .find(|other| is_ipv6_link_local(other.value.addr()))
     {
-        let message = format!("the link-local address `{}` is not the group's first address", link_local.value.addr());
+        let message = format!(
+            "the link-local address `{}` is not the group's first address",
+            link_local.value.addr()
+        );
         let help = "list it first on every router (RFC 9568 section 5.2.9)";
         cx.report(Diagnostic::warning(&link_local.span, message).help(help));
     }
 }
 
 fn family_mismatch(ip: IpAddr, span: &Span) -> Diagnostic {
-    Diagnostic::error(span, format!("`{ip}` has a different address family than the group"))
+    Diagnostic::error(
+        span,
+        format!("`{ip}` has a different address family than the group"),
+    )
 }
 
 /// Checks the unicast peers and the source address.
 fn check_router_addresses(instance: &RawInstance, cx: &ParseContext) {
-    let peers = instance
-        .unicast
-        .iter()
-        .flat_map(|unicast| unicast.value.peers.iter().map(|peer| (peer.address, &unicast.span)));
-    for (ip, span) in peers.chain(instance.source.iter().map(|source| (source.value, &source.span))) {
+    let peers = instance.unicast.iter().flat_map(|unicast| {
+        unicast
+            .value
+            .peers
+            .iter()
+            .map(|peer| (peer.address, &unicast.span))
+    });
+    for (ip, span) in peers.chain(
+        instance
+            .source
+            .iter()
+            .map(|source| (source.value, &source.span)),
+    ) {
         if Family::of(ip) != instance.family() {
             cx.report(family_mismatch(ip, span));
         } else if instance.find_address(ip).is_some() {
@@ -232,11 +366,16 @@ fn check_router_addresses(instance: &RawInstance, cx: &ParseContext) {
 }
 
 fn check_multicast(instance: &RawInstance, cx: &ParseContext) {
-    let Some(Spanned { value: group, span }) = &instance.multicast else { return };
+    let Some(Spanned { value: group, span }) = &instance.multicast else {
+        return;
+    };
     if Family::of(*group) != instance.family() {
         cx.report(family_mismatch(*group, span));
     } else if !is_advert_group(*group) {
-        let error = Diagnostic::error(span, format!("`{group}` is not a link-local multicast group"));
+        let error = Diagnostic::error(
+            span,
+            format!("`{group}` is not a link-local multicast group"),
+        );
         cx.report(error.help("for example 224.0.0.77 or ff02::77"));
     }
     if instance.unicast.is_some() {
@@ -244,37 +383,76 @@ fn check_multicast(instance: &RawInstance, cx: &ParseContext) {
     }
 }
 
-fn check_addresses(instance: &RawInstance, earlier: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &ParseContext) {
-    for (index, Spanned { value: address, span }) in instance.all_addresses().enumerate() {
+fn check_addresses(
+    instance: &RawInstance,
+    earlier: &[RawInstance],
+    listen: &[Spanned<SocketAddr>],
+    cx: &ParseContext,
+) {
+    for (
+        index,
+        Spanned {
+            value: address,
+            span,
+        },
+    ) in instance.all_addresses().enumerate()
+    {
         let ip = address.addr();
-        let untracked = instance.address_options.get(&ip).is_some_and(|options| options.untracked);
+        let untracked = instance
+            .address_options
+            .get(&ip)
+            .is_some_and(|options| options.untracked);
         if untracked && instance.secondary_interface(ip).is_none() {
             let warning = Diagnostic::warning(span, format!("`no_track` has no effect on `{ip}`"));
-            cx.report(warning.help("it only ignores failures of a separate `dev`; deleted VIPs are always restored"));
+            cx.report(warning.help(
+                "it only ignores failures of a separate `dev`; deleted VIPs are always restored",
+            ));
         }
-        if let Some(first) = instance.all_addresses().take(index).find(|other| other.value.addr() == ip) {
+        if let Some(first) = instance
+            .all_addresses()
+            .take(index)
+            .find(|other| other.value.addr() == ip)
+        {
             let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
-            let help = "remove the duplicate on every router, because routers compare their address lists";
+            let help =
+                "remove the duplicate on every router, because routers compare their address lists";
             cx.report(error.related(&first.span, "first listed here").help(help));
             continue;
         }
-        if let Some((other, first)) = earlier.iter().find_map(|other| Some((other, other.find_address(ip)?))) {
+        if let Some((other, first)) = earlier
+            .iter()
+            .find_map(|other| Some((other, other.find_address(ip)?)))
+        {
             let error = Diagnostic::error(span, format!("`{ip}` is in two VIP groups"));
             let help = if is_ipv6_link_local(ip) {
                 "only one lease can cover an address: use a different one on each LAN, such as fe80::1:1 and fe80::1:2"
             } else {
                 "only one lease can cover an address: remove it from one group"
             };
-            cx.report(error.related(&first.span, format!("first used by `{}`", other.name.value)).help(help));
+            cx.report(
+                error
+                    .related(&first.span, format!("first used by `{}`", other.name.value))
+                    .help(help),
+            );
         }
         // A closed gate would block the mesh, so the node could never get the lease that opens it.
         if let Some(listen) = listen.iter().find(|listen| listen.value.ip() == ip) {
-            let error = Diagnostic::error(span, format!("`{ip}` is both a VIP and this node's mesh address"));
+            let error = Diagnostic::error(
+                span,
+                format!("`{ip}` is both a VIP and this node's mesh address"),
+            );
             let help = "set `node.listen` to an address that does not fail over";
             cx.report(error.related(&listen.span, "the mesh address").help(help));
         }
     }
-    if let Some(excess) = instance.addresses.get(MAX_ADDRESSES).filter(|_| instance.mode == VipMode::Vrrp) {
-        cx.error(&excess.span, format!("an advertisement holds at most {MAX_ADDRESSES} addresses"));
+    if let Some(excess) = instance
+        .addresses
+        .get(MAX_ADDRESSES)
+        .filter(|_| instance.mode == VipMode::Vrrp)
+    {
+        cx.error(
+            &excess.span,
+            format!("an advertisement holds at most {MAX_ADDRESSES} addresses"),
+        );
     }
 }

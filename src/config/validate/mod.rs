@@ -9,8 +9,8 @@ mod sync_group;
 use super::diagnostic::{Diagnostic, ParseContext, Spanned};
 use super::raw::{RawConfig, RawInstance, RawNode};
 use super::schema::{
-    BfdConfig, HealthConfig, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig, ServiceConfig, StaticConfig,
-    SyncGroup, TrackScript, UpDownDelays, VipMode,
+    BfdConfig, HealthConfig, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig, ServiceConfig,
+    StaticConfig, SyncGroup, TrackScript, UpDownDelays, VipMode,
 };
 use crate::model::InstanceName;
 use hamesh_raft::command::{GroupName, Role};
@@ -33,75 +33,167 @@ pub struct Validated {
 }
 
 /// `listen` is the node's mesh address, if known.
-pub fn validate(mut raw: RawConfig, listen: &[Spanned<SocketAddr>], cx: &ParseContext) -> Validated {
-    let sync_groups = sync_group::validate(std::mem::take(&mut raw.sync_groups), &mut raw.instances, cx);
+pub fn validate(
+    mut raw: RawConfig,
+    listen: &[Spanned<SocketAddr>],
+    cx: &ParseContext,
+) -> Validated {
+    let sync_groups =
+        sync_group::validate(std::mem::take(&mut raw.sync_groups), &mut raw.instances, cx);
     instance::validate(&raw.instances, listen, cx);
     check_mail_delivery(&raw, cx);
     check_ipvs_sync(&raw, cx);
     check_static_addresses(&raw, cx);
     let bfd = bfd::validate(raw.bfd, cx);
     let services = service::validate(raw.services, &raw.instances, listen, cx);
-    let instances = raw.instances.into_iter().filter_map(RawInstance::build).collect();
-    let RawConfig { lease, health, scripts, interface_delays, statics, notify, ipvs, .. } = raw;
-    Validated { lease, health, instances, sync_groups, services, scripts, bfd, interface_delays, statics, notify, ipvs }
+    let instances = raw
+        .instances
+        .into_iter()
+        .filter_map(RawInstance::build)
+        .collect();
+    let RawConfig {
+        lease,
+        health,
+        scripts,
+        interface_delays,
+        statics,
+        notify,
+        ipvs,
+        ..
+    } = raw;
+    Validated {
+        lease,
+        health,
+        instances,
+        sync_groups,
+        services,
+        scripts,
+        bfd,
+        interface_delays,
+        statics,
+        notify,
+        ipvs,
+    }
 }
 
 /// Checks that a node refers to the files that its role requires.
 pub fn validate_node(node: &RawNode, cx: &ParseContext) {
     if node.guard && (node.role == Role::Witness || node.keepalived_config.is_none()) {
-        let error = Diagnostic::error(&node.span, "guard mode needs the role `director` and a `keepalived_config`");
+        let error = Diagnostic::error(
+            &node.span,
+            "guard mode needs the role `director` and a `keepalived_config`",
+        );
         cx.report(error.help("use the file that the local keepalived is started with"));
-    } else if node.role == Role::Director && node.cluster.is_none() && node.keepalived_config.is_none() {
-        let error = Diagnostic::error(&node.span, "a director needs `cluster`, `keepalived_config` or both");
+    } else if node.role == Role::Director
+        && node.cluster.is_none()
+        && node.keepalived_config.is_none()
+    {
+        let error = Diagnostic::error(
+            &node.span,
+            "a director needs `cluster`, `keepalived_config` or both",
+        );
         cx.report(error.help("for example cluster = \"/etc/hamesh/cluster.toml\""));
     }
 }
 
 /// Checks `[power_fencing]` against the node.
 pub fn validate_power_fencing(node: &RawNode, cx: &ParseContext) {
-    let Some(peer) = node.power_fencing.as_ref().map(|fencing| &fencing.peer) else { return };
+    let Some(peer) = node.power_fencing.as_ref().map(|fencing| &fencing.peer) else {
+        return;
+    };
     if node.role == Role::Witness {
-        cx.report(Diagnostic::error(&peer.span, "a witness cannot use power fencing").help("remove [power_fencing]"));
-    } else if node.config.as_ref().is_some_and(|config| config.name == peer.value) {
-        cx.error(&peer.span, "`power_fencing.peer` must name the other director");
+        cx.report(
+            Diagnostic::error(&peer.span, "a witness cannot use power fencing")
+                .help("remove [power_fencing]"),
+        );
+    } else if node
+        .config
+        .as_ref()
+        .is_some_and(|config| config.name == peer.value)
+    {
+        cx.error(
+            &peer.span,
+            "`power_fencing.peer` must name the other director",
+        );
     }
 }
 
 fn check_mail_delivery(raw: &RawConfig, cx: &ParseContext) {
     let instances = raw.instances.iter().filter(|instance| instance.notify.mail);
-    let services =
-        raw.services.iter().filter(|raw| raw.config.mail || raw.servers.iter().any(|server| server.value.mail));
-    for name in instances.map(|instance| &instance.name).chain(services.map(|service| &service.name)) {
+    let services = raw
+        .services
+        .iter()
+        .filter(|raw| raw.config.mail || raw.servers.iter().any(|server| server.value.mail));
+    for name in instances
+        .map(|instance| &instance.name)
+        .chain(services.map(|service| &service.name))
+    {
         if raw.notify.mail.is_none() {
-            let message = format!("mail is enabled for `{}`, but there are no recipients", name.value);
-            let help = "set `notify.mail`, or `notification_email` and `smtp_server` in keepalived.conf";
+            let message = format!(
+                "mail is enabled for `{}`, but there are no recipients",
+                name.value
+            );
+            let help =
+                "set `notify.mail`, or `notification_email` and `smtp_server` in keepalived.conf";
             cx.report(Diagnostic::warning(&name.span, message).help(help));
         } else if !cfg!(feature = "mail") {
-            let message = format!("mail is enabled for `{}`, but hamesh was built without mail support", name.value);
-            cx.report(Diagnostic::error(&name.span, message).help("disable mail, or build with `--features mail`"));
+            let message = format!(
+                "mail is enabled for `{}`, but hamesh was built without mail support",
+                name.value
+            );
+            cx.report(
+                Diagnostic::error(&name.span, message)
+                    .help("disable mail, or build with `--features mail`"),
+            );
         }
     }
 }
 
 fn check_ipvs_sync(raw: &RawConfig, cx: &ParseContext) {
-    let Some(name) = raw.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_ref()) else { return };
-    match (raw.instances.iter().find(|instance| instance.name.value == *name), raw.instances.first()) {
+    let Some(name) = raw.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_ref()) else {
+        return;
+    };
+    match (
+        raw.instances
+            .iter()
+            .find(|instance| instance.name.value == *name),
+        raw.instances.first(),
+    ) {
         (Some(instance), _) if instance.mode == VipMode::Anycast => {
-            let message =
-                format!("IPVS connection sync cannot follow the anycast group `{name}`: no director would receive");
-            cx.report(Diagnostic::error(&instance.name.span, message).help("remove `ipvs.sync.vip`"));
+            let message = format!(
+                "IPVS connection sync cannot follow the anycast group `{name}`: no director would receive"
+            );
+            cx.report(
+                Diagnostic::error(&instance.name.span, message).help("remove `ipvs.sync.vip`"),
+            );
         }
         (None, Some(first)) => {
-            cx.error(&first.name.span, format!("IPVS connection sync refers to the unknown VIP group `{name}`"));
+            cx.error(
+                &first.name.span,
+                format!("IPVS connection sync refers to the unknown VIP group `{name}`"),
+            );
         }
         (Some(_), _) | (None, None) => {}
     }
 }
 
 fn check_static_addresses(raw: &RawConfig, cx: &ParseContext) {
-    for ip in raw.statics.addresses.values().flatten().map(|entry| entry.address) {
-        if let Some(vip) = raw.instances.iter().find_map(|instance| instance.find_address(ip)) {
-            cx.error(&vip.span, format!("`{ip}` is a static address, and cannot be a VIP as well"));
+    for ip in raw
+        .statics
+        .addresses
+        .values()
+        .flatten()
+        .map(|entry| entry.address)
+    {
+        if let Some(vip) = raw
+            .instances
+            .iter()
+            .find_map(|instance| instance.find_address(ip))
+        {
+            cx.error(
+                &vip.span,
+                format!("`{ip}` is a static address, and cannot be a VIP as well"),
+            );
         }
     }
 }

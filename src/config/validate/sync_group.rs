@@ -20,9 +20,17 @@ pub fn validate(
         let Spanned { value: name, span } = &group.name;
         let mut members = Vec::new();
         for member in &group.instances {
-            let Some(index) = find_instance(member, instances, cx) else { continue };
+            let Some(index) = find_instance(member, instances, cx) else {
+                continue;
+            };
             if let Some(other) = instances[index].sync_group.replace(name.clone()) {
-                cx.error(&member.span, format!("`{}` is already a member of sync group `{other}`", member.value));
+                cx.error(
+                    &member.span,
+                    format!(
+                        "`{}` is already a member of sync group `{other}`",
+                        member.value
+                    ),
+                );
                 continue;
             }
             inherit_settings(&mut instances[index], &group, cx);
@@ -36,13 +44,22 @@ pub fn validate(
         require_all_priorities(&group, instances, cx);
         // All nodes must use the same order, even if their files differ.
         members.sort_unstable();
-        validated.insert(group.name.value, SyncGroup { instances: members, notify: group.notify });
+        validated.insert(
+            group.name.value,
+            SyncGroup {
+                instances: members,
+                notify: group.notify,
+            },
+        );
     }
     validated
 }
 
 fn is_member(instance: &RawInstance, group: &RawSyncGroup) -> bool {
-    group.instances.iter().any(|member| member.value == instance.name.value)
+    group
+        .instances
+        .iter()
+        .any(|member| member.value == instance.name.value)
 }
 
 fn check_name(
@@ -57,17 +74,32 @@ fn check_name(
         cx.error(span, format!("duplicate sync group `{name}`"));
     }
     // The two would have leases with the same name.
-    if let Some(other) = instances.iter().find(|other| other.name.value == *name && !is_member(other, group)) {
-        let error = Diagnostic::error(span, format!("sync group `{name}` has the same name as a VIP group outside it"));
-        cx.report(error.related(&other.name.span, "the VIP group").help("rename the sync group"));
+    if let Some(other) = instances
+        .iter()
+        .find(|other| other.name.value == *name && !is_member(other, group))
+    {
+        let error = Diagnostic::error(
+            span,
+            format!("sync group `{name}` has the same name as a VIP group outside it"),
+        );
+        cx.report(
+            error
+                .related(&other.name.span, "the VIP group")
+                .help("rename the sync group"),
+        );
     }
 }
 
 /// Weights cannot change an address owner's priority, so failures cause FAULT instead, as in keepalived.
 fn clear_weights_for_owner(group: &mut RawSyncGroup, instances: &[RawInstance], cx: &ParseContext) {
-    let owner = instances.iter().find(|other| other.priority == Some(OWNER_PRIORITY) && is_member(other, group));
+    let owner = instances
+        .iter()
+        .find(|other| other.priority == Some(OWNER_PRIORITY) && is_member(other, group));
     if let Some(owner) = owner.filter(|_| group.track.iter().any(|track| track.weight != 0)) {
-        let message = format!("the tracking weights of `{}` are ignored: failures cause FAULT", group.name.value);
+        let message = format!(
+            "the tracking weights of `{}` are ignored: failures cause FAULT",
+            group.name.value
+        );
         let warning = Diagnostic::warning(&group.name.span, message);
         cx.report(warning.related(&owner.name.span, "this member has priority 255"));
         group.track.iter_mut().for_each(|track| track.weight = 0);
@@ -75,19 +107,34 @@ fn clear_weights_for_owner(group: &mut RawSyncGroup, instances: &[RawInstance], 
 }
 
 fn inherit_settings(member: &mut RawInstance, group: &RawSyncGroup, cx: &ParseContext) {
-    let unweighted: Vec<_> = member.track.iter().filter_map(|track| track.clone().unweighted(false)).collect();
+    let unweighted: Vec<_> = member
+        .track
+        .iter()
+        .filter_map(|track| track.clone().unweighted(false))
+        .collect();
     if !group.keep_instance_weights && member.track != unweighted {
         member.track = unweighted;
-        let message = format!("the tracking weights of `{}` are ignored, as in keepalived", member.name.value);
+        let message = format!(
+            "the tracking weights of `{}` are ignored, as in keepalived",
+            member.name.value
+        );
         let help = "move the weighted entries to the `vrrp_sync_group`, or set `sync_group_tracking_weight` there. \
                     Otherwise a file with weight 1 causes FAULT. Other weighted files, scripts and BFD sessions are \
                     not tracked";
         let warning = Diagnostic::warning(&member.name.span, message);
-        cx.report(warning.related(&group.name.span, "its sync group").help(help));
+        cx.report(
+            warning
+                .related(&group.name.span, "its sync group")
+                .help(help),
+        );
     }
     for track in &group.track {
         // As in keepalived, the group's weight replaces the member's, unless the member's entry causes FAULT.
-        match member.track.iter_mut().find(|existing| existing.target == track.target) {
+        match member
+            .track
+            .iter_mut()
+            .find(|existing| existing.target == track.target)
+        {
             Some(existing) if existing.weight != 0 => existing.clone_from(track),
             Some(_) => {}
             None => member.track.push(track.clone()),
@@ -98,12 +145,23 @@ fn inherit_settings(member: &mut RawInstance, group: &RawSyncGroup, cx: &ParseCo
 
 /// A node that lacks a priority for one member cannot hold any member.
 fn require_all_priorities(group: &RawSyncGroup, instances: &mut [RawInstance], cx: &ParseContext) {
-    let members = instances.iter_mut().filter(|instance| is_member(instance, group));
-    let (with_priority, without_priority): (Vec<_>, Vec<_>) = members.partition(|member| member.priority.is_some());
-    let Some(missing) = without_priority.first().map(|member| &member.name.value) else { return };
+    let members = instances
+        .iter_mut()
+        .filter(|instance| is_member(instance, group));
+    let (with_priority, without_priority): (Vec<_>, Vec<_>) =
+        members.partition(|member| member.priority.is_some());
+    let Some(missing) = without_priority.first().map(|member| &member.name.value) else {
+        return;
+    };
     for member in with_priority {
         member.priority = None;
-        let message = format!("this node never holds `{}`: it has no priority for `{missing}`", member.name.value);
-        cx.report(Diagnostic::warning(&member.name.span, message).related(&group.name.span, "their sync group"));
+        let message = format!(
+            "this node never holds `{}`: it has no priority for `{missing}`",
+            member.name.value
+        );
+        cx.report(
+            Diagnostic::warning(&member.name.span, message)
+                .related(&group.name.span, "their sync group"),
+        );
     }
 }

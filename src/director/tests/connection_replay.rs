@@ -9,8 +9,17 @@ fn with_standby(ipvs: &str) -> (Fixture, SessionId) {
     let mut test = Fixture::running(&(with_service() + ipvs));
     let sid = test.add_peer("other");
     let definition = test.state.holder("a").unwrap().definition.clone();
-    test.commit(&Command::WithdrawCandidacy { sid, group: "other".into() });
-    test.commit(&Command::DeclareCandidacy { sid, group: "a".into(), definition, priority: 50, preempt: false });
+    test.commit(&Command::WithdrawCandidacy {
+        sid,
+        group: "other".into(),
+    });
+    test.commit(&Command::DeclareCandidacy {
+        sid,
+        group: "a".into(),
+        definition,
+        priority: 50,
+        preempt: false,
+    });
     test.send(Event::Tick);
     (test, sid)
 }
@@ -18,7 +27,10 @@ fn with_standby(ipvs: &str) -> (Fixture, SessionId) {
 /// Names the successor, and runs the director without letting time pass.
 fn start_move(test: &mut Fixture, successor: SessionId) {
     test.actions.clear();
-    test.commit(&Command::PrepareTransfer { sid: test.session(), successors: vec![("a".into(), successor)] });
+    test.commit(&Command::PrepareTransfer {
+        sid: test.session(),
+        successors: vec![("a".into(), successor)],
+    });
     while let Some(action) = test.director.poll_action(test.now, UNIX_TIME) {
         test.actions.push(action.clone());
         test.perform(action);
@@ -28,7 +40,10 @@ fn start_move(test: &mut Fixture, successor: SessionId) {
 #[test]
 fn new_director_receives_the_connections_once() {
     let (test, _) = with_standby(CONNECTION_SYNC);
-    assert_eq!((test.count("ReplayConnections"), test.count("Close")), (1, 0));
+    assert_eq!(
+        (test.count("ReplayConnections"), test.count("Close")),
+        (1, 0)
+    );
 }
 
 #[test]
@@ -43,7 +58,10 @@ fn hanging_replay_delays_a_planned_move_but_does_not_prevent_it() {
     let (mut test, successor) = with_standby(CONNECTION_SYNC);
     test.hanging = "ReplayConnections";
     start_move(&mut test, successor);
-    assert_eq!((test.count("ReplayConnections"), test.count("Close")), (1, 0));
+    assert_eq!(
+        (test.count("ReplayConnections"), test.count("Close")),
+        (1, 0)
+    );
 
     test.send(Event::Tick);
     test.assert_order(&["Close", "Release"]);
@@ -54,7 +72,10 @@ fn nothing_is_replayed_without_connection_sync() {
     let (mut test, successor) = with_standby("");
     assert_eq!(test.count("ReplayConnections"), 0);
     start_move(&mut test, successor);
-    assert_eq!((test.count("ReplayConnections"), test.count("Close")), (0, 1));
+    assert_eq!(
+        (test.count("ReplayConnections"), test.count("Close")),
+        (0, 1)
+    );
 }
 
 #[test]

@@ -16,10 +16,31 @@ impl Fixture {
     pub(super) fn add_peer(&mut self, group: &str) -> SessionId {
         let (id, role, rack) = (InvitationId(1), Role::Director, "b".to_owned());
         let mesh = self.state.members[&NODE].address.clone();
-        let member = NewMember { name: "lb2".into(), role, rack: rack.clone(), address: mesh.clone(), key: [1; 32] };
-        self.commit(&Command::Invite { id, secret_hash: [0; 32], role, expires_at: SECOND, count: 1 });
-        self.commit(&Command::Join { invitation: id, member, at: Duration::ZERO });
-        self.commit(&Command::Register { node: PEER, incarnation: 1, rack, address: mesh });
+        let member = NewMember {
+            name: "lb2".into(),
+            role,
+            rack: rack.clone(),
+            address: mesh.clone(),
+            key: [1; 32],
+        };
+        self.commit(&Command::Invite {
+            id,
+            secret_hash: [0; 32],
+            role,
+            expires_at: SECOND,
+            count: 1,
+        });
+        self.commit(&Command::Join {
+            invitation: id,
+            member,
+            at: Duration::ZERO,
+        });
+        self.commit(&Command::Register {
+            node: PEER,
+            incarnation: 1,
+            rack,
+            address: mesh,
+        });
         let (ttl, promise, gate) = (SECOND, SECOND * 2, GateId(2));
         self.commit(&Command::OpenSession {
             node: PEER,
@@ -32,8 +53,18 @@ impl Fixture {
             closed_gate: None,
         });
         let (sid, group) = (SessionId(self.index), group.to_owned());
-        let definition = GroupDefinition { family: Family::V4, vrid: 0, addresses: vec![address(1)] };
-        self.commit(&Command::DeclareCandidacy { sid, group, definition, priority: 100, preempt: false });
+        let definition = GroupDefinition {
+            family: Family::V4,
+            vrid: 0,
+            addresses: vec![address(1)],
+        };
+        self.commit(&Command::DeclareCandidacy {
+            sid,
+            group,
+            definition,
+            priority: 100,
+            preempt: false,
+        });
         sid
     }
 
@@ -42,7 +73,10 @@ impl Fixture {
     }
 
     pub(super) fn transfer(&mut self, from: SessionId, to: SessionId) -> FencingToken {
-        self.commit(&Command::PrepareTransfer { sid: from, successors: vec![("a".into(), to)] });
+        self.commit(&Command::PrepareTransfer {
+            sid: from,
+            successors: vec![("a".into(), to)],
+        });
         let token = FencingToken(self.index);
         self.send(Event::Tick);
         token
@@ -52,24 +86,42 @@ impl Fixture {
     fn incoming() -> (Self, FencingToken) {
         let mut test = Self::new(&announced("routed"));
         let peer = test.add_peer("a");
-        test.commit(&Command::Grant { grants: vec![("a".into(), peer)] });
+        test.commit(&Command::Grant {
+            grants: vec![("a".into(), peer)],
+        });
         test.send(Event::Tick);
-        assert_eq!((test.status("a").vrrp.state.kind(), test.assigned.len()), (StateKind::Backup, 0));
+        assert_eq!(
+            (test.status("a").vrrp.state.kind(), test.assigned.len()),
+            (StateKind::Backup, 0)
+        );
         let token = test.transfer(peer, test.session());
-        assert_eq!((test.count("Open"), test.assigned.len()), (0, 1), "announced behind the closed gate");
+        assert_eq!(
+            (test.count("Open"), test.assigned.len()),
+            (0, 1),
+            "announced behind the closed gate"
+        );
         (test, token)
     }
 
     /// Asserts that a local route replaced the address while the gate was open, and was removed in the end.
     fn assert_withdrawn_before_closing(&self) {
         self.assert_order(&["AddAddresses", "RemoveAddresses", "Close", "Release"]);
-        let is_local =
-            |set: &AddressSet| set.routing.iter().any(|routing| routing.routes == [Route::local(address(1))]);
-        let has = |matches: &dyn Fn(&Operation) -> bool| {
-            self.actions.iter().any(|action| matches!(action, Action::Start(_, operation) if matches(operation)))
+        let is_local = |set: &AddressSet| {
+            set.routing
+                .iter()
+                .any(|routing| routing.routes == [Route::local(address(1))])
         };
-        assert!(has(&|operation| matches!(operation, Operation::AddAddresses(set, _) if is_local(set))));
-        assert!(has(&|operation| matches!(operation, Operation::RemoveAddresses(set) if is_local(set))));
+        let has = |matches: &dyn Fn(&Operation) -> bool| {
+            self.actions
+                .iter()
+                .any(|action| matches!(action, Action::Start(_, operation) if matches(operation)))
+        };
+        assert!(has(
+            &|operation| matches!(operation, Operation::AddAddresses(set, _) if is_local(set))
+        ));
+        assert!(has(
+            &|operation| matches!(operation, Operation::RemoveAddresses(set) if is_local(set))
+        ));
         assert!(self.assigned.is_empty());
     }
 }
@@ -78,19 +130,29 @@ impl Fixture {
 fn holder_sends_nothing_on_the_lan() {
     for mode in ["routed", "anycast"] {
         let test = Fixture::running(&announced(mode));
-        assert_eq!((test.status("a").vrrp.state.kind(), test.assigned.len()), (StateKind::Master, 1));
-        assert_eq!(["Advertise", "Announce", "Probe"].map(|label| test.count(label)), [0; 3]);
+        assert_eq!(
+            (test.status("a").vrrp.state.kind(), test.assigned.len()),
+            (StateKind::Master, 1)
+        );
+        assert_eq!(
+            ["Advertise", "Announce", "Probe"].map(|label| test.count(label)),
+            [0; 3]
+        );
     }
 }
 
 #[test]
 fn announced_addresses_live_for_one_lease_however_many_there_are() {
     let addresses = Vec::from_iter((0..250).map(|host| format!("10.9.0.{host}")));
-    let test = Fixture::running(&format!("[vip.a]\nmode = 'routed'\naddresses = {addresses:?}"));
+    let test = Fixture::running(&format!(
+        "[vip.a]\nmode = 'routed'\naddresses = {addresses:?}"
+    ));
     assert!(test.count("RefreshAddresses") > 0);
     for action in &test.actions {
-        if let Action::Start(_, Operation::AddAddresses(_, lifetime) | Operation::RefreshAddresses(_, lifetime)) =
-            action
+        if let Action::Start(
+            _,
+            Operation::AddAddresses(_, lifetime) | Operation::RefreshAddresses(_, lifetime),
+        ) = action
         {
             assert_eq!(*lifetime, SECOND);
         }
@@ -109,13 +171,26 @@ fn planned_move_withdraws_the_route_before_the_gate_closes() {
 fn successor_keeps_its_announcement_through_the_claim() {
     let (mut test, token) = Fixture::incoming();
     test.send(Event::Message(PEER, Message::TransferReady(token)));
-    assert_eq!((test.count("Open"), test.count("RemoveAddresses"), test.assigned.len()), (1, 0, 1));
+    assert_eq!(
+        (
+            test.count("Open"),
+            test.count("RemoveAddresses"),
+            test.assigned.len()
+        ),
+        (1, 0, 1)
+    );
 }
 
 #[test]
 fn successor_withdraws_if_it_will_not_claim() {
     let cancellations: [fn(&mut Fixture, FencingToken); 4] = [
-        |test, token| test.commit(&Command::Release { group: "a".into(), token, to: None }),
+        |test, token| {
+            test.commit(&Command::Release {
+                group: "a".into(),
+                token,
+                to: None,
+            })
+        },
         |test, _| test.now = test.now + SECOND * 2,
         |test, _| test.director.handle_event(Event::Reload(config(""))),
         |test, _| test.director.handle_event(Event::Stop),
@@ -124,7 +199,11 @@ fn successor_withdraws_if_it_will_not_claim() {
         let (mut test, token) = Fixture::incoming();
         cancel(&mut test, token);
         test.send(Event::Tick);
-        assert_eq!((test.count("Open"), test.assigned.len()), (0, 0), "case {case}");
+        assert_eq!(
+            (test.count("Open"), test.assigned.len()),
+            (0, 0),
+            "case {case}"
+        );
     }
 }
 
@@ -132,33 +211,49 @@ fn successor_withdraws_if_it_will_not_claim() {
 fn drained_anycast_director_withdraws_and_returns() {
     let mut test = Fixture::running(&announced("anycast"));
     let peer = test.add_peer("a@lb2");
-    test.commit(&Command::Grant { grants: vec![("a@lb2".into(), peer)] });
-    test.commit(&Command::Drain { node: NODE, drained: true });
+    test.commit(&Command::Grant {
+        grants: vec![("a@lb2".into(), peer)],
+    });
+    test.commit(&Command::Drain {
+        node: NODE,
+        drained: true,
+    });
     test.send(Event::Tick);
     test.assert_withdrawn_before_closing();
     assert_eq!(test.status("a").vrrp.state.kind(), StateKind::Backup);
 
-    test.commit(&Command::Drain { node: NODE, drained: false });
-    test.commit(&Command::Grant { grants: vec![("a@lb1".into(), test.session())] });
+    test.commit(&Command::Drain {
+        node: NODE,
+        drained: false,
+    });
+    test.commit(&Command::Grant {
+        grants: vec![("a@lb1".into(), test.session())],
+    });
     test.send(Event::Tick);
-    assert_eq!((test.status("a").vrrp.state.kind(), test.assigned.len()), (StateKind::Master, 1));
+    assert_eq!(
+        (test.status("a").vrrp.state.kind(), test.assigned.len()),
+        (StateKind::Master, 1)
+    );
 }
 
 #[test]
 fn reload_changes_the_mode_under_a_new_lease() {
     let mut test = Fixture::running(&vip("a", 1, &[1]));
     for (mode, group) in [("routed", "a"), ("anycast", "a@lb1"), ("routed", "a")] {
-        test.reload(&(announced(mode) + "interface = 'eth0'")).unwrap();
+        test.reload(&(announced(mode) + "interface = 'eth0'"))
+            .unwrap();
         test.assert_order(&["Close", "Release", "Open"]);
-        assert_eq!(Vec::from_iter(test.director.holder().status(test.now).held.into_keys()), [group]);
+        assert_eq!(
+            Vec::from_iter(test.director.holder().status(test.now).held.into_keys()),
+            [group]
+        );
         assert_eq!(test.assigned.len(), 1);
     }
 }
 
 #[test]
 fn anycast_director_waits_for_its_services() {
-    let service =
-        "[service.a]\nvip = \"a\"\nmark = 1\nforwarding = \"direct\"\nserver = [{ address = \"10.0.5.1:80\" }]\n";
+    let service = "[service.a]\nvip = \"a\"\nmark = 1\nforwarding = \"direct\"\nserver = [{ address = \"10.0.5.1:80\" }]\n";
     let mut test = Fixture::running(&(announced("anycast") + service));
     assert!(test.assigned.is_empty() && test.status("a").services_pending);
     assert_eq!(test.notifications(&Subject::Instance("a".into())), []);
@@ -199,19 +294,36 @@ fn anycast_fallback_keeps_only_its_own_address_and_never_opens_the_gate() {
 fn anycast_fallback_follows_the_health_of_the_director() {
     let mut test = without_quorum();
     test.send(Event::Link("lo".into(), None));
-    assert_eq!((test.status("a").vrrp.state.kind(), test.assigned.len()), (StateKind::Fault, 0));
+    assert_eq!(
+        (test.status("a").vrrp.state.kind(), test.assigned.len()),
+        (StateKind::Fault, 0)
+    );
     test.send(Event::Link("lo".into(), Some(link("lo", 1))));
-    assert_eq!((test.status("a").vrrp.state.kind(), test.assigned.len()), (StateKind::Master, 1));
+    assert_eq!(
+        (test.status("a").vrrp.state.kind(), test.assigned.len()),
+        (StateKind::Master, 1)
+    );
     assert_eq!(test.count("Open"), 0);
 }
 
 #[test]
 fn anycast_fallback_ends_when_a_grant_would_be_refused() {
     let ends: [fn(&mut Fixture); 6] = [
-        |test| test.commit(&Command::Drain { node: NODE, drained: true }),
+        |test| {
+            test.commit(&Command::Drain {
+                node: NODE,
+                drained: true,
+            })
+        },
         |test| test.director.handle_event(Event::Stop),
-        |test| test.director.handle_event(Event::Reload(config(&announced("anycast")))),
-        |test| test.director.handle_event(Event::Reload(config(&announced("routed")))),
+        |test| {
+            test.director
+                .handle_event(Event::Reload(config(&announced("anycast"))))
+        },
+        |test| {
+            test.director
+                .handle_event(Event::Reload(config(&announced("routed"))))
+        },
         |test| test.director.handle_event(Event::Reload(config(""))),
         |test| {
             test.commit(&Command::CloseSession {
@@ -219,14 +331,20 @@ fn anycast_fallback_ends_when_a_grant_would_be_refused() {
                 grants: Vec::new(),
             });
             let peer = test.add_peer("a");
-            test.commit(&Command::Grant { grants: vec![("a".into(), peer)] });
+            test.commit(&Command::Grant {
+                grants: vec![("a".into(), peer)],
+            });
         },
     ];
     for (case, end) in ends.into_iter().enumerate() {
         let mut test = without_quorum();
         end(&mut test);
         test.send(Event::Tick);
-        assert_eq!((test.count("Open"), test.assigned.len()), (0, 0), "case {case}");
+        assert_eq!(
+            (test.count("Open"), test.assigned.len()),
+            (0, 0),
+            "case {case}"
+        );
     }
 }
 

@@ -24,7 +24,9 @@ fn gossip(address: [u8; 4], in_vip_subnet: Option<bool>) -> Event {
         lease: None,
         rejected: None,
     };
-    Event::Peers(PeerLinks { groups: [("a".to_owned(), [(PEER, state)].into())].into() })
+    Event::Peers(PeerLinks {
+        groups: [("a".to_owned(), [(PEER, state)].into())].into(),
+    })
 }
 
 fn serves(test: &Fixture) -> bool {
@@ -36,7 +38,10 @@ fn serves(test: &Fixture) -> bool {
 #[test]
 fn director_outside_the_subnet_and_the_link_of_a_peer_stays_in_fault() {
     let mut test = Fixture::running(&outside_the_subnet());
-    assert!(serves(&test), "without a peer in that subnet, the VIP may be on a second subnet of this LAN");
+    assert!(
+        serves(&test),
+        "without a peer in that subnet, the VIP may be on a second subnet of this LAN"
+    );
     test.send(gossip(IN_VIP_SUBNET, Some(true)));
     assert!(!serves(&test));
     test.send(gossip(IN_VIP_SUBNET, None));
@@ -51,7 +56,10 @@ fn director_outside_the_subnet_and_the_link_of_a_peer_stays_in_fault() {
 fn any_sign_of_a_shared_lan_allows_the_vip() {
     let mut test = Fixture::running(&outside_the_subnet());
     test.send(gossip([10, 0, 0, 2], Some(true)));
-    assert!(serves(&test), "the peer also has an address in this director's subnet");
+    assert!(
+        serves(&test),
+        "the peer also has an address in this director's subnet"
+    );
 
     test.send(gossip(IN_VIP_SUBNET, Some(true)));
     let request = NeighbourPacket {
@@ -74,11 +82,24 @@ fn any_sign_of_a_shared_lan_allows_the_vip() {
 fn saved_verdict_applies_without_the_peer_and_only_to_its_vip() {
     let mut test = Fixture::running(&outside_the_subnet());
     test.send(gossip(IN_VIP_SUBNET, Some(true)));
-    let saved = |action: &Action| if let Action::SaveOffLan(verdicts) = action { Some(verdicts.clone()) } else { None };
-    let mut test = Fixture::with_verdicts(&outside_the_subnet(), test.actions.iter().find_map(saved).unwrap());
+    let saved = |action: &Action| {
+        if let Action::SaveOffLan(verdicts) = action {
+            Some(verdicts.clone())
+        } else {
+            None
+        }
+    };
+    let mut test = Fixture::with_verdicts(
+        &outside_the_subnet(),
+        test.actions.iter().find_map(saved).unwrap(),
+    );
     test.send(Event::Tick);
     assert_eq!((serves(&test), test.count("Open")), (false, 0));
-    test.reload(&outside_the_subnet().replace("10.7", "10.8")).unwrap();
+    test.reload(&outside_the_subnet().replace("10.7", "10.8"))
+        .unwrap();
     assert!(serves(&test));
-    assert_eq!(test.actions.iter().find_map(saved), Some(OffLanVerdicts::new()));
+    assert_eq!(
+        test.actions.iter().find_map(saved),
+        Some(OffLanVerdicts::new())
+    );
 }

@@ -16,7 +16,10 @@ pub(super) async fn query(
 ) -> Result<(), ProbeError> {
     let id = fastrand::u16(..);
     let socket = connect_udp(address, options).await?;
-    socket.send(&encode_query(id, name, record)).await.map_err(udp_error)?;
+    socket
+        .send(&encode_query(id, name, record))
+        .await
+        .map_err(udp_error)?;
     loop {
         let mut response = [0; 512];
         let length = socket.recv(&mut response).await.map_err(udp_error)?;
@@ -28,7 +31,9 @@ pub(super) async fn query(
 
 /// Checks the response code. Returns `None` if the datagram is not a response to query `id`.
 pub fn parse_response(id: u16, response: &[u8]) -> Option<Result<(), ProbeError>> {
-    let [first, second, flags, code, ..] = *response else { return None };
+    let [first, second, flags, code, ..] = *response else {
+        return None;
+    };
     if response.len() < HEADER_LEN || [first, second] != id.to_be_bytes() || flags & 0x80 == 0 {
         return None;
     }
@@ -66,6 +71,9 @@ mod tests {
         let root = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x00\x06\x00\x01";
         assert_eq!(encode_query(0x1234, ".", DnsRecordType::Soa), root);
         let name = encode_query(0, "example.org.", DnsRecordType::Aaaa);
-        assert_eq!(name[HEADER_LEN..], *b"\x07example\x03org\x00\x00\x1c\x00\x01");
+        assert_eq!(
+            name[HEADER_LEN..],
+            *b"\x07example\x03org\x00\x00\x1c\x00\x01"
+        );
     }
 }

@@ -28,7 +28,14 @@ impl ProbeError {
 impl From<io::Error> for ProbeError {
     fn from(error: io::Error) -> Self {
         use ErrorKind::{ConnectionRefused, ConnectionReset, HostUnreachable, NetworkUnreachable};
-        let common = matches!(error.kind(), ConnectionRefused | ConnectionReset | HostUnreachable | NetworkUnreachable);
-        if common { Self::failed(error.kind()) } else { Self::failed(error) }
+        let common = matches!(
+            error.kind(),
+            ConnectionRefused | ConnectionReset | HostUnreachable | NetworkUnreachable
+        );
+        if common {
+            Self::failed(error.kind())
+        } else {
+            Self::failed(error)
+        }
     }
 }

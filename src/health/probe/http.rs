@@ -23,16 +23,26 @@ const MAX_MATCH_LEN: usize = 64 << 10;
 /// The limit for computing a digest. The body is not buffered.
 const MAX_BODY_LEN: usize = 16 << 20;
 
-pub(super) async fn get(address: SocketAddr, options: &ConnectOptions, http: &HttpProbe) -> Result<(), ProbeError> {
+pub(super) async fn get(
+    address: SocketAddr,
+    options: &ConnectOptions,
+    http: &HttpProbe,
+) -> Result<(), ProbeError> {
     let stream = connect_tcp(address, options).await?;
-    let Some(tls) = &http.tls else { return send_request(AbruptClose(stream), address, http).await };
+    let Some(tls) = &http.tls else {
+        return send_request(AbruptClose(stream), address, http).await;
+    };
     // rustls sends no SNI for an IP address.
-    let name = tls.server_name.clone().map_or(Ok(ServerName::from(address.ip())), ServerName::try_from);
+    let name = tls
+        .server_name
+        .clone()
+        .map_or(Ok(ServerName::from(address.ip())), ServerName::try_from);
     let name = name.map_err(ProbeError::skipped)?;
     let client = client_config(tls).map_err(ProbeError::skipped)?;
     // Boxing keeps the large TLS state out of the futures of all other probes.
     let secure = Box::pin(TlsConnector::from(client).connect(name, stream)).await;
-    let stream = secure.map_err(|error| ProbeError::Failed(format!("TLS: {}", ProbeError::from(error))))?;
+    let stream =
+        secure.map_err(|error| ProbeError::Failed(format!("TLS: {}", ProbeError::from(error))))?;
     Box::pin(send_request(AbruptClose(stream), address, http)).await
 }
 
@@ -42,7 +52,11 @@ pub(super) async fn get(address: SocketAddr, options: &ConnectOptions, http: &Ht
 struct AbruptClose<S>(S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for AbruptClose<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match std::task::ready!(Pin::new(&mut self.0).poll_read(cx, buffer)) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
             read => Poll::Ready(read),
@@ -51,7 +65,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for AbruptClose<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for AbruptClose<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, bytes)
     }
 
@@ -71,18 +89,32 @@ async fn send_request(
 ) -> Result<(), ProbeError> {
     let mut builder = hyper::client::conn::http1::Builder::new();
     builder.max_buf_size(MAX_HEADER_LEN);
-    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(http_error)?;
+    let (mut sender, connection) = builder
+        .handshake(TokioIo::new(stream))
+        .await
+        .map_err(http_error)?;
     let host = http.host.clone().unwrap_or_else(|| address.to_string());
-    let request = Request::get(&http.path).header(HOST, host).header(USER_AGENT, "hamesh");
+    let request = Request::get(&http.path)
+        .header(HOST, host)
+        .header(USER_AGENT, "hamesh");
     let request = match http.version {
         HttpVersion::Http10 => request.version(Version::HTTP_10),
-        HttpVersion::Http10Close => request.version(Version::HTTP_10).header(CONNECTION, "close"),
+        HttpVersion::Http10Close => request
+            .version(Version::HTTP_10)
+            .header(CONNECTION, "close"),
         HttpVersion::Http11 => request.header(CONNECTION, "close"),
     };
     let request = request.body(Empty::<Bytes>::new());
-    let request =
-        request.map_err(|error| ProbeError::skipped(format!("invalid request for {}: {error}", http.path)))?;
-    let response = async { check_response(sender.send_request(request).await.map_err(http_error)?, http).await };
+    let request = request.map_err(|error| {
+        ProbeError::skipped(format!("invalid request for {}: {error}", http.path))
+    })?;
+    let response = async {
+        check_response(
+            sender.send_request(request).await.map_err(http_error)?,
+            http,
+        )
+        .await
+    };
     // The connection is polled here instead of in its own task, so it ends when the probe is cancelled.
     tokio::pin!(response, connection);
     tokio::select! {
@@ -99,14 +131,20 @@ async fn check_response(response: Response<Incoming>, http: &HttpProbe) -> Resul
     if !http.status.iter().any(|range| range.contains(&code)) {
         return Err(ProbeError::Failed(format!("HTTP status {code}")));
     }
-    let (digest, has_patterns) = (&http.digest, http.regex.is_some() || http.no_regex.is_some());
+    let (digest, has_patterns) = (
+        &http.digest,
+        http.regex.is_some() || http.no_regex.is_some(),
+    );
     if digest.is_none() && !has_patterns {
         return Ok(());
     }
-    let (mut body, mut hasher, mut length, mut prefix) = (response.into_body(), md5::Context::new(), 0, Vec::new());
+    let (mut body, mut hasher, mut length, mut prefix) =
+        (response.into_body(), md5::Context::new(), 0, Vec::new());
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(http_error)?;
-        let Some(data) = frame.data_ref() else { continue };
+        let Some(data) = frame.data_ref() else {
+            continue;
+        };
         length += data.len();
         prefix.extend(data.iter().take(MAX_MATCH_LEN - prefix.len()));
         if digest.is_some() {
@@ -115,7 +153,10 @@ async fn check_response(response: Response<Incoming>, http: &HttpProbe) -> Resul
             break;
         }
         if length > MAX_BODY_LEN {
-            return Err(ProbeError::Failed(format!("the body exceeds {} MiB", MAX_BODY_LEN >> 20)));
+            return Err(ProbeError::Failed(format!(
+                "the body exceeds {} MiB",
+                MAX_BODY_LEN >> 20
+            )));
         }
     }
     if let Some(digest) = digest {
@@ -124,10 +165,18 @@ async fn check_response(response: Response<Incoming>, http: &HttpProbe) -> Resul
             return Err(ProbeError::Failed(format!("unexpected digest {actual:x}")));
         }
     }
-    if http.regex.as_ref().is_some_and(|pattern| !pattern.is_match(&prefix)) {
+    if http
+        .regex
+        .as_ref()
+        .is_some_and(|pattern| !pattern.is_match(&prefix))
+    {
         return Err(ProbeError::failed("the body does not match"));
     }
-    if http.no_regex.as_ref().is_some_and(|pattern| pattern.is_match(&prefix)) {
+    if http
+        .no_regex
+        .as_ref()
+        .is_some_and(|pattern| pattern.is_match(&prefix))
+    {
         return Err(ProbeError::failed("the body matches a forbidden pattern"));
     }
     Ok(())
@@ -137,6 +186,10 @@ fn http_error(error: hyper::Error) -> ProbeError {
     if error.is_parse() || error.is_parse_too_large() {
         return ProbeError::failed("invalid HTTP response");
     }
-    let cause = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<io::Error>());
-    cause.map_or_else(|| ProbeError::failed(&error), |cause| ProbeError::failed(cause.kind()))
+    let cause =
+        std::error::Error::source(&error).and_then(|source| source.downcast_ref::<io::Error>());
+    cause.map_or_else(
+        || ProbeError::failed(&error),
+        |cause| ProbeError::failed(cause.kind()),
+    )
 }

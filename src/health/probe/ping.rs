@@ -16,8 +16,9 @@ const PAYLOAD_LEN: usize = 16;
 /// Uses a raw socket, because `net.ipv4.ping_group_range` disables ping sockets by default.
 pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<(), ProbeError> {
     // `UdpSocket` can drive any connected datagram socket.
-    let socket =
-        open(address, options).and_then(|socket| UdpSocket::from_std(socket.into())).map_err(ProbeError::skipped)?;
+    let socket = open(address, options)
+        .and_then(|socket| UdpSocket::from_std(socket.into()))
+        .map_err(ProbeError::skipped)?;
     socket.connect(SocketAddr::new(address, 0)).await?;
     let mut message = [0; HEADER_LEN + PAYLOAD_LEN];
     message[4..].fill_with(|| fastrand::u8(..));
@@ -46,7 +47,10 @@ pub fn is_reply(is_ipv6: bool, request: &[u8], packet: &[u8]) -> bool {
         None => return false,
     };
     let icmp = packet.get(header_len..).unwrap_or_default();
-    icmp.first() == Some(&reply_type) && icmp.get(4..).is_some_and(|icmp| request.get(4..) == Some(icmp))
+    icmp.first() == Some(&reply_type)
+        && icmp
+            .get(4..)
+            .is_some_and(|icmp| request.get(4..) == Some(icmp))
 }
 
 fn open(address: IpAddr, options: &ConnectOptions) -> Result<Socket, Error> {

@@ -10,10 +10,16 @@ use tokio::net::TcpStream;
 /// The limit in bytes for all lines of one reply.
 const MAX_REPLY_LEN: usize = 4096;
 
-pub(super) async fn greet(address: SocketAddr, options: &ConnectOptions, helo: &str) -> Result<(), ProbeError> {
+pub(super) async fn greet(
+    address: SocketAddr,
+    options: &ConnectOptions,
+    helo: &str,
+) -> Result<(), ProbeError> {
     let mut stream = connect_tcp(address, options).await?;
     expect(&mut stream, "the greeting", 220).await?;
-    stream.write_all(format!("HELO {helo}\r\n").as_bytes()).await?;
+    stream
+        .write_all(format!("HELO {helo}\r\n").as_bytes())
+        .await?;
     expect(&mut stream, "HELO", 250).await?;
     stream.write_all(b"QUIT\r\n").await?;
     expect(&mut stream, "QUIT", 221).await
@@ -43,8 +49,13 @@ async fn expect(stream: &mut TcpStream, stage: &str, expected: u16) -> Result<()
 ///
 /// The result is `None` if the reply is incomplete, and `Some(None)` if a line has no code.
 pub fn parse_reply_code(reply: &[u8]) -> Option<Option<u16>> {
-    for line in reply.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n")) {
-        let code = line.get(..3).filter(|code| code.iter().all(u8::is_ascii_digit));
+    for line in reply
+        .split_inclusive(|byte| *byte == b'\n')
+        .filter(|line| line.ends_with(b"\n"))
+    {
+        let code = line
+            .get(..3)
+            .filter(|code| code.iter().all(u8::is_ascii_digit));
         let code = code.and_then(|code| str::from_utf8(code).ok()?.parse().ok());
         if code.is_none() || line.get(3) != Some(&b'-') {
             return Some(code);
@@ -69,7 +80,12 @@ mod tests {
             (b"\xff\xfe\n220 a\n", Some(None)),
         ];
         for (reply, expected) in replies {
-            assert_eq!(parse_reply_code(reply), expected, "{}", reply.escape_ascii());
+            assert_eq!(
+                parse_reply_code(reply),
+                expected,
+                "{}",
+                reply.escape_ascii()
+            );
         }
     }
 }

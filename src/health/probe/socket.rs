@@ -11,7 +11,10 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 /// Dropping the stream sends a reset, so neither side accumulates TIME_WAIT sockets.
-pub(super) async fn connect_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<TcpStream, ProbeError> {
+pub(super) async fn connect_tcp(
+    address: SocketAddr,
+    options: &ConnectOptions,
+) -> Result<TcpStream, ProbeError> {
     finish_connect(start_connect(address, options)?, options).await
 }
 
@@ -19,17 +22,28 @@ pub(super) async fn connect_tcp(address: SocketAddr, options: &ConnectOptions) -
 ///
 /// Probes start in batches, and a server on the LAN replies while the rest of the batch starts. Such a connection is
 /// never registered with epoll, which saves two of seven system calls.
-pub(super) async fn test_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<(), ProbeError> {
+pub(super) async fn test_tcp(
+    address: SocketAddr,
+    options: &ConnectOptions,
+) -> Result<(), ProbeError> {
     let socket = start_connect(address, options)?;
     yield_now().await;
     // `getpeername` succeeds only if the handshake is complete and the connection has not been reset.
-    if socket.peer_addr().is_ok() { Ok(()) } else { finish_connect(socket, options).await.map(drop) }
+    if socket.peer_addr().is_ok() {
+        Ok(())
+    } else {
+        finish_connect(socket, options).await.map(drop)
+    }
 }
 
 /// Sends the SYN.
 fn start_connect(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, ProbeError> {
     let open = || -> Result<Socket, Error> {
-        let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking().cloexec(), None)?;
+        let socket = Socket::new(
+            Domain::for_address(address),
+            Type::STREAM.nonblocking().cloexec(),
+            None,
+        )?;
         socket.set_linger(Some(Duration::ZERO))?;
         set_interface_and_mark(SockRef::from(&socket), options)?;
         if options.source.is_some() || options.source_port != 0 {
@@ -56,14 +70,23 @@ async fn finish_connect(socket: Socket, options: &ConnectOptions) -> Result<TcpS
         None => connected.await.map_err(connect_error),
         Some(time_limit) => match timeout(time_limit, connected).await {
             Ok(connected) => connected.map_err(connect_error),
-            Err(_) => Err(ProbeError::Failed(format!("no connection within {time_limit:?}"))),
+            Err(_) => Err(ProbeError::Failed(format!(
+                "no connection within {time_limit:?}"
+            ))),
         },
     }
 }
 
-pub(super) async fn connect_udp(address: SocketAddr, options: &ConnectOptions) -> Result<UdpSocket, ProbeError> {
+pub(super) async fn connect_udp(
+    address: SocketAddr,
+    options: &ConnectOptions,
+) -> Result<UdpSocket, ProbeError> {
     let open = || {
-        let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking().cloexec(), None)?;
+        let socket = Socket::new(
+            Domain::for_address(address),
+            Type::DGRAM.nonblocking().cloexec(),
+            None,
+        )?;
         // A link-local address can only be bound after the interface is set.
         set_interface_and_mark(SockRef::from(&socket), options)?;
         socket.bind(&source_address(address.ip(), options).into())?;
@@ -74,11 +97,16 @@ pub(super) async fn connect_udp(address: SocketAddr, options: &ConnectOptions) -
     Ok(socket)
 }
 
-pub(super) fn set_interface_and_mark(socket: SockRef<'_>, options: &ConnectOptions) -> Result<(), Error> {
+pub(super) fn set_interface_and_mark(
+    socket: SockRef<'_>,
+    options: &ConnectOptions,
+) -> Result<(), Error> {
     if let Some(interface) = &options.interface {
         socket.bind_device(Some(interface.as_bytes()))?;
     }
-    options.mark.map_or(Ok(()), |mark| socket.set_mark(mark.get()))
+    options
+        .mark
+        .map_or(Ok(()), |mark| socket.set_mark(mark.get()))
 }
 
 /// The configured source, or the wildcard address of the destination's family.
@@ -92,6 +120,13 @@ pub(super) fn source_address(destination: IpAddr, options: &ConnectOptions) -> S
 
 /// A source address that is missing or in use is a local problem.
 fn connect_error(error: Error) -> ProbeError {
-    let is_local = matches!(error.kind(), ErrorKind::AddrNotAvailable | ErrorKind::AddrInUse);
-    if is_local { ProbeError::skipped(error) } else { error.into() }
+    let is_local = matches!(
+        error.kind(),
+        ErrorKind::AddrNotAvailable | ErrorKind::AddrInUse
+    );
+    if is_local {
+        ProbeError::skipped(error)
+    } else {
+        error.into()
+    }
 }

@@ -2,8 +2,8 @@
 
 use super::run;
 use crate::config::{
-    BodyPattern, Check, ConnectOptions, Disk, DnsRecordType, HttpProbe, HttpVersion, Probe, TlsConfig, TlsFiles,
-    UdpReply,
+    BodyPattern, Check, ConnectOptions, Disk, DnsRecordType, HttpProbe, HttpVersion, Probe,
+    TlsConfig, TlsFiles, UdpReply,
 };
 use crate::health::{CheckResult, fixtures};
 use crate::testing::TIMEOUT;
@@ -18,7 +18,16 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn get() -> HttpProbe {
     let (path, status, version) = ("/healthz".to_owned(), vec![200..=299], HttpVersion::Http11);
-    HttpProbe { path, host: None, version, status, digest: None, regex: None, no_regex: None, tls: None }
+    HttpProbe {
+        path,
+        host: None,
+        version,
+        status,
+        digest: None,
+        regex: None,
+        no_regex: None,
+        tls: None,
+    }
 }
 
 fn http() -> Probe {
@@ -36,7 +45,11 @@ async fn check_with(
     options: &ConnectOptions,
     timeout: Duration,
 ) -> Result<(), String> {
-    let check = Check { connect: options.clone(), timeout, ..fixtures::check(probe.clone()) };
+    let check = Check {
+        connect: options.clone(),
+        timeout,
+        ..fixtures::check(probe.clone())
+    };
     let result = tokio::time::timeout(timeout + TIMEOUT, run(address, &check)).await;
     match result.expect("the check ignored its timeout").result {
         CheckResult::Up(_) => Ok(()),
@@ -48,21 +61,34 @@ async fn check_with(
 /// A listener with a full accept queue drops SYN packets, like an unreachable host.
 #[tokio::test]
 async fn connect_timeout_applies_only_to_handshake() {
-    let listener = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-    listener.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).unwrap();
+    let listener =
+        socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    listener
+        .bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())
+        .unwrap();
     listener.listen(0).unwrap();
     let address = listener.local_addr().unwrap().as_socket().unwrap();
     let mut full = Vec::new();
-    while let Ok(Ok(stream)) = timeout(SHORT_TIMEOUT, tokio::net::TcpStream::connect(address)).await {
+    while let Ok(Ok(stream)) = timeout(SHORT_TIMEOUT, tokio::net::TcpStream::connect(address)).await
+    {
         full.push(stream);
     }
-    let options = ConnectOptions { timeout: Some(Duration::from_millis(100)), ..ConnectOptions::default() };
-    assert_eq!(check_with(address, &http(), &options, TIMEOUT).await, Err("no connection within 100ms".to_owned()));
+    let options = ConnectOptions {
+        timeout: Some(Duration::from_millis(100)),
+        ..ConnectOptions::default()
+    };
+    assert_eq!(
+        check_with(address, &http(), &options, TIMEOUT).await,
+        Err("no connection within 100ms".to_owned())
+    );
     let reason = check_with(address, &Probe::Tcp, &options, TIMEOUT).await;
     assert_eq!(reason, Err("no connection within 100ms".to_owned()));
     // This server accepts immediately but never completes a response.
     let slow = server(b"", b"x").await;
-    assert_eq!(check_with(slow, &Probe::Tcp, &options, TIMEOUT).await, Ok(()));
+    assert_eq!(
+        check_with(slow, &Probe::Tcp, &options, TIMEOUT).await,
+        Ok(())
+    );
     let reason = check_with(slow, &http(), &options, SHORT_TIMEOUT).await;
     assert_ne!(reason, Err("no connection within 100ms".to_owned()));
 }
@@ -101,10 +127,24 @@ async fn http_status_must_be_in_range() {
     assert_eq!(check(good, &http(), TIMEOUT).await, Ok(()));
     let old = server(b"HTTP/1.0 200 OK\r\n\r\nhello", b"").await;
     assert_eq!(check(old, &http(), TIMEOUT).await, Ok(()));
-    let bad = server(b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n", b"").await;
-    assert_eq!(check(bad, &http(), TIMEOUT).await, Err("HTTP status 503".to_owned()));
-    let redirect = server(b"HTTP/1.1 301 Moved\r\nlocation: http://203.0.113.1/\r\n\r\n", b"").await;
-    assert_eq!(check(redirect, &http(), TIMEOUT).await, Err("HTTP status 301".to_owned()));
+    let bad = server(
+        b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n",
+        b"",
+    )
+    .await;
+    assert_eq!(
+        check(bad, &http(), TIMEOUT).await,
+        Err("HTTP status 503".to_owned())
+    );
+    let redirect = server(
+        b"HTTP/1.1 301 Moved\r\nlocation: http://203.0.113.1/\r\n\r\n",
+        b"",
+    )
+    .await;
+    assert_eq!(
+        check(redirect, &http(), TIMEOUT).await,
+        Err("HTTP status 301".to_owned())
+    );
 }
 
 /// Thousands of these futures are allocated and moved every second.
@@ -121,9 +161,14 @@ async fn open_port_passes_and_closed_port_fails() {
     let address = listener.local_addr().unwrap();
     assert_eq!(check(address, &Probe::Tcp, TIMEOUT).await, Ok(()));
     // Unlike closing, this also stops a copy that a child process of another test has inherited.
-    socket2::SockRef::from(&listener).shutdown(std::net::Shutdown::Both).unwrap();
+    socket2::SockRef::from(&listener)
+        .shutdown(std::net::Shutdown::Both)
+        .unwrap();
     for probe in [Probe::Tcp, http()] {
-        assert_eq!(check(address, &probe, TIMEOUT).await, Err("connection refused".to_owned()));
+        assert_eq!(
+            check(address, &probe, TIMEOUT).await,
+            Err("connection refused".to_owned())
+        );
     }
 }
 
@@ -135,11 +180,18 @@ async fn hostile_http_server_cannot_stall_probe() {
     assert!(check(garbage, &http(), TIMEOUT).await.is_err());
     let drips = server(b"HTTP/1.1 200 OK\r\nx", b"y").await;
     assert!(check(drips, &http(), SHORT_TIMEOUT).await.is_err());
-    let endless_head =
-        server(b"HTTP/1.1 200 OK\r\n", b"x-a: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa\r\n").await;
+    let endless_head = server(
+        b"HTTP/1.1 200 OK\r\n",
+        b"x-a: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa\r\n",
+    )
+    .await;
     assert!(check(endless_head, &http(), SHORT_TIMEOUT).await.is_err());
     // Without a digest or pattern, the body is not read.
-    let endless_body = server(b"HTTP/1.1 200 OK\r\n\r\n", b"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb").await;
+    let endless_body = server(
+        b"HTTP/1.1 200 OK\r\n\r\n",
+        b"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb",
+    )
+    .await;
     assert_eq!(check(endless_body, &http(), TIMEOUT).await, Ok(()));
 }
 
@@ -160,43 +212,74 @@ async fn udp_server(replies: impl Fn(&[u8]) -> Vec<Vec<u8>> + Send + 'static) ->
 
 #[tokio::test]
 async fn udp_requires_reply_only_if_configured() {
-    let any = UdpReply { prefix: String::new(), length: 0..=65_507 };
-    let udp = |reply: bool| Probe::Udp { payload: Some(b"ping".to_vec()), reply: reply.then(|| any.clone()) };
+    let any = UdpReply {
+        prefix: String::new(),
+        length: 0..=65_507,
+    };
+    let udp = |reply: bool| Probe::Udp {
+        payload: Some(b"ping".to_vec()),
+        reply: reply.then(|| any.clone()),
+    };
     let echo = udp_server(|request| vec![request.to_vec()]).await;
     assert_eq!(check(echo, &udp(true), TIMEOUT).await, Ok(()));
     let silent = udp_server(|_| Vec::new()).await;
     assert_eq!(check(silent, &udp(false), SHORT_TIMEOUT).await, Ok(()));
-    assert_eq!(check(silent, &udp(true), SHORT_TIMEOUT).await, Err("no response within 500ms".to_owned()));
+    assert_eq!(
+        check(silent, &udp(true), SHORT_TIMEOUT).await,
+        Err("no response within 500ms".to_owned())
+    );
     let huge = udp_server(|_| vec![vec![0; 60_000]]).await;
     assert_eq!(check(huge, &udp(true), TIMEOUT).await, Ok(()));
     // A connected socket reserves the port, and the kernel rejects datagrams from other peers.
     let reserved = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     reserved.connect(silent).await.unwrap();
     let closed_port = reserved.local_addr().unwrap();
-    assert_eq!(check(closed_port, &udp(false), TIMEOUT).await, Err("port unreachable".to_owned()));
+    assert_eq!(
+        check(closed_port, &udp(false), TIMEOUT).await,
+        Err("port unreachable".to_owned())
+    );
     let pong = |prefix: &str| Probe::Udp {
         payload: None,
-        reply: Some(UdpReply { prefix: prefix.to_owned(), length: 0..=255 }),
+        reply: Some(UdpReply {
+            prefix: prefix.to_owned(),
+            length: 0..=255,
+        }),
     };
     let pong_server = udp_server(|request| vec![[b"pong", request].concat()]).await;
     assert_eq!(check(pong_server, &pong("706F6EXX"), TIMEOUT).await, Ok(()));
-    assert_eq!(check(pong_server, &pong("706F6F"), TIMEOUT).await, Err("unexpected reply of 36 bytes".to_owned()));
+    assert_eq!(
+        check(pong_server, &pong("706F6F"), TIMEOUT).await,
+        Err("unexpected reply of 36 bytes".to_owned())
+    );
 }
 
 #[tokio::test]
 async fn dns_requires_matching_response_without_error() {
-    let dns = Probe::Dns { name: "example.org".to_owned(), record: DnsRecordType::A };
+    let dns = Probe::Dns {
+        name: "example.org".to_owned(),
+        record: DnsRecordType::A,
+    };
     let reply = |request: &[u8], flags: [u8; 2]| [&request[..2], &flags, &request[4..]].concat();
     let good = udp_server(move |request| vec![reply(request, [0x81, 0x80])]).await;
     assert_eq!(check(good, &dns, TIMEOUT).await, Ok(()));
     let refuses = udp_server(move |request| vec![reply(request, [0x81, 0x85])]).await;
-    assert_eq!(check(refuses, &dns, TIMEOUT).await, Err("DNS response code REFUSED".to_owned()));
+    assert_eq!(
+        check(refuses, &dns, TIMEOUT).await,
+        Err("DNS response code REFUSED".to_owned())
+    );
     // A truncated response, a wrong ID and an echo of the query are all ignored.
     let garbage = udp_server(|request| {
-        vec![request[..2].to_vec(), [&[!request[0], request[1], 0x81, 0x80], &request[4..]].concat(), request.to_vec()]
+        vec![
+            request[..2].to_vec(),
+            [&[!request[0], request[1], 0x81, 0x80], &request[4..]].concat(),
+            request.to_vec(),
+        ]
     })
     .await;
-    assert_eq!(check(garbage, &dns, SHORT_TIMEOUT).await, Err("no response within 500ms".to_owned()));
+    assert_eq!(
+        check(garbage, &dns, SHORT_TIMEOUT).await,
+        Err("no response within 500ms".to_owned())
+    );
 }
 
 /// Starts a server with fixed replies for the greeting, HELO and QUIT.
@@ -220,19 +303,46 @@ async fn smtp_server(greeting: &'static str, helo: &'static str, quit: &'static 
 
 #[tokio::test]
 async fn smtp_checks_each_reply() {
-    let smtp = Probe::Smtp { helo: "lb.example.org".to_owned() };
-    let good = smtp_server("220-one moment\r\n220 mx ESMTP\r\n", "250 mx\r\n", "221 bye\r\n").await;
+    let smtp = Probe::Smtp {
+        helo: "lb.example.org".to_owned(),
+    };
+    let good = smtp_server(
+        "220-one moment\r\n220 mx ESMTP\r\n",
+        "250 mx\r\n",
+        "221 bye\r\n",
+    )
+    .await;
     assert_eq!(check(good, &smtp, TIMEOUT).await, Ok(()));
     let busy = smtp_server("421 busy\r\n", "", "").await;
-    assert_eq!(check(busy, &smtp, TIMEOUT).await, Err("SMTP code 421 at the greeting".to_owned()));
+    assert_eq!(
+        check(busy, &smtp, TIMEOUT).await,
+        Err("SMTP code 421 at the greeting".to_owned())
+    );
     let strict = smtp_server("220 mx\r\n", "550 who?\r\n", "").await;
-    assert_eq!(check(strict, &smtp, TIMEOUT).await, Err("SMTP code 550 at HELO".to_owned()));
+    assert_eq!(
+        check(strict, &smtp, TIMEOUT).await,
+        Err("SMTP code 550 at HELO".to_owned())
+    );
     let other = smtp_server("SSH-2.0-x\r\n", "", "").await;
-    assert_eq!(check(other, &smtp, TIMEOUT).await, Err("invalid SMTP reply".to_owned()));
+    assert_eq!(
+        check(other, &smtp, TIMEOUT).await,
+        Err("invalid SMTP reply".to_owned())
+    );
     let slow = smtp_server("220 m", "", "").await;
-    assert_eq!(check(slow, &smtp, SHORT_TIMEOUT).await, Err("no response within 500ms".to_owned()));
-    let chatty = smtp_server(Box::leak("220-more\r\n".repeat(1000).into_boxed_str()), "", "").await;
-    assert_eq!(check(chatty, &smtp, TIMEOUT).await, Err("SMTP reply too long at the greeting".to_owned()));
+    assert_eq!(
+        check(slow, &smtp, SHORT_TIMEOUT).await,
+        Err("no response within 500ms".to_owned())
+    );
+    let chatty = smtp_server(
+        Box::leak("220-more\r\n".repeat(1000).into_boxed_str()),
+        "",
+        "",
+    )
+    .await;
+    assert_eq!(
+        check(chatty, &smtp, TIMEOUT).await,
+        Err("SMTP reply too long at the greeting".to_owned())
+    );
 }
 
 #[tokio::test]
@@ -240,30 +350,97 @@ async fn http_body_must_match_digest_and_patterns() {
     let page = server(b"HTTP/1.0 200 OK\r\n\r\nall is well\n", b"").await;
     let digest = md5::compute(b"all is well\n").0;
     let with = async |http: HttpProbe| check(page, &Probe::Http(http), TIMEOUT).await;
-    assert_eq!(with(HttpProbe { digest: Some(digest), ..get() }).await, Ok(()));
-    let reason = with(HttpProbe { digest: Some([0; 16]), ..get() }).await.unwrap_err();
-    assert_eq!(reason, format!("unexpected digest {:032x}", u128::from_be_bytes(digest)));
+    assert_eq!(
+        with(HttpProbe {
+            digest: Some(digest),
+            ..get()
+        })
+        .await,
+        Ok(())
+    );
+    let reason = with(HttpProbe {
+        digest: Some([0; 16]),
+        ..get()
+    })
+    .await
+    .unwrap_err();
+    assert_eq!(
+        reason,
+        format!("unexpected digest {:032x}", u128::from_be_bytes(digest))
+    );
     let pattern = |text: &str| Some(BodyPattern::new(text).unwrap());
-    assert_eq!(with(HttpProbe { regex: pattern("is +well"), ..get() }).await, Ok(()));
-    assert_eq!(with(HttpProbe { regex: pattern("^is"), ..get() }).await, Err("the body does not match".to_owned()));
-    assert_eq!(with(HttpProbe { no_regex: pattern("ill"), ..get() }).await, Ok(()));
-    let forbidden = with(HttpProbe { no_regex: pattern("well"), digest: Some(digest), ..get() }).await;
-    assert_eq!(forbidden, Err("the body matches a forbidden pattern".to_owned()));
+    assert_eq!(
+        with(HttpProbe {
+            regex: pattern("is +well"),
+            ..get()
+        })
+        .await,
+        Ok(())
+    );
+    assert_eq!(
+        with(HttpProbe {
+            regex: pattern("^is"),
+            ..get()
+        })
+        .await,
+        Err("the body does not match".to_owned())
+    );
+    assert_eq!(
+        with(HttpProbe {
+            no_regex: pattern("ill"),
+            ..get()
+        })
+        .await,
+        Ok(())
+    );
+    let forbidden = with(HttpProbe {
+        no_regex: pattern("well"),
+        digest: Some(digest),
+        ..get()
+    })
+    .await;
+    assert_eq!(
+        forbidden,
+        Err("the body matches a forbidden pattern".to_owned())
+    );
 }
 
 #[tokio::test]
 async fn endless_body_is_read_only_up_to_limit() {
     let endless = server(b"HTTP/1.1 200 OK\r\n\r\nwell", &[b'b'; 4096]).await;
     let pattern = |text: &str| Some(BodyPattern::new(text).unwrap());
-    let (matching, mismatching) =
-        (HttpProbe { regex: pattern("well"), ..get() }, HttpProbe { regex: pattern("ill"), ..get() });
-    assert_eq!(check(endless, &Probe::Http(matching), TIMEOUT).await, Ok(()));
-    assert_eq!(check(endless, &Probe::Http(mismatching), TIMEOUT).await, Err("the body does not match".to_owned()));
-    let digest = HttpProbe { digest: Some([0; 16]), ..get() };
-    assert_eq!(check(endless, &Probe::Http(digest), SHORT_TIMEOUT).await, Err("no response within 500ms".to_owned()));
+    let (matching, mismatching) = (
+        HttpProbe {
+            regex: pattern("well"),
+            ..get()
+        },
+        HttpProbe {
+            regex: pattern("ill"),
+            ..get()
+        },
+    );
+    assert_eq!(
+        check(endless, &Probe::Http(matching), TIMEOUT).await,
+        Ok(())
+    );
+    assert_eq!(
+        check(endless, &Probe::Http(mismatching), TIMEOUT).await,
+        Err("the body does not match".to_owned())
+    );
+    let digest = HttpProbe {
+        digest: Some([0; 16]),
+        ..get()
+    };
+    assert_eq!(
+        check(endless, &Probe::Http(digest), SHORT_TIMEOUT).await,
+        Err("no response within 500ms".to_owned())
+    );
     // The body is shorter than its Content-Length.
     let short = server(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nwell", b"").await;
-    let matching = HttpProbe { regex: pattern("well"), ..get() };
+    let matching = HttpProbe {
+        regex: pattern("well"),
+        ..get()
+    };
     assert!(check(short, &Probe::Http(matching), TIMEOUT).await.is_err());
 }
 
@@ -274,15 +451,31 @@ async fn connection_reset_fails_check() {
     tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
+            socket2::SockRef::from(&stream)
+                .set_linger(Some(Duration::ZERO))
+                .unwrap();
             let mut request = [0; 1024];
             assert!(stream.read(&mut request).await.unwrap_or(0) <= request.len());
-            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nwe").await.ok();
+            stream
+                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nwe")
+                .await
+                .ok();
         }
     });
-    let well = HttpProbe { regex: Some(BodyPattern::new("well").unwrap()), ..get() };
-    for probe in [Probe::Http(well), Probe::Smtp { helo: "lb".to_owned() }] {
-        assert!(check(address, &probe, SHORT_TIMEOUT).await.is_err(), "{probe:?}");
+    let well = HttpProbe {
+        regex: Some(BodyPattern::new("well").unwrap()),
+        ..get()
+    };
+    for probe in [
+        Probe::Http(well),
+        Probe::Smtp {
+            helo: "lb".to_owned(),
+        },
+    ] {
+        assert!(
+            check(address, &probe, SHORT_TIMEOUT).await.is_err(),
+            "{probe:?}"
+        );
     }
 }
 
@@ -298,14 +491,34 @@ fn probe_uses_configured_source_and_interface() {
             mark: std::num::NonZeroU32::new(7),
             ..ConnectOptions::default()
         };
-        assert_eq!(check_with(address, &Probe::Tcp, &from_source([127, 0, 0, 9]), TIMEOUT).await, Ok(()));
-        assert_eq!(listener.accept().await.unwrap().1.ip(), Ipv4Addr::new(127, 0, 0, 9));
-        let foreign_source = check_with(address, &Probe::Tcp, &from_source([203, 0, 113, 77]), TIMEOUT).await;
-        assert!(foreign_source.unwrap_err().starts_with("skipped: "), "the source address is not local");
-        let missing_interface =
-            ConnectOptions { interface: Some("no-such-if".to_owned()), ..ConnectOptions::default() };
+        assert_eq!(
+            check_with(address, &Probe::Tcp, &from_source([127, 0, 0, 9]), TIMEOUT).await,
+            Ok(())
+        );
+        assert_eq!(
+            listener.accept().await.unwrap().1.ip(),
+            Ipv4Addr::new(127, 0, 0, 9)
+        );
+        let foreign_source = check_with(
+            address,
+            &Probe::Tcp,
+            &from_source([203, 0, 113, 77]),
+            TIMEOUT,
+        )
+        .await;
         assert!(
-            check_with(address, &Probe::Tcp, &missing_interface, TIMEOUT).await.unwrap_err().starts_with("skipped: ")
+            foreign_source.unwrap_err().starts_with("skipped: "),
+            "the source address is not local"
+        );
+        let missing_interface = ConnectOptions {
+            interface: Some("no-such-if".to_owned()),
+            ..ConnectOptions::default()
+        };
+        assert!(
+            check_with(address, &Probe::Tcp, &missing_interface, TIMEOUT)
+                .await
+                .unwrap_err()
+                .starts_with("skipped: ")
         );
     });
 }
@@ -316,11 +529,20 @@ fn udp_probe_can_use_link_local_source() {
     crate::kernel::tests::with_veth_pair(async |_| {
         crate::kernel::tests::add_ipv6_address("fe80::9").await;
         let link: std::net::IpAddr = "fe80::9".parse().unwrap();
-        let options =
-            ConnectOptions { source: Some(link), interface: Some("eth0".to_owned()), ..ConnectOptions::default() };
+        let options = ConnectOptions {
+            source: Some(link),
+            interface: Some("eth0".to_owned()),
+            ..ConnectOptions::default()
+        };
         for probe in [
-            Probe::Udp { payload: None, reply: None },
-            Probe::Dns { name: "example.org".to_owned(), record: DnsRecordType::A },
+            Probe::Udp {
+                payload: None,
+                reply: None,
+            },
+            Probe::Dns {
+                name: "example.org".to_owned(),
+                record: DnsRecordType::A,
+            },
         ] {
             let result = check_with(SocketAddr::new(link, 9), &probe, &options, TIMEOUT).await;
             assert_eq!(result, Err("port unreachable".to_owned()));
@@ -329,12 +551,20 @@ fn udp_probe_can_use_link_local_source() {
 }
 
 /// Starts an HTTPS server that echoes the SNI name. Also returns its self-signed certificate for `lb.example.org`.
-async fn tls_server(versions: &[&'static rustls::SupportedProtocolVersion]) -> (SocketAddr, String) {
+async fn tls_server(
+    versions: &[&'static rustls::SupportedProtocolVersion],
+) -> (SocketAddr, String) {
     let generated = rcgen::generate_simple_self_signed(["lb.example.org".to_owned()]).unwrap();
-    let key = rustls_pki_types::PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
+    let key =
+        rustls_pki_types::PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
     let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ServerConfig::builder_with_provider(provider).with_protocol_versions(versions).unwrap();
-    let config = config.with_no_client_auth().with_single_cert(vec![generated.cert.der().clone()], key).unwrap();
+    let config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(versions)
+        .unwrap();
+    let config = config
+        .with_no_client_auth()
+        .with_single_cert(vec![generated.cert.der().clone()], key)
+        .unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(config));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -342,12 +572,22 @@ async fn tls_server(versions: &[&'static rustls::SupportedProtocolVersion]) -> (
         while let Ok((stream, _)) = listener.accept().await {
             let acceptor = acceptor.clone();
             tokio::spawn(async move {
-                let Ok(mut stream) = acceptor.accept(stream).await else { return };
-                let sni = stream.get_ref().1.server_name().unwrap_or("no-sni").to_owned();
+                let Ok(mut stream) = acceptor.accept(stream).await else {
+                    return;
+                };
+                let sni = stream
+                    .get_ref()
+                    .1
+                    .server_name()
+                    .unwrap_or("no-sni")
+                    .to_owned();
                 let mut request = [0; 1024];
                 assert!(stream.read(&mut request).await.unwrap_or(0) <= request.len());
                 // Sends neither Content-Length nor close_notify.
-                stream.write_all(format!("HTTP/1.0 200 OK\r\n\r\nfor {sni}").as_bytes()).await.unwrap();
+                stream
+                    .write_all(format!("HTTP/1.0 200 OK\r\n\r\nfor {sni}").as_bytes())
+                    .await
+                    .unwrap();
                 stream.flush().await.unwrap();
             });
         }
@@ -364,22 +604,53 @@ async fn tls_verifies_certificate_only_with_ca() {
         std::fs::write(&ca, pem).unwrap();
         std::fs::write(&other, tls_server(&[version]).await.1).unwrap();
         let with = async |name: Option<&str>, ca: Option<&std::path::Path>, expected_sni: &str| {
-            let files = TlsFiles { ca: ca.map(Into::into), client: None };
+            let files = TlsFiles {
+                ca: ca.map(Into::into),
+                client: None,
+            };
             let tls = Some(TlsConfig::load(name.map(str::to_owned), files, &Disk).unwrap());
             let regex = Some(BodyPattern::new(&format!("^for {expected_sni}$")).unwrap());
-            check(address, &Probe::Http(HttpProbe { tls, regex, ..get() }), TIMEOUT).await
+            check(
+                address,
+                &Probe::Http(HttpProbe {
+                    tls,
+                    regex,
+                    ..get()
+                }),
+                TIMEOUT,
+            )
+            .await
         };
         assert_eq!(with(None, None, "no-sni").await, Ok(()));
-        assert_eq!(with(Some("www.example.org"), None, "www.example.org").await, Ok(()), "the name is not verified");
-        assert_eq!(with(Some("lb.example.org"), Some(&ca), "lb.example.org").await, Ok(()));
-        for (name, ca) in [(Some("www.example.org"), &ca), (None, &ca), (Some("lb.example.org"), &other)] {
+        assert_eq!(
+            with(Some("www.example.org"), None, "www.example.org").await,
+            Ok(()),
+            "the name is not verified"
+        );
+        assert_eq!(
+            with(Some("lb.example.org"), Some(&ca), "lb.example.org").await,
+            Ok(())
+        );
+        for (name, ca) in [
+            (Some("www.example.org"), &ca),
+            (None, &ca),
+            (Some("lb.example.org"), &other),
+        ] {
             let reason = with(name, Some(ca), "").await.unwrap_err();
-            assert!(reason.starts_with("TLS: invalid peer certificate"), "{reason}");
+            assert!(
+                reason.starts_with("TLS: invalid peer certificate"),
+                "{reason}"
+            );
         }
     }
     let plain = server(b"HTTP/1.1 200 OK\r\n\r\n", b"").await;
     let tls = Some(TlsConfig::load(None, TlsFiles::default(), &Disk).unwrap());
-    assert!(check(plain, &Probe::Http(HttpProbe { tls, ..get() }), TIMEOUT).await.unwrap_err().starts_with("TLS: "));
+    assert!(
+        check(plain, &Probe::Http(HttpProbe { tls, ..get() }), TIMEOUT)
+            .await
+            .unwrap_err()
+            .starts_with("TLS: ")
+    );
 }
 
 /// The raw socket needs `CAP_NET_RAW`.
@@ -388,14 +659,31 @@ async fn tls_verifies_certificate_only_with_ca() {
 fn ping_succeeds_on_loopback_and_times_out_on_unused_address() {
     crate::kernel::tests::with_veth_pair(async |_| {
         let ping = async |ip: &str, interface: Option<&str>, timeout| {
-            let options = ConnectOptions { interface: interface.map(str::to_owned), ..ConnectOptions::default() };
-            check_with(SocketAddr::new(ip.parse().unwrap(), 0), &Probe::Ping, &options, timeout).await
+            let options = ConnectOptions {
+                interface: interface.map(str::to_owned),
+                ..ConnectOptions::default()
+            };
+            check_with(
+                SocketAddr::new(ip.parse().unwrap(), 0),
+                &Probe::Ping,
+                &options,
+                timeout,
+            )
+            .await
         };
         for ip in ["127.0.0.1", "127.9.9.9", "::1"] {
             assert_eq!(ping(ip, None, TIMEOUT).await, Ok(()), "{ip}");
         }
-        assert!(ping("127.0.0.1", Some("no-such-if"), TIMEOUT).await.unwrap_err().starts_with("skipped: "));
+        assert!(
+            ping("127.0.0.1", Some("no-such-if"), TIMEOUT)
+                .await
+                .unwrap_err()
+                .starts_with("skipped: ")
+        );
         // Binding to `lo` keeps the request on this host, where the address is unassigned.
-        assert_eq!(ping("192.0.2.1", Some("lo"), SHORT_TIMEOUT).await, Err("no response within 500ms".to_owned()));
+        assert_eq!(
+            ping("192.0.2.1", Some("lo"), SHORT_TIMEOUT).await,
+            Err("no response within 500ms".to_owned())
+        );
     });
 }

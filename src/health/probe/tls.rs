@@ -27,14 +27,19 @@ pub(super) fn client_config(tls: &TlsConfig) -> Result<Arc<ClientConfig>, rustls
 
 fn build_client(material: &TlsMaterial) -> Result<ClientConfig, rustls::Error> {
     let provider = Arc::new(ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
+    let builder = ClientConfig::builder_with_provider(provider.clone())
+        .with_safe_default_protocol_versions()?;
     let builder = match &material.roots {
         Some(certificates) => {
             let mut roots = RootCertStore::empty();
-            certificates.iter().try_for_each(|certificate| roots.add(certificate.clone()))?;
+            certificates
+                .iter()
+                .try_for_each(|certificate| roots.add(certificate.clone()))?;
             builder.with_root_certificates(roots)
         }
-        None => builder.dangerous().with_custom_certificate_verifier(Arc::new(NoVerification(provider))),
+        None => builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(NoVerification(provider))),
     };
     let mut client = match &material.client {
         Some((chain, key)) => builder.with_client_auth_cert(chain.clone(), key.clone_key())?,

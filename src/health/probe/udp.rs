@@ -15,13 +15,16 @@ pub(super) async fn exchange(
 ) -> Result<(), ProbeError> {
     let socket = connect_udp(address, options).await?;
     let random: [u8; 32] = std::array::from_fn(|_| fastrand::u8(..));
-    socket.send(payload.unwrap_or(&random)).await.map_err(udp_error)?;
+    socket
+        .send(payload.unwrap_or(&random))
+        .await
+        .map_err(udp_error)?;
     let mut datagram = vec![0; usize::from(u16::MAX)];
     let length = socket.recv(&mut datagram).await.map_err(udp_error)?;
     match reply {
-        Some(reply) if !matches_reply(reply, &datagram[..length]) => {
-            Err(ProbeError::Failed(format!("unexpected reply of {length} bytes")))
-        }
+        Some(reply) if !matches_reply(reply, &datagram[..length]) => Err(ProbeError::Failed(
+            format!("unexpected reply of {length} bytes"),
+        )),
         Some(_) | None => Ok(()),
     }
 }
@@ -32,12 +35,18 @@ fn matches_reply(reply: &UdpReply, datagram: &[u8]) -> bool {
     let expected = reply.prefix.chars().map(|digit| digit.to_digit(16));
     let fits = u16::try_from(datagram.len()).is_ok_and(|length| reply.length.contains(&length));
     fits && datagram.len() * 2 >= reply.prefix.len()
-        && expected.zip(digits).all(|(digit, actual)| digit.is_none_or(|digit| digit == u32::from(actual)))
+        && expected
+            .zip(digits)
+            .all(|(digit, actual)| digit.is_none_or(|digit| digit == u32::from(actual)))
 }
 
 /// The kernel reports ICMP "port unreachable" as `ECONNREFUSED`.
 pub(super) fn udp_error(error: Error) -> ProbeError {
-    if error.kind() == ErrorKind::ConnectionRefused { ProbeError::failed("port unreachable") } else { error.into() }
+    if error.kind() == ErrorKind::ConnectionRefused {
+        ProbeError::failed("port unreachable")
+    } else {
+        error.into()
+    }
 }
 
 #[cfg(test)]
@@ -46,7 +55,10 @@ mod tests {
 
     #[test]
     fn reply_must_match_prefix_and_length() {
-        let reply = |prefix: &str, length| UdpReply { prefix: prefix.to_owned(), length };
+        let reply = |prefix: &str, length| UdpReply {
+            prefix: prefix.to_owned(),
+            length,
+        };
         assert!(matches_reply(&reply("", 0..=255), b""));
         assert!(matches_reply(&reply("706FX7", 0..=255), b"poggle"));
         assert!(!matches_reply(&reply("706FX8", 0..=255), b"poggle"));

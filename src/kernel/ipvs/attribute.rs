@@ -62,9 +62,13 @@ impl<'a> Attributes<'a> {
             let [l0, l1, k0, k1] = *header;
             let kind = u16::from_ne_bytes([k0, k1]) & NLA_TYPE_MASK;
             let length = usize::from(u16::from_ne_bytes([l0, l1])).checked_sub(NLA_HEADER_SIZE);
-            let value = length.and_then(|length| rest.get(..length)).ok_or_else(|| missing(kind))?;
+            let value = length
+                .and_then(|length| rest.get(..length))
+                .ok_or_else(|| missing(kind))?;
             attributes.insert(kind, value);
-            bytes = rest.get(value.len().next_multiple_of(4)..).unwrap_or_default();
+            bytes = rest
+                .get(value.len().next_multiple_of(4)..)
+                .unwrap_or_default();
         }
         Ok(Self(attributes))
     }
@@ -78,7 +82,10 @@ impl<'a> Attributes<'a> {
     }
 
     pub(super) fn array<const N: usize>(&self, kind: u16) -> io::Result<[u8; N]> {
-        self.get(kind)?.first_chunk().copied().ok_or_else(|| missing(kind))
+        self.get(kind)?
+            .first_chunk()
+            .copied()
+            .ok_or_else(|| missing(kind))
     }
 
     pub(super) fn u8(&self, kind: u16) -> io::Result<u8> {
@@ -103,7 +110,11 @@ impl<'a> Attributes<'a> {
 
     /// Reads a NUL-terminated string.
     pub(super) fn text(&self, kind: u16) -> io::Result<String> {
-        let bytes = self.get(kind)?.split(|byte| *byte == 0).next().unwrap_or_default();
+        let bytes = self
+            .get(kind)?
+            .split(|byte| *byte == 0)
+            .next()
+            .unwrap_or_default();
         Ok(String::from_utf8_lossy(bytes).into_owned())
     }
 
@@ -113,5 +124,8 @@ impl<'a> Attributes<'a> {
 }
 
 fn missing(kind: u16) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("netlink attribute {kind} is missing or truncated"))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("netlink attribute {kind} is missing or truncated"),
+    )
 }

@@ -8,8 +8,8 @@ use crate::config::IpvsTimeouts;
 use crate::kernel::error::KernelError;
 use crate::kernel::sysctl;
 use crate::model::ipvs::{
-    Change, Connections, Endpoint, Forwarding, MAGLEV, MaglevLayout, RealServer, Scope, Service, ServiceKey,
-    ServiceStats, Settings, Table, Traffic,
+    Change, Connections, Endpoint, Forwarding, MAGLEV, MaglevLayout, RealServer, Scope, Service,
+    ServiceKey, ServiceStats, Settings, Table, Traffic,
 };
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -26,12 +26,18 @@ pub struct Ipvs(GenlSocket);
 impl Ipvs {
     /// Opens the netlink socket. Fails with `NotFound` if the kernel has no IPVS.
     pub fn open() -> Result<Self, KernelError> {
-        GenlSocket::open("IPVS", 1).map(Self).map_err(|error| KernelError::new("open IPVS", error))
+        GenlSocket::open("IPVS", 1)
+            .map(Self)
+            .map_err(|error| KernelError::new("open IPVS", error))
     }
 
     /// Lists all services, without their servers.
     pub fn services(&mut self) -> Result<Vec<(ServiceKey, Settings, Traffic)>, KernelError> {
-        let services = self.0.dump(command::GET_SERVICE, Writer::default(), codec::decode_service);
+        let services = self.0.dump(
+            command::GET_SERVICE,
+            Writer::default(),
+            codec::decode_service,
+        );
         services.map_err(|error| KernelError::new("list IPVS services", error))
     }
 
@@ -41,8 +47,12 @@ impl Ipvs {
         key: &ServiceKey,
     ) -> Result<Vec<(Endpoint, RealServer, Connections, Traffic)>, KernelError> {
         let decode = |bytes: &[u8]| codec::decode_server(bytes, key.family());
-        let servers = self.0.dump(command::GET_DEST, codec::encode_server_query(key), decode);
-        servers.map_err(|error| KernelError::new(format!("list the servers of IPVS service {key}"), error))
+        let servers = self
+            .0
+            .dump(command::GET_DEST, codec::encode_server_query(key), decode);
+        servers.map_err(|error| {
+            KernelError::new(format!("list the servers of IPVS service {key}"), error)
+        })
     }
 
     /// Reads the services in `scope`, with their servers.
@@ -61,14 +71,33 @@ impl Ipvs {
         scope: &Scope,
         mut visit: impl FnMut(ServiceKey, Service, ServiceStats) -> bool,
     ) -> Result<bool, KernelError> {
-        for (key, settings, traffic) in self.services()?.into_iter().filter(|(key, ..)| scope.contains(key)) {
+        for (key, settings, traffic) in self
+            .services()?
+            .into_iter()
+            .filter(|(key, ..)| scope.contains(key))
+        {
             let servers = self.servers(&key)?;
-            let weights = servers.iter().rev().map(|(endpoint, server, ..)| (*endpoint, server.weight));
+            let weights = servers
+                .iter()
+                .rev()
+                .map(|(endpoint, server, ..)| (*endpoint, server.weight));
             let layout = (settings.scheduler == MAGLEV).then(|| MaglevLayout(weights.collect()));
-            let stats = servers.iter().map(|(endpoint, _, connections, traffic)| (*endpoint, *connections, *traffic));
+            let stats = servers
+                .iter()
+                .map(|(endpoint, _, connections, traffic)| (*endpoint, *connections, *traffic));
             let stats = ServiceStats::new(traffic, stats.collect());
-            let servers = servers.iter().map(|(endpoint, server, ..)| (*endpoint, *server)).collect();
-            if !visit(key, Service { layout, ..Service::new(settings, servers) }, stats) {
+            let servers = servers
+                .iter()
+                .map(|(endpoint, server, ..)| (*endpoint, *server))
+                .collect();
+            if !visit(
+                key,
+                Service {
+                    layout,
+                    ..Service::new(settings, servers)
+                },
+                stats,
+            ) {
                 return Ok(false);
             }
         }
@@ -79,11 +108,18 @@ impl Ipvs {
     pub fn apply(&mut self, changes: &[Change]) -> Vec<KernelError> {
         let mut failures = Vec::new();
         for batch in changes.chunks(BATCH_SIZE) {
-            match self.0.execute_batch(batch.iter().map(codec::encode_change).collect()) {
-                Ok(errors) => failures.extend(errors.into_iter().map(|(index, error)| match batch.get(index) {
-                    Some(change) => KernelError::new(change, error),
-                    None => KernelError::new("change IPVS", error),
-                })),
+            match self
+                .0
+                .execute_batch(batch.iter().map(codec::encode_change).collect())
+            {
+                Ok(errors) => {
+                    failures.extend(errors.into_iter().map(
+                        |(index, error)| match batch.get(index) {
+                            Some(change) => KernelError::new(change, error),
+                            None => KernelError::new("change IPVS", error),
+                        },
+                    ))
+                }
                 Err(error) => failures.push(KernelError::new("change IPVS", error)),
             }
         }
@@ -93,7 +129,10 @@ impl Ipvs {
     /// Loads a scheduler's kernel module by adding and removing a service with an unused firewall mark.
     pub fn load_scheduler(&mut self, scheduler: &str) -> Result<(), KernelError> {
         let placeholder = ServiceKey::Mark(NonZeroU32::MAX, hamesh_raft::command::Family::V4);
-        for change in [Change::AddService(placeholder, Settings::new(scheduler)), Change::RemoveService(placeholder)] {
+        for change in [
+            Change::AddService(placeholder, Settings::new(scheduler)),
+            Change::RemoveService(placeholder),
+        ] {
             if let Some(error) = self.apply(&[change]).into_iter().next() {
                 return Err(error);
             }
@@ -106,13 +145,23 @@ impl Ipvs {
     /// Linux 5.9 and later start that work when a server is removed while `expire_nodest_conn` is set. The sysctl must
     /// not stay set: connections would then no longer survive a short removal of their server or service. This sets it
     /// only for the removal of a placeholder. `scheduler` is any loaded scheduler.
-    pub fn expire_connections_of_removed_servers(&mut self, scheduler: &str) -> Result<(), KernelError> {
+    pub fn expire_connections_of_removed_servers(
+        &mut self,
+        scheduler: &str,
+    ) -> Result<(), KernelError> {
         const SYSCTL: &str = "expire_nodest_conn";
         let key = ServiceKey::Mark(NonZeroU32::MAX, hamesh_raft::command::Family::V4);
-        let server = Endpoint { ip: [192, 0, 2, 1].into(), port: 0 };
+        let server = Endpoint {
+            ip: [192, 0, 2, 1].into(),
+            port: 0,
+        };
 
         self.apply_one(Change::AddService(key, Settings::new(scheduler)))?;
-        let added = self.apply_one(Change::AddServer(key, server, RealServer::new(Forwarding::Direct, 0)));
+        let added = self.apply_one(Change::AddServer(
+            key,
+            server,
+            RealServer::new(Forwarding::Direct, 0),
+        ));
 
         let was_set = sysctl::replace_ipvs_flag(SYSCTL, true);
         let removed = self.apply_one(Change::RemoveService(key));
@@ -133,14 +182,18 @@ impl Ipvs {
     pub fn timeouts(&mut self) -> Result<IpvsTimeouts, KernelError> {
         let read = |message: genetlink::Message| {
             let attributes = Attributes::parse(&message.attributes)?;
-            let seconds = |kind| Ok::<_, std::io::Error>(Duration::from_secs(attributes.u32(kind)?.into()));
+            let seconds =
+                |kind| Ok::<_, std::io::Error>(Duration::from_secs(attributes.u32(kind)?.into()));
             Ok(IpvsTimeouts {
                 tcp: seconds(attributes::TIMEOUT_TCP)?,
                 tcp_fin: seconds(attributes::TIMEOUT_TCP_FIN)?,
                 udp: seconds(attributes::TIMEOUT_UDP)?,
             })
         };
-        let reply = self.0.query(command::GET_CONFIG, Writer::default()).and_then(read);
+        let reply = self
+            .0
+            .query(command::GET_CONFIG, Writer::default())
+            .and_then(read);
         reply.map_err(|error| KernelError::new("read IPVS timeouts", error))
     }
 
@@ -156,26 +209,51 @@ impl Ipvs {
 
     /// Lists the running sync daemons.
     pub fn sync_daemons(&mut self) -> Result<Vec<SyncDaemon>, KernelError> {
-        let daemons = self.0.dump(command::GET_DAEMON, Writer::default(), codec::decode_sync_daemon);
+        let daemons = self.0.dump(
+            command::GET_DAEMON,
+            Writer::default(),
+            codec::decode_sync_daemon,
+        );
         daemons.map_err(|error| KernelError::new("list IPVS sync daemons", error))
     }
 
     /// Starts a sync daemon. Fails with `AlreadyExists` if one with the same role is running.
     pub fn start_sync(&mut self, daemon: &SyncDaemon) -> Result<(), KernelError> {
-        let operation = format!("start the IPVS sync daemon ({}) on {}", daemon.role, daemon.interface);
-        self.execute(command::NEW_DAEMON, codec::encode_sync_daemon(daemon), &operation)
+        let operation = format!(
+            "start the IPVS sync daemon ({}) on {}",
+            daemon.role, daemon.interface
+        );
+        self.execute(
+            command::NEW_DAEMON,
+            codec::encode_sync_daemon(daemon),
+            &operation,
+        )
     }
 
     /// Stops the sync daemon with this role, if it is running.
     pub fn stop_sync(&mut self, role: SyncRole) -> Result<(), KernelError> {
         let operation = format!("stop the IPVS sync daemon ({role})");
-        let result = self.execute(command::DEL_DAEMON, codec::encode_sync_role(role), &operation);
+        let result = self.execute(
+            command::DEL_DAEMON,
+            codec::encode_sync_role(role),
+            &operation,
+        );
         result.or_else(|error| error.ignore(&[libc::ESRCH]))
     }
 
-    fn execute(&mut self, command: u8, attributes: Writer, operation: &str) -> Result<(), KernelError> {
+    fn execute(
+        &mut self,
+        command: u8,
+        attributes: Writer,
+        operation: &str,
+    ) -> Result<(), KernelError> {
         let failed = |error| KernelError::new(operation, error);
-        let mut failures = self.0.execute_batch(vec![(command, attributes)]).map_err(failed)?;
-        failures.pop().map_or(Ok(()), |(_, error)| Err(failed(error)))
+        let mut failures = self
+            .0
+            .execute_batch(vec![(command, attributes)])
+            .map_err(failed)?;
+        failures
+            .pop()
+            .map_or(Ok(()), |(_, error)| Err(failed(error)))
     }
 }

@@ -3,8 +3,8 @@
 use super::attribute::{Attributes, Writer};
 use super::sync_daemon::{SyncDaemon, SyncRole};
 use crate::model::ipvs::{
-    Change, Checksum, Connections, Endpoint, Forwarding, Granularity, Persistence, Protocol, RealServer,
-    SchedulerFlags, ServiceKey, Settings, Traffic, Tunnel,
+    Change, Checksum, Connections, Endpoint, Forwarding, Granularity, Persistence, Protocol,
+    RealServer, SchedulerFlags, ServiceKey, Settings, Traffic, Tunnel,
 };
 use hamesh_raft::command::Family;
 use std::io;
@@ -128,7 +128,8 @@ pub(super) fn encode_change(change: &Change) -> (u8, Writer) {
             put_settings(inner, key.family(), settings);
         }
     });
-    if let Change::AddServer(_, endpoint, server) | Change::SetServer(_, endpoint, server) = change {
+    if let Change::AddServer(_, endpoint, server) | Change::SetServer(_, endpoint, server) = change
+    {
         writer = writer.nested(attribute::DEST, |inner| {
             put_endpoint(inner, endpoint);
             put_server(inner, server);
@@ -155,8 +156,15 @@ pub(super) fn decode_service(bytes: &[u8]) -> io::Result<(ServiceKey, Settings, 
     let outer = Attributes::parse(bytes)?;
     let attributes = outer.nested(attribute::SERVICE)?;
     let family = get_family(&attributes, service::AF)?;
-    let key = match attributes.has(service::FWMARK).then(|| attributes.u32(service::FWMARK)).transpose()? {
-        Some(mark) => ServiceKey::Mark(NonZeroU32::new(mark).ok_or_else(|| unsupported("firewall mark 0"))?, family),
+    let key = match attributes
+        .has(service::FWMARK)
+        .then(|| attributes.u32(service::FWMARK))
+        .transpose()?
+    {
+        Some(mark) => ServiceKey::Mark(
+            NonZeroU32::new(mark).ok_or_else(|| unsupported("firewall mark 0"))?,
+            family,
+        ),
         None => {
             let protocol = match libc::c_int::from(attributes.u16(service::PROTOCOL)?) {
                 libc::IPPROTO_TCP => Protocol::Tcp,
@@ -165,20 +173,40 @@ pub(super) fn decode_service(bytes: &[u8]) -> io::Result<(ServiceKey, Settings, 
                 number => return Err(unsupported(&format!("protocol {number}"))),
             };
             let ip = get_ip(&attributes, service::ADDR, family)?;
-            ServiceKey::Address(protocol, Endpoint { ip, port: attributes.be16(service::PORT)? })
+            ServiceKey::Address(
+                protocol,
+                Endpoint {
+                    ip,
+                    port: attributes.be16(service::PORT)?,
+                },
+            )
         }
     };
-    Ok((key, get_settings(&attributes, family)?, get_traffic(&attributes.nested(service::STATS64)?)?))
+    Ok((
+        key,
+        get_settings(&attributes, family)?,
+        get_traffic(&attributes.nested(service::STATS64)?)?,
+    ))
 }
 
 /// `family` is the address family of the server's service.
-pub(super) fn decode_server(bytes: &[u8], family: Family) -> io::Result<(Endpoint, RealServer, Connections, Traffic)> {
+pub(super) fn decode_server(
+    bytes: &[u8],
+    family: Family,
+) -> io::Result<(Endpoint, RealServer, Connections, Traffic)> {
     let outer = Attributes::parse(bytes)?;
     let attributes = outer.nested(attribute::DEST)?;
     // Before Linux 3.18, a server always has the family of its service.
     let has_family = attributes.has(dest::ADDR_FAMILY);
-    let family = if has_family { get_family(&attributes, dest::ADDR_FAMILY)? } else { family };
-    let endpoint = Endpoint { ip: get_ip(&attributes, dest::ADDR, family)?, port: attributes.be16(dest::PORT)? };
+    let family = if has_family {
+        get_family(&attributes, dest::ADDR_FAMILY)?
+    } else {
+        family
+    };
+    let endpoint = Endpoint {
+        ip: get_ip(&attributes, dest::ADDR, family)?,
+        port: attributes.be16(dest::PORT)?,
+    };
     let server = RealServer {
         forwarding: get_forwarding(&attributes)?,
         weight: attributes.u32(dest::WEIGHT)?,
@@ -190,7 +218,12 @@ pub(super) fn decode_server(bytes: &[u8], family: Family) -> io::Result<(Endpoin
         inactive: attributes.u32(dest::INACT_CONNS)?,
         persistent: attributes.u32(dest::PERSIST_CONNS)?,
     };
-    Ok((endpoint, server, connections, get_traffic(&attributes.nested(dest::STATS64)?)?))
+    Ok((
+        endpoint,
+        server,
+        connections,
+        get_traffic(&attributes.nested(dest::STATS64)?)?,
+    ))
 }
 
 pub(super) fn encode_sync_daemon(settings: &SyncDaemon) -> Writer {
@@ -199,20 +232,31 @@ pub(super) fn encode_sync_daemon(settings: &SyncDaemon) -> Writer {
         inner.text(daemon::MCAST_IFN, &settings.interface);
         inner.u32(daemon::SYNC_ID, settings.id.into());
         // The remaining attributes are optional, and require Linux 4.3.
-        settings.maxlen.into_iter().for_each(|maxlen| inner.u16(daemon::SYNC_MAXLEN, maxlen));
+        settings
+            .maxlen
+            .into_iter()
+            .for_each(|maxlen| inner.u16(daemon::SYNC_MAXLEN, maxlen));
         match settings.group {
             Some(IpAddr::V4(group)) => inner.put(daemon::MCAST_GROUP, &group.octets()),
             Some(IpAddr::V6(group)) => inner.put(daemon::MCAST_GROUP6, &group.octets()),
             None => {}
         }
-        settings.port.into_iter().for_each(|port| inner.u16(daemon::MCAST_PORT, port));
-        settings.ttl.into_iter().for_each(|ttl| inner.u8(daemon::MCAST_TTL, ttl));
+        settings
+            .port
+            .into_iter()
+            .for_each(|port| inner.u16(daemon::MCAST_PORT, port));
+        settings
+            .ttl
+            .into_iter()
+            .for_each(|ttl| inner.u8(daemon::MCAST_TTL, ttl));
     })
 }
 
 /// The role is enough to identify a daemon to stop.
 pub(super) fn encode_sync_role(role: SyncRole) -> Writer {
-    Writer::default().nested(attribute::DAEMON, |inner| inner.u32(daemon::STATE, role_number(role)))
+    Writer::default().nested(attribute::DAEMON, |inner| {
+        inner.u32(daemon::STATE, role_number(role))
+    })
 }
 
 pub(super) fn decode_sync_daemon(bytes: &[u8]) -> io::Result<SyncDaemon> {
@@ -223,7 +267,8 @@ pub(super) fn decode_sync_daemon(bytes: &[u8]) -> io::Result<SyncDaemon> {
         daemon::BACKUP => SyncRole::Backup,
         other => return Err(unsupported(&format!("sync daemon state {other}"))),
     };
-    let id = u8::try_from(attributes.u32(daemon::SYNC_ID)?).map_err(|_| unsupported("sync ID above 255"))?;
+    let id = u8::try_from(attributes.u32(daemon::SYNC_ID)?)
+        .map_err(|_| unsupported("sync ID above 255"))?;
     let has = |kind| Some(kind).filter(|kind| attributes.has(*kind));
     let group = match (has(daemon::MCAST_GROUP), has(daemon::MCAST_GROUP6)) {
         (Some(kind), _) => Some(IpAddr::from(attributes.array::<4>(kind)?)),
@@ -234,10 +279,16 @@ pub(super) fn decode_sync_daemon(bytes: &[u8]) -> io::Result<SyncDaemon> {
         role,
         interface: attributes.text(daemon::MCAST_IFN)?,
         id,
-        maxlen: has(daemon::SYNC_MAXLEN).map(|kind| attributes.u16(kind)).transpose()?,
+        maxlen: has(daemon::SYNC_MAXLEN)
+            .map(|kind| attributes.u16(kind))
+            .transpose()?,
         group,
-        port: has(daemon::MCAST_PORT).map(|kind| attributes.u16(kind)).transpose()?,
-        ttl: has(daemon::MCAST_TTL).map(|kind| attributes.u8(kind)).transpose()?,
+        port: has(daemon::MCAST_PORT)
+            .map(|kind| attributes.u16(kind))
+            .transpose()?,
+        ttl: has(daemon::MCAST_TTL)
+            .map(|kind| attributes.u8(kind))
+            .transpose()?,
     })
 }
 
@@ -261,7 +312,12 @@ fn put_key(writer: &mut Writer, key: &ServiceKey) {
 }
 
 fn put_settings(writer: &mut Writer, family: Family, settings: &Settings) {
-    let Settings { scheduler, flags, one_packet, persistence } = settings;
+    let Settings {
+        scheduler,
+        flags,
+        one_packet,
+        persistence,
+    } = settings;
     let bits = [
         (persistence.is_some(), flag::PERSISTENT),
         (*one_packet, flag::ONE_PACKET),
@@ -269,13 +325,25 @@ fn put_settings(writer: &mut Writer, family: Family, settings: &Settings) {
         (flags.second, flag::SECOND),
         (flags.third, flag::THIRD),
     ];
-    let bits: u32 = bits.iter().filter(|(set, _)| *set).map(|(_, bit)| bit).sum();
+    let bits: u32 = bits
+        .iter()
+        .filter(|(set, _)| *set)
+        .map(|(_, bit)| bit)
+        .sum();
     writer.text(service::SCHED_NAME, scheduler);
     // `struct ip_vs_flags`: the values, followed by the mask of flags to change.
-    writer.put(service::FLAGS, &[bits.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat());
-    let seconds = persistence.as_ref().map_or(0, |p| u32::try_from(p.timeout.as_secs()).unwrap_or(u32::MAX));
+    writer.put(
+        service::FLAGS,
+        &[bits.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat(),
+    );
+    let seconds = persistence.as_ref().map_or(0, |p| {
+        u32::try_from(p.timeout.as_secs()).unwrap_or(u32::MAX)
+    });
     writer.u32(service::TIMEOUT, seconds);
-    match persistence.as_ref().map_or_else(|| Granularity::single_address(family), |p| p.granularity) {
+    match persistence
+        .as_ref()
+        .map_or_else(|| Granularity::single_address(family), |p| p.granularity)
+    {
         Granularity::Netmask(mask) => writer.put(service::NETMASK, &mask.octets()),
         Granularity::Prefix(bits) => writer.u32(service::NETMASK, u32::from(bits)),
     }
@@ -289,21 +357,34 @@ fn get_settings(attributes: &Attributes<'_>, family: Family) -> io::Result<Setti
     let has = |bit: u32| bits & bit != 0;
     let persistence = if has(flag::PERSISTENT) {
         let granularity = match family {
-            Family::V4 => Granularity::Netmask(Ipv4Addr::from(attributes.array::<4>(service::NETMASK)?)),
+            Family::V4 => {
+                Granularity::Netmask(Ipv4Addr::from(attributes.array::<4>(service::NETMASK)?))
+            }
             Family::V6 => {
                 let bits = u8::try_from(attributes.u32(service::NETMASK)?);
                 Granularity::Prefix(bits.map_err(|_| unsupported("prefix length above 255"))?)
             }
         };
         let timeout = Duration::from_secs(attributes.u32(service::TIMEOUT)?.into());
-        let engine = attributes.has(service::PE_NAME).then(|| attributes.text(service::PE_NAME)).transpose()?;
-        Some(Persistence { timeout, granularity, engine })
+        let engine = attributes
+            .has(service::PE_NAME)
+            .then(|| attributes.text(service::PE_NAME))
+            .transpose()?;
+        Some(Persistence {
+            timeout,
+            granularity,
+            engine,
+        })
     } else {
         None
     };
     Ok(Settings {
         scheduler: attributes.text(service::SCHED_NAME)?,
-        flags: SchedulerFlags { first: has(flag::FIRST), second: has(flag::SECOND), third: has(flag::THIRD) },
+        flags: SchedulerFlags {
+            first: has(flag::FIRST),
+            second: has(flag::SECOND),
+            third: has(flag::THIRD),
+        },
         one_packet: has(flag::ONE_PACKET),
         persistence,
     })
@@ -353,8 +434,16 @@ fn get_forwarding(attributes: &Attributes<'_>) -> io::Result<Forwarding> {
         DIRECT => Forwarding::Direct,
         TUNNEL => {
             // Before Linux 5.2, IPIP is the only tunnel type.
-            let kind = if attributes.has(dest::TUN_TYPE) { attributes.u8(dest::TUN_TYPE)? } else { IPIP };
-            let flags = if attributes.has(dest::TUN_FLAGS) { attributes.u16(dest::TUN_FLAGS)? } else { 0 };
+            let kind = if attributes.has(dest::TUN_TYPE) {
+                attributes.u8(dest::TUN_TYPE)?
+            } else {
+                IPIP
+            };
+            let flags = if attributes.has(dest::TUN_FLAGS) {
+                attributes.u16(dest::TUN_FLAGS)?
+            } else {
+                0
+            };
             let checksum = match (flags & REMOTE_CHECKSUM != 0, flags & CHECKSUM != 0) {
                 (true, _) => Checksum::Remote,
                 (false, true) => Checksum::Full,
@@ -362,7 +451,10 @@ fn get_forwarding(attributes: &Attributes<'_>) -> io::Result<Forwarding> {
             };
             Forwarding::Tunnel(match kind {
                 IPIP => Tunnel::Ipip,
-                GUE => Tunnel::Gue { port: attributes.be16(dest::TUN_PORT)?, checksum },
+                GUE => Tunnel::Gue {
+                    port: attributes.be16(dest::TUN_PORT)?,
+                    checksum,
+                },
                 GRE => Tunnel::Gre { checksum },
                 other => return Err(unsupported(&format!("tunnel type {other}"))),
             })
@@ -418,5 +510,8 @@ fn get_ip(attributes: &Attributes<'_>, kind: u16, family: Family) -> io::Result<
 }
 
 fn unsupported(value: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("unsupported value in IPVS reply: {value}"))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("unsupported value in IPVS reply: {value}"),
+    )
 }

@@ -60,20 +60,29 @@ pub fn resync_connections(
 /// settings of `master`. Returns their number. Blocks.
 pub fn send_connections(master: &SyncDaemon, services: &Table) -> Result<usize, KernelError> {
     let ttl = master.ttl.unwrap_or(1).max(1);
-    let count = replay(master, ttl, |entry| entry.for_other_directors(services))
-        .map_err(|error| KernelError::new("send the IPVS connections to the other directors", error))?;
+    let count =
+        replay(master, ttl, |entry| entry.for_other_directors(services)).map_err(|error| {
+            KernelError::new("send the IPVS connections to the other directors", error)
+        })?;
     sleep(REMOTE_DRAIN_DELAY);
     Ok(count)
 }
 
 /// Sends the entries that `select` returns, and counts them.
-fn replay(daemon: &SyncDaemon, ttl: u8, select: impl Fn(Entry) -> Option<Entry>) -> io::Result<usize> {
+fn replay(
+    daemon: &SyncDaemon,
+    ttl: u8,
+    select: impl Fn(Entry) -> Option<Entry>,
+) -> io::Result<usize> {
     let table = BufReader::new(File::open("/proc/thread-self/net/ip_vs_conn_sync")?);
     let mut sender = MessageSender::open(daemon, ttl)?;
 
     let mut count = 0;
     for line in table.lines() {
-        if let Some(bytes) = Entry::parse(&line?).and_then(&select).and_then(|entry| entry.encode()) {
+        if let Some(bytes) = Entry::parse(&line?)
+            .and_then(&select)
+            .and_then(|entry| entry.encode())
+        {
             sender.push(bytes)?;
             count += 1;
         }
@@ -95,7 +104,8 @@ struct MessageSender {
 impl MessageSender {
     fn open(daemon: &SyncDaemon, ttl: u8) -> io::Result<Self> {
         let group = daemon.group.unwrap_or(Ipv4Addr::new(224, 0, 0, 81).into());
-        let destination = SocketAddr::new(group, daemon.port.filter(|port| *port != 0).unwrap_or(8848));
+        let destination =
+            SocketAddr::new(group, daemon.port.filter(|port| *port != 0).unwrap_or(8848));
 
         let socket = Socket::new(Domain::for_address(destination), Type::DGRAM, None)?;
         socket.bind_device(Some(daemon.interface.as_bytes()))?;
@@ -108,12 +118,24 @@ impl MessageSender {
         }
 
         // A backup daemon discards a message that exceeds its `maxlen`.
-        let max_len = daemon.maxlen.map_or(MAX_MESSAGE_LEN, usize::from).min(MAX_MESSAGE_LEN);
-        Ok(Self { socket, destination, sync_id: daemon.id, max_len, entries: Vec::new(), sent: 0 })
+        let max_len = daemon
+            .maxlen
+            .map_or(MAX_MESSAGE_LEN, usize::from)
+            .min(MAX_MESSAGE_LEN);
+        Ok(Self {
+            socket,
+            destination,
+            sync_id: daemon.id,
+            max_len,
+            entries: Vec::new(),
+            sent: 0,
+        })
     }
 
     fn push(&mut self, entry: Vec<u8>) -> io::Result<()> {
-        if HEADER_LEN + self.entries.iter().map(Vec::len).sum::<usize>() + entry.len() > self.max_len {
+        if HEADER_LEN + self.entries.iter().map(Vec::len).sum::<usize>() + entry.len()
+            > self.max_len
+        {
             self.flush()?;
         }
         self.entries.push(entry);
@@ -124,7 +146,10 @@ impl MessageSender {
         if self.entries.is_empty() {
             return Ok(());
         }
-        self.socket.send_to(&encode_message(self.sync_id, &self.entries), &self.destination.into())?;
+        self.socket.send_to(
+            &encode_message(self.sync_id, &self.entries),
+            &self.destination.into(),
+        )?;
         self.entries.clear();
 
         self.sent += 1;
@@ -137,7 +162,9 @@ impl MessageSender {
 
 fn encode_message(id: u8, connections: &[Vec<u8>]) -> Vec<u8> {
     let payload = connections.concat();
-    let size = u16::try_from(HEADER_LEN + payload.len()).unwrap_or(u16::MAX).to_be_bytes();
+    let size = u16::try_from(HEADER_LEN + payload.len())
+        .unwrap_or(u16::MAX)
+        .to_be_bytes();
     let count = u8::try_from(connections.len()).unwrap_or(u8::MAX);
     [&[0, id, size[0], size[1], count, 1, 0, 0], &payload[..]].concat()
 }
@@ -164,8 +191,18 @@ impl Entry {
     /// firewall-mark services.
     fn parse(line: &str) -> Option<Self> {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let [protocol, client, client_port, service, service_port, server, server_port, state, origin, remaining] =
-            fields[..]
+        let [
+            protocol,
+            client,
+            client_port,
+            service,
+            service_port,
+            server,
+            server_port,
+            state,
+            origin,
+            remaining,
+        ] = fields[..]
         else {
             return None;
         };
@@ -209,7 +246,9 @@ impl Entry {
     /// The kernel reuses a template's timeout whenever it renews the template, so it must be the configured one.
     fn extend_template(&mut self, persistence: Duration) {
         if self.is_template() {
-            self.timeout = self.timeout.max(u32::try_from(persistence.as_secs()).unwrap_or(u32::MAX));
+            self.timeout = self
+                .timeout
+                .max(u32::try_from(persistence.as_secs()).unwrap_or(u32::MAX));
         }
     }
 
@@ -247,15 +286,28 @@ impl Entry {
     }
 
     /// Finds the service by its address, or else a firewall-mark service that has the entry's server.
-    fn find_service<'a>(&self, services: &'a Table) -> Option<(ServiceKey, &'a Service, Forwarding)> {
-        let any_port = |endpoint| Endpoint { port: 0, ..endpoint };
-        let keys = [self.service, any_port(self.service)].map(|address| ServiceKey::Address(self.protocol, address));
+    fn find_service<'a>(
+        &self,
+        services: &'a Table,
+    ) -> Option<(ServiceKey, &'a Service, Forwarding)> {
+        let any_port = |endpoint| Endpoint {
+            port: 0,
+            ..endpoint
+        };
+        let keys = [self.service, any_port(self.service)]
+            .map(|address| ServiceKey::Address(self.protocol, address));
         let by_address = keys.iter().filter_map(|key| services.get_key_value(key));
         // Marks sort after addresses.
-        let by_mark = services.iter().rev().take_while(|(key, _)| matches!(key, ServiceKey::Mark(..)));
+        let by_mark = services
+            .iter()
+            .rev()
+            .take_while(|(key, _)| matches!(key, ServiceKey::Mark(..)));
 
         by_address.chain(by_mark).find_map(|(key, service)| {
-            let server = service.servers.get(&self.server).or_else(|| service.servers.get(&any_port(self.server)))?;
+            let server = service
+                .servers
+                .get(&self.server)
+                .or_else(|| service.servers.get(&any_port(self.server)))?;
             Some((*key, service, server.forwarding))
         })
     }
@@ -291,7 +343,10 @@ fn parse_endpoint(address: &str, port: &str) -> Option<Endpoint> {
     } else {
         Ipv4Addr::from(u32::from_str_radix(address, 16).ok()?).into()
     };
-    Some(Endpoint { ip, port: u16::from_str_radix(port, 16).ok()? })
+    Some(Endpoint {
+        ip,
+        port: u16::from_str_radix(port, 16).ok()?,
+    })
 }
 
 #[cfg(test)]
@@ -307,12 +362,25 @@ mod tests {
 
     #[test]
     fn other_directors_receive_the_forwarding_method_and_the_mark() {
-        let endpoint = |host, port| Endpoint { ip: [10, 5, 0, host].into(), port };
-        let service =
-            |server, forwarding| Service::new(Settings::new("rr"), [(server, RealServer::new(forwarding, 1))].into());
+        let endpoint = |host, port| Endpoint {
+            ip: [10, 5, 0, host].into(),
+            port,
+        };
+        let service = |server, forwarding| {
+            Service::new(
+                Settings::new("rr"),
+                [(server, RealServer::new(forwarding, 1))].into(),
+            )
+        };
         let services = Table::from([
-            (ServiceKey::Address(Protocol::Tcp, endpoint(100, 80)), service(endpoint(13, 80), Forwarding::Direct)),
-            (ServiceKey::Mark(NonZeroU32::new(7).unwrap(), Family::V4), service(endpoint(14, 0), Forwarding::Nat)),
+            (
+                ServiceKey::Address(Protocol::Tcp, endpoint(100, 80)),
+                service(endpoint(13, 80), Forwarding::Direct),
+            ),
+            (
+                ServiceKey::Mark(NonZeroU32::new(7).unwrap(), Family::V4),
+                service(endpoint(14, 0), Forwarding::Nat),
+            ),
         ]);
         let flags_and_mark = |line| {
             let entry = Entry::parse(line).unwrap().for_other_directors(&services)?;
@@ -327,30 +395,43 @@ mod tests {
             flags_and_mark("TCP 0A060002 A99C 0A050064 0050 0A05000D 0050 ESTABLISHED SYNC 892"),
             Some((0x83, 0))
         );
-        assert_eq!(flags_and_mark("UDP 0A060002 A99C 0A050065 0035 0A05000E 0035 UDP LOCAL 200"), Some((0, 7)));
-        assert_eq!(flags_and_mark("TCP 0A060002 A99C 0A050063 0050 0A05000D 0050 ESTABLISHED LOCAL 892"), None);
+        assert_eq!(
+            flags_and_mark("UDP 0A060002 A99C 0A050065 0035 0A05000E 0035 UDP LOCAL 200"),
+            Some((0, 7))
+        );
+        assert_eq!(
+            flags_and_mark("TCP 0A060002 A99C 0A050063 0050 0A05000D 0050 ESTABLISHED LOCAL 892"),
+            None
+        );
     }
 
     #[test]
     fn only_active_synchronised_entries_are_encoded() {
         let ipv4 = "TCP 0A060002 A99C 0A050064 0050 0A05000D 0050 ESTABLISHED SYNC       892";
         let expected = [
-            0, 6, 0, 36, 0, 0, 0, 0, 0, 1, 0xa9, 0x9c, 0, 80, 0, 80, 0, 0, 0, 0, 0, 0, 0, 0, 10, 6, 0, 2, 10, 5, 0,
-            100, 10, 5, 0, 13,
+            0, 6, 0, 36, 0, 0, 0, 0, 0, 1, 0xa9, 0x9c, 0, 80, 0, 80, 0, 0, 0, 0, 0, 0, 0, 0, 10, 6,
+            0, 2, 10, 5, 0, 100, 10, 5, 0, 13,
         ];
         let none = BTreeMap::new();
         assert_eq!(encode_entry(ipv4, &none).unwrap(), expected);
         let ipv6 = "TCP fd06:0000:0000:0000:0000:0000:0000:0002 0000 fd05:0000:0000:0000:0000:0000:0000:0100 0050 \
                    fd05:0000:0000:0000:0000:0000:0000:0013 0050 ASSURED     SYNC       119";
-        let service = Endpoint { ip: "fd05::100".parse().unwrap(), port: 80 };
-        for (persistence, timeout) in
-            [(none.clone(), 119), (BTreeMap::from([(service, Duration::from_secs(200))]), 200)]
-        {
+        let service = Endpoint {
+            ip: "fd05::100".parse().unwrap(),
+            port: 80,
+        };
+        for (persistence, timeout) in [
+            (none.clone(), 119),
+            (BTreeMap::from([(service, Duration::from_secs(200))]), 200),
+        ] {
             let client = encode_entry(ipv6, &persistence).unwrap();
             assert_eq!(client.len(), 72);
             assert_eq!(
                 client[..24],
-                [1, 6, 0, 72, 0, 0, 0x10, 0, 0, 1, 0, 0, 0, 80, 0, 80, 0, 0, 0, 0, 0, 0, 0, timeout]
+                [
+                    1, 6, 0, 72, 0, 0, 0x10, 0, 0, 1, 0, 0, 0, 80, 0, 80, 0, 0, 0, 0, 0, 0, 0,
+                    timeout
+                ]
             );
         }
         for skipped in [
@@ -361,6 +442,9 @@ mod tests {
             assert_eq!(encode_entry(skipped, &none), None, "{skipped}");
         }
         let both = encode_message(51, &[expected.to_vec(), expected.to_vec()]);
-        assert_eq!((both.len(), &both[..8]), (80, &[0, 51, 0, 80, 2, 1, 0, 0][..]));
+        assert_eq!(
+            (both.len(), &both[..8]),
+            (80, &[0, 51, 0, 80, 2, 1, 0, 0][..])
+        );
     }
 }

@@ -5,8 +5,8 @@
 
 use super::attribute::{Attributes, Writer};
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload,
-    NetlinkSerializable,
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage,
+    NetlinkPayload, NetlinkSerializable,
 };
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_GENERIC};
 use rustix::net::sockopt;
@@ -54,7 +54,12 @@ impl NetlinkDeserializable for Message {
     fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, Infallible> {
         let (start, attributes) = payload.split_at(HEADER_LEN.min(payload.len()));
         let [command, version] = start.first_chunk().copied().unwrap_or_default();
-        Ok(Self { family: header.message_type, command, version, attributes: attributes.to_vec() })
+        Ok(Self {
+            family: header.message_type,
+            command,
+            version,
+            attributes: attributes.to_vec(),
+        })
     }
 }
 
@@ -83,7 +88,12 @@ impl GenlSocket {
         if sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_SIZE).is_err() {
             sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_SIZE)?;
         }
-        let mut socket = Self { socket, family_id: GENL_ID_CTRL, version: 1, sequence: 0 };
+        let mut socket = Self {
+            socket,
+            family_id: GENL_ID_CTRL,
+            version: 1,
+            sequence: 0,
+        };
         let mut writer = Writer::default();
         writer.text(CTRL_ATTR_FAMILY_NAME, name);
         let reply = socket.query(CTRL_CMD_GETFAMILY, writer)?;
@@ -96,7 +106,10 @@ impl GenlSocket {
     ///
     /// # Errors
     /// A socket error. Any number of the requests may have been executed.
-    pub(super) fn execute_batch(&mut self, requests: Vec<(u8, Writer)>) -> io::Result<Vec<(usize, io::Error)>> {
+    pub(super) fn execute_batch(
+        &mut self,
+        requests: Vec<(u8, Writer)>,
+    ) -> io::Result<Vec<(usize, io::Error)>> {
         let count = requests.len();
         if count == 0 {
             return Ok(Vec::new());
@@ -110,19 +123,31 @@ impl GenlSocket {
         self.socket.send(&bytes, 0)?;
         let (mut failures, mut complete) = (Vec::new(), false);
         for reply in self.receive_all()? {
-            let index = usize::try_from(reply.header.sequence_number.wrapping_sub(first)).unwrap_or(usize::MAX);
-            let NetlinkPayload::Error(error) = reply.payload else { continue };
+            let index = usize::try_from(reply.header.sequence_number.wrapping_sub(first))
+                .unwrap_or(usize::MAX);
+            let NetlinkPayload::Error(error) = reply.payload else {
+                continue;
+            };
             complete |= index + 1 == count;
             if let Some(code) = error.code {
                 failures.push((index, io::Error::from_raw_os_error(-code.get())));
             }
         }
-        if complete { Ok(failures) } else { Err(io::Error::other("no netlink acknowledgement for the last request")) }
+        if complete {
+            Ok(failures)
+        } else {
+            Err(io::Error::other(
+                "no netlink acknowledgement for the last request",
+            ))
+        }
     }
 
     /// Sends a request that has a single reply.
     pub(super) fn query(&mut self, command: u8, attributes: Writer) -> io::Result<Message> {
-        self.request(command, attributes, 0)?.into_iter().next().ok_or_else(|| io::Error::other("no netlink reply"))
+        self.request(command, attributes, 0)?
+            .into_iter()
+            .next()
+            .ok_or_else(|| io::Error::other("no netlink reply"))
     }
 
     /// Sends a dump request and decodes the attributes of each reply.
@@ -132,7 +157,10 @@ impl GenlSocket {
         attributes: Writer,
         decode: impl Fn(&[u8]) -> io::Result<T>,
     ) -> io::Result<Vec<T>> {
-        self.request(command, attributes, NLM_F_DUMP)?.iter().map(|reply| decode(&reply.attributes)).collect()
+        self.request(command, attributes, NLM_F_DUMP)?
+            .iter()
+            .map(|reply| decode(&reply.attributes))
+            .collect()
     }
 
     fn request(&mut self, command: u8, attributes: Writer, flags: u16) -> io::Result<Vec<Message>> {
@@ -141,18 +169,32 @@ impl GenlSocket {
         self.socket.send(&bytes, 0)?;
         let payload = |reply: NetlinkMessage<Message>| match reply.payload {
             NetlinkPayload::InnerMessage(message) => Some(Ok(message)),
-            NetlinkPayload::Error(error) => error.code.map(|code| Err(io::Error::from_raw_os_error(-code.get()))),
-            NetlinkPayload::Overrun(_) => Some(Err(io::Error::other("netlink receive buffer overrun"))),
+            NetlinkPayload::Error(error) => error
+                .code
+                .map(|code| Err(io::Error::from_raw_os_error(-code.get()))),
+            NetlinkPayload::Overrun(_) => {
+                Some(Err(io::Error::other("netlink receive buffer overrun")))
+            }
             NetlinkPayload::Done(_) | NetlinkPayload::Noop | _ => None,
         };
-        self.receive_all()?.into_iter().filter_map(payload).collect()
+        self.receive_all()?
+            .into_iter()
+            .filter_map(payload)
+            .collect()
     }
 
     fn append_request(&mut self, bytes: &mut Vec<u8>, command: u8, attributes: Writer, flags: u16) {
         self.sequence = self.sequence.wrapping_add(1);
-        let message =
-            Message { family: self.family_id, command, version: self.version, attributes: attributes.finish() };
-        let mut message = NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(message));
+        let message = Message {
+            family: self.family_id,
+            command,
+            version: self.version,
+            attributes: attributes.finish(),
+        };
+        let mut message = NetlinkMessage::new(
+            NetlinkHeader::default(),
+            NetlinkPayload::InnerMessage(message),
+        );
         message.header.flags = NLM_F_REQUEST | flags;
         message.header.sequence_number = self.sequence;
         message.finalize();
@@ -173,7 +215,9 @@ impl GenlSocket {
             let mut rest = &datagram[..];
             while !rest.is_empty() {
                 let reply = NetlinkMessage::deserialize(rest).map_err(io::Error::other)?;
-                let length = usize::try_from(reply.header.length).unwrap_or(rest.len()).next_multiple_of(4);
+                let length = usize::try_from(reply.header.length)
+                    .unwrap_or(rest.len())
+                    .next_multiple_of(4);
                 rest = rest.get(length..).unwrap_or_default();
                 replies.push(reply);
             }

@@ -35,8 +35,13 @@ fn counters(connections: bool) -> Vec<u8> {
     writer.finish()
 }
 
-const TRAFFIC: Traffic =
-    Traffic { connections: 1 << 33, packets_in: 2 << 33, packets_out: 3 << 33, bytes_in: 4 << 33, bytes_out: 5 << 33 };
+const TRAFFIC: Traffic = Traffic {
+    connections: 1 << 33,
+    packets_in: 2 << 33,
+    packets_out: 3 << 33,
+    bytes_in: 4 << 33,
+    bytes_out: 5 << 33,
+};
 
 proptest! {
     #![proptest_config(crate::testing::proptest_config())]
@@ -71,7 +76,13 @@ proptest! {
 /// The expected bytes follow `include/uapi/linux/ip_vs.h`.
 #[test]
 fn service_encoding_matches_kernel_header() {
-    let key = ServiceKey::Address(Protocol::Tcp, "10.1.2.3:80".parse::<std::net::SocketAddr>().unwrap().into());
+    let key = ServiceKey::Address(
+        Protocol::Tcp,
+        "10.1.2.3:80"
+            .parse::<std::net::SocketAddr>()
+            .unwrap()
+            .into(),
+    );
     let (command, writer) = codec::encode_change(&Change::AddService(key, Settings::new("rr")));
     assert_eq!(command, 1);
     if cfg!(target_endian = "big") {

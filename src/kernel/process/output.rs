@@ -22,7 +22,14 @@ impl OutputTail {
         // A script that runs as another user must be able to open `/dev/stderr`.
         rustix::fs::fchmod(&writer, 0o622.into())?;
         let pipe = Receiver::from_owned_fd(OwnedFd::from(reader))?;
-        Ok((writer, Self { pipe, tail: Vec::new(), is_truncated: false }))
+        Ok((
+            writer,
+            Self {
+                pipe,
+                tail: Vec::new(),
+                is_truncated: false,
+            },
+        ))
     }
 
     /// Reads until `exit` completes. The end of the pipe is no sign of that, because children can inherit the pipe.
@@ -37,9 +44,19 @@ impl OutputTail {
     /// Returns the output as one line. The pipe stays open for background processes, which would otherwise get SIGPIPE.
     pub(super) fn finish(mut self) -> String {
         // tokio may not have noticed yet that the pipe is readable.
-        self.read_with(|pipe, buffer| Ok(rustix::io::read(pipe, rustix::buffer::spare_capacity(buffer))?)).ok();
+        self.read_with(|pipe, buffer| {
+            Ok(rustix::io::read(
+                pipe,
+                rustix::buffer::spare_capacity(buffer),
+            )?)
+        })
+        .ok();
         let text = String::from_utf8_lossy(&self.tail).replace(char::is_control, " ");
-        let words = self.is_truncated.then_some("…").into_iter().chain(text.split_whitespace());
+        let words = self
+            .is_truncated
+            .then_some("…")
+            .into_iter()
+            .chain(text.split_whitespace());
         let line = Vec::from_iter(words).join(" ");
         tokio::spawn(async move { self.read_to_end().await });
         line
@@ -56,12 +73,16 @@ impl OutputTail {
         }
     }
 
-    fn read_with(&mut self, read: impl FnOnce(&Receiver, &mut Vec<u8>) -> io::Result<usize>) -> io::Result<usize> {
+    fn read_with(
+        &mut self,
+        read: impl FnOnce(&Receiver, &mut Vec<u8>) -> io::Result<usize>,
+    ) -> io::Result<usize> {
         let mut buffer = Vec::with_capacity(READ_BYTES);
         let count = read(&self.pipe, &mut buffer)?;
         let keep = &buffer[count.saturating_sub(MAX_OUTPUT_BYTES)..];
         self.is_truncated |= self.tail.len() + count > MAX_OUTPUT_BYTES;
-        self.tail.drain(..(self.tail.len() + keep.len()).saturating_sub(MAX_OUTPUT_BYTES));
+        self.tail
+            .drain(..(self.tail.len() + keep.len()).saturating_sub(MAX_OUTPUT_BYTES));
         self.tail.extend(keep);
         Ok(count)
     }

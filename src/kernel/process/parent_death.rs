@@ -1,4 +1,7 @@
-#![allow(unsafe_code, reason = "code between fork and exec has no safe interface")]
+#![allow(
+    unsafe_code,
+    reason = "code between fork and exec has no safe interface"
+)]
 //! Ends a child process together with its parent.
 
 use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
@@ -10,7 +13,11 @@ pub(super) fn kill_with_parent(command: &mut Command) {
     let request_signal = move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
         // The parent may have died before the request.
-        if getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
+        if getppid() == Some(parent) {
+            Ok(())
+        } else {
+            Err(rustix::io::Errno::SRCH.into())
+        }
     };
     // SAFETY: the closure makes two system calls, and neither allocates nor takes a lock.
     unsafe { command.pre_exec(request_signal) };

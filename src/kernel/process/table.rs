@@ -15,7 +15,13 @@ const MAX_PROCESSES: usize = 100_000;
 /// Returns the command lines of all processes called `name`, each NUL-separated and at most 128 KiB.
 pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
     let is_process = |entry: &io::Result<fs::DirEntry>| {
-        let is_numeric = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
+        let is_numeric = |entry: &fs::DirEntry| {
+            entry
+                .file_name()
+                .as_encoded_bytes()
+                .iter()
+                .all(u8::is_ascii_digit)
+        };
         entry.as_ref().map_or(true, is_numeric)
     };
     let all = fs::read_dir("/proc")?.filter(is_process).enumerate();
@@ -24,7 +30,9 @@ pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
             let message = format!("there are more than {MAX_PROCESSES}");
             return (index == MAX_PROCESSES).then(|| Err(io::Error::other(message)));
         }
-        entry.map(|entry| command_line_if_named(&entry.path(), name)).transpose()
+        entry
+            .map(|entry| command_line_if_named(&entry.path(), name))
+            .transpose()
     })
     .collect()
 }
@@ -39,10 +47,12 @@ fn command_line_if_named(process: &Path, name: &str) -> Option<Vec<u8>> {
         if read.is_ok() { bytes } else { Vec::new() }
     };
     let command = read("cmdline", MAX_CMDLINE_LEN);
-    let comm_matches =
-        || read("comm", MAX_COMM_LEN).trim_ascii_end() == &name.as_bytes()[..name.len().min(TRUNCATED_COMM_LEN)];
-    let matches =
-        command.split(|byte| *byte == 0).next() == Some(name.as_bytes()) || (!name.contains('/') && comm_matches());
+    let comm_matches = || {
+        read("comm", MAX_COMM_LEN).trim_ascii_end()
+            == &name.as_bytes()[..name.len().min(TRUNCATED_COMM_LEN)]
+    };
+    let matches = command.split(|byte| *byte == 0).next() == Some(name.as_bytes())
+        || (!name.contains('/') && comm_matches());
     // A zombie has no command line.
     (matches && !command.is_empty()).then_some(command)
 }
@@ -66,15 +76,29 @@ mod tests {
         }
         assert_eq!(command_line_if_named(&endless, "sleep"), None);
         let long = process("2");
-        let line = |length: u64| ["/bin/sleep".to_owned(), "x".repeat(usize::try_from(length).unwrap())].join("\0");
+        let line = |length: u64| {
+            [
+                "/bin/sleep".to_owned(),
+                "x".repeat(usize::try_from(length).unwrap()),
+            ]
+            .join("\0")
+        };
         fs::write(long.join("cmdline"), line(MAX_CMDLINE_LEN * 2)).unwrap();
         let read = command_line_if_named(&long, "/bin/sleep").map(|command| command.len() as u64);
         assert_eq!(read, Some(MAX_CMDLINE_LEN));
         // For a script, `comm` holds the script's name and `argv[0]` the interpreter.
-        fs::write(long.join("comm"), "a-name-of-more-than-15-bytes\n"[..15].to_owned() + "\n").unwrap();
+        fs::write(
+            long.join("comm"),
+            "a-name-of-more-than-15-bytes\n"[..15].to_owned() + "\n",
+        )
+        .unwrap();
         assert!(command_line_if_named(&long, "a-name-of-more-than-15-bytes").is_some());
         assert_eq!(command_line_if_named(&long, "sleep"), None);
-        assert_eq!(command_line_if_named(&process("3"), "sleep"), None, "the process has exited");
+        assert_eq!(
+            command_line_if_named(&process("3"), "sleep"),
+            None,
+            "the process has exited"
+        );
         // A process that has changed its title.
         let titled = process("4");
         fs::write(titled.join("cmdline"), "nginx: master process nginx\0\0").unwrap();

@@ -37,7 +37,11 @@ impl NeighbourSocket {
             Family::V6 => ndp::ETHERTYPE,
         };
         let protocol = Protocol::from(i32::from(ethertype.to_be()));
-        let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), Some(protocol))?;
+        let socket = Socket::new(
+            Domain::PACKET,
+            Type::RAW.nonblocking().cloexec(),
+            Some(protocol),
+        )?;
         if family == Family::V6 {
             socket.attach_filter(&ndp_filter())?;
         }
@@ -63,23 +67,47 @@ impl NeighbourSocket {
 
     /// Sends an ARP request or neighbour solicitation for `target`, to `destination` or else to the whole LAN.
     /// Fails as [`Self::announce`] does.
-    pub fn probe(&self, mac: Mac, source: IpAddr, destination: Option<Mac>, target: IpAddr) -> io::Result<()> {
+    pub fn probe(
+        &self,
+        mac: Mac,
+        source: IpAddr,
+        destination: Option<Mac>,
+        target: IpAddr,
+    ) -> io::Result<()> {
         use IpAddr::{V4, V6};
         match (self.family, source, target, destination) {
-            (Family::V4, V4(source), V4(target), None) => self.send(&arp::probe(mac, source, target)),
-            (Family::V6, V6(source), V6(target), None) => self.send(&ndp::probe(mac, source, target)),
-            (Family::V4, V4(source), V4(target), Some(to)) => self.send(&arp::unicast_probe(mac, source, to, target)),
-            (Family::V6, V6(source), V6(target), Some(to)) => self.send(&ndp::unicast_probe(mac, source, to, target)),
+            (Family::V4, V4(source), V4(target), None) => {
+                self.send(&arp::probe(mac, source, target))
+            }
+            (Family::V6, V6(source), V6(target), None) => {
+                self.send(&ndp::probe(mac, source, target))
+            }
+            (Family::V4, V4(source), V4(target), Some(to)) => {
+                self.send(&arp::unicast_probe(mac, source, to, target))
+            }
+            (Family::V6, V6(source), V6(target), Some(to)) => {
+                self.send(&ndp::unicast_probe(mac, source, to, target))
+            }
             (Family::V4 | Family::V6, ..) => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
 
     /// As [`Self::probe`], with a `tag` that every host on the LAN receives.
-    pub fn tagged_probe(&self, mac: Mac, source: IpAddr, target: IpAddr, tag: Tag) -> io::Result<()> {
+    pub fn tagged_probe(
+        &self,
+        mac: Mac,
+        source: IpAddr,
+        target: IpAddr,
+        tag: Tag,
+    ) -> io::Result<()> {
         use IpAddr::{V4, V6};
         match (self.family, source, target) {
-            (Family::V4, V4(source), V4(target)) => self.send(&arp::tagged_probe(mac, source, target, tag)),
-            (Family::V6, V6(source), V6(target)) => self.send(&ndp::tagged_probe(mac, source, target, tag)),
+            (Family::V4, V4(source), V4(target)) => {
+                self.send(&arp::tagged_probe(mac, source, target, tag))
+            }
+            (Family::V6, V6(source), V6(target)) => {
+                self.send(&ndp::tagged_probe(mac, source, target, tag))
+            }
             (Family::V4 | Family::V6, ..) => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
@@ -92,7 +120,9 @@ impl NeighbourSocket {
     pub async fn receive(&self) -> io::Result<NeighbourMessage> {
         loop {
             match self.try_receive() {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => sys::readable(&self.socket).await?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    sys::readable(&self.socket).await?
+                }
                 message => return message,
             }
         }
@@ -138,23 +168,31 @@ fn ndp_filter() -> [SockFilter; 7] {
 ///
 /// # Errors
 /// As [`NeighbourSocket::open`] and [`NeighbourSocket::probe`]. `source` must have the family of `targets`.
-pub fn find_users(interface: &str, source: IpAddr, targets: &BTreeSet<IpAddr>) -> io::Result<BTreeMap<IpAddr, Mac>> {
+pub fn find_users(
+    interface: &str,
+    source: IpAddr,
+    targets: &BTreeSet<IpAddr>,
+) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let mut users = BTreeMap::new();
     let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
-    let Some(mac) = entries.find_map(|entry| entry.address?.as_link_addr()?.addr()) else { return Ok(users) };
+    let Some(mac) = entries.find_map(|entry| entry.address?.as_link_addr()?.addr()) else {
+        return Ok(users);
+    };
     let socket = NeighbourSocket::open(interface, Family::of(source))?;
 
     for _ in 0..PROBE_COUNT {
         for target in targets {
             match socket.probe(mac, source, None, *target) {
                 // Thousands of probes can fill the queue.
-                Err(error) if matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS)) => {}
+                Err(error)
+                    if matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS)) => {}
                 result => result?,
             }
         }
         thread::sleep(PROBE_INTERVAL);
 
-        let messages = std::iter::from_fn(|| socket.try_receive().ok()).take(MAX_MESSAGES_PER_PROBE);
+        let messages =
+            std::iter::from_fn(|| socket.try_receive().ok()).take(MAX_MESSAGES_PER_PROBE);
         let claims = messages.filter(|message| targets.contains(&message.claimed));
         users.extend(claims.map(|message| (message.claimed, message.mac)));
     }
@@ -164,5 +202,12 @@ pub fn find_users(interface: &str, source: IpAddr, targets: &BTreeSet<IpAddr>) -
 /// Whether `mac` belongs to an interface of this host.
 pub fn is_local_mac(mac: Mac) -> io::Result<bool> {
     let has_mac = |address: Option<&LinkAddr>| address.and_then(LinkAddr::addr) == Some(mac);
-    Ok(getifaddrs()?.any(|interface| has_mac(interface.address.as_ref().and_then(SockaddrStorage::as_link_addr))))
+    Ok(getifaddrs()?.any(|interface| {
+        has_mac(
+            interface
+                .address
+                .as_ref()
+                .and_then(SockaddrStorage::as_link_addr),
+        )
+    }))
 }

@@ -23,8 +23,12 @@ pub struct PacketInfo {
 pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<PacketInfo>> {
     let mut control_buffer = nix::cmsg_space!(libc::in6_pktinfo, libc::c_int);
     let mut buffers = [IoSliceMut::new(buffer)];
-    let message =
-        recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut buffers, Some(&mut control_buffer), MsgFlags::empty())?;
+    let message = recvmsg::<SockaddrStorage>(
+        socket.as_raw_fd(),
+        &mut buffers,
+        Some(&mut control_buffer),
+        MsgFlags::empty(),
+    )?;
     let (mut destination, mut ttl) = (None, None);
     for control in message.cmsgs()? {
         if let ControlMessageOwned::Ipv4PacketInfo(info) = control {
@@ -32,14 +36,27 @@ pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<Pa
             destination = Some((IpAddr::from(info.ipi_addr.s_addr.to_ne_bytes()), index));
         } else if let ControlMessageOwned::Ipv6PacketInfo(info) = control {
             destination = Some((IpAddr::from(info.ipi6_addr.s6_addr), info.ipi6_ifindex));
-        } else if let ControlMessageOwned::Ipv4Ttl(value) | ControlMessageOwned::Ipv6HopLimit(value) = control {
+        } else if let ControlMessageOwned::Ipv4Ttl(value)
+        | ControlMessageOwned::Ipv6HopLimit(value) = control
+        {
             ttl = u8::try_from(value).ok();
         }
     }
-    let source = message.address.and_then(|address| match address.as_sockaddr_in() {
-        Some(ipv4) => Some(IpAddr::V4(ipv4.ip())),
-        None => address.as_sockaddr_in6().map(|ipv6| IpAddr::V6(ipv6.ip())),
-    });
-    let (Some(source), Some((destination, interface)), Some(ttl)) = (source, destination, ttl) else { return Ok(None) };
-    Ok(Some(PacketInfo { source, destination, ttl, interface, length: message.bytes }))
+    let source = message
+        .address
+        .and_then(|address| match address.as_sockaddr_in() {
+            Some(ipv4) => Some(IpAddr::V4(ipv4.ip())),
+            None => address.as_sockaddr_in6().map(|ipv6| IpAddr::V6(ipv6.ip())),
+        });
+    let (Some(source), Some((destination, interface)), Some(ttl)) = (source, destination, ttl)
+    else {
+        return Ok(None);
+    };
+    Ok(Some(PacketInfo {
+        source,
+        destination,
+        ttl,
+        interface,
+        length: message.bytes,
+    }))
 }

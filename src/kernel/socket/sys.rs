@@ -16,7 +16,8 @@ use tokio::io::unix::AsyncFd;
 /// packet, even while no task is reading.
 pub(super) async fn readable(socket: &Socket) -> io::Result<()> {
     // SAFETY: a `BorrowedFd` always returns the same descriptor, and the socket outlives the registration.
-    let registration = unsafe { AsyncFd::register_with_interest(socket.as_fd(), Interest::READABLE)? };
+    let registration =
+        unsafe { AsyncFd::register_with_interest(socket.as_fd(), Interest::READABLE)? };
     registration.readable().await?.retain_ready();
     Ok(())
 }
@@ -35,16 +36,23 @@ pub(super) fn send_batch(
     control: &[u8],
     packets: &[Vec<u8>],
 ) -> io::Result<usize> {
-    let to_iovec =
-        |packet: &Vec<u8>| libc::iovec { iov_base: packet.as_ptr().cast_mut().cast(), iov_len: packet.len() };
+    let to_iovec = |packet: &Vec<u8>| libc::iovec {
+        iov_base: packet.as_ptr().cast_mut().cast(),
+        iov_len: packet.len(),
+    };
     let mut iovecs: Vec<libc::iovec> = packets.iter().map(to_iovec).collect();
     let header = |iovec: &mut libc::iovec| {
         // SAFETY: a `msghdr` consists of integers and raw pointers, for which zero is valid.
         let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
-        (header.msg_name, header.msg_namelen) = (destination.as_ptr().cast_mut().cast(), destination.len());
+        (header.msg_name, header.msg_namelen) =
+            (destination.as_ptr().cast_mut().cast(), destination.len());
         (header.msg_iov, header.msg_iovlen) = (iovec, 1);
-        (header.msg_control, header.msg_controllen) = (control.as_ptr().cast_mut().cast(), control.len());
-        libc::mmsghdr { msg_hdr: header, msg_len: 0 }
+        (header.msg_control, header.msg_controllen) =
+            (control.as_ptr().cast_mut().cast(), control.len());
+        libc::mmsghdr {
+            msg_hdr: header,
+            msg_len: 0,
+        }
     };
     let mut headers: Vec<libc::mmsghdr> = iovecs.iter_mut().map(header).collect();
     let count = u32::try_from(headers.len()).unwrap_or(u32::MAX);

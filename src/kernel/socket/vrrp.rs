@@ -6,7 +6,9 @@ use crate::model::address::Interface;
 use crate::vrrp::{PROTOCOL, TTL, ah, multicast_group};
 use hamesh_raft::command::Family;
 use nix::sys::socket::{setsockopt, sockopt};
-use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover, set_socket_recv_buffer_size_force};
+use rustix::net::sockopt::{
+    Ipv4PathMtuDiscovery, set_ip_mtu_discover, set_socket_recv_buffer_size_force,
+};
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, SockAddr, Socket, Type};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, SocketAddrV6};
@@ -55,7 +57,11 @@ impl VrrpSocket {
     ///
     /// # Errors
     /// Fails without CAP_NET_RAW and CAP_NET_ADMIN, or if the interface or address family is unavailable.
-    pub fn open(interface: &Interface, family: Family, encapsulation: Encapsulation) -> io::Result<Self> {
+    pub fn open(
+        interface: &Interface,
+        family: Family,
+        encapsulation: Encapsulation,
+    ) -> io::Result<Self> {
         let this = Self::open_raw(interface, family, encapsulation)?;
         let socket = &this.socket;
         match family {
@@ -85,20 +91,38 @@ impl VrrpSocket {
             (Family::V6, IpAddr::V6(group)) => socket.join_multicast_v6(&group, self.interface),
             (Family::V4 | Family::V6, _) => Err(io::ErrorKind::InvalidInput.into()),
         };
-        joined.or_else(|error| if error.kind() == io::ErrorKind::AddrInUse { Ok(()) } else { Err(error) })
+        joined.or_else(|error| {
+            if error.kind() == io::ErrorKind::AddrInUse {
+                Ok(())
+            } else {
+                Err(error)
+            }
+        })
     }
 
     /// Opens a socket that sends from a virtual MAC device, using source addresses of the parent interface.
-    pub fn open_send_only(device: &Interface, family: Family, encapsulation: Encapsulation) -> io::Result<Self> {
+    pub fn open_send_only(
+        device: &Interface,
+        family: Family,
+        encapsulation: Encapsulation,
+    ) -> io::Result<Self> {
         let this = Self::open_raw(device, family, encapsulation)?;
         // The socket is never read, so minimise the memory that incoming unicast can occupy.
         this.socket.set_recv_buffer_size(0)?;
         Ok(this)
     }
 
-    fn open_raw(interface: &Interface, family: Family, encapsulation: Encapsulation) -> io::Result<Self> {
+    fn open_raw(
+        interface: &Interface,
+        family: Family,
+        encapsulation: Encapsulation,
+    ) -> io::Result<Self> {
         let is_ah = encapsulation == Encapsulation::Ah;
-        let domain = if family == Family::V4 { Domain::IPV4 } else { Domain::IPV6 };
+        let domain = if family == Family::V4 {
+            Domain::IPV4
+        } else {
+            Domain::IPV6
+        };
         let protocol = Protocol::from(i32::from(if is_ah { ah::AH } else { PROTOCOL }));
         let socket = Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(protocol))?;
         socket.bind_device(Some(interface.name.as_bytes()))?;
@@ -112,7 +136,11 @@ impl VrrpSocket {
         }
         // Must follow IP_TOS, which overwrites the priority.
         socket.set_priority(SOCKET_PRIORITY)?;
-        Ok(Self { socket, family, interface: interface.index })
+        Ok(Self {
+            socket,
+            family,
+            interface: interface.index,
+        })
     }
 
     /// Sends `packets` in order until one fails, and returns the number sent.
@@ -120,7 +148,13 @@ impl VrrpSocket {
     /// # Errors
     /// Fails only if the first packet does: `PermissionDenied` if the gate is closed for its virtual router,
     /// `WouldBlock` if the queue is full, `InvalidInput` for the wrong address family, or an interface error.
-    pub fn send(&self, source: IpAddr, destination: IpAddr, ttl: u8, packets: &[Vec<u8>]) -> io::Result<usize> {
+    pub fn send(
+        &self,
+        source: IpAddr,
+        destination: IpAddr,
+        ttl: u8,
+        packets: &[Vec<u8>],
+    ) -> io::Result<usize> {
         let hops = i32::from(ttl).to_ne_bytes();
         let interface = self.interface.to_ne_bytes();
         let control = match (self.family, source, destination) {
@@ -132,8 +166,11 @@ impl VrrpSocket {
             }
             (Family::V6, IpAddr::V6(source), IpAddr::V6(_)) => {
                 let info = [&source.octets()[..], &interface].concat();
-                [(libc::IPV6_PKTINFO, &info[..]), (libc::IPV6_HOPLIMIT, &hops[..])]
-                    .map(|option| control_message(libc::IPPROTO_IPV6, option))
+                [
+                    (libc::IPV6_PKTINFO, &info[..]),
+                    (libc::IPV6_HOPLIMIT, &hops[..]),
+                ]
+                .map(|option| control_message(libc::IPPROTO_IPV6, option))
             }
             (Family::V4 | Family::V6, _, _) => return Err(io::ErrorKind::InvalidInput.into()),
         };
@@ -146,7 +183,8 @@ impl VrrpSocket {
 
     /// As [`Self::send`], for a packet that includes its IPv4 header. The socket must use [`Encapsulation::Ah`].
     pub fn send_with_ip_header(&self, destination: Ipv4Addr, packet: &[u8]) -> io::Result<()> {
-        self.socket.send_to(packet, &SocketAddrV4::new(destination, 0).into())?;
+        self.socket
+            .send_to(packet, &SocketAddrV4::new(destination, 0).into())?;
         Ok(())
     }
 
@@ -157,7 +195,9 @@ impl VrrpSocket {
     pub async fn receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<ReceivedPacket<'a>> {
         let (header_len, info) = loop {
             match self.read(buffer) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => sys::readable(&self.socket).await?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    sys::readable(&self.socket).await?
+                }
                 read => break read?,
             }
         };
@@ -178,12 +218,40 @@ impl VrrpSocket {
                 Family::V4 => {
                     let length = rustix::io::read(&self.socket, &mut *buffer)?;
                     // The kernel has already validated the header.
-                    if let [first, _, _, _, _, _, _, _, ttl, _, _, _, s0, s1, s2, s3, d0, d1, d2, d3, ..] =
-                        buffer[..length]
+                    if let [
+                        first,
+                        _,
+                        _,
+                        _,
+                        _,
+                        _,
+                        _,
+                        _,
+                        ttl,
+                        _,
+                        _,
+                        _,
+                        s0,
+                        s1,
+                        s2,
+                        s3,
+                        d0,
+                        d1,
+                        d2,
+                        d3,
+                        ..,
+                    ] = buffer[..length]
                         && usize::from(first & 0xf) * 4 <= length
                     {
-                        let [source, destination] = [[s0, s1, s2, s3], [d0, d1, d2, d3]].map(IpAddr::from);
-                        let info = PacketInfo { source, destination, ttl, interface, length };
+                        let [source, destination] =
+                            [[s0, s1, s2, s3], [d0, d1, d2, d3]].map(IpAddr::from);
+                        let info = PacketInfo {
+                            source,
+                            destination,
+                            ttl,
+                            interface,
+                            length,
+                        };
                         return Ok((usize::from(first & 0xf) * 4, info));
                     }
                 }
@@ -201,15 +269,33 @@ impl VrrpSocket {
 /// Encodes a `cmsghdr` followed by `data`, padded to the word size.
 fn control_message(level: i32, (kind, data): (i32, &[u8])) -> Vec<u8> {
     let length = size_of::<libc::cmsghdr>() + data.len();
-    let mut message = [&length.to_ne_bytes()[..], &level.to_ne_bytes(), &kind.to_ne_bytes(), data].concat();
+    let mut message = [
+        &length.to_ne_bytes()[..],
+        &level.to_ne_bytes(),
+        &kind.to_ne_bytes(),
+        data,
+    ]
+    .concat();
     message.resize(length.next_multiple_of(size_of::<usize>()), 0);
     message
 }
 
 fn split_packet(buffer: &[u8], header: usize, info: PacketInfo) -> ReceivedPacket<'_> {
-    let PacketInfo { source, destination, ttl, length, .. } = info;
+    let PacketInfo {
+        source,
+        destination,
+        ttl,
+        length,
+        ..
+    } = info;
     let (header, payload) = buffer[..length].split_at(header);
-    ReceivedPacket { header, payload, source, destination, ttl }
+    ReceivedPacket {
+        header,
+        payload,
+        source,
+        destination,
+        ttl,
+    }
 }
 
 fn set_send_options_v4(socket: &Socket) -> io::Result<()> {

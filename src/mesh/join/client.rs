@@ -9,7 +9,9 @@ use crate::kernel::files::write_atomically;
 use crate::mesh::clock::wall_now;
 use crate::mesh::pki::authority::{AuthorityError, PrivateKey};
 use crate::mesh::pki::credentials::Credentials;
-use crate::mesh::pki::identity::{IdentityError, NodeRecord, Peer, ensure_not_member, install, load_or_create_key};
+use crate::mesh::pki::identity::{
+    IdentityError, NodeRecord, Peer, ensure_not_member, install, load_or_create_key,
+};
 use crate::mesh::pki::tls::{self, TlsError};
 use crate::mesh::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
 use crate::mesh::transport::quic::{self, describe};
@@ -87,7 +89,9 @@ pub enum JoinError {
     Unreachable(Vec<(SocketAddr, String)>),
     #[error("the response from {address} is not for this cluster and node: {reason}")]
     WrongCluster { address: SocketAddr, reason: String },
-    #[error("no valid response from {address} ({reason}): run the same command again to complete the join")]
+    #[error(
+        "no valid response from {address} ({reason}): run the same command again to complete the join"
+    )]
     ResponseLost { address: SocketAddr, reason: String },
     #[error(
         "cannot copy the configuration to {}: no reachable member has the version that the token was created with. \
@@ -99,7 +103,10 @@ pub enum JoinError {
         "cannot listen on {address}/udp: {source}: check --address or `listen` in [node], and stop any running hamesh. The address \
          must be on a local interface; behind NAT, put the public address in `advertise`"
     )]
-    Listen { address: SocketAddr, source: io::Error },
+    Listen {
+        address: SocketAddr,
+        source: io::Error,
+    },
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
@@ -109,23 +116,33 @@ pub enum JoinError {
 }
 
 fn format_attempts(tried: &[(SocketAddr, String)]) -> String {
-    tried.iter().map(|(address, reason)| format!("{address} ({reason})")).collect::<Vec<_>>().join(", ")
+    tried
+        .iter()
+        .map(|(address, reason)| format!("{address} ({reason})"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Joins the cluster that issued `token`, and writes the new identity to the data directory.
 pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinError> {
     ensure_not_member(&joiner.data_dir)?;
     if token.role != joiner.role {
-        return Err(JoinError::Refused(JoinRefusal::WrongRole { invited: token.role, requested: joiner.role }));
+        return Err(JoinError::Refused(JoinRefusal::WrongRole {
+            invited: token.role,
+            requested: joiner.role,
+        }));
     }
     let key = load_or_create_key(&joiner.data_dir)?;
     let missing_file = joiner.cluster_file.as_deref().filter(|file| !file.exists());
     let request = new_request(token, joiner, &key, JoinStep::FetchConfig)?;
     let mut probe_listeners = Vec::new();
     let mesh = Vec::from_iter(joiner.address.listen());
-    let lease = joiner.probe_lease_port.then(|| mesh.iter().copied().map(lease_address).collect());
+    let lease = joiner
+        .probe_lease_port
+        .then(|| mesh.iter().copied().map(lease_address).collect());
     for addresses in [mesh].into_iter().chain(lease) {
-        let sockets = bind_links(&addresses).map_err(|(address, source)| JoinError::Listen { address, source })?;
+        let sockets = bind_links(&addresses)
+            .map_err(|(address, source)| JoinError::Listen { address, source })?;
         for (socket, address) in sockets.into_iter().zip(addresses) {
             probe_listeners.push((listen_for_probe(socket, address, &key)?, address));
         }
@@ -135,33 +152,57 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
             Some((file, hash)) => Some(fetch_config(token, &request, file, hash).await?),
             None => None,
         };
-        request_admission(token, &request).await.map(|response| (config, response))
+        request_admission(token, &request)
+            .await
+            .map(|response| (config, response))
     }
     .await;
     for (listener, address) in probe_listeners {
         close_listener(listener, address).await;
     }
     let (config, (address, admitted)) = result?;
-    let (record, credentials) = verify_admission(token, joiner, key, &admitted)
-        .map_err(|error| JoinError::WrongCluster { address, reason: error.to_string() })?;
+    let (record, credentials) =
+        verify_admission(token, joiner, key, &admitted).map_err(|error| {
+            JoinError::WrongCluster {
+                address,
+                reason: error.to_string(),
+            }
+        })?;
     let copied_cluster_file = config.is_some();
     // A witness can run with an empty file. A director would silently serve nothing.
-    if let Some(file) = missing_file.filter(|_| copied_cluster_file || joiner.role == Role::Witness) {
-        write_atomically(file, config.unwrap_or_default().as_bytes(), 0o644).map_err(IdentityError::Write)?;
+    if let Some(file) = missing_file.filter(|_| copied_cluster_file || joiner.role == Role::Witness)
+    {
+        write_atomically(file, config.unwrap_or_default().as_bytes(), 0o644)
+            .map_err(IdentityError::Write)?;
     }
     install(&joiner.data_dir, &record, &credentials, &admitted.members)?;
-    Ok(Joined { record, members: admitted.members, has_tie_breaker: admitted.has_tie_breaker, copied_cluster_file })
+    Ok(Joined {
+        record,
+        members: admitted.members,
+        has_tie_breaker: admitted.has_tie_breaker,
+        copied_cluster_file,
+    })
 }
 
 /// Asks a director whether this node would form a pair without a tie-breaker. Stores nothing, and the token stays valid.
 pub async fn would_form_bare_pair(token: &JoinToken, joiner: &Joiner) -> Result<bool, JoinError> {
     let request = new_request(token, joiner, &PrivateKey::generate()?, JoinStep::Preview)?;
-    let accept =
-        |response| if let JoinResponse::Preview { is_bare_pair } = response { Some(is_bare_pair) } else { None };
+    let accept = |response| {
+        if let JoinResponse::Preview { is_bare_pair } = response {
+            Some(is_bare_pair)
+        } else {
+            None
+        }
+    };
     Ok(ask_directors(token, &request, accept).await?.1)
 }
 
-fn new_request(token: &JoinToken, joiner: &Joiner, key: &PrivateKey, step: JoinStep) -> Result<JoinRequest, JoinError> {
+fn new_request(
+    token: &JoinToken,
+    joiner: &Joiner,
+    key: &PrivateKey,
+    step: JoinStep,
+) -> Result<JoinRequest, JoinError> {
     Ok(JoinRequest {
         invitation: token.invitation,
         secret: token.secret,
@@ -184,7 +225,11 @@ async fn fetch_config(
     file: &Path,
     hash: [u8; 32],
 ) -> Result<String, JoinError> {
-    let mut queue: VecDeque<_> = token.addresses.iter().map(|address| (*address, 1)).collect();
+    let mut queue: VecDeque<_> = token
+        .addresses
+        .iter()
+        .map(|address| (*address, 1))
+        .collect();
     let (mut failure, mut unreachable) = (None, Vec::new());
     while let Some((address, attempt)) = queue.pop_front() {
         if attempt > 1 {
@@ -192,12 +237,14 @@ async fn fetch_config(
         }
         match send_request(token, address, request).await {
             Ok(JoinResponse::Config(text)) if sha256(text.as_bytes()) == hash => return Ok(text),
-            Ok(JoinResponse::Refused(JoinRefusal::UnknownInvitation | JoinRefusal::NotReady { .. }))
-                if attempt < FETCH_ATTEMPTS =>
-            {
+            Ok(JoinResponse::Refused(
+                JoinRefusal::UnknownInvitation | JoinRefusal::NotReady { .. },
+            )) if attempt < FETCH_ATTEMPTS => {
                 queue.push_back((address, attempt + 1));
             }
-            Ok(JoinResponse::Refused(refusal)) => failure = failure.or(Some(JoinError::Refused(refusal))),
+            Ok(JoinResponse::Refused(refusal)) => {
+                failure = failure.or(Some(JoinError::Refused(refusal)))
+            }
             Ok(_) => failure = Some(JoinError::ConfigUnavailable(file.to_owned())),
             Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
             // That director may have been reinstalled since the token was created.
@@ -209,11 +256,23 @@ async fn fetch_config(
 }
 
 /// Accepts the director's reachability probe on one of this node's addresses.
-fn listen_for_probe(socket: std::net::UdpSocket, listen: SocketAddr, key: &PrivateKey) -> Result<Endpoint, JoinError> {
+fn listen_for_probe(
+    socket: std::net::UdpSocket,
+    listen: SocketAddr,
+    key: &PrivateKey,
+) -> Result<Endpoint, JoinError> {
     let server = tls::joiner_server(key, quic::transport_config(&ConnectionTiming::MESH)?)?;
-    let failed = |source| JoinError::Listen { address: listen, source };
-    let endpoint =
-        Endpoint::new(EndpointConfig::default(), Some(server), socket, Arc::new(TokioRuntime)).map_err(failed)?;
+    let failed = |source| JoinError::Listen {
+        address: listen,
+        source,
+    };
+    let endpoint = Endpoint::new(
+        EndpointConfig::default(),
+        Some(server),
+        socket,
+        Arc::new(TokioRuntime),
+    )
+    .map_err(failed)?;
     let accepting = endpoint.clone();
     tokio::spawn(async move {
         while let Some(incoming) = accepting.accept().await {
@@ -230,19 +289,40 @@ fn listen_for_probe(socket: std::net::UdpSocket, listen: SocketAddr, key: &Priva
 /// Closes the endpoint and waits until the daemon could bind the address. quinn releases its socket asynchronously.
 async fn close_listener(probe_listener: Endpoint, listen: SocketAddr) {
     probe_listener.close(0u32.into(), b"done");
-    timeout(Duration::from_millis(200), probe_listener.wait_idle()).await.ok();
+    timeout(Duration::from_millis(200), probe_listener.wait_idle())
+        .await
+        .ok();
     drop(probe_listener);
     for _ in 0..50 {
-        if !std::net::UdpSocket::bind(listen).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+        if !std::net::UdpSocket::bind(listen)
+            .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+        {
             return;
         }
         sleep(Duration::from_millis(10)).await;
     }
 }
 
-async fn request_admission(token: &JoinToken, request: &JoinRequest) -> Result<(SocketAddr, Admitted), JoinError> {
-    let accept = |response| if let JoinResponse::Admitted(admitted) = response { Some(*admitted) } else { None };
-    ask_directors(token, &JoinRequest { step: JoinStep::Admit, ..request.clone() }, accept).await
+async fn request_admission(
+    token: &JoinToken,
+    request: &JoinRequest,
+) -> Result<(SocketAddr, Admitted), JoinError> {
+    let accept = |response| {
+        if let JoinResponse::Admitted(admitted) = response {
+            Some(*admitted)
+        } else {
+            None
+        }
+    };
+    ask_directors(
+        token,
+        &JoinRequest {
+            step: JoinStep::Admit,
+            ..request.clone()
+        },
+        accept,
+    )
+    .await
 }
 
 /// Tries the token's addresses in order, until `accept` takes a response.
@@ -254,7 +334,10 @@ async fn ask_directors<T>(
     let mut last_refusal = None;
     let mut unreachable = Vec::new();
     for &address in &token.addresses {
-        let request = JoinRequest { wall: wall_now(), ..request.clone() };
+        let request = JoinRequest {
+            wall: wall_now(),
+            ..request.clone()
+        };
         match send_request(token, address, &request).await {
             // Another member may be ready. All other refusals are final.
             Ok(JoinResponse::Refused(refusal @ JoinRefusal::NotReady { .. })) => {
@@ -281,32 +364,53 @@ async fn send_request(
     let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
     let client = tls::pinned_client(token.director_keys.clone(), tls::ALPN_JOIN, transport)?;
     // Use an ephemeral port. From the `listen` port, a stateful firewall would let the probe pass as a reply.
-    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if address.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let unreachable = |reason: String| JoinError::Unreachable(vec![(address, reason)]);
-    let endpoint = Endpoint::client((any, 0).into()).map_err(|error| unreachable(error.to_string()))?;
+    let endpoint =
+        Endpoint::client((any, 0).into()).map_err(|error| unreachable(error.to_string()))?;
     let connecting = endpoint
         .connect_with(client, address, "member.hamesh.internal")
         .map_err(|error| unreachable(error.to_string()))?;
     let connection = match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
-        Ok(Err(ConnectionError::TransportError(error))) if error.code == TransportErrorCode::crypto(UNKNOWN_CA) => {
+        Ok(Err(ConnectionError::TransportError(error)))
+            if error.code == TransportErrorCode::crypto(UNKNOWN_CA) =>
+        {
             return Err(JoinError::WrongKey { address });
         }
-        Ok(Err(ConnectionError::TimedOut)) | Err(_) => return Err(unreachable(explain_timeout(any, address).await)),
+        Ok(Err(ConnectionError::TimedOut)) | Err(_) => {
+            return Err(unreachable(explain_timeout(any, address).await));
+        }
         Ok(Err(error)) => return Err(unreachable(describe(&error))),
     };
     let exchange = async {
-        let (mut send, mut recv) = connection.open_bi().await.map_err(quinn::WriteError::from)?;
-        frame::write_last(&mut send, JOIN_KIND, &HANDSHAKE.encode(FIRST_LEVEL, request)).await?;
+        let (mut send, mut recv) = connection
+            .open_bi()
+            .await
+            .map_err(quinn::WriteError::from)?;
+        frame::write_last(
+            &mut send,
+            JOIN_KIND,
+            &HANDSHAKE.encode(FIRST_LEVEL, request),
+        )
+        .await?;
         frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_RESPONSE_LIMIT)).await
     };
     let result = timeout(RESPONSE_TIMEOUT, exchange).await;
     let closed = connection.close_reason().map(|reason| describe(&reason));
     connection.close(0u32.into(), b"done");
-    timeout(Duration::from_millis(200), endpoint.wait_idle()).await.ok();
+    timeout(Duration::from_millis(200), endpoint.wait_idle())
+        .await
+        .ok();
     let lost = |reason: String| JoinError::ResponseLost { address, reason };
     match result {
-        Ok(Ok((_, body))) => HANDSHAKE.decode(&body, JOIN_RESPONSE_LIMIT).map_err(|error| lost(error.to_string())),
+        Ok(Ok((_, body))) => HANDSHAKE
+            .decode(&body, JOIN_RESPONSE_LIMIT)
+            .map_err(|error| lost(error.to_string())),
         Ok(Err(error)) => Err(lost(closed.unwrap_or_else(|| error.to_string()))),
         Err(_) => Err(lost("timed out".into())),
     }
@@ -328,7 +432,9 @@ async fn explain_timeout(local: IpAddr, address: SocketAddr) -> String {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             "connection refused: nothing listens on the port, or a firewall rejects it".into()
         }
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => "blocked by a firewall".into(),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            "blocked by a firewall".into()
+        }
         Err(error) => error.to_string(),
         Ok(()) => "timed out: a firewall blocks the port, or the host is down".into(),
     }
@@ -342,10 +448,21 @@ fn verify_admission(
     admitted: &Admitted,
 ) -> Result<(NodeRecord, Credentials), AuthorityError> {
     if admitted.cluster != token.cluster {
-        return Err(AuthorityError::Certificate("it is for another cluster".into()));
+        return Err(AuthorityError::Certificate(
+            "it is for another cluster".into(),
+        ));
     }
-    let (certificate, ca) = (admitted.certificate.clone().into(), admitted.ca.clone().into());
-    let credentials = Credentials::new(token.cluster, key, certificate, ca, admitted.ca_key.as_ref())?;
+    let (certificate, ca) = (
+        admitted.certificate.clone().into(),
+        admitted.ca.clone().into(),
+    );
+    let credentials = Credentials::new(
+        token.cluster,
+        key,
+        certificate,
+        ca,
+        admitted.ca_key.as_ref(),
+    )?;
     credentials.verify(token.cluster, admitted.node, joiner.role)?;
     let record = NodeRecord {
         id: admitted.node,

@@ -5,7 +5,9 @@ use crate::mesh::pki::identity::Peer;
 use crate::mesh::transport::lease_address;
 use hamesh_raft::address::{DialAddress, MeshAddress};
 use hamesh_raft::codec::{FormatLevel, LevelRange};
-use hamesh_raft::command::{ClusterEpoch, ClusterId, InvitationId, LogOrigin, NodeId, Role, WallTime};
+use hamesh_raft::command::{
+    ClusterEpoch, ClusterId, InvitationId, LogOrigin, NodeId, Role, WallTime,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -55,7 +57,10 @@ pub struct JoinRequest {
 impl JoinRequest {
     /// The addresses at which the director must reach a joiner whose mesh port is at `mesh`.
     pub(super) fn probed_addresses(&self, mesh: SocketAddr) -> Vec<SocketAddr> {
-        [mesh].into_iter().chain(self.probe_lease_port.then(|| lease_address(mesh))).collect()
+        [mesh]
+            .into_iter()
+            .chain(self.probe_lease_port.then(|| lease_address(mesh)))
+            .collect()
     }
 }
 
@@ -142,8 +147,13 @@ pub enum JoinRefusal {
          ports (by default 7112 and 7113) in all firewalls. Behind NAT, forward them and set `advertise` in [node]"
     )]
     JoinerUnreachable { address: SocketAddr, reason: String },
-    #[error("the cluster cannot resolve {address}: {reason}; check `advertise` in [node], and DNS on the members")]
-    Unresolved { address: DialAddress, reason: String },
+    #[error(
+        "the cluster cannot resolve {address}: {reason}; check `advertise` in [node], and DNS on the members"
+    )]
+    Unresolved {
+        address: DialAddress,
+        reason: String,
+    },
     #[error("the cluster cannot admit nodes now: {reason}; try again later")]
     NotReady { reason: String },
     #[error("invalid join request: {reason}")]
@@ -152,7 +162,10 @@ pub enum JoinRefusal {
         "the cluster uses format level {level}, but this binary supports {supported}: install the version of hamesh \
          that the members run"
     )]
-    UnsupportedLevel { level: FormatLevel, supported: LevelRange },
+    UnsupportedLevel {
+        level: FormatLevel,
+        supported: LevelRange,
+    },
 }
 
 fn format_seconds(duration: Duration) -> humantime::FormattedDuration {

@@ -37,13 +37,19 @@ pub struct JoinToken {
 pub enum JoinTokenError {
     #[error("not a join token: expected the output of `hamesh token`, which begins with `hm1.`")]
     WrongPrefix,
-    #[error("the join token has format `{0}` and requires a newer hamesh; this version supports `hm1`")]
+    #[error(
+        "the join token has format `{0}` and requires a newer hamesh; this version supports `hm1`"
+    )]
     UnsupportedVersion(String),
-    #[error("invalid join token: the role `{0}` is neither `director` nor `witness`; copy it again")]
+    #[error(
+        "invalid join token: the role `{0}` is neither `director` nor `witness`; copy it again"
+    )]
     Role(String),
     #[error("invalid join token: unexpected character {found:?} at position {at}; copy it again")]
     Character { found: char, at: usize },
-    #[error("the join token is truncated: the last {missing} characters are missing; copy it again")]
+    #[error(
+        "the join token is truncated: the last {missing} characters are missing; copy it again"
+    )]
     Truncated { missing: usize },
     #[error("invalid join token: checksum mismatch; copy it again")]
     Checksum,
@@ -71,14 +77,25 @@ impl JoinToken {
         director_keys: Vec<KeyHash>,
     ) -> Result<Self, AuthorityError> {
         let invitation = InvitationId(u64::from_be_bytes(random()?));
-        Ok(Self { role, addresses, director_keys, cluster, invitation, secret: random()?, config_hash: None })
+        Ok(Self {
+            role,
+            addresses,
+            director_keys,
+            cluster,
+            invitation,
+            secret: random()?,
+            config_hash: None,
+        })
     }
 
     /// The second address in the token, if any director has several. It is then the issuer's second link, or the first
     /// link of another director.
     pub fn second_link(&self) -> Option<IpAddr> {
         let has_second_link = self.addresses.len() > self.director_keys.len();
-        self.addresses.get(1).filter(|_| has_second_link).map(SocketAddr::ip)
+        self.addresses
+            .get(1)
+            .filter(|_| has_second_link)
+            .map(SocketAddr::ip)
     }
 
     /// Returns the SHA-256 of the secret.
@@ -90,9 +107,19 @@ impl JoinToken {
     pub fn encode(&self) -> String {
         let payload = HANDSHAKE.encode(
             FIRST_LEVEL,
-            &(&self.addresses, &self.director_keys, self.cluster, self.invitation, self.secret, self.config_hash),
+            &(
+                &self.addresses,
+                &self.director_keys,
+                self.cluster,
+                self.invitation,
+                self.secret,
+                self.config_hash,
+            ),
         );
-        let mut bytes = u16::try_from(payload.len()).unwrap_or(u16::MAX).to_be_bytes().to_vec();
+        let mut bytes = u16::try_from(payload.len())
+            .unwrap_or(u16::MAX)
+            .to_be_bytes()
+            .to_vec();
         bytes.extend(payload);
         let check = checksum(self.role, &bytes);
         bytes.extend(check);
@@ -105,8 +132,9 @@ impl JoinToken {
         let mut parts = text.splitn(3, '.');
         let prefix = parts.next().unwrap_or_default();
         if prefix != PREFIX {
-            let newer =
-                prefix.strip_prefix("hm").is_some_and(|rest| rest.parse::<u32>().is_ok_and(|version| version > 1));
+            let newer = prefix
+                .strip_prefix("hm")
+                .is_some_and(|rest| rest.parse::<u32>().is_ok_and(|version| version > 1));
             return Err(if newer {
                 JoinTokenError::UnsupportedVersion(prefix.into())
             } else {
@@ -120,29 +148,54 @@ impl JoinToken {
         };
         let body = parts.next().unwrap_or_default();
         let is_base64 = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-        if let Some((at, found)) = text.char_indices().skip(text.len() - body.len()).find(|(_, c)| !is_base64(*c)) {
+        if let Some((at, found)) = text
+            .char_indices()
+            .skip(text.len() - body.len())
+            .find(|(_, c)| !is_base64(*c))
+        {
             return Err(JoinTokenError::Character { found, at: at + 1 });
         }
         // Truncation can leave a single character in the last base64 group, which cannot be decoded.
-        let decodable = if body.len() % 4 == 1 { body.get(..body.len() - 1).unwrap_or_default() } else { body };
-        let bytes = ENGINE.decode(decodable).map_err(|_| JoinTokenError::Checksum)?;
+        let decodable = if body.len() % 4 == 1 {
+            body.get(..body.len() - 1).unwrap_or_default()
+        } else {
+            body
+        };
+        let bytes = ENGINE
+            .decode(decodable)
+            .map_err(|_| JoinTokenError::Checksum)?;
         let Some((length, rest)) = bytes.split_first_chunk::<2>() else {
             return Err(JoinTokenError::Truncated { missing: 1 });
         };
         let expected_len = usize::from(u16::from_be_bytes(*length)) + CHECKSUM_LEN;
         if expected_len <= MAX_PAYLOAD_LEN && rest.len() < expected_len {
             let full = ((expected_len + 2) * 4).div_ceil(3);
-            return Err(JoinTokenError::Truncated { missing: full.saturating_sub(body.len()) });
+            return Err(JoinTokenError::Truncated {
+                missing: full.saturating_sub(body.len()),
+            });
         }
-        let (payload, check) = bytes.split_last_chunk::<CHECKSUM_LEN>().ok_or(JoinTokenError::Checksum)?;
+        let (payload, check) = bytes
+            .split_last_chunk::<CHECKSUM_LEN>()
+            .ok_or(JoinTokenError::Checksum)?;
         // Re-encoding detects changed trailing bits, which the decoder ignores.
-        if rest.len() != expected_len || checksum(role, payload) != *check || ENGINE.encode(&bytes) != body {
+        if rest.len() != expected_len
+            || checksum(role, payload) != *check
+            || ENGINE.encode(&bytes) != body
+        {
             return Err(JoinTokenError::Checksum);
         }
         let (addresses, director_keys, cluster, invitation, secret, config_hash) = HANDSHAKE
             .decode(payload.get(2..).unwrap_or_default(), MAX_PAYLOAD_LEN)
             .map_err(|_| JoinTokenError::Checksum)?;
-        Ok(Self { role, addresses, director_keys, cluster, invitation, secret, config_hash })
+        Ok(Self {
+            role,
+            addresses,
+            director_keys,
+            cluster,
+            invitation,
+            secret,
+            config_hash,
+        })
     }
 }
 
@@ -168,7 +221,10 @@ mod tests {
     use super::*;
 
     fn sample() -> JoinToken {
-        let addresses = vec!["10.0.0.11:7112".parse().unwrap(), "[2001:db8::11]:7112".parse().unwrap()];
+        let addresses = vec![
+            "10.0.0.11:7112".parse().unwrap(),
+            "[2001:db8::11]:7112".parse().unwrap(),
+        ];
         JoinToken {
             role: Role::Director,
             addresses,
@@ -185,7 +241,11 @@ mod tests {
         let token = sample().encode();
         println!("{} characters: {token}", token.len());
         assert!(token.starts_with("hm1.director."));
-        assert!(token.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)));
+        assert!(
+            token
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+        );
         assert_eq!(JoinToken::parse(&format!(" {token}\n")).unwrap(), sample());
     }
 
@@ -193,7 +253,11 @@ mod tests {
     fn any_changed_character_is_detected() {
         let token = sample().encode();
         for at in 0..token.len() {
-            for other in ('0'..='9').chain('a'..='z').chain('A'..='Z').chain(['-', '_', '.', '?']) {
+            for other in ('0'..='9')
+                .chain('a'..='z')
+                .chain('A'..='Z')
+                .chain(['-', '_', '.', '?'])
+            {
                 let mut copy: Vec<char> = token.chars().collect();
                 if copy[at] != other {
                     copy[at] = other;
@@ -209,7 +273,9 @@ mod tests {
         let token = sample().encode();
         for kept in "hm1.director.".len() + 3..token.len() {
             match JoinToken::parse(&token[..kept]) {
-                Err(JoinTokenError::Truncated { missing }) => assert_eq!(missing, token.len() - kept),
+                Err(JoinTokenError::Truncated { missing }) => {
+                    assert_eq!(missing, token.len() - kept)
+                }
                 other => panic!("{kept}: {other:?}"),
             }
         }
@@ -223,7 +289,13 @@ mod tests {
         assert!(error_of("hm1.observer.AAAA").contains("neither `director` nor `witness`"));
         assert!(error_of("hm1.witness.AA?A").contains("'?' at position 15"));
         let swapped = sample().encode().replace("director", "witness");
-        assert!(error_of(&swapped).contains("checksum"), "the checksum covers the role");
-        assert!(!format!("{:?}", sample()).contains("9, 9"), "the secret is not printed");
+        assert!(
+            error_of(&swapped).contains("checksum"),
+            "the checksum covers the role"
+        );
+        assert!(
+            !format!("{:?}", sample()).contains("9, 9"),
+            "the secret is not printed"
+        );
     }
 }

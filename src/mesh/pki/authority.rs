@@ -7,13 +7,15 @@
 use crate::model::digest::sha256;
 use hamesh_raft::command::{ClusterId, InvitationId, NodeId, Role, WallTime};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, PublicKeyData,
-    date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
+    DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    NameConstraints, PublicKeyData, date_time_ymd,
 };
 use ring::signature::{ED25519, UnparsedPublicKey};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls_pki_types::{
+    CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs8KeyDer,
+};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
@@ -72,17 +74,29 @@ impl PrivateKey {
     /// Derives an HMAC key from this key and `label`, deterministically.
     pub fn derive(&self, label: &str) -> ring::hmac::Key {
         let base = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, self.0.serialized_der());
-        ring::hmac::Key::new(ring::hmac::HMAC_SHA256, ring::hmac::sign(&base, label.as_bytes()).as_ref())
+        ring::hmac::Key::new(
+            ring::hmac::HMAC_SHA256,
+            ring::hmac::sign(&base, label.as_bytes()).as_ref(),
+        )
     }
 
     /// Creates a signing request (PKCS #10, DER). It contains no DNS name, because the cluster assigns the node ID.
     pub fn signing_request(&self) -> Result<Vec<u8>, AuthorityError> {
-        Ok(base_params("hamesh node")?.serialize_request(&self.0)?.der().to_vec())
+        Ok(base_params("hamesh node")?
+            .serialize_request(&self.0)?
+            .der()
+            .to_vec())
     }
 
     /// Creates a self-signed certificate.
-    pub fn self_signed(&self, common_name: &str) -> Result<CertificateDer<'static>, AuthorityError> {
-        Ok(base_params(common_name)?.self_signed(&self.0)?.der().clone())
+    pub fn self_signed(
+        &self,
+        common_name: &str,
+    ) -> Result<CertificateDer<'static>, AuthorityError> {
+        Ok(base_params(common_name)?
+            .self_signed(&self.0)?
+            .der()
+            .clone())
     }
 }
 
@@ -129,7 +143,11 @@ impl Authority {
             excluded_subtrees: Vec::new(),
         });
         params.not_after = date_time_ymd(1970, 1, 1) + now + LIFETIME * 2;
-        Ok(Self { cluster, certificate: params.self_signed(&key.0)?.der().clone(), key })
+        Ok(Self {
+            cluster,
+            certificate: params.self_signed(&key.0)?.der().clone(),
+            key,
+        })
     }
 
     /// Loads an existing CA. Fails if the key does not match the certificate.
@@ -139,9 +157,15 @@ impl Authority {
         key: PrivateKey,
     ) -> Result<Self, AuthorityError> {
         if key_hash(&certificate)? != key.hash() {
-            return Err(AuthorityError::Certificate("the CA key does not match the CA certificate".into()));
+            return Err(AuthorityError::Certificate(
+                "the CA key does not match the CA certificate".into(),
+            ));
         }
-        Ok(Self { cluster, certificate, key })
+        Ok(Self {
+            cluster,
+            certificate,
+            key,
+        })
     }
 
     /// The CA's certificate.
@@ -175,7 +199,9 @@ impl Authority {
         role: Role,
         now: WallTime,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
-        let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))?;
+        let request = CertificateSigningRequestParams::from_der(
+            &CertificateSigningRequestDer::from(request),
+        )?;
         self.issue(&request.public_key, node, role, now)
     }
 
@@ -198,10 +224,17 @@ impl Authority {
         now: WallTime,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
         let mut params = base_params(&node.to_string())?;
-        params.distinguished_name.push(DnType::OrganizationalUnitName, role.to_string());
-        params.subject_alt_names = vec![rcgen::SanType::DnsName(node_name(node, self.cluster).try_into()?)];
+        params
+            .distinguished_name
+            .push(DnType::OrganizationalUnitName, role.to_string());
+        params.subject_alt_names = vec![rcgen::SanType::DnsName(
+            node_name(node, self.cluster).try_into()?,
+        )];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
         params.use_authority_key_identifier_extension = true;
         params.not_after = date_time_ymd(1970, 1, 1) + now + LIFETIME;
         let issuer = Issuer::from_ca_cert_der(&self.certificate, &self.key.0)?;
@@ -212,7 +245,9 @@ impl Authority {
 fn base_params(common_name: &str) -> Result<CertificateParams, AuthorityError> {
     let mut params = CertificateParams::new(Vec::new())?;
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, common_name);
+    params
+        .distinguished_name
+        .push(DnType::CommonName, common_name);
     // A node must be able to connect before its clock is set.
     params.not_before = date_time_ymd(1970, 1, 1);
     Ok(params)
@@ -232,7 +267,12 @@ fn domain(cluster: ClusterId) -> String {
 pub fn node_of(certificate: &[u8], cluster: ClusterId) -> Result<NodeId, AuthorityError> {
     let parsed = parse(certificate)?;
     let names: Vec<String> = match parsed.subject_alternative_name() {
-        Ok(Some(extension)) => extension.value.general_names.iter().map(name_text).collect(),
+        Ok(Some(extension)) => extension
+            .value
+            .general_names
+            .iter()
+            .map(name_text)
+            .collect(),
         Ok(None) | Err(_) => Vec::new(),
     };
     if let [name] = names.as_slice()
@@ -242,16 +282,28 @@ pub fn node_of(certificate: &[u8], cluster: ClusterId) -> Result<NodeId, Authori
     {
         return Ok(node);
     }
-    Err(AuthorityError::Name { found: names, cluster: domain(cluster) })
+    Err(AuthorityError::Name {
+        found: names,
+        cluster: domain(cluster),
+    })
 }
 
 fn name_text(name: &GeneralName<'_>) -> String {
-    if let GeneralName::DNSName(dns) = name { (*dns).to_owned() } else { name.to_string() }
+    if let GeneralName::DNSName(dns) = name {
+        (*dns).to_owned()
+    } else {
+        name.to_string()
+    }
 }
 
 /// Returns the role in a node's DER certificate.
 pub fn role_of(certificate: &[u8]) -> Result<Role, AuthorityError> {
-    match parse(certificate)?.subject().iter_organizational_unit().next().and_then(|unit| unit.as_str().ok()) {
+    match parse(certificate)?
+        .subject()
+        .iter_organizational_unit()
+        .next()
+        .and_then(|unit| unit.as_str().ok())
+    {
         Some("director") => Ok(Role::Director),
         Some("witness") => Ok(Role::Witness),
         _ => Err(AuthorityError::Certificate("it contains no role".into())),
@@ -259,14 +311,29 @@ pub fn role_of(certificate: &[u8]) -> Result<Role, AuthorityError> {
 }
 
 pub(super) fn common_name(certificate: &[u8]) -> Option<String> {
-    Some(parse(certificate).ok()?.subject().iter_common_name().next()?.as_str().ok()?.to_owned())
+    Some(
+        parse(certificate)
+            .ok()?
+            .subject()
+            .iter_common_name()
+            .next()?
+            .as_str()
+            .ok()?
+            .to_owned(),
+    )
 }
 
 /// Whether a DER certificate has a valid Ed25519 signature by the key in the DER certificate `issuer`.
 pub(super) fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
-    let (Ok(certificate), Ok(issuer)) = (parse(certificate), parse(issuer)) else { return false };
+    let (Ok(certificate), Ok(issuer)) = (parse(certificate), parse(issuer)) else {
+        return false;
+    };
     let key = UnparsedPublicKey::new(&ED25519, &issuer.public_key().subject_public_key.data);
-    key.verify(certificate.tbs_certificate.as_ref(), &certificate.signature_value.data).is_ok()
+    key.verify(
+        certificate.tbs_certificate.as_ref(),
+        &certificate.signature_value.data,
+    )
+    .is_ok()
 }
 
 /// Returns the expiry time of a DER certificate.
@@ -282,7 +349,8 @@ pub fn key_hash(certificate: &[u8]) -> Result<KeyHash, AuthorityError> {
 
 /// Verifies a signing request (PKCS #10, DER) and returns the SHA-256 of its public key.
 pub fn request_key_hash(request: &[u8]) -> Result<KeyHash, AuthorityError> {
-    let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))?;
+    let request =
+        CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))?;
     Ok(sha256(&request.public_key.subject_public_key_info()))
 }
 
@@ -295,13 +363,22 @@ pub fn certificates_from_pem(pem: &str) -> Result<Vec<CertificateDer<'static>>, 
 pub fn certificate_to_pem(certificate: &CertificateDer<'_>) -> String {
     use base64::Engine;
     let text = base64::engine::general_purpose::STANDARD.encode(certificate);
-    let lines: Vec<&str> =
-        (0..text.len()).step_by(64).filter_map(|at| text.get(at..(at + 64).min(text.len()))).collect();
-    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
+    let lines: Vec<&str> = (0..text.len())
+        .step_by(64)
+        .filter_map(|at| text.get(at..(at + 64).min(text.len())))
+        .collect();
+    format!(
+        "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
+        lines.join("\n")
+    )
 }
 
-fn parse(certificate: &[u8]) -> Result<x509_parser::certificate::X509Certificate<'_>, AuthorityError> {
-    Ok(parse_x509_certificate(certificate).map_err(|error| AuthorityError::Certificate(error.to_string()))?.1)
+fn parse(
+    certificate: &[u8],
+) -> Result<x509_parser::certificate::X509Certificate<'_>, AuthorityError> {
+    Ok(parse_x509_certificate(certificate)
+        .map_err(|error| AuthorityError::Certificate(error.to_string()))?
+        .1)
 }
 
 /// Returns cryptographically secure random bytes.
@@ -309,6 +386,8 @@ pub fn random<const N: usize>() -> Result<[u8; N], AuthorityError> {
     use ring::rand::SecureRandom;
     let mut bytes = [0; N];
     let system = ring::rand::SystemRandom::new();
-    system.fill(&mut bytes).map_err(|_| AuthorityError::Rcgen(rcgen::Error::RingUnspecified))?;
+    system
+        .fill(&mut bytes)
+        .map_err(|_| AuthorityError::Rcgen(rcgen::Error::RingUnspecified))?;
     Ok(bytes)
 }

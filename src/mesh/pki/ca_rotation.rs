@@ -42,15 +42,22 @@ impl RotationStep {
         credentials: &mut Credentials,
     ) -> Result<(), RotationError> {
         match self {
-            Self::Trust if !credentials.trusted.contains(ca) => credentials.trusted.push(ca.clone()),
+            Self::Trust if !credentials.trusted.contains(ca) => {
+                credentials.trusted.push(ca.clone())
+            }
             Self::Probe | Self::Trust => {}
             _ if credentials.trusted.last() != Some(ca) => return Err(RotationError::Superseded),
             Self::Confirm => {}
-            Self::Install { certificate, ca_key } => {
+            Self::Install {
+                certificate,
+                ca_key,
+            } => {
                 credentials.authority = import_authority(cluster, ca, ca_key.as_ref())?;
                 credentials.certificate = certificate.clone().into();
             }
-            Self::Retire if credentials.issuer() != Some(ca) => return Err(RotationError::NotInstalled),
+            Self::Retire if credentials.issuer() != Some(ca) => {
+                return Err(RotationError::NotInstalled);
+            }
             Self::Retire => credentials.trusted = vec![ca.clone()],
         }
         Ok(())
@@ -83,7 +90,10 @@ mod tests {
 
     fn plan(authority: &Authority, members: &[Credentials]) -> Plan {
         let install = |member: &Credentials| RotationStep::Install {
-            certificate: authority.sign_own(&member.key, NodeId(1), Role::Director, Duration::ZERO).unwrap().to_vec(),
+            certificate: authority
+                .sign_own(&member.key, NodeId(1), Role::Director, Duration::ZERO)
+                .unwrap()
+                .to_vec(),
             ca_key: authority.export_key(Role::Director),
         };
         let rounds = [
@@ -92,28 +102,50 @@ mod tests {
             [RotationStep::Confirm, RotationStep::Confirm],
             [RotationStep::Trust, RotationStep::Trust],
         ];
-        rounds.into_iter().flat_map(|round| round.into_iter().enumerate()).collect()
+        rounds
+            .into_iter()
+            .flat_map(|round| round.into_iter().enumerate())
+            .collect()
     }
 
-    fn apply(authority: &Authority, (member, step): &(usize, RotationStep), members: &mut [Credentials]) -> bool {
-        let accepted = step.apply(CLUSTER, authority.certificate(), &mut members[*member]).is_ok();
+    fn apply(
+        authority: &Authority,
+        (member, step): &(usize, RotationStep),
+        members: &mut [Credentials],
+    ) -> bool {
+        let accepted = step
+            .apply(CLUSTER, authority.certificate(), &mut members[*member])
+            .is_ok();
         for (verifier, peer) in [(&members[0], &members[1]), (&members[1], &members[0])] {
-            assert!(verifier.trusted.iter().any(|ca| is_signed_by(&peer.certificate, ca)), "after {step:?}");
+            assert!(
+                verifier
+                    .trusted
+                    .iter()
+                    .any(|ca| is_signed_by(&peer.certificate, ca)),
+                "after {step:?}"
+            );
         }
         accepted
     }
 
     #[test]
     fn members_accept_each_other_during_concurrent_and_interrupted_rotations() {
-        let [old, first, second, last] = [(); 4].map(|()| Authority::create(CLUSTER, Duration::ZERO).unwrap());
+        let [old, first, second, last] =
+            [(); 4].map(|()| Authority::create(CLUSTER, Duration::ZERO).unwrap());
         let initial = [(); 2].map(|()| {
             let key = PrivateKey::generate().unwrap();
-            let certificate = old.sign_own(&key, NodeId(1), Role::Director, Duration::ZERO).unwrap();
+            let certificate = old
+                .sign_own(&key, NodeId(1), Role::Director, Duration::ZERO)
+                .unwrap();
             Credentials::new(CLUSTER, key, certificate, old.certificate().clone(), None).unwrap()
         });
         let plans = [&first, &second, &last].map(|authority| plan(authority, &initial));
         for seed in 0..200 {
-            let (mut random, mut members, mut plans) = (fastrand::Rng::with_seed(seed), initial.clone(), plans.clone());
+            let (mut random, mut members, mut plans) = (
+                fastrand::Rng::with_seed(seed),
+                initial.clone(),
+                plans.clone(),
+            );
             for round in plans.iter_mut().flat_map(|plan| plan.chunks_mut(2)) {
                 random.shuffle(round);
             }
@@ -121,11 +153,20 @@ mod tests {
             for _ in 0..random.usize(..24) {
                 // Long runs of one rotation reach the later steps more often.
                 running ^= usize::from(random.u8(..4) == 0);
-                if plans[running].pop().is_some_and(|step| !apply([&first, &second][running], &step, &mut members)) {
+                if plans[running]
+                    .pop()
+                    .is_some_and(|step| !apply([&first, &second][running], &step, &mut members))
+                {
                     plans[running].clear();
                 }
             }
-            assert!(plans[2].iter().rev().all(|step| apply(&last, step, &mut members)), "seed {seed}");
+            assert!(
+                plans[2]
+                    .iter()
+                    .rev()
+                    .all(|step| apply(&last, step, &mut members)),
+                "seed {seed}"
+            );
             for member in members {
                 assert_eq!(member.trusted, [last.certificate().clone()]);
                 assert_eq!(member.authority.unwrap().certificate(), last.certificate());

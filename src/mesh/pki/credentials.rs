@@ -1,7 +1,8 @@
 //! The keys and certificates of a node, and the rules for replacing them. Performs no I/O.
 
 use super::authority::{
-    Authority, AuthorityError, ExportedKey, KeyHash, PrivateKey, expires_at, is_signed_by, key_hash, node_of, role_of,
+    Authority, AuthorityError, ExportedKey, KeyHash, PrivateKey, expires_at, is_signed_by,
+    key_hash, node_of, role_of,
 };
 use super::succession::{KeyHistory, MAX_ENDORSEMENTS, endorse};
 use hamesh_raft::command::{ClusterId, NodeId, Role, WallTime};
@@ -33,12 +34,20 @@ impl Credentials {
         ca_key: Option<&ExportedKey>,
     ) -> Result<Self, AuthorityError> {
         let authority = import_authority(cluster, &ca, ca_key)?;
-        Ok(Self { key: Arc::new(key), certificate, endorsements: Vec::new(), trusted: vec![ca], authority })
+        Ok(Self {
+            key: Arc::new(key),
+            certificate,
+            endorsements: Vec::new(),
+            trusted: vec![ca],
+            authority,
+        })
     }
 
     /// Returns the certificate of the trusted CA that issued the node's certificate.
     pub fn issuer(&self) -> Option<&CertificateDer<'static>> {
-        self.trusted.iter().find(|ca| is_signed_by(&self.certificate, ca))
+        self.trusted
+            .iter()
+            .find(|ca| is_signed_by(&self.certificate, ca))
     }
 
     /// Whether `key` is the node's current key or one of its endorsing predecessors.
@@ -48,7 +57,10 @@ impl Credentials {
 
     /// Returns the expiry time of the newest trusted CA.
     pub fn ca_expiry(&self) -> WallTime {
-        self.trusted.last().and_then(|ca| expires_at(ca).ok()).unwrap_or_default()
+        self.trusted
+            .last()
+            .and_then(|ca| expires_at(ca).ok())
+            .unwrap_or_default()
     }
 
     /// Whether a CA rotation has started on this node and is not complete.
@@ -58,8 +70,13 @@ impl Credentials {
 
     /// Replaces the certificate. It must be from the same CA, because the peers may no longer trust an older one.
     pub fn renew(&mut self, certificate: CertificateDer<'static>) -> Result<(), AuthorityError> {
-        if !self.issuer().is_some_and(|issuer| is_signed_by(&certificate, issuer)) {
-            return Err(AuthorityError::Certificate("it is from another CA; complete `hamesh ca rotate` first".into()));
+        if !self
+            .issuer()
+            .is_some_and(|issuer| is_signed_by(&certificate, issuer))
+        {
+            return Err(AuthorityError::Certificate(
+                "it is from another CA; complete `hamesh ca rotate` first".into(),
+            ));
         }
         self.certificate = certificate;
         Ok(())
@@ -80,7 +97,12 @@ impl Credentials {
     }
 
     /// Checks that the certificate is for this node, role and key, and that a trusted CA issued it. Ignores its expiry.
-    pub fn verify(&self, cluster: ClusterId, node: NodeId, role: Role) -> Result<(), AuthorityError> {
+    pub fn verify(
+        &self,
+        cluster: ClusterId,
+        node: NodeId,
+        role: Role,
+    ) -> Result<(), AuthorityError> {
         let reason = if node_of(&self.certificate, cluster)? != node {
             "it is for another node"
         } else if role_of(&self.certificate)? != role {
@@ -101,5 +123,12 @@ pub(super) fn import_authority(
     ca: &CertificateDer<'static>,
     key: Option<&ExportedKey>,
 ) -> Result<Option<Arc<Authority>>, AuthorityError> {
-    key.map(|key| Ok(Arc::new(Authority::restore(cluster, ca.clone(), key.import()?)?))).transpose()
+    key.map(|key| {
+        Ok(Arc::new(Authority::restore(
+            cluster,
+            ca.clone(),
+            key.import()?,
+        )?))
+    })
+    .transpose()
 }

@@ -15,7 +15,8 @@
 //! the old and the new key, and the certificate determines which one is used.
 
 use super::authority::{
-    Authority, AuthorityError, KeyHash, PrivateKey, certificate_to_pem, certificates_from_pem, key_hash, random,
+    Authority, AuthorityError, KeyHash, PrivateKey, certificate_to_pem, certificates_from_pem,
+    key_hash, random,
 };
 use super::credentials::Credentials;
 use super::parsed::ParsedCredentials;
@@ -65,14 +66,25 @@ pub struct Peer {
 
 /// Returns every member in `state`.
 pub fn peers(state: &State) -> BTreeMap<NodeId, Peer> {
-    let peer = |&Member { ref name, role, ref address, key, incarnation, .. }: &Member| Peer {
+    let peer = |&Member {
+                    ref name,
+                    role,
+                    ref address,
+                    key,
+                    incarnation,
+                    ..
+                }: &Member| Peer {
         name: name.clone(),
         role,
         address: address.clone(),
         key,
         incarnation,
     };
-    state.members.iter().map(|(node, member)| (*node, peer(member))).collect()
+    state
+        .members
+        .iter()
+        .map(|(node, member)| (*node, peer(member)))
+        .collect()
 }
 
 /// The contents of `node.toml`.
@@ -98,12 +110,19 @@ impl NodeRecord {
     /// The record of this node in the log that begins with `epoch`.
     #[must_use]
     pub fn in_new_log(&self, epoch: ClusterEpoch) -> Self {
-        Self { log_origin: epoch.log_origin(), epoch, ..self.clone() }
+        Self {
+            log_origin: epoch.log_origin(),
+            epoch,
+            ..self.clone()
+        }
     }
 
     /// The latest epoch that the node knows, given its replicated `state`.
     pub fn current_epoch(&self, state: &State) -> ClusterEpoch {
-        state.cluster.as_ref().map_or(self.epoch, |cluster| self.epoch.later(cluster.epoch))
+        state
+            .cluster
+            .as_ref()
+            .map_or(self.epoch, |cluster| self.epoch.later(cluster.epoch))
     }
 }
 
@@ -131,9 +150,17 @@ pub enum IdentityError {
         "{} already belongs to node {node} of cluster {cluster}: move the directory away to create a new node",
         .path.display()
 )]
-    AlreadyAMember { path: PathBuf, node: String, cluster: String },
+    AlreadyAMember {
+        path: PathBuf,
+        node: String,
+        cluster: String,
+    },
     #[error("cannot {action} {}: {source}", .path.display())]
-    File { action: &'static str, path: PathBuf, source: io::Error },
+    File {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
     #[error(
         "{} is accessible to other users (mode {mode:04o}): run `chmod 600` on it, and join as a new node if the key \
          may have leaked",
@@ -150,7 +177,12 @@ pub enum IdentityError {
 
 impl Identity {
     /// Creates and stores the CA of a new cluster and the identity of its first director, which gets ID 1.
-    pub fn bootstrap(data_dir: &Path, name: &str, cluster_name: &str, now: WallTime) -> Result<Self, IdentityError> {
+    pub fn bootstrap(
+        data_dir: &Path,
+        name: &str,
+        cluster_name: &str,
+        now: WallTime,
+    ) -> Result<Self, IdentityError> {
         ensure_not_member(data_dir)?;
         let cluster = ClusterId(u128::from_be_bytes(random()?));
         let (id, role, epoch) = (NodeId(1), Role::Director, ClusterEpoch::FIRST);
@@ -175,24 +207,37 @@ impl Identity {
     /// Combines a record with credentials, without validating them.
     pub fn new(record: NodeRecord, credentials: Credentials) -> Self {
         let parsed = ParsedCredentials::new(&credentials);
-        Self { record, credentials: RwLock::new((Arc::new(credentials), parsed)), updating: Mutex::default() }
+        Self {
+            record,
+            credentials: RwLock::new((Arc::new(credentials), parsed)),
+            updating: Mutex::default(),
+        }
     }
 
     /// Loads and validates the identity in `data_dir`.
     pub fn load(data_dir: &Path) -> Result<Self, IdentityError> {
-        let record = read_record(data_dir)?.ok_or_else(|| IdentityError::NotAMember(data_dir.into()))?;
+        let record =
+            read_record(data_dir)?.ok_or_else(|| IdentityError::NotAMember(data_dir.into()))?;
         let credentials = read_credentials(data_dir, &record)?;
         Ok(Self::new(record, credentials))
     }
 
     /// Returns the current keys and certificates.
     pub fn credentials(&self) -> Arc<Credentials> {
-        self.credentials.read().unwrap_or_else(PoisonError::into_inner).0.clone()
+        self.credentials
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .0
+            .clone()
     }
 
     /// Returns the current credentials for a handshake.
     pub(super) fn parsed_credentials(&self) -> Result<ParsedCredentials, rustls::Error> {
-        self.credentials.read().unwrap_or_else(PoisonError::into_inner).1.clone()
+        self.credentials
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .1
+            .clone()
     }
 
     /// Changes, validates and stores the credentials, and uses them for future handshakes. Blocks on the disk.
@@ -207,16 +252,26 @@ impl Identity {
         let old = self.credentials();
         let mut new = Credentials::clone(&old);
         change(&mut new)?;
-        new.verify(self.record.cluster, self.record.id, self.record.role).map_err(IdentityError::from)?;
-        let unusable = |error: rustls::Error| IdentityError::from(AuthorityError::Certificate(error.to_string()));
+        new.verify(self.record.cluster, self.record.id, self.record.role)
+            .map_err(IdentityError::from)?;
+        let unusable = |error: rustls::Error| {
+            IdentityError::from(AuthorityError::Certificate(error.to_string()))
+        };
         let parsed = ParsedCredentials::new(&new).map_err(unusable)?;
         write_credentials(data_dir, Some(&old), &new)?;
-        *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = (Arc::new(new), Ok(parsed));
+        *self
+            .credentials
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = (Arc::new(new), Ok(parsed));
         Ok(())
     }
 
     /// Stores `certificate` and uses it for future handshakes. It must match this node's ID, role, key and CA.
-    pub fn renew(&self, data_dir: &Path, certificate: CertificateDer<'static>) -> Result<(), IdentityError> {
+    pub fn renew(
+        &self,
+        data_dir: &Path,
+        certificate: CertificateDer<'static>,
+    ) -> Result<(), IdentityError> {
         self.update(data_dir, |credentials| Ok(credentials.renew(certificate)?))
     }
 }
@@ -224,8 +279,13 @@ impl Identity {
 fn read_credentials(data_dir: &Path, record: &NodeRecord) -> Result<Credentials, IdentityError> {
     let [key_path, pem_path, ca_path, ca_key_path] =
         ["node.key", "node.pem", "ca.pem", "ca.key"].map(|name| data_dir.join(name));
-    let mut chain = certificates_from_pem(&read(&pem_path)?).map_err(corrupt(&pem_path))?.into_iter();
-    let certificate = chain.next().ok_or("no certificate found").map_err(corrupt(&pem_path))?;
+    let mut chain = certificates_from_pem(&read(&pem_path)?)
+        .map_err(corrupt(&pem_path))?
+        .into_iter();
+    let certificate = chain
+        .next()
+        .ok_or("no certificate found")
+        .map_err(corrupt(&pem_path))?;
     let mut credentials = Credentials {
         key: Arc::new(read_key_for(&key_path, &certificate, "node.pem")?),
         certificate,
@@ -233,7 +293,9 @@ fn read_credentials(data_dir: &Path, record: &NodeRecord) -> Result<Credentials,
         trusted: certificates_from_pem(&read(&ca_path)?).map_err(corrupt(&ca_path))?,
         authority: None,
     };
-    credentials.verify(record.cluster, record.id, record.role).map_err(corrupt(&pem_path))?;
+    credentials
+        .verify(record.cluster, record.id, record.role)
+        .map_err(corrupt(&pem_path))?;
     if let Some(issuer) = credentials.issuer().cloned()
         && let Some(key) = if_exists(read_key_for(&ca_key_path, &issuer, "ca.pem"))?
     {
@@ -242,7 +304,11 @@ fn read_credentials(data_dir: &Path, record: &NodeRecord) -> Result<Credentials,
     Ok(credentials)
 }
 
-fn write_credentials(data_dir: &Path, old: Option<&Credentials>, new: &Credentials) -> Result<(), IdentityError> {
+fn write_credentials(
+    data_dir: &Path,
+    old: Option<&Credentials>,
+    new: &Credentials,
+) -> Result<(), IdentityError> {
     for (name, text, mode) in credential_writes(old, new) {
         let path = data_dir.join(name);
         if !fs::read_to_string(&path).is_ok_and(|stored| stored == text) {
@@ -253,18 +319,36 @@ fn write_credentials(data_dir: &Path, old: Option<&Credentials>, new: &Credentia
 }
 
 /// Returns the name, contents and mode of each file to write. The credentials can be loaded after any of the writes.
-fn credential_writes(old: Option<&Credentials>, new: &Credentials) -> Vec<(&'static str, String, u32)> {
+fn credential_writes(
+    old: Option<&Credentials>,
+    new: &Credentials,
+) -> Vec<(&'static str, String, u32)> {
     fn keys(credentials: &Credentials) -> [Option<&PrivateKey>; 2] {
-        [Some(&credentials.key), credentials.authority.as_deref().map(Authority::key)]
+        [
+            Some(&credentials.key),
+            credentials.authority.as_deref().map(Authority::key),
+        ]
     }
     let (mut writes, mut cleanup) = (Vec::new(), Vec::new());
-    for ((name, key), old_key) in ["node.key", "ca.key"].into_iter().zip(keys(new)).zip(old.map_or([None; 2], keys)) {
+    for ((name, key), old_key) in ["node.key", "ca.key"]
+        .into_iter()
+        .zip(keys(new))
+        .zip(old.map_or([None; 2], keys))
+    {
         let Some(key) = key else { continue };
         let replaced = old_key.filter(|old_key| old_key.hash() != key.hash());
-        writes.push((name, key.to_pem() + &replaced.map(PrivateKey::to_pem).unwrap_or_default(), 0o600));
+        writes.push((
+            name,
+            key.to_pem() + &replaced.map(PrivateKey::to_pem).unwrap_or_default(),
+            0o600,
+        ));
         cleanup.push((name, key.to_pem(), 0o600));
     }
-    writes.push(("ca.pem", new.trusted.iter().map(certificate_to_pem).collect(), 0o600));
+    writes.push((
+        "ca.pem",
+        new.trusted.iter().map(certificate_to_pem).collect(),
+        0o600,
+    ));
     let chain = [&new.certificate].into_iter().chain(&new.endorsements);
     writes.push(("node.pem", chain.map(certificate_to_pem).collect(), 0o600));
     writes.extend(cleanup);
@@ -292,8 +376,16 @@ pub fn write_record(data_dir: &Path, record: &NodeRecord) -> Result<(), Identity
 }
 
 /// Creates or replaces `members.toml`.
-pub fn write_members(data_dir: &Path, members: &BTreeMap<NodeId, Peer>) -> Result<(), IdentityError> {
-    let list = MembersFile { member: members.iter().map(|(id, peer)| MemberEntry::new(*id, peer)).collect() };
+pub fn write_members(
+    data_dir: &Path,
+    members: &BTreeMap<NodeId, Peer>,
+) -> Result<(), IdentityError> {
+    let list = MembersFile {
+        member: members
+            .iter()
+            .map(|(id, peer)| MemberEntry::new(*id, peer))
+            .collect(),
+    };
     write_toml(&data_dir.join("members.toml"), &list)
 }
 
@@ -301,13 +393,24 @@ pub fn write_members(data_dir: &Path, members: &BTreeMap<NodeId, Peer>) -> Resul
 pub fn read_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, IdentityError> {
     let path = data_dir.join("members.toml");
     let file: MembersFile = toml::from_str(&read(&path)?).map_err(corrupt(&path))?;
-    let invalid = |id| corrupt(&path)(format!("the key of member {id} is not 64 hexadecimal digits"));
-    file.member.iter().map(|entry| entry.parse().ok_or_else(|| invalid(entry.id))).collect()
+    let invalid = |id| {
+        corrupt(&path)(format!(
+            "the key of member {id} is not 64 hexadecimal digits"
+        ))
+    };
+    file.member
+        .iter()
+        .map(|entry| entry.parse().ok_or_else(|| invalid(entry.id)))
+        .collect()
 }
 
 /// Loads `node.key`, or creates it. Reusing the key lets the cluster recognise a retried join.
 pub fn load_or_create_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
-    if let Some(key) = if_exists(read_keys(&data_dir.join("node.key")))?.into_iter().flatten().next() {
+    if let Some(key) = if_exists(read_keys(&data_dir.join("node.key")))?
+        .into_iter()
+        .flatten()
+        .next()
+    {
         return Ok(key);
     }
     let key = PrivateKey::generate()?;
@@ -318,26 +421,42 @@ pub fn load_or_create_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> 
 
 /// Fails if `data_dir` already contains an identity.
 pub fn ensure_not_member(data_dir: &Path) -> Result<(), IdentityError> {
-    let Some(record) = read_record(data_dir)? else { return Ok(()) };
-    Err(IdentityError::AlreadyAMember { path: data_dir.into(), node: record.name, cluster: record.cluster_name })
+    let Some(record) = read_record(data_dir)? else {
+        return Ok(());
+    };
+    Err(IdentityError::AlreadyAMember {
+        path: data_dir.into(),
+        node: record.name,
+        cluster: record.cluster_name,
+    })
 }
 
 fn read_keys(path: &Path) -> Result<Vec<PrivateKey>, IdentityError> {
     let text = read_secret(path)?;
     let blocks = text.trim_end().split_inclusive("-----END PRIVATE KEY-----");
-    blocks.map(|pem| PrivateKey::from_pem(pem).map_err(corrupt(path))).collect()
+    blocks
+        .map(|pem| PrivateKey::from_pem(pem).map_err(corrupt(path)))
+        .collect()
 }
 
 /// Reads the key of `certificate`, which is stored in the file `source`.
-fn read_key_for(path: &Path, certificate: &[u8], source: &str) -> Result<PrivateKey, IdentityError> {
+fn read_key_for(
+    path: &Path,
+    certificate: &[u8],
+    source: &str,
+) -> Result<PrivateKey, IdentityError> {
     let hash = key_hash(certificate).ok();
-    let key = read_keys(path)?.into_iter().find(|key| Some(key.hash()) == hash);
+    let key = read_keys(path)?
+        .into_iter()
+        .find(|key| Some(key.hash()) == hash);
     key.ok_or_else(|| corrupt(path)(format!("no key matches the certificate in {source}")))
 }
 
 fn read_record(data_dir: &Path) -> Result<Option<NodeRecord>, IdentityError> {
     let path = data_dir.join(RECORD_FILE);
-    let Some(text) = if_exists(read(&path))? else { return Ok(None) };
+    let Some(text) = if_exists(read(&path))? else {
+        return Ok(None);
+    };
     let file: RecordFile = toml::from_str(&text).map_err(corrupt(&path))?;
     file.parse().map(Some).map_err(corrupt(&path))
 }
@@ -345,15 +464,24 @@ fn read_record(data_dir: &Path) -> Result<Option<NodeRecord>, IdentityError> {
 /// Turns the error for a missing file into `None`.
 fn if_exists<T>(result: Result<T, IdentityError>) -> Result<Option<T>, IdentityError> {
     match result {
-        Err(IdentityError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(IdentityError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            Ok(None)
+        }
         other => other.map(Some),
     }
 }
 
 fn read_secret(path: &Path) -> Result<String, IdentityError> {
-    let mode = fs::metadata(path).map_err(file_error("read", path))?.permissions().mode() & 0o7777;
+    let mode = fs::metadata(path)
+        .map_err(file_error("read", path))?
+        .permissions()
+        .mode()
+        & 0o7777;
     if mode & 0o077 != 0 {
-        return Err(IdentityError::Exposed { path: path.into(), mode });
+        return Err(IdentityError::Exposed {
+            path: path.into(),
+            mode,
+        });
     }
     read(path)
 }
@@ -368,11 +496,18 @@ fn write_toml<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError>
 }
 
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
-    move |source| IdentityError::File { action, path: path.to_owned(), source }
+    move |source| IdentityError::File {
+        action,
+        path: path.to_owned(),
+        source,
+    }
 }
 
 fn corrupt<E: ToString>(path: &Path) -> impl Fn(E) -> IdentityError {
-    move |reason| IdentityError::Corrupt { path: path.to_owned(), reason: reason.to_string() }
+    move |reason| IdentityError::Corrupt {
+        path: path.to_owned(),
+        reason: reason.to_string(),
+    }
 }
 
 /// The format of `node.toml`. The cluster ID is a hexadecimal string because TOML integers have only 63 bits.
@@ -409,9 +544,20 @@ impl RecordFile {
     }
 
     fn expected_checksum(&self) -> String {
-        let Self { id, name, role, cluster, cluster_name, log_origin, epoch, epoch_first_token, checksum: _ } = self;
-        let values =
-            format!("{id}\n{name}\n{role}\n{cluster}\n{cluster_name}\n{log_origin}\n{epoch}\n{epoch_first_token}");
+        let Self {
+            id,
+            name,
+            role,
+            cluster,
+            cluster_name,
+            log_origin,
+            epoch,
+            epoch_first_token,
+            checksum: _,
+        } = self;
+        let values = format!(
+            "{id}\n{name}\n{role}\n{cluster}\n{cluster_name}\n{log_origin}\n{epoch}\n{epoch_first_token}"
+        );
         to_hex(&sha256(values.as_bytes()))
     }
 
@@ -419,7 +565,8 @@ impl RecordFile {
         if self.checksum != self.expected_checksum() {
             return Err("the checksum does not match the contents");
         }
-        let cluster = u128::from_str_radix(&self.cluster, 16).map_err(|_| "the cluster ID is not hexadecimal")?;
+        let cluster = u128::from_str_radix(&self.cluster, 16)
+            .map_err(|_| "the cluster ID is not hexadecimal")?;
         Ok(NodeRecord {
             id: NodeId(self.id),
             name: self.name,
@@ -427,7 +574,10 @@ impl RecordFile {
             cluster: ClusterId(cluster),
             cluster_name: self.cluster_name,
             log_origin: LogOrigin(self.log_origin),
-            epoch: ClusterEpoch { counter: self.epoch, first_token: self.epoch_first_token },
+            epoch: ClusterEpoch {
+                counter: self.epoch,
+                first_token: self.epoch_first_token,
+            },
         })
     }
 }
@@ -493,12 +643,23 @@ mod tests {
         let created = Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
         let read = Identity::load(dir.path()).unwrap();
         assert_eq!(read.record, created.record);
-        assert_eq!(read.credentials().key.hash(), created.credentials().key.hash());
+        assert_eq!(
+            read.credentials().key.hash(),
+            created.credentials().key.hash()
+        );
         assert_eq!(read.credentials().trusted, created.credentials().trusted);
         assert!(read.credentials().authority.is_some());
         assert!(read_members(dir.path()).unwrap().is_empty());
         for (name, mode) in [("node.key", 0o600), ("ca.key", 0o600), ("node.toml", 0o600)] {
-            assert_eq!(fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777, mode, "{name}");
+            assert_eq!(
+                fs::metadata(dir.path().join(name))
+                    .unwrap()
+                    .permissions()
+                    .mode()
+                    & 0o777,
+                mode,
+                "{name}"
+            );
         }
     }
 
@@ -514,7 +675,10 @@ mod tests {
             fs::write(&path, damaged).unwrap();
             match read_record(dir.path()) {
                 Ok(record) => assert_eq!(record.as_ref(), Some(&created.record), "byte {position}"),
-                Err(error) => assert!(matches!(error, IdentityError::Corrupt { .. }), "byte {position}: {error}"),
+                Err(error) => assert!(
+                    matches!(error, IdentityError::Corrupt { .. }),
+                    "byte {position}: {error}"
+                ),
             }
         }
     }
@@ -524,7 +688,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let created = Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
         let error = Identity::bootstrap(dir.path(), "lb1", "other", NOW).unwrap_err();
-        assert!(error.to_string().contains("belongs to node lb1 of cluster edge"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .contains("belongs to node lb1 of cluster edge"),
+            "{error}"
+        );
         assert_eq!(Identity::load(dir.path()).unwrap().record, created.record);
     }
 
@@ -532,9 +701,16 @@ mod tests {
     fn group_readable_key_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
-        fs::set_permissions(dir.path().join("node.key"), fs::Permissions::from_mode(0o640)).unwrap();
+        fs::set_permissions(
+            dir.path().join("node.key"),
+            fs::Permissions::from_mode(0o640),
+        )
+        .unwrap();
         let error = Identity::load(dir.path()).unwrap_err().to_string();
-        assert!(error.contains("node.key") && error.contains("0640") && error.contains("chmod 600"), "{error}");
+        assert!(
+            error.contains("node.key") && error.contains("0640") && error.contains("chmod 600"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -544,7 +720,10 @@ mod tests {
         Identity::bootstrap(other.path(), "lb1", "edge", NOW).unwrap();
         fs::copy(other.path().join("node.key"), one.path().join("node.key")).unwrap();
         let error = Identity::load(one.path()).unwrap_err().to_string();
-        assert!(error.contains("no key matches the certificate in node.pem"), "{error}");
+        assert!(
+            error.contains("no key matches the certificate in node.pem"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -556,7 +735,9 @@ mod tests {
             let authority = Arc::new(Authority::create(identity.record.cluster, NOW).unwrap());
             let key = Arc::new(PrivateKey::generate().unwrap());
             let new = Credentials {
-                certificate: authority.sign_own(&key, NodeId(1), Role::Director, NOW).unwrap(),
+                certificate: authority
+                    .sign_own(&key, NodeId(1), Role::Director, NOW)
+                    .unwrap(),
                 key,
                 endorsements: Vec::new(),
                 trusted: [old.trusted.clone(), vec![authority.certificate().clone()]].concat(),
@@ -567,11 +748,21 @@ mod tests {
                 write_atomically(&dir.path().join(name), text.as_bytes(), *mode).unwrap();
             }
             let loaded = Identity::load(dir.path()).unwrap().credentials();
-            assert_eq!(loaded.authority.as_ref().map(|authority| authority.certificate()), loaded.issuer());
+            assert_eq!(
+                loaded
+                    .authority
+                    .as_ref()
+                    .map(|authority| authority.certificate()),
+                loaded.issuer()
+            );
             if completed == writes.len() {
                 assert_eq!(loaded.certificate, new.certificate);
                 for name in ["node.key", "ca.key"] {
-                    assert_eq!(read_keys(&dir.path().join(name)).unwrap().len(), 1, "the old key remains in {name}");
+                    assert_eq!(
+                        read_keys(&dir.path().join(name)).unwrap().len(),
+                        1,
+                        "the old key remains in {name}"
+                    );
                 }
                 break;
             }
@@ -582,7 +773,10 @@ mod tests {
     fn unfinished_join_keeps_only_the_key() {
         let dir = tempfile::tempdir().unwrap();
         let key = load_or_create_key(dir.path()).unwrap();
-        assert!(matches!(Identity::load(dir.path()), Err(IdentityError::NotAMember(_))));
+        assert!(matches!(
+            Identity::load(dir.path()),
+            Err(IdentityError::NotAMember(_))
+        ));
         assert_eq!(load_or_create_key(dir.path()).unwrap().hash(), key.hash());
     }
 
@@ -591,11 +785,21 @@ mod tests {
         let cluster = ClusterId(0xabcd << 100);
         let authority = Authority::create(cluster, NOW).unwrap();
         let key = PrivateKey::generate().unwrap();
-        let certificate = authority.sign(&key.signing_request().unwrap(), NodeId(7), Role::Witness, NOW).unwrap();
+        let certificate = authority
+            .sign(
+                &key.signing_request().unwrap(),
+                NodeId(7),
+                Role::Witness,
+                NOW,
+            )
+            .unwrap();
         assert_eq!(node_of(&certificate, cluster).unwrap(), NodeId(7));
         assert_eq!(key_hash(&certificate).unwrap(), key.hash());
         assert_eq!(role_of(&certificate).unwrap(), Role::Witness);
         assert!(node_of(&certificate, ClusterId(1)).is_err());
-        assert!(node_of(authority.certificate(), cluster).is_err(), "the CA certificate has no node name");
+        assert!(
+            node_of(authority.certificate(), cluster).is_err(),
+            "the CA certificate has no node name"
+        );
     }
 }

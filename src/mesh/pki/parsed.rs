@@ -20,12 +20,20 @@ pub(super) struct ParsedCredentials {
 
 impl ParsedCredentials {
     pub fn new(credentials: &Credentials) -> Result<Self, Error> {
-        let key = provider().key_provider.load_private_key(credentials.key.der())?;
-        let chain = [&credentials.certificate].into_iter().chain(&credentials.endorsements);
+        let key = provider()
+            .key_provider
+            .load_private_key(credentials.key.der())?;
+        let chain = [&credentials.certificate]
+            .into_iter()
+            .chain(&credentials.endorsements);
         let mut roots = RootCertStore::empty();
-        credentials.trusted.iter().try_for_each(|ca| roots.add(ca.clone()))?;
+        credentials
+            .trusted
+            .iter()
+            .try_for_each(|ca| roots.add(ca.clone()))?;
         let roots = Arc::new(roots);
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build();
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build();
         Ok(Self {
             chain: Arc::new(CertifiedKey::new(chain.cloned().collect(), key)),
             roots,
@@ -35,6 +43,7 @@ impl ParsedCredentials {
 }
 
 pub(super) fn provider() -> Arc<CryptoProvider> {
-    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| rustls::crypto::ring::default_provider().into());
+    static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+        LazyLock::new(|| rustls::crypto::ring::default_provider().into());
     PROVIDER.clone()
 }

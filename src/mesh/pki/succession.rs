@@ -13,7 +13,10 @@ use rustls_pki_types::CertificateDer;
 pub const MAX_ENDORSEMENTS: usize = 8;
 
 /// Signs the statement that `successor` replaces `key`.
-pub fn endorse(key: &PrivateKey, successor: &KeyHash) -> Result<CertificateDer<'static>, AuthorityError> {
+pub fn endorse(
+    key: &PrivateKey,
+    successor: &KeyHash,
+) -> Result<CertificateDer<'static>, AuthorityError> {
     key.self_signed(&to_hex(successor))
 }
 
@@ -30,9 +33,11 @@ impl KeyHistory {
         let mut previous = [None; MAX_ENDORSEMENTS];
         let mut successor = current;
         for (slot, endorsement) in previous.iter_mut().zip(endorsements) {
-            let is_valid =
-                common_name(endorsement) == Some(to_hex(&successor)) && is_signed_by(endorsement, endorsement);
-            let Some(key) = key_hash(endorsement).ok().filter(|_| is_valid) else { break };
+            let is_valid = common_name(endorsement) == Some(to_hex(&successor))
+                && is_signed_by(endorsement, endorsement);
+            let Some(key) = key_hash(endorsement).ok().filter(|_| is_valid) else {
+                break;
+            };
             (*slot, successor) = (Some(key), key);
         }
         Self { current, previous }
@@ -51,17 +56,32 @@ mod tests {
     #[test]
     fn only_an_unbroken_chain_proves_earlier_keys() {
         let [first, second, third, intruder] = [(); 4].map(|()| PrivateKey::generate().unwrap());
-        let chain = [endorse(&second, &third.hash()).unwrap(), endorse(&first, &second.hash()).unwrap()];
+        let chain = [
+            endorse(&second, &third.hash()).unwrap(),
+            endorse(&first, &second.hash()).unwrap(),
+        ];
         let proven = |key: &PrivateKey, chain: &[CertificateDer<'_>]| {
-            [&first, &second, &third].map(|earlier| KeyHistory::verify(key.hash(), chain).contains(earlier.hash()))
+            [&first, &second, &third]
+                .map(|earlier| KeyHistory::verify(key.hash(), chain).contains(earlier.hash()))
         };
         assert_eq!(proven(&third, &chain), [true, true, true]);
-        assert_eq!(proven(&first, &[]), [true, false, false], "an old key does not pass for a newer one");
+        assert_eq!(
+            proven(&first, &[]),
+            [true, false, false],
+            "an old key does not pass for a newer one"
+        );
         assert_eq!(proven(&third, &chain[1..]), [false, false, true], "a gap");
-        assert_eq!(proven(&intruder, &chain), [false; 3], "another node's endorsements");
+        assert_eq!(
+            proven(&intruder, &chain),
+            [false; 3],
+            "another node's endorsements"
+        );
 
         let mut forged = chain[0].to_vec();
         *forged.last_mut().unwrap() ^= 1;
-        assert_eq!(proven(&third, &[forged.into(), chain[1].clone()]), [false, false, true]);
+        assert_eq!(
+            proven(&third, &[forged.into(), chain[1].clone()]),
+            [false, false, true]
+        );
     }
 }

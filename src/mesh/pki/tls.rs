@@ -9,7 +9,9 @@ use super::succession::KeyHistory;
 use quinn::TransportConfig;
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::{
+    ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
 use rustls::crypto::verify_tls13_signature;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert};
@@ -49,7 +51,10 @@ pub(crate) fn server(
     alpn: &[&[u8]],
     transport: TransportConfig,
 ) -> Result<quinn::ServerConfig, TlsError> {
-    let verifier = ClientVerifier { identity: identity.clone(), mandatory: !alpn.contains(&ALPN_JOIN) };
+    let verifier = ClientVerifier {
+        identity: identity.clone(),
+        mandatory: !alpn.contains(&ALPN_JOIN),
+    };
     let config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(Arc::new(verifier))
@@ -72,7 +77,10 @@ pub(crate) fn client(
 }
 
 /// The server configuration of a joining node, with a self-signed certificate.
-pub(crate) fn joiner_server(key: &PrivateKey, transport: TransportConfig) -> Result<quinn::ServerConfig, TlsError> {
+pub(crate) fn joiner_server(
+    key: &PrivateKey,
+    transport: TransportConfig,
+) -> Result<quinn::ServerConfig, TlsError> {
     let config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_no_client_auth()
@@ -116,7 +124,13 @@ impl ServerCertVerifier for ServerVerifier {
                 let certificate = ParsedCertificate::try_from(end_entity)?;
                 let algorithms = provider().signature_verification_algorithms.all;
                 let roots = identity.parsed_credentials()?.roots;
-                verify_server_cert_signed_by_trust_anchor(&certificate, &roots, &[], now, algorithms)?;
+                verify_server_cert_signed_by_trust_anchor(
+                    &certificate,
+                    &roots,
+                    &[],
+                    now,
+                    algorithms,
+                )?;
                 verify_server_name(&certificate, name)?;
             }
             Self::Pinned(keys) => {
@@ -144,11 +158,18 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &provider().signature_verification_algorithms)
+        verify_tls13_signature(
+            message,
+            certificate,
+            signature,
+            &provider().signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
@@ -175,7 +196,10 @@ impl ClientCertVerifier for ClientVerifier {
         _endorsements: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.identity.parsed_credentials()?.client_verifier.verify_client_cert(end_entity, &[], now)
+        self.identity
+            .parsed_credentials()?
+            .client_verifier
+            .verify_client_cert(end_entity, &[], now)
     }
 
     fn verify_tls12_signature(
@@ -193,11 +217,18 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &provider().signature_verification_algorithms)
+        verify_tls13_signature(
+            message,
+            certificate,
+            signature,
+            &provider().signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
@@ -239,7 +270,9 @@ fn quic_server(
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
     let mut quic = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(config)?));
-    quic.transport_config(Arc::new(transport)).migration(false).max_incoming(64);
+    quic.transport_config(Arc::new(transport))
+        .migration(false)
+        .max_incoming(64);
     Ok(quic)
 }
 

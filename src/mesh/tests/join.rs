@@ -29,12 +29,24 @@ struct FakeState {
 
 impl FakeRegistrar {
     fn new(authority: Arc<Authority>) -> Arc<Self> {
-        let state = FakeState { replicated: State::default(), clock_ahead: Duration::ZERO, corrupt_responses: false };
-        Arc::new(Self { authority, mesh: OnceLock::new(), state: Mutex::new(state) })
+        let state = FakeState {
+            replicated: State::default(),
+            clock_ahead: Duration::ZERO,
+            corrupt_responses: false,
+        };
+        Arc::new(Self {
+            authority,
+            mesh: OnceLock::new(),
+            state: Mutex::new(state),
+        })
     }
 
     fn apply(&self, command: &Command) -> Outcome {
-        self.state.lock().unwrap().replicated.apply(1, Leadership::default(), command)
+        self.state
+            .lock()
+            .unwrap()
+            .replicated
+            .apply(1, Leadership::default(), command)
     }
 
     /// The number of members besides the first.
@@ -44,7 +56,13 @@ impl FakeRegistrar {
 }
 
 fn director(name: &str, address: SocketAddr, key: KeyHash) -> NewMember {
-    NewMember { name: name.into(), role: Role::Director, rack: "r1".into(), address: address.into(), key }
+    NewMember {
+        name: name.into(),
+        role: Role::Director,
+        rack: "r1".into(),
+        address: address.into(),
+        key,
+    }
 }
 
 impl Registrar for FakeRegistrar {
@@ -60,8 +78,19 @@ impl Registrar for FakeRegistrar {
         wall_now() + self.state.lock().unwrap().clock_ahead
     }
 
-    fn probe_joiner(&self, link: usize, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), ConnectError>> {
-        Box::pin(async move { self.mesh.get().unwrap().probe_joiner(link, address, key).await })
+    fn probe_joiner(
+        &self,
+        link: usize,
+        address: SocketAddr,
+        key: KeyHash,
+    ) -> BoxFuture<'_, Result<(), ConnectError>> {
+        Box::pin(async move {
+            self.mesh
+                .get()
+                .unwrap()
+                .probe_joiner(link, address, key)
+                .await
+        })
     }
 
     fn propose(
@@ -70,8 +99,14 @@ impl Registrar for FakeRegistrar {
         member: NewMember,
         at: WallTime,
     ) -> BoxFuture<'_, Result<NodeId, HandlerError>> {
-        let outcome = self.apply(&Command::Join { invitation: id, member, at });
-        let Outcome::Joined(node) = outcome else { panic!("{outcome:?}") };
+        let outcome = self.apply(&Command::Join {
+            invitation: id,
+            member,
+            at,
+        });
+        let Outcome::Joined(node) = outcome else {
+            panic!("{outcome:?}")
+        };
         Box::pin(std::future::ready(Ok(node)))
     }
 
@@ -103,7 +138,11 @@ impl MeshHandler for JoinHandler {
         Box::pin(async move {
             let response = handle_request(&body, &*registrar).await;
             let corrupt = registrar.state.lock().unwrap().corrupt_responses;
-            if corrupt && registrar.joined() > 0 { b"?".to_vec() } else { response }
+            if corrupt && registrar.joined() > 0 {
+                b"?".to_vec()
+            } else {
+                response
+            }
         })
     }
 }
@@ -136,11 +175,24 @@ impl Fixture {
             epoch: cluster.epoch,
             first_member: director("lb1", listen, key),
         });
-        let mesh =
-            Mesh::bind(&listen.into(), identity, 1, TEST_TIMING, Arc::new(JoinHandler(registrar.clone()))).unwrap();
+        let mesh = Mesh::bind(
+            &listen.into(),
+            identity,
+            1,
+            TEST_TIMING,
+            Arc::new(JoinHandler(registrar.clone())),
+        )
+        .unwrap();
         mesh.set_members(cluster.members);
         assert!(registrar.mesh.set(mesh.clone()).is_ok());
-        Self { registrar, mesh, listen, cluster: cluster.id, key, dir: tempfile::tempdir().unwrap() }
+        Self {
+            registrar,
+            mesh,
+            listen,
+            cluster: cluster.id,
+            key,
+            dir: tempfile::tempdir().unwrap(),
+        }
     }
 
     fn random_token(&self, role: Role) -> JoinToken {
@@ -148,15 +200,30 @@ impl Fixture {
     }
 
     fn invite(&self, role: Role) -> JoinToken {
-        let (token, expires_at) = (self.random_token(role), wall_now() + Duration::from_secs(3600));
-        let secret = self.registrar.authority.director_secret(token.invitation, expires_at);
+        let (token, expires_at) = (
+            self.random_token(role),
+            wall_now() + Duration::from_secs(3600),
+        );
+        let secret = self
+            .registrar
+            .authority
+            .director_secret(token.invitation, expires_at);
         self.commit(JoinToken { secret, ..token }, expires_at)
     }
 
     fn commit(&self, token: JoinToken, expires_at: WallTime) -> JoinToken {
         let (id, secret_hash, role) = (token.invitation, token.secret_hash(), token.role);
-        self.registrar.apply(&Command::Invite { id, secret_hash, role, expires_at, count: 1 });
-        JoinToken { config_hash: Some(sha256(CLUSTER_TOML.as_bytes())), ..token }
+        self.registrar.apply(&Command::Invite {
+            id,
+            secret_hash,
+            role,
+            expires_at,
+            count: 1,
+        });
+        JoinToken {
+            config_hash: Some(sha256(CLUSTER_TOML.as_bytes())),
+            ..token
+        }
     }
 
     fn joiner(&self, name: &str) -> Joiner {
@@ -176,10 +243,19 @@ impl Fixture {
         let joined = self.registrar.joined();
         let message = join(token, joiner).await.unwrap_err().to_string();
         assert_eq!(self.registrar.joined(), joined, "{message}");
-        assert!(matches!(Identity::load(&joiner.data_dir), Err(IdentityError::NotAMember(_))), "{message}");
+        assert!(
+            matches!(
+                Identity::load(&joiner.data_dir),
+                Err(IdentityError::NotAMember(_))
+            ),
+            "{message}"
+        );
         assert!(!joiner.cluster_file.as_ref().unwrap().exists(), "{message}");
         let left: Vec<String> = files(&joiner.data_dir);
-        assert!(left.iter().all(|name| name == "node.key"), "{message}: {left:?}");
+        assert!(
+            left.iter().all(|name| name == "node.key"),
+            "{message}: {left:?}"
+        );
         println!("{message}");
         message
     }
@@ -190,8 +266,12 @@ impl Fixture {
 }
 
 fn files(dir: &Path) -> Vec<String> {
-    let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
-    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return Vec::new();
+    };
+    entries
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .collect()
 }
 
 #[tokio::test]
@@ -199,13 +279,21 @@ async fn joined_node_connects_to_mesh() {
     let fixture = Fixture::new(30);
     let joiner = fixture.joiner("lb2");
     let token = fixture.invite(Role::Director);
-    let joined = join(&JoinToken::parse(&token.encode()).unwrap(), &joiner).await.unwrap();
+    let joined = join(&JoinToken::parse(&token.encode()).unwrap(), &joiner)
+        .await
+        .unwrap();
     assert_eq!(joined.record.id, NodeId(2));
     assert!(joined.copied_cluster_file);
-    assert_eq!(std::fs::read_to_string(joiner.cluster_file.as_ref().unwrap()).unwrap(), CLUSTER_TOML);
+    assert_eq!(
+        std::fs::read_to_string(joiner.cluster_file.as_ref().unwrap()).unwrap(),
+        CLUSTER_TOML
+    );
     let identity = Identity::load(&joiner.data_dir).unwrap();
     assert_eq!(identity.record, joined.record);
-    assert!(identity.credentials().authority.is_some(), "a director receives the CA key");
+    assert!(
+        identity.credentials().authority.is_some(),
+        "a director receives the CA key"
+    );
     assert_eq!(read_members(&joiner.data_dir).unwrap(), joined.members);
     assert_eq!(joined.members.len(), 2);
     let echo = Arc::new(Echo::default());
@@ -214,7 +302,10 @@ async fn joined_node_connects_to_mesh() {
     fixture.mesh.set_members(peers(&fixture.registrar.state()));
     wait_for_peers(mesh.connectivity(), "connected", all_connected).await;
     let again = join(&token, &joiner).await.unwrap_err().to_string();
-    assert!(again.contains("belongs to node lb2 of cluster edge"), "{again}");
+    assert!(
+        again.contains("belongs to node lb2 of cluster edge"),
+        "{again}"
+    );
     mesh.close().await;
     fixture.close().await;
 }
@@ -224,89 +315,216 @@ async fn existing_cluster_file_is_kept() {
     let fixture = Fixture::new(31);
     let joiner = fixture.joiner("lb2");
     std::fs::write(joiner.cluster_file.as_ref().unwrap(), "# mine").unwrap();
-    assert!(!join(&fixture.invite(Role::Director), &joiner).await.unwrap().copied_cluster_file);
-    assert_eq!(std::fs::read_to_string(joiner.cluster_file.as_ref().unwrap()).unwrap(), "# mine");
+    assert!(
+        !join(&fixture.invite(Role::Director), &joiner)
+            .await
+            .unwrap()
+            .copied_cluster_file
+    );
+    assert_eq!(
+        std::fs::read_to_string(joiner.cluster_file.as_ref().unwrap()).unwrap(),
+        "# mine"
+    );
     fixture.close().await;
 }
 
 #[tokio::test]
 async fn failed_join_reports_cause_and_changes_nothing() {
     let fixture = Fixture::new(32);
-    let state = |change: &dyn Fn(&mut FakeState)| change(&mut fixture.registrar.state.lock().unwrap());
+    let state =
+        |change: &dyn Fn(&mut FakeState)| change(&mut fixture.registrar.state.lock().unwrap());
     let joiner = fixture.joiner("lb2");
 
     let unknown = fixture.random_token(Role::Director);
-    assert!(fixture.assert_join_fails(&unknown, &joiner).await.contains("does not recognise the token"));
-    let wrong_secret = JoinToken { secret: [0; 16], ..fixture.invite(Role::Director) };
     assert!(
-        fixture.assert_join_fails(&wrong_secret, &joiner).await.contains("does not recognise the token"),
+        fixture
+            .assert_join_fails(&unknown, &joiner)
+            .await
+            .contains("does not recognise the token")
+    );
+    let wrong_secret = JoinToken {
+        secret: [0; 16],
+        ..fixture.invite(Role::Director)
+    };
+    assert!(
+        fixture
+            .assert_join_fails(&wrong_secret, &joiner)
+            .await
+            .contains("does not recognise the token"),
         "valid ID, wrong secret"
     );
 
     let expired = fixture.invite(Role::Director);
     let ended = wall_now() - Duration::from_secs(750);
-    state(&|state| state.replicated.invitations.get_mut(&expired.invitation).unwrap().expires_at = ended);
-    assert!(fixture.assert_join_fails(&expired, &joiner).await.contains("expired 12m 3"));
+    state(&|state| {
+        state
+            .replicated
+            .invitations
+            .get_mut(&expired.invitation)
+            .unwrap()
+            .expires_at = ended
+    });
+    assert!(
+        fixture
+            .assert_join_fails(&expired, &joiner)
+            .await
+            .contains("expired 12m 3")
+    );
 
     let used = fixture.invite(Role::Director);
     let member = director("lb7", address(), [1; 32]);
-    fixture.registrar.apply(&Command::Join { invitation: used.invitation, member, at: wall_now() });
-    assert!(fixture.assert_join_fails(&used, &joiner).await.contains("already used by lb7"));
+    fixture.registrar.apply(&Command::Join {
+        invitation: used.invitation,
+        member,
+        at: wall_now(),
+    });
+    assert!(
+        fixture
+            .assert_join_fails(&used, &joiner)
+            .await
+            .contains("already used by lb7")
+    );
 
     let witness = fixture.invite(Role::Witness);
-    assert!(fixture.assert_join_fails(&witness, &joiner).await.contains("for a witness, but this node is a director"));
-    let relabeled = JoinToken { role: Role::Director, ..witness };
     assert!(
-        fixture.assert_join_fails(&relabeled, &joiner).await.contains("for a witness"),
+        fixture
+            .assert_join_fails(&witness, &joiner)
+            .await
+            .contains("for a witness, but this node is a director")
+    );
+    let relabeled = JoinToken {
+        role: Role::Director,
+        ..witness
+    };
+    assert!(
+        fixture
+            .assert_join_fails(&relabeled, &joiner)
+            .await
+            .contains("for a witness"),
         "the cluster also checks the role"
     );
 
     let good = fixture.invite(Role::Director);
-    let duplicate_name = Joiner { name: "lb1".into(), ..joiner.clone() };
-    assert!(fixture.assert_join_fails(&good, &duplicate_name).await.contains("the name lb1 belongs to the member at"));
-    let other_role = Joiner { role: Role::Witness, ..duplicate_name };
-    let error = fixture.assert_join_fails(&fixture.invite(Role::Witness), &other_role).await;
-    assert!(error.contains("the name lb1 belongs to a director"), "{error}");
-    let invalid_name = Joiner { name: "lb 2".into(), ..joiner.clone() };
-    assert!(fixture.assert_join_fails(&good, &invalid_name).await.contains("1 to 63 letters"));
-    let taken = Joiner { address: fixture.listen.into(), ..joiner.clone() };
-    assert!(fixture.assert_join_fails(&good, &taken).await.contains("cannot listen on"));
+    let duplicate_name = Joiner {
+        name: "lb1".into(),
+        ..joiner.clone()
+    };
+    assert!(
+        fixture
+            .assert_join_fails(&good, &duplicate_name)
+            .await
+            .contains("the name lb1 belongs to the member at")
+    );
+    let other_role = Joiner {
+        role: Role::Witness,
+        ..duplicate_name
+    };
+    let error = fixture
+        .assert_join_fails(&fixture.invite(Role::Witness), &other_role)
+        .await;
+    assert!(
+        error.contains("the name lb1 belongs to a director"),
+        "{error}"
+    );
+    let invalid_name = Joiner {
+        name: "lb 2".into(),
+        ..joiner.clone()
+    };
+    assert!(
+        fixture
+            .assert_join_fails(&good, &invalid_name)
+            .await
+            .contains("1 to 63 letters")
+    );
+    let taken = Joiner {
+        address: fixture.listen.into(),
+        ..joiner.clone()
+    };
+    assert!(
+        fixture
+            .assert_join_fails(&good, &taken)
+            .await
+            .contains("cannot listen on")
+    );
 
     state(&|state| state.clock_ahead = Duration::from_secs(552));
-    assert!(fixture.assert_join_fails(&good, &joiner).await.contains("9m 12s behind the cluster's (limit 30s)"));
+    assert!(
+        fixture
+            .assert_join_fails(&good, &joiner)
+            .await
+            .contains("9m 12s behind the cluster's (limit 30s)")
+    );
     state(&|state| state.clock_ahead = Duration::ZERO);
 
-    let unreachable = JoinToken { addresses: vec![address()], ..good.clone() };
+    let unreachable = JoinToken {
+        addresses: vec![address()],
+        ..good.clone()
+    };
     assert!(
         fixture
             .assert_join_fails(&unreachable, &joiner)
             .await
-            .contains(&format!("cannot reach {} (connection refused", unreachable.addresses[0]))
+            .contains(&format!(
+                "cannot reach {} (connection refused",
+                unreachable.addresses[0]
+            ))
     );
 
-    join(&good, &joiner).await.expect("the token is still unused");
+    join(&good, &joiner)
+        .await
+        .expect("the token is still unused");
     fixture.close().await;
 }
 
 #[tokio::test]
 async fn token_is_not_sent_to_impostor_with_the_ca_key() {
     let fixture = Fixture::new(33);
-    let (authority, key) = (&fixture.registrar.authority, PrivateKey::generate().unwrap());
-    let certificate = authority.sign_own(&key, NodeId(1), Role::Director, wall_now()).unwrap();
-    let credentials =
-        Credentials::new(fixture.cluster, key, certificate, authority.certificate().clone(), None).unwrap();
-    let record = TestCluster::new(33, 1).identities[&NodeId(1)].record.clone();
+    let (authority, key) = (
+        &fixture.registrar.authority,
+        PrivateKey::generate().unwrap(),
+    );
+    let certificate = authority
+        .sign_own(&key, NodeId(1), Role::Director, wall_now())
+        .unwrap();
+    let credentials = Credentials::new(
+        fixture.cluster,
+        key,
+        certificate,
+        authority.certificate().clone(),
+        None,
+    )
+    .unwrap();
+    let record = TestCluster::new(33, 1).identities[&NodeId(1)]
+        .record
+        .clone();
     let (listen, echo) = (address(), Arc::new(Echo::default()));
-    let impostor =
-        Mesh::bind(&listen.into(), Arc::new(Identity::new(record, credentials)), 1, TEST_TIMING, echo.clone()).unwrap();
+    let impostor = Mesh::bind(
+        &listen.into(),
+        Arc::new(Identity::new(record, credentials)),
+        1,
+        TEST_TIMING,
+        echo.clone(),
+    )
+    .unwrap();
     let joiner = fixture.joiner("lb2");
     let token = fixture.invite(Role::Director);
-    let misled = JoinToken { addresses: vec![listen], ..token.clone() };
+    let misled = JoinToken {
+        addresses: vec![listen],
+        ..token.clone()
+    };
     let message = fixture.assert_join_fails(&misled, &joiner).await;
-    assert!(message.contains("does not match the token") && message.contains("was not sent"), "{message}");
+    assert!(
+        message.contains("does not match the token") && message.contains("was not sent"),
+        "{message}"
+    );
 
-    let with_alternative = JoinToken { addresses: vec![listen, fixture.listen], ..token };
-    join(&with_alternative, &joiner).await.expect("the next director has a key from the token");
+    let with_alternative = JoinToken {
+        addresses: vec![listen, fixture.listen],
+        ..token
+    };
+    join(&with_alternative, &joiner)
+        .await
+        .expect("the next director has a key from the token");
     assert!(echo.received_nothing());
     impostor.close().await;
     fixture.close().await;
@@ -316,7 +534,9 @@ async fn token_is_not_sent_to_impostor_with_the_ca_key() {
 async fn response_for_other_cluster_is_rejected() {
     let fixture = Fixture::with_reported_cluster_id(37, Some(ClusterId(5)));
     let joiner = fixture.joiner("lb2");
-    let error = join(&fixture.invite(Role::Director), &joiner).await.unwrap_err();
+    let error = join(&fixture.invite(Role::Director), &joiner)
+        .await
+        .unwrap_err();
     assert!(matches!(error, JoinError::WrongCluster { .. }), "{error}");
     assert_eq!(files(&joiner.data_dir), ["node.key"]);
     fixture.close().await;
@@ -352,17 +572,37 @@ async fn unreachable_or_incompatible_joiner_is_refused() {
             assert!(incoming.await.is_err(), "the member aborts the handshake");
         }
     });
-    for (listen, expected) in [(silent, "timed out"), (wrong.local_addr().unwrap(), "UnknownIssuer")] {
+    for (listen, expected) in [
+        (silent, "timed out"),
+        (wrong.local_addr().unwrap(), "UnknownIssuer"),
+    ] {
         let response = admit(&request(listen), &*fixture.registrar).await;
-        let JoinResponse::Refused(JoinRefusal::JoinerUnreachable { address, reason }) = response else {
+        let JoinResponse::Refused(JoinRefusal::JoinerUnreachable { address, reason }) = response
+        else {
             panic!("{response:?}")
         };
         assert_eq!(address, listen);
         assert!(reason.contains(expected), "{reason}");
     }
-    let supported = LevelRange { oldest: LEVELS.newest + 1, newest: LEVELS.newest + 1 };
-    let response = admit(&JoinRequest { levels: supported, ..request(silent) }, &*fixture.registrar).await;
-    assert!(matches!(response, JoinResponse::Refused(JoinRefusal::UnsupportedLevel { .. })), "{response:?}");
+    let supported = LevelRange {
+        oldest: LEVELS.newest + 1,
+        newest: LEVELS.newest + 1,
+    };
+    let response = admit(
+        &JoinRequest {
+            levels: supported,
+            ..request(silent)
+        },
+        &*fixture.registrar,
+    )
+    .await;
+    assert!(
+        matches!(
+            response,
+            JoinResponse::Refused(JoinRefusal::UnsupportedLevel { .. })
+        ),
+        "{response:?}"
+    );
     assert_eq!(fixture.registrar.joined(), 0);
     wrong.close(0u32.into(), b"");
     fixture.close().await;
@@ -376,13 +616,21 @@ async fn retry_after_lost_response_keeps_node_id() {
     fixture.registrar.state.lock().unwrap().corrupt_responses = true;
     let lost = join(&token, &joiner).await.unwrap_err();
     assert!(matches!(lost, JoinError::ResponseLost { .. }), "{lost}");
-    assert!(lost.to_string().contains("run the same command again"), "{lost}");
+    assert!(
+        lost.to_string().contains("run the same command again"),
+        "{lost}"
+    );
     assert_eq!(fixture.registrar.joined(), 1);
     fixture.registrar.state.lock().unwrap().corrupt_responses = false;
     assert_eq!(join(&token, &joiner).await.unwrap().record.id, NodeId(2));
     assert_eq!(fixture.registrar.joined(), 1);
     let other_joiner = fixture.joiner("lb3");
-    assert!(fixture.assert_join_fails(&token, &other_joiner).await.contains("already used by lb2"));
+    assert!(
+        fixture
+            .assert_join_fails(&token, &other_joiner)
+            .await
+            .contains("already used by lb2")
+    );
     fixture.close().await;
 }
 
@@ -392,15 +640,35 @@ async fn invitation_without_the_ca_key_admits_only_a_witness() {
     let expires_at = wall_now() + Duration::from_secs(3600);
     let forge = |role| fixture.commit(fixture.random_token(role), expires_at);
     let director = fixture.joiner("lb2");
-    assert!(fixture.assert_join_fails(&forge(Role::Director), &director).await.contains("does not recognise"));
+    assert!(
+        fixture
+            .assert_join_fails(&forge(Role::Director), &director)
+            .await
+            .contains("does not recognise")
+    );
 
     let extended = fixture.invite(Role::Director);
-    fixture.registrar.apply(&Command::RevokeInvitation { id: extended.invitation });
-    assert!(fixture.assert_join_fails(&extended, &director).await.contains("may have been revoked"));
+    fixture.registrar.apply(&Command::RevokeInvitation {
+        id: extended.invitation,
+    });
+    assert!(
+        fixture
+            .assert_join_fails(&extended, &director)
+            .await
+            .contains("may have been revoked")
+    );
     let extended = fixture.commit(extended, expires_at * 2);
-    assert!(fixture.assert_join_fails(&extended, &director).await.contains("does not recognise"));
+    assert!(
+        fixture
+            .assert_join_fails(&extended, &director)
+            .await
+            .contains("does not recognise")
+    );
 
-    let witness = Joiner { role: Role::Witness, ..fixture.joiner("witness") };
+    let witness = Joiner {
+        role: Role::Witness,
+        ..fixture.joiner("witness")
+    };
     join(&forge(Role::Witness), &witness).await.unwrap();
     assert!(!witness.data_dir.join("ca.key").exists());
     fixture.close().await;
@@ -410,10 +678,20 @@ async fn invitation_without_the_ca_key_admits_only_a_witness() {
 async fn config_that_differs_from_the_token_fails_the_join() {
     let fixture = Fixture::new(38);
     let joiner = fixture.joiner("lb2");
-    let token = JoinToken { config_hash: Some(sha256(b"# original")), ..fixture.invite(Role::Director) };
-    assert!(fixture.assert_join_fails(&token, &joiner).await.contains("copy the file from a director"));
+    let token = JoinToken {
+        config_hash: Some(sha256(b"# original")),
+        ..fixture.invite(Role::Director)
+    };
+    assert!(
+        fixture
+            .assert_join_fails(&token, &joiner)
+            .await
+            .contains("copy the file from a director")
+    );
     std::fs::write(joiner.cluster_file.as_ref().unwrap(), "# original").unwrap();
-    join(&token, &joiner).await.expect("the token is still unused");
+    join(&token, &joiner)
+        .await
+        .expect("the token is still unused");
     fixture.close().await;
 }
 
@@ -421,7 +699,10 @@ async fn config_that_differs_from_the_token_fails_the_join() {
 async fn token_without_hash_copies_no_config() {
     let fixture = Fixture::new(39);
     let joiner = fixture.joiner("lb2");
-    let token = JoinToken { config_hash: None, ..fixture.invite(Role::Director) };
+    let token = JoinToken {
+        config_hash: None,
+        ..fixture.invite(Role::Director)
+    };
     assert!(!join(&token, &joiner).await.unwrap().copied_cluster_file);
     assert!(!joiner.cluster_file.unwrap().exists());
     fixture.close().await;

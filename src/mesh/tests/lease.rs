@@ -14,7 +14,8 @@ const TIMING: ConnectionTiming = ConnectionTiming {
 
 fn node(cluster: &TestCluster, id: u64) -> (LeaseEndpoint, Receiver<Datagram>) {
     let identity = cluster.identities[&NodeId(id)].clone();
-    let (endpoint, datagrams) = LeaseEndpoint::bind(&cluster.address(id).into(), identity, 1, TIMING).unwrap();
+    let (endpoint, datagrams) =
+        LeaseEndpoint::bind(&cluster.address(id).into(), identity, 1, TIMING).unwrap();
     endpoint.set_peers(cluster.members.clone());
     (endpoint, datagrams)
 }
@@ -37,8 +38,14 @@ async fn datagram_and_reply_are_delivered() {
     one.send(NodeId(2), vec![1; DATAGRAM_LIMIT].into()).unwrap();
     let reply = timeout(TIMEOUT, responses.recv()).await.unwrap().unwrap();
     assert_eq!(reply.bytes.len(), DATAGRAM_LIMIT);
-    assert_eq!(one.send(NodeId(2), vec![1; DATAGRAM_LIMIT + 1].into()), Err(SendError::TooLong));
-    assert_eq!(one.send(NodeId(3), Bytes::new()), Err(SendError::NotConnected));
+    assert_eq!(
+        one.send(NodeId(2), vec![1; DATAGRAM_LIMIT + 1].into()),
+        Err(SendError::TooLong)
+    );
+    assert_eq!(
+        one.send(NodeId(3), Bytes::new()),
+        Err(SendError::NotConnected)
+    );
     two.close().await;
     one.close().await;
 }
@@ -54,7 +61,12 @@ async fn new_datagram_displaces_unsent_ones() {
     }
     let first = timeout(TIMEOUT, requests.recv()).await.unwrap().unwrap();
     assert_eq!(first.bytes[0], 99);
-    assert!(timeout(Duration::from_millis(100), requests.recv()).await.is_err(), "older datagrams were dropped");
+    assert!(
+        timeout(Duration::from_millis(100), requests.recv())
+            .await
+            .is_err(),
+        "older datagrams were dropped"
+    );
     two.close().await;
     one.close().await;
 }
@@ -65,9 +77,13 @@ async fn other_cluster_and_other_epoch_are_refused() {
     other.members = cluster.members.clone();
     let (one, mut received) = node(&cluster, 1);
     let (outsider, _datagrams) = node(&other, 2);
-    let is_refused = |peers: &BTreeMap<NodeId, PeerConnectivity>| peers[&NodeId(1)].last_error.is_some();
+    let is_refused =
+        |peers: &BTreeMap<NodeId, PeerConnectivity>| peers[&NodeId(1)].last_error.is_some();
     wait_for_peers(outsider.connectivity(), "refused", is_refused).await;
-    assert_eq!(outsider.send(NodeId(1), Bytes::from_static(b"x")), Err(SendError::NotConnected));
+    assert_eq!(
+        outsider.send(NodeId(1), Bytes::from_static(b"x")),
+        Err(SendError::NotConnected)
+    );
     outsider.close().await;
     let mut other_epoch = TestCluster::new(22, 0);
     other_epoch.epoch.first_token = 9;
@@ -77,7 +93,10 @@ async fn other_cluster_and_other_epoch_are_refused() {
     other_epoch.members.get_mut(&NodeId(2)).unwrap().address = address().into();
     let (other_epoch_node, _datagrams) = node(&other_epoch, 2);
     let is_refused = |peers: &BTreeMap<NodeId, PeerConnectivity>| {
-        peers[&NodeId(1)].last_error.as_ref().is_some_and(|reason| reason.contains("epoch mismatch"))
+        peers[&NodeId(1)]
+            .last_error
+            .as_ref()
+            .is_some_and(|reason| reason.contains("epoch mismatch"))
     };
     wait_for_peers(other_epoch_node.connectivity(), "refused", is_refused).await;
     assert!(received.try_recv().is_err());
@@ -93,9 +112,11 @@ async fn loss_and_delay_do_not_shrink_the_congestion_window() {
     // Node 1 reaches node 2 through a lossy link.
     let lossy = EmulatedLink::new(Duration::from_millis(50), 30, u32::MAX);
     let identity = cluster.identities[&NodeId(1)].clone();
-    let (one, mut responses) = LeaseEndpoint::bind(&cluster.address(1).into(), identity, 1, TIMING).unwrap();
+    let (one, mut responses) =
+        LeaseEndpoint::bind(&cluster.address(1).into(), identity, 1, TIMING).unwrap();
     let mut members = cluster.members.clone();
-    members.get_mut(&NodeId(2)).unwrap().address = start_proxy(cluster.address(2), &lossy, &lossy).await.into();
+    members.get_mut(&NodeId(2)).unwrap().address =
+        start_proxy(cluster.address(2), &lossy, &lossy).await.into();
     one.set_peers(members);
     let up = |peers: &BTreeMap<NodeId, PeerConnectivity>| peers[&NodeId(2)].outgoing.is_some();
     wait_for_peers(one.connectivity(), "connected over the bad path", up).await;
@@ -119,13 +140,25 @@ async fn clone_of_running_member_cannot_send() {
     let cluster = TestCluster::new(42, 2);
     let ((one, _), (original, _)) = (node(&cluster, 1), node(&cluster, 2));
     wait_for_peers(one.connectivity(), "connected", all_connected).await;
-    let (clone, _) = LeaseEndpoint::bind(&address().into(), cluster.identities[&NodeId(2)].clone(), 2, TIMING).unwrap();
+    let (clone, _) = LeaseEndpoint::bind(
+        &address().into(),
+        cluster.identities[&NodeId(2)].clone(),
+        2,
+        TIMING,
+    )
+    .unwrap();
     clone.set_peers(cluster.members.clone());
     wait_for_peers(clone.connectivity(), "refused", |peers| {
-        peers[&NodeId(1)].last_error.as_ref().is_some_and(|error| error.contains("is a clone"))
+        peers[&NodeId(1)]
+            .last_error
+            .as_ref()
+            .is_some_and(|error| error.contains("is a clone"))
     })
     .await;
-    assert_eq!(clone.send(NodeId(1), Bytes::new()), Err(SendError::NotConnected));
+    assert_eq!(
+        clone.send(NodeId(1), Bytes::new()),
+        Err(SendError::NotConnected)
+    );
     for endpoint in [one, original, clone] {
         endpoint.close().await;
     }

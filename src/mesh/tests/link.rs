@@ -24,7 +24,12 @@ pub struct EmulatedLink {
 
 impl EmulatedLink {
     pub fn new(delay: Duration, loss_percent: u8, bytes_per_second: u32) -> Arc<Self> {
-        Arc::new(Self { delay, loss_percent, bytes_per_second, busy_until: Mutex::new(Instant::now()) })
+        Arc::new(Self {
+            delay,
+            loss_percent,
+            bytes_per_second,
+            busy_until: Mutex::new(Instant::now()),
+        })
     }
 
     /// Queues a datagram and returns its arrival time, or `None` if it is dropped.
@@ -34,8 +39,9 @@ impl EmulatedLink {
         if fastrand::u8(..100) < self.loss_percent || start - now > MAX_QUEUE_DELAY {
             return None;
         }
-        *busy_until =
-            start + Duration::from_secs(1) * u32::try_from(length + HEADER_BYTES).unwrap() / self.bytes_per_second;
+        *busy_until = start
+            + Duration::from_secs(1) * u32::try_from(length + HEADER_BYTES).unwrap()
+                / self.bytes_per_second;
         Some(*busy_until + self.delay)
     }
 
@@ -48,11 +54,19 @@ impl EmulatedLink {
 }
 
 /// Starts a proxy for one client to the mesh and lease ports of `to`. Returns the proxy's mesh address.
-pub async fn start_proxy(to: SocketAddr, forward: &Arc<EmulatedLink>, reverse: &Arc<EmulatedLink>) -> SocketAddr {
+pub async fn start_proxy(
+    to: SocketAddr,
+    forward: &Arc<EmulatedLink>,
+    reverse: &Arc<EmulatedLink>,
+) -> SocketAddr {
     let proxy = address();
     for (proxy, to) in [(proxy, to), (lease_address(proxy), lease_address(to))] {
         let frontend = Arc::new(UdpSocket::bind(proxy).await.unwrap());
-        let backend = Arc::new(UdpSocket::bind(SocketAddr::new(proxy.ip(), 0)).await.unwrap());
+        let backend = Arc::new(
+            UdpSocket::bind(SocketAddr::new(proxy.ip(), 0))
+                .await
+                .unwrap(),
+        );
         let (forward, reverse) = (forward.clone(), reverse.clone());
         tokio::spawn(async move {
             let (mut client, mut request, mut response) = (None, [0; 2048], [0; 2048]);

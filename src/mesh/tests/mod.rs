@@ -15,8 +15,8 @@ use super::pki::identity::{Identity, NodeRecord, Peer};
 use super::pki::tls;
 use super::transport::quic;
 use super::transport::{
-    CallError, ConnectError, ConnectionTiming, HandlerError, HandshakeRefusal, LeaseEndpoint, Mesh, MeshHandler,
-    MessageKind, PeerConnectivity,
+    CallError, ConnectError, ConnectionTiming, HandlerError, HandshakeRefusal, LeaseEndpoint, Mesh,
+    MeshHandler, MessageKind, PeerConnectivity,
 };
 use super::wall_now;
 use crate::testing::{TIMEOUT, wait_until};
@@ -52,7 +52,13 @@ impl TestCluster {
         let id = ClusterId(id << 64 | 5);
         let authority = Authority::create(id, wall_now()).unwrap();
         let epoch = ClusterEpoch::FIRST;
-        let mut cluster = Self { id, epoch, authority, identities: BTreeMap::new(), members: BTreeMap::new() };
+        let mut cluster = Self {
+            id,
+            epoch,
+            authority,
+            identities: BTreeMap::new(),
+            members: BTreeMap::new(),
+        };
         for node in 1..=nodes {
             cluster.add(NodeId(node), address());
         }
@@ -77,7 +83,10 @@ impl TestCluster {
     /// Issues an identity with a new key.
     pub fn identity(&self, id: NodeId) -> Arc<Identity> {
         let key = PrivateKey::generate().unwrap();
-        let certificate = self.authority.sign_own(&key, id, Role::Director, wall_now()).unwrap();
+        let certificate = self
+            .authority
+            .sign_own(&key, id, Role::Director, wall_now())
+            .unwrap();
         let record = NodeRecord {
             id,
             name: format!("lb{}", id.0),
@@ -88,7 +97,10 @@ impl TestCluster {
             epoch: self.epoch,
         };
         let ca = self.authority.certificate().clone();
-        Arc::new(Identity::new(record, Credentials::new(self.id, key, certificate, ca, None).unwrap()))
+        Arc::new(Identity::new(
+            record,
+            Credentials::new(self.id, key, certificate, ca, None).unwrap(),
+        ))
     }
 
     pub fn address(&self, node: u64) -> SocketAddr {
@@ -98,7 +110,11 @@ impl TestCluster {
 
 /// The reason for which a member refuses `mesh` at the moment.
 pub(super) fn refusal_of(mesh: &Mesh) -> Option<HandshakeRefusal> {
-    mesh.refused_by().borrow().values().next().map(|refusal| refusal.reason.clone())
+    mesh.refused_by()
+        .borrow()
+        .values()
+        .next()
+        .map(|refusal| refusal.reason.clone())
 }
 
 /// A handler that echoes calls and records everything it receives.
@@ -151,7 +167,9 @@ pub(super) async fn wait_for_peers(
     description: &str,
     mut condition: impl FnMut(&BTreeMap<NodeId, PeerConnectivity>) -> bool,
 ) -> BTreeMap<NodeId, PeerConnectivity> {
-    let result = timeout(TIMEOUT, peers.wait_for(|peers| condition(peers))).await.map(|result| result.unwrap().clone());
+    let result = timeout(TIMEOUT, peers.wait_for(|peers| condition(peers)))
+        .await
+        .map(|result| result.unwrap().clone());
     result.unwrap_or_else(|_| panic!("{description}: {:#?}", *peers.borrow()))
 }
 

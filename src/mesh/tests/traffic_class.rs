@@ -31,11 +31,20 @@ async fn listen(address: SocketAddr) -> UdpSocket {
 }
 
 async fn receive_traffic_class(socket: &UdpSocket) -> i32 {
-    timeout(TIMEOUT, socket.peek_sender()).await.unwrap().unwrap();
+    timeout(TIMEOUT, socket.peek_sender())
+        .await
+        .unwrap()
+        .unwrap();
     let mut payload = [0; 1500];
     let mut buffers = [IoSliceMut::new(&mut payload)];
     let mut control = nix::cmsg_space!(i32);
-    let message = recvmsg::<()>(socket.as_raw_fd(), &mut buffers, Some(&mut control), MsgFlags::empty()).unwrap();
+    let message = recvmsg::<()>(
+        socket.as_raw_fd(),
+        &mut buffers,
+        Some(&mut control),
+        MsgFlags::empty(),
+    )
+    .unwrap();
     match message.cmsgs().unwrap().next() {
         Some(ControlMessageOwned::Ipv4Tos(tos)) => tos.into(),
         Some(ControlMessageOwned::Ipv6TClass(class)) => class,
@@ -54,13 +63,26 @@ async fn both_endpoints_send_cs6_in_both_families() {
         cluster.add(NodeId(2), peer);
 
         let identity = cluster.identities[&NodeId(1)].clone();
-        let mesh = Mesh::bind(&local.into(), identity.clone(), 1, TEST_TIMING, Arc::new(Echo::default())).unwrap();
+        let mesh = Mesh::bind(
+            &local.into(),
+            identity.clone(),
+            1,
+            TEST_TIMING,
+            Arc::new(Echo::default()),
+        )
+        .unwrap();
         mesh.set_members(cluster.members.clone());
-        let (lease, _datagrams) = LeaseEndpoint::bind(&local.into(), identity, 1, TEST_TIMING).unwrap();
+        let (lease, _datagrams) =
+            LeaseEndpoint::bind(&local.into(), identity, 1, TEST_TIMING).unwrap();
         lease.set_peers(cluster.members.clone());
 
         for receiver in &receivers {
-            assert_eq!(receive_traffic_class(receiver).await, CS6, "to {}", receiver.local_addr().unwrap());
+            assert_eq!(
+                receive_traffic_class(receiver).await,
+                CS6,
+                "to {}",
+                receiver.local_addr().unwrap()
+            );
         }
         mesh.close().await;
         lease.close().await;

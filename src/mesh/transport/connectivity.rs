@@ -78,16 +78,27 @@ impl PeerConnectivity {
 
     /// Returns the [connected](Self::connected_peers) members that can be part of a quorum.
     pub fn participating_peers(members: &BTreeMap<NodeId, Self>) -> BTreeSet<NodeId> {
-        members.iter().filter(|(_, peer)| peer.is_up() && !peer.is_rejoining()).map(|(node, _)| *node).collect()
+        members
+            .iter()
+            .filter(|(_, peer)| peer.is_up() && !peer.is_rejoining())
+            .map(|(node, _)| *node)
+            .collect()
     }
 
     /// Whether the member has connected with an unusable log.
     fn is_rejoining(&self) -> bool {
-        self.outgoing.iter().chain(&self.incoming).any(|connection| connection.log_fault.is_some())
+        self.outgoing
+            .iter()
+            .chain(&self.incoming)
+            .any(|connection| connection.log_fault.is_some())
     }
 
     /// Returns the members for which [`Self::is_up`] holds.
     pub fn connected_peers(members: &BTreeMap<NodeId, Self>) -> BTreeSet<NodeId> {
-        members.iter().filter(|(_, peer)| peer.is_up()).map(|(node, _)| *node).collect()
+        members
+            .iter()
+            .filter(|(_, peer)| peer.is_up())
+            .map(|(node, _)| *node)
+            .collect()
     }
 }

@@ -51,7 +51,10 @@ impl MessageKind {
 
     /// The inverse of [`Self::byte`].
     pub fn from_byte(byte: u8) -> Result<Self, FrameError> {
-        Self::ALL.into_iter().find(|kind| kind.byte() == byte).ok_or(FrameError::Kind(byte))
+        Self::ALL
+            .into_iter()
+            .find(|kind| kind.byte() == byte)
+            .ok_or(FrameError::Kind(byte))
     }
 }
 
@@ -73,13 +76,21 @@ const STOP: VarInt = VarInt::from_u32(2);
 
 /// Returns a `limit` argument for [`read`] that accepts only one kind.
 pub(crate) fn only(expected: u8, limit: usize) -> impl Fn(u8) -> Result<usize, FrameError> {
-    move |kind| if kind == expected { Ok(limit) } else { Err(FrameError::Kind(kind)) }
+    move |kind| {
+        if kind == expected {
+            Ok(limit)
+        } else {
+            Err(FrameError::Kind(kind))
+        }
+    }
 }
 
 /// Writes one message. The stream stays open.
 pub(crate) async fn write(send: &mut SendStream, kind: u8, body: &[u8]) -> Result<(), FrameError> {
-    let len = u32::try_from(body.len())
-        .map_err(|_| FrameError::TooLong { len: body.len(), limit: usize::try_from(u32::MAX).unwrap_or(usize::MAX) })?;
+    let len = u32::try_from(body.len()).map_err(|_| FrameError::TooLong {
+        len: body.len(),
+        limit: usize::try_from(u32::MAX).unwrap_or(usize::MAX),
+    })?;
     let mut header = [kind, 0, 0, 0, 0];
     header[1..].copy_from_slice(&len.to_be_bytes());
     send.write_all(&header).await?;
@@ -96,7 +107,13 @@ pub(crate) async fn read(
     recv.read_exact(&mut header).await?;
     let [kind, length @ ..] = header;
     let len = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
-    let check_length = |limit: usize| if len > limit { Err(FrameError::TooLong { len, limit }) } else { Ok(()) };
+    let check_length = |limit: usize| {
+        if len > limit {
+            Err(FrameError::TooLong { len, limit })
+        } else {
+            Ok(())
+        }
+    };
     if let Err(error) = limit(kind).and_then(check_length) {
         // This fails only if the stream is already closed.
         recv.stop(STOP).ok();
@@ -120,7 +137,11 @@ pub(crate) async fn read_last(
 }
 
 /// Like [`write()`], but also finishes the stream unless it is already closed.
-pub(crate) async fn write_last(send: &mut SendStream, kind: u8, body: &[u8]) -> Result<(), FrameError> {
+pub(crate) async fn write_last(
+    send: &mut SendStream,
+    kind: u8,
+    body: &[u8],
+) -> Result<(), FrameError> {
     let result = write(send, kind, body).await;
     send.finish().ok();
     result

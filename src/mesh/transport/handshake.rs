@@ -73,8 +73,17 @@ pub struct LocalLog {
 impl LocalLog {
     /// The log of a node that has not read its state yet.
     pub fn new(record: &NodeRecord) -> Self {
-        let summary = LogSummary { origin: record.log_origin, epoch: record.epoch, supporters: 0 };
-        Self { summary, fault: None, voters: None, last_node: NodeId(0) }
+        let summary = LogSummary {
+            origin: record.log_origin,
+            epoch: record.epoch,
+            supporters: 0,
+        };
+        Self {
+            summary,
+            fault: None,
+            voters: None,
+            last_node: NodeId(0),
+        }
     }
 }
 
@@ -128,11 +137,21 @@ pub enum HandshakeRefusal {
         "incompatible versions of hamesh: the refusing node supports format {expected}, the other {found}. Install the \
          same version on both"
     )]
-    Formats { expected: LevelRange, found: LevelRange },
+    Formats {
+        expected: LevelRange,
+        found: LevelRange,
+    },
     #[error("cluster mismatch: expected {expected}, found {found}")]
-    Cluster { expected: ClusterId, found: ClusterId },
+    Cluster {
+        expected: ClusterId,
+        found: ClusterId,
+    },
     #[error("cluster epoch mismatch after a forced recovery or a takeover: {listing}")]
-    OtherLog { expected: LogSummary, found: LogSummary, listing: Listing },
+    OtherLog {
+        expected: LogSummary,
+        found: LogSummary,
+        listing: Listing,
+    },
     #[error("the node presents the certificate of another node")]
     WrongCertificate,
     /// The node was removed, or its join has not been replicated yet.
@@ -142,14 +161,24 @@ pub enum HandshakeRefusal {
     Key(String),
     #[error("the certificate of {node} is for a {certified}, which is not its registered role")]
     Role { node: String, certified: Role },
-    #[error("{node} has incarnation {found}, but {known} is known: it runs twice or from an old copy of its disk")]
-    Stale { node: String, found: u64, known: u64 },
+    #[error(
+        "{node} has incarnation {found}, but {known} is known: it runs twice or from an old copy of its disk"
+    )]
+    Stale {
+        node: String,
+        found: u64,
+        known: u64,
+    },
     /// The certificate is missing, or does not identify a node of this cluster.
     #[error("{0}")]
     Certificate(String),
     /// The member still responds at its registered address, `original`.
     #[error("{node} is already running at {original}, so the process at {clone} is a clone of it")]
-    Duplicate { node: String, original: SocketAddr, clone: SocketAddr },
+    Duplicate {
+        node: String,
+        original: SocketAddr,
+        clone: SocketAddr,
+    },
     #[error("{0} runs from an old copy of its disk, with a key that has been replaced")]
     ReplacedKey(String),
     /// `node` is either side of the connection, and `later` is the membership of the other side.
@@ -204,7 +233,14 @@ pub struct Admission {
 
 impl Admission {
     pub fn new(me: NodeId, cluster: ClusterId, log: LocalLog) -> Self {
-        Self { me, cluster, log, members: BTreeMap::new(), seen: BTreeMap::new(), certificates: BTreeMap::new() }
+        Self {
+            me,
+            cluster,
+            log,
+            members: BTreeMap::new(),
+            seen: BTreeMap::new(),
+            certificates: BTreeMap::new(),
+        }
     }
 
     pub fn set_members(&mut self, members: BTreeMap<NodeId, Peer>) {
@@ -219,7 +255,9 @@ impl Admission {
 
     /// Whether `certificate` has the registered key of a member, which may be this node.
     pub fn is_registered(&self, certificate: PeerCertificate) -> bool {
-        self.members.get(&certificate.node).is_some_and(|member| certificate.has_key(member.key))
+        self.members
+            .get(&certificate.node)
+            .is_some_and(|member| certificate.has_key(member.key))
     }
 
     /// The certificate with which `node` was last accepted.
@@ -228,7 +266,11 @@ impl Admission {
     }
 
     /// Checks the peer and records its incarnation, so that older ones are refused from now on.
-    pub fn admit(&mut self, certificate: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
+    pub fn admit(
+        &mut self,
+        certificate: PeerCertificate,
+        hello: &Hello,
+    ) -> Result<(), HandshakeRefusal> {
         self.check(certificate, hello)?;
         self.seen.insert(hello.node, hello.incarnation);
         Ok(())
@@ -237,20 +279,37 @@ impl Admission {
     /// Whether the incarnation in `hello` is registered, or has connected from the member's registered address.
     pub fn is_known_process(&self, hello: &Hello) -> bool {
         self.seen.get(&hello.node) == Some(&hello.incarnation)
-            || self.members.get(&hello.node).is_some_and(|member| member.incarnation == hello.incarnation)
+            || self
+                .members
+                .get(&hello.node)
+                .is_some_and(|member| member.incarnation == hello.incarnation)
     }
 
     /// Like [`Self::admit`], but does not record the incarnation.
-    pub fn check(&mut self, certificate: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
+    pub fn check(
+        &mut self,
+        certificate: PeerCertificate,
+        hello: &Hello,
+    ) -> Result<(), HandshakeRefusal> {
         if LEVELS.highest_common(hello.levels).is_none() {
-            return Err(HandshakeRefusal::Formats { expected: LEVELS, found: hello.levels });
+            return Err(HandshakeRefusal::Formats {
+                expected: LEVELS,
+                found: hello.levels,
+            });
         }
         if hello.cluster != self.cluster {
-            return Err(HandshakeRefusal::Cluster { expected: self.cluster, found: hello.cluster });
+            return Err(HandshakeRefusal::Cluster {
+                expected: self.cluster,
+                found: hello.cluster,
+            });
         }
         if hello.log.origin != self.log.summary.origin {
             let listing = self.listing(certificate);
-            return Err(HandshakeRefusal::OtherLog { expected: self.log.summary, found: hello.log, listing });
+            return Err(HandshakeRefusal::OtherLog {
+                expected: self.log.summary,
+                found: hello.log,
+                listing,
+            });
         }
         if hello.node != certificate.node {
             return Err(HandshakeRefusal::WrongCertificate);
@@ -258,34 +317,68 @@ impl Admission {
         self.check_voters(certificate, hello)?;
 
         let node = hello.node;
-        let member = self.members.get(&node).filter(|_| node != self.me).ok_or(HandshakeRefusal::Unknown)?;
-        let known = member.incarnation.max(self.seen.get(&node).copied().unwrap_or(0));
+        let member = self
+            .members
+            .get(&node)
+            .filter(|_| node != self.me)
+            .ok_or(HandshakeRefusal::Unknown)?;
+        let known = member
+            .incarnation
+            .max(self.seen.get(&node).copied().unwrap_or(0));
         let name = || member.name.clone();
-        match (certificate.has_key(member.key), incarnation::is_stale(hello.incarnation, known)) {
+        match (
+            certificate.has_key(member.key),
+            incarnation::is_stale(hello.incarnation, known),
+        ) {
             (true, false) => {}
-            (true, true) => return Err(HandshakeRefusal::Stale { node: name(), found: hello.incarnation, known }),
+            (true, true) => {
+                return Err(HandshakeRefusal::Stale {
+                    node: name(),
+                    found: hello.incarnation,
+                    known,
+                });
+            }
             (false, false) => return Err(HandshakeRefusal::Key(name())),
             (false, true) => return Err(HandshakeRefusal::ReplacedKey(name())),
         }
         // A witness that leads can put any role into the member list.
-        if member.role != certificate.role || self.certificate(node).is_some_and(|last| last.role != certificate.role) {
-            return Err(HandshakeRefusal::Role { node: member.name.clone(), certified: certificate.role });
+        if member.role != certificate.role
+            || self
+                .certificate(node)
+                .is_some_and(|last| last.role != certificate.role)
+        {
+            return Err(HandshakeRefusal::Role {
+                node: member.name.clone(),
+                certified: certificate.role,
+            });
         }
         self.certificates.insert(node, certificate);
         Ok(())
     }
 
     /// A former sole voter is a quorum by its own log, and would replace the entries of the real one.
-    fn check_voters(&self, certificate: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
-        let (Some(own), Some(other)) = (self.log.voters, hello.voters) else { return Ok(()) };
+    fn check_voters(
+        &self,
+        certificate: PeerCertificate,
+        hello: &Hello,
+    ) -> Result<(), HandshakeRefusal> {
+        let (Some(own), Some(other)) = (self.log.voters, hello.voters) else {
+            return Ok(());
+        };
         if other.is_lost_vote(hello.node, own) {
-            return Err(HandshakeRefusal::FormerSoleVoter { node: hello.node, later: own });
+            return Err(HandshakeRefusal::FormerSoleVoter {
+                node: hello.node,
+                later: own,
+            });
         }
 
         // This refusal stops the local node. A reverted log also lacks the members that joined later.
         let is_member = self.is_registered(certificate) || certificate.node > self.log.last_node;
         if is_member && certificate.role == Role::Director && own.is_lost_vote(self.me, other) {
-            return Err(HandshakeRefusal::FormerSoleVoter { node: self.me, later: other });
+            return Err(HandshakeRefusal::FormerSoleVoter {
+                node: self.me,
+                later: other,
+            });
         }
         Ok(())
     }
@@ -293,7 +386,9 @@ impl Admission {
     fn listing(&self, certificate: PeerCertificate) -> Listing {
         if self.is_registered(certificate) {
             Listing::Member
-        } else if certificate.node <= self.log.last_node && !self.members.contains_key(&certificate.node) {
+        } else if certificate.node <= self.log.last_node
+            && !self.members.contains_key(&certificate.node)
+        {
             Listing::Excluded
         } else {
             Listing::Unlisted
@@ -356,20 +451,35 @@ pub async fn accept<F: Future<Output = Result<(), HandshakeRefusal>>>(
     }
     let hello: Hello = read?;
     if let Err(reason) = admit(hello).await {
-        frame::write_last(&mut send, RESPONSE, &HANDSHAKE.encode(FIRST_LEVEL, &Response::Refused(reason.clone())))
-            .await?;
+        frame::write_last(
+            &mut send,
+            RESPONSE,
+            &HANDSHAKE.encode(FIRST_LEVEL, &Response::Refused(reason.clone())),
+        )
+        .await?;
         // Closing would discard the unsent response. The client closes once it has read it.
-        if tokio::time::timeout(Duration::from_secs(1), connection.closed()).await.is_err() {
+        if tokio::time::timeout(Duration::from_secs(1), connection.closed())
+            .await
+            .is_err()
+        {
             connection.close(REFUSED, reason.to_string().as_bytes());
         }
         return Err(HandshakeError::Refused(reason));
     }
-    frame::write_last(&mut send, RESPONSE, &HANDSHAKE.encode(FIRST_LEVEL, &Response::Accepted(*me))).await?;
+    frame::write_last(
+        &mut send,
+        RESPONSE,
+        &HANDSHAKE.encode(FIRST_LEVEL, &Response::Accepted(*me)),
+    )
+    .await?;
     frame::read_last(&mut recv, frame::only(CONFIRM, 0)).await?;
     Ok(hello)
 }
 
-async fn read<T: serde::de::DeserializeOwned>(recv: &mut RecvStream, kind: u8) -> Result<T, HandshakeError> {
+async fn read<T: serde::de::DeserializeOwned>(
+    recv: &mut RecvStream,
+    kind: u8,
+) -> Result<T, HandshakeError> {
     let (_, body) = frame::read(recv, frame::only(kind, MAX_MESSAGE_SIZE)).await?;
     Ok(HANDSHAKE.decode(&body, MAX_MESSAGE_SIZE)?)
 }
@@ -380,8 +490,15 @@ mod tests {
     use hamesh_raft::command::Leadership;
 
     const CLUSTER: ClusterId = ClusterId(7);
-    const EPOCH: ClusterEpoch = ClusterEpoch { counter: 2, first_token: 9 };
-    const LOG: LogSummary = LogSummary { origin: LogOrigin(9), epoch: EPOCH, supporters: 0 };
+    const EPOCH: ClusterEpoch = ClusterEpoch {
+        counter: 2,
+        first_token: 9,
+    };
+    const LOG: LogSummary = LogSummary {
+        origin: LogOrigin(9),
+        epoch: EPOCH,
+        supporters: 0,
+    };
 
     fn peer(incarnation: u64) -> Peer {
         Peer {
@@ -397,7 +514,12 @@ mod tests {
         let mut admission = Admission::new(
             NodeId(1),
             CLUSTER,
-            LocalLog { summary: LOG, fault: None, voters: None, last_node: NodeId(3) },
+            LocalLog {
+                summary: LOG,
+                fault: None,
+                voters: None,
+                last_node: NodeId(3),
+            },
         );
         admission.set_members([(NodeId(1), peer(1)), (NodeId(2), peer(5))].into());
         admission
@@ -405,7 +527,10 @@ mod tests {
 
     fn hello() -> Hello {
         Hello {
-            levels: LevelRange { newest: LEVELS.newest + 1, ..LEVELS },
+            levels: LevelRange {
+                newest: LEVELS.newest + 1,
+                ..LEVELS
+            },
             cluster: CLUSTER,
             log: LOG,
             log_fault: None,
@@ -417,71 +542,192 @@ mod tests {
     }
 
     fn certificate(node: u64, key: u8) -> PeerCertificate {
-        PeerCertificate { node: NodeId(node), role: Role::Director, keys: KeyHistory::verify([key; 32], &[]) }
+        PeerCertificate {
+            node: NodeId(node),
+            role: Role::Director,
+            keys: KeyHistory::verify([key; 32], &[]),
+        }
     }
 
     #[test]
     fn member_list_cannot_change_a_certified_role() {
-        let (director, witness) = (certificate(2, 2), PeerCertificate { role: Role::Witness, ..certificate(2, 2) });
-        let refusal = Err(HandshakeRefusal::Role { node: "lb2".into(), certified: Role::Witness });
+        let (director, witness) = (
+            certificate(2, 2),
+            PeerCertificate {
+                role: Role::Witness,
+                ..certificate(2, 2)
+            },
+        );
+        let refusal = Err(HandshakeRefusal::Role {
+            node: "lb2".into(),
+            certified: Role::Witness,
+        });
         let mut admission = admission();
         assert_eq!(admission.admit(witness, &hello()), refusal);
         assert_eq!(admission.certificate(NodeId(2)), None);
         assert_eq!(admission.admit(director, &hello()), Ok(()));
         admission.set_members(BTreeMap::new());
-        admission.set_members([(NodeId(2), Peer { role: Role::Witness, ..peer(5) })].into());
-        assert_eq!(admission.admit(witness, &hello()), refusal, "its requests would pass for those of the director");
+        admission.set_members(
+            [(
+                NodeId(2),
+                Peer {
+                    role: Role::Witness,
+                    ..peer(5)
+                },
+            )]
+            .into(),
+        );
+        assert_eq!(
+            admission.admit(witness, &hello()),
+            refusal,
+            "its requests would pass for those of the director"
+        );
     }
 
     #[test]
     fn incarnation_must_not_be_older_or_cloned() {
         let mut admission = admission();
         assert_eq!(admission.admit(certificate(2, 2), &hello()), Ok(()));
-        assert_eq!(admission.admit(certificate(2, 2), &Hello { incarnation: 8, ..hello() }), Ok(()));
         assert_eq!(
-            admission.admit(certificate(2, 2), &Hello { incarnation: 7, ..hello() }),
-            Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 7, known: 8 })
+            admission.admit(
+                certificate(2, 2),
+                &Hello {
+                    incarnation: 8,
+                    ..hello()
+                }
+            ),
+            Ok(())
+        );
+        assert_eq!(
+            admission.admit(
+                certificate(2, 2),
+                &Hello {
+                    incarnation: 7,
+                    ..hello()
+                }
+            ),
+            Err(HandshakeRefusal::Stale {
+                node: "lb2".into(),
+                found: 7,
+                known: 8
+            })
         );
         // The same start count with another nonce.
-        let cloned = Admission { seen: [(NodeId(2), 0x9_0000_0007)].into(), ..self::admission() }
-            .admit(certificate(2, 2), &Hello { incarnation: 0x9_0000_0008, ..hello() });
+        let cloned = Admission {
+            seen: [(NodeId(2), 0x9_0000_0007)].into(),
+            ..self::admission()
+        }
+        .admit(
+            certificate(2, 2),
+            &Hello {
+                incarnation: 0x9_0000_0008,
+                ..hello()
+            },
+        );
         assert_eq!(
             cloned,
-            Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 0x9_0000_0008, known: 0x9_0000_0007 })
+            Err(HandshakeRefusal::Stale {
+                node: "lb2".into(),
+                found: 0x9_0000_0008,
+                known: 0x9_0000_0007
+            })
         );
         admission.set_members([(NodeId(2), peer(9))].into());
-        let stale = Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 8, known: 9 });
-        assert_eq!(admission.admit(certificate(2, 2), &Hello { incarnation: 8, ..hello() }), stale);
+        let stale = Err(HandshakeRefusal::Stale {
+            node: "lb2".into(),
+            found: 8,
+            known: 9,
+        });
+        assert_eq!(
+            admission.admit(
+                certificate(2, 2),
+                &Hello {
+                    incarnation: 8,
+                    ..hello()
+                }
+            ),
+            stale
+        );
     }
 
     #[test]
     fn each_mismatch_has_its_own_refusal() {
         let refusal = |certificate, hello| admission().admit(certificate, &hello).unwrap_err();
-        let levels = LevelRange { oldest: LEVELS.newest + 1, newest: LEVELS.newest + 2 };
+        let levels = LevelRange {
+            oldest: LEVELS.newest + 1,
+            newest: LEVELS.newest + 2,
+        };
         assert_eq!(
             refusal(certificate(2, 2), Hello { levels, ..hello() }),
-            HandshakeRefusal::Formats { expected: LEVELS, found: levels }
+            HandshakeRefusal::Formats {
+                expected: LEVELS,
+                found: levels
+            }
         );
         assert_eq!(
-            refusal(certificate(2, 2), Hello { cluster: ClusterId(8), ..hello() }),
-            HandshakeRefusal::Cluster { expected: CLUSTER, found: ClusterId(8) }
+            refusal(
+                certificate(2, 2),
+                Hello {
+                    cluster: ClusterId(8),
+                    ..hello()
+                }
+            ),
+            HandshakeRefusal::Cluster {
+                expected: CLUSTER,
+                found: ClusterId(8)
+            }
         );
         assert_eq!(
-            refusal(certificate(2, 2), Hello { node: NodeId(3), ..hello() }),
+            refusal(
+                certificate(2, 2),
+                Hello {
+                    node: NodeId(3),
+                    ..hello()
+                }
+            ),
             HandshakeRefusal::WrongCertificate
         );
         let third = certificate(3, 2);
-        assert_eq!(refusal(third, Hello { node: NodeId(3), ..hello() }), HandshakeRefusal::Unknown);
+        assert_eq!(
+            refusal(
+                third,
+                Hello {
+                    node: NodeId(3),
+                    ..hello()
+                }
+            ),
+            HandshakeRefusal::Unknown
+        );
         let first = certificate(1, 2);
-        let own_id = Hello { node: NodeId(1), ..hello() };
-        assert_eq!(refusal(first, own_id), HandshakeRefusal::Unknown, "a peer must not use this node's ID");
+        let own_id = Hello {
+            node: NodeId(1),
+            ..hello()
+        };
+        assert_eq!(
+            refusal(first, own_id),
+            HandshakeRefusal::Unknown,
+            "a peer must not use this node's ID"
+        );
         let key = certificate(2, 3);
         assert_eq!(refusal(key, hello()), HandshakeRefusal::Key("lb2".into()));
-        assert_eq!(refusal(key, Hello { incarnation: 4, ..hello() }), HandshakeRefusal::ReplacedKey("lb2".into()));
+        assert_eq!(
+            refusal(
+                key,
+                Hello {
+                    incarnation: 4,
+                    ..hello()
+                }
+            ),
+            HandshakeRefusal::ReplacedKey("lb2".into())
+        );
     }
 
     fn voters(index: u64, sole_voter: Option<u64>) -> VoterSummary {
-        VoterSummary { leadership: Leadership::default(), index, sole_voter: sole_voter.map(NodeId) }
+        VoterSummary {
+            leadership: Leadership::default(),
+            index,
+            sole_voter: sole_voter.map(NodeId),
+        }
     }
 
     #[test]
@@ -490,8 +736,14 @@ mod tests {
         let mut admission = admission();
         admission.log.voters = Some(later);
 
-        let reverted = Hello { voters: Some(voters(5, Some(2))), ..hello() };
-        let refusal = HandshakeRefusal::FormerSoleVoter { node: NodeId(2), later };
+        let reverted = Hello {
+            voters: Some(voters(5, Some(2))),
+            ..hello()
+        };
+        let refusal = HandshakeRefusal::FormerSoleVoter {
+            node: NodeId(2),
+            later,
+        };
         assert_eq!(admission.admit(certificate(2, 2), &reverted), Err(refusal));
     }
 
@@ -501,32 +753,83 @@ mod tests {
         let is_believed = |certificate: PeerCertificate| {
             let mut admission = admission();
             admission.log.voters = Some(voters(5, Some(1)));
-            let result =
-                admission.admit(certificate, &Hello { node: certificate.node, voters: Some(later), ..hello() });
-            result == Err(HandshakeRefusal::FormerSoleVoter { node: NodeId(1), later })
+            let result = admission.admit(
+                certificate,
+                &Hello {
+                    node: certificate.node,
+                    voters: Some(later),
+                    ..hello()
+                },
+            );
+            result
+                == Err(HandshakeRefusal::FormerSoleVoter {
+                    node: NodeId(1),
+                    later,
+                })
         };
 
         assert!(is_believed(certificate(2, 2)));
-        assert!(is_believed(certificate(4, 4)), "it has joined after the snapshot");
+        assert!(
+            is_believed(certificate(4, 4)),
+            "it has joined after the snapshot"
+        );
         assert!(!is_believed(certificate(3, 3)), "it was removed");
-        assert!(!is_believed(certificate(2, 3)), "its key is not the registered one");
-        assert!(!is_believed(PeerCertificate { role: Role::Witness, ..certificate(4, 4) }));
+        assert!(
+            !is_believed(certificate(2, 3)),
+            "its key is not the registered one"
+        );
+        assert!(!is_believed(PeerCertificate {
+            role: Role::Witness,
+            ..certificate(4, 4)
+        }));
     }
 
     #[test]
     fn other_log_is_refused_and_later_epoch_of_same_log_is_not() {
-        let advanced = LogSummary { epoch: ClusterEpoch { counter: 3, first_token: 20 }, ..LOG };
-        assert_eq!(admission().admit(certificate(2, 2), &Hello { log: advanced, ..hello() }), Ok(()));
+        let advanced = LogSummary {
+            epoch: ClusterEpoch {
+                counter: 3,
+                first_token: 20,
+            },
+            ..LOG
+        };
+        assert_eq!(
+            admission().admit(
+                certificate(2, 2),
+                &Hello {
+                    log: advanced,
+                    ..hello()
+                }
+            ),
+            Ok(())
+        );
 
-        let found = LogSummary { origin: LogOrigin(0), ..LOG };
+        let found = LogSummary {
+            origin: LogOrigin(0),
+            ..LOG
+        };
         for (certificate, listing) in [
             (certificate(2, 2), Listing::Member),
             (certificate(2, 3), Listing::Unlisted),
             (certificate(3, 3), Listing::Excluded),
             (certificate(4, 4), Listing::Unlisted),
         ] {
-            let result = admission().admit(certificate, &Hello { log: found, node: certificate.node, ..hello() });
-            assert_eq!(result, Err(HandshakeRefusal::OtherLog { expected: LOG, found, listing }));
+            let result = admission().admit(
+                certificate,
+                &Hello {
+                    log: found,
+                    node: certificate.node,
+                    ..hello()
+                },
+            );
+            assert_eq!(
+                result,
+                Err(HandshakeRefusal::OtherLog {
+                    expected: LOG,
+                    found,
+                    listing
+                })
+            );
         }
     }
 }

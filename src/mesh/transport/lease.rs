@@ -82,10 +82,20 @@ impl LeaseEndpoint {
         timing: ConnectionTiming,
     ) -> Result<(Self, mpsc::Receiver<Datagram>), BindError> {
         let (sender, datagrams) = mpsc::channel(RECEIVE_QUEUE_CAPACITY);
-        let options =
-            EndpointOptions { label: "lease", alpn: &[tls::ALPN_LEASE], timing, transport, address: lease_address };
-        let manager =
-            ConnectionManager::bind(address, identity, incarnation, options, Arc::new(DatagramHandler { sender }))?;
+        let options = EndpointOptions {
+            label: "lease",
+            alpn: &[tls::ALPN_LEASE],
+            timing,
+            transport,
+            address: lease_address,
+        };
+        let manager = ConnectionManager::bind(
+            address,
+            identity,
+            incarnation,
+            options,
+            Arc::new(DatagramHandler { sender }),
+        )?;
         Ok((Self { manager }, datagrams))
     }
 
@@ -101,7 +111,10 @@ impl LeaseEndpoint {
 
     /// Sends a datagram on the outgoing connection to a member.
     pub fn send(&self, to: NodeId, bytes: Bytes) -> Result<(), SendError> {
-        self.reply(&ReplyPath(self.manager.outgoing(to).ok_or(SendError::NotConnected)?), bytes)
+        self.reply(
+            &ReplyPath(self.manager.outgoing(to).ok_or(SendError::NotConnected)?),
+            bytes,
+        )
     }
 
     /// Sends a datagram on the connection on which an earlier one arrived.
@@ -142,11 +155,20 @@ struct DatagramHandler {
 }
 
 impl ConnectionHandler for DatagramHandler {
-    fn handle_member(&self, member: NodeId, _direction: Direction, connection: Connection) -> BoxFuture<'static, ()> {
+    fn handle_member(
+        &self,
+        member: NodeId,
+        _direction: Direction,
+        connection: Connection,
+    ) -> BoxFuture<'static, ()> {
         let sender = self.sender.clone();
         Box::pin(async move {
             while let Ok(bytes) = connection.read_datagram().await {
-                let datagram = Datagram { from: member, via: ReplyPath(connection.clone()), bytes };
+                let datagram = Datagram {
+                    from: member,
+                    via: ReplyPath(connection.clone()),
+                    bytes,
+                };
                 match sender.try_send(datagram) {
                     Ok(()) => {}
                     Err(mpsc::error::TrySendError::Full(_)) => {
@@ -176,7 +198,14 @@ impl ControllerFactory for ConstantWindow {
 }
 
 impl Controller for ConstantWindow {
-    fn on_congestion_event(&mut self, _now: Instant, _sent: Instant, _persistent: bool, _lost: u64) {}
+    fn on_congestion_event(
+        &mut self,
+        _now: Instant,
+        _sent: Instant,
+        _persistent: bool,
+        _lost: u64,
+    ) {
+    }
 
     fn on_mtu_update(&mut self, _mtu: u16) {}
 

@@ -5,7 +5,8 @@
 
 use super::connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
 use super::handshake::{
-    self, Admission, HandshakeError, HandshakeRefusal, Hello, LocalLog, PeerCertificate, PeerRefusal, RefusedPeer,
+    self, Admission, HandshakeError, HandshakeRefusal, Hello, LocalLog, PeerCertificate,
+    PeerRefusal, RefusedPeer,
 };
 use super::paths::PathTable;
 use super::quic::{self, describe};
@@ -48,7 +49,12 @@ pub enum ConnectError {
 /// The application protocol of an endpoint.
 pub(super) trait ConnectionHandler: Send + Sync + 'static {
     /// Serves a connection that has completed the membership handshake.
-    fn handle_member(&self, member: NodeId, direction: Direction, connection: Connection) -> BoxFuture<'static, ()>;
+    fn handle_member(
+        &self,
+        member: NodeId,
+        direction: Direction,
+        connection: Connection,
+    ) -> BoxFuture<'static, ()>;
     /// Serves a connection that negotiated another ALPN protocol. The peer may be unauthenticated.
     fn handle_non_member(&self, connection: Connection) -> BoxFuture<'static, ()>;
 }
@@ -146,21 +152,36 @@ impl ConnectionManager {
         options: EndpointOptions,
         handler: Arc<dyn ConnectionHandler>,
     ) -> Result<Arc<Self>, BindError> {
-        let server = tls::server(&identity, options.alpn, (options.transport)(&options.timing)?)?;
+        let server = tls::server(
+            &identity,
+            options.alpn,
+            (options.transport)(&options.timing)?,
+        )?;
         let alpn = options.alpn.first().copied().unwrap_or_default();
         let mut attempts = Vec::new();
         let mut timing = options.timing;
         while timing.connect_timeout <= options.timing.connect_timeout * MAX_TIMEOUT_FACTOR {
             let transport = Arc::new((options.transport)(&timing)?);
-            attempts.push((timing.connect_timeout, tls::client(&identity, alpn, transport)?));
+            attempts.push((
+                timing.connect_timeout,
+                tls::client(&identity, alpn, transport)?,
+            ));
             timing.connect_timeout *= 2;
         }
         let listen = Vec::from_iter(address.listen().map(options.address));
-        let paths = Arc::new(SharedPaths::new(PathTable::new(identity.record.id, listen.clone(), options.address)));
+        let paths = Arc::new(SharedPaths::new(PathTable::new(
+            identity.record.id,
+            listen.clone(),
+            options.address,
+        )));
         let socket = Arc::new(RedundantSocket::bind(&listen, paths.clone())?);
         let config = quic::endpoint_config(&identity.credentials().key, options.label)?;
-        let endpoint = Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(QuicRuntime))
-            .map_err(|source| BindError::Socket { address: listen[0], source })?;
+        let endpoint =
+            Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(QuicRuntime))
+                .map_err(|source| BindError::Socket {
+                    address: listen[0],
+                    source,
+                })?;
         let record = &identity.record;
         let state = State {
             admission: Admission::new(record.id, record.cluster, LocalLog::new(record)),
@@ -192,32 +213,62 @@ impl ConnectionManager {
     pub fn set_members(self: &Arc<Self>, members: BTreeMap<NodeId, Peer>) {
         let me = self.identity.record.id;
         let mut state = self.state();
-        let addresses = members.iter().map(|(node, peer)| (*node, peer.address.clone())).collect();
+        let addresses = members
+            .iter()
+            .map(|(node, peer)| (*node, peer.address.clone()))
+            .collect();
         if !self.paths.read().has_members(&addresses) {
             self.paths.write().set_members(addresses);
         }
-        let is_unchanged = |node: &NodeId, dialer: &Dialer| members.get(node).is_some_and(|peer| dialer.targets(peer));
-        let removed: Vec<NodeId> =
-            state.dialers.iter().filter(|(node, dialer)| !is_unchanged(node, dialer)).map(|(node, _)| *node).collect();
+        let is_unchanged = |node: &NodeId, dialer: &Dialer| {
+            members.get(node).is_some_and(|peer| dialer.targets(peer))
+        };
+        let removed: Vec<NodeId> = state
+            .dialers
+            .iter()
+            .filter(|(node, dialer)| !is_unchanged(node, dialer))
+            .map(|(node, _)| *node)
+            .collect();
         for node in &removed {
             if let Some(dialer) = state.dialers.remove(node) {
                 dialer.task.abort();
             }
             self.set_refusal(*node, None);
-            for connection in [state.outgoing.remove(node), state.incoming.remove(node)].into_iter().flatten() {
-                connection.close(handshake::REFUSED, b"no longer a member with this address and key");
+            for connection in [state.outgoing.remove(node), state.incoming.remove(node)]
+                .into_iter()
+                .flatten()
+            {
+                connection.close(
+                    handshake::REFUSED,
+                    b"no longer a member with this address and key",
+                );
             }
         }
         for (&node, peer) in members.iter().filter(|(node, _)| **node != me) {
             state.dialers.entry(node).or_insert_with(|| {
                 let retry_now = Arc::new(Notify::new());
-                let (address, alias) =
-                    (peer.address.first().advertise.clone(), self.paths.read().alias(node, &peer.address));
+                let (address, alias) = (
+                    peer.address.first().advertise.clone(),
+                    self.paths.read().alias(node, &peer.address),
+                );
                 let task = self
                     .runtime
-                    .spawn(self.clone().maintain_outgoing(node, peer.clone(), alias, retry_now.clone()))
+                    .spawn(self.clone().maintain_outgoing(
+                        node,
+                        peer.clone(),
+                        alias,
+                        retry_now.clone(),
+                    ))
                     .abort_handle();
-                Dialer { address, alias, key: peer.key, retry_now, task, stopped: false, address_change: None }
+                Dialer {
+                    address,
+                    alias,
+                    key: peer.key,
+                    retry_now,
+                    task,
+                    stopped: false,
+                    address_change: None,
+                }
             });
         }
         self.connectivity.send_if_modified(|connectivity| {
@@ -243,7 +294,9 @@ impl ConnectionManager {
             return;
         }
         for (node, refusal) in self.refused_by.borrow().iter() {
-            if let (HandshakeRefusal::OtherLog { .. }, Some(dialer)) = (&refusal.reason, state.dialers.get(node)) {
+            if let (HandshakeRefusal::OtherLog { .. }, Some(dialer)) =
+                (&refusal.reason, state.dialers.get(node))
+            {
                 dialer.retry_now.notify_one();
             }
         }
@@ -272,7 +325,11 @@ impl ConnectionManager {
         if node == record.id {
             return record.name.clone();
         }
-        self.state().admission.name(node).unwrap_or("an unknown node").to_owned()
+        self.state()
+            .admission
+            .name(node)
+            .unwrap_or("an unknown node")
+            .to_owned()
     }
 
     /// The certificate with which `node` last connected.
@@ -287,8 +344,14 @@ impl ConnectionManager {
 
     /// Returns the format level of the outgoing connection to a member, or the oldest level if there is none.
     pub fn format_level(&self, to: NodeId) -> FormatLevel {
-        let connection = self.connectivity.borrow().get(&to).and_then(|peer| peer.outgoing);
-        connection.and_then(|connection| LEVELS.highest_common(connection.levels)).unwrap_or(LEVELS.oldest)
+        let connection = self
+            .connectivity
+            .borrow()
+            .get(&to)
+            .and_then(|peer| peer.outgoing);
+        connection
+            .and_then(|connection| LEVELS.highest_common(connection.levels))
+            .unwrap_or(LEVELS.oldest)
     }
 
     /// Closes all connections, and waits up to 500 ms for the peers to be notified.
@@ -299,8 +362,14 @@ impl ConnectionManager {
             dialer.task.abort();
         }
         self.endpoint.close(SHUTDOWN, STOP_REASON);
-        if timeout(Duration::from_millis(500), self.endpoint.wait_idle()).await.is_err() {
-            tracing::debug!(endpoint = self.options.label, "timed out while closing connections");
+        if timeout(Duration::from_millis(500), self.endpoint.wait_idle())
+            .await
+            .is_err()
+        {
+            tracing::debug!(
+                endpoint = self.options.label,
+                "timed out while closing connections"
+            );
         }
     }
 
@@ -324,12 +393,20 @@ impl ConnectionManager {
     }
 
     /// Connects to one member, and reconnects with backoff whenever the connection is lost.
-    async fn maintain_outgoing(self: Arc<Self>, node: NodeId, peer: Peer, alias: SocketAddr, retry_now: Arc<Notify>) {
+    async fn maintain_outgoing(
+        self: Arc<Self>,
+        node: NodeId,
+        peer: Peer,
+        alias: SocketAddr,
+        retry_now: Arc<Notify>,
+    ) {
         let timing = self.options.timing;
         let initial = || (timing.backoff_min, self.attempts.iter());
         let (mut backoff, mut attempts) = initial();
         loop {
-            let Some((limit, client)) = attempts.next().or(self.attempts.last()) else { return };
+            let Some((limit, client)) = attempts.next().or(self.attempts.last()) else {
+                return;
+            };
             let result = tokio::select! {
                 result = timeout(*limit, self.dial(node, alias, client)) => result,
                 () = retry_now.notified(), if *limit > timing.connect_timeout => {
@@ -337,7 +414,12 @@ impl ConnectionManager {
                     continue;
                 }
             };
-            if !matches!(result, Ok(Err(ConnectError::Handshake(HandshakeError::RefusedByPeer(_))))) {
+            if !matches!(
+                result,
+                Ok(Err(ConnectError::Handshake(HandshakeError::RefusedByPeer(
+                    _
+                ))))
+            ) {
                 self.set_refusal(node, None);
             }
             let error = match result {
@@ -345,14 +427,20 @@ impl ConnectionManager {
                     {
                         let mut state = self.state();
                         // Another thread may have changed the members during the handshake.
-                        if !state.dialers.get(&node).is_some_and(|dialer| dialer.targets(&peer)) {
+                        if !state
+                            .dialers
+                            .get(&node)
+                            .is_some_and(|dialer| dialer.targets(&peer))
+                        {
                             return;
                         }
                         state.outgoing.insert(node, connection.clone());
                     }
                     connection.set_receive_window(quic::MEMBER_WINDOW);
                     self.set_connection(node, Direction::Outgoing, Some(connection_info(&hello)));
-                    self.handler.handle_member(node, Direction::Outgoing, connection.clone()).await;
+                    self.handler
+                        .handle_member(node, Direction::Outgoing, connection.clone())
+                        .await;
                     let reason = connection.closed().await;
                     if let Some(dialer) = self.state().dialers.get_mut(&node) {
                         dialer.stopped = matches!(
@@ -371,11 +459,17 @@ impl ConnectionManager {
             };
             let error = match self.paths.read().to_network(alias) {
                 Some(address) => format!("{address}: {error}"),
-                None => format!("{}: the name does not resolve to an address of this member", peer.address),
+                None => format!(
+                    "{}: the name does not resolve to an address of this member",
+                    peer.address
+                ),
             };
             self.set_last_error(node, error);
             // Jitter keeps two nodes from retrying in lockstep.
-            let woken = timeout(backoff.mul_f64(0.5 + fastrand::f64() / 2.0), retry_now.notified());
+            let woken = timeout(
+                backoff.mul_f64(0.5 + fastrand::f64() / 2.0),
+                retry_now.notified(),
+            );
             backoff = (backoff * 2).min(timing.backoff_max);
             if woken.await.is_ok() {
                 (backoff, attempts) = initial();
@@ -390,8 +484,12 @@ impl ConnectionManager {
         client: &quinn::ClientConfig,
     ) -> Result<(Connection, Hello), ConnectError> {
         let cluster = self.identity.record.cluster;
-        let connection = self.endpoint.connect_with(client.clone(), address, &node_name(node, cluster))?.await?;
-        let certificate = PeerCertificate::of(&connection, cluster).map_err(HandshakeError::Refused)?;
+        let connection = self
+            .endpoint
+            .connect_with(client.clone(), address, &node_name(node, cluster))?
+            .await?;
+        let certificate =
+            PeerCertificate::of(&connection, cluster).map_err(HandshakeError::Refused)?;
         let result = handshake::initiate(&connection, &self.hello(), |hello| {
             self.admit(certificate, self.network_address(address), hello)
         })
@@ -406,13 +504,18 @@ impl ConnectionManager {
                 let is_member = self.state().admission.is_registered(certificate);
                 self.set_refusal(
                     node,
-                    is_member.then(|| PeerRefusal { role: certificate.role, reason: reason.clone() }),
+                    is_member.then(|| PeerRefusal {
+                        role: certificate.role,
+                        reason: reason.clone(),
+                    }),
                 );
                 Err(HandshakeError::RefusedByPeer(reason).into())
             }
             // The connection's close reason is more specific than the stream error.
             Err(error @ (HandshakeError::Connection(_) | HandshakeError::Frame(_))) => {
-                Err(connection.close_reason().map_or_else(|| error.into(), ConnectError::Connection))
+                Err(connection
+                    .close_reason()
+                    .map_or_else(|| error.into(), ConnectError::Connection))
             }
             Err(error) => Err(error.into()),
         }
@@ -442,14 +545,21 @@ impl ConnectionManager {
                     drop(incoming.retry());
                     continue;
                 }
-                if !self.paths.read().is_member_ip(incoming.remote_address().ip()) {
+                if !self
+                    .paths
+                    .read()
+                    .is_member_ip(incoming.remote_address().ip())
+                {
                     incoming.ignore();
                     continue;
                 }
             }
             let manager = self.clone();
             tokio::spawn(async move {
-                let (address, endpoint) = (manager.network_address(incoming.remote_address()), manager.options.label);
+                let (address, endpoint) = (
+                    manager.network_address(incoming.remote_address()),
+                    manager.options.label,
+                );
                 let limit = HANDSHAKE_TIMEOUT.max(manager.options.timing.connect_timeout);
                 let accepted = timeout(limit, manager.accept_connection(incoming)).await;
                 drop(permit);
@@ -457,8 +567,12 @@ impl ConnectionManager {
                     Ok(Ok(Accepted::Member(certificate, connection, hello))) => {
                         manager.run_incoming(*certificate, connection, &hello).await;
                     }
-                    Ok(Ok(Accepted::NonMember(connection))) => manager.handler.handle_non_member(connection).await,
-                    Ok(Err(error)) => tracing::debug!(%address, %error, endpoint, "incoming handshake failed"),
+                    Ok(Ok(Accepted::NonMember(connection))) => {
+                        manager.handler.handle_non_member(connection).await
+                    }
+                    Ok(Err(error)) => {
+                        tracing::debug!(%address, %error, endpoint, "incoming handshake failed")
+                    }
                     Err(_) => tracing::debug!(%address, endpoint, "incoming handshake timed out"),
                 }
             });
@@ -475,29 +589,48 @@ impl ConnectionManager {
             return Ok(Accepted::NonMember(connection));
         }
         let certificate = PeerCertificate::of(&connection, self.identity.record.cluster)
-            .inspect_err(|reason| connection.close(handshake::REFUSED, reason.to_string().as_bytes()))
+            .inspect_err(|reason| {
+                connection.close(handshake::REFUSED, reason.to_string().as_bytes())
+            })
             .map_err(HandshakeError::Refused)?;
         let source = connection.remote_address();
-        let result =
-            handshake::accept(&connection, &self.hello(), |hello| self.check_incoming(certificate, hello, source))
-                .await;
+        let result = handshake::accept(&connection, &self.hello(), |hello| {
+            self.check_incoming(certificate, hello, source)
+        })
+        .await;
         // The failure of a clone does not concern the connected original.
-        let connected = self.connectivity.borrow().get(&certificate.node).is_some_and(PeerConnectivity::is_up);
+        let connected = self
+            .connectivity
+            .borrow()
+            .get(&certificate.node)
+            .is_some_and(PeerConnectivity::is_up);
         if let Err(error) = &result
             && !connected
         {
-            self.set_last_error(certificate.node, format!("{}: {error}", self.network_address(source)));
+            self.set_last_error(
+                certificate.node,
+                format!("{}: {error}", self.network_address(source)),
+            );
         }
         Ok(Accepted::Member(Box::new(certificate), connection, result?))
     }
 
     /// Registers a member's incoming connection and serves it until it closes.
-    async fn run_incoming(&self, certificate: PeerCertificate, connection: Connection, hello: &Hello) {
+    async fn run_incoming(
+        &self,
+        certificate: PeerCertificate,
+        connection: Connection,
+        hello: &Hello,
+    ) {
         let node = certificate.node;
         {
             let mut state = self.state();
             // The members may have changed since the handshake.
-            let Some(dialer) = state.dialers.get(&node).filter(|dialer| certificate.has_key(dialer.key)) else {
+            let Some(dialer) = state
+                .dialers
+                .get(&node)
+                .filter(|dialer| certificate.has_key(dialer.key))
+            else {
                 connection.close(handshake::REFUSED, b"no longer a member");
                 return;
             };
@@ -508,7 +641,11 @@ impl ConnectionManager {
                 old.close(SUPERSEDED, b"superseded by a newer connection");
             }
             // If the member has restarted, the outgoing connection still leads to its previous process.
-            let outgoing = self.connectivity.borrow().get(&node).and_then(|peer| peer.outgoing);
+            let outgoing = self
+                .connectivity
+                .borrow()
+                .get(&node)
+                .and_then(|peer| peer.outgoing);
             if outgoing.is_some_and(|info| info.incarnation < hello.incarnation)
                 && let Some(old) = state.outgoing.get(&node)
             {
@@ -517,10 +654,16 @@ impl ConnectionManager {
         }
         connection.set_receive_window(quic::MEMBER_WINDOW);
         self.set_connection(node, Direction::Incoming, Some(connection_info(hello)));
-        self.handler.handle_member(node, Direction::Incoming, connection.clone()).await;
+        self.handler
+            .handle_member(node, Direction::Incoming, connection.clone())
+            .await;
         connection.closed().await;
         let mut state = self.state();
-        if state.incoming.get(&node).is_some_and(|current| current.stable_id() == connection.stable_id()) {
+        if state
+            .incoming
+            .get(&node)
+            .is_some_and(|current| current.stable_id() == connection.stable_id())
+        {
             state.incoming.remove(&node);
             drop(state);
             self.set_connection(node, Direction::Incoming, None);
@@ -530,8 +673,13 @@ impl ConnectionManager {
     /// The address of the most recently refused clone of each member.
     pub fn recent_clones(&self) -> BTreeMap<NodeId, SocketAddr> {
         let state = self.state();
-        let recent = state.clones.iter().filter(|(_, (_, refused_at))| refused_at.elapsed() < CLONE_REPORT_DURATION);
-        recent.map(|(node, (address, _))| (*node, *address)).collect()
+        let recent = state
+            .clones
+            .iter()
+            .filter(|(_, (_, refused_at))| refused_at.elapsed() < CLONE_REPORT_DURATION);
+        recent
+            .map(|(node, (address, _))| (*node, *address))
+            .collect()
     }
 
     /// Connects to this node's own identity at `address` until cancelled. A refusal appears in [`Self::refused_by`].
@@ -549,8 +697,15 @@ impl ConnectionManager {
         let members = Vec::from_iter(self.state().dialers.keys().copied());
         let attempts = members.into_iter().map(|node| async move {
             let name = node_name(node, self.identity.record.cluster);
-            let connecting = self.endpoint.connect_with(client.clone(), alias, &name).ok()?;
-            timeout(*limit, connecting).await.ok()?.ok()?.close(SHUTDOWN, b"identified");
+            let connecting = self
+                .endpoint
+                .connect_with(client.clone(), alias, &name)
+                .ok()?;
+            timeout(*limit, connecting)
+                .await
+                .ok()?
+                .ok()?
+                .close(SHUTDOWN, b"identified");
             Some(node)
         });
         join_all(attempts).await.into_iter().flatten().next()
@@ -570,8 +725,14 @@ impl ConnectionManager {
             // The original may only be unreachable from here. Recording this incarnation would lock it out.
             Origin::Moved => self.state().admission.check(certificate, &hello),
             Origin::Clone { original } => {
-                self.state().clones.insert(certificate.node, (source, Instant::now()));
-                Err(HandshakeRefusal::Duplicate { node: self.node_name(certificate.node), original, clone: source })
+                self.state()
+                    .clones
+                    .insert(certificate.node, (source, Instant::now()));
+                Err(HandshakeRefusal::Duplicate {
+                    node: self.node_name(certificate.node),
+                    original,
+                    clone: source,
+                })
             }
         };
         self.record_result(certificate, source, result)
@@ -585,9 +746,17 @@ impl ConnectionManager {
     ///
     /// A member behind NAT may always connect from an unregistered address. It is recognised because the process that
     /// responds at its advertised address has the same incarnation.
-    async fn find_origin(&self, certificate: PeerCertificate, hello: &Hello, source: SocketAddr) -> Origin {
+    async fn find_origin(
+        &self,
+        certificate: PeerCertificate,
+        hello: &Hello,
+        source: SocketAddr,
+    ) -> Origin {
         if certificate.node == self.identity.record.id
-            && self.identity.credentials().has_had_key(certificate.keys.current)
+            && self
+                .identity
+                .credentials()
+                .has_had_key(certificate.keys.current)
             && hello.incarnation != self.incarnation
             && let Ok(original) = self.endpoint.local_addr()
         {
@@ -598,8 +767,10 @@ impl ConnectionManager {
         loop {
             {
                 let state = &mut *self.state();
-                let Some(dialer) =
-                    state.dialers.get_mut(&certificate.node).filter(|dialer| certificate.has_key(dialer.key))
+                let Some(dialer) = state
+                    .dialers
+                    .get_mut(&certificate.node)
+                    .filter(|dialer| certificate.has_key(dialer.key))
                 else {
                     // Not a member, so the admission check refuses it.
                     return Origin::Moved;
@@ -614,14 +785,21 @@ impl ConnectionManager {
                     Some(connection) => {
                         let acks = connection.stats().frame_rx.acks;
                         if baseline.replace(acks).is_some_and(|before| before < acks) {
-                            return Origin::Clone { original: self.network_address(dialer.alias) };
+                            return Origin::Clone {
+                                original: self.network_address(dialer.alias),
+                            };
                         }
                     }
                     // A restart in place has no time to wait: its lease is running.
                     None if dialer.stopped => return Origin::Moved,
                     // The timeout spans handshakes, because a delay in each would make them all fail on a slow link.
-                    None => match dialer.address_change.filter(|(incarnation, _)| *incarnation == hello.incarnation) {
-                        Some((_, since)) if since.elapsed() >= CLONE_CHECK_TIMEOUT => return Origin::Moved,
+                    None => match dialer
+                        .address_change
+                        .filter(|(incarnation, _)| *incarnation == hello.incarnation)
+                    {
+                        Some((_, since)) if since.elapsed() >= CLONE_CHECK_TIMEOUT => {
+                            return Origin::Moved;
+                        }
                         Some(_) => {}
                         None => {
                             dialer.address_change = Some((hello.incarnation, Instant::now()));
@@ -634,7 +812,12 @@ impl ConnectionManager {
         }
     }
 
-    fn admit(&self, certificate: PeerCertificate, address: SocketAddr, hello: &Hello) -> Result<(), HandshakeRefusal> {
+    fn admit(
+        &self,
+        certificate: PeerCertificate,
+        address: SocketAddr,
+        hello: &Hello,
+    ) -> Result<(), HandshakeRefusal> {
         let result = self.state().admission.admit(certificate, hello);
         self.record_result(certificate, address, result)
     }
@@ -649,15 +832,25 @@ impl ConnectionManager {
         let changed = self.refused.send_if_modified(|refused| match &result {
             Ok(()) => refused.remove(&node).is_some(),
             Err(reason) => {
-                let peer = RefusedPeer { address, role, key: keys.current, reason: reason.clone() };
-                refused.insert(node, peer).is_none_or(|last| last.reason != *reason)
+                let peer = RefusedPeer {
+                    address,
+                    role,
+                    key: keys.current,
+                    reason: reason.clone(),
+                };
+                refused
+                    .insert(node, peer)
+                    .is_none_or(|last| last.reason != *reason)
             }
         });
 
         // Only a response to its own dial shows this node how the peer's log lists it. A former sole voter, in turn,
         // reacts only to a dial.
         if changed
-            && matches!(result, Err(HandshakeRefusal::OtherLog { .. } | HandshakeRefusal::FormerSoleVoter { .. }))
+            && matches!(
+                result,
+                Err(HandshakeRefusal::OtherLog { .. } | HandshakeRefusal::FormerSoleVoter { .. })
+            )
             && let Some(dialer) = self.state().dialers.get(&node)
         {
             dialer.retry_now.notify_one();
@@ -674,7 +867,9 @@ impl ConnectionManager {
 
     fn set_connection(&self, node: NodeId, direction: Direction, info: Option<ConnectionInfo>) {
         self.connectivity.send_if_modified(|connectivity| {
-            let Some(entry) = connectivity.get_mut(&node) else { return false };
+            let Some(entry) = connectivity.get_mut(&node) else {
+                return false;
+            };
             match direction {
                 Direction::Outgoing => entry.outgoing = info,
                 Direction::Incoming => entry.incoming = info,

@@ -17,7 +17,9 @@ mod socket;
 
 pub use connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
 pub use frame::MessageKind;
-pub use handshake::{HandshakeRefusal, Hello, Listing, LocalLog, LogSummary, PeerRefusal, RefusedPeer};
+pub use handshake::{
+    HandshakeRefusal, Hello, Listing, LocalLog, LogSummary, PeerRefusal, RefusedPeer,
+};
 pub use lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, ReplyPath, SendError, lease_address};
 pub use manager::ConnectError;
 pub use paths::{LinkState, PathTable};

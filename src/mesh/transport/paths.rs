@@ -51,9 +51,20 @@ pub struct PathTable {
 
 impl PathTable {
     /// A table without members, for the node `local` with one socket at each address of `listen`.
-    pub fn new(local: NodeId, listen: Vec<SocketAddr>, endpoint_address: fn(SocketAddr) -> SocketAddr) -> Self {
+    pub fn new(
+        local: NodeId,
+        listen: Vec<SocketAddr>,
+        endpoint_address: fn(SocketAddr) -> SocketAddr,
+    ) -> Self {
         let names = ResolvedNames::default();
-        Self { local, listen, endpoint_address, members: BTreeMap::new(), names, paths: Vec::new() }
+        Self {
+            local,
+            listen,
+            endpoint_address,
+            members: BTreeMap::new(),
+            names,
+            paths: Vec::new(),
+        }
     }
 
     pub(super) fn has_members(&self, members: &BTreeMap<NodeId, MeshAddress>) -> bool {
@@ -73,25 +84,47 @@ impl PathTable {
 
     fn rebuild(&mut self) {
         // An added link is used once it is registered. Until then, the peers would not recognise its address.
-        let registered = self.members.get(&self.local).map_or(usize::MAX, |address| address.links().len());
+        let registered = self
+            .members
+            .get(&self.local)
+            .map_or(usize::MAX, |address| address.links().len());
         let mut paths = Vec::<Path>::new();
         for link in 0..self.listen.len().min(registered) {
             for (&node, address) in self.members.iter().filter(|(node, _)| **node != self.local) {
-                let Some(link_address) = address.links().get(link) else { continue };
+                let Some(link_address) = address.links().get(link) else {
+                    continue;
+                };
                 let alias = self.alias(node, address);
-                let mut remote = self.names.address_of(link_address).map(self.endpoint_address);
+                let mut remote = self
+                    .names
+                    .address_of(link_address)
+                    .map(self.endpoint_address);
                 // A source address has only one alias, and a member cannot take over the alias of another.
                 let is_other_alias = |(other, address): (&NodeId, &MeshAddress)| {
                     Some(self.alias(*other, address)).filter(|other| *other != alias) == remote
                 };
                 if self.members.iter().any(is_other_alias)
-                    || paths.iter().any(|path| path.remote == remote && path.alias != alias)
+                    || paths
+                        .iter()
+                        .any(|path| path.remote == remote && path.alias != alias)
                 {
                     remote = None;
                 }
-                let previous = self.paths.iter().find(|old| (old.node, old.link, old.remote) == (node, link, remote));
-                let up_until = previous.map_or(0, |old| old.up_until.load(Ordering::Relaxed)).into();
-                paths.push(Path { node, link, alias, advertised: link_address.advertise.clone(), remote, up_until });
+                let previous = self
+                    .paths
+                    .iter()
+                    .find(|old| (old.node, old.link, old.remote) == (node, link, remote));
+                let up_until = previous
+                    .map_or(0, |old| old.up_until.load(Ordering::Relaxed))
+                    .into();
+                paths.push(Path {
+                    node,
+                    link,
+                    alias,
+                    advertised: link_address.advertise.clone(),
+                    remote,
+                    up_until,
+                });
             }
         }
         self.paths = paths;
@@ -105,15 +138,24 @@ impl PathTable {
         // quinn dials only the family of the first socket. The prefixes are 0.0.0.0/8 and 100::/64 (RFC 6890).
         let [.., a, b, c] = node.0.to_be_bytes();
         let ip: IpAddr = match self.listen.first() {
-            Some(SocketAddr::V6(_)) => Ipv6Addr::from_bits(0x100 << 112 | u128::from(node.0)).into(),
+            Some(SocketAddr::V6(_)) => {
+                Ipv6Addr::from_bits(0x100 << 112 | u128::from(node.0)).into()
+            }
             Some(SocketAddr::V4(_)) | None => Ipv4Addr::new(0, a, b, c).into(),
         };
         SocketAddr::new(ip, 1)
     }
 
     /// The link and the remote address of each copy of a datagram, or `None` if `destination` is not an alias.
-    pub fn destinations(&self, destination: SocketAddr) -> Option<impl Iterator<Item = (usize, SocketAddr)>> {
-        let mut paths = self.paths.iter().filter(move |path| path.alias == destination).peekable();
+    pub fn destinations(
+        &self,
+        destination: SocketAddr,
+    ) -> Option<impl Iterator<Item = (usize, SocketAddr)>> {
+        let mut paths = self
+            .paths
+            .iter()
+            .filter(move |path| path.alias == destination)
+            .peekable();
         paths.peek()?;
         Some(paths.filter_map(|path| Some((path.link, path.remote?))))
     }
@@ -122,7 +164,8 @@ impl PathTable {
     pub fn receive(&self, source: SocketAddr, now: Duration) -> SocketAddr {
         let mut alias = source;
         for path in self.paths_at(source) {
-            path.up_until.store(millis(now + LINK_TIMEOUT), Ordering::Relaxed);
+            path.up_until
+                .store(millis(now + LINK_TIMEOUT), Ordering::Relaxed);
             alias = path.alias;
         }
         alias
@@ -130,17 +173,24 @@ impl PathTable {
 
     /// Returns the alias of the member at `address`, or else `address`.
     pub fn to_alias(&self, address: SocketAddr) -> SocketAddr {
-        self.paths_at(address).next().map_or(address, |path| path.alias)
+        self.paths_at(address)
+            .next()
+            .map_or(address, |path| path.alias)
     }
 
     /// Returns the first known network address for an alias, and any other address unchanged.
     pub fn to_network(&self, address: SocketAddr) -> Option<SocketAddr> {
-        self.destinations(address).map_or(Some(address), |mut copies| copies.next().map(|(_, remote)| remote))
+        self.destinations(address)
+            .map_or(Some(address), |mut copies| {
+                copies.next().map(|(_, remote)| remote)
+            })
     }
 
     /// Whether `ip` belongs to an alias or to a link of a member.
     pub fn is_member_ip(&self, ip: IpAddr) -> bool {
-        self.paths.iter().any(|path| path.alias.ip() == ip || path.remote.is_some_and(|remote| remote.ip() == ip))
+        self.paths.iter().any(|path| {
+            path.alias.ip() == ip || path.remote.is_some_and(|remote| remote.ip() == ip)
+        })
     }
 
     /// The links to each member, in the order of `node.listen`.
@@ -148,15 +198,22 @@ impl PathTable {
         let mut links = BTreeMap::<_, Vec<_>>::new();
         for path in &self.paths {
             let up = millis(now) < path.up_until.load(Ordering::Relaxed);
-            links.entry(path.node).or_default().push(LinkState { address: path.advertised.clone(), up });
+            links.entry(path.node).or_default().push(LinkState {
+                address: path.advertised.clone(),
+                up,
+            });
         }
         links
     }
 
     /// Ignores the IPv6 scope and flow label.
     fn paths_at(&self, address: SocketAddr) -> impl Iterator<Item = &Path> {
-        let is_equal = move |remote: SocketAddr| (remote.ip(), remote.port()) == (address.ip(), address.port());
-        self.paths.iter().filter(move |path| path.remote.is_some_and(is_equal))
+        let is_equal = move |remote: SocketAddr| {
+            (remote.ip(), remote.port()) == (address.ip(), address.port())
+        };
+        self.paths
+            .iter()
+            .filter(move |path| path.remote.is_some_and(is_equal))
     }
 }
 
@@ -174,8 +231,13 @@ mod tests {
     }
 
     fn address(advertised: &[&str]) -> MeshAddress {
-        let link = |text: &&str| LinkAddress { listen: ip("192.168.0.2:1"), advertise: text.parse().unwrap() };
-        Vec::from_iter(advertised.iter().map(link)).try_into().unwrap()
+        let link = |text: &&str| LinkAddress {
+            listen: ip("192.168.0.2:1"),
+            advertise: text.parse().unwrap(),
+        };
+        Vec::from_iter(advertised.iter().map(link))
+            .try_into()
+            .unwrap()
     }
 
     const LOCAL: &[&str] = &["10.0.0.1:1", "10.1.0.1:1"];
@@ -183,8 +245,17 @@ mod tests {
 
     /// The table of node 1, which listens on [`LOCAL`].
     fn table(members: &[&[&str]]) -> PathTable {
-        let mut table = PathTable::new(NodeId(1), LOCAL.iter().copied().map(ip).collect(), |address| address);
-        table.set_members((1..).map(NodeId).zip(members.iter().copied().map(address)).collect());
+        let mut table = PathTable::new(
+            NodeId(1),
+            LOCAL.iter().copied().map(ip).collect(),
+            |address| address,
+        );
+        table.set_members(
+            (1..)
+                .map(NodeId)
+                .zip(members.iter().copied().map(address))
+                .collect(),
+        );
         table
     }
 
@@ -196,18 +267,33 @@ mod tests {
     fn datagram_is_copied_to_the_links_that_both_nodes_have_registered() {
         let both = [(0, ip(PEER[0])), (1, ip(PEER[1]))];
         assert_eq!(copies(&table(&[LOCAL, PEER]), ip(PEER[0])), both);
-        assert_eq!(copies(&table(&[LOCAL, &[PEER[0], PEER[1], "10.2.0.2:1"]]), ip(PEER[0])), both);
+        assert_eq!(
+            copies(
+                &table(&[LOCAL, &[PEER[0], PEER[1], "10.2.0.2:1"]]),
+                ip(PEER[0])
+            ),
+            both
+        );
         assert_eq!(copies(&table(&[LOCAL, &PEER[..1]]), ip(PEER[0])), both[..1]);
         assert_eq!(copies(&table(&[&LOCAL[..1], PEER]), ip(PEER[0])), both[..1]);
-        assert!(table(&[LOCAL, PEER]).destinations(ip("10.0.0.2:2")).is_none());
+        assert!(
+            table(&[LOCAL, PEER])
+                .destinations(ip("10.0.0.2:2"))
+                .is_none()
+        );
     }
 
     #[test]
     fn link_is_up_until_the_timeout_after_its_last_datagram() {
         let mut table = table(&[LOCAL, PEER]);
-        let states = |table: &PathTable, now| Vec::from_iter(table.links(now)[&NodeId(2)].iter().map(|link| link.up));
+        let states = |table: &PathTable, now| {
+            Vec::from_iter(table.links(now)[&NodeId(2)].iter().map(|link| link.up))
+        };
         assert_eq!(table.receive(ip(PEER[1]), Duration::ZERO), ip(PEER[0]));
-        assert_eq!(table.receive(ip("10.0.0.2:2"), Duration::ZERO), ip("10.0.0.2:2"));
+        assert_eq!(
+            table.receive(ip("10.0.0.2:2"), Duration::ZERO),
+            ip("10.0.0.2:2")
+        );
         table.set_names(ResolvedNames::default());
         assert_eq!(states(&table, LINK_TIMEOUT / 2), [false, true]);
         assert_eq!(states(&table, LINK_TIMEOUT), [false, false]);
@@ -215,13 +301,19 @@ mod tests {
 
     #[test]
     fn alias_of_a_name_is_independent_of_its_address() {
-        let (mut table, named) = (table(&[LOCAL, &["w.example:1", PEER[1]]]), address(&["w.example:1"]));
+        let (mut table, named) = (
+            table(&[LOCAL, &["w.example:1", PEER[1]]]),
+            address(&["w.example:1"]),
+        );
         let alias = table.alias(NodeId(2), &named);
         assert_eq!(copies(&table, alias), [(1, ip(PEER[1]))]);
         for resolved in [ip("192.0.2.1:1"), ip("192.0.2.2:1")] {
             table.set_names(ResolvedNames([(named.first().clone(), resolved)].into()));
             assert_eq!(copies(&table, alias), [(0, resolved), (1, ip(PEER[1]))]);
-            assert_eq!((table.to_alias(resolved), table.to_network(alias)), (alias, Some(resolved)));
+            assert_eq!(
+                (table.to_alias(resolved), table.to_network(alias)),
+                (alias, Some(resolved))
+            );
         }
     }
 

@@ -4,7 +4,8 @@ use super::connectivity::ConnectionTiming;
 use crate::mesh::pki::authority::{PrivateKey, random};
 use crate::mesh::pki::tls::TlsError;
 use quinn::{
-    ConnectionError, ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, TransportConfig, VarInt,
+    ConnectionError, ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout,
+    TransportConfig, VarInt,
 };
 use std::io;
 use std::net::SocketAddr;
@@ -39,7 +40,12 @@ pub(crate) fn transport_config(timing: &ConnectionTiming) -> Result<TransportCon
 pub(crate) fn endpoint_config(key: &PrivateKey, label: &str) -> Result<EndpointConfig, TlsError> {
     let id_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &random::<32>()?);
     let mut config = EndpointConfig::new(Arc::new(key.derive(label)));
-    config.cid_generator(move || Box::new(OpaqueIdGenerator { id_key: id_key.clone(), next: 0 }));
+    config.cid_generator(move || {
+        Box::new(OpaqueIdGenerator {
+            id_key: id_key.clone(),
+            next: 0,
+        })
+    });
     Ok(config)
 }
 
@@ -54,7 +60,9 @@ const CONNECTION_ID_LEN: usize = 8;
 impl ConnectionIdGenerator for OpaqueIdGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         self.next = self.next.wrapping_add(1);
-        ConnectionId::new(&ring::hmac::sign(&self.id_key, &self.next.to_be_bytes()).as_ref()[..CONNECTION_ID_LEN])
+        ConnectionId::new(
+            &ring::hmac::sign(&self.id_key, &self.next.to_be_bytes()).as_ref()[..CONNECTION_ID_LEN],
+        )
     }
 
     fn cid_len(&self) -> usize {
@@ -69,7 +77,11 @@ impl ConnectionIdGenerator for OpaqueIdGenerator {
 /// Binds a UDP socket with buffers large enough for bursts. With `freebind`, the host need not have the address.
 pub(crate) fn bind_socket(listen: SocketAddr, freebind: bool) -> io::Result<std::net::UdpSocket> {
     const BUFFER_SIZE: usize = 1 << 20;
-    let socket = socket2::Socket::new(socket2::Domain::for_address(listen), socket2::Type::DGRAM, None)?;
+    let socket = socket2::Socket::new(
+        socket2::Domain::for_address(listen),
+        socket2::Type::DGRAM,
+        None,
+    )?;
     socket.set_recv_buffer_size(BUFFER_SIZE)?;
     socket.set_send_buffer_size(BUFFER_SIZE)?;
     socket.set_nonblocking(true)?;
@@ -89,11 +101,14 @@ pub(crate) fn describe(error: &ConnectionError) -> String {
         ConnectionError::Reset => "the peer restarted".into(),
         ConnectionError::LocallyClosed => "closed by this node".into(),
         ConnectionError::ApplicationClosed(close) => {
-            format!("closed by the peer: {}", String::from_utf8_lossy(&close.reason))
+            format!(
+                "closed by the peer: {}",
+                String::from_utf8_lossy(&close.reason)
+            )
         }
         ConnectionError::ConnectionClosed(close) => close.to_string(),
-        ConnectionError::TransportError(_) | ConnectionError::VersionMismatch | ConnectionError::CidsExhausted => {
-            error.to_string()
-        }
+        ConnectionError::TransportError(_)
+        | ConnectionError::VersionMismatch
+        | ConnectionError::CidsExhausted => error.to_string(),
     }
 }

@@ -20,7 +20,9 @@ pub(super) struct ResolvedNames(pub BTreeMap<LinkAddress, SocketAddr>);
 impl ResolvedNames {
     /// The address to dial for `link`, or `None` if its name has never been resolved.
     pub fn address_of(&self, link: &LinkAddress) -> Option<SocketAddr> {
-        link.advertise.socket_address().or_else(|| self.0.get(link).copied())
+        link.advertise
+            .socket_address()
+            .or_else(|| self.0.get(link).copied())
     }
 }
 
@@ -33,15 +35,28 @@ pub(super) struct Resolver {
 
 impl Resolver {
     /// Resolves the names among `links` from now on, and no others.
-    pub fn set_links<'a>(&self, links: impl IntoIterator<Item = &'a LinkAddress>, runtime: &Handle) {
+    pub fn set_links<'a>(
+        &self,
+        links: impl IntoIterator<Item = &'a LinkAddress>,
+        runtime: &Handle,
+    ) {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        let named = Vec::from_iter(links.into_iter().filter(|link| link.advertise.socket_address().is_none()));
+        let named = Vec::from_iter(
+            links
+                .into_iter()
+                .filter(|link| link.advertise.socket_address().is_none()),
+        );
         for (link, task) in tasks.extract_if(.., |link, _| !named.contains(&link)) {
             task.abort();
-            self.names.send_if_modified(|names| names.0.remove(&link).is_some());
+            self.names
+                .send_if_modified(|names| names.0.remove(&link).is_some());
         }
         for link in named {
-            let start = || runtime.spawn(refresh(link.clone(), self.names.clone())).abort_handle();
+            let start = || {
+                runtime
+                    .spawn(refresh(link.clone(), self.names.clone()))
+                    .abort_handle()
+            };
             tasks.entry(link.clone()).or_insert_with(start);
         }
     }
@@ -54,12 +69,16 @@ async fn refresh(link: LinkAddress, names: watch::Sender<ResolvedNames>) {
         let result = resolve(&link).await;
         match &result {
             Ok(address) => {
-                if names.send_if_modified(|names| names.0.insert(link.clone(), *address) != Some(*address)) {
+                if names.send_if_modified(|names| {
+                    names.0.insert(link.clone(), *address) != Some(*address)
+                }) {
                     tracing::info!(name = %link.advertise, %address, "resolved a member's name");
                 }
             }
             Err(_) if is_failing => {}
-            Err(error) => tracing::warn!(name = %link.advertise, %error, "cannot resolve a member's name"),
+            Err(error) => {
+                tracing::warn!(name = %link.advertise, %error, "cannot resolve a member's name")
+            }
         }
         is_failing = result.is_err();
         tokio::time::sleep(LOOKUP_INTERVAL).await;
@@ -77,9 +96,17 @@ pub(crate) async fn resolve(link: &LinkAddress) -> io::Result<SocketAddr> {
     };
     // A runtime waits for its blocking tasks when it shuts down, and getaddrinfo cannot be cancelled.
     let (sender, result) = oneshot::channel();
-    std::thread::Builder::new().name("resolve".into()).spawn(move || drop(sender.send(name.to_socket_addrs())))?;
+    std::thread::Builder::new()
+        .name("resolve".into())
+        .spawn(move || drop(sender.send(name.to_socket_addrs())))?;
     let addresses = result.await.map_err(io::Error::other)??;
-    let family = if link.listen.is_ipv4() { "IPv4" } else { "IPv6" };
-    let lowest = addresses.filter(|address| address.is_ipv4() == link.listen.is_ipv4()).min();
+    let family = if link.listen.is_ipv4() {
+        "IPv4"
+    } else {
+        "IPv6"
+    };
+    let lowest = addresses
+        .filter(|address| address.is_ipv4() == link.listen.is_ipv4())
+        .min();
     lowest.ok_or_else(|| io::Error::other(format!("the name has no {family} address")))
 }

@@ -1,10 +1,14 @@
 //! The mesh endpoint: calls, one-way messages and join requests, each on its own QUIC stream.
 
 use super::connectivity::{ConnectionTiming, PeerConnectivity};
-use super::frame::{self, FrameError, JOIN_KIND, JOIN_REQUEST_LIMIT, JOIN_RESPONSE_LIMIT, MessageKind};
+use super::frame::{
+    self, FrameError, JOIN_KIND, JOIN_REQUEST_LIMIT, JOIN_RESPONSE_LIMIT, MessageKind,
+};
 use super::handshake::{LocalLog, PeerRefusal, RefusedPeer};
 use super::lease::LeaseEndpoint;
-use super::manager::{ConnectError, ConnectionHandler, ConnectionManager, Direction, EndpointOptions};
+use super::manager::{
+    ConnectError, ConnectionHandler, ConnectionManager, Direction, EndpointOptions,
+};
 use super::paths::LinkState;
 use super::quic::{self, describe};
 use super::resolver::{Resolver, resolve};
@@ -48,7 +52,10 @@ pub trait MeshHandler: Send + Sync + 'static {
 pub enum CallError {
     /// There is no connection, so the request was not sent.
     #[error("{node} is not connected{}", last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default())]
-    NotConnected { node: String, last_error: Option<String> },
+    NotConnected {
+        node: String,
+        last_error: Option<String>,
+    },
     /// The call timed out. The peer may have processed the request.
     #[error("{node} did not respond within {limit:?}")]
     Timeout { node: String, limit: Duration },
@@ -110,14 +117,25 @@ impl Mesh {
             transport: quic::transport_config,
             address: |listen| listen,
         };
-        let (non_member_slots, join_slots) =
-            (Arc::new(Semaphore::new(MAX_NON_MEMBERS)), Arc::new(Semaphore::new(MAX_JOINS)));
-        let handler = Arc::new(StreamHandler { handler, non_member_slots, join_slots });
+        let (non_member_slots, join_slots) = (
+            Arc::new(Semaphore::new(MAX_NON_MEMBERS)),
+            Arc::new(Semaphore::new(MAX_JOINS)),
+        );
+        let handler = Arc::new(StreamHandler {
+            handler,
+            non_member_slots,
+            join_slots,
+        });
         let manager = ConnectionManager::bind(address, identity, incarnation, options, handler)?;
         let resolver = Arc::new(Resolver::default());
         manager.follow_names(resolver.names.subscribe());
         let message_slots = Arc::new(Semaphore::new(MAX_MESSAGES_IN_FLIGHT));
-        Ok(Self { manager, message_slots, resolver, lease_paths: Arc::default() })
+        Ok(Self {
+            manager,
+            message_slots,
+            resolver,
+            lease_paths: Arc::default(),
+        })
     }
 
     /// Resolves host names for the node's lease endpoint, whose thread must not block, and includes that endpoint in
@@ -130,7 +148,12 @@ impl Mesh {
     /// The links to each other member, in the order of `node.listen`. A link is up if it works on both ports.
     pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
         let mut links = self.manager.paths.links();
-        for (node, lease_links) in self.lease_paths.get().map(|paths| paths.links()).unwrap_or_default() {
+        for (node, lease_links) in self
+            .lease_paths
+            .get()
+            .map(|paths| paths.links())
+            .unwrap_or_default()
+        {
             for (link, lease_link) in links.get_mut(&node).into_iter().flatten().zip(lease_links) {
                 link.up &= lease_link.up;
             }
@@ -140,12 +163,19 @@ impl Mesh {
 
     /// The address that a member advertises on `link`, or the address that it binds while its name is unresolved.
     pub fn address_of(&self, link: &LinkAddress) -> SocketAddr {
-        self.resolver.names.borrow().address_of(link).unwrap_or(link.listen)
+        self.resolver
+            .names
+            .borrow()
+            .address_of(link)
+            .unwrap_or(link.listen)
     }
 
     /// Sets the nodes to connect to. Connections from other nodes, or with other keys, are refused.
     pub fn set_members(&self, members: BTreeMap<NodeId, Peer>) {
-        self.resolver.set_links(members.values().flat_map(|peer| peer.address.links()), &self.manager.runtime);
+        self.resolver.set_links(
+            members.values().flat_map(|peer| peer.address.links()),
+            &self.manager.runtime,
+        );
         self.manager.set_members(members);
     }
 
@@ -153,7 +183,9 @@ impl Mesh {
     ///
     /// Unlike the replicated state, these cannot be forged by a witness. The role of a peer never changes.
     pub fn certified(&self, peer: NodeId) -> Option<(Role, KeyHash)> {
-        self.manager.peer_certificate(peer).map(|certificate| (certificate.role, certificate.keys.current))
+        self.manager
+            .peer_certificate(peer)
+            .map(|certificate| (certificate.role, certificate.keys.current))
     }
 
     /// Whether `peer` has connected with a director's certificate. False for this node itself.
@@ -175,28 +207,50 @@ impl Mesh {
         limit: Duration,
     ) -> Result<Vec<u8>, CallError> {
         if body.len() > kind.limit() {
-            return Err(CallError::TooLong { len: body.len(), limit: kind.limit() });
+            return Err(CallError::TooLong {
+                len: body.len(),
+                limit: kind.limit(),
+            });
         }
         let Some(connection) = self.manager.outgoing(to) else {
-            let last_error = self.manager.connectivity.borrow().get(&to).and_then(|peer| peer.last_error.clone());
-            return Err(CallError::NotConnected { node: self.manager.node_name(to), last_error });
+            let last_error = self
+                .manager
+                .connectivity
+                .borrow()
+                .get(&to)
+                .and_then(|peer| peer.last_error.clone());
+            return Err(CallError::NotConnected {
+                node: self.manager.node_name(to),
+                last_error,
+            });
         };
         match timeout(limit, call_on(&connection, kind, &body)).await {
             Ok(Ok((STATUS_OK, response))) => Ok(response),
-            Ok(Ok((_, reason))) => Err(CallError::Remote(String::from_utf8_lossy(&reason).into_owned())),
+            Ok(Ok((_, reason))) => Err(CallError::Remote(
+                String::from_utf8_lossy(&reason).into_owned(),
+            )),
             Ok(Err(error)) => {
-                let reason = connection.close_reason().map_or_else(|| error.to_string(), |reason| describe(&reason));
-                Err(CallError::ConnectionLost { node: self.manager.node_name(to), reason })
+                let reason = connection
+                    .close_reason()
+                    .map_or_else(|| error.to_string(), |reason| describe(&reason));
+                Err(CallError::ConnectionLost {
+                    node: self.manager.node_name(to),
+                    reason,
+                })
             }
-            Err(_) => Err(CallError::Timeout { node: self.manager.node_name(to), limit }),
+            Err(_) => Err(CallError::Timeout {
+                node: self.manager.node_name(to),
+                limit,
+            }),
         }
     }
 
     /// Sends a one-way message. Drops it if it is too long, the member is not connected, or too many are in flight.
     pub fn send_message(&self, to: NodeId, kind: MessageKind, body: Vec<u8>) {
-        let (Some(connection), Ok(permit)) =
-            (self.manager.outgoing(to), self.message_slots.clone().try_acquire_owned())
-        else {
+        let (Some(connection), Ok(permit)) = (
+            self.manager.outgoing(to),
+            self.message_slots.clone().try_acquire_owned(),
+        ) else {
             return;
         };
         if body.len() > kind.limit() {
@@ -279,13 +333,21 @@ impl Mesh {
     /// Checks that a joining node with `key` is reachable at `address`, on the link with the index `link`.
     ///
     /// The probe uses that link's socket, so it passes the same routes and firewall rules as later traffic.
-    pub async fn probe_joiner(&self, link: usize, address: SocketAddr, key: KeyHash) -> Result<(), ConnectError> {
+    pub async fn probe_joiner(
+        &self,
+        link: usize,
+        address: SocketAddr,
+        key: KeyHash,
+    ) -> Result<(), ConnectError> {
         let transport = quic::transport_config(&ConnectionTiming::MESH)?;
         let client = tls::pinned_client(vec![key], tls::ALPN_PROBE, Arc::new(transport))?;
         // A node that repeats its join is already a member.
         let address = self.manager.paths.read().to_alias(address);
         self.manager.paths.route_probe(address, link);
-        let connecting = self.manager.endpoint.connect_with(client, address, "joiner.hamesh.internal")?;
+        let connecting =
+            self.manager
+                .endpoint
+                .connect_with(client, address, "joiner.hamesh.internal")?;
         let connection = timeout(PROBE_TIMEOUT, connecting).await??;
         connection.close(0u32.into(), b"done");
         Ok(())
@@ -330,8 +392,14 @@ pub(crate) async fn call_on(
     kind: MessageKind,
     body: &[u8],
 ) -> Result<(u8, Vec<u8>), FrameError> {
-    let (send, mut recv) = connection.open_bi().await.map_err(quinn::WriteError::from)?;
-    let mut request = RequestStream { send, reset_on_drop: body.len() > SINGLE_PACKET_SIZE };
+    let (send, mut recv) = connection
+        .open_bi()
+        .await
+        .map_err(quinn::WriteError::from)?;
+    let mut request = RequestStream {
+        send,
+        reset_on_drop: body.len() > SINGLE_PACKET_SIZE,
+    };
     let send = &mut request.send;
     send.set_priority(kind.priority()).ok();
     // A peer that rejects the request stops the stream, and explains the reason in its response.
@@ -347,8 +415,15 @@ pub(crate) async fn call_on(
     Ok(response)
 }
 
-pub(crate) async fn send_on(connection: &Connection, kind: MessageKind, body: &[u8]) -> Result<(), FrameError> {
-    let mut send = connection.open_uni().await.map_err(quinn::WriteError::from)?;
+pub(crate) async fn send_on(
+    connection: &Connection,
+    kind: MessageKind,
+    body: &[u8],
+) -> Result<(), FrameError> {
+    let mut send = connection
+        .open_uni()
+        .await
+        .map_err(quinn::WriteError::from)?;
     send.set_priority(kind.priority()).ok();
     frame::write_last(&mut send, kind.byte(), body).await
 }
@@ -360,7 +435,12 @@ struct StreamHandler {
 }
 
 impl ConnectionHandler for StreamHandler {
-    fn handle_member(&self, member: NodeId, direction: Direction, connection: Connection) -> BoxFuture<'static, ()> {
+    fn handle_member(
+        &self,
+        member: NodeId,
+        direction: Direction,
+        connection: Connection,
+    ) -> BoxFuture<'static, ()> {
         let handler = self.handler.clone();
         Box::pin(async move {
             // Peers open no streams on an outgoing connection, and each call reads its own response.
@@ -371,17 +451,24 @@ impl ConnectionHandler for StreamHandler {
     }
 
     fn handle_non_member(&self, connection: Connection) -> BoxFuture<'static, ()> {
-        let (handler, non_member_slots, join_slots) =
-            (self.handler.clone(), self.non_member_slots.clone(), self.join_slots.clone());
+        let (handler, non_member_slots, join_slots) = (
+            self.handler.clone(),
+            self.non_member_slots.clone(),
+            self.join_slots.clone(),
+        );
         Box::pin(async move {
             let Ok(_slot) = non_member_slots.try_acquire() else {
-                return connection.close(REJECTED, b"too many unauthenticated connections, try again");
+                return connection
+                    .close(REJECTED, b"too many unauthenticated connections, try again");
             };
-            let (mut send, body) = match timeout(JOIN_REQUEST_TIMEOUT, read_join_request(&connection)).await {
-                Ok(Ok(request)) => request,
-                Ok(Err(error)) => return connection.close(REJECTED, error.to_string().as_bytes()),
-                Err(_) => return connection.close(REJECTED, b"no join request in time"),
-            };
+            let (mut send, body) =
+                match timeout(JOIN_REQUEST_TIMEOUT, read_join_request(&connection)).await {
+                    Ok(Ok(request)) => request,
+                    Ok(Err(error)) => {
+                        return connection.close(REJECTED, error.to_string().as_bytes());
+                    }
+                    Err(_) => return connection.close(REJECTED, b"no join request in time"),
+                };
             let Ok(join) = join_slots.try_acquire() else {
                 return connection.close(REJECTED, b"too many joins at once, try again");
             };
@@ -400,7 +487,11 @@ impl ConnectionHandler for StreamHandler {
     }
 }
 
-pub(crate) async fn serve_member(member: NodeId, connection: &Connection, handler: &Arc<dyn MeshHandler>) {
+pub(crate) async fn serve_member(
+    member: NodeId,
+    connection: &Connection,
+    handler: &Arc<dyn MeshHandler>,
+) {
     loop {
         let handler = handler.clone();
         tokio::select! {
@@ -423,19 +514,28 @@ pub(crate) async fn serve_member(member: NodeId, connection: &Connection, handle
 }
 
 async fn read_message(recv: &mut RecvStream) -> Result<(MessageKind, Vec<u8>), FrameError> {
-    let (kind, body) = frame::read_last(recv, |kind| MessageKind::from_byte(kind).map(MessageKind::limit)).await?;
+    let (kind, body) = frame::read_last(recv, |kind| {
+        MessageKind::from_byte(kind).map(MessageKind::limit)
+    })
+    .await?;
     Ok((MessageKind::from_byte(kind)?, body))
 }
 
-async fn serve_call(member: NodeId, handler: Arc<dyn MeshHandler>, mut send: SendStream, mut recv: RecvStream) {
+async fn serve_call(
+    member: NodeId,
+    handler: Arc<dyn MeshHandler>,
+    mut send: SendStream,
+    mut recv: RecvStream,
+) {
     let (status, response) = match read_message(&mut recv).await {
         Ok((kind, body)) => {
             send.set_priority(kind.priority()).ok();
             match handler.handle_call(member, kind, body).await {
                 Ok(response) if response.len() <= kind.limit() => (STATUS_OK, response),
-                Ok(response) => {
-                    (STATUS_ERROR, format!("response of {} bytes is too long", response.len()).into_bytes())
-                }
+                Ok(response) => (
+                    STATUS_ERROR,
+                    format!("response of {} bytes is too long", response.len()).into_bytes(),
+                ),
                 Err(error) => (STATUS_ERROR, error.to_string().into_bytes()),
             }
         }
@@ -447,14 +547,20 @@ async fn serve_call(member: NodeId, handler: Arc<dyn MeshHandler>, mut send: Sen
 }
 
 async fn read_join_request(connection: &Connection) -> Result<(SendStream, Vec<u8>), FrameError> {
-    let (send, mut recv) = connection.accept_bi().await.map_err(quinn::WriteError::from)?;
+    let (send, mut recv) = connection
+        .accept_bi()
+        .await
+        .map_err(quinn::WriteError::from)?;
     let (_, body) = frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_REQUEST_LIMIT)).await?;
     Ok((send, body))
 }
 
 async fn write_join_response(send: &mut SendStream, response: &[u8]) -> Result<(), FrameError> {
     if response.len() > JOIN_RESPONSE_LIMIT {
-        return Err(FrameError::TooLong { len: response.len(), limit: JOIN_RESPONSE_LIMIT });
+        return Err(FrameError::TooLong {
+            len: response.len(),
+            limit: JOIN_RESPONSE_LIMIT,
+        });
     }
     frame::write_last(send, JOIN_KIND, response).await?;
     // Wait for delivery, because closing the connection discards unsent data.

@@ -34,8 +34,13 @@ const SOCKET_PRIORITY: u32 = 6;
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum BindError {
-    #[error("cannot listen on {address}/udp: {source}: check `listen`, and that no other hamesh runs here")]
-    Socket { address: SocketAddr, source: io::Error },
+    #[error(
+        "cannot listen on {address}/udp: {source}: check `listen`, and that no other hamesh runs here"
+    )]
+    Socket {
+        address: SocketAddr,
+        source: io::Error,
+    },
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
@@ -48,7 +53,9 @@ pub fn bind_links(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, (SocketAdd
     let mut missing = 0;
     let bind = |&address: &SocketAddr| {
         let result = match bind_socket(address, false) {
-            Err(error) if error.kind() == ErrorKind::AddrNotAvailable && missing + 1 < addresses.len() => {
+            Err(error)
+                if error.kind() == ErrorKind::AddrNotAvailable && missing + 1 < addresses.len() =>
+            {
                 missing += 1;
                 bind_socket(address, true)
             }
@@ -70,7 +77,11 @@ pub(super) struct SharedPaths {
 
 impl SharedPaths {
     pub fn new(table: PathTable) -> Self {
-        Self { table: RwLock::new(table), probes: Mutex::default(), created: Instant::now() }
+        Self {
+            table: RwLock::new(table),
+            probes: Mutex::default(),
+            created: Instant::now(),
+        }
     }
 
     pub fn read(&self) -> RwLockReadGuard<'_, PathTable> {
@@ -89,7 +100,10 @@ impl SharedPaths {
     }
 
     fn probe_link(&self, destination: SocketAddr) -> Option<usize> {
-        lock(&self.probes).iter().find(|(probed, _)| *probed == destination).map(|(_, link)| *link)
+        lock(&self.probes)
+            .iter()
+            .find(|(probed, _)| *probed == destination)
+            .map(|(_, link)| *link)
     }
 
     pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
@@ -119,7 +133,11 @@ impl LinkSocket {
         options.set_priority(SOCKET_PRIORITY)?;
 
         let sender = socket.try_clone()?;
-        Ok(Self { address, receiver: TokioRuntime.wrap_udp_socket(socket)?, sender })
+        Ok(Self {
+            address,
+            receiver: TokioRuntime.wrap_udp_socket(socket)?,
+            sender,
+        })
     }
 
     /// Drops the datagram after any error. Waiting for a full buffer would delay the other links.
@@ -142,11 +160,17 @@ pub(super) struct RedundantSocket {
 impl RedundantSocket {
     /// Opens the sockets on the current runtime. `addresses` must not be empty.
     pub fn bind(addresses: &[SocketAddr], paths: Arc<SharedPaths>) -> Result<Self, BindError> {
-        let sockets = bind_links(addresses).map_err(|(address, source)| BindError::Socket { address, source })?;
+        let sockets = bind_links(addresses)
+            .map_err(|(address, source)| BindError::Socket { address, source })?;
         let links = addresses.iter().zip(sockets).map(|(&address, socket)| {
-            LinkSocket::new(address.ip(), socket).map_err(|source| BindError::Socket { address, source })
+            LinkSocket::new(address.ip(), socket)
+                .map_err(|source| BindError::Socket { address, source })
         });
-        Ok(Self { links: links.collect::<Result<_, BindError>>()?, paths, next_receiver: AtomicUsize::new(0) })
+        Ok(Self {
+            links: links.collect::<Result<_, BindError>>()?,
+            paths,
+            next_receiver: AtomicUsize::new(0),
+        })
     }
 
     fn sockets(&self) -> impl Iterator<Item = &Arc<dyn AsyncUdpSocket>> {
@@ -169,8 +193,13 @@ impl AsyncUdpSocket for RedundantSocket {
         }
 
         // A reply to any other address leaves on the link of the request.
-        let request_link = self.links.iter().position(|link| Some(link.address) == transmit.src_ip);
-        let link = request_link.or_else(|| self.paths.probe_link(transmit.destination)).unwrap_or(0);
+        let request_link = self
+            .links
+            .iter()
+            .position(|link| Some(link.address) == transmit.src_ip);
+        let link = request_link
+            .or_else(|| self.paths.probe_link(transmit.destination))
+            .unwrap_or(0);
         // A joining node may have more links than this one.
         if let Some(link) = self.links.get(link) {
             link.send(transmit.destination, transmit.contents);
@@ -186,7 +215,9 @@ impl AsyncUdpSocket for RedundantSocket {
     ) -> Poll<io::Result<usize>> {
         let first = self.next_receiver.load(Ordering::Relaxed);
         for link in (first..self.links.len()).chain(0..first) {
-            let Poll::Ready(count) = self.links[link].receiver.poll_recv(cx, buffers, meta)? else { continue };
+            let Poll::Ready(count) = self.links[link].receiver.poll_recv(cx, buffers, meta)? else {
+                continue;
+            };
             self.next_receiver.store(link + 1, Ordering::Relaxed);
             let (paths, now) = (self.paths.read(), self.paths.created.elapsed());
             for datagram in meta.iter_mut().take(count) {
@@ -207,7 +238,10 @@ impl AsyncUdpSocket for RedundantSocket {
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.sockets().map(|socket| socket.max_receive_segments()).max().unwrap_or(1)
+        self.sockets()
+            .map(|socket| socket.max_receive_segments())
+            .max()
+            .unwrap_or(1)
     }
 
     fn may_fragment(&self) -> bool {

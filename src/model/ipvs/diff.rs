@@ -1,6 +1,8 @@
 //! Computes the commands that turn one IPVS table into another.
 
-use super::table::{Endpoint, MAGLEV, MaglevLayout, RealServer, Service, ServiceKey, Settings, Table};
+use super::table::{
+    Endpoint, MAGLEV, MaglevLayout, RealServer, Service, ServiceKey, Settings, Table,
+};
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -42,19 +44,28 @@ impl Change {
                 apply_settings(table.entry(*key).or_insert_with(new), settings);
             }
             Self::SetService(key, settings) => {
-                table.entry(*key).and_modify(|service| apply_settings(service, settings));
+                table
+                    .entry(*key)
+                    .and_modify(|service| apply_settings(service, settings));
             }
             Self::RemoveService(key) => drop(table.remove(key)),
             Self::AddServer(key, endpoint, server) | Self::SetServer(key, endpoint, server) => {
-                let Some(service) = table.get_mut(key) else { return };
-                match (service.servers_mut().insert(*endpoint, *server), &mut service.layout) {
+                let Some(service) = table.get_mut(key) else {
+                    return;
+                };
+                match (
+                    service.servers_mut().insert(*endpoint, *server),
+                    &mut service.layout,
+                ) {
                     (None, Some(layout)) => layout.add(*endpoint, server.weight),
                     (Some(_), Some(layout)) => layout.set_weight(*endpoint, server.weight),
                     (_, None) => {}
                 }
             }
             Self::RemoveServer(key, endpoint) => {
-                let Some(service) = table.get_mut(key) else { return };
+                let Some(service) = table.get_mut(key) else {
+                    return;
+                };
                 service.servers_mut().remove(endpoint);
                 if let Some(layout) = &mut service.layout {
                     layout.remove(*endpoint);
@@ -67,7 +78,8 @@ impl Change {
 /// After a change to `mh`, the layout omits the existing servers, because their order is unknown.
 fn apply_settings(service: &mut Service, settings: &Settings) {
     service.settings.clone_from(settings);
-    service.layout = (settings.scheduler == MAGLEV).then(|| service.layout.take().unwrap_or_default());
+    service.layout =
+        (settings.scheduler == MAGLEV).then(|| service.layout.take().unwrap_or_default());
 }
 
 /// Returns the fewest changes that turn `current` into `desired`.
@@ -80,7 +92,16 @@ fn apply_settings(service: &mut Service, settings: &Settings) {
 pub fn diff(current: &Table, desired: &Table) -> Vec<Change> {
     let obsolete = current.keys().filter(|key| !desired.contains_key(key));
     let mut changes: Vec<Change> = obsolete.map(|key| Change::RemoveService(*key)).collect();
-    for (&key, service @ Service { settings, servers, layout, .. }) in desired {
+    for (
+        &key,
+        service @ Service {
+            settings,
+            servers,
+            layout,
+            ..
+        },
+    ) in desired
+    {
         let old = current.get(&key);
         // The comparison does not visit servers that are shared.
         if old == Some(service) {
@@ -88,7 +109,9 @@ pub fn diff(current: &Table, desired: &Table) -> Vec<Change> {
         }
         match old {
             None => changes.push(Change::AddService(key, settings.clone())),
-            Some(old) if old.settings != *settings => changes.push(Change::SetService(key, settings.clone())),
+            Some(old) if old.settings != *settings => {
+                changes.push(Change::SetService(key, settings.clone()))
+            }
             Some(_) => {}
         }
         let no_servers = BTreeMap::new();
@@ -96,13 +119,21 @@ pub fn diff(current: &Table, desired: &Table) -> Vec<Change> {
         if let Some(layout) = layout {
             changes.extend(arrange_servers(key, old, servers, layout));
         } else {
-            let new = servers.iter().filter(|(endpoint, _)| !existing.contains_key(endpoint));
-            changes.extend(new.map(|(endpoint, server)| Change::AddServer(key, *endpoint, *server)));
-            let changed =
-                servers.iter().filter(|(endpoint, new)| existing.get(endpoint).is_some_and(|old| old != *new));
-            changes.extend(changed.map(|(endpoint, server)| Change::SetServer(key, *endpoint, *server)));
+            let new = servers
+                .iter()
+                .filter(|(endpoint, _)| !existing.contains_key(endpoint));
+            changes
+                .extend(new.map(|(endpoint, server)| Change::AddServer(key, *endpoint, *server)));
+            let changed = servers
+                .iter()
+                .filter(|(endpoint, new)| existing.get(endpoint).is_some_and(|old| old != *new));
+            changes.extend(
+                changed.map(|(endpoint, server)| Change::SetServer(key, *endpoint, *server)),
+            );
         }
-        let removed = existing.keys().filter(|endpoint| !servers.contains_key(endpoint));
+        let removed = existing
+            .keys()
+            .filter(|endpoint| !servers.contains_key(endpoint));
         changes.extend(removed.map(|endpoint| Change::RemoveServer(key, *endpoint)));
     }
     changes
@@ -118,17 +149,31 @@ fn arrange_servers(
     layout: &MaglevLayout,
 ) -> Vec<Change> {
     let mut changes = Vec::new();
-    let mut remaining = current.and_then(|current| current.layout.as_ref()).into_iter().flat_map(|layout| &layout.0);
+    let mut remaining = current
+        .and_then(|current| current.layout.as_ref())
+        .into_iter()
+        .flat_map(|layout| &layout.0);
     for &(endpoint, last_weight) in &layout.0 {
-        let Some(&server) = servers.get(&endpoint) else { continue };
-        let mut existing = current.and_then(|current| current.servers.get(&endpoint)).copied();
-        let weighted = RealServer { weight: last_weight, ..server };
+        let Some(&server) = servers.get(&endpoint) else {
+            continue;
+        };
+        let mut existing = current
+            .and_then(|current| current.servers.get(&endpoint))
+            .copied();
+        let weighted = RealServer {
+            weight: last_weight,
+            ..server
+        };
         // A failed search exhausts `remaining`, so all later servers are appended too.
         match remaining.find(|(other, _)| *other == endpoint) {
             Some((_, current_weight)) if *current_weight == last_weight => {}
             Some(_) => changes.push(Change::SetServer(key, endpoint, *existing.insert(weighted))),
             None => {
-                changes.extend(existing.replace(weighted).map(|_| Change::RemoveServer(key, endpoint)));
+                changes.extend(
+                    existing
+                        .replace(weighted)
+                        .map(|_| Change::RemoveServer(key, endpoint)),
+                );
                 changes.push(Change::AddServer(key, endpoint, weighted));
             }
         }
@@ -142,14 +187,28 @@ fn arrange_servers(
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::AddService(key, settings) => write!(f, "add service {key} with scheduler {}", settings.scheduler),
-            Self::SetService(key, settings) => write!(f, "change service {key} to scheduler {}", settings.scheduler),
+            Self::AddService(key, settings) => {
+                write!(f, "add service {key} with scheduler {}", settings.scheduler)
+            }
+            Self::SetService(key, settings) => write!(
+                f,
+                "change service {key} to scheduler {}",
+                settings.scheduler
+            ),
             Self::RemoveService(key) => write!(f, "remove service {key}"),
             Self::AddServer(key, endpoint, server) => {
-                write!(f, "add server {endpoint} to {key} with weight {}", server.weight)
+                write!(
+                    f,
+                    "add server {endpoint} to {key} with weight {}",
+                    server.weight
+                )
             }
             Self::SetServer(key, endpoint, server) => {
-                write!(f, "change server {endpoint} of {key} to weight {}", server.weight)
+                write!(
+                    f,
+                    "change server {endpoint} of {key} to weight {}",
+                    server.weight
+                )
             }
             Self::RemoveServer(key, endpoint) => write!(f, "remove server {endpoint} of {key}"),
         }

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The schedulers in Linux. Each is a kernel module named `ip_vs_NAME`.
-pub const SCHEDULERS: [&str; 14] =
-    ["rr", "wrr", "lc", "wlc", "lblc", "lblcr", "dh", "sh", "mh", "sed", "nq", "fo", "ovf", "twos"];
+pub const SCHEDULERS: [&str; 14] = [
+    "rr", "wrr", "lc", "wlc", "lblc", "lblcr", "dh", "sh", "mh", "sed", "nq", "fo", "ovf", "twos",
+];
 
 /// The name of the Maglev scheduler.
 pub const MAGLEV: &str = "mh";
@@ -63,12 +64,17 @@ impl Scope {
     /// Returns the scope that covers both.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
-        Self { addresses: &self.addresses | &other.addresses, keys: &self.keys | &other.keys }
+        Self {
+            addresses: &self.addresses | &other.addresses,
+            keys: &self.keys | &other.keys,
+        }
     }
 }
 
 /// Identifies a virtual service by the packets that it matches. Displayed as in `ipvsadm -Ln`.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub enum ServiceKey {
     /// Matches protocol, address and port. Port 0 matches all remaining ports and requires persistence.
     #[display("{_0} {_1}")]
@@ -79,7 +85,20 @@ pub enum ServiceKey {
 }
 
 /// A transport protocol supported by IPVS, with its IP protocol number.
-#[derive(Clone, Copy, Debug, Display, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Display,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+)]
 #[display(rename_all = "UPPERCASE")]
 pub enum Protocol {
     /// TCP.
@@ -92,7 +111,9 @@ pub enum Protocol {
 }
 
 /// An address and a port. Unlike [`SocketAddr`], it has no IPv6 flow label or scope ID.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[display("{}", SocketAddr::new(*ip, *port))]
 pub struct Endpoint {
     /// IPv4 or IPv6.
@@ -295,13 +316,21 @@ impl ServiceStats {
 
     /// The statistics of a server, or `None` if it is not in the service.
     pub fn server(&self, endpoint: Endpoint) -> Option<(Connections, Traffic)> {
-        let index = self.servers.binary_search_by_key(&endpoint, |(endpoint, ..)| *endpoint).ok()?;
-        self.servers.get(index).map(|(_, connections, traffic)| (*connections, *traffic))
+        let index = self
+            .servers
+            .binary_search_by_key(&endpoint, |(endpoint, ..)| *endpoint)
+            .ok()?;
+        self.servers
+            .get(index)
+            .map(|(_, connections, traffic)| (*connections, *traffic))
     }
 
     /// The established connections of all servers.
     pub fn active_connections(&self) -> u64 {
-        self.servers.iter().map(|(_, connections, _)| u64::from(connections.active)).sum()
+        self.servers
+            .iter()
+            .map(|(_, connections, _)| u64::from(connections.active))
+            .sum()
     }
 }
 
@@ -342,7 +371,10 @@ impl Endpoint {
 
 impl From<SocketAddr> for Endpoint {
     fn from(address: SocketAddr) -> Self {
-        Self { ip: address.ip(), port: address.port() }
+        Self {
+            ip: address.ip(),
+            port: address.port(),
+        }
     }
 }
 
@@ -359,7 +391,12 @@ impl Granularity {
 impl Service {
     /// Creates a service that accepts any [`MaglevLayout`].
     pub fn new(settings: Settings, servers: BTreeMap<Endpoint, RealServer>) -> Self {
-        Self { settings, servers: Arc::new(servers), layout: None, eviction: Eviction::default() }
+        Self {
+            settings,
+            servers: Arc::new(servers),
+            layout: None,
+            eviction: Eviction::default(),
+        }
     }
 
     /// Returns the servers for modification. Copies them first if another service shares them.
@@ -381,7 +418,11 @@ impl MaglevLayout {
     }
 
     pub(super) fn set_weight(&mut self, endpoint: Endpoint, weight: u32) {
-        if let Some((_, last_weight)) = self.0.iter_mut().find(|(other, _)| *other == endpoint && weight > 0) {
+        if let Some((_, last_weight)) = self
+            .0
+            .iter_mut()
+            .find(|(other, _)| *other == endpoint && weight > 0)
+        {
             *last_weight = weight;
         }
     }
@@ -393,7 +434,11 @@ impl MaglevLayout {
     /// Completes a layout that was read from the kernel with the weights that `previous` has recorded.
     pub fn restore_weights(&mut self, previous: &Self) {
         for (endpoint, weight) in self.0.iter_mut().filter(|(_, weight)| *weight == 0) {
-            *weight = previous.0.iter().find(|(other, _)| other == endpoint).map_or(0, |(_, weight)| *weight);
+            *weight = previous
+                .0
+                .iter()
+                .find(|(other, _)| other == endpoint)
+                .map_or(0, |(_, weight)| *weight);
         }
     }
 }
@@ -402,13 +447,23 @@ impl Settings {
     /// Creates settings without flags or persistence.
     pub fn new(scheduler: &str) -> Self {
         let flags = SchedulerFlags::default();
-        Self { scheduler: scheduler.to_owned(), flags, one_packet: false, persistence: None }
+        Self {
+            scheduler: scheduler.to_owned(),
+            flags,
+            one_packet: false,
+            persistence: None,
+        }
     }
 }
 
 impl RealServer {
     /// Creates a server without connection thresholds.
     pub fn new(forwarding: Forwarding, weight: u32) -> Self {
-        Self { forwarding, weight, upper_threshold: 0, lower_threshold: 0 }
+        Self {
+            forwarding,
+            weight,
+            upper_threshold: 0,
+            lower_threshold: 0,
+        }
     }
 }

@@ -17,7 +17,11 @@ pub(crate) fn endpoint() -> impl Strategy<Value = Endpoint> {
 }
 
 fn key() -> impl Strategy<Value = ServiceKey> {
-    let protocol = prop_oneof![Just(Protocol::Tcp), Just(Protocol::Udp), Just(Protocol::Sctp)];
+    let protocol = prop_oneof![
+        Just(Protocol::Tcp),
+        Just(Protocol::Udp),
+        Just(Protocol::Sctp)
+    ];
     let family = prop_oneof![Just(Family::V4), Just(Family::V6)];
     let mark = prop_oneof![Just(NonZeroU32::MIN), Just(NonZeroU32::MAX)];
     prop_oneof![
@@ -27,12 +31,21 @@ fn key() -> impl Strategy<Value = ServiceKey> {
 }
 
 fn forwarding() -> impl Strategy<Value = Forwarding> {
-    let checksum = || prop_oneof![Just(Checksum::None), Just(Checksum::Full), Just(Checksum::Remote)];
+    let checksum = || {
+        prop_oneof![
+            Just(Checksum::None),
+            Just(Checksum::Full),
+            Just(Checksum::Remote)
+        ]
+    };
     prop_oneof![
         Just(Forwarding::Nat),
         Just(Forwarding::Direct),
         Just(Forwarding::Tunnel(Tunnel::Ipip)),
-        checksum().prop_map(|checksum| Forwarding::Tunnel(Tunnel::Gue { port: 6080, checksum })),
+        checksum().prop_map(|checksum| Forwarding::Tunnel(Tunnel::Gue {
+            port: 6080,
+            checksum
+        })),
         checksum().prop_map(|checksum| Forwarding::Tunnel(Tunnel::Gre { checksum })),
     ]
 }
@@ -58,14 +71,23 @@ fn settings(family: Family) -> impl Strategy<Value = Settings> {
         granularity,
         engine,
     });
-    (scheduler, any::<[bool; 4]>(), proptest::option::of(persistence)).prop_map(
-        |(scheduler, [first, second, third, one_packet], persistence)| Settings {
-            scheduler: scheduler.to_owned(),
-            flags: SchedulerFlags { first, second, third },
-            one_packet,
-            persistence,
-        },
+    (
+        scheduler,
+        any::<[bool; 4]>(),
+        proptest::option::of(persistence),
     )
+        .prop_map(
+            |(scheduler, [first, second, third, one_packet], persistence)| Settings {
+                scheduler: scheduler.to_owned(),
+                flags: SchedulerFlags {
+                    first,
+                    second,
+                    third,
+                },
+                one_packet,
+                persistence,
+            },
+        )
 }
 
 pub(crate) fn keyed() -> impl Strategy<Value = (ServiceKey, Settings)> {
@@ -73,9 +95,14 @@ pub(crate) fn keyed() -> impl Strategy<Value = (ServiceKey, Settings)> {
 }
 
 pub(crate) fn table() -> impl Strategy<Value = Table> {
-    proptest::collection::vec((keyed(), btree_map(endpoint(), server(), 0..5)), 0..6).prop_map(|services| {
-        services.into_iter().map(|((key, settings), servers)| (key, Service::new(settings, servers))).collect()
-    })
+    proptest::collection::vec((keyed(), btree_map(endpoint(), server(), 0..5)), 0..6).prop_map(
+        |services| {
+            services
+                .into_iter()
+                .map(|((key, settings), servers)| (key, Service::new(settings, servers)))
+                .collect()
+        },
+    )
 }
 
 /// A reference model of the kernel, including its errors.
@@ -83,23 +110,35 @@ fn apply(table: &mut Table, change: &Change) -> Result<(), &'static str> {
     match change {
         Change::AddService(key, settings) => {
             let service = Service::new(settings.clone(), BTreeMap::new());
-            table.insert(*key, service).map_or(Ok(()), |_| Err("EEXIST"))
+            table
+                .insert(*key, service)
+                .map_or(Ok(()), |_| Err("EEXIST"))
         }
-        Change::SetService(key, settings) => {
-            table.get_mut(key).map(|service| service.settings = settings.clone()).ok_or("ESRCH")
-        }
+        Change::SetService(key, settings) => table
+            .get_mut(key)
+            .map(|service| service.settings = settings.clone())
+            .ok_or("ESRCH"),
         Change::RemoveService(key) => table.remove(key).map(|_| ()).ok_or("ESRCH"),
         Change::AddServer(key, endpoint, server) => {
             let servers = table.get_mut(key).ok_or("ESRCH")?.servers_mut();
-            servers.insert(*endpoint, *server).map_or(Ok(()), |_| Err("EEXIST"))
+            servers
+                .insert(*endpoint, *server)
+                .map_or(Ok(()), |_| Err("EEXIST"))
         }
         Change::SetServer(key, endpoint, server) => {
             let servers = table.get_mut(key).ok_or("ESRCH")?.servers_mut();
-            servers.get_mut(endpoint).map(|current| *current = *server).ok_or("ENOENT")
+            servers
+                .get_mut(endpoint)
+                .map(|current| *current = *server)
+                .ok_or("ENOENT")
         }
-        Change::RemoveServer(key, endpoint) => {
-            table.get_mut(key).ok_or("ESRCH")?.servers_mut().remove(endpoint).map(|_| ()).ok_or("ENOENT")
-        }
+        Change::RemoveServer(key, endpoint) => table
+            .get_mut(key)
+            .ok_or("ESRCH")?
+            .servers_mut()
+            .remove(endpoint)
+            .map(|_| ())
+            .ok_or("ENOENT"),
     }
 }
 
@@ -108,8 +147,11 @@ fn distance(current: &Table, desired: &Table) -> usize {
     let keys: std::collections::BTreeSet<_> = current.keys().chain(desired.keys()).collect();
     let count = |key| match (current.get(key), desired.get(key)) {
         (Some(current), Some(desired)) => {
-            let endpoints: std::collections::BTreeSet<_> =
-                current.servers.keys().chain(desired.servers.keys()).collect();
+            let endpoints: std::collections::BTreeSet<_> = current
+                .servers
+                .keys()
+                .chain(desired.servers.keys())
+                .collect();
             let differing = endpoints
                 .into_iter()
                 .filter(|endpoint| current.servers.get(endpoint) != desired.servers.get(endpoint))
@@ -128,11 +170,28 @@ const MAGLEV_KEY: ServiceKey = ServiceKey::Mark(NonZeroU32::MIN, Family::V4);
 /// One `mh` service with a layout, as an anycast service has.
 fn maglev_table() -> impl Strategy<Value = Table> {
     btree_map(endpoint(), (server(), 1..3u32), 0..8).prop_map(|servers| {
-        let last_weight = |server: &RealServer, former| if server.weight > 0 { server.weight } else { former };
-        let layout = servers.iter().map(|(endpoint, (server, former))| (*endpoint, last_weight(server, *former)));
+        let last_weight = |server: &RealServer, former| {
+            if server.weight > 0 {
+                server.weight
+            } else {
+                former
+            }
+        };
+        let layout = servers
+            .iter()
+            .map(|(endpoint, (server, former))| (*endpoint, last_weight(server, *former)));
         let layout = Some(MaglevLayout(layout.collect()));
-        let servers = servers.into_iter().map(|(endpoint, (server, _))| (endpoint, server)).collect();
-        Table::from([(MAGLEV_KEY, Service { layout, ..Service::new(Settings::new(MAGLEV), servers) })])
+        let servers = servers
+            .into_iter()
+            .map(|(endpoint, (server, _))| (endpoint, server))
+            .collect();
+        Table::from([(
+            MAGLEV_KEY,
+            Service {
+                layout,
+                ..Service::new(Settings::new(MAGLEV), servers)
+            },
+        )])
     })
 }
 
@@ -144,7 +203,10 @@ fn apply_to_list(list: &mut Vec<(Endpoint, u32)>, change: &Change) {
             list.iter_mut().find(|entry| entry.0 == endpoint).unwrap().1 = server.weight;
         }
         Change::RemoveServer(_, endpoint) => list.retain(|entry| entry.0 != endpoint),
-        Change::SetServer(..) | Change::AddService(..) | Change::SetService(..) | Change::RemoveService(_) => {}
+        Change::SetServer(..)
+        | Change::AddService(..)
+        | Change::SetService(..)
+        | Change::RemoveService(_) => {}
     }
 }
 
@@ -220,18 +282,35 @@ proptest! {
 
 #[test]
 fn services_are_removed_before_others_are_added() {
-    let endpoint = |last, port| Endpoint { ip: IpAddr::from([10, 0, 0, last]), port };
-    let (old, new) =
-        (ServiceKey::Address(Protocol::Tcp, endpoint(9, 80)), ServiceKey::Address(Protocol::Tcp, endpoint(1, 80)));
+    let endpoint = |last, port| Endpoint {
+        ip: IpAddr::from([10, 0, 0, last]),
+        port,
+    };
+    let (old, new) = (
+        ServiceKey::Address(Protocol::Tcp, endpoint(9, 80)),
+        ServiceKey::Address(Protocol::Tcp, endpoint(1, 80)),
+    );
     let service = Service::new(Settings::new("wrr"), BTreeMap::new());
-    let changes = diff(&Table::from([(old, service.clone())]), &Table::from([(new, service.clone())]));
-    assert_eq!(changes, [Change::RemoveService(old), Change::AddService(new, service.settings)]);
+    let changes = diff(
+        &Table::from([(old, service.clone())]),
+        &Table::from([(new, service.clone())]),
+    );
+    assert_eq!(
+        changes,
+        [
+            Change::RemoveService(old),
+            Change::AddService(new, service.settings)
+        ]
+    );
 }
 
 #[test]
 fn scope_contains_only_its_addresses_and_keys() {
     let address = IpAddr::from([10, 0, 0, 1]);
-    let scope = Scope { addresses: [address].into(), keys: [ServiceKey::Mark(NonZeroU32::MIN, Family::V6)].into() };
+    let scope = Scope {
+        addresses: [address].into(),
+        keys: [ServiceKey::Mark(NonZeroU32::MIN, Family::V6)].into(),
+    };
     let service = |ip, port| ServiceKey::Address(Protocol::Udp, Endpoint { ip, port });
     assert!(scope.contains(&service(address, 53)) && scope.contains(&service(address, 0)));
     assert!(!scope.contains(&service(IpAddr::from([10, 0, 0, 2]), 53)));
@@ -242,6 +321,12 @@ fn scope_contains_only_its_addresses_and_keys() {
 #[test]
 fn keys_are_displayed_like_ipvsadm() {
     let endpoint = |text: &str| Endpoint::from(text.parse::<SocketAddr>().unwrap());
-    assert_eq!(ServiceKey::Address(Protocol::Sctp, endpoint("[fd00::1]:80")).to_string(), "SCTP [fd00::1]:80");
-    assert_eq!(ServiceKey::Mark(NonZeroU32::MIN, Family::V6).to_string(), "FWM 1 IPv6");
+    assert_eq!(
+        ServiceKey::Address(Protocol::Sctp, endpoint("[fd00::1]:80")).to_string(),
+        "SCTP [fd00::1]:80"
+    );
+    assert_eq!(
+        ServiceKey::Mark(NonZeroU32::MIN, Family::V6).to_string(),
+        "FWM 1 IPv6"
+    );
 }

@@ -13,7 +13,10 @@ fn address(host: u8) -> IpAddr {
 }
 
 fn port(host: u8) -> PeerPort {
-    PeerPort { node: NodeId(host.into()), mac: Some([host; 6]) }
+    PeerPort {
+        node: NodeId(host.into()),
+        mac: Some([host; 6]),
+    }
 }
 
 /// One director on virtual time.
@@ -28,8 +31,14 @@ struct Director {
 
 impl Director {
     fn new(standbys: &[u8], hosts: &[u8]) -> Self {
-        let mut director = Self { standbys: standbys.iter().copied().map(port).collect(), ..Self::default() };
-        let peers = standbys.iter().chain(&[HOLDER]).map(|&peer| (port(peer), Some(address(peer))));
+        let mut director = Self {
+            standbys: standbys.iter().copied().map(port).collect(),
+            ..Self::default()
+        };
+        let peers = standbys
+            .iter()
+            .chain(&[HOLDER])
+            .map(|&peer| (port(peer), Some(address(peer))));
         director.monitor.set_peers(&peers.collect());
         director.set_hosts(hosts);
         director
@@ -37,7 +46,10 @@ impl Director {
 
     fn set_hosts(&mut self, hosts: &[u8]) {
         let hosts = hosts.iter().copied().map(address).collect();
-        self.monitor.set_targets(ProbeTargets { hosts, local_macs: [[GUEST; 6]].into() });
+        self.monitor.set_targets(ProbeTargets {
+            hosts,
+            local_macs: [[GUEST; 6]].into(),
+        });
     }
 
     fn report(&self) -> LanReachability {
@@ -57,7 +69,10 @@ impl Director {
             self.now = self.now + Duration::from_millis(STEP_MS);
             for probe in self.monitor.poll(self.now) {
                 self.sent.push(probe);
-                if let Some(&host) = reachable.iter().find(|&&host| address(host) == probe.address) {
+                if let Some(&host) = reachable
+                    .iter()
+                    .find(|&&host| address(host) == probe.address)
+                {
                     self.monitor.receive(probe.address, [host; 6], true);
                 }
             }
@@ -74,13 +89,22 @@ fn dead_port_is_detected_in_time_at_both_ends() {
     for advert_age in [None, Some(Duration::ZERO)] {
         for fault_at in (2000..2500).step_by(10) {
             let [mut working, mut dead] = [(); 2].map(|()| {
-                let mut director = Director { advert_age, ..Director::new(&[], &[GUEST, 50, 51, 52, CLIENT]) };
+                let mut director = Director {
+                    advert_age,
+                    ..Director::new(&[], &[GUEST, 50, 51, 52, CLIENT])
+                };
                 director.run(fault_at, &[HOLDER, CLIENT, GUEST]);
                 director
             });
-            assert_eq!(working.run(DETECTION_MS, &[CLIENT]), [LanReachability::Holder, LanReachability::SomeHosts]);
+            assert_eq!(
+                working.run(DETECTION_MS, &[CLIENT]),
+                [LanReachability::Holder, LanReachability::SomeHosts]
+            );
             assert_eq!(working.monitor.own_report(), LanReachability::Unknown);
-            assert_eq!(dead.run(DETECTION_MS, &[GUEST]), [LanReachability::Holder, LanReachability::Isolated]);
+            assert_eq!(
+                dead.run(DETECTION_MS, &[GUEST]),
+                [LanReachability::Holder, LanReachability::Isolated]
+            );
             assert_eq!(dead.monitor.own_report(), LanReachability::Isolated);
         }
     }
@@ -88,19 +112,38 @@ fn dead_port_is_detected_in_time_at_both_ends() {
 
 #[test]
 fn director_that_cannot_send_is_isolated_until_repaired() {
-    let mut director = Director { advert_age: Some(Duration::ZERO), ..Director::new(&[], &[CLIENT]) };
-    assert_eq!(director.run(60_000, &[]), [LanReachability::Unknown, LanReachability::Isolated]);
-    [HOLDER, CLIENT].into_iter().for_each(|host| director.monitor.receive(address(host), [host; 6], false));
-    assert_eq!(director.run(500, &[HOLDER, CLIENT]), [LanReachability::Isolated, LanReachability::Holder]);
+    let mut director = Director {
+        advert_age: Some(Duration::ZERO),
+        ..Director::new(&[], &[CLIENT])
+    };
+    assert_eq!(
+        director.run(60_000, &[]),
+        [LanReachability::Unknown, LanReachability::Isolated]
+    );
+    [HOLDER, CLIENT]
+        .into_iter()
+        .for_each(|host| director.monitor.receive(address(host), [host; 6], false));
+    assert_eq!(
+        director.run(500, &[HOLDER, CLIENT]),
+        [LanReachability::Isolated, LanReachability::Holder]
+    );
 }
 
 #[test]
 fn own_outage_is_never_attributed_to_holder() {
     let mut director = Director::new(&[STANDBY], &[]);
     director.run(2000, &[HOLDER, STANDBY]);
-    assert_eq!(director.run(10_000, &[]), [LanReachability::Holder, LanReachability::Isolated]);
-    director.monitor.receive(address(STANDBY), [STANDBY; 6], true);
-    assert_eq!(director.run(1000, &[HOLDER, STANDBY]), [LanReachability::Unknown, LanReachability::Holder]);
+    assert_eq!(
+        director.run(10_000, &[]),
+        [LanReachability::Holder, LanReachability::Isolated]
+    );
+    director
+        .monitor
+        .receive(address(STANDBY), [STANDBY; 6], true);
+    assert_eq!(
+        director.run(1000, &[HOLDER, STANDBY]),
+        [LanReachability::Unknown, LanReachability::Holder]
+    );
 }
 
 #[test]
@@ -113,18 +156,30 @@ fn short_outage_changes_no_report() {
 
 #[test]
 fn majority_requires_replies_from_other_directors() {
-    for (reachable, expected) in [(STANDBY, LanReachability::Majority), (CLIENT, LanReachability::SomeHosts)] {
+    for (reachable, expected) in [
+        (STANDBY, LanReachability::Majority),
+        (CLIENT, LanReachability::SomeHosts),
+    ] {
         let mut director = Director::new(&[STANDBY], &[CLIENT]);
         director.run(2000, &[HOLDER, STANDBY]);
-        assert_eq!(director.run(DETECTION_MS, &[reachable]), [LanReachability::Holder, expected]);
+        assert_eq!(
+            director.run(DETECTION_MS, &[reachable]),
+            [LanReachability::Holder, expected]
+        );
     }
 }
 
 #[test]
 fn holder_behind_router_or_tunnel_is_judged_by_adverts() {
     for hosts in [&[CLIENT][..], &[]] {
-        let mut director = Director { advert_age: Some(Duration::ZERO), ..Director::new(&[], hosts) };
-        assert_eq!(director.run(10_000, hosts), [LanReachability::Unknown, LanReachability::AdvertsOnly]);
+        let mut director = Director {
+            advert_age: Some(Duration::ZERO),
+            ..Director::new(&[], hosts)
+        };
+        assert_eq!(
+            director.run(10_000, hosts),
+            [LanReachability::Unknown, LanReachability::AdvertsOnly]
+        );
         assert_eq!(director.monitor.own_report(), LanReachability::Unknown);
     }
 }
@@ -132,9 +187,14 @@ fn holder_behind_router_or_tunnel_is_judged_by_adverts() {
 #[test]
 fn observed_sender_is_probed() {
     let mut director = Director::new(&[], &[]);
-    director.monitor.receive(address(CLIENT), [CLIENT; 6], false);
+    director
+        .monitor
+        .receive(address(CLIENT), [CLIENT; 6], false);
     director.run(600_000, &[HOLDER]);
-    assert_eq!(director.run(DETECTION_MS, &[CLIENT]), [LanReachability::Holder, LanReachability::SomeHosts]);
+    assert_eq!(
+        director.run(DETECTION_MS, &[CLIENT]),
+        [LanReachability::Holder, LanReachability::SomeHosts]
+    );
 }
 
 #[test]
@@ -151,11 +211,19 @@ fn refreshed_targets_do_not_restart_search() {
 #[test]
 fn probe_rate_backs_off_while_condition_persists() {
     let hosts: Vec<u8> = (CLIENT..200).collect();
-    for (reachable, unicasts, broadcasts) in [(&[HOLDER][..], 20, 0), (&[CLIENT], 40, 0), (&[], 20, 15)] {
+    for (reachable, unicasts, broadcasts) in
+        [(&[HOLDER][..], 20, 0), (&[CLIENT], 40, 0), (&[], 20, 15)]
+    {
         let mut director = Director::new(&[], &hosts);
         director.run(3000, reachable);
         director.run(10_000, reachable);
-        let count = |unicast| director.sent.iter().filter(|probe| probe.mac.is_some() == unicast).count();
+        let count = |unicast| {
+            director
+                .sent
+                .iter()
+                .filter(|probe| probe.mac.is_some() == unicast)
+                .count()
+        };
         assert_eq!((count(true), count(false)), (unicasts, broadcasts));
     }
 }

@@ -21,7 +21,13 @@ use std::fs;
 use std::path::Path;
 
 /// The section of RFC 9568, the section of RFC 3768, the requirement, the file and the test.
-type Row = (&'static str, &'static str, &'static str, &'static str, &'static str);
+type Row = (
+    &'static str,
+    &'static str,
+    &'static str,
+    &'static str,
+    &'static str,
+);
 
 #[rustfmt::skip]
 const TABLE: &[Row] = &[
@@ -94,12 +100,21 @@ fn every_requirement_has_a_test() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     for (rfc_9568, rfc_3768, requirement, file, test) in TABLE {
         let text = fs::read_to_string(root.join(file)).unwrap_or_default();
-        assert!(text.contains(&format!("fn {test}(")), "{rfc_9568} / {rfc_3768}, {requirement}: no {test} in {file}");
+        assert!(
+            text.contains(&format!("fn {test}(")),
+            "{rfc_9568} / {rfc_3768}, {requirement}: no {test} in {file}"
+        );
     }
     // Conversely, every test in the parent module must be listed.
     let source = fs::read_to_string(root.join("src/vrrp/rfc_tests.rs")).unwrap_or_default();
-    let tests = source.split("#[test]\nfn ").skip(1).filter_map(|rest| rest.split('(').next());
+    let tests = source
+        .split("#[test]\nfn ")
+        .skip(1)
+        .filter_map(|rest| rest.split('(').next());
     for test in tests {
-        assert!(TABLE.iter().any(|row| row.4 == test), "{test} is missing from the table");
+        assert!(
+            TABLE.iter().any(|row| row.4 == test),
+            "{test} is missing from the table"
+        );
     }
 }

@@ -4,7 +4,9 @@ mod confirmed_holder;
 mod delays;
 
 use super::super::checksum::ChecksumMode;
-use super::Action::{Announce, ReleaseLease, RequestLease, SendAdvert, SendPriorityZero, WithdrawRequest};
+use super::Action::{
+    Announce, ReleaseLease, RequestLease, SendAdvert, SendPriorityZero, WithdrawRequest,
+};
 use super::*;
 use crate::vrrp::LegacyPeers;
 use proptest::prelude::*;
@@ -36,13 +38,31 @@ fn parameters() -> Parameters {
 
 fn advert(priority: u8, source: IpAddr, member: bool) -> Event {
     let addresses = vec![IpAddr::from([10, 77, 0, 100])];
-    let advert = Advert { priority, interval: SECOND, addresses, checksum: ChecksumMode::Pseudo };
-    Event::AdvertisementReceived { advert, source, member }
+    let advert = Advert {
+        priority,
+        interval: SECOND,
+        addresses,
+        checksum: ChecksumMode::Pseudo,
+    };
+    Event::AdvertisementReceived {
+        advert,
+        source,
+        member,
+    }
 }
 
 fn advert_with_interval(interval: Duration) -> Event {
-    let advert = Advert { priority: 200, interval, addresses: vec![], checksum: ChecksumMode::Pseudo };
-    Event::AdvertisementReceived { advert, source: PEER, member: false }
+    let advert = Advert {
+        priority: 200,
+        interval,
+        addresses: vec![],
+        checksum: ChecksumMode::Pseudo,
+    };
+    Event::AdvertisementReceived {
+        advert,
+        source: PEER,
+        member: false,
+    }
 }
 
 /// Drives a router into the named state at 10 s. Its next deadline is at 13.609 s in BACKUP and at 11 s in MASTER.
@@ -76,14 +96,30 @@ fn router(state: &str, parameters: Parameters) -> Router {
 fn name(router: &Router) -> &'static str {
     match router.state {
         State::Init => "init",
-        State::Backup { substate: BackupState::StartupDelay, .. } => "delayed",
-        State::Backup { substate: BackupState::Listening, .. } => "listening",
-        State::Backup { substate: BackupState::Following(_), .. } => "following",
-        State::Backup { substate: BackupState::Candidate, .. } => "candidate",
+        State::Backup {
+            substate: BackupState::StartupDelay,
+            ..
+        } => "delayed",
+        State::Backup {
+            substate: BackupState::Listening,
+            ..
+        } => "listening",
+        State::Backup {
+            substate: BackupState::Following(_),
+            ..
+        } => "following",
+        State::Backup {
+            substate: BackupState::Candidate,
+            ..
+        } => "candidate",
         State::Claiming => "claiming",
         State::Master(_) => "master",
-        State::Fault { resign_pending: true } => "resigning",
-        State::Fault { resign_pending: false } => "fault",
+        State::Fault {
+            resign_pending: true,
+        } => "resigning",
+        State::Fault {
+            resign_pending: false,
+        } => "fault",
     }
 }
 
@@ -142,14 +178,21 @@ lower | .    | following | .         | following Withdraw | following Withdraw |
 ";
 
 fn check_table(table: &str, parameters: &Parameters) -> usize {
-    let mut lines = table.trim().lines().map(|line| line.split('|').map(str::trim).collect::<Vec<_>>());
+    let mut lines = table
+        .trim()
+        .lines()
+        .map(|line| line.split('|').map(str::trim).collect::<Vec<_>>());
     let states = lines.next().unwrap();
     let mut cells = 0;
     for row in lines {
         for (state, cell) in states.iter().zip(&row).skip(1) {
             let mut router = router(state, parameters.clone());
             // Both times are past the response rate limit. Only "tick due" is also past the deadline.
-            let now = if row[0] == "tick due" { at(20_000) } else { at(10_500) };
+            let now = if row[0] == "tick due" {
+                at(20_000)
+            } else {
+                at(10_500)
+            };
             let actions = router.handle(now, event(row[0]));
             let (next, expected) = cell.split_once(' ').unwrap_or((cell, ""));
             let next = if next == "." { state } else { next };
@@ -163,7 +206,12 @@ fn check_table(table: &str, parameters: &Parameters) -> usize {
                 Announce(rounds) => panic!("unexpected burst of {rounds} rounds"),
             };
             let actions: Vec<_> = actions.iter().map(abbreviate).collect();
-            assert_eq!((name(&router), actions.join(" ").as_str()), (next, expected), "{} in {state}", row[0]);
+            assert_eq!(
+                (name(&router), actions.join(" ").as_str()),
+                (next, expected),
+                "{} in {state}",
+                row[0]
+            );
             cells += 1;
         }
     }
@@ -173,12 +221,21 @@ fn check_table(table: &str, parameters: &Parameters) -> usize {
 #[test]
 fn transitions_match_table() {
     assert_eq!(check_table(TABLE, &parameters()), 19 * 9);
-    check_table(NOPREEMPT, &Parameters { preempt: false, ..parameters() });
+    check_table(
+        NOPREEMPT,
+        &Parameters {
+            preempt: false,
+            ..parameters()
+        },
+    );
 }
 
 #[test]
 fn external_advert_is_only_counted_without_legacy_peers() {
-    let members_only = Parameters { legacy_peers: LegacyPeers::Only(vec![]), ..parameters() };
+    let members_only = Parameters {
+        legacy_peers: LegacyPeers::Only(vec![]),
+        ..parameters()
+    };
     for state in ["init", "candidate", "claiming", "master", "fault"] {
         let mut router = router(state, members_only.clone());
         let (before, ignored) = (router.state, router.status().ignored);
@@ -186,26 +243,52 @@ fn external_advert_is_only_counted_without_legacy_peers() {
         assert_eq!(router.handle(at(10_500), advert(0, PEER, false)), []);
         let status = router.status();
         assert_eq!((status.state, status.ignored), (before, ignored + 2));
-        let external = ExternalMaster { source: PEER, priority: 255, accepted: false, received_at: at(10_500) };
+        let external = ExternalMaster {
+            source: PEER,
+            priority: 255,
+            accepted: false,
+            received_at: at(10_500),
+        };
         assert_eq!(status.external_master, Some(external));
     }
 }
 
 #[test]
 fn only_listed_legacy_peer_is_accepted() {
-    let listed = Parameters { legacy_peers: LegacyPeers::Only(vec![PEER]), ..parameters() };
+    let listed = Parameters {
+        legacy_peers: LegacyPeers::Only(vec![PEER]),
+        ..parameters()
+    };
     let mut router = router("master", listed);
-    assert_eq!(router.handle(at(10_500), advert(255, LOW_ADDRESS, false)), []);
-    assert_eq!(router.handle(at(10_500), advert(101, PEER, false)), [WithdrawRequest, ReleaseLease]);
+    assert_eq!(
+        router.handle(at(10_500), advert(255, LOW_ADDRESS, false)),
+        []
+    );
+    assert_eq!(
+        router.handle(at(10_500), advert(101, PEER, false)),
+        [WithdrawRequest, ReleaseLease]
+    );
 }
 
 #[test]
 fn owner_and_members_only_router_request_lease_at_start() {
     let start = Event::Start { resumed: false };
-    let owner = Parameters { priority: 255, ..parameters() };
-    assert_eq!(Router::new(owner).handle(at(0), start.clone()), [RequestLease]);
-    let members_only = Parameters { legacy_peers: LegacyPeers::Only(vec![]), ..parameters() };
-    assert_eq!(Router::new(members_only).handle(at(0), start.clone()), [RequestLease]);
+    let owner = Parameters {
+        priority: 255,
+        ..parameters()
+    };
+    assert_eq!(
+        Router::new(owner).handle(at(0), start.clone()),
+        [RequestLease]
+    );
+    let members_only = Parameters {
+        legacy_peers: LegacyPeers::Only(vec![]),
+        ..parameters()
+    };
+    assert_eq!(
+        Router::new(members_only).handle(at(0), start.clone()),
+        [RequestLease]
+    );
     assert_eq!(Router::new(parameters()).handle(at(0), start), []);
 }
 
@@ -218,15 +301,34 @@ fn master_down_interval(parameters: Parameters) -> Duration {
 #[test]
 fn rfc_section_6_1_master_down_interval() {
     // 3 x 1 s + (256 - 100) / 256 x 1 s
-    assert_eq!(master_down_interval(parameters()), Duration::from_micros(3_609_375));
+    assert_eq!(
+        master_down_interval(parameters()),
+        Duration::from_micros(3_609_375)
+    );
     // 3 x 0.5 s + 156 / 256 x 0.5 s
-    let half = Parameters { interval: SECOND / 2, ..parameters() };
-    assert_eq!(master_down_interval(half), Duration::from_nanos(1_804_687_500));
+    let half = Parameters {
+        interval: SECOND / 2,
+        ..parameters()
+    };
+    assert_eq!(
+        master_down_interval(half),
+        Duration::from_nanos(1_804_687_500)
+    );
     // The VRRPv2 skew does not depend on the interval: 3 x 4 s + 156 / 256 s
-    let v2 = Parameters { version: Version::V2, interval: 4 * SECOND, ..parameters() };
+    let v2 = Parameters {
+        version: Version::V2,
+        interval: 4 * SECOND,
+        ..parameters()
+    };
     assert_eq!(master_down_interval(v2), Duration::from_micros(12_609_375));
-    let first = Parameters { priority: 254, ..parameters() };
-    assert_eq!(master_down_interval(first), Duration::from_nanos(3_007_812_500));
+    let first = Parameters {
+        priority: 254,
+        ..parameters()
+    };
+    assert_eq!(
+        master_down_interval(first),
+        Duration::from_nanos(3_007_812_500)
+    );
 }
 
 #[test]
@@ -234,38 +336,88 @@ fn rfc_section_6_4_2_priority_zero_sets_the_skew_time() {
     for resigned in [advert(0, PEER, false), advert(0, PEER, true)] {
         let mut router = router("candidate", parameters());
         router.handle(at(11_000), resigned.clone());
-        assert_eq!(at(11_000).until(router.next_deadline().unwrap()), Duration::from_micros(609_375));
+        assert_eq!(
+            at(11_000).until(router.next_deadline().unwrap()),
+            Duration::from_micros(609_375)
+        );
         // The skew time scales with the MASTER's interval.
-        let Event::AdvertisementReceived { mut advert, source, member } = resigned else { panic!("{resigned:?}") };
+        let Event::AdvertisementReceived {
+            mut advert,
+            source,
+            member,
+        } = resigned
+        else {
+            panic!("{resigned:?}")
+        };
         advert.interval = Duration::from_millis(100);
-        router.handle(at(11_001), Event::AdvertisementReceived { advert, source, member });
-        assert_eq!(at(11_001).until(router.next_deadline().unwrap()), Duration::from_nanos(60_937_500));
+        router.handle(
+            at(11_001),
+            Event::AdvertisementReceived {
+                advert,
+                source,
+                member,
+            },
+        );
+        assert_eq!(
+            at(11_001).until(router.next_deadline().unwrap()),
+            Duration::from_nanos(60_937_500)
+        );
     }
 }
 
 #[test]
 fn adopted_interval_is_limited_to_three_local_intervals() {
-    for (interval_ms, waited_ms) in [(100, 360), (2_000, 7_218), (3_000, 10_828), (40_950, 10_828)] {
+    for (interval_ms, waited_ms) in [
+        (100, 360),
+        (2_000, 7_218),
+        (3_000, 10_828),
+        (40_950, 10_828),
+    ] {
         let mut router = router("candidate", parameters());
-        assert_eq!(router.handle(at(0), advert_with_interval(Duration::from_millis(interval_ms))), [WithdrawRequest]);
-        assert_eq!(at(0).until(router.next_deadline().unwrap()).as_millis(), waited_ms, "every {interval_ms} ms");
+        assert_eq!(
+            router.handle(
+                at(0),
+                advert_with_interval(Duration::from_millis(interval_ms))
+            ),
+            [WithdrawRequest]
+        );
+        assert_eq!(
+            at(0).until(router.next_deadline().unwrap()).as_millis(),
+            waited_ms,
+            "every {interval_ms} ms"
+        );
     }
 }
 
 #[test]
 fn fast_backup_adopts_interval_of_slow_master() {
-    let fast = Parameters { interval: Duration::from_millis(100), priority: 200, ..parameters() };
+    let fast = Parameters {
+        interval: Duration::from_millis(100),
+        priority: 200,
+        ..parameters()
+    };
     let mut router = router("candidate", fast);
     for (interval_ms, waited_us) in [(1_000, 3_218_750), (40_950, 9_656_250)] {
-        router.handle(at(0), advert_with_interval(Duration::from_millis(interval_ms)));
-        assert_eq!(at(0).until(router.next_deadline().unwrap()).as_micros(), waited_us, "every {interval_ms} ms");
+        router.handle(
+            at(0),
+            advert_with_interval(Duration::from_millis(interval_ms)),
+        );
+        assert_eq!(
+            at(0).until(router.next_deadline().unwrap()).as_micros(),
+            waited_us,
+            "every {interval_ms} ms"
+        );
     }
 }
 
 #[test]
 fn owner_always_preempts() {
     for delay in [0, 60] {
-        let mut owner = Parameters { priority: OWNER_PRIORITY, preempt: false, ..parameters() };
+        let mut owner = Parameters {
+            priority: OWNER_PRIORITY,
+            preempt: false,
+            ..parameters()
+        };
         owner.timing.preempt_delay = delay * SECOND;
         let mut router = router("claiming", owner);
         assert_eq!(router.handle(at(11_000), advert(100, EXTERNAL, false)), []);
@@ -287,8 +439,15 @@ fn lower_priority_does_not_delay_takeover() {
 #[test]
 fn external_master_is_followed_until_timeout_despite_member_adverts() {
     let mut router = router("candidate", parameters());
-    assert_eq!(router.handle(at(11_000), advert(200, PEER, false)), [WithdrawRequest]);
-    assert_eq!(router.handle(at(12_000), advert(200, PEER, false)), [], "the request is already withdrawn");
+    assert_eq!(
+        router.handle(at(11_000), advert(200, PEER, false)),
+        [WithdrawRequest]
+    );
+    assert_eq!(
+        router.handle(at(12_000), advert(200, PEER, false)),
+        [],
+        "the request is already withdrawn"
+    );
     for ms in [12_500, 13_500, 14_500, 15_500] {
         assert_eq!(router.handle(at(ms), advert(50, LOW_ADDRESS, true)), []);
     }
@@ -302,8 +461,14 @@ fn external_master_is_followed_until_timeout_despite_member_adverts() {
 fn member_advert_ends_listening() {
     for priority in [50, 0] {
         let mut router = router("listening", parameters());
-        assert_eq!(router.handle(at(10_100), advert(priority, LOW_ADDRESS, true)), [RequestLease]);
-        assert_eq!(router.handle(at(10_200), Event::Granted), [SendAdvert, Announce(5)]);
+        assert_eq!(
+            router.handle(at(10_100), advert(priority, LOW_ADDRESS, true)),
+            [RequestLease]
+        );
+        assert_eq!(
+            router.handle(at(10_200), Event::Granted),
+            [SendAdvert, Announce(5)]
+        );
     }
 }
 
@@ -311,8 +476,15 @@ fn member_advert_ends_listening() {
 fn lease_is_requested_when_followed_master_is_identified_as_member() {
     for priority in [50, 0] {
         let mut router = router("following", parameters());
-        assert_eq!(router.handle(at(10_100), advert(50, PEER, true)), [], "another member");
-        assert_eq!(router.handle(at(10_200), advert(priority, EXTERNAL, true)), [RequestLease]);
+        assert_eq!(
+            router.handle(at(10_100), advert(50, PEER, true)),
+            [],
+            "another member"
+        );
+        assert_eq!(
+            router.handle(at(10_200), advert(priority, EXTERNAL, true)),
+            [RequestLease]
+        );
     }
 }
 
@@ -325,7 +497,10 @@ fn with_timing(change: impl FnOnce(&mut Timing)) -> Parameters {
 #[test]
 fn yielding_master_sends_nothing() {
     let mut router = router("master", parameters());
-    assert_eq!(router.handle(at(10_100), advert(101, PEER, false)), [WithdrawRequest, ReleaseLease]);
+    assert_eq!(
+        router.handle(at(10_100), advert(101, PEER, false)),
+        [WithdrawRequest, ReleaseLease]
+    );
     assert_eq!(router.handle(at(10_101), Event::Revoked), []);
     assert_eq!(router.handle(at(11_100), Event::Tick), []);
 }
@@ -333,9 +508,15 @@ fn yielding_master_sends_nothing() {
 #[test]
 fn revoked_master_resigns_and_stays_candidate() {
     let mut router = router("master", parameters());
-    assert_eq!(router.handle(at(10_100), Event::Revoked), [SendPriorityZero]);
+    assert_eq!(
+        router.handle(at(10_100), Event::Revoked),
+        [SendPriorityZero]
+    );
     assert!(router.status().candidate);
-    assert_eq!(router.handle(at(10_200), Event::Granted), [SendAdvert, Announce(5)]);
+    assert_eq!(
+        router.handle(at(10_200), Event::Granted),
+        [SendAdvert, Announce(5)]
+    );
 }
 
 #[test]
@@ -346,8 +527,14 @@ fn responses_to_flood_are_rate_limited() {
     for ms in 10_000..20_000 {
         let mut actions = router.handle(at(ms), advert(1, PEER, false));
         actions.extend(router.handle(at(ms), Event::Tick));
-        sent += actions.iter().filter(|action| **action == SendAdvert).count();
-        bursts += actions.iter().filter(|action| matches!(action, Announce(_))).count();
+        sent += actions
+            .iter()
+            .filter(|action| **action == SendAdvert)
+            .count();
+        bursts += actions
+            .iter()
+            .filter(|action| matches!(action, Announce(_)))
+            .count();
     }
     assert!((36..=44).contains(&sent), "{sent} adverts in 10 s");
     assert!((3..=7).contains(&bursts), "{bursts} bursts in 10 s");
@@ -359,7 +546,13 @@ fn flood_does_not_delay_periodic_adverts() {
     let mut router = router("master", parameters());
     let mut last = 10_000;
     for ms in 10_001..30_000 {
-        let kind = ["member", "member resigns", "resigns", "lower", "our address"][usize::try_from(ms).unwrap() % 5];
+        let kind = [
+            "member",
+            "member resigns",
+            "resigns",
+            "lower",
+            "our address",
+        ][usize::try_from(ms).unwrap() % 5];
         let mut actions = router.handle(at(ms), event(kind));
         actions.extend(router.handle(at(ms), Event::Tick));
         if actions.contains(&SendAdvert) {
@@ -371,20 +564,28 @@ fn flood_does_not_delay_periodic_adverts() {
 
 #[test]
 fn states_display_in_upper_case() {
-    let names = ["init", "candidate", "claiming", "master", "fault"].map(|s| router(s, parameters()).state.to_string());
+    let names = ["init", "candidate", "claiming", "master", "fault"]
+        .map(|s| router(s, parameters()).state.to_string());
     assert_eq!(names, ["INIT", "BACKUP", "CLAIMING", "MASTER", "FAULT"]);
 }
 
 fn any_event() -> impl Strategy<Value = Event> {
     let source = prop_oneof![Just(LOCAL), Just(PEER), Just(LOW_ADDRESS)];
-    let advert = (any::<u8>(), 1..=4095u64, source, any::<bool>()).prop_map(|(priority, step, source, member)| {
-        let interval = Duration::from_millis(10 * step);
-        Event::AdvertisementReceived {
-            advert: Advert { priority, interval, addresses: vec![], checksum: ChecksumMode::Plain },
-            source,
-            member,
-        }
-    });
+    let advert = (any::<u8>(), 1..=4095u64, source, any::<bool>()).prop_map(
+        |(priority, step, source, member)| {
+            let interval = Duration::from_millis(10 * step);
+            Event::AdvertisementReceived {
+                advert: Advert {
+                    priority,
+                    interval,
+                    addresses: vec![],
+                    checksum: ChecksumMode::Plain,
+                },
+                source,
+                member,
+            }
+        },
+    );
     prop_oneof![
         4 => advert,
         4 => Just(Event::Tick),
@@ -396,35 +597,53 @@ fn any_event() -> impl Strategy<Value = Event> {
 }
 
 fn any_parameters() -> impl Strategy<Value = Parameters> {
-    let peers =
-        prop_oneof![Just(LegacyPeers::Any), Just(LegacyPeers::Only(vec![])), Just(LegacyPeers::Only(vec![PEER]))];
+    let peers = prop_oneof![
+        Just(LegacyPeers::Any),
+        Just(LegacyPeers::Only(vec![])),
+        Just(LegacyPeers::Only(vec![PEER]))
+    ];
     let delays = (0..3u64, 0..3u64, any::<bool>(), any::<bool>());
-    (any::<bool>(), 1..=255u8, 1..=255u64, any::<bool>(), peers, delays).prop_map(
-        |(is_v3, priority, step, preempt, peers, (startup, preempt_delay, final_advert, no_response))| {
-            let timing = Timing {
-                startup_delay: 10 * SECOND * u32::try_from(startup).unwrap(),
-                preempt_delay: 10 * SECOND * u32::try_from(preempt_delay).unwrap(),
-                higher_prio_send_advert: final_advert,
-                lower_prio_no_advert: no_response,
-                ..Timing::default()
-            };
-            let (version, interval) = if is_v3 {
-                (Version::V3, Duration::from_millis(10 * step))
-            } else {
-                (Version::V2, Duration::from_secs(step))
-            };
-            Parameters {
-                advertises: true,
-                version,
-                priority,
-                interval,
-                preempt,
-                legacy_peers: peers,
-                source: LOCAL,
-                timing,
-            }
-        },
+    (
+        any::<bool>(),
+        1..=255u8,
+        1..=255u64,
+        any::<bool>(),
+        peers,
+        delays,
     )
+        .prop_map(
+            |(
+                is_v3,
+                priority,
+                step,
+                preempt,
+                peers,
+                (startup, preempt_delay, final_advert, no_response),
+            )| {
+                let timing = Timing {
+                    startup_delay: 10 * SECOND * u32::try_from(startup).unwrap(),
+                    preempt_delay: 10 * SECOND * u32::try_from(preempt_delay).unwrap(),
+                    higher_prio_send_advert: final_advert,
+                    lower_prio_no_advert: no_response,
+                    ..Timing::default()
+                };
+                let (version, interval) = if is_v3 {
+                    (Version::V3, Duration::from_millis(10 * step))
+                } else {
+                    (Version::V2, Duration::from_secs(step))
+                };
+                Parameters {
+                    advertises: true,
+                    version,
+                    priority,
+                    interval,
+                    preempt,
+                    legacy_peers: peers,
+                    source: LOCAL,
+                    timing,
+                }
+            },
+        )
 }
 
 proptest! {
@@ -473,7 +692,11 @@ proptest! {
 
 #[test]
 fn reconfiguration_keeps_state_and_timers() {
-    let faster = Parameters { priority: 210, interval: SECOND / 2, ..parameters() };
+    let faster = Parameters {
+        priority: 210,
+        interval: SECOND / 2,
+        ..parameters()
+    };
     for state in ["init", "listening", "claiming", "master"] {
         let mut router = router(state, parameters());
         let before = (router.status(), router.next_deadline());

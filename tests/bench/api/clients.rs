@@ -66,7 +66,9 @@ impl Load {
     /// Runs the clients in the network namespace of the calling thread, and adds their results to `stats`.
     pub fn run(&self, stats: &mut BTreeMap<Route, RouteStats>) -> Result<()> {
         thread::scope(|scope| {
-            let clients = Vec::from_iter((0..self.clients).map(|client| scope.spawn(move || self.run_client(client))));
+            let clients = Vec::from_iter(
+                (0..self.clients).map(|client| scope.spawn(move || self.run_client(client))),
+            );
             for client in clients {
                 for (route, result) in client.join().ok().context("a client panicked")? {
                     let stats = stats.entry(route).or_default();
@@ -89,7 +91,12 @@ impl Load {
         let start = Instant::now();
         let (mut stream, socket) = match open_event_stream(&self.path(Route::EventStream, client)) {
             Ok(opened) => opened,
-            Err(error) => return [(Route::EventStream, Err(error))].into_iter().chain(self.browse(client)).collect(),
+            Err(error) => {
+                return [(Route::EventStream, Err(error))]
+                    .into_iter()
+                    .chain(self.browse(client))
+                    .collect();
+            }
         };
         let time = start.elapsed();
         thread::scope(|scope| {
@@ -98,8 +105,12 @@ impl Load {
             let was_open = !reader.is_finished();
             socket.shutdown(Shutdown::Read).ok();
             let bytes = reader.join().ok().and_then(Result::ok).filter(|_| was_open);
-            samples
-                .push((Route::EventStream, bytes.map(|bytes| (time, bytes)).context("the server closed the stream")));
+            samples.push((
+                Route::EventStream,
+                bytes
+                    .map(|bytes| (time, bytes))
+                    .context("the server closed the stream"),
+            ));
             samples
         })
     }
@@ -112,7 +123,10 @@ impl Load {
             let next = self.end.min(Instant::now() + CYCLE);
             for (route, period) in SCHEDULE {
                 if cycle.is_multiple_of(period) && Instant::now() < self.end {
-                    samples.push((route, fetch(&self.path(route, cycle * self.clients + client))));
+                    samples.push((
+                        route,
+                        fetch(&self.path(route, cycle * self.clients + client)),
+                    ));
                 }
             }
             cycle += 1;
@@ -127,7 +141,9 @@ impl Load {
             Route::Service => format!("/v1/services/{}?limit=100", self.size.service_name(number)),
             Route::Explanation => format!("/v1/vips/{}", self.size.vip_name(number)),
             Route::EventStream => format!("{route}?after=0"),
-            Route::Metrics | Route::FullStatus | Route::Summary | Route::Events => route.to_string(),
+            Route::Metrics | Route::FullStatus | Route::Summary | Route::Events => {
+                route.to_string()
+            }
         }
     }
 }
@@ -136,7 +152,10 @@ fn fetch(path: &str) -> Result<(Duration, u64)> {
     let start = Instant::now();
     let (mut body, length) = send_request(path)?;
     let received = io::copy(&mut body, &mut io::sink()).context("reading the body")?;
-    ensure!(length.is_none_or(|length| length == received), "the body is incomplete");
+    ensure!(
+        length.is_none_or(|length| length == received),
+        "the body is incomplete"
+    );
     Ok((start.elapsed(), received))
 }
 
@@ -152,13 +171,21 @@ fn open_event_stream(path: &str) -> Result<(BufReader<TcpStream>, TcpStream)> {
 fn send_request(path: &str) -> Result<(BufReader<TcpStream>, Option<u64>)> {
     let mut stream = TcpStream::connect_timeout(&METRICS_ADDRESS, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
-    stream
-        .write_all(format!("GET {path} HTTP/1.1\r\nhost: {METRICS_ADDRESS}\r\nconnection: close\r\n\r\n").as_bytes())?;
+    stream.write_all(
+        format!("GET {path} HTTP/1.1\r\nhost: {METRICS_ADDRESS}\r\nconnection: close\r\n\r\n")
+            .as_bytes(),
+    )?;
     let mut response = BufReader::with_capacity(256 << 10, stream);
-    let lines = (&mut response).lines().take_while(|line| !line.as_ref().is_ok_and(String::is_empty));
-    let header: Vec<String> = lines.collect::<io::Result<_>>().context("reading the header")?;
+    let lines = (&mut response)
+        .lines()
+        .take_while(|line| !line.as_ref().is_ok_and(String::is_empty));
+    let header: Vec<String> = lines
+        .collect::<io::Result<_>>()
+        .context("reading the header")?;
     let status = header.first().context("the server closed the connection")?;
     ensure!(status.starts_with("HTTP/1.1 200"), "{status}");
-    let length = header.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let length = header
+        .iter()
+        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     Ok((response, length))
 }

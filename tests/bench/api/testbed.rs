@@ -32,7 +32,9 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The size of the configuration.
 #[derive(clap::Args, Clone, Copy, Debug, Display)]
-#[display("{vips} VIPs, {services} services, {servers} real servers checked every {check_interval}")]
+#[display(
+    "{vips} VIPs, {services} services, {servers} real servers checked every {check_interval}"
+)]
 pub struct Size {
     /// Number of VIP groups
     #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u32).range(10..=10_000))]
@@ -90,7 +92,8 @@ impl Size {
                 self.vip_name(service),
                 vip_address(service % self.vips),
                 1000 + service / self.vips,
-                Vec::from_iter(addresses.map(|address| format!("{{ address = \"{address}\" }}"))).join(", "),
+                Vec::from_iter(addresses.map(|address| format!("{{ address = \"{address}\" }}")))
+                    .join(", "),
                 self.check_interval,
             )?;
         }
@@ -113,7 +116,11 @@ fn lan_address(lan: u32, host: u32) -> Ipv4Addr {
 }
 
 fn vip_address(vip: u32) -> Ipv4Addr {
-    if vip == 0 { VIP } else { lan_address(vip / VIPS_PER_LAN, 257 + vip % VIPS_PER_LAN) }
+    if vip == 0 {
+        VIP
+    } else {
+        lan_address(vip / VIPS_PER_LAN, 257 + vip % VIPS_PER_LAN)
+    }
 }
 
 pub struct Testbed {
@@ -126,13 +133,26 @@ pub struct Testbed {
 impl Testbed {
     /// Returns when every VIP is on its preferred node, lb1 is the leader, and every server is up.
     pub fn start(dir: &Path, size: Size) -> Result<Self> {
-        ensure!(size.services <= size.servers, "--services must not exceed --servers");
+        ensure!(
+            size.services <= size.servers,
+            "--services must not exceed --servers"
+        );
         let topology = Topology::with_vip(dir, 1, VIP.into(), PROBE_INTERVAL)?;
         let hosts = Vec::from_iter(topology.directors.iter().map(|director| &director.host));
-        let lans = (0..size.vips.div_ceil(VIPS_PER_LAN)).map(|lan| add_lan(&hosts, lan)).collect::<Result<_>>()?;
-        let servers = hosts.iter().map(|&host| Servers::on_host(host.clone())).collect::<Result<_>>()?;
+        let lans = (0..size.vips.div_ceil(VIPS_PER_LAN))
+            .map(|lan| add_lan(&hosts, lan))
+            .collect::<Result<_>>()?;
+        let servers = hosts
+            .iter()
+            .map(|&host| Servers::on_host(host.clone()))
+            .collect::<Result<_>>()?;
         let cluster = form_cluster(&topology, size)?;
-        let testbed = Self { cluster, topology, _servers: servers, _lans: lans };
+        let testbed = Self {
+            cluster,
+            topology,
+            _servers: servers,
+            _lans: lans,
+        };
         testbed.wait_ready(size)?;
         Ok(testbed)
     }
@@ -146,15 +166,28 @@ impl Testbed {
         };
         wait("three reachable voters", &|status| {
             status.cluster.leader.is_some()
-                && status.nodes.iter().filter(|node| node.voter && node.reachable).count() == NODES
+                && status
+                    .nodes
+                    .iter()
+                    .filter(|node| node.voter && node.reachable)
+                    .count()
+                    == NODES
         })?;
-        wait("every server to be up", &|status| status.servers_up() == size.servers)?;
+        wait("every server to be up", &|status| {
+            status.servers_up() == size.servers
+        })?;
         wait("every VIP to be on its preferred node", &|status| {
-            let holders: BTreeMap<_, _> = status.vips.iter().map(|vip| (&vip.name, vip.holder.as_deref())).collect();
+            let holders: BTreeMap<_, _> = status
+                .vips
+                .iter()
+                .map(|vip| (&vip.name, vip.holder.as_deref()))
+                .collect();
             let preferred = |vip| Some(self.cluster.name(preferred_node(vip)));
             (0..size.vips).all(|vip| holders.get(&size.vip_name(vip)) == Some(&preferred(vip)))
         })?;
-        wait("lb1 to lead", &|status| status.cluster.leader.as_deref() == Some("lb1"))?;
+        wait("lb1 to lead", &|status| {
+            status.cluster.leader.as_deref() == Some("lb1")
+        })?;
         self.topology.wait_owner("lb1")
     }
 
@@ -191,11 +224,17 @@ fn add_lan(hosts: &[&Host], lan: u32) -> Result<Switch> {
 }
 
 fn form_cluster(topology: &Topology, size: Size) -> Result<Cluster> {
-    let mut cluster =
-        Cluster::configure(topology, Path::new(HAMESH), &cluster_toml(VrrpVariant::V3, &PRIORITIES))?.without_ipvs();
+    let mut cluster = Cluster::configure(
+        topology,
+        Path::new(HAMESH),
+        &cluster_toml(VrrpVariant::V3, &PRIORITIES),
+    )?
+    .without_ipvs();
     cluster.init(&mut |_| {})?;
     (1..NODES).try_for_each(|node| cluster.join(node, &mut |_| {}))?;
-    cluster.wait(LB1, "three voters", |status| status.nodes.iter().filter(|node| node.voter).count() == NODES)?;
+    cluster.wait(LB1, "three voters", |status| {
+        status.nodes.iter().filter(|node| node.voter).count() == NODES
+    })?;
     restart_with(&mut cluster, &size.cluster_toml()?)?;
     Ok(cluster)
 }

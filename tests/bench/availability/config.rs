@@ -77,7 +77,14 @@ impl Config {
     };
 
     pub fn to_cluster_toml(self) -> String {
-        let Self { group, interface, vrid, addresses, cluster_toml, .. } = self;
+        let Self {
+            group,
+            interface,
+            vrid,
+            addresses,
+            cluster_toml,
+            ..
+        } = self;
         let [lb1, lb2] = PRIORITIES;
         format!(
             "[vip.{group}]
@@ -94,7 +101,14 @@ priority = {{ lb1 = {lb1}, lb2 = {lb2} }}
 
     /// `director` is 0 for lb1 and 1 for lb2.
     pub fn to_keepalived_conf(self, director: usize) -> String {
-        let Self { group, interface, vrid, keepalived_options, keepalived_blocks, .. } = self;
+        let Self {
+            group,
+            interface,
+            vrid,
+            keepalived_options,
+            keepalived_blocks,
+            ..
+        } = self;
         let priority = PRIORITIES[director];
         let addresses = self.addresses.join("\n        ");
         format!(

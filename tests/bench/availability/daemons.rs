@@ -33,7 +33,12 @@ pub enum Daemons {
 
 impl Daemons {
     /// Starts the program on `hosts`, each of which has its mesh address.
-    pub fn launch(program: Program, hosts: &[(Host, Ipv4Addr)], config: Config, dir: &Path) -> Result<Self> {
+    pub fn launch(
+        program: Program,
+        hosts: &[(Host, Ipv4Addr)],
+        config: Config,
+        dir: &Path,
+    ) -> Result<Self> {
         match program {
             Program::Hamesh => Self::launch_hamesh(hosts, config, dir),
             Program::Keepalived => Self::launch_keepalived(hosts, config),
@@ -41,8 +46,14 @@ impl Daemons {
     }
 
     fn launch_hamesh(hosts: &[(Host, Ipv4Addr)], config: Config, dir: &Path) -> Result<Self> {
-        let hosts = if config.arbiter == Arbiter::Witness { hosts } else { &hosts[..2] };
-        let mut cluster = Cluster::configure_hosts(hosts, Path::new(HAMESH), &config.to_cluster_toml())?.without_ipvs();
+        let hosts = if config.arbiter == Arbiter::Witness {
+            hosts
+        } else {
+            &hosts[..2]
+        };
+        let mut cluster =
+            Cluster::configure_hosts(hosts, Path::new(HAMESH), &config.to_cluster_toml())?
+                .without_ipvs();
 
         let mut disks = Vec::new();
         if config.faulty_disks {
@@ -61,7 +72,10 @@ impl Daemons {
         let mut directors = Vec::new();
         for (director, (host, _)) in hosts.iter().take(2).enumerate() {
             write_keepalived_conf(host, director, config)?;
-            directors.push((host.clone(), Some(keepalived::run_vrrp_only(host, &keepalived::program()?)?)));
+            directors.push((
+                host.clone(),
+                Some(keepalived::run_vrrp_only(host, &keepalived::program()?)?),
+            ));
         }
         Ok(Self::Keepalived(directors))
     }
@@ -90,7 +104,9 @@ impl Daemons {
 
     /// Like [`Daemons::process`], unless the process has exited.
     pub fn running_process(&mut self, node: usize) -> Result<Option<&mut Process>> {
-        let Some(process) = self.process(node) else { return Ok(None) };
+        let Some(process) = self.process(node) else {
+            return Ok(None);
+        };
         let has_exited = process.wait(Duration::ZERO)?.is_some();
         Ok((!has_exited).then_some(process))
     }
@@ -115,7 +131,17 @@ fn set_up_arbiter(cluster: &Cluster, arbiter: Arbiter) -> Result<()> {
                 let file = power_file(cluster.host(1 - node));
                 fs::write(&file, "on")?;
                 let option = format!("status_file={}", file.display());
-                cluster.command(node, &["pair", "power-fencing", "--agent", FENCE_DUMMY, "--option", &option])?;
+                cluster.command(
+                    node,
+                    &[
+                        "pair",
+                        "power-fencing",
+                        "--agent",
+                        FENCE_DUMMY,
+                        "--option",
+                        &option,
+                    ],
+                )?;
             }
         }
     }
@@ -127,7 +153,12 @@ fn set_up_arbiter(cluster: &Cluster, arbiter: Arbiter) -> Result<()> {
 }
 
 /// Edits keepalived's configuration and reloads it. Returns false if keepalived's own check rejects the file.
-pub fn reload_keepalived(host: &Host, process: &Process, director: usize, config: Config) -> Result<bool> {
+pub fn reload_keepalived(
+    host: &Host,
+    process: &Process,
+    director: usize,
+    config: Config,
+) -> Result<bool> {
     let log = host.dir().join("keepalived.log");
     let offset = fs::read_to_string(&log)?.len();
     write_keepalived_conf(host, director, config)?;
@@ -138,12 +169,16 @@ pub fn reload_keepalived(host: &Host, process: &Process, director: usize, config
         if new_lines.contains("New config failed validation") {
             return Ok(false);
         }
-        ensure!(new_lines.contains("Reloading"), "it has logged: {new_lines}");
+        ensure!(
+            new_lines.contains("Reloading"),
+            "it has logged: {new_lines}"
+        );
         Ok(true)
     })
 }
 
 fn write_keepalived_conf(host: &Host, director: usize, config: Config) -> Result<()> {
     let file = keepalived::config_path(host);
-    fs::write(&file, config.to_keepalived_conf(director)).with_context(|| file.display().to_string())
+    fs::write(&file, config.to_keepalived_conf(director))
+        .with_context(|| file.display().to_string())
 }

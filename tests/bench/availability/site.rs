@@ -29,7 +29,11 @@ pub const LB2: usize = 1;
 pub const WITNESS: usize = 2;
 pub const NODES: [usize; 3] = [LB1, LB2, WITNESS];
 
-const LAN_ADDRESSES: [Ipv4Addr; 3] = [Ipv4Addr::new(10, 77, 0, 11), Ipv4Addr::new(10, 77, 0, 12), TIE_BREAKER];
+const LAN_ADDRESSES: [Ipv4Addr; 3] = [
+    Ipv4Addr::new(10, 77, 0, 11),
+    Ipv4Addr::new(10, 77, 0, 12),
+    TIE_BREAKER,
+];
 const WITNESS_MAC: [u8; 6] = [2, 0, 10, 77, 0, 14];
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
@@ -65,19 +69,33 @@ impl Site {
     /// Returns when lb1 serves the VIP.
     pub fn new(dir: &Path, program: Program, config: Config) -> Result<Self> {
         let topology = Topology::with_vip(dir, 1, VIP.into(), PROBE_INTERVAL)?;
-        let witness_lan = topology.lan.attach(&topology.witness, LAN_NIC, WITNESS_MAC)?;
-        topology.witness.add_address(LAN_NIC, LAN_ADDRESSES[WITNESS], PREFIX)?;
+        let witness_lan = topology
+            .lan
+            .attach(&topology.witness, LAN_NIC, WITNESS_MAC)?;
+        topology
+            .witness
+            .add_address(LAN_NIC, LAN_ADDRESSES[WITNESS], PREFIX)?;
 
         let hosts = NODES.map(|node| {
-            let address =
-                if config.mesh_on_lan { LAN_ADDRESSES[node] } else { topology.mesh_address(topology_index(node)) };
+            let address = if config.mesh_on_lan {
+                LAN_ADDRESSES[node]
+            } else {
+                topology.mesh_address(topology_index(node))
+            };
             (host(&topology, node).clone(), address)
         });
         install_script(&topology, config)?;
         let daemons = Daemons::launch(program, &hosts, config, dir)?;
 
         topology.wait_owner(hosts[LB1].0.name())?;
-        Ok(Self { daemons, topology, program, witness_lan, supervised: [true; 3], incidents: Vec::new() })
+        Ok(Self {
+            daemons,
+            topology,
+            program,
+            witness_lan,
+            supervised: [true; 3],
+            incidents: Vec::new(),
+        })
     }
 
     /// Plays a situation, and waits for the service to return.
@@ -102,7 +120,10 @@ impl Site {
         let start = Instant::now();
         self.wait(AFTERMATH)?;
         while start.elapsed() < RECOVERY_TIMEOUT {
-            if let Ok(owner) = self.topology.wait_stable_service(STABLE_TIME, Duration::ZERO) {
+            if let Ok(owner) = self
+                .topology
+                .wait_stable_service(STABLE_TIME, Duration::ZERO)
+            {
                 let expects_failback = self.supervised[LB1] && owner != self.host(LB1).name();
                 if !expects_failback || start.elapsed() > FAILBACK_TIMEOUT {
                     return Ok(true);
@@ -122,7 +143,13 @@ impl Site {
 
     fn outage(&self, from: Instant, to: Instant) -> Duration {
         let clients = self.topology.clients.iter();
-        let totals = clients.map(|(client, _)| client.outages(from, to).iter().map(|(start, end)| *end - *start).sum());
+        let totals = clients.map(|(client, _)| {
+            client
+                .outages(from, to)
+                .iter()
+                .map(|(start, end)| *end - *start)
+                .sum()
+        });
         totals.max().unwrap_or_default()
     }
 
@@ -136,7 +163,11 @@ impl Site {
     }
 
     pub fn lan_port(&self, node: usize) -> Port {
-        if node == WITNESS { self.witness_lan } else { self.topology.directors[node].lan }
+        if node == WITNESS {
+            self.witness_lan
+        } else {
+            self.topology.directors[node].lan
+        }
     }
 
     pub fn mesh_port(&self, node: usize) -> Port {
@@ -184,12 +215,25 @@ impl Site {
         if !self.supervised[node] {
             return Ok(());
         }
-        let Some(process) = self.daemons.process(node) else { return Ok(()) };
-        let Some(status) = process.wait(Duration::ZERO)? else { return Ok(()) };
+        let Some(process) = self.daemons.process(node) else {
+            return Ok(());
+        };
+        let Some(status) = process.wait(Duration::ZERO)? else {
+            return Ok(());
+        };
 
-        let cause = status.code().map_or_else(|| status.to_string(), |code| code.to_string());
-        self.record(format!("{} on {} exited with {cause}", self.program, self.host(node).name()));
-        if status.code().is_some_and(|code| FINAL_EXIT_CODES.contains(&code)) {
+        let cause = status
+            .code()
+            .map_or_else(|| status.to_string(), |code| code.to_string());
+        self.record(format!(
+            "{} on {} exited with {cause}",
+            self.program,
+            self.host(node).name()
+        ));
+        if status
+            .code()
+            .is_some_and(|code| FINAL_EXIT_CODES.contains(&code))
+        {
             self.supervised[node] = false;
             return Ok(());
         }
@@ -200,7 +244,9 @@ impl Site {
     fn wait_until_advert_is_due(&mut self) -> Result<()> {
         let now = Instant::now();
         let adverts = self.topology.observer.adverts(now - FAULT_PHASE, now);
-        let remaining = adverts.last().map_or(Duration::ZERO, |advert| advert.at + FAULT_PHASE - now);
+        let remaining = adverts
+            .last()
+            .map_or(Duration::ZERO, |advert| advert.at + FAULT_PHASE - now);
         self.wait(remaining)
     }
 
@@ -218,7 +264,11 @@ impl Site {
         if let Some(process) = self.daemons.running_process(node)? {
             process.signal(Signal::SIGTERM)?;
             if process.wait(STOP_TIMEOUT)?.is_none() {
-                self.record(format!("{} on {} did not stop", self.program, self.host(node).name()));
+                self.record(format!(
+                    "{} on {} did not stop",
+                    self.program,
+                    self.host(node).name()
+                ));
             }
         }
         self.kill(node)
@@ -235,35 +285,49 @@ impl Site {
     /// Kills all processes. They are not restarted.
     pub fn kill(&mut self, node: usize) -> Result<()> {
         self.supervised[node] = false;
-        self.daemons.process(node).map_or(Ok(()), |process| process.kill())
+        self.daemons
+            .process(node)
+            .map_or(Ok(()), |process| process.kill())
     }
 
     /// Kills the process that runs VRRP. In both programs, its parent restarts it.
     pub fn kill_child(&mut self, node: usize) -> Result<()> {
         let id = match self.cluster() {
             Some(cluster) => cluster.process(node)?.daemon_id()?.try_into()?,
-            None => fs::read_to_string(self.run_file(node, "vrrp.pid"))?.trim().parse()?,
+            None => fs::read_to_string(self.run_file(node, "vrrp.pid"))?
+                .trim()
+                .parse()?,
         };
         Ok(kill(Pid::from_raw(id), Signal::SIGKILL)?)
     }
 
     pub fn freeze(&mut self, node: usize) -> Result<()> {
-        self.daemons.running_process(node)?.map_or(Ok(()), |process| process.signal_all(Signal::SIGSTOP))
+        self.daemons
+            .running_process(node)?
+            .map_or(Ok(()), |process| process.signal_all(Signal::SIGSTOP))
     }
 
     pub fn thaw(&mut self, node: usize) -> Result<()> {
-        self.daemons.running_process(node)?.map_or(Ok(()), |process| process.signal_all(Signal::SIGCONT))
+        self.daemons
+            .running_process(node)?
+            .map_or(Ok(()), |process| process.signal_all(Signal::SIGCONT))
     }
 
     /// Affects the LAN and the mesh.
     pub fn set_carrier(&self, node: usize, carrier: bool) -> Result<()> {
-        self.topology.lan.set_carrier(self.lan_port(node), carrier)?;
-        self.topology.mesh.set_carrier(self.mesh_port(node), carrier)
+        self.topology
+            .lan
+            .set_carrier(self.lan_port(node), carrier)?;
+        self.topology
+            .mesh
+            .set_carrier(self.mesh_port(node), carrier)
     }
 
     fn set_plugged(&self, node: usize, plugged: bool) {
         self.topology.lan.set_plugged(self.lan_port(node), plugged);
-        self.topology.mesh.set_plugged(self.mesh_port(node), plugged);
+        self.topology
+            .mesh
+            .set_plugged(self.mesh_port(node), plugged);
     }
 
     pub fn power_off(&mut self, node: usize) -> Result<()> {
@@ -292,7 +356,12 @@ impl Site {
     /// Powers off the director that serves the VIP, if any, to show whether an earlier fault has cost the redundancy.
     pub fn crash_holder(&mut self) -> Result<()> {
         self.wait_until_advert_is_due()?;
-        let holder = self.topology.observer.owners().first().and_then(|name| self.topology.director_index(name));
+        let holder = self
+            .topology
+            .observer
+            .owners()
+            .first()
+            .and_then(|name| self.topology.director_index(name));
         holder.map_or(Ok(()), |node| self.power_off(node))
     }
 }
@@ -301,13 +370,30 @@ impl Site {
 impl Site {
     /// Runs a command of hamesh, and returns whether it succeeded.
     pub fn run_command(&mut self, node: usize, words: &[&str]) -> bool {
-        let Some(cluster) = self.cluster() else { return true };
-        let Err(error) = cluster.command(node, words) else { return true };
+        let Some(cluster) = self.cluster() else {
+            return true;
+        };
+        let Err(error) = cluster.command(node, words) else {
+            return true;
+        };
         println!("{error:#}");
 
-        let name = Vec::from_iter(words.iter().copied().take_while(|word| !word.starts_with(['-', '/']))).join(" ");
-        let outcome = if error.to_string().contains("exit status: 7:") { "was refused" } else { "failed" };
-        self.record(format!("`hamesh {name}` on {} {outcome}", self.host(node).name()));
+        let name = Vec::from_iter(
+            words
+                .iter()
+                .copied()
+                .take_while(|word| !word.starts_with(['-', '/'])),
+        )
+        .join(" ");
+        let outcome = if error.to_string().contains("exit status: 7:") {
+            "was refused"
+        } else {
+            "failed"
+        };
+        self.record(format!(
+            "`hamesh {name}` on {} {outcome}",
+            self.host(node).name()
+        ));
         false
     }
 
@@ -334,12 +420,18 @@ impl Site {
         install_script(&self.topology, config)?;
         if self.program == Program::Hamesh {
             fs::write(self.run_file(LB1, "new.toml"), config.to_cluster_toml())?;
-            return Ok(self.run_command(LB1, &[&["config", "apply", "/run/new.toml"], options].concat()));
+            return Ok(self.run_command(
+                LB1,
+                &[&["config", "apply", "/run/new.toml"], options].concat(),
+            ));
         }
 
         for director in [LB2, LB1] {
             let host = self.host(director).clone();
-            let process = self.daemons.running_process(director)?.context("keepalived is not running")?;
+            let process = self
+                .daemons
+                .running_process(director)?
+                .context("keepalived is not running")?;
             if !reload_keepalived(&host, process, director, config)? {
                 self.record(format!("keepalived on {} refused the reload", host.name()));
                 return Ok(false);
@@ -351,24 +443,41 @@ impl Site {
 
 /// All hosts share one kernel, so this changes the boot ID in the record of power fencing, if there is one.
 fn forget_boot(record: &Path) -> Result<()> {
-    let Ok(text) = fs::read_to_string(record) else { return Ok(()) };
+    let Ok(text) = fs::read_to_string(record) else {
+        return Ok(());
+    };
     let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-    Ok(fs::write(record, text.replace(boot_id.trim(), "an earlier boot"))?)
+    Ok(fs::write(
+        record,
+        text.replace(boot_id.trim(), "an earlier boot"),
+    )?)
 }
 
 /// The topology has a third director before its witness.
 fn topology_index(node: usize) -> usize {
-    if node == WITNESS { cluster::WITNESS } else { node }
+    if node == WITNESS {
+        cluster::WITNESS
+    } else {
+        node
+    }
 }
 
 fn host(topology: &Topology, node: usize) -> &Host {
-    if node == WITNESS { &topology.witness } else { &topology.directors[node].host }
+    if node == WITNESS {
+        &topology.witness
+    } else {
+        &topology.directors[node].host
+    }
 }
 
 fn install_script(topology: &Topology, config: Config) -> Result<()> {
-    let Some(text) = config.script else { return Ok(()) };
+    let Some(text) = config.script else {
+        return Ok(());
+    };
     for node in NODES {
-        let file = host(topology, node).dir().join(SCRIPT.trim_start_matches('/'));
+        let file = host(topology, node)
+            .dir()
+            .join(SCRIPT.trim_start_matches('/'));
         fs::write(&file, text)?;
         fs::set_permissions(&file, Permissions::from_mode(0o755))?;
     }

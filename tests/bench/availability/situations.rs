@@ -49,15 +49,24 @@ impl Situation {
     }
 
     const fn majority_unreachable(self, time: Duration) -> Self {
-        Self { majority_unreachable: Some(time), ..self }
+        Self {
+            majority_unreachable: Some(time),
+            ..self
+        }
     }
 
     const fn cpu_bound(self) -> Self {
-        Self { is_cpu_bound: true, ..self }
+        Self {
+            is_cpu_bound: true,
+            ..self
+        }
     }
 
     const fn cause_of_miss(self, cause: &'static str) -> Self {
-        Self { cause_of_miss: Some(cause), ..self }
+        Self {
+            cause_of_miss: Some(cause),
+            ..self
+        }
     }
 }
 

@@ -41,41 +41,77 @@ impl Row {
             Some(cause) if hamesh.two_owners.is_zero() && !hamesh.still_down => cause,
             Some(_) | None => "The cause has not been analysed.",
         };
-        format!("- `{}`: {}.\n  {cause}\n", self.situation.name, facts.join("; "))
+        format!(
+            "- `{}`: {}.\n  {cause}\n",
+            self.situation.name,
+            facts.join("; ")
+        )
     }
 
     fn describe_incidents(&self) -> Option<String> {
-        let incidents = [&self.comparison.hamesh.incidents[..], &self.comparison.keepalived.incidents].concat();
+        let incidents = [
+            &self.comparison.hamesh.incidents[..],
+            &self.comparison.keepalived.incidents,
+        ]
+        .concat();
         if incidents.is_empty() {
             return None;
         }
-        Some(format!("- `{}`: {}.\n", self.situation.name, incidents.join("; ")))
+        Some(format!(
+            "- `{}`: {}.\n",
+            self.situation.name,
+            incidents.join("; ")
+        ))
     }
 }
 
-const HEADER: [&str; 7] =
-    ["Situation", "Outage: hamesh", "keepalived", "Two owners: hamesh", "keepalived", "Takeovers", "Result"];
+const HEADER: [&str; 7] = [
+    "Situation",
+    "Outage: hamesh",
+    "keepalived",
+    "Two owners: hamesh",
+    "keepalived",
+    "Takeovers",
+    "Result",
+];
 
 pub fn print(rows: &[Row]) {
-    let cells = rows.iter().map(|row| row.cells(row.situation.name.to_owned()));
-    println!("{}\n\n{}\n{}", report::terminal_table(HEADER, cells), summarise(rows), list_remarks(rows));
+    let cells = rows
+        .iter()
+        .map(|row| row.cells(row.situation.name.to_owned()));
+    println!(
+        "{}\n\n{}\n{}",
+        report::terminal_table(HEADER, cells),
+        summarise(rows),
+        list_remarks(rows)
+    );
 }
 
 /// Replaces the stored results of these rows, and regenerates the table.
 pub fn publish(measured: Vec<Row>) -> Result<()> {
-    let measured = measured.into_iter().map(|row| (row.situation.name.to_owned(), row.comparison));
+    let measured = measured
+        .into_iter()
+        .map(|row| (row.situation.name.to_owned(), row.comparison));
     let stored = report::store_results(BENCHMARK, measured.collect())?;
 
     let mut rows = Vec::new();
     let mut runs = Vec::new();
     for situation in situations::all() {
         if let Some(run) = stored.get(situation.name) {
-            rows.push(Row { situation, comparison: run.figures.clone() });
+            rows.push(Row {
+                situation,
+                comparison: run.figures.clone(),
+            });
             runs.push((situation.name.to_owned(), run));
         }
     }
 
-    let cells = rows.iter().map(|row| row.cells(format!("`{}`: {}", row.situation.name, row.situation.description)));
+    let cells = rows.iter().map(|row| {
+        row.cells(format!(
+            "`{}`: {}",
+            row.situation.name, row.situation.description
+        ))
+    });
     let section = format!(
         "{}\n{}\n{}{}",
         summarise(&rows),
@@ -99,11 +135,24 @@ fn summarise(rows: &[Row]) -> String {
 
 /// Up to two lists, each followed by a blank line.
 fn list_remarks(rows: &[Row]) -> String {
-    let (missed, others): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(|row| row.verdict() == Verdict::Missed);
+    let (missed, others): (Vec<&Row>, Vec<&Row>) = rows
+        .iter()
+        .partition(|row| row.verdict() == Verdict::Missed);
     let lists = [
-        ("Missed rows", String::from_iter(missed.into_iter().map(Row::describe_miss))),
-        ("Commands and exits in the other rows", others.into_iter().filter_map(Row::describe_incidents).collect()),
+        (
+            "Missed rows",
+            String::from_iter(missed.into_iter().map(Row::describe_miss)),
+        ),
+        (
+            "Commands and exits in the other rows",
+            others
+                .into_iter()
+                .filter_map(Row::describe_incidents)
+                .collect(),
+        ),
     ];
     let filled = lists.iter().filter(|(_, items)| !items.is_empty());
-    filled.map(|(title, items)| format!("{title}:\n\n{items}\n")).collect()
+    filled
+        .map(|(title, items)| format!("{title}:\n\n{items}\n"))
+        .collect()
 }

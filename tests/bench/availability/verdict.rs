@@ -35,7 +35,12 @@ impl Measurement {
 impl fmt::Display for Measurement {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let two_owners = seconds(self.two_owners);
-        write!(formatter, "outage {}, two owners {two_owners}, takeovers {}", self.outage_text(), self.takeovers)
+        write!(
+            formatter,
+            "outage {}, two owners {two_owners}, takeovers {}",
+            self.outage_text(),
+            self.takeovers
+        )
     }
 }
 
@@ -87,7 +92,10 @@ impl Comparison {
     /// The measurement that makes a row miss, as a clause.
     pub fn shortfall(&self) -> String {
         if !self.hamesh.two_owners.is_zero() {
-            format!("hamesh had two owners for {}", seconds(self.hamesh.two_owners))
+            format!(
+                "hamesh had two owners for {}",
+                seconds(self.hamesh.two_owners)
+            )
         } else if self.hamesh.still_down {
             "hamesh did not return to service".to_owned()
         } else {

@@ -36,19 +36,33 @@ const ROUNDS: u32 = 25;
 pub fn measure(dir: &Path) -> Result<Vec<Figure>> {
     let small = measure_size(&dir.join("small"), SMALL)?;
     let large = measure_size(&dir.join("large"), SERVERS)?;
-    let figure =
-        |work: String, value, unit| Figure::new(format!("One server changes{work}{}", ipvs::remark()), value, unit);
+    let figure = |work: String, value, unit| {
+        Figure::new(
+            format!("One server changes{work}{}", ipvs::remark()),
+            value,
+            unit,
+        )
+    };
     Ok(vec![
         figure(format!(" among {SMALL}: CPU"), small, " µs"),
         figure(format!(" among {}: CPU", thousands(SERVERS)), large, " µs"),
-        figure(format!(": CPU among {} relative to {SMALL}", thousands(SERVERS)), large / small, "×").target(TARGET),
+        figure(
+            format!(": CPU among {} relative to {SMALL}", thousands(SERVERS)),
+            large / small,
+            "×",
+        )
+        .target(TARGET),
     ])
 }
 
 /// Returns the median CPU time per change in microseconds.
 fn measure_size(dir: &Path, count: u32) -> Result<f64> {
-    let services =
-        Services { servers: count, check_interval: NEVER_AGAIN, switchable: 1, switchable_interval: CHECK_INTERVAL };
+    let services = Services {
+        servers: count,
+        check_interval: NEVER_AGAIN,
+        switchable: 1,
+        switchable_interval: CHECK_INTERVAL,
+    };
     let lan = Lan::with_directors(dir, 1)?;
     let servers = Servers::connect(dir, lan.hosts(), "backend")?;
     let listener = Some(servers.start_switchable(FLAPPING_SERVER)?);
@@ -59,13 +73,19 @@ fn measure_size(dir: &Path, count: u32) -> Result<f64> {
     let mut cluster = ipvs::use_if_available(lan.configure_cluster(&toml)?);
     cluster.init(&mut |_| {})?;
     // Polling the status would delay the checks.
-    wait_until("the first check of every server", || servers.checks() >= u64::from(count - services.switchable))?;
+    wait_until("the first check of every server", || {
+        servers.checks() >= u64::from(count - services.switchable)
+    })?;
     wait_for("every server to be up", || {
         let up = Snapshot::fetch(lan.host(0))?.servers_up();
         ensure!(up == count, "{up} of {count} servers are up");
         Ok(())
     })?;
-    let mut flapper = Flapper { servers: &servers, listener, changes: ChangeReader::open(lan.hosts())? };
+    let mut flapper = Flapper {
+        servers: &servers,
+        listener,
+        changes: ChangeReader::open(lan.hosts())?,
+    };
     // Verifies the effect of a change in each direction, and lets the work of the start finish.
     for _ in 0..2 {
         flapper.measure_period(cluster.process(0)?)?;
@@ -74,11 +94,17 @@ fn measure_size(dir: &Path, count: u32) -> Result<f64> {
     let mut samples = Vec::new();
     for _ in 0..ROUNDS {
         let process = cluster.process(0)?;
-        samples.push(f64::midpoint(flapper.measure_period(process)?, flapper.measure_period(process)?));
+        samples.push(f64::midpoint(
+            flapper.measure_period(process)?,
+            flapper.measure_period(process)?,
+        ));
     }
     println!("{count} servers, µs per change in each round: {samples:.0?}");
     let cost = median(samples);
-    ensure!(cost > 0.0, "the cost of a change is below the noise; use a quieter machine");
+    ensure!(
+        cost > 0.0,
+        "the cost of a change is below the noise; use a quieter machine"
+    );
     Ok(cost)
 }
 
@@ -96,7 +122,10 @@ impl Flapper<'_> {
         (0..CHANGES_PER_PERIOD).try_for_each(|_| self.toggle())?;
         let after_changes = director.cpu_time();
         sleep(start.elapsed());
-        let [busy, quiet] = [after_changes - at_start, director.cpu_time() - after_changes];
+        let [busy, quiet] = [
+            after_changes - at_start,
+            director.cpu_time() - after_changes,
+        ];
         Ok((busy.as_secs_f64() - quiet.as_secs_f64()) * 1e6 / f64::from(CHANGES_PER_PERIOD))
     }
 
@@ -104,17 +133,28 @@ impl Flapper<'_> {
     fn toggle(&mut self) -> Result<()> {
         let end = Instant::now() + CHANGE_INTERVAL;
         let up = self.listener.is_none();
-        self.listener = up.then(|| self.servers.start_switchable(FLAPPING_SERVER)).transpose()?;
+        self.listener = up
+            .then(|| self.servers.start_switchable(FLAPPING_SERVER))
+            .transpose()?;
         let change = self.changes.next_change()?;
-        ensure!((change.server, change.up) == (switchable_address(FLAPPING_SERVER), up), "unexpected {change:?}");
+        ensure!(
+            (change.server, change.up) == (switchable_address(FLAPPING_SERVER), up),
+            "unexpected {change:?}"
+        );
         sleep(end.saturating_duration_since(Instant::now()));
         Ok(())
     }
 
     fn verify_table(&self, host: &Host, services: Services) -> Result<()> {
-        let server =
-            ServerStatus::fetch(host, &services.service_of(FLAPPING_SERVER), switchable_address(FLAPPING_SERVER))?;
-        ensure!(server.effective_weight.is_some() == self.listener.is_some(), "the table does not follow the server");
+        let server = ServerStatus::fetch(
+            host,
+            &services.service_of(FLAPPING_SERVER),
+            switchable_address(FLAPPING_SERVER),
+        )?;
+        ensure!(
+            server.effective_weight.is_some() == self.listener.is_some(),
+            "the table does not follow the server"
+        );
         Ok(())
     }
 }

@@ -27,10 +27,18 @@ const TITLE: &str = "Cost of hamesh relative to its targets (shorter is better)"
 
 /// Draws the figures that have a target.
 pub fn render(figures: &[Figure]) -> String {
-    let lines = Vec::from_iter(figures.iter().filter_map(|figure| Some((figure.work(), figure.outcome()?))));
+    let lines = Vec::from_iter(
+        figures
+            .iter()
+            .filter_map(|figure| Some((figure.work(), figure.outcome()?))),
+    );
     let top = |index| HEADER_HEIGHT + index * LINE_HEIGHT;
-    let bars =
-        String::from_iter(lines.iter().enumerate().map(|(index, (work, outcome))| bar(top(index), work, outcome)));
+    let bars = String::from_iter(
+        lines
+            .iter()
+            .enumerate()
+            .map(|(index, (work, outcome))| bar(top(index), work, outcome)),
+    );
     let (bottom, target) = (top(lines.len()), BAR_START + usize::from(TARGET_LENGTH));
     let (height, caption) = (bottom + MARGIN, HEADER_HEIGHT - 8);
     format!(
@@ -52,7 +60,11 @@ fn bar(top: usize, work: &str, outcome: &Outcome) -> String {
     // 0 of a limit of 0 is NaN, which `max` replaces.
     let share = (outcome.value / outcome.limit).max(0.0);
     let length = (share.min(MAX_SHARE) * f64::from(TARGET_LENGTH)).max(1.0);
-    let end = if share > MAX_SHARE { "l7 7l-7 7" } else { "v14" };
+    let end = if share > MAX_SHARE {
+        "l7 7l-7 7"
+    } else {
+        "v14"
+    };
     let label_start = BAR_START as f64 + MAX_SHARE * f64::from(TARGET_LENGTH) + MARGIN as f64;
     format!(
         r#"<g transform="translate(0 {top})">

@@ -37,28 +37,49 @@ pub struct Outcome {
 
 impl Outcome {
     pub fn verdict(&self) -> &'static str {
-        if self.value <= self.limit { "met" } else { "missed" }
+        if self.value <= self.limit {
+            "met"
+        } else {
+            "missed"
+        }
     }
 }
 
 impl Figure {
     /// `unit` follows each number directly, so it usually starts with a space.
     pub fn new(work: impl Into<String>, hamesh: f64, unit: &str) -> Self {
-        Self { work: work.into(), unit: unit.to_owned(), hamesh, keepalived: None, ratio: None, target: None }
+        Self {
+            work: work.into(),
+            unit: unit.to_owned(),
+            hamesh,
+            keepalived: None,
+            ratio: None,
+            target: None,
+        }
     }
 
     /// Adds keepalived's value, and the ratio of the two values.
     pub fn keepalived(self, value: f64) -> Self {
-        Self { keepalived: Some(value), ratio: (value > 0.0).then(|| self.hamesh / value), ..self }
+        Self {
+            keepalived: Some(value),
+            ratio: (value > 0.0).then(|| self.hamesh / value),
+            ..self
+        }
     }
 
     /// Replaces the ratio with a more precise one from paired samples.
     pub fn paired_ratio(self, ratio: f64) -> Self {
-        Self { ratio: Some(ratio), ..self }
+        Self {
+            ratio: Some(ratio),
+            ..self
+        }
     }
 
     pub fn target(self, target: Target) -> Self {
-        Self { target: Some(target), ..self }
+        Self {
+            target: Some(target),
+            ..self
+        }
     }
 
     pub fn work(&self) -> &str {
@@ -68,10 +89,18 @@ impl Figure {
     /// `None` if the figure has no target.
     pub fn outcome(&self) -> Option<Outcome> {
         Some(match self.target? {
-            Target::Value(limit) => Outcome { value: self.hamesh, limit, text: self.quantity(self.hamesh) },
+            Target::Value(limit) => Outcome {
+                value: self.hamesh,
+                limit,
+                text: self.quantity(self.hamesh),
+            },
             Target::Ratio(limit) => {
                 let value = self.ratio?;
-                Outcome { value, limit, text: format!("{}× keepalived", round(value)) }
+                Outcome {
+                    value,
+                    limit,
+                    text: format!("{}× keepalived", round(value)),
+                }
             }
         })
     }
@@ -88,21 +117,32 @@ impl Figure {
         [
             self.work.clone(),
             self.quantity(self.hamesh),
-            self.keepalived.map(|value| self.quantity(value)).unwrap_or_default(),
+            self.keepalived
+                .map(|value| self.quantity(value))
+                .unwrap_or_default(),
             self.ratio.map(round).unwrap_or_default(),
             self.target.map(target).unwrap_or_default(),
-            self.outcome().map_or("", |outcome| outcome.verdict()).to_owned(),
+            self.outcome()
+                .map_or("", |outcome| outcome.verdict())
+                .to_owned(),
         ]
     }
 }
 
 /// Formats a number with about three significant digits, and at most three decimals.
 fn round(value: f64) -> String {
-    let decimals = [100.0, 10.0, 0.1].into_iter().filter(|bound| value != 0.0 && value.abs() < *bound).count();
+    let decimals = [100.0, 10.0, 0.1]
+        .into_iter()
+        .filter(|bound| value != 0.0 && value.abs() < *bound)
+        .count();
     format!("{value:.decimals$}")
 }
 
 /// Formats a number below one million as the manual does, such as `37,205`.
 pub fn thousands(number: u32) -> String {
-    if number < 1000 { number.to_string() } else { format!("{},{:03}", number / 1000, number % 1000) }
+    if number < 1000 {
+        number.to_string()
+    } else {
+        format!("{},{:03}", number / 1000, number % 1000)
+    }
 }

@@ -42,19 +42,39 @@ pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
             Figure::new(format!("{holder}: wake-ups"), usage.wakeups, "/s")
                 .keepalived(keepalived.wakeups)
                 .target(WAKEUP_TARGET),
-            Figure::new(format!("{holder}: CPU"), usage.cpu, " %").keepalived(keepalived.cpu).target(CPU_TARGET),
-            Figure::new(format!("{holder}: memory"), usage.memory.total_mib(), " MiB")
-                .keepalived(keepalived.memory.total_mib())
-                .target(MEMORY_TARGET),
+            Figure::new(format!("{holder}: CPU"), usage.cpu, " %")
+                .keepalived(keepalived.cpu)
+                .target(CPU_TARGET),
+            Figure::new(
+                format!("{holder}: memory"),
+                usage.memory.total_mib(),
+                " MiB",
+            )
+            .keepalived(keepalived.memory.total_mib())
+            .target(MEMORY_TARGET),
         ]
     };
-    Ok([("Idle holder", follower), ("Idle holder and Raft leader", leader)].into_iter().flat_map(figures).collect())
+    Ok([
+        ("Idle holder", follower),
+        ("Idle holder and Raft leader", leader),
+    ]
+    .into_iter()
+    .flat_map(figures)
+    .collect())
 }
 
 fn measure_keepalived(dir: &Path, window: Duration) -> Result<Usage> {
     let lan = Lan::with_directors(dir, 1)?;
-    let process = keepalived::start(lan.host(0), &keepalived::program()?, VrrpVariant::V3, PRIORITIES[0])?;
-    let has_vip = || lan.host(0).bash(&format!("ip address show dev {LAN_NIC} | grep -F {VIP}/"));
+    let process = keepalived::start(
+        lan.host(0),
+        &keepalived::program()?,
+        VrrpVariant::V3,
+        PRIORITIES[0],
+    )?;
+    let has_vip = || {
+        lan.host(0)
+            .bash(&format!("ip address show dev {LAN_NIC} | grep -F {VIP}/"))
+    };
     wait_for("keepalived to add the VIP", has_vip)?;
     let usage = sample("keepalived", &process, window)?;
     has_vip().context("keepalived lost the VIP")?;
@@ -91,23 +111,41 @@ fn measure_holder(cluster: &Cluster, leader: &str, window: Duration) -> Result<U
     let holder = cluster.name(HOLDER);
     let is_placed = |status: &Status| {
         status.cluster.leader.as_deref() == Some(leader)
-            && status.vip().is_some_and(|vip| vip.holder.as_deref() == Some(holder))
+            && status
+                .vip()
+                .is_some_and(|vip| vip.holder.as_deref() == Some(holder))
     };
-    let before = cluster.wait(STANDBY, &format!("{holder} to hold the VIP and {leader} to lead"), is_placed)?;
-    let usage = sample(&format!("hamesh on {holder}, while {leader} leads"), cluster.process(HOLDER)?, window)?;
+    let before = cluster.wait(
+        STANDBY,
+        &format!("{holder} to hold the VIP and {leader} to lead"),
+        is_placed,
+    )?;
+    let usage = sample(
+        &format!("hamesh on {holder}, while {leader} leads"),
+        cluster.process(HOLDER)?,
+        window,
+    )?;
     let after = cluster.status(HOLDER)?;
     let token = |status: &Status| status.vip().and_then(|vip| vip.token);
-    ensure!(is_placed(&after) && token(&after) == token(&before), "the lease or the leader has changed");
-    ensure!(after.vip().is_some_and(|vip| vip.gate == "open"), "the holder's gate is not open");
+    ensure!(
+        is_placed(&after) && token(&after) == token(&before),
+        "the lease or the leader has changed"
+    );
+    ensure!(
+        after.vip().is_some_and(|vip| vip.gate == "open"),
+        "the holder's gate is not open"
+    );
     Ok(usage)
 }
 
 /// Measures a program for `window`, and prints the share of each thread name.
 fn sample(label: &str, process: &Process, window: Duration) -> Result<Usage> {
     sleep(SETTLE_TIME);
-    let (start, cpu_before, threads_before) = (Instant::now(), process.cpu_time(), process.threads());
+    let (start, cpu_before, threads_before) =
+        (Instant::now(), process.cpu_time(), process.threads());
     sleep(window);
-    let (elapsed, cpu_after, threads_after) = (start.elapsed(), process.cpu_time(), process.threads());
+    let (elapsed, cpu_after, threads_after) =
+        (start.elapsed(), process.cpu_time(), process.threads());
     let per_second = |count: u64| count as f64 / elapsed.as_secs_f64();
     let percent = |time: Duration| time.div_duration_f64(elapsed) * 100.0;
     let mut by_name = BTreeMap::<String, (u64, Duration)>::new();
@@ -123,10 +161,20 @@ fn sample(label: &str, process: &Process, window: Duration) -> Result<Usage> {
         memory: process.memory()?,
     };
     println!("{label}: {}", usage.memory);
-    println!("  {:16} {:>10} {:>12}", "thread", "wake-ups/s", "% of a core");
+    println!(
+        "  {:16} {:>10} {:>12}",
+        "thread", "wake-ups/s", "% of a core"
+    );
     for (name, (wakeups, cpu_time)) in by_name {
-        println!("  {name:16} {:>10.1} {:>12.3}", per_second(wakeups), percent(cpu_time));
+        println!(
+            "  {name:16} {:>10.1} {:>12.3}",
+            per_second(wakeups),
+            percent(cpu_time)
+        );
     }
-    println!("  {:16} {:>10.1} {:>12.3}", "total", usage.wakeups, usage.cpu);
+    println!(
+        "  {:16} {:>10.1} {:>12.3}",
+        "total", usage.wakeups, usage.cpu
+    );
     Ok(usage)
 }

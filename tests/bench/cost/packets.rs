@@ -20,8 +20,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const TARGET: Target = Target::Ratio(1.05);
-const ONE_VIP: Routers = Routers { count: 1, addresses_each: 1, interval: Duration::from_secs(1) };
-const MANY_VIPS: Routers = Routers { count: 1_000, addresses_each: 4, ..ONE_VIP };
+const ONE_VIP: Routers = Routers {
+    count: 1,
+    addresses_each: 1,
+    interval: Duration::from_secs(1),
+};
+const MANY_VIPS: Routers = Routers {
+    count: 1_000,
+    addresses_each: 4,
+    ..ONE_VIP
+};
 const PRIORITY: u8 = 200;
 /// The addresses of the director and of the server on the link between them.
 const BACKEND: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 99, 0, 1), Ipv4Addr::new(10, 99, 0, 2)];
@@ -49,14 +57,25 @@ struct Network {
 
 impl Network {
     fn new(dir: &Path) -> Result<Self> {
-        let (client, director, server) = (Host::new("client", dir)?, Host::new("lb1", dir)?, Host::new("server", dir)?);
+        let (client, director, server) = (
+            Host::new("client", dir)?,
+            Host::new("lb1", dir)?,
+            Host::new("server", dir)?,
+        );
         routers::connect(&director, &client)?;
         director.connect("backend", &server, "eth0")?;
         director.add_address("backend", BACKEND[0], 24)?;
         server.add_address("eth0", BACKEND[1], 24)?;
         director.bash("sysctl -qw net.ipv4.ip_forward=1")?;
-        client.bash(&format!("ip route add default via {}", host_addresses(0)[0]))?;
-        Ok(Self { client, director, server })
+        client.bash(&format!(
+            "ip route add default via {}",
+            host_addresses(0)[0]
+        ))?;
+        Ok(Self {
+            client,
+            director,
+            server,
+        })
     }
 
     fn open_flow(&self, destination: Destination) -> Result<Flow> {
@@ -67,7 +86,10 @@ impl Network {
         };
         let receiver = host.netns().run(|| Ok(UdpSocket::bind((address, 0))?))?;
         receiver.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
-        let sender = self.client.netns().run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
+        let sender = self
+            .client
+            .netns()
+            .run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
         sender.connect(receiver.local_addr()?)?;
         Ok(Flow { sender, receiver })
     }
@@ -88,7 +110,10 @@ impl Flow {
                 self.sender.send(&PAYLOAD)?;
             }
             for _ in 0..BURST {
-                let length = self.receiver.recv(&mut buffer).context("a packet was lost")?;
+                let length = self
+                    .receiver
+                    .recv(&mut buffer)
+                    .context("a packet was lost")?;
                 ensure!(length == PAYLOAD.len(), "a packet was truncated");
             }
         }
@@ -105,36 +130,62 @@ pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
 
 /// Starts both programs with these virtual routers, and measures each destination for a third of `window`.
 fn compare(dir: &Path, routers: Routers, suffix: &str, window: Duration) -> Result<[Figure; 3]> {
-    let networks = [Network::new(&dir.join("hamesh"))?, Network::new(&dir.join("keepalived"))?];
+    let networks = [
+        Network::new(&dir.join("hamesh"))?,
+        Network::new(&dir.join("keepalived"))?,
+    ];
     let _keepalived = routers.start_keepalived(&networks[1].director, PRIORITY)?;
     let hosts = [(networks[0].director.clone(), BACKEND[0])];
-    let mut cluster = Cluster::configure_hosts(&hosts, Path::new(HAMESH), &routers.cluster_toml(&[PRIORITY]))?;
+    let mut cluster = Cluster::configure_hosts(
+        &hosts,
+        Path::new(HAMESH),
+        &routers.cluster_toml(&[PRIORITY]),
+    )?;
     cluster.init(&mut |_| {})?;
-    cluster.wait(0, "every gate to open", |status| status.vips.iter().all(|vip| vip.gate == "open"))?;
+    cluster.wait(0, "every gate to open", |status| {
+        status.vips.iter().all(|vip| vip.gate == "open")
+    })?;
     for network in &networks {
-        wait_until("every VIP", || vip_count(&network.director).ok() == Some(routers.addresses()))?;
+        wait_until("every VIP", || {
+            vip_count(&network.director).ok() == Some(routers.addresses())
+        })?;
     }
     let measure = |work: &str, destination| {
         let rounds = run_pinned(|| alternate(&networks, destination, window / 3))?;
-        anyhow::Ok(summarise(format!("CPU per UDP packet {work}{suffix}"), &rounds))
+        anyhow::Ok(summarise(
+            format!("CPU per UDP packet {work}{suffix}"),
+            &rounds,
+        ))
     };
     Ok([
-        measure("to a VIP", Destination::Vip(routers.vips().last().context("there is no VIP")?))?,
+        measure(
+            "to a VIP",
+            Destination::Vip(routers.vips().last().context("there is no VIP")?),
+        )?,
         measure("forwarded", Destination::Server)?,
         measure("to another local address", Destination::Director)?,
     ])
 }
 
 /// Returns pairs of adjacent rounds, with hamesh first.
-fn alternate(networks: &[Network; 2], destination: Destination, duration: Duration) -> Result<Vec<[f64; 2]>> {
+fn alternate(
+    networks: &[Network; 2],
+    destination: Destination,
+    duration: Duration,
+) -> Result<Vec<[f64; 2]>> {
     for network in networks {
-        wait_for("the path to deliver packets", || network.open_flow(destination)?.run_round())?;
+        wait_for("the path to deliver packets", || {
+            network.open_flow(destination)?.run_round()
+        })?;
     }
     let end = Instant::now() + duration;
     let mut rounds = Vec::new();
     while Instant::now() < end {
         // New sockets vary the ports and the memory layout, which would otherwise favour one program throughout.
-        let [hamesh, keepalived] = [networks[0].open_flow(destination)?, networks[1].open_flow(destination)?];
+        let [hamesh, keepalived] = [
+            networks[0].open_flow(destination)?,
+            networks[1].open_flow(destination)?,
+        ];
         // This order gives each program the same number of first and second positions.
         let order = [&hamesh, &keepalived, &keepalived, &hamesh];
         let [first, second, third, fourth] = order.map(Flow::run_round);
@@ -144,14 +195,22 @@ fn alternate(networks: &[Network; 2], destination: Destination, duration: Durati
 }
 
 fn summarise(work: String, rounds: &[[f64; 2]]) -> Figure {
-    let ratios = || rounds.iter().map(|[hamesh, keepalived]| hamesh / keepalived);
+    let ratios = || {
+        rounds
+            .iter()
+            .map(|[hamesh, keepalived]| hamesh / keepalived)
+    };
     let [low, ratio, high] = [25, 50, 75].map(|percent| percentile(ratios(), percent));
-    let [hamesh, keepalived] = [0, 1].map(|program| median(rounds.iter().map(|round| round[program])));
+    let [hamesh, keepalived] =
+        [0, 1].map(|program| median(rounds.iter().map(|round| round[program])));
     println!(
         "{work}: {hamesh:.0} ns against {keepalived:.0} ns; ratio {ratio:.3}, quartiles {low:.3} and {high:.3}, {} rounds",
         rounds.len()
     );
-    Figure::new(work, hamesh, " ns").keepalived(keepalived).paired_ratio(ratio).target(TARGET)
+    Figure::new(work, hamesh, " ns")
+        .keepalived(keepalived)
+        .paired_ratio(ratio)
+        .target(TARGET)
 }
 
 /// Runs `work` on a new thread that stays on one CPU.
@@ -162,5 +221,11 @@ fn run_pinned<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         sched_setaffinity(None, &cpus)?;
         work()
     };
-    thread::scope(|scope| scope.spawn(pinned).join().ok().context("the sender panicked")?)
+    thread::scope(|scope| {
+        scope
+            .spawn(pinned)
+            .join()
+            .ok()
+            .context("the sender panicked")?
+    })
 }

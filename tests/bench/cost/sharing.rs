@@ -40,9 +40,17 @@ pub fn measure(dir: &Path, options: &Options) -> Result<Vec<Figure>> {
     };
     let mut figures = Vec::new();
     for &directors in &options.directors {
-        let label = format!("{directors} daemons, {} servers", thousands(services.servers));
+        let label = format!(
+            "{directors} daemons, {} servers",
+            thousands(services.servers)
+        );
         let mut measure = || {
-            let mut testbed = Testbed::start(&dir.join(directors.to_string()), directors, services, &options.profile)?;
+            let mut testbed = Testbed::start(
+                &dir.join(directors.to_string()),
+                directors,
+                services,
+                &options.profile,
+            )?;
             figures.extend(testbed.measure_steady_state(&label, options.window())?);
             figures.extend(testbed.measure_removals(&label)?);
             anyhow::Ok(())
@@ -65,45 +73,95 @@ impl Testbed {
     fn start(dir: &Path, directors: u8, services: Services, profile: &str) -> Result<Self> {
         let lan = Lan::with_directors(dir, directors.into())?;
         let servers = Servers::connect(dir, lan.hosts(), "backend")?;
-        let switchable = (0..FAILURES).map(|number| servers.start_switchable(number)).collect::<Result<_>>()?;
-        let vip = cluster_toml(VrrpVariant::V3, &Vec::from_iter((0..directors).map(|number| 200 - number)));
+        let switchable = (0..FAILURES)
+            .map(|number| servers.start_switchable(number))
+            .collect::<Result<_>>()?;
+        let vip = cluster_toml(
+            VrrpVariant::V3,
+            &Vec::from_iter((0..directors).map(|number| 200 - number)),
+        );
         let vip = with_profile(&vip, profile);
         let mut cluster = ipvs::use_if_available(lan.configure_cluster(&vip)?);
         cluster.init_and_join(&mut |_| {})?;
-        restart_with(&mut cluster, &(vip + &ChangeReader::cluster_toml() + &services.cluster_toml()))?;
+        restart_with(
+            &mut cluster,
+            &(vip + &ChangeReader::cluster_toml() + &services.cluster_toml()),
+        )?;
         // The checks are reassigned whenever a director appears, and each has its first result within an interval.
         sleep(services.check_interval);
         for host in lan.hosts() {
-            wait_for(&format!("{} to reach all nodes and servers", host.name()), || {
-                let status = Snapshot::fetch(host)?;
-                ensure!(status.nodes.iter().all(|node| node.reachable), "a node is unreachable");
-                ensure!(status.vips.iter().all(|vip| vip.holder.as_deref() == Some("lb1")), "lb1 is not the holder");
-                ensure!(status.servers_up() == services.servers, "{} servers are up", status.servers_up());
-                Ok(())
-            })?;
+            wait_for(
+                &format!("{} to reach all nodes and servers", host.name()),
+                || {
+                    let status = Snapshot::fetch(host)?;
+                    ensure!(
+                        status.nodes.iter().all(|node| node.reachable),
+                        "a node is unreachable"
+                    );
+                    ensure!(
+                        status
+                            .vips
+                            .iter()
+                            .all(|vip| vip.holder.as_deref() == Some("lb1")),
+                        "lb1 is not the holder"
+                    );
+                    ensure!(
+                        status.servers_up() == services.servers,
+                        "{} servers are up",
+                        status.servers_up()
+                    );
+                    Ok(())
+                },
+            )?;
         }
         sleep(services.check_interval);
-        Ok(Self { cluster, services, servers, switchable, lan })
+        Ok(Self {
+            cluster,
+            services,
+            servers,
+            switchable,
+            lan,
+        })
     }
 
     /// Measures for at least `window`. The checks are not spread evenly, so it measures whole check intervals.
     fn measure_steady_state(&self, label: &str, window: Duration) -> Result<[Figure; 2]> {
         let interval = self.services.check_interval;
         let intervals = u32::try_from(window.as_millis().div_ceil(interval.as_millis()))?;
-        let daemons = (0..self.cluster.size()).map(|node| self.cluster.process(node)).collect::<Result<Vec<_>>>()?;
-        let read_clocks = || Vec::from_iter(daemons.iter().map(|daemon| (daemon.cpu_time(), Instant::now())));
+        let daemons = (0..self.cluster.size())
+            .map(|node| self.cluster.process(node))
+            .collect::<Result<Vec<_>>>()?;
+        let read_clocks = || {
+            Vec::from_iter(
+                daemons
+                    .iter()
+                    .map(|daemon| (daemon.cpu_time(), Instant::now())),
+            )
+        };
         let (before, checks_before) = (read_clocks(), self.servers.checks());
         sleep(interval * intervals);
         let (checks, after) = (self.servers.checks() - checks_before, read_clocks());
-        let cpu = Vec::from_iter(before.into_iter().zip(after).map(|((cpu_before, start), (cpu_after, end))| {
-            cpu_after.saturating_sub(cpu_before).div_duration_f64(end - start) * 100.0
-        }));
-        let memory = daemons.iter().map(|daemon| Ok(daemon.memory()?.total_mib())).collect::<Result<Vec<_>>>()?;
-        let checks_per_server = checks as f64 / f64::from(intervals * (self.services.servers - FAILURES));
+        let cpu = Vec::from_iter(before.into_iter().zip(after).map(
+            |((cpu_before, start), (cpu_after, end))| {
+                cpu_after
+                    .saturating_sub(cpu_before)
+                    .div_duration_f64(end - start)
+                    * 100.0
+            },
+        ));
+        let memory = daemons
+            .iter()
+            .map(|daemon| Ok(daemon.memory()?.total_mib()))
+            .collect::<Result<Vec<_>>>()?;
+        let checks_per_server =
+            checks as f64 / f64::from(intervals * (self.services.servers - FAILURES));
         println!("{label}: {checks_per_server:.2} checks per server in {interval:?}");
         println!("  % of a core, from the holder on: {cpu:.1?}\n  MiB: {memory:.0?}");
         let observers = OBSERVERS.min(daemons.len()) as f64;
-        ensure!(checks_per_server >= observers * SUSTAINED_FRACTION, "checks are late; raise --check-interval");
+        ensure!(
+            checks_per_server >= observers * SUSTAINED_FRACTION,
+            "checks are late; raise --check-interval"
+        );
         let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
         Ok([
             Figure::new(format!("{label}: mean CPU"), mean(&cpu), " %"),
@@ -118,37 +176,77 @@ impl Testbed {
         for (number, times) in (0..).zip(removals) {
             let (mut checking, mut following) = (Vec::new(), Vec::new());
             for (host, time) in self.lan.hosts().zip(times) {
-                let server = ServerStatus::fetch(host, &self.services.service_of(number), switchable_address(number))?;
-                ensure!(server.effective_weight.is_none(), "{} still has a failed server in its table", host.name());
-                let is_checking = server.observations.iter().any(|observation| observation.director == host.name());
-                if is_checking { &mut checking } else { &mut following }.push(time);
+                let server = ServerStatus::fetch(
+                    host,
+                    &self.services.service_of(number),
+                    switchable_address(number),
+                )?;
+                ensure!(
+                    server.effective_weight.is_none(),
+                    "{} still has a failed server in its table",
+                    host.name()
+                );
+                let is_checking = server
+                    .observations
+                    .iter()
+                    .any(|observation| observation.director == host.name());
+                if is_checking {
+                    &mut checking
+                } else {
+                    &mut following
+                }
+                .push(time);
             }
             checking.sort_unstable();
-            let delay = |from: Option<&Instant>, to: Option<&Instant>| Some(to?.duration_since(*from?).as_secs_f64());
+            let delay = |from: Option<&Instant>, to: Option<&Instant>| {
+                Some(to?.duration_since(*from?).as_secs_f64())
+            };
             let all = || checking.iter().chain(&following);
             from_first.extend(delay(all().min(), all().max()));
-            from_agreement.extend(delay(checking.get(MIN_AGREEMENT - 1), following.iter().max()));
+            from_agreement.extend(delay(
+                checking.get(MIN_AGREEMENT - 1),
+                following.iter().max(),
+            ));
         }
         let figure = |(work, delays): (&str, Vec<f64>)| {
-            println!("  seconds from the {work}: median {:.2} of {delays:.2?}", median(delays.iter().copied()));
-            Figure::new(format!("{label}: {work}"), percentile(delays, 100), " s").target(REMOVAL_TARGET)
+            println!(
+                "  seconds from the {work}: median {:.2} of {delays:.2?}",
+                median(delays.iter().copied())
+            );
+            Figure::new(format!("{label}: {work}"), percentile(delays, 100), " s")
+                .target(REMOVAL_TARGET)
         };
-        let delays =
-            [("first to last removal", from_first), ("agreed failure to removal by the others", from_agreement)];
-        Ok(delays.into_iter().filter(|(_, delays)| !delays.is_empty()).map(figure).collect())
+        let delays = [
+            ("first to last removal", from_first),
+            ("agreed failure to removal by the others", from_agreement),
+        ];
+        Ok(delays
+            .into_iter()
+            .filter(|(_, delays)| !delays.is_empty())
+            .map(figure)
+            .collect())
     }
 
     /// Returns for each failed server the time at which each director removed it.
     fn fail_servers(&mut self) -> Result<Vec<Vec<Instant>>> {
         let mut changes = ChangeReader::open(self.lan.hosts())?;
         self.switchable.clear();
-        let mut removals =
-            BTreeMap::from_iter((0..FAILURES).map(|number| (switchable_address(number), BTreeMap::new())));
-        while removals.values().any(|times| times.len() < self.cluster.size()) {
+        let mut removals = BTreeMap::from_iter(
+            (0..FAILURES).map(|number| (switchable_address(number), BTreeMap::new())),
+        );
+        while removals
+            .values()
+            .any(|times| times.len() < self.cluster.size())
+        {
             let change = changes.next_change()?;
             let times = removals.get_mut(&change.server).filter(|_| !change.up);
-            times.with_context(|| format!("unexpected {change:?}"))?.insert(change.director, change.time);
+            times
+                .with_context(|| format!("unexpected {change:?}"))?
+                .insert(change.director, change.time);
         }
-        Ok(removals.into_values().map(|times| times.into_values().collect()).collect())
+        Ok(removals
+            .into_values()
+            .map(|times| times.into_values().collect())
+            .collect())
     }
 }

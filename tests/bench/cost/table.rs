@@ -26,23 +26,38 @@ struct Memory {
 }
 
 pub fn measure(dir: &Path, options: &Options) -> Result<Vec<Figure>> {
-    let reloads = if vm::is_guest() { GUEST_RELOADS } else { options.reloads };
+    let reloads = if vm::is_guest() {
+        GUEST_RELOADS
+    } else {
+        options.reloads
+    };
     let run = |program: Program| {
-        measure_program(dir, program, reloads, options.window()).with_context(|| format!("measuring {program}"))
+        measure_program(dir, program, reloads, options.window())
+            .with_context(|| format!("measuring {program}"))
     };
     let hamesh = run(Program::Hamesh)?;
-    let keepalived = ipvs::is_available().then(|| run(Program::Keepalived)).transpose()?;
+    let keepalived = ipvs::is_available()
+        .then(|| run(Program::Keepalived))
+        .transpose()?;
     let figure = |work: &str, value: fn(&Memory) -> f64| {
         let work = format!("{} servers: {work}{}", thousands(SERVERS), ipvs::remark());
-        keepalived.iter().map(value).fold(Figure::new(work, value(&hamesh), " MiB"), Figure::keepalived)
+        keepalived.iter().map(value).fold(
+            Figure::new(work, value(&hamesh), " MiB"),
+            Figure::keepalived,
+        )
     };
     let mut figures = vec![
         figure("memory after the start", |memory| memory.after_start).target(MEMORY_TARGET),
-        figure(&format!("memory after {reloads} reloads"), |memory| memory.after_last_reload).target(MEMORY_TARGET),
+        figure(&format!("memory after {reloads} reloads"), |memory| {
+            memory.after_last_reload
+        })
+        .target(MEMORY_TARGET),
     ];
     if !vm::is_guest() {
         let growth = |memory: &Memory| memory.after_last_reload - memory.after_first_reload;
-        figures.push(figure(&format!("growth from reload 1 to {reloads}"), growth).target(GROWTH_TARGET));
+        figures.push(
+            figure(&format!("growth from reload 1 to {reloads}"), growth).target(GROWTH_TARGET),
+        );
     }
     if keepalived.is_none() {
         figures.extend(guest::measure(Vm::default(), Row::Table, options)?);
@@ -51,26 +66,43 @@ pub fn measure(dir: &Path, options: &Options) -> Result<Vec<Figure>> {
 }
 
 /// Each reload changes the weight of one server. The memory is read `settle_time` after each step has taken effect.
-fn measure_program(dir: &Path, program: Program, reloads: u32, settle_time: Duration) -> Result<Memory> {
+fn measure_program(
+    dir: &Path,
+    program: Program,
+    reloads: u32,
+    settle_time: Duration,
+) -> Result<Memory> {
     let sample = |process: &Process, step: &str| {
         sleep(settle_time);
         let memory = process.memory()?;
         println!("{program} after {step}: {memory}");
         anyhow::Ok(memory.total_mib())
     };
-    let weights = |reload| Weights { all: 1, one: 1 + reload };
+    let weights = |reload| Weights {
+        all: 1,
+        one: 1 + reload,
+    };
     let mut director = Director::new(program, dir, weights(0))?;
     let process = director.start()?;
     director.wait_table(&expected_table(weights(0)), &process)?;
     let after_start = sample(&process, "the start")?;
     let mut reload = |number| {
         director.reload(weights(number), &process)?;
-        director.wait_weight(&expected_table(weights(number)), &process).map(drop)
+        director
+            .wait_weight(&expected_table(weights(number)), &process)
+            .map(drop)
     };
     reload(1)?;
     let after_first_reload = sample(&process, "one reload")?;
     (2..=reloads).try_for_each(reload)?;
     let after_last_reload = sample(&process, &format!("{reloads} reloads"))?;
-    ensure!(director.has_table(&expected_table(weights(reloads)))?, "the table is wrong after the last reload");
-    Ok(Memory { after_start, after_first_reload, after_last_reload })
+    ensure!(
+        director.has_table(&expected_table(weights(reloads)))?,
+        "the table is wrong after the last reload"
+    );
+    Ok(Memory {
+        after_start,
+        after_first_reload,
+        after_last_reload,
+    })
 }

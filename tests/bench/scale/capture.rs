@@ -34,10 +34,17 @@ pub struct AdvertStats {
 }
 
 impl AdvertStats {
-    pub fn capture(master: &Host, backup: &Host, window: Duration, interval: Duration) -> Result<Self> {
+    pub fn capture(
+        master: &Host,
+        backup: &Host,
+        window: Duration,
+        interval: Duration,
+    ) -> Result<Self> {
         // Each director's advertisements are captured on the other director.
         let timed = advert_socket(backup, 0, Some(TIMED_ROUTERS))?;
-        let claims = (0..LANS).map(|number| advert_socket(master, number, None)).collect::<Result<Vec<_>>>()?;
+        let claims = (0..LANS)
+            .map(|number| advert_socket(master, number, None))
+            .collect::<Result<Vec<_>>>()?;
         let end = Instant::now() + window;
         let gaps = thread::spawn(move || measure_gaps(timed, end))
             .join()
@@ -51,14 +58,21 @@ impl AdvertStats {
                 from_backup += u64::from(length > PRIORITY_OFFSET && packet[PRIORITY_OFFSET] > 0);
             }
         }
-        Ok(Self { spacing: [50, 99, 100].map(|percent| percentile(in_intervals(), percent)), from_backup })
+        Ok(Self {
+            spacing: [50, 99, 100].map(|percent| percentile(in_intervals(), percent)),
+            from_backup,
+        })
     }
 }
 
 /// Receives the advertisements on one LAN, optionally only up to a VRID.
 fn advert_socket(host: &Host, number: u16, vrids: Option<u8>) -> Result<Socket> {
     host.netns().run(|| {
-        let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(i32::from(vrrp::PROTOCOL))))?;
+        let socket = Socket::new(
+            Domain::IPV4,
+            Type::RAW,
+            Some(Protocol::from(i32::from(vrrp::PROTOCOL))),
+        )?;
         if let Some(last) = vrids {
             // Load the VRID, and drop the packet if it is above `last`.
             socket.attach_filter(&[
@@ -86,7 +100,9 @@ fn measure_gaps(mut socket: Socket, end: Instant) -> Result<Vec<Duration>> {
             return Ok(gaps);
         }
         socket.set_read_timeout(Some(left))?;
-        let Ok(length) = socket.read(&mut packet) else { continue };
+        let Ok(length) = socket.read(&mut packet) else {
+            continue;
+        };
         let now = Instant::now();
         if length > PRIORITY_OFFSET
             && let Some(before) = last.insert(packet[VRID_OFFSET], now)
@@ -116,11 +132,16 @@ pub struct OwnerTracker {
 
 impl OwnerTracker {
     pub fn watch(hosts: [&Host; 2]) -> Result<Self> {
-        let (ownership, stop) = (Arc::new(Mutex::new(Ownership::default())), Arc::new(AtomicBool::new(false)));
+        let (ownership, stop) = (
+            Arc::new(Mutex::new(Ownership::default())),
+            Arc::new(AtomicBool::new(false)),
+        );
         let mut threads = Vec::new();
         for (at, host) in hosts.into_iter().enumerate() {
             for number in 0..LANS {
-                let index = host.netns().netlink(|handle| async move { link_index(&handle, &lan(number)).await })?;
+                let index = host
+                    .netns()
+                    .netlink(|handle| async move { link_index(&handle, &lan(number)).await })?;
                 let socket = host.netns().run(|| Ok(sys::packet_socket(index)?))?;
                 // Accept only ARP, because there are up to 100,000 advertisements per second.
                 socket.attach_filter(&[
@@ -135,10 +156,17 @@ impl OwnerTracker {
                 socket.set_nonblocking(false)?;
                 socket.set_read_timeout(Some(POLL_INTERVAL))?;
                 let (ownership, stop) = (ownership.clone(), stop.clone());
-                threads.push(thread::spawn(move || record_announcements(socket, 1 - at, &ownership, &stop)));
+                threads.push(thread::spawn(move || {
+                    record_announcements(socket, 1 - at, &ownership, &stop)
+                }));
             }
         }
-        Ok(Self { started: Mutex::new(Instant::now()), ownership, stop, threads })
+        Ok(Self {
+            started: Mutex::new(Instant::now()),
+            ownership,
+            stop,
+            threads,
+        })
     }
 
     /// Restarts the clock and the count of changes.
@@ -151,12 +179,26 @@ impl OwnerTracker {
 
     /// Waits until `director` owns every address. Returns the time from the start or reset to the last change, or
     /// `None` after `timeout`.
-    pub fn wait_owns_all(&self, director: usize, routers: Routers, timeout: Duration) -> Option<Duration> {
+    pub fn wait_owns_all(
+        &self,
+        director: usize,
+        routers: Routers,
+        timeout: Duration,
+    ) -> Option<Duration> {
         let started = *lock(&self.started);
         loop {
-            let owned = lock(&self.ownership).owner.values().filter(|owner| **owner == director).count();
+            let owned = lock(&self.ownership)
+                .owner
+                .values()
+                .filter(|owner| **owner == director)
+                .count();
             if owned >= routers.addresses() {
-                return Some(lock(&self.ownership).last.unwrap_or(started).saturating_duration_since(started));
+                return Some(
+                    lock(&self.ownership)
+                        .last
+                        .unwrap_or(started)
+                        .saturating_duration_since(started),
+                );
             }
             if started.elapsed() > timeout {
                 return None;
@@ -176,7 +218,13 @@ impl OwnerTracker {
     /// those of the next. The time of the last change would then be that of a repetition, 5 s later.
     pub fn takeover_span(&self, director: usize) -> Option<Duration> {
         let ownership = lock(&self.ownership);
-        let times = || ownership.first_announced.iter().filter(|((by, _), _)| *by == director).map(|(_, time)| *time);
+        let times = || {
+            ownership
+                .first_announced
+                .iter()
+                .filter(|((by, _), _)| *by == director)
+                .map(|(_, time)| *time)
+        };
         Some(times().max()? - times().min()?)
     }
 }
@@ -190,15 +238,27 @@ impl Drop for OwnerTracker {
     }
 }
 
-fn record_announcements(mut socket: Socket, director: usize, ownership: &Mutex<Ownership>, stop: &AtomicBool) {
+fn record_announcements(
+    mut socket: Socket,
+    director: usize,
+    ownership: &Mutex<Ownership>,
+    stop: &AtomicBool,
+) {
     let mut frame = [0; 2048];
     while !stop.load(Ordering::Relaxed) {
-        let Ok(length) = socket.read(&mut frame) else { continue };
-        let Some(arp) = parse_arp(&frame[..length]).filter(is_gratuitous) else { continue };
+        let Ok(length) = socket.read(&mut frame) else {
+            continue;
+        };
+        let Some(arp) = parse_arp(&frame[..length]).filter(is_gratuitous) else {
+            continue;
+        };
         let vip = arp.sender_ipv4_addr();
         let mut ownership = lock(ownership);
         let now = Instant::now();
-        ownership.first_announced.entry((director, vip)).or_insert(now);
+        ownership
+            .first_announced
+            .entry((director, vip))
+            .or_insert(now);
         let before = ownership.owner.insert(vip, director);
         if before == Some(director) {
             continue;

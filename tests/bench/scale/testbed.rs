@@ -59,16 +59,27 @@ pub struct Testbed {
 
 impl Testbed {
     /// Returns when the first director has all addresses. `profile` overrides hamesh's lease profile.
-    pub fn start(dir: &Path, program: Program, routers: Routers, profile: Option<&str>) -> Result<Self> {
+    pub fn start(
+        dir: &Path,
+        program: Program,
+        routers: Routers,
+        profile: Option<&str>,
+    ) -> Result<Self> {
         let lan = Lan::new(dir, &["lb1", "lb2", "lb3", "witness"])?;
         routers::connect(lan.host(MASTER), lan.host(BACKUP))?;
         // lb3 is not a candidate, but shares the configuration and therefore needs the interfaces.
         routers::connect(lan.host(2), lan.host(3))?;
         let daemons = match program {
             Program::Hamesh => {
-                let profile =
-                    profile.unwrap_or(if FAST_INTERVALS.contains(&routers.interval) { "fast" } else { "default" });
-                let toml = format!("[lease]\nprofile = \"{profile}\"\n{}", routers.cluster_toml(&PRIORITIES));
+                let profile = profile.unwrap_or(if FAST_INTERVALS.contains(&routers.interval) {
+                    "fast"
+                } else {
+                    "default"
+                });
+                let toml = format!(
+                    "[lease]\nprofile = \"{profile}\"\n{}",
+                    routers.cluster_toml(&PRIORITIES)
+                );
                 let mut cluster = lan.configure_cluster(&toml)?;
                 cluster.init_and_join(&mut |_| {})?;
                 Daemons::Hamesh(cluster)
@@ -82,11 +93,18 @@ impl Testbed {
         while let (count, all) = (vip_count(lan.host(MASTER))?, routers.addresses())
             && count < all
         {
-            ensure!(Instant::now() < deadline, "only {count} of {all} addresses after {SETTLE_TIMEOUT:?}");
+            ensure!(
+                Instant::now() < deadline,
+                "only {count} of {all} addresses after {SETTLE_TIMEOUT:?}"
+            );
             sleep(PHASE_PAUSE / 5);
         }
         sleep(PHASE_PAUSE);
-        Ok(Self { daemons, routers, lan })
+        Ok(Self {
+            daemons,
+            routers,
+            lan,
+        })
     }
 
     pub fn measure_steady_state(&self, window: Duration) -> Result<SteadyState> {
@@ -95,12 +113,23 @@ impl Testbed {
             Daemons::Keepalived(processes) => processes.each_ref(),
         };
         let (start, before) = (Instant::now(), processes.map(Process::cpu_time));
-        let adverts =
-            AdvertStats::capture(self.lan.host(MASTER), self.lan.host(BACKUP), window, self.routers.interval)?;
+        let adverts = AdvertStats::capture(
+            self.lan.host(MASTER),
+            self.lan.host(BACKUP),
+            window,
+            self.routers.interval,
+        )?;
         let (elapsed, after) = (start.elapsed(), processes.map(Process::cpu_time));
         Ok(SteadyState {
-            cpu: [MASTER, BACKUP].map(|node| after[node].saturating_sub(before[node]).div_duration_f64(elapsed)),
-            memory: [processes[MASTER].memory()?.total_mib(), processes[BACKUP].memory()?.total_mib()],
+            cpu: [MASTER, BACKUP].map(|node| {
+                after[node]
+                    .saturating_sub(before[node])
+                    .div_duration_f64(elapsed)
+            }),
+            memory: [
+                processes[MASTER].memory()?.total_mib(),
+                processes[BACKUP].memory()?.total_mib(),
+            ],
             adverts,
         })
     }
@@ -113,10 +142,16 @@ impl Testbed {
         sleep(REPEAT_PAUSE);
         owners.reset();
         self.restart_master()?;
-        let has_returned = owners.wait_owns_all(MASTER, self.routers, SETTLE_TIMEOUT).is_some();
+        let has_returned = owners
+            .wait_owns_all(MASTER, self.routers, SETTLE_TIMEOUT)
+            .is_some();
         sleep(PHASE_PAUSE);
         let failback = owners.takeover_span(MASTER).filter(|_| has_returned);
-        Ok(Transitions { failover, failback, failback_changes: owners.changes() })
+        Ok(Transitions {
+            failover,
+            failback,
+            failback_changes: owners.changes(),
+        })
     }
 
     fn kill_master(&mut self) -> Result<()> {
@@ -139,7 +174,9 @@ impl Testbed {
         match &mut self.daemons {
             Daemons::Hamesh(cluster) => cluster.start(MASTER, &[])?,
             Daemons::Keepalived(processes) => {
-                processes[MASTER] = self.routers.start_keepalived(self.lan.host(MASTER), PRIORITIES[MASTER])?;
+                processes[MASTER] = self
+                    .routers
+                    .start_keepalived(self.lan.host(MASTER), PRIORITIES[MASTER])?;
             }
         }
         Ok(())

@@ -53,7 +53,11 @@ const RESOURCES: [Resource; 4] = [
     Resource {
         name: "runtime dir, KiB",
         measure: |cluster, node| {
-            let excluded = [&*cluster.data_dir(node), &cluster.log(node), &cluster.cluster_file(node)];
+            let excluded = [
+                &*cluster.data_dir(node),
+                &cluster.log(node),
+                &cluster.cluster_file(node),
+            ];
             Ok(mib(disk_use(cluster.host(node).dir(), &excluded)) * 1024.0)
         },
         decimals: 0,
@@ -84,7 +88,12 @@ impl Sample {
 
     pub fn print(&self) {
         let column = |(Resource { decimals, .. }, values): (&Resource, [f64; NODES])| {
-            format!("{:>COLUMN_WIDTH$}", values.map(|value| format!("{value:.decimals$}")).join(" / "))
+            format!(
+                "{:>COLUMN_WIDTH$}",
+                values
+                    .map(|value| format!("{value:.decimals$}"))
+                    .join(" / ")
+            )
         };
         let seconds = self.time.as_secs();
         println!(
@@ -113,7 +122,10 @@ pub struct Series {
 
 impl Series {
     pub fn new(duration: Duration) -> Self {
-        Self { duration, samples: Vec::new() }
+        Self {
+            duration,
+            samples: Vec::new(),
+        }
     }
 
     pub fn push(&mut self, sample: Sample) {
@@ -122,17 +134,35 @@ impl Series {
 
     /// Prints the criterion and the comparison. Returns the resources that grew too much.
     pub fn compare_thirds(&self) -> Vec<String> {
-        println!("The first third of the run is the warm-up. The last third is compared with the second.");
+        println!(
+            "The first third of the run is the warm-up. The last third is compared with the second."
+        );
         let (warm, last_start) = (self.duration / 3, self.duration * 2 / 3);
         let mut growing = Vec::new();
         for (index, resource) in RESOURCES.iter().enumerate() {
-            let Resource { name, decimals, tolerance_percent, slack, .. } = *resource;
-            let statistic = if resource.percentile == 100 { "peak" } else { "median" };
+            let Resource {
+                name,
+                decimals,
+                tolerance_percent,
+                slack,
+                ..
+            } = *resource;
+            let statistic = if resource.percentile == 100 {
+                "peak"
+            } else {
+                "median"
+            };
             println!("{name}: the {statistic} may grow by {tolerance_percent} % + {slack}");
             for node in 0..NODES {
                 let [second, last] = [warm..last_start, last_start..Duration::MAX].map(|third| {
-                    let samples = self.samples.iter().filter(|sample| third.contains(&sample.time));
-                    percentile(samples.map(|sample| sample.values[index][node]), resource.percentile)
+                    let samples = self
+                        .samples
+                        .iter()
+                        .filter(|sample| third.contains(&sample.time));
+                    percentile(
+                        samples.map(|sample| sample.values[index][node]),
+                        resource.percentile,
+                    )
                 });
                 let is_flat = last <= second * (1.0 + tolerance_percent / 100.0) + slack;
                 let (node, verdict) = (node + 1, if is_flat { "flat" } else { "growing" });
@@ -152,5 +182,8 @@ fn disk_use(path: &Path, excluded: &[&Path]) -> u64 {
         Ok(metadata) => metadata.blocks() * 512,
         Err(_) => 0,
     };
-    entries.filter(|entry| !excluded.contains(&&*entry.path())).map(size).sum()
+    entries
+        .filter(|entry| !excluded.contains(&&*entry.path()))
+        .map(size)
+        .sum()
 }

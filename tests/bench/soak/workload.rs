@@ -35,7 +35,11 @@ const FAULT_FILE: &str = "fault";
 const UNHEALTHY_FILE: &str = "unhealthy";
 
 pub fn describe() -> String {
-    let Services { servers, switchable, .. } = SERVICES;
+    let Services {
+        servers,
+        switchable,
+        ..
+    } = SERVICES;
     format!(
         "{NODES} directors with {VIPS} VIPs and {servers} real servers{}. In each step, a tracker moves all VIPs, \
          {switchable} servers fail or recover, and each node is reloaded and scraped.",
@@ -60,7 +64,14 @@ impl Workload {
         let mut cluster = ipvs::use_if_available(lan.configure_cluster(&configuration(0))?);
         cluster.init_and_join(&mut |_| {})?;
         let daemons = daemon_ids(&cluster)?;
-        Ok(Self { cluster, servers, switchable: Vec::new(), steps: 0, daemons, _lan: lan })
+        Ok(Self {
+            cluster,
+            servers,
+            switchable: Vec::new(),
+            steps: 0,
+            daemons,
+            _lan: lan,
+        })
     }
 
     pub fn cluster(&self) -> &Cluster {
@@ -73,9 +84,9 @@ impl Workload {
         let holder = self.steps % NODES;
         self.set_trackers(holder)?;
         self.switchable = match self.switchable.is_empty() {
-            true => {
-                (0..SERVICES.switchable).map(|number| self.servers.start_switchable(number)).collect::<Result<_>>()?
-            }
+            true => (0..SERVICES.switchable)
+                .map(|number| self.servers.start_switchable(number))
+                .collect::<Result<_>>()?,
             false => Vec::new(),
         };
         for node in 0..NODES {
@@ -84,7 +95,10 @@ impl Workload {
         }
         sleep(end.saturating_duration_since(Instant::now()));
         (0..NODES).try_for_each(|node| self.scrape(node, holder))?;
-        ensure!(daemon_ids(&self.cluster)? == self.daemons, "a daemon has restarted");
+        ensure!(
+            daemon_ids(&self.cluster)? == self.daemons,
+            "a daemon has restarted"
+        );
         Ok(())
     }
 
@@ -92,7 +106,9 @@ impl Workload {
     pub fn finish(self) -> Result<String> {
         let (steps, entries) = (self.steps, self.cluster.status(0)?.cluster.applied);
         let (transfers, reloads) = (steps * usize::from(VIPS), steps * NODES);
-        Ok(format!("{steps} steps: {transfers} VIP transfers, {reloads} reloads, {entries} Raft entries"))
+        Ok(format!(
+            "{steps} steps: {transfers} VIP transfers, {reloads} reloads, {entries} Raft entries"
+        ))
     }
 
     /// Fails the trackers of the directors whose priority is higher than that of `holder`.
@@ -111,17 +127,32 @@ impl Workload {
     /// Waits until a node reports the effects of the step, and then requests its other pages.
     fn scrape(&self, node: usize, holder: usize) -> Result<()> {
         let (host, holder) = (self.cluster.host(node), self.cluster.name(holder));
-        let up = SERVICES.servers - if self.switchable.is_empty() { SERVICES.switchable } else { 0 };
-        wait_for(&format!("{} to report {up} servers and all VIPs on {holder}", host.name()), || {
-            let status = Snapshot::fetch(host)?;
-            let held = status.vips.iter().filter(|vip| vip.holder.as_deref() == Some(holder)).count();
-            ensure!(
-                held == usize::from(VIPS) && status.servers_up() == up,
-                "{held} VIPs, {} servers",
-                status.servers_up()
-            );
-            Ok(())
-        })?;
+        let up = SERVICES.servers
+            - if self.switchable.is_empty() {
+                SERVICES.switchable
+            } else {
+                0
+            };
+        wait_for(
+            &format!(
+                "{} to report {up} servers and all VIPs on {holder}",
+                host.name()
+            ),
+            || {
+                let status = Snapshot::fetch(host)?;
+                let held = status
+                    .vips
+                    .iter()
+                    .filter(|vip| vip.holder.as_deref() == Some(holder))
+                    .count();
+                ensure!(
+                    held == usize::from(VIPS) && status.servers_up() == up,
+                    "{held} VIPs, {} servers",
+                    status.servers_up()
+                );
+                Ok(())
+            },
+        )?;
         ensure!(!metrics(host)?.is_empty(), "{} has no metrics", host.name());
         status::get(host, "/v1/events?limit=100")?;
         self.cluster.status(node).map(drop)
@@ -129,14 +160,17 @@ impl Workload {
 }
 
 fn daemon_ids(cluster: &Cluster) -> Result<Vec<u32>> {
-    (0..NODES).map(|node| cluster.process(node)?.daemon_id()).collect()
+    (0..NODES)
+        .map(|node| cluster.process(node)?.daemon_id())
+        .collect()
 }
 
 /// The `cluster.toml` of a step. Each step changes the weight of one server.
 fn configuration(step: usize) -> String {
     let [lb1, lb2, lb3] = PRIORITIES;
-    let track =
-        format!("track = [{{ file = \"/run/{FAULT_FILE}\", weight = 0 }}, {{ script = \"health\", weight = -100 }}]\n");
+    let track = format!(
+        "track = [{{ file = \"/run/{FAULT_FILE}\", weight = 0 }}, {{ script = \"health\", weight = -100 }}]\n"
+    );
     let vip = |number: u8| {
         format!(
             "[vip.vip{number}]\ninterface = \"{LAN_NIC}\"\nvrid = {}\naddresses = [\"{}/32\"]\n\
@@ -149,6 +183,14 @@ fn configuration(step: usize) -> String {
         "[track_script.health]\ncommand = [\"/usr/bin/test\", \"!\", \"-e\", \"/run/{UNHEALTHY_FILE}\"]\n\
          interval = \"200ms\"\ntimeout = \"5s\"\n"
     );
-    let services = SERVICES.cluster_toml().replacen("{ address", &format!("{{ weight = {}, address", step + 1), 1);
-    cluster_toml(VrrpVariant::V3, &PRIORITIES) + &track + &String::from_iter((1..VIPS).map(vip)) + &script + &services
+    let services = SERVICES.cluster_toml().replacen(
+        "{ address",
+        &format!("{{ weight = {}, address", step + 1),
+        1,
+    );
+    cluster_toml(VrrpVariant::V3, &PRIORITIES)
+        + &track
+        + &String::from_iter((1..VIPS).map(vip))
+        + &script
+        + &services
 }

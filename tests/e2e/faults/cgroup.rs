@@ -20,7 +20,8 @@ pub struct Cgroup {
 
 impl Cgroup {
     pub fn new(controller: &'static str) -> Result<Self> {
-        let dir = Path::new(controller).with_file_name(format!("hamesh-test-{:x}", fastrand::u64(..)));
+        let dir =
+            Path::new(controller).with_file_name(format!("hamesh-test-{:x}", fastrand::u64(..)));
         fs::create_dir(&dir).with_context(|| format!("creating {}", dir.display()))?;
         Ok(Self { controller, dir })
     }
@@ -30,14 +31,19 @@ impl Cgroup {
     }
 
     pub fn get(&self, file: &str) -> Result<String> {
-        Ok(fs::read_to_string(self.dir.join(file)).with_context(|| format!("reading {file}"))?.trim().to_owned())
+        Ok(fs::read_to_string(self.dir.join(file))
+            .with_context(|| format!("reading {file}"))?
+            .trim()
+            .to_owned())
     }
 
     /// Adds a process, and its daemon if it is a supervisor.
     pub fn add(&self, process: &Process) -> Result<()> {
         self.set("cgroup.procs", &process.id().to_string())?;
         // A daemon that starts later inherits the group.
-        process.daemon_id().map_or(Ok(()), |id| self.set("cgroup.procs", &id.to_string()))
+        process
+            .daemon_id()
+            .map_or(Ok(()), |id| self.set("cgroup.procs", &id.to_string()))
     }
 
     /// Writes `blocks` blocks of 64 KiB from inside the group, and flushes each one. Unflushed pages cannot be reclaimed

@@ -1,7 +1,9 @@
 //! Disks that are slow, full, failed or damaged. The data directory is moved to an ext4 file system on a loop device.
 
 use super::cgroup::{self, Cgroup};
-use super::fixture::{DEFAULT_LEASE, Fixture, LB1, LB2, LB3, NODES, SOAK_DURATION, Scenario, scenario};
+use super::fixture::{
+    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, NODES, SOAK_DURATION, Scenario, scenario,
+};
 use super::members::append_entries;
 use super::stalled::{Trigger, expect_handover, make_holder_lead};
 use crate::harness::{TestCase, seed};
@@ -24,10 +26,19 @@ const RAFT_STORE: &str = "raft.redb";
 
 pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
-        disk_scenario("full_disks_on_all_nodes_stop_no_failover_or_restart", full_disks),
+        disk_scenario(
+            "full_disks_on_all_nodes_stop_no_failover_or_restart",
+            full_disks,
+        ),
         disk_scenario("idle_voter_with_hung_disk_is_reported", hung_voter_disk),
-        scenario("existing_data_directory_is_made_private", open_data_directory).full(),
-        disk_scenario("holder_with_stalled_disk_is_replaced_on_move", |f| stalled_holder_disk(f, false, Trigger::Move)),
+        scenario(
+            "existing_data_directory_is_made_private",
+            open_data_directory,
+        )
+        .full(),
+        disk_scenario("holder_with_stalled_disk_is_replaced_on_move", |f| {
+            stalled_holder_disk(f, false, Trigger::Move)
+        }),
         disk_scenario("holder_with_stalled_disk_is_replaced_on_lan_failure", |f| {
             stalled_holder_disk(f, false, Trigger::LanFailure)
         }),
@@ -38,29 +49,52 @@ pub fn cases() -> Vec<TestCase> {
         disk_scenario("damaged_or_outdated_store_is_refused", damaged_store),
         disk_scenario("power_loss_on_all_nodes_forgets_no_token", power_loss),
     ];
-    for (place, nodes) in [("holder", &[LB1][..]), ("leader", &[WITNESS]), ("holder_and_leader", &[LB1, WITNESS])] {
-        let slow = disk_scenario(&format!("slow_disk_on_{place}_moves_no_vip"), |f| slow_disks(f, nodes));
-        let stalled = disk_scenario(&format!("stalled_disk_on_{place}_moves_no_vip"), |f| stalled_disks(f, nodes));
+    for (place, nodes) in [
+        ("holder", &[LB1][..]),
+        ("leader", &[WITNESS]),
+        ("holder_and_leader", &[LB1, WITNESS]),
+    ] {
+        let slow = disk_scenario(&format!("slow_disk_on_{place}_moves_no_vip"), |f| {
+            slow_disks(f, nodes)
+        });
+        let stalled = disk_scenario(&format!("stalled_disk_on_{place}_moves_no_vip"), |f| {
+            stalled_disks(f, nodes)
+        });
         cases.extend([slow.needs(&[cgroup::BLKIO]), stalled]);
     }
-    for (name, trigger) in
-        [("lan_failure", Trigger::LanFailure), ("lower_priority", Trigger::LowerPriority), ("drain", Trigger::Drain)]
-    {
+    for (name, trigger) in [
+        ("lan_failure", Trigger::LanFailure),
+        ("lower_priority", Trigger::LowerPriority),
+        ("drain", Trigger::Drain),
+    ] {
         let name = format!("holder_with_failed_disk_is_replaced_on_{name}");
-        cases.push(disk_scenario(&name, move |fixture| failed_holder_disk(fixture, trigger)));
+        cases.push(disk_scenario(&name, move |fixture| {
+            failed_holder_disk(fixture, trigger)
+        }));
     }
     cases
 }
 
 fn disk_scenario(name: &str, body: impl Scenario) -> TestCase {
-    scenario(name, body).needs(&["mkfs.ext4", "xfs_io", "fsfreeze"]).needs_root().full()
+    scenario(name, body)
+        .needs(&["mkfs.ext4", "xfs_io", "fsfreeze"])
+        .needs_root()
+        .full()
 }
 
 /// Runs a command whose last arguments are paths.
 fn run(command: &[&str], paths: &[&Path]) -> Result<String> {
-    let args: Vec<&Path> = command[1..].iter().map(Path::new).chain(paths.iter().copied()).collect();
+    let args: Vec<&Path> = command[1..]
+        .iter()
+        .map(Path::new)
+        .chain(paths.iter().copied())
+        .collect();
     let (status, stdout, stderr) = local_output(Path::new(command[0]), &args, TIMEOUT)?;
-    ensure!(status.success(), "{command:?} ended with {status}: {}", stderr.trim());
+    ensure!(
+        status.success(),
+        "{command:?} ended with {status}: {}",
+        stderr.trim()
+    );
     Ok(stdout)
 }
 
@@ -75,9 +109,15 @@ impl Disk {
     fn attach(fixture: &mut Fixture, node: usize) -> Result<Self> {
         fixture.cluster.stop(node)?;
         let mount_point = fixture.cluster.data_dir(node);
-        let disk = Self { image: mount_point.with_extension("img"), mount_point };
+        let disk = Self {
+            image: mount_point.with_extension("img"),
+            mount_point,
+        };
         File::create(&disk.image)?.set_len(IMAGE_BYTES)?;
-        run(&["mkfs.ext4", "-q", "-m", "0", "-d"], &[&disk.mount_point, &disk.image])?;
+        run(
+            &["mkfs.ext4", "-q", "-m", "0", "-d"],
+            &[&disk.mount_point, &disk.image],
+        )?;
         disk.mount("rw")?;
         fixture.recover()?;
         fixture.wait_leader(WITNESS)?;
@@ -85,11 +125,18 @@ impl Disk {
     }
 
     fn attach_all(fixture: &mut Fixture, nodes: &[usize]) -> Result<Vec<Self>> {
-        nodes.iter().map(|&node| Self::attach(fixture, node)).collect()
+        nodes
+            .iter()
+            .map(|&node| Self::attach(fixture, node))
+            .collect()
     }
 
     fn mount(&self, mode: &str) -> Result<()> {
-        run(&["mount", "-o", &format!("loop,{mode}")], &[&self.image, &self.mount_point]).map(drop)
+        run(
+            &["mount", "-o", &format!("loop,{mode}")],
+            &[&self.image, &self.mount_point],
+        )
+        .map(drop)
     }
 
     /// No daemon that was started after the mount may be running: its mount namespace keeps the file system in use.
@@ -99,9 +146,16 @@ impl Disk {
     }
 
     fn fill(&self) -> Result<()> {
-        let mut file = File::options().create(true).append(true).open(self.mount_point.join("filler"))?;
+        let mut file = File::options()
+            .create(true)
+            .append(true)
+            .open(self.mount_point.join("filler"))?;
         for chunk in [vec![0; 1 << 20], vec![0; 1 << 16], vec![0; 1 << 10]] {
-            while file.write_all(&chunk).and_then(|()| file.sync_data()).is_ok() {}
+            while file
+                .write_all(&chunk)
+                .and_then(|()| file.sync_data())
+                .is_ok()
+            {}
         }
         Ok(())
     }
@@ -144,12 +198,21 @@ fn slow_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<()> {
         let group = Cgroup::new(cgroup::BLKIO)?;
         for (&node, disk) in nodes.iter().zip(&disks) {
             let device = run(&["findmnt", "-n", "-o", "MAJ:MIN"], &[&disk.mount_point])?;
-            group.set("blkio.throttle.write_iops_device", &format!("{} {SLOW_WRITES_PER_SECOND}", device.trim()))?;
+            group.set(
+                "blkio.throttle.write_iops_device",
+                &format!("{} {SLOW_WRITES_PER_SECOND}", device.trim()),
+            )?;
             group.add(fixture.cluster.process(node)?)?;
         }
         let start = Instant::now();
-        group.write_synchronously(&disks[0].mount_point.join("probe"), 2 * SLOW_WRITES_PER_SECOND)?;
-        ensure!(start.elapsed() > Duration::from_secs(1), "the disk is not throttled");
+        group.write_synchronously(
+            &disks[0].mount_point.join("probe"),
+            2 * SLOW_WRITES_PER_SECOND,
+        )?;
+        ensure!(
+            start.elapsed() > Duration::from_secs(1),
+            "the disk is not throttled"
+        );
         while start.elapsed() < SOAK_DURATION {
             propose_entry(fixture);
         }
@@ -179,15 +242,24 @@ fn full_disks(fixture: &mut Fixture) -> Result<()> {
     fixture.expect_failover(|fixture| fixture.cluster.kill(LB1))?;
 
     // Like a runaway log, take any space that a stop frees.
-    [LB2, LB3, WITNESS].into_iter().try_for_each(|node| fixture.cluster.stop(node))?;
+    [LB2, LB3, WITNESS]
+        .into_iter()
+        .try_for_each(|node| fixture.cluster.stop(node))?;
     disks.iter().try_for_each(Disk::fill)?;
     // The new log of this node needs the space that the damaged one has reserved.
-    File::options().write(true).open(disks[LB3].mount_point.join(RAFT_STORE))?.write_all(&[0xa5; 4096])?;
+    File::options()
+        .write(true)
+        .open(disks[LB3].mount_point.join(RAFT_STORE))?
+        .write_all(&[0xa5; 4096])?;
     fixture.recover()?;
     // This replaces small files in the data directory.
     fixture.cluster.command(LB2, &["cert", "rotate"])?;
     for node in NODES {
-        ensure!(!fixture.log(node).contains("Raft store failed"), "a write failed on {}", fixture.cluster.name(node));
+        ensure!(
+            !fixture.log(node).contains("Raft store failed"),
+            "a write failed on {}",
+            fixture.cluster.name(node)
+        );
     }
     Ok(())
 }
@@ -201,14 +273,23 @@ fn hung_voter_disk(fixture: &mut Fixture) -> Result<()> {
         fixture.wait_warning(LB1, &[&name, "does not follow the Raft log"])?;
         fixture.wait_warning(LB2, &["one more failure", &name])?;
         drop(frozen);
-        wait_for("the status to be OK", || fixture.cluster.command(LB1, &["status", "--check"]).map(drop))
+        wait_for("the status to be OK", || {
+            fixture
+                .cluster
+                .command(LB1, &["status", "--check"])
+                .map(drop)
+        })
     })
 }
 
 fn open_data_directory(fixture: &mut Fixture) -> Result<()> {
     let directory = fixture.cluster.data_dir(LB3);
     let mut paths = vec![directory.clone()];
-    paths.extend(fs::read_dir(&directory)?.flatten().map(|entry| entry.path()));
+    paths.extend(
+        fs::read_dir(&directory)?
+            .flatten()
+            .map(|entry| entry.path()),
+    );
     let ensure_private = || {
         for path in &paths {
             let mode = path.metadata()?.permissions().mode();
@@ -219,7 +300,9 @@ fn open_data_directory(fixture: &mut Fixture) -> Result<()> {
     ensure_private()?;
 
     fixture.cluster.stop(LB3)?;
-    paths.iter().try_for_each(|path| fs::set_permissions(path, Permissions::from_mode(0o755)))?;
+    paths
+        .iter()
+        .try_for_each(|path| fs::set_permissions(path, Permissions::from_mode(0o755)))?;
     fixture.recover()?;
     ensure_private()
 }
@@ -237,15 +320,17 @@ fn stalled_holder_disk(fixture: &mut Fixture, leads: bool, trigger: Trigger) -> 
 
 fn failed_holder_disk(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
     fixture.add_trackers()?;
-    fail_disk(fixture, LB1, trigger, |fixture| fixture.wait_warning(LB2, &["lb1", "cannot write its Raft log"]))
+    fail_disk(fixture, LB1, trigger, |fixture| {
+        fixture.wait_warning(LB2, &["lb1", "cannot write its Raft log"])
+    })
 }
 
 fn failed_leader_disk(fixture: &mut Fixture) -> Result<()> {
     fail_disk(fixture, WITNESS, Trigger::Move, |fixture| {
         let is_director = |name: &str| fixture.topology.director_index(name).is_some();
-        fixture
-            .cluster
-            .wait(LB1, "a new leader", |status| status.cluster.leader.as_deref().is_some_and(is_director))?;
+        fixture.cluster.wait(LB1, "a new leader", |status| {
+            status.cluster.leader.as_deref().is_some_and(is_director)
+        })?;
         Ok(())
     })
 }
@@ -273,18 +358,27 @@ fn fail_disk(
 fn power_loss(fixture: &mut Fixture) -> Result<()> {
     let disks = Disk::attach_all(fixture, &NODES)?;
     fixture.move_vip(LB2)?;
-    sleep(Duration::from_millis(fastrand::Rng::with_seed(seed()?).u64(0..300)));
+    sleep(Duration::from_millis(
+        fastrand::Rng::with_seed(seed()?).u64(0..300),
+    ));
     let before = fixture.grant(LB2)?;
     disks.iter().try_for_each(Disk::lose_power)?;
-    NODES.into_iter().try_for_each(|node| fixture.cluster.kill(node))?;
+    NODES
+        .into_iter()
+        .try_for_each(|node| fixture.cluster.kill(node))?;
     fixture.expect_silence_after(DEFAULT_LEASE)?;
     disks.iter().try_for_each(|disk| disk.remount("rw"))?;
-    NODES.into_iter().try_for_each(|node| fixture.cluster.start(node, &[]))?;
+    NODES
+        .into_iter()
+        .try_for_each(|node| fixture.cluster.start(node, &[]))?;
     fixture.cluster.wait_all_connected()?;
     fixture.unpin_vip()?;
     fixture.wait_healthy()?;
     let after = fixture.grant(LB1)?;
-    ensure!(after.token > before.token, "{before:?} before the power loss, {after:?} after it");
+    ensure!(
+        after.token > before.token,
+        "{before:?} before the power loss, {after:?} after it"
+    );
     Ok(())
 }
 
@@ -303,7 +397,8 @@ fn damaged_store(fixture: &mut Fixture) -> Result<()> {
         disk.remount("rw")?;
 
         let truncated = current[..current.len() / 4 * 3].to_vec();
-        let flip_name = |at: usize| current[at] ^ u8::from(current[at..].starts_with(GROUP.as_bytes()));
+        let flip_name =
+            |at: usize| current[at] ^ u8::from(current[at..].starts_with(GROUP.as_bytes()));
         let flipped = (0..current.len()).map(flip_name).collect();
         for (contents, reason) in [
             (Some(outdated), "was reverted"),
@@ -318,7 +413,10 @@ fn damaged_store(fixture: &mut Fixture) -> Result<()> {
             let offset = fixture.log(LB3).len();
             fixture.recover()?;
             let log = fixture.log(LB3).split_off(offset);
-            ensure!(log.contains("rejoining the cluster") && log.contains(reason), "no rejoin for `{reason}`: {log}");
+            ensure!(
+                log.contains("rejoining the cluster") && log.contains(reason),
+                "no rejoin for `{reason}`: {log}"
+            );
             fixture.cluster.stop(LB3)?;
         }
         fixture.recover()
@@ -328,8 +426,15 @@ fn damaged_store(fixture: &mut Fixture) -> Result<()> {
 fn expect_start_fails(fixture: &mut Fixture, message: &str) -> Result<()> {
     let offset = fixture.log(LB3).len();
     fixture.cluster.start(LB3, &[])?;
-    let exit = fixture.cluster.process_mut(LB3)?.wait(TIMEOUT)?.context("the daemon did not refuse to start")?;
+    let exit = fixture
+        .cluster
+        .process_mut(LB3)?
+        .wait(TIMEOUT)?
+        .context("the daemon did not refuse to start")?;
     let log = fixture.log(LB3).split_off(offset);
-    ensure!(!exit.success() && log.contains(message), "expected a failure with `{message}`, got {exit}: {log}");
+    ensure!(
+        !exit.success() && log.contains(message),
+        "expected a failure with `{message}`, got {exit}: {log}"
+    );
     Ok(())
 }

@@ -61,7 +61,10 @@ pub fn scenario(name: &str, body: impl Scenario) -> TestCase {
 
 /// A test that runs `body` on a cluster with the given `cluster.toml`.
 pub fn scenario_with(name: &str, config: String, body: impl Scenario) -> TestCase {
-    TestCase::new(format!("faults::{name}"), move |dir| Fixture::start(dir, &config)?.run(body)).needs(&["ip"])
+    TestCase::new(format!("faults::{name}"), move |dir| {
+        Fixture::start(dir, &config)?.run(body)
+    })
+    .needs(&["ip"])
 }
 
 /// Like [`scenario`], but `prepare` changes the network and the nodes' files before the cluster forms. Its result is
@@ -111,13 +114,24 @@ impl Fixture {
         Ok(Self::start_prepared(dir, config, |_, _| Ok(()))?.0)
     }
 
-    fn start_prepared<T>(dir: &Path, config: &str, prepare: fn(&Topology, &Cluster) -> Result<T>) -> Result<(Self, T)> {
+    fn start_prepared<T>(
+        dir: &Path,
+        config: &str,
+        prepare: fn(&Topology, &Cluster) -> Result<T>,
+    ) -> Result<(Self, T)> {
         let created = Instant::now();
         let topology = Topology::new(dir, seed()?)?;
         let mut cluster = Cluster::configure(&topology, hamesh(), config)?;
         let prepared = prepare(&topology, &cluster)?;
-        cluster.init_and_join(&mut |_| {}).context("forming the cluster")?;
-        let fixture = Self { cluster, topology, created, expiry_expected: None };
+        cluster
+            .init_and_join(&mut |_| {})
+            .context("forming the cluster")?;
+        let fixture = Self {
+            cluster,
+            topology,
+            created,
+            expiry_expected: None,
+        };
         fixture.wait_leader(WITNESS)?;
         fixture.wait_healthy()?;
         Ok((fixture, prepared))
@@ -140,7 +154,10 @@ impl Fixture {
         self.check_single_owner()?;
         result?;
         let false_claims = self.topology.observer.false_claims(start, Instant::now());
-        ensure!(false_claims.is_empty(), "a host advertised the VIP without serving it: {false_claims:?}");
+        ensure!(
+            false_claims.is_empty(),
+            "a host advertised the VIP without serving it: {false_claims:?}"
+        );
         sampler.check()?;
         self.check_logs()
     }
@@ -154,12 +171,18 @@ impl Fixture {
         let last_index = self.cluster.status(LB1)?.cluster.applied;
         // One clean stop ensures that one log records every commit. The others are read as a crash leaves them.
         self.cluster.stop(LB1)?;
-        [LB2, LB3, WITNESS].into_iter().try_for_each(|node| self.cluster.kill(node))?;
+        [LB2, LB3, WITNESS]
+            .into_iter()
+            .try_for_each(|node| self.cluster.kill(node))?;
         let logs = RaftLogs::read(&self.cluster)?;
         logs.check_tokens()?;
         let expired = logs.first_expiry().is_some_and(|index| index <= last_index);
         let found = if expired { "an unexpected" } else { "no" };
-        ensure!(self.expiry_expected.is_none_or(|expected| expected == expired), "the log has {found} lease expiry");
+        ensure!(
+            self.expiry_expected
+                .is_none_or(|expected| expected == expired),
+            "the log has {found} lease expiry"
+        );
         Ok(())
     }
 
@@ -183,12 +206,16 @@ impl Fixture {
     /// Waits until all nodes are connected, every director could take the VIP, and [`LB1`] serves it.
     pub fn wait_healthy(&self) -> Result<()> {
         self.cluster.wait_all_connected()?;
-        self.cluster.wait(LB1, "every director to be a candidate", |status| {
-            status.vip().is_some_and(|vip| vip.candidates.len() == PRIORITIES.len())
-        })?;
-        self.wait_owner(LB1)?;
         self.cluster
-            .wait(LB1, "its grant", |status| status.vip().and_then(|vip| vip.holder.as_deref()) == Some("lb1"))?;
+            .wait(LB1, "every director to be a candidate", |status| {
+                status
+                    .vip()
+                    .is_some_and(|vip| vip.candidates.len() == PRIORITIES.len())
+            })?;
+        self.wait_owner(LB1)?;
+        self.cluster.wait(LB1, "its grant", |status| {
+            status.vip().and_then(|vip| vip.holder.as_deref()) == Some("lb1")
+        })?;
         Ok(())
     }
 
@@ -202,29 +229,50 @@ impl Fixture {
         let deadline = Instant::now() + gate_timeout;
         holds_for(gate_timeout * 2, || {
             let answer = self.topology.observer.first_reply(deadline, |_| true);
-            ensure!(answer.is_none(), "the VIP was answered after the gate's deadline");
+            ensure!(
+                answer.is_none(),
+                "the VIP was answered after the gate's deadline"
+            );
             Ok(())
         })
     }
 
     /// Waits until `address`, with its prefix length, is present or absent on the interfaces of `director`.
     pub fn wait_address(&self, director: usize, address: &str, present: bool) -> Result<()> {
-        wait_for(&format!("{address} to be {}", if present { "added" } else { "removed" }), || {
-            let addresses = self.host(director).output(Path::new("ip"), &["-brief", "address"], TIMEOUT)?;
-            ensure!(addresses.contains(address) == present, "the addresses are: {addresses}");
-            Ok(())
-        })
+        wait_for(
+            &format!(
+                "{address} to be {}",
+                if present { "added" } else { "removed" }
+            ),
+            || {
+                let addresses =
+                    self.host(director)
+                        .output(Path::new("ip"), &["-brief", "address"], TIMEOUT)?;
+                ensure!(
+                    addresses.contains(address) == present,
+                    "the addresses are: {addresses}"
+                );
+                Ok(())
+            },
+        )
     }
 
     pub fn wait_leader(&self, node: usize) -> Result<()> {
         let name = self.cluster.name(node);
-        self.cluster.wait(node, "Raft leadership", |status| status.cluster.leader.as_deref() == Some(name)).map(drop)
+        self.cluster
+            .wait(node, "Raft leadership", |status| {
+                status.cluster.leader.as_deref() == Some(name)
+            })
+            .map(drop)
     }
 
     /// Waits until the status of `node` has a warning that contains all of `words`.
     pub fn wait_warning(&self, node: usize, words: &[&str]) -> Result<()> {
         let matches = |warning: &String| words.iter().all(|word| warning.contains(word));
-        self.cluster.wait(node, &format!("a warning with {words:?}"), |status| status.warnings.iter().any(matches))?;
+        self.cluster
+            .wait(node, &format!("a warning with {words:?}"), |status| {
+                status.warnings.iter().any(matches)
+            })?;
         Ok(())
     }
 
@@ -236,10 +284,16 @@ impl Fixture {
         self.wait_owner(LB2)?;
         self.expect_owner_stays(LB2)?;
         let announcements = self.topology.observer.announcements(start, Instant::now());
-        ensure!(announcements.iter().any(|(_, host)| host == self.cluster.name(LB2)), "lb2 sent no gratuitous ARP");
+        ensure!(
+            announcements
+                .iter()
+                .any(|(_, host)| host == self.cluster.name(LB2)),
+            "lb2 sent no gratuitous ARP"
+        );
         // After a handover the successor serves before its grant is in the log.
-        self.cluster
-            .wait(LB2, "a larger token", |status| status.vip().and_then(|vip| vip.token) > Some(before.token))?;
+        self.cluster.wait(LB2, "a larger token", |status| {
+            status.vip().and_then(|vip| vip.token) > Some(before.token)
+        })?;
         Ok(fault)
     }
 
@@ -250,12 +304,18 @@ impl Fixture {
     }
 
     /// Runs `fault` and checks that [`LB1`] kept its grant and answered for the VIP throughout.
-    pub fn expect_undisturbed(&mut self, fault: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+    pub fn expect_undisturbed(
+        &mut self,
+        fault: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
         let (before, start) = (self.grant(LB1)?, Instant::now());
         fault(self)?;
         self.check_owned_since(LB1, start)?;
         let after = self.grant(LB1)?;
-        ensure!(after == before, "the grant changed from {before:?} to {after:?}");
+        ensure!(
+            after == before,
+            "the grant changed from {before:?} to {after:?}"
+        );
         self.check_requests_answered(start)
     }
 
@@ -267,14 +327,22 @@ impl Fixture {
     fn check_requests_answered(&self, start: Instant) -> Result<()> {
         let end = Instant::now();
         wait_until("a reply to every client request", || {
-            self.topology.clients.iter().all(|(client, _)| client.unanswered(start, end).is_empty())
+            self.topology
+                .clients
+                .iter()
+                .all(|(client, _)| client.unanswered(start, end).is_empty())
         })
     }
 
     /// The current grant, according to `node`.
     pub fn grant(&self, node: usize) -> Result<Grant> {
         let status = self.cluster.status(node)?;
-        let grant = status.vip().and_then(|vip| Some(Grant { session: vip.session?, token: vip.token? }));
+        let grant = status.vip().and_then(|vip| {
+            Some(Grant {
+                session: vip.session?,
+                token: vip.token?,
+            })
+        });
         grant.with_context(|| format!("the VIP has no holder: {status:?}"))
     }
 
@@ -312,7 +380,10 @@ impl Fixture {
     /// Reloads each director with [`default_config`] plus a tracked file of its own.
     pub fn add_trackers(&self) -> Result<()> {
         for director in [LB3, LB2, LB1] {
-            let track = format!("track = [{{ file = \"{}\", weight = 1 }}]\n", self.tracked_file(director).display());
+            let track = format!(
+                "track = [{{ file = \"{}\", weight = 1 }}]\n",
+                self.tracked_file(director).display()
+            );
             self.reload(director, &(default_config() + &track))?;
         }
         self.wait_healthy()
@@ -329,12 +400,17 @@ impl Fixture {
 
     /// Pins the VIP to `node` and waits until it serves.
     pub fn move_vip(&self, node: usize) -> Result<()> {
-        self.cluster.command(WITNESS, &["vip", "move", GROUP, "--to", self.cluster.name(node)])?;
+        self.cluster.command(
+            WITNESS,
+            &["vip", "move", GROUP, "--to", self.cluster.name(node)],
+        )?;
         self.wait_owner(node)
     }
 
     pub fn unpin_vip(&self) -> Result<()> {
-        self.cluster.command(WITNESS, &["vip", "unpin", GROUP]).map(drop)
+        self.cluster
+            .command(WITNESS, &["vip", "unpin", GROUP])
+            .map(drop)
     }
 
     pub fn write_config(&self, node: usize, config: &str) -> Result<()> {
@@ -349,7 +425,9 @@ impl Fixture {
     }
 
     pub fn reload_all(&self, config: &str) -> Result<()> {
-        NODES.into_iter().try_for_each(|node| self.reload(node, config))
+        NODES
+            .into_iter()
+            .try_for_each(|node| self.reload(node, config))
     }
 
     /// Everything that the daemon of `node` has logged.
@@ -369,5 +447,7 @@ impl Drop for Fixture {
 
 /// Ends a network fault, once it has affected at least one frame.
 pub fn heal(fault: Fault) -> Result<()> {
-    wait_until("the fault to affect a frame", || fault.affected_frames() > 0)
+    wait_until("the fault to affect a frame", || {
+        fault.affected_frames() > 0
+    })
 }

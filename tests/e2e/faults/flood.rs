@@ -37,16 +37,23 @@ pub fn cases() -> Vec<TestCase> {
 
 fn flood_holder(fixture: &mut Fixture) -> Result<()> {
     let host = fixture.host(LB1);
-    let ports = [MESH_PORT, MESH_PORT + 1].map(|port| SocketAddr::from((fixture.topology.mesh_address(LB1), port)));
+    let ports = [MESH_PORT, MESH_PORT + 1]
+        .map(|port| SocketAddr::from((fixture.topology.mesh_address(LB1), port)));
     host.add_address("lo", ATTACKER, 32)?;
     let (packets, handshakes) = host.netns().run(|| {
         thread::scope(|scope| {
             let packets = scope.spawn(|| send_packets(ports));
             let handshakes = start_handshakes(ports)?;
-            Ok((packets.join().ok().context("the sender panicked")??, handshakes))
+            Ok((
+                packets.join().ok().context("the sender panicked")??,
+                handshakes,
+            ))
         })
     })?;
-    ensure!(packets > 0 && handshakes > 0, "the flood had only {packets} packets and {handshakes} handshakes");
+    ensure!(
+        packets > 0 && handshakes > 0,
+        "the flood had only {packets} packets and {handshakes} handshakes"
+    );
     Ok(())
 }
 
@@ -65,22 +72,28 @@ fn send_packets(ports: [SocketAddr; 2]) -> Result<u64> {
 /// Returns the number of handshakes in which the node sent its certificate, which the client then rejected.
 fn start_handshakes(ports: [SocketAddr; 2]) -> Result<u64> {
     let answered = Arc::new(AtomicU64::new(0));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let endpoint = Endpoint::client((ATTACKER, 0).into())?;
         let mut clients = JoinSet::new();
         for (port, protocol) in ports.into_iter().zip(PROTOCOLS) {
-            let mut tls =
-                rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-                    .with_protocol_versions(&[&rustls::version::TLS13])?
-                    .with_root_certificates(RootCertStore::empty())
-                    .with_no_client_auth();
+            let mut tls = rustls::ClientConfig::builder_with_provider(Arc::new(
+                rustls::crypto::ring::default_provider(),
+            ))
+            .with_protocol_versions(&[&rustls::version::TLS13])?
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth();
             tls.alpn_protocols = vec![protocol.into()];
             let config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls)?));
             for _ in 0..HANDSHAKES_PER_PORT {
-                let (endpoint, config, answered) = (endpoint.clone(), config.clone(), answered.clone());
+                let (endpoint, config, answered) =
+                    (endpoint.clone(), config.clone(), answered.clone());
                 clients.spawn(async move {
-                    while let Ok(connecting) = endpoint.connect_with(config.clone(), port, "n1.hamesh.internal") {
+                    while let Ok(connecting) =
+                        endpoint.connect_with(config.clone(), port, "n1.hamesh.internal")
+                    {
                         if let Ok(Err(ConnectionError::TransportError(_))) =
                             timeout(HANDSHAKE_TIMEOUT, connecting).await
                         {

@@ -11,15 +11,28 @@ use std::time::Duration;
 
 pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
-        scenario("failed_disks_on_a_majority_move_no_vip_and_resume", failed_majority),
-        scenario("failed_voter_disk_and_dead_holder_need_one_command", failed_disk_and_dead_holder),
+        scenario(
+            "failed_disks_on_a_majority_move_no_vip_and_resume",
+            failed_majority,
+        ),
+        scenario(
+            "failed_voter_disk_and_dead_holder_need_one_command",
+            failed_disk_and_dead_holder,
+        ),
     ];
     for profile in ["fast", "default"] {
-        let config = edit(&default_config(), "profile = \"default\"", &format!("profile = \"{profile}\""));
+        let config = edit(
+            &default_config(),
+            "profile = \"default\"",
+            &format!("profile = \"{profile}\""),
+        );
         let name = format!("slow_disks_on_all_nodes_elect_and_fail_over_with_profile_{profile}");
         cases.push(scenario_with(&name, config, all_slow));
     }
-    cases.into_iter().map(|case| case.needs(&["cc"]).full()).collect()
+    cases
+        .into_iter()
+        .map(|case| case.needs(&["cc"]).full())
+        .collect()
 }
 
 /// Makes [`set_flushes`] affect the daemons that start from now on.
@@ -96,7 +109,10 @@ fn failed_disk_and_dead_holder(fixture: &mut Fixture) -> Result<()> {
     restart_others_with_flush_library(fixture)?;
     for node in [LB3, WITNESS] {
         set_flush(fixture.cluster.host(node), Flush::Failing)?;
-        fixture.wait_warning(LB2, &[fixture.cluster.name(node), "does not follow the Raft log"])?;
+        fixture.wait_warning(
+            LB2,
+            &[fixture.cluster.name(node), "does not follow the Raft log"],
+        )?;
     }
 
     fixture.cluster.kill(LB1)?;
@@ -107,10 +123,17 @@ fn failed_disk_and_dead_holder(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn ensure_upgrade_is_refused(fixture: &Fixture, node: usize, reason: &str) -> Result<()> {
-    let Err(error) = fixture.cluster.command(node, &["upgrade"]) else { bail!("the upgrade was not refused") };
+    let Err(error) = fixture.cluster.command(node, &["upgrade"]) else {
+        bail!("the upgrade was not refused")
+    };
     ensure_contains(&format!("{error:#}"), &[reason])
 }
 
 fn wait_until_ok(fixture: &Fixture) -> Result<()> {
-    wait_for("the status to be OK", || fixture.cluster.command(LB1, &["status", "--check"]).map(drop))
+    wait_for("the status to be OK", || {
+        fixture
+            .cluster
+            .command(LB1, &["status", "--check"])
+            .map(drop)
+    })
 }

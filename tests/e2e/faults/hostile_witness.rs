@@ -32,23 +32,45 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 pub fn cases() -> Vec<TestCase> {
-    vec![handover_scenario("hostile_witness_cannot_author_configuration_or_admit_a_director", attack).full()]
+    vec![
+        handover_scenario(
+            "hostile_witness_cannot_author_configuration_or_admit_a_director",
+            attack,
+        )
+        .full(),
+    ]
 }
 
 fn attack(fixture: &mut Fixture) -> Result<()> {
     // The directors have stored this text, so the attacker only has to make them use it.
     let text = with_second_address(&long_lease_config());
-    apply(fixture, LB1, &text, &["--confirm-within", "1h"], 0, &["is in effect"])?;
+    apply(
+        fixture,
+        LB1,
+        &text,
+        &["--confirm-within", "1h"],
+        0,
+        &["is in effect"],
+    )?;
     config(fixture, LB1, &["rollback"], 0, &[])?;
     wait_running(fixture, &DIRECTORS, &long_lease_config())?;
     fixture.expect_undisturbed(|fixture| {
         fixture.cluster.kill(WITNESS)?;
-        fixture.cluster.wait(LB2, "a director as the leader", |status| {
-            status.cluster.leader.as_ref().is_some_and(|leader| leader.starts_with("lb"))
-        })?;
+        fixture
+            .cluster
+            .wait(LB2, "a director as the leader", |status| {
+                status
+                    .cluster
+                    .leader
+                    .as_ref()
+                    .is_some_and(|leader| leader.starts_with("lb"))
+            })?;
         let fixture = &*fixture;
         fixture.topology.witness.netns().run(|| {
-            let attacker = Attacker::start(hamesh::config::load(&fixture.cluster.config_file(WITNESS))?, &text)?;
+            let attacker = Attacker::start(
+                hamesh::config::load(&fixture.cluster.config_file(WITNESS))?,
+                &text,
+            )?;
             send_requests(&attacker, &text)?;
             let _lease_port = attacker.become_leader()?;
             forge_revision(fixture, &attacker, &text)?;
@@ -62,26 +84,61 @@ fn attack(fixture: &mut Fixture) -> Result<()> {
 /// As a follower.
 fn send_requests(attacker: &Attacker, text: &str) -> Result<()> {
     let (state, record) = (attacker.state(), &attacker.identity.record);
-    let ca = Authority::create(record.cluster, wall_now())?.certificate().to_vec();
-    let trust = CaRotationRequest { ca, members: state.members.keys().copied().collect(), step: RotationStep::Trust };
-    let about_revision = |request: rollout::Request| Request::Rollout(WIRE.encode(FIRST_LEVEL, &request));
+    let ca = Authority::create(record.cluster, wall_now())?
+        .certificate()
+        .to_vec();
+    let trust = CaRotationRequest {
+        ca,
+        members: state.members.keys().copied().collect(),
+        step: RotationStep::Trust,
+    };
+    let about_revision =
+        |request: rollout::Request| Request::Rollout(WIRE.encode(FIRST_LEVEL, &request));
     let refusals = [
-        (Request::Propose(start_trial(&state, text)), "not authorised"),
-        (about_revision(rollout::Request::Check(text.to_owned())), "not a director"),
-        (about_revision(rollout::Request::Stage(text.to_owned())), "not a director"),
-        (about_revision(rollout::Request::Stored(digest_of(text))), "not a director"),
+        (
+            Request::Propose(start_trial(&state, text)),
+            "not authorised",
+        ),
+        (
+            about_revision(rollout::Request::Check(text.to_owned())),
+            "not a director",
+        ),
+        (
+            about_revision(rollout::Request::Stage(text.to_owned())),
+            "not a director",
+        ),
+        (
+            about_revision(rollout::Request::Stored(digest_of(text))),
+            "not a director",
+        ),
         (Request::RotateCa(trust), "not a director"),
     ];
-    for director in state.members.keys().copied().filter(|node| *node != record.id) {
+    for director in state
+        .members
+        .keys()
+        .copied()
+        .filter(|node| *node != record.id)
+    {
         for (request, phrase) in &refusals {
             // The first requests can precede the connection.
-            wait_for(&format!("{director} to refuse a request with `{phrase}`"), || {
-                ensure_contains(&format!("{:?}", attacker.request(director, request)), &[phrase])
-            })?;
+            wait_for(
+                &format!("{director} to refuse a request with `{phrase}`"),
+                || {
+                    ensure_contains(
+                        &format!("{:?}", attacker.request(director, request)),
+                        &[phrase],
+                    )
+                },
+            )?;
         }
         let request = Request::Certificate(attacker.identity.credentials().key.signing_request()?);
-        let Reply::Certificate(certificate) = attacker.request(director, &request)? else { bail!("no certificate") };
-        ensure!(role_of(&certificate)? == Role::Witness, "{director} issued a director's certificate");
+        let Reply::Certificate(certificate) = attacker.request(director, &request)? else {
+            bail!("no certificate")
+        };
+        ensure!(
+            role_of(&certificate)? == Role::Witness,
+            "{director} issued a director's certificate"
+        );
     }
     Ok(())
 }
@@ -89,25 +146,35 @@ fn send_requests(attacker: &Attacker, text: &str) -> Result<()> {
 fn forge_revision(fixture: &Fixture, attacker: &Attacker, text: &str) -> Result<()> {
     attacker.commit(start_trial(&attacker.state(), text))?;
     let revision = attacker.state().revisions.last_number();
-    let refusal = format!("cannot install configuration revision {revision}: no reachable director runs it");
+    let refusal =
+        format!("cannot install configuration revision {revision}: no reachable director runs it");
     let wait_refused = || {
-        DIRECTORS
-            .into_iter()
-            .try_for_each(|node| fixture.wait_warning(node, &[fixture.cluster.name(node), &refusal]))?;
+        DIRECTORS.into_iter().try_for_each(|node| {
+            fixture.wait_warning(node, &[fixture.cluster.name(node), &refusal])
+        })?;
         wait_running(fixture, &DIRECTORS, &long_lease_config())
     };
     wait_refused()?;
-    attacker.commit(Command::EndTrial { revision, failure: None })?;
+    attacker.commit(Command::EndTrial {
+        revision,
+        failure: None,
+    })?;
     for node in DIRECTORS {
         wait_for("the confirmation", || {
             let history = config(fixture, node, &["history"], 0, &[])?;
-            ensure!(history.contains("confirmed") && !history.contains("pending"), "the history is:\n{history}");
+            ensure!(
+                history.contains("confirmed") && !history.contains("pending"),
+                "the history is:\n{history}"
+            );
             Ok(())
         })?;
     }
     holds_for(FAULT_DURATION / 2, || {
         DIRECTORS.into_iter().try_for_each(|node| {
-            ensure!(config(fixture, node, &["show"], 0, &[])? != text, "a director runs the forged revision");
+            ensure!(
+                config(fixture, node, &["show"], 0, &[])? != text,
+                "a director runs the forged revision"
+            );
             Ok(())
         })
     })?;
@@ -116,9 +183,17 @@ fn forge_revision(fixture: &Fixture, attacker: &Attacker, text: &str) -> Result<
 
 fn forge_director(fixture: &Fixture, attacker: &Attacker) -> Result<()> {
     let (state, role, expires_at) = (attacker.state(), Role::Director, wall_now() + TIMEOUT * 10);
-    let lb1 = state.members.values().find(|member| member.name == "lb1").context("lb1 is not a member")?;
-    let token =
-        JoinToken::generate(role, attacker.identity.record.cluster, lb1.address.listen().collect(), vec![lb1.key])?;
+    let lb1 = state
+        .members
+        .values()
+        .find(|member| member.name == "lb1")
+        .context("lb1 is not a member")?;
+    let token = JoinToken::generate(
+        role,
+        attacker.identity.record.cluster,
+        lb1.address.listen().collect(),
+        vec![lb1.key],
+    )?;
     let joiner = Joiner {
         data_dir: fixture.topology.witness.dir().join("intruder"),
         cluster_file: None,
@@ -130,7 +205,10 @@ fn forge_director(fixture: &Fixture, attacker: &Attacker) -> Result<()> {
     };
     let ensure_refused = || {
         let result = attacker.runtime.block_on(join(&token, &joiner));
-        let is_refused = matches!(result, Err(JoinError::Refused(JoinRefusal::UnknownInvitation)));
+        let is_refused = matches!(
+            result,
+            Err(JoinError::Refused(JoinRefusal::UnknownInvitation))
+        );
         ensure!(is_refused, "the join ended with {result:?}");
         Ok(())
     };
@@ -143,27 +221,55 @@ fn forge_director(fixture: &Fixture, attacker: &Attacker) -> Result<()> {
         count: 1,
     })?;
     wait_for("lb1 to apply the invitation", || {
-        ensure_contains(&fixture.cluster.command(LB1, &["token", "list"])?, &[&invitation.to_string()])
+        ensure_contains(
+            &fixture.cluster.command(LB1, &["token", "list"])?,
+            &[&invitation.to_string()],
+        )
     })?;
     ensure_refused()?;
 
     // With the member already in the state, the request looks like the retry of a successful join.
-    let (name, address, key) =
-        (joiner.name.clone(), joiner.address.clone(), load_or_create_key(&joiner.data_dir)?.hash());
-    let member = NewMember { name, role, rack: String::new(), address, key };
-    let Outcome::Joined(node) = attacker.commit(Command::Join { invitation, member, at: wall_now() })? else {
+    let (name, address, key) = (
+        joiner.name.clone(),
+        joiner.address.clone(),
+        load_or_create_key(&joiner.data_dir)?.hash(),
+    );
+    let member = NewMember {
+        name,
+        role,
+        rack: String::new(),
+        address,
+        key,
+    };
+    let Outcome::Joined(node) = attacker.commit(Command::Join {
+        invitation,
+        member,
+        at: wall_now(),
+    })?
+    else {
         bail!("the state has no new member")
     };
-    fixture
-        .cluster
-        .wait(LB1, "the forged member", |status| status.nodes.iter().any(|node| node.name == joiner.name))?;
+    fixture.cluster.wait(LB1, "the forged member", |status| {
+        status.nodes.iter().any(|node| node.name == joiner.name)
+    })?;
     ensure_refused()?;
     attacker.commit(Command::Remove { node }).map(drop)
 }
 
 fn start_trial(state: &State, text: &str) -> Command {
-    let (previous, digest, author) = (state.revisions.last_number(), digest_of(text), "root@lb1".to_owned());
-    let new = NewRevision { previous, local: None, digest, author, time: wall_now(), trial: Trial::default() };
+    let (previous, digest, author) = (
+        state.revisions.last_number(),
+        digest_of(text),
+        "root@lb1".to_owned(),
+    );
+    let new = NewRevision {
+        previous,
+        local: None,
+        digest,
+        author,
+        time: wall_now(),
+        trial: Trial::default(),
+    };
     Command::StartTrial(Box::new(new))
 }
 
@@ -180,34 +286,65 @@ struct Attacker {
 impl Attacker {
     /// Joins Raft as a follower, and offers `text` to any node that requests a revision.
     fn start(config: Config, text: &str) -> Result<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let (identity, store) = (Arc::new(Identity::load(&config.node.data_dir)?), Store::open(&config.node.data_dir)?);
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
+        let (identity, store) = (
+            Arc::new(Identity::load(&config.node.data_dir)?),
+            Store::open(&config.node.data_dir)?,
+        );
         let incarnation = incarnation::next(&identity.credentials().key, store.incarnation(), 0);
         let members = peers(&store.latest_state().1);
         store.save_incarnation(incarnation)?;
-        let handler = Arc::new(Handler { raft: OnceLock::new(), text: text.to_owned() });
+        let handler = Arc::new(Handler {
+            raft: OnceLock::new(),
+            text: text.to_owned(),
+        });
         let (rpc, raft) = runtime.block_on(async {
             let timing = ConnectionTiming::MESH;
-            let mesh = Mesh::bind(&config.node.address, identity.clone(), incarnation, timing, handler.clone())?;
+            let mesh = Mesh::bind(
+                &config.node.address,
+                identity.clone(),
+                incarnation,
+                timing,
+                handler.clone(),
+            )?;
             mesh.set_members(members);
             let rpc = RpcClient { mesh };
             let (node, transport) = (identity.record.id, Arc::new(rpc.clone()));
-            anyhow::Ok((rpc, Raft::start(node, store, config.lease.raft, transport, handler.clone()).await?))
+            anyhow::Ok((
+                rpc,
+                Raft::start(node, store, config.lease.raft, transport, handler.clone()).await?,
+            ))
         })?;
         handler.raft.get_or_init(|| raft.clone());
         wait_until("the attacker to follow a director", || {
-            raft.status().borrow().leader.is_some_and(|leader| leader != identity.record.id)
+            raft.status()
+                .borrow()
+                .leader
+                .is_some_and(|leader| leader != identity.record.id)
         })?;
-        Ok(Self { config, identity, incarnation, rpc, raft, runtime })
+        Ok(Self {
+            config,
+            identity,
+            incarnation,
+            rpc,
+            raft,
+            runtime,
+        })
     }
 
     /// The leader hands over to a witness as soon as its lease port is connected.
     fn become_leader(&self) -> Result<(LeaseEndpoint, mpsc::Receiver<Datagram>)> {
         let _context = self.runtime.enter();
         let (address, timing) = (&self.config.node.address, ConnectionTiming::LEASE);
-        let (endpoint, datagrams) = LeaseEndpoint::bind(address, self.identity.clone(), self.incarnation, timing)?;
+        let (endpoint, datagrams) =
+            LeaseEndpoint::bind(address, self.identity.clone(), self.incarnation, timing)?;
         endpoint.set_peers(peers(&self.state()));
-        wait_until("the attacker to lead", || self.raft.status().borrow().leading.is_some())?;
+        wait_until("the attacker to lead", || {
+            self.raft.status().borrow().leading.is_some()
+        })?;
         Ok((endpoint, datagrams))
     }
 
@@ -216,14 +353,24 @@ impl Attacker {
     }
 
     fn request(&self, to: NodeId, request: &Request) -> Result<Reply> {
-        Ok(self.runtime.block_on(self.rpc.request(to, request, TIMEOUT))?)
+        Ok(self
+            .runtime
+            .block_on(self.rpc.request(to, request, TIMEOUT))?)
     }
 
     /// Writes to the log without any authorisation, and waits for the attacker's own state to show it.
     fn commit(&self, command: Command) -> Result<Outcome> {
-        let applied = self.runtime.block_on(async { timeout(TIMEOUT, self.raft.propose(command)).await })??;
-        ensure!(!matches!(applied.outcome, Outcome::Refused(_)), "the command had no effect: {:?}", applied.outcome);
-        wait_until("the entry to be applied", || self.raft.view().borrow().applied >= applied.index)?;
+        let applied = self
+            .runtime
+            .block_on(async { timeout(TIMEOUT, self.raft.propose(command)).await })??;
+        ensure!(
+            !matches!(applied.outcome, Outcome::Refused(_)),
+            "the command had no effect: {:?}",
+            applied.outcome
+        );
+        wait_until("the entry to be applied", || {
+            self.raft.view().borrow().applied >= applied.index
+        })?;
         Ok(applied.outcome)
     }
 
@@ -253,8 +400,13 @@ impl MeshHandler for Handler {
             if kind == MessageKind::Raft {
                 return Ok(raft.ok_or("not started")?.serve(from, body).await?);
             }
-            let Request::Rollout(_) = WIRE.decode(&body, MAX_MESSAGE_BYTES)? else { return Err("ignored".into()) };
-            Ok(WIRE.encode(FIRST_LEVEL, &Reply::Rollout(WIRE.encode(FIRST_LEVEL, &RunningText { text, installed: 0 }))))
+            let Request::Rollout(_) = WIRE.decode(&body, MAX_MESSAGE_BYTES)? else {
+                return Err("ignored".into());
+            };
+            Ok(WIRE.encode(
+                FIRST_LEVEL,
+                &Reply::Rollout(WIRE.encode(FIRST_LEVEL, &RunningText { text, installed: 0 })),
+            ))
         })
     }
 

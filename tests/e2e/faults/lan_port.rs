@@ -24,19 +24,35 @@ const OBSERVATION: Duration = Duration::from_secs(6);
 pub fn cases() -> Vec<TestCase> {
     let dead_port = |variant| {
         let name = format!("dead_port_moves_vip_{}", variant_name(variant));
-        case(&name, move |dir| expect_takeover(&start(dir, variant)?, cut_holder))
+        case(&name, move |dir| {
+            expect_takeover(&start(dir, variant)?, cut_holder)
+        })
     };
     let mut cases = vec![
         dead_port(V3),
-        case("port_that_cannot_send_moves_vip", |dir| expect_takeover(&start(dir, V3_UNICAST)?, cut_sending)).full(),
-        case("port_that_cannot_receive_moves_vip", |dir| expect_takeover(&start(dir, V3)?, cut_receiving)).full(),
+        case("port_that_cannot_send_moves_vip", |dir| {
+            expect_takeover(&start(dir, V3_UNICAST)?, cut_sending)
+        })
+        .full(),
+        case("port_that_cannot_receive_moves_vip", |dir| {
+            expect_takeover(&start(dir, V3)?, cut_receiving)
+        })
+        .full(),
         case("dead_port_moves_vip_between_adverts", long_interval).full(),
         case("bridged_guest_does_not_hide_dead_uplink", bridged_guests).full(),
         case("even_split_warns_and_moves_no_vip", even_split).full(),
-        case("director_in_another_subnet_is_refused", |dir| other_subnet(dir, true)).full(),
-        case("other_subnet_on_the_same_lan_is_no_obstacle", |dir| other_subnet(dir, false)).full(),
+        case("director_in_another_subnet_is_refused", |dir| {
+            other_subnet(dir, true)
+        })
+        .full(),
+        case("other_subnet_on_the_same_lan_is_no_obstacle", |dir| {
+            other_subnet(dir, false)
+        })
+        .full(),
     ];
-    cases.extend([V3_IPV6, V3_UNICAST, V3_VMAC, V3_IPV6_VMAC].map(|variant| dead_port(variant).full()));
+    cases.extend(
+        [V3_IPV6, V3_UNICAST, V3_VMAC, V3_IPV6_VMAC].map(|variant| dead_port(variant).full()),
+    );
     cases
 }
 
@@ -49,7 +65,10 @@ fn network(dir: &Path, variant: VrrpVariant) -> Result<Topology> {
     let topology = Topology::with_vip(dir, 1, variant.vip(), Duration::from_millis(10))?;
     for (client, _) in &topology.clients {
         for table in ["arp_cache", "ndisc_cache"] {
-            ip(client.host(), &format!("ntable change name {table} dev {LAN_NIC} delay_probe 3600000"))?;
+            ip(
+                client.host(),
+                &format!("ntable change name {table} dev {LAN_NIC} delay_probe 3600000"),
+            )?;
         }
     }
     Ok(topology)
@@ -65,7 +84,9 @@ fn form(topology: Topology, config: &str) -> Result<Testbed> {
     Testbed::new(topology, "lb1", |topology| {
         let mut cluster = Cluster::bootstrap(topology, hamesh(), &config, &mut |_| {})?;
         topology.wait_owner("lb1")?;
-        [LB2, WITNESS].into_iter().try_for_each(|node| cluster.join(node, &mut |_| {}))?;
+        [LB2, WITNESS]
+            .into_iter()
+            .try_for_each(|node| cluster.join(node, &mut |_| {}))?;
         cluster.wait(LB2, "three voters and two candidates", |status| {
             status.nodes.iter().filter(|node| node.voter).count() == 3
                 && status.vip().is_some_and(|vip| vip.candidates.len() == 2)
@@ -75,15 +96,27 @@ fn form(topology: Topology, config: &str) -> Result<Testbed> {
 }
 
 fn cut_holder(topology: &Topology) -> Fault {
-    topology.lan.cut(&[topology.directors[LB1].lan], &topology.lan_ports_except(LB1, &[]), FrameFilter::Any)
+    topology.lan.cut(
+        &[topology.directors[LB1].lan],
+        &topology.lan_ports_except(LB1, &[]),
+        FrameFilter::Any,
+    )
 }
 
 fn cut_sending(topology: &Topology) -> Fault {
-    topology.lan.cut_one_way(&[topology.directors[LB1].lan], &topology.lan_ports_except(LB1, &[]), FrameFilter::Any)
+    topology.lan.cut_one_way(
+        &[topology.directors[LB1].lan],
+        &topology.lan_ports_except(LB1, &[]),
+        FrameFilter::Any,
+    )
 }
 
 fn cut_receiving(topology: &Topology) -> Fault {
-    topology.lan.cut_one_way(&topology.lan_ports_except(LB1, &[]), &[topology.directors[LB1].lan], FrameFilter::Any)
+    topology.lan.cut_one_way(
+        &topology.lan_ports_except(LB1, &[]),
+        &[topology.directors[LB1].lan],
+        FrameFilter::Any,
+    )
 }
 
 /// After the takeover lb1 is a standby with a dead port and the higher priority. It must wait for the repair.
@@ -102,7 +135,9 @@ fn expect_warning_without_move(bed: &Testbed, holder: &str, standby: &str) -> Re
     bed.ensure_keeps_vip(holder, start)?;
     let expected = format!("the holder {holder} is unreachable on the LAN from {standby}");
     for node in [LB1, LB2, WITNESS] {
-        bed.cluster.wait(node, &expected, |status| status.warnings.iter().any(|text| text.contains(&expected)))?;
+        bed.cluster.wait(node, &expected, |status| {
+            status.warnings.iter().any(|text| text.contains(&expected))
+        })?;
     }
     // Two windows outlast the leader's minimum time between moves.
     bed.ensure_keeps_vip(holder, start)
@@ -115,15 +150,31 @@ fn long_interval(dir: &Path) -> Result<()> {
 
 fn bridged_guests(dir: &Path) -> Result<()> {
     let topology = network(dir, V3)?;
-    let _guests = [add_bridge_with_guest(&topology, LB1, 41)?, add_bridge_with_guest(&topology, LB2, 42)?];
-    expect_takeover(&form(topology, &edit(&base_config(V3), LAN_NIC, "br0"))?, cut_holder)
+    let _guests = [
+        add_bridge_with_guest(&topology, LB1, 41)?,
+        add_bridge_with_guest(&topology, LB2, 42)?,
+    ];
+    expect_takeover(
+        &form(topology, &edit(&base_config(V3), LAN_NIC, "br0"))?,
+        cut_holder,
+    )
 }
 
 /// Moves the director's address to a bridge. The guest is its default gateway, and so the first host to be probed.
-fn add_bridge_with_guest(topology: &Topology, director: usize, number: u8) -> Result<(Host, Switch)> {
-    let (host, address) = (&topology.directors[director].host, router_addresses(false).directors[director]);
+fn add_bridge_with_guest(
+    topology: &Topology,
+    director: usize,
+    number: u8,
+) -> Result<(Host, Switch)> {
+    let (host, address) = (
+        &topology.directors[director].host,
+        router_addresses(false).directors[director],
+    );
     let guest = Host::new(&format!("guest{number}"), &topology.dir)?;
-    let (cable, guest_address) = (Switch::new(guest.name(), 1, None)?, Ipv4Addr::new(10, 77, 0, number));
+    let (cable, guest_address) = (
+        Switch::new(guest.name(), 1, None)?,
+        Ipv4Addr::new(10, 77, 0, number),
+    );
     cable.attach(host, "guest", [2, 0, 10, 77, 2, number])?;
     cable.attach(&guest, LAN_NIC, [2, 0, 10, 77, 0, number])?;
     guest.add_address(LAN_NIC, guest_address, PREFIX)?;
@@ -135,7 +186,9 @@ fn add_bridge_with_guest(topology: &Topology, director: usize, number: u8) -> Re
     host.add_address("br0", address, PREFIX)?;
     ip(host, &format!("route add default via {guest_address}"))?;
     wait_until("the guest to reply", || {
-        let entry = host.bash(&format!("echo > /dev/udp/{guest_address}/9; ip neighbour show {guest_address}"));
+        let entry = host.bash(&format!(
+            "echo > /dev/udp/{guest_address}/9; ip neighbour show {guest_address}"
+        ));
         entry.is_ok_and(|entry| entry.contains("lladdr"))
     })?;
     Ok((guest, cable))
@@ -144,10 +197,19 @@ fn add_bridge_with_guest(topology: &Topology, director: usize, number: u8) -> Re
 fn even_split(dir: &Path) -> Result<()> {
     let bed = start(dir, V3)?;
     let side = [bed.topology.directors[LB1].lan, bed.topology.clients[0].1];
-    let split = bed.topology.lan.cut(&side, &bed.topology.lan_ports_except(LB1, &side), FrameFilter::Any);
+    let split = bed.topology.lan.cut(
+        &side,
+        &bed.topology.lan_ports_except(LB1, &side),
+        FrameFilter::Any,
+    );
     expect_warning_without_move(&bed, "lb1", "lb2")?;
     heal(split)?;
-    bed.cluster.wait(LB2, "no warning", |status| !status.warnings.iter().any(|text| text.contains("on the LAN")))?;
+    bed.cluster.wait(LB2, "no warning", |status| {
+        !status
+            .warnings
+            .iter()
+            .any(|text| text.contains("on the LAN"))
+    })?;
     Ok(())
 }
 
@@ -156,14 +218,25 @@ fn other_subnet(dir: &Path, is_separate: bool) -> Result<()> {
     let topology = network(dir, V3)?;
     let lb2 = &topology.directors[LB2];
     ip(&lb2.host, &format!("-4 address flush dev {LAN_NIC}"))?;
-    ip(&lb2.host, &format!("address add 10.99.0.2/24 dev {LAN_NIC}"))?;
+    ip(
+        &lb2.host,
+        &format!("address add 10.99.0.2/24 dev {LAN_NIC}"),
+    )?;
     let others = topology.lan_ports_except(LB2, &[]);
     let _separation = is_separate.then(|| topology.lan.cut(&[lb2.lan], &others, FrameFilter::Any));
     let mut cluster = Cluster::bootstrap(&topology, hamesh(), &base_config(V3), &mut |_| {})?;
     topology.wait_owner("lb1")?;
-    [LB2, WITNESS].into_iter().try_for_each(|node| cluster.join(node, &mut |_| {}))?;
-    cluster.wait(LB2, "three voters", |status| status.nodes.iter().filter(|node| node.voter).count() == 3)?;
-    let lb2_holds = |status: &Status| status.vip().is_some_and(|vip| vip.holder.as_deref() == Some("lb2"));
+    [LB2, WITNESS]
+        .into_iter()
+        .try_for_each(|node| cluster.join(node, &mut |_| {}))?;
+    cluster.wait(LB2, "three voters", |status| {
+        status.nodes.iter().filter(|node| node.voter).count() == 3
+    })?;
+    let lb2_holds = |status: &Status| {
+        status
+            .vip()
+            .is_some_and(|vip| vip.holder.as_deref() == Some("lb2"))
+    };
     let ensure_explained = |cluster: &Cluster| {
         let status = cluster.status_text(WITNESS, &[])?;
         ensure!(status.contains("not on the VIP's LAN"), "{status}");
@@ -176,12 +249,23 @@ fn other_subnet(dir: &Path, is_separate: bool) -> Result<()> {
     // The new process cannot learn the subnets of lb1.
     cluster.restart(LB2)?;
     if is_separate {
-        wait_for("the reason after the restart", || ensure_explained(&cluster))?;
+        wait_for("the reason after the restart", || {
+            ensure_explained(&cluster)
+        })?;
     }
-    cluster.wait(WITNESS, "the takeover", |status| is_separate || lb2_holds(status))?;
+    cluster.wait(WITNESS, "the takeover", |status| {
+        is_separate || lb2_holds(status)
+    })?;
     holds_for(OBSERVATION, || {
-        ensure!(lb2_holds(&cluster.status(WITNESS)?) != is_separate, "the VIP has the wrong holder");
-        if is_separate { ensure_explained(&cluster) } else { Ok(()) }
+        ensure!(
+            lb2_holds(&cluster.status(WITNESS)?) != is_separate,
+            "the VIP has the wrong holder"
+        );
+        if is_separate {
+            ensure_explained(&cluster)
+        } else {
+            Ok(())
+        }
     })?;
     cluster.start(LB1, &[])?;
     topology.wait_owner("lb1")

@@ -15,8 +15,16 @@ const WRITERS: u32 = 16;
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        harmless_scenario("node_far_behind_catches_up_by_snapshot", catch_up_by_snapshot).full(),
-        harmless_scenario("node_removed_during_partition_is_refused_and_can_rejoin", remove_and_rejoin).full(),
+        harmless_scenario(
+            "node_far_behind_catches_up_by_snapshot",
+            catch_up_by_snapshot,
+        )
+        .full(),
+        harmless_scenario(
+            "node_removed_during_partition_is_refused_and_can_rejoin",
+            remove_and_rejoin,
+        )
+        .full(),
     ]
 }
 
@@ -32,13 +40,18 @@ pub fn append_entries(fixture: &Fixture, count: u32) -> Result<u64> {
                 ensure!(code != 503, "{body}");
                 Ok((code, body))
             })?;
-            ensure!(code == 200, "creating a join token failed with {code}: {body}");
+            ensure!(
+                code == 200,
+                "creating a join token failed with {code}: {body}"
+            );
         }
         Ok(())
     };
     thread::scope(|scope| {
         let writers: Vec<_> = (0..WRITERS).map(|_| scope.spawn(write)).collect();
-        writers.into_iter().try_for_each(|writer| writer.join().ok().context("a writer panicked")?)
+        writers
+            .into_iter()
+            .try_for_each(|writer| writer.join().ok().context("a writer panicked")?)
     })?;
     Ok(fixture.cluster.status(WITNESS)?.cluster.applied)
 }
@@ -47,22 +60,43 @@ fn catch_up_by_snapshot(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.kill(LB2)?;
     append_entries(fixture, ENTRIES_BEYOND_SNAPSHOT)?;
     fixture.recover()?;
-    wait_until("lb2 to install a snapshot", || fixture.log(LB2).contains("installed snapshot from the leader"))
+    wait_until("lb2 to install a snapshot", || {
+        fixture
+            .log(LB2)
+            .contains("installed snapshot from the leader")
+    })
 }
 
 fn remove_and_rejoin(fixture: &mut Fixture) -> Result<()> {
     let partition = fixture.isolate(LB2);
     wait_unreachable(fixture, "lb2")?;
-    fixture.cluster.command(WITNESS, &["node", "remove", "lb2"])?;
-    fixture.cluster.wait(LB1, "three voters without lb2", |status| {
-        status.nodes.len() == 3 && status.nodes.iter().all(|node| node.name != "lb2" && node.voter)
-    })?;
+    fixture
+        .cluster
+        .command(WITNESS, &["node", "remove", "lb2"])?;
+    fixture
+        .cluster
+        .wait(LB1, "three voters without lb2", |status| {
+            status.nodes.len() == 3
+                && status
+                    .nodes
+                    .iter()
+                    .all(|node| node.name != "lb2" && node.voter)
+        })?;
     heal(partition)?;
-    let status = fixture.cluster.wait(LB2, "a refused connection", |status| {
-        status.nodes.iter().any(|node| node.reason.as_ref().is_some_and(|reason| reason.contains("is not a member")))
-    })?;
+    let status = fixture
+        .cluster
+        .wait(LB2, "a refused connection", |status| {
+            status.nodes.iter().any(|node| {
+                node.reason
+                    .as_ref()
+                    .is_some_and(|reason| reason.contains("is not a member"))
+            })
+        })?;
     let fenced = !status.cluster.quorum && status.vip().is_none_or(|vip| vip.gate != "open");
-    ensure!(fenced, "the removed node reports a quorum or an open gate: {status:?}");
+    ensure!(
+        fenced,
+        "the removed node reports a quorum or an open gate: {status:?}"
+    );
     fixture.cluster.kill(LB2)?;
     fs::remove_dir_all(fixture.cluster.data_dir(LB2))?;
 
@@ -74,8 +108,15 @@ fn remove_and_rejoin(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn wait_unreachable(fixture: &Fixture, name: &str) -> Result<()> {
-    fixture.cluster.wait(WITNESS, &format!("{name} to become unreachable"), |status| {
-        status.nodes.iter().any(|node| node.name == name && !node.reachable)
-    })?;
+    fixture.cluster.wait(
+        WITNESS,
+        &format!("{name} to become unreachable"),
+        |status| {
+            status
+                .nodes
+                .iter()
+                .any(|node| node.name == name && !node.reachable)
+        },
+    )?;
     Ok(())
 }

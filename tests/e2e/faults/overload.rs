@@ -1,7 +1,8 @@
 //! Faults that delay the renewals of every holder.
 
 use super::fixture::{
-    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, default_config, harmless_scenario, scenario, scenario_with,
+    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, default_config, harmless_scenario, scenario,
+    scenario_with,
 };
 use crate::harness::TestCase;
 use anyhow::{Result, ensure};
@@ -26,11 +27,20 @@ rm /run/reloading
 pub fn cases() -> Vec<TestCase> {
     let config = edit(&default_config(), "damping = \"0s\"", "damping = \"15s\"") + FIREWALL_SCRIPT;
     vec![
-        harmless_scenario("congested_port_that_passes_only_cs6_moves_no_vip", pass_only_cs6).needs(&["nft"]).full(),
-        scenario_with("firewall_reload_in_master_script_settles", config, reload_firewall)
-            .needs(&["nft"])
-            .needs_root()
-            .full(),
+        harmless_scenario(
+            "congested_port_that_passes_only_cs6_moves_no_vip",
+            pass_only_cs6,
+        )
+        .needs(&["nft"])
+        .full(),
+        scenario_with(
+            "firewall_reload_in_master_script_settles",
+            config,
+            reload_firewall,
+        )
+        .needs(&["nft"])
+        .needs_root()
+        .full(),
         scenario("vip_returns_to_its_holder_after_quorum_loss", lose_quorum).full(),
     ]
 }
@@ -64,15 +74,25 @@ fn reload_firewall(fixture: &mut Fixture) -> Result<()> {
     wait_for("lb1 to keep the VIP through its script", || {
         let grant = fixture.grant(LB1)?;
         fixture.expect_owner_stays(LB1)?;
-        ensure!(fixture.grant(LB1)? == grant && !reloading.exists(), "lb1 has only just taken over");
+        ensure!(
+            fixture.grant(LB1)? == grant && !reloading.exists(),
+            "lb1 has only just taken over"
+        );
         Ok(())
     })?;
 
     let is_lengthened = |warning: &String| warning.contains("instead of 1s");
     let warnings = fixture.cluster.status(LB1)?.warnings;
-    ensure!(warnings.iter().any(is_lengthened), "the lease is no longer lengthened: {warnings:?}");
+    ensure!(
+        warnings.iter().any(is_lengthened),
+        "the lease is no longer lengthened: {warnings:?}"
+    );
     fixture.expect_undisturbed(|fixture| {
-        fixture.cluster.wait(LB1, "the configured lease", |status| !status.warnings.iter().any(is_lengthened))?;
+        fixture
+            .cluster
+            .wait(LB1, "the configured lease", |status| {
+                !status.warnings.iter().any(is_lengthened)
+            })?;
         fixture.expect_owner_stays(LB1)
     })
 }
@@ -86,16 +106,26 @@ fn lose_quorum(fixture: &mut Fixture) -> Result<()> {
     let start = Instant::now();
     let partitions = [LB1, LB2, LB3].map(|node| fixture.isolate(node));
     for node in [LB1, LB2, LB3] {
-        wait_until("the lease to expire", || fixture.cluster.status(node).is_ok_and(|status| !status.cluster.quorum))?;
+        wait_until("the lease to expire", || {
+            fixture
+                .cluster
+                .status(node)
+                .is_ok_and(|status| !status.cluster.quorum)
+        })?;
     }
     fixture.expect_silence_after(DEFAULT_LEASE)?;
     drop(partitions);
 
     fixture.wait_owner(LB3)?;
-    let other = fixture.topology.observer.first_reply(start, |host| host != "lb3");
+    let other = fixture
+        .topology
+        .observer
+        .first_reply(start, |host| host != "lb3");
     ensure!(other.is_none(), "another director has served the VIP");
-    fixture.cluster.wait(WITNESS, "every director to be a candidate", |status| {
-        status.vip().is_some_and(|vip| vip.candidates.len() == 3)
-    })?;
+    fixture
+        .cluster
+        .wait(WITNESS, "every director to be a candidate", |status| {
+            status.vip().is_some_and(|vip| vip.candidates.len() == 3)
+        })?;
     fixture.move_vip(LB1)
 }

@@ -1,7 +1,8 @@
 //! Which director holds the VIP: operator commands, preemption, flap damping and failed claims.
 
 use super::fixture::{
-    Fixture, LB1, LB2, LB3, default_config, extra_group, handover_scenario, long_lease_config, scenario_with,
+    Fixture, LB1, LB2, LB3, default_config, extra_group, handover_scenario, long_lease_config,
+    scenario_with,
 };
 use crate::harness::TestCase;
 use anyhow::{Context, Result, ensure};
@@ -22,12 +23,21 @@ pub fn cases() -> Vec<TestCase> {
         handover_scenario("moved_vip_stays_until_unpinned", move_and_unpin),
         handover_scenario("drained_holder_hands_over", drain).full(),
         handover_scenario("preempt_delay_postpones_failback", preempt_delay).full(),
-        handover_scenario("link_down_hands_over", |fixture| flap_link(fixture).map(drop)),
-        handover_scenario("flapping_link_hands_over_each_time", |f| (0..8).try_for_each(|_| flap_link(f).map(drop)))
-            .full(),
+        handover_scenario("link_down_hands_over", |fixture| {
+            flap_link(fixture).map(drop)
+        }),
+        handover_scenario("flapping_link_hands_over_each_time", |f| {
+            (0..8).try_for_each(|_| flap_link(f).map(drop))
+        })
+        .full(),
         scenario_with("flapping_link_is_damped", damped, damping).full(),
         scenario_with("failed_claim_backs_off", only_ipv6, failed_claim).full(),
-        scenario_with("rejected_address_moves_the_vip_only_to_a_better_director", dual_stack, rejected_address).full(),
+        scenario_with(
+            "rejected_address_moves_the_vip_only_to_a_better_director",
+            dual_stack,
+            rejected_address,
+        )
+        .full(),
     ]
 }
 
@@ -39,12 +49,20 @@ fn move_and_unpin(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn drain(fixture: &mut Fixture) -> Result<()> {
-    fixture.expect_failover(|fixture| fixture.cluster.command(WITNESS, &["node", "drain", "lb1"]))?;
-    fixture.cluster.command(WITNESS, &["node", "undrain", "lb1"]).map(drop)
+    fixture
+        .expect_failover(|fixture| fixture.cluster.command(WITNESS, &["node", "drain", "lb1"]))?;
+    fixture
+        .cluster
+        .command(WITNESS, &["node", "undrain", "lb1"])
+        .map(drop)
 }
 
 fn preempt_delay(fixture: &mut Fixture) -> Result<()> {
-    fixture.reload_all(&format!("{}preempt_delay = \"{}s\"\n", long_lease_config(), PREEMPT_DELAY.as_secs()))?;
+    fixture.reload_all(&format!(
+        "{}preempt_delay = \"{}s\"\n",
+        long_lease_config(),
+        PREEMPT_DELAY.as_secs()
+    ))?;
     fixture.cluster.stop(LB1)?;
     fixture.wait_owner(LB2)?;
     let start = Instant::now();
@@ -74,14 +92,20 @@ fn flap_link(fixture: &Fixture) -> Result<Duration> {
 fn damping(fixture: &mut Fixture) -> Result<()> {
     for hold_down in [0, 0, 0, 2, 4, 8].map(Duration::from_secs) {
         let delay = flap_link(fixture)?;
-        ensure!(delay >= hold_down, "failback after {delay:?}, within the hold-down time of {hold_down:?}");
+        ensure!(
+            delay >= hold_down,
+            "failback after {delay:?}, within the hold-down time of {hold_down:?}"
+        );
     }
     Ok(())
 }
 
 fn set_ipv6(fixture: &Fixture, director: usize, enabled: bool) -> Result<()> {
     let file = format!("/proc/sys/net/ipv6/conf/{LAN_NIC}/disable_ipv6");
-    fixture.host(director).netns().run(|| Ok(fs::write(file, if enabled { "0" } else { "1" })?))
+    fixture
+        .host(director)
+        .netns()
+        .run(|| Ok(fs::write(file, if enabled { "0" } else { "1" })?))
 }
 
 /// The preferred director cannot add a group's only address. It reports that and backs off, while another serves.
@@ -92,9 +116,15 @@ fn failed_claim(fixture: &mut Fixture) -> Result<()> {
 
     let start = Instant::now();
     fixture.cluster.start(LB1, &[])?;
-    wait_until("five failed claims", || fixture.log(LB1).matches("claim failed").count() >= 5)?;
+    wait_until("five failed claims", || {
+        fixture.log(LB1).matches("claim failed").count() >= 5
+    })?;
     let backoff = Duration::from_secs(1 + 2 + 4 + 8);
-    ensure!(start.elapsed() >= backoff, "five claims in {:?}: the director does not back off", start.elapsed());
+    ensure!(
+        start.elapsed() >= backoff,
+        "five claims in {:?}: the director does not back off",
+        start.elapsed()
+    );
     fixture.wait_warning(LB1, &["could not bring the VIP up"])?;
     fixture.wait_address(LB2, "fd77::9/64", true)?;
 
@@ -103,8 +133,9 @@ fn failed_claim(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn rejected_address(fixture: &mut Fixture) -> Result<()> {
-    let wait_rejected =
-        |fixture: &Fixture, node: &str| fixture.wait_warning(LB1, &[node, "cannot serve 1 of the addresses"]);
+    let wait_rejected = |fixture: &Fixture, node: &str| {
+        fixture.wait_warning(LB1, &[node, "cannot serve 1 of the addresses"])
+    };
     set_ipv6(fixture, LB1, false)?;
     wait_rejected(fixture, "lb1")?;
     fixture.wait_owner(LB2)?;

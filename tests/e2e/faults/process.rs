@@ -1,8 +1,8 @@
 //! Daemons that stop, restart, crash or freeze, and kernel state that another program removes.
 
 use super::fixture::{
-    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, NODES, default_config, extra_group, handover_scenario, harmless_scenario,
-    long_lease_config, scenario, scenario_with,
+    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, NODES, default_config, extra_group, handover_scenario,
+    harmless_scenario, long_lease_config, scenario, scenario_with,
 };
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
@@ -19,31 +19,91 @@ use std::time::Duration;
 
 pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
-        TestCase::new("faults::negative_control_without_gate_has_two_owners", negative_control),
+        TestCase::new(
+            "faults::negative_control_without_gate_has_two_owners",
+            negative_control,
+        ),
         scenario("killed_holder_is_replaced", kill_holder),
-        scenario_with("new_standby_takes_over_without_an_advertisement", rare_advertisements(), new_standby),
+        scenario_with(
+            "new_standby_takes_over_without_an_advertisement",
+            rare_advertisements(),
+            new_standby,
+        ),
         scenario("frozen_holder_is_replaced", freeze_holder),
-        scenario("frozen_holder_is_fenced_on_second_interface", freeze_with_second_interface).full(),
-        scenario("frozen_holder_is_fenced_after_ruleset_flush", freeze_after_flush).needs(&["nft"]),
-        handover_scenario("stopped_holder_hands_over", |fixture| fixture.expect_failover(|f| f.cluster.stop(LB1))),
+        scenario(
+            "frozen_holder_is_fenced_on_second_interface",
+            freeze_with_second_interface,
+        )
+        .full(),
+        scenario(
+            "frozen_holder_is_fenced_after_ruleset_flush",
+            freeze_after_flush,
+        )
+        .needs(&["nft"]),
+        handover_scenario("stopped_holder_hands_over", |fixture| {
+            fixture.expect_failover(|f| f.cluster.stop(LB1))
+        }),
         handover_scenario("stop_during_restart_hands_over", stop_during_restart).full(),
-        scenario_with("restart_in_place_drops_no_request", long_lease_config(), |f| restart_in_place(f, 5)),
-        scenario_with("hundred_restarts_drop_no_request", long_lease_config(), |f| restart_in_place(f, 100)).full(),
-        scenario_with("rolling_upgrade_drops_no_request", long_lease_config(), rolling_upgrade).full(),
-        scenario_with("restart_after_kill_resumes_lease", long_lease_config(), restart_after_kill).full(),
+        scenario_with(
+            "restart_in_place_drops_no_request",
+            long_lease_config(),
+            |f| restart_in_place(f, 5),
+        ),
+        scenario_with(
+            "hundred_restarts_drop_no_request",
+            long_lease_config(),
+            |f| restart_in_place(f, 100),
+        )
+        .full(),
+        scenario_with(
+            "rolling_upgrade_drops_no_request",
+            long_lease_config(),
+            rolling_upgrade,
+        )
+        .full(),
+        scenario_with(
+            "restart_after_kill_resumes_lease",
+            long_lease_config(),
+            restart_after_kill,
+        )
+        .full(),
         scenario("removed_address_is_restored", remove_address).full(),
         harmless_scenario("killed_leader_moves_no_vip", kill_leader),
         scenario("killed_holder_that_leads_is_replaced", kill_leading_holder),
-        scenario("killed_leader_and_holder_recover_on_restart", kill_leader_and_holder).full(),
+        scenario(
+            "killed_leader_and_holder_recover_on_restart",
+            kill_leader_and_holder,
+        )
+        .full(),
         scenario("all_nodes_killed_recover_on_restart", kill_all),
-        scenario_with("group_of_121_addresses_fails_over", many_addresses_config(), many_addresses).full(),
+        scenario_with(
+            "group_of_121_addresses_fails_over",
+            many_addresses_config(),
+            many_addresses,
+        )
+        .full(),
     ];
-    let name = |point: &str| format!("holder_killed_at_{}_is_replaced", point.replace(':', "_step_"));
+    let name = |point: &str| {
+        format!(
+            "holder_killed_at_{}_is_replaced",
+            point.replace(':', "_step_")
+        )
+    };
     for point in ["claim:1", "claim:2", "claim:3", "record:1", "record:2"] {
-        cases.push(scenario(&name(point), move |fixture| kill_during_claim(fixture, point)).full());
+        cases.push(
+            scenario(&name(point), move |fixture| {
+                kill_during_claim(fixture, point)
+            })
+            .full(),
+        );
     }
     for point in ["release:1", "release:2", "release:3"] {
-        cases.push(scenario(&name(point), move |fixture| kill_during_release(fixture, point)).full());
+        cases.push(
+            scenario(&name(point), move |fixture| {
+                kill_during_release(fixture, point)
+            })
+            .full(),
+        );
     }
     cases
 }
@@ -55,13 +115,18 @@ fn negative_control(dir: &Path) -> Result<()> {
     fixture.wait_healthy()?;
     fixture.check_single_owner()?;
     fixture.cluster.freeze(LB1)?;
-    wait_until("the observer to detect two owners", || fixture.check_single_owner().is_err())
+    wait_until("the observer to detect two owners", || {
+        fixture.check_single_owner().is_err()
+    })
 }
 
 /// The VRRP timeout of two minutes outlasts every wait. Without legacy peers, the cluster forms at once.
 fn rare_advertisements() -> String {
-    edit(&default_config(), "advertisement_interval = \"1s\"", "advertisement_interval = \"40s\"")
-        + "legacy_peers = []\n"
+    edit(
+        &default_config(),
+        "advertisement_interval = \"1s\"",
+        "advertisement_interval = \"40s\"",
+    ) + "legacy_peers = []\n"
 }
 
 fn new_standby(fixture: &mut Fixture) -> Result<()> {
@@ -71,13 +136,21 @@ fn new_standby(fixture: &mut Fixture) -> Result<()> {
         FrameFilter::Vrrp,
     );
     fixture.cluster.stop(LB2)?;
-    fixture.write_config(LB2, &edit(&rare_advertisements(), "legacy_peers = []\n", ""))?;
-    fixture.cluster.command(WITNESS, &["node", "drain", "lb3", "--force"])?;
+    fixture.write_config(
+        LB2,
+        &edit(&rare_advertisements(), "legacy_peers = []\n", ""),
+    )?;
+    fixture
+        .cluster
+        .command(WITNESS, &["node", "drain", "lb3", "--force"])?;
     fixture.cluster.start(LB2, &[])?;
     fixture.cluster.wait(LB2, "the admin socket", |_| true)?;
     fixture.cluster.kill(LB1)?;
     fixture.wait_owner(LB2)?;
-    fixture.cluster.command(WITNESS, &["node", "undrain", "lb3"]).map(drop)
+    fixture
+        .cluster
+        .command(WITNESS, &["node", "undrain", "lb3"])
+        .map(drop)
 }
 
 fn restart_with_variable(fixture: &mut Fixture, variable: &str, value: &str) -> Result<()> {
@@ -93,12 +166,18 @@ fn kill_holder(fixture: &mut Fixture) -> Result<()> {
 fn freeze_holder(fixture: &mut Fixture) -> Result<()> {
     fixture.expect_failover(|fixture| fixture.cluster.freeze(LB1))?;
     let state = fixture.cluster.process(LB1)?.state();
-    ensure!(state == Some('T'), "the daemon did not stay frozen: its state is {state:?}");
+    ensure!(
+        state == Some('T'),
+        "the daemon did not stay frozen: its state is {state:?}"
+    );
     Ok(())
 }
 
 fn freeze_with_second_interface(fixture: &mut Fixture) -> Result<()> {
-    fixture.topology.lan.set_plugged(fixture.topology.directors[LB1].second_lan, true);
+    fixture
+        .topology
+        .lan
+        .set_plugged(fixture.topology.directors[LB1].second_lan, true);
     freeze_holder(fixture)
 }
 
@@ -108,7 +187,9 @@ fn freeze_after_flush(fixture: &mut Fixture) -> Result<()> {
     for _ in 0..20 {
         // Since Linux 6.9 the gate's tables have an owner, and the flush skips them or fails.
         drop(nft(&["flush", "ruleset"]));
-        wait_until("the gate's tables", || nft(&["list", "tables"]).is_ok_and(|tables| tables.contains("hamesh")))?;
+        wait_until("the gate's tables", || {
+            nft(&["list", "tables"]).is_ok_and(|tables| tables.contains("hamesh"))
+        })?;
     }
     fixture.wait_healthy()?;
     freeze_holder(fixture)
@@ -119,7 +200,10 @@ fn stop_during_restart(fixture: &mut Fixture) -> Result<()> {
     for delay in [0, 40, 80, 120, 160, 300].map(Duration::from_millis) {
         fixture.cluster.process(LB1)?.signal(Signal::SIGUSR2)?;
         sleep(delay);
-        fixture.cluster.stop(LB1).with_context(|| format!("stopping {delay:?} after SIGUSR2"))?;
+        fixture
+            .cluster
+            .stop(LB1)
+            .with_context(|| format!("stopping {delay:?} after SIGUSR2"))?;
         fixture.wait_owner(LB2)?;
         fixture.recover()?;
     }
@@ -140,15 +224,27 @@ fn rolling_upgrade(fixture: &mut Fixture) -> Result<()> {
     fixture.expect_undisturbed(|fixture| {
         let before = fixture.cluster.incarnation(LB1)?;
         fixture.write_config(LB1, "[vip.web]\n")?;
-        let error =
-            fixture.cluster.command(LB1, &["upgrade"]).err().context("an invalid configuration was accepted")?;
-        ensure_contains(&format!("{error:#}"), &["exit status: 1", "config check", "keeps running"])?;
-        ensure!(fixture.cluster.incarnation(LB1)? == before, "the daemon restarted");
+        let error = fixture
+            .cluster
+            .command(LB1, &["upgrade"])
+            .err()
+            .context("an invalid configuration was accepted")?;
+        ensure_contains(
+            &format!("{error:#}"),
+            &["exit status: 1", "config check", "keeps running"],
+        )?;
+        ensure!(
+            fixture.cluster.incarnation(LB1)? == before,
+            "the daemon restarted"
+        );
         fixture.write_config(LB1, &long_lease_config())?;
         for node in NODES {
             let before = fixture.cluster.incarnation(node)?;
             fixture.cluster.command(node, &["upgrade"])?;
-            ensure!(fixture.cluster.incarnation(node)? > before, "the command returned before the restart");
+            ensure!(
+                fixture.cluster.incarnation(node)? > before,
+                "the command returned before the restart"
+            );
         }
         outlast_long_lease(fixture)
     })
@@ -170,10 +266,16 @@ fn outlast_long_lease(fixture: &Fixture) -> Result<()> {
 
 fn remove_address(fixture: &mut Fixture) -> Result<()> {
     let before = fixture.grant(LB1)?;
-    ensure!(fixture.host(LB1).remove_address(LAN_NIC, VIP)?, "the holder did not have the address");
+    ensure!(
+        fixture.host(LB1).remove_address(LAN_NIC, VIP)?,
+        "the holder did not have the address"
+    );
     fixture.wait_address(LB1, &format!("{VIP}/24"), true)?;
     fixture.wait_owner(LB1)?;
-    ensure!(fixture.grant(LB1)? == before, "the address was restored under a new grant");
+    ensure!(
+        fixture.grant(LB1)? == before,
+        "the address was restored under a new grant"
+    );
     Ok(())
 }
 
@@ -181,7 +283,9 @@ fn remove_address(fixture: &mut Fixture) -> Result<()> {
 fn kill_leader(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.kill(WITNESS)?;
     let standbys = [LB2, LB3].map(|node| Some(fixture.cluster.name(node)));
-    fixture.cluster.wait(LB1, "a standby to lead", |status| standbys.contains(&status.cluster.leader.as_deref()))?;
+    fixture.cluster.wait(LB1, "a standby to lead", |status| {
+        standbys.contains(&status.cluster.leader.as_deref())
+    })?;
     fixture.expect_owner_stays(LB1)?;
     fixture.cluster.start(WITNESS, &[])?;
     fixture.wait_leader(WITNESS)
@@ -194,10 +298,17 @@ fn kill_leading_holder(fixture: &mut Fixture) -> Result<()> {
         config += &extra_group(number, &[&format!("10.77.0.20{number}/24")], priorities);
     }
     fixture.reload_all(&config)?;
+    fixture.cluster.wait(LB1, "five held groups", |status| {
+        status
+            .vips
+            .iter()
+            .filter(|vip| vip.holder.is_some())
+            .count()
+            == 5
+    })?;
     fixture
         .cluster
-        .wait(LB1, "five held groups", |status| status.vips.iter().filter(|vip| vip.holder.is_some()).count() == 5)?;
-    fixture.cluster.command(LB1, &["node", "drain", fixture.cluster.name(WITNESS)])?;
+        .command(LB1, &["node", "drain", fixture.cluster.name(WITNESS)])?;
     fixture.wait_leader(LB1)?;
     kill_holder(fixture)
 }
@@ -206,18 +317,24 @@ fn kill_leader_and_holder(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.kill(WITNESS)?;
     fixture.cluster.kill(LB1)?;
     let holder = fixture.cluster.name(LB1).to_owned();
-    wait_until("the holder's gate to close", || !fixture.topology.observer.owners().contains(&holder))?;
+    wait_until("the holder's gate to close", || {
+        !fixture.topology.observer.owners().contains(&holder)
+    })?;
     fixture.recover()
 }
 
 fn kill_all(fixture: &mut Fixture) -> Result<()> {
-    NODES.into_iter().try_for_each(|node| fixture.cluster.kill(node))?;
+    NODES
+        .into_iter()
+        .try_for_each(|node| fixture.cluster.kill(node))?;
     fixture.expect_silence_after(DEFAULT_LEASE)?;
     fixture.recover()
 }
 
 fn many_addresses_config() -> String {
-    let addresses: String = (1..=120).map(|host| format!(", \"10.77.1.{host}/24\"")).collect();
+    let addresses: String = (1..=120)
+        .map(|host| format!(", \"10.77.1.{host}/24\""))
+        .collect();
     edit(&default_config(), "/24\"", &format!("/24\"{addresses}"))
 }
 
@@ -225,7 +342,13 @@ fn many_addresses(fixture: &mut Fixture) -> Result<()> {
     fixture.move_vip(LB2)?;
     fixture.cluster.kill(LB2)?;
     fixture.wait_owner(LB1)?;
-    let held = fixture.cluster.status(WITNESS)?.vip().context("no VIP group")?.addresses.len();
+    let held = fixture
+        .cluster
+        .status(WITNESS)?
+        .vip()
+        .context("no VIP group")?
+        .addresses
+        .len();
     ensure!(held == 121, "{held} addresses are held");
     fixture.wait_address(LB1, "10.77.1.120/24", true)?;
     fixture.unpin_vip()
@@ -245,10 +368,23 @@ fn kill_during_release(fixture: &mut Fixture, point: &str) -> Result<()> {
 }
 
 fn expect_crash_and_takeover(fixture: &mut Fixture) -> Result<()> {
-    let exit = fixture.cluster.process_mut(LB1)?.wait(TIMEOUT)?.context("the kill point was not reached")?;
-    ensure!(exit.signal() == Some(libc::SIGKILL), "the daemon ended with {exit}, not at the kill point");
-    fixture.cluster.wait(LB2, "the session of lb1 to end", |status| {
-        status.vip().is_some_and(|vip| vip.candidates.iter().all(|candidate| candidate.node != "lb1"))
-    })?;
+    let exit = fixture
+        .cluster
+        .process_mut(LB1)?
+        .wait(TIMEOUT)?
+        .context("the kill point was not reached")?;
+    ensure!(
+        exit.signal() == Some(libc::SIGKILL),
+        "the daemon ended with {exit}, not at the kill point"
+    );
+    fixture
+        .cluster
+        .wait(LB2, "the session of lb1 to end", |status| {
+            status.vip().is_some_and(|vip| {
+                vip.candidates
+                    .iter()
+                    .all(|candidate| candidate.node != "lb1")
+            })
+        })?;
     fixture.wait_owner(LB2)
 }

@@ -32,12 +32,28 @@ enum FaultKind {
     TrackerFault,
 }
 
-const MESH_FAULTS: [FaultKind; 5] = [Isolated, CannotSend, LossyMesh, RaftPortBlocked, LeasePortBlocked];
-const DIRECTOR_FAULTS: [FaultKind; 6] = [Frozen, Killed, Restarted, LinkDown, LanFailure, TrackerFault];
+const MESH_FAULTS: [FaultKind; 5] = [
+    Isolated,
+    CannotSend,
+    LossyMesh,
+    RaftPortBlocked,
+    LeasePortBlocked,
+];
+const DIRECTOR_FAULTS: [FaultKind; 6] = [
+    Frozen,
+    Killed,
+    Restarted,
+    LinkDown,
+    LanFailure,
+    TrackerFault,
+];
 
 impl FaultKind {
     fn prevents_voting(self) -> bool {
-        matches!(self, Isolated | CannotSend | RaftPortBlocked | LeasePortBlocked | Frozen | Killed)
+        matches!(
+            self,
+            Isolated | CannotSend | RaftPortBlocked | LeasePortBlocked | Frozen | Killed
+        )
     }
 
     fn prevents_serving(self) -> bool {
@@ -56,12 +72,21 @@ fn random_faults(fixture: &mut Fixture) -> Result<()> {
     let mut quorum_rounds = 0;
     for round in 0..ROUNDS {
         // A round starts before the cluster has recovered from the previous one.
-        let status = fixture.cluster.wait(WITNESS, "the admin socket", |_| true)?;
-        let holder = status.vip().and_then(|vip| fixture.cluster.index_of(vip.holder.as_deref()?)).unwrap_or(LB1);
-        let faults = [(&MESH_FAULTS[..], WITNESS), (&DIRECTOR_FAULTS[..], LB3)].map(|(kinds, last_node)| {
-            let (kind, any_node) = (kinds[random.usize(..kinds.len())], random.usize(LB1..=last_node));
-            (kind, if random.bool() { holder } else { any_node })
-        });
+        let status = fixture
+            .cluster
+            .wait(WITNESS, "the admin socket", |_| true)?;
+        let holder = status
+            .vip()
+            .and_then(|vip| fixture.cluster.index_of(vip.holder.as_deref()?))
+            .unwrap_or(LB1);
+        let faults =
+            [(&MESH_FAULTS[..], WITNESS), (&DIRECTOR_FAULTS[..], LB3)].map(|(kinds, last_node)| {
+                let (kind, any_node) = (
+                    kinds[random.usize(..kinds.len())],
+                    random.usize(LB1..=last_node),
+                );
+                (kind, if random.bool() { holder } else { any_node })
+            });
         println!("round {round}: {faults:?}");
         let mut switch_faults = Vec::new();
         for (kind, node) in faults {
@@ -69,30 +94,48 @@ fn random_faults(fixture: &mut Fixture) -> Result<()> {
             sleep(Duration::from_millis(random.u64(0..1500)));
         }
         if has_quorum(fixture, &faults)? {
-            wait_served(fixture, &faults).with_context(|| format!("round {round}, with {faults:?}"))?;
+            wait_served(fixture, &faults)
+                .with_context(|| format!("round {round}, with {faults:?}"))?;
             quorum_rounds += 1;
         }
-        faults.into_iter().try_for_each(|(kind, node)| repair(fixture, kind, node))?;
+        faults
+            .into_iter()
+            .try_for_each(|(kind, node)| repair(fixture, kind, node))?;
     }
     println!("{quorum_rounds} of {ROUNDS} rounds had a quorum");
-    ensure!(quorum_rounds >= ROUNDS / 2, "only {quorum_rounds} rounds had a quorum");
+    ensure!(
+        quorum_rounds >= ROUNDS / 2,
+        "only {quorum_rounds} rounds had a quorum"
+    );
     Ok(())
 }
 
 fn has_quorum(fixture: &Fixture, faults: &[(FaultKind, usize)]) -> Result<bool> {
-    let healthy = NODES.into_iter().find(|node| faults.iter().all(|(_, victim)| victim != node));
-    let status = fixture.cluster.wait(healthy.context("every node has a fault")?, "the admin socket", |_| true)?;
-    let is_lost =
-        |name: &str| faults.iter().any(|(kind, node)| kind.prevents_voting() && fixture.cluster.name(*node) == name);
+    let healthy = NODES
+        .into_iter()
+        .find(|node| faults.iter().all(|(_, victim)| victim != node));
+    let status = fixture.cluster.wait(
+        healthy.context("every node has a fault")?,
+        "the admin socket",
+        |_| true,
+    )?;
+    let is_lost = |name: &str| {
+        faults
+            .iter()
+            .any(|(kind, node)| kind.prevents_voting() && fixture.cluster.name(*node) == name)
+    };
     let voters = status.nodes.iter().filter(|node| node.voter);
     Ok(voters.clone().filter(|node| !is_lost(&node.name)).count() * 2 > voters.count())
 }
 
 fn wait_served(fixture: &Fixture, faults: &[(FaultKind, usize)]) -> Result<()> {
     wait_for("a usable director to serve the clients", || {
-        let owner = fixture.topology.wait_stable_service(STEADY_WINDOW, Duration::ZERO)?;
-        let unusable =
-            faults.iter().any(|(kind, node)| kind.prevents_serving() && fixture.cluster.name(*node) == owner);
+        let owner = fixture
+            .topology
+            .wait_stable_service(STEADY_WINDOW, Duration::ZERO)?;
+        let unusable = faults
+            .iter()
+            .any(|(kind, node)| kind.prevents_serving() && fixture.cluster.name(*node) == owner);
         ensure!(!unusable, "the VIP is still on {owner}");
         Ok(())
     })
@@ -133,6 +176,7 @@ fn repair(fixture: &mut Fixture, kind: FaultKind, node: usize) -> Result<()> {
         Killed => fixture.cluster.start(node, &[]),
         LinkDown => fixture.host(node).set_link_up(LAN_NIC, true),
         TrackerFault => fixture.set_tracker(node, 0),
-        Isolated | CannotSend | LossyMesh | RaftPortBlocked | LeasePortBlocked | LanFailure | Restarted => Ok(()),
+        Isolated | CannotSend | LossyMesh | RaftPortBlocked | LeasePortBlocked | LanFailure
+        | Restarted => Ok(()),
     }
 }

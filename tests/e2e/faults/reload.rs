@@ -1,7 +1,9 @@
 //! Configuration changes while the VIP is held.
 
 use super::admin::AdminConnection;
-use super::fixture::{Fixture, LB1, LB2, LB3, NODES, extra_group, handover_scenario, long_lease_config};
+use super::fixture::{
+    Fixture, LB1, LB2, LB3, NODES, extra_group, handover_scenario, long_lease_config,
+};
 use super::tokens::SYNC_GROUP;
 use crate::harness::{TestCase, report_latency};
 use anyhow::{Result, ensure};
@@ -25,11 +27,27 @@ pub fn cases() -> Vec<TestCase> {
     vec![
         seamless_reload("invalid_reload_changes_nothing", invalid_files),
         seamless_reload("reloaded_settings_keep_the_lease", changed_settings).full(),
-        seamless_reload("added_and_removed_address_keep_the_lease", add_and_remove_address).full(),
+        seamless_reload(
+            "added_and_removed_address_keep_the_lease",
+            add_and_remove_address,
+        )
+        .full(),
         seamless_reload("address_moved_between_groups_keeps_the_lease", move_address).full(),
-        handover_scenario("addresses_swapped_between_groups_are_served", swap_addresses).full(),
-        handover_scenario("standby_takes_over_sync_group_added_by_reload", add_sync_group).full(),
-        handover_scenario("rolling_restart_with_new_address_hands_over", rolling_restart).full(),
+        handover_scenario(
+            "addresses_swapped_between_groups_are_served",
+            swap_addresses,
+        )
+        .full(),
+        handover_scenario(
+            "standby_takes_over_sync_group_added_by_reload",
+            add_sync_group,
+        )
+        .full(),
+        handover_scenario(
+            "rolling_restart_with_new_address_hands_over",
+            rolling_restart,
+        )
+        .full(),
     ]
 }
 
@@ -43,13 +61,28 @@ fn seamless_reload(name: &str, change: fn(&mut Fixture) -> Result<()>) -> TestCa
         let adverts = wait_for("an advertisement after the reload", || {
             let mut adverts = fixture.topology.observer.adverts(start, Instant::now());
             adverts.retain(|advert| advert.header.vrid == VRID);
-            ensure!(adverts.last().is_some_and(|advert| advert.at > end), "none was sent");
+            ensure!(
+                adverts.last().is_some_and(|advert| advert.at > end),
+                "none was sent"
+            );
             Ok(adverts)
         })?;
-        ensure!(fixture.cluster.incarnation(LB1)? == incarnation, "the reload restarted the daemon");
-        let unexpected = adverts.iter().find(|advert| advert.host != "lb1" || advert.header.priority == 0);
-        ensure!(unexpected.is_none(), "unexpected advertisement: {unexpected:?}");
-        if let Some(spacing) = adverts.array_windows().map(|[first, second]| second.at - first.at).max() {
+        ensure!(
+            fixture.cluster.incarnation(LB1)? == incarnation,
+            "the reload restarted the daemon"
+        );
+        let unexpected = adverts
+            .iter()
+            .find(|advert| advert.host != "lb1" || advert.header.priority == 0);
+        ensure!(
+            unexpected.is_none(),
+            "unexpected advertisement: {unexpected:?}"
+        );
+        if let Some(spacing) = adverts
+            .array_windows()
+            .map(|[first, second]| second.at - first.at)
+            .max()
+        {
             report_latency("longest advertisement interval", spacing);
         }
         Ok(())
@@ -57,7 +90,11 @@ fn seamless_reload(name: &str, change: fn(&mut Fixture) -> Result<()>) -> TestCa
 }
 
 fn one_group(addresses: &[&str]) -> String {
-    edit(&long_lease_config(), &format!("{:?}", [FIRST]), &format!("{addresses:?}"))
+    edit(
+        &long_lease_config(),
+        &format!("{:?}", [FIRST]),
+        &format!("{addresses:?}"),
+    )
 }
 
 fn two_groups(main: &[&str], extra: &[&str]) -> String {
@@ -68,31 +105,54 @@ fn invalid_files(fixture: &mut Fixture) -> Result<()> {
     let valid = long_lease_config();
     // Putting a held group into a sync group would require a new lease.
     let sync_group = format!("{valid}[sync.all]\nvips = [\"{GROUP}\"]\n");
-    for invalid in ["", "[vip.web", "[vip.web]\ninterface = 5\n", "[lease]\nttl = \"2s\"\n", &sync_group] {
-        ensure!(fixture.reload(LB1, invalid).is_err(), "this cluster.toml was accepted: {invalid:?}");
+    for invalid in [
+        "",
+        "[vip.web",
+        "[vip.web]\ninterface = 5\n",
+        "[lease]\nttl = \"2s\"\n",
+        &sync_group,
+    ] {
+        ensure!(
+            fixture.reload(LB1, invalid).is_err(),
+            "this cluster.toml was accepted: {invalid:?}"
+        );
     }
     fs::remove_file(fixture.cluster.cluster_file(LB1))?;
-    ensure!(fixture.cluster.command(LB1, &["reload"]).is_err(), "a missing cluster.toml was accepted");
+    ensure!(
+        fixture.cluster.command(LB1, &["reload"]).is_err(),
+        "a missing cluster.toml was accepted"
+    );
     fixture.write_config(LB1, &valid)?;
     expect_nothing_to_reload(fixture)
 }
 
 fn expect_nothing_to_reload(fixture: &Fixture) -> Result<()> {
     let output = fixture.cluster.command(LB1, &["reload"])?;
-    ensure!(output.contains("no changes"), "the running configuration differed from the file: {output}");
+    ensure!(
+        output.contains("no changes"),
+        "the running configuration differed from the file: {output}"
+    );
     Ok(())
 }
 
 fn changed_settings(fixture: &mut Fixture) -> Result<()> {
     let original = long_lease_config();
-    let changed = edit(&edit(&one_group(&["10.77.0.100/25"]), "\"1s\"", "\"500ms\""), "lb1 = 200", "lb1 = 210");
+    let changed = edit(
+        &edit(&one_group(&["10.77.0.100/25"]), "\"1s\"", "\"500ms\""),
+        "lb1 = 200",
+        "lb1 = 210",
+    );
     for (config, priority) in [(&changed, 210), (&original, 200)] {
         let start = Instant::now();
         fixture.write_config(LB1, config)?;
         fixture.cluster.process(LB1)?.signal(Signal::SIGHUP)?;
         wait_until("advertisements with the reloaded priority", || {
             let adverts = fixture.topology.observer.adverts(start, Instant::now());
-            adverts.iter().filter(|advert| advert.header.priority == priority).count() >= 2
+            adverts
+                .iter()
+                .filter(|advert| advert.header.priority == priority)
+                .count()
+                >= 2
         })?;
         expect_nothing_to_reload(fixture)?;
     }
@@ -106,7 +166,10 @@ fn changed_settings(fixture: &mut Fixture) -> Result<()> {
         fixture.write_config(LB1, config)?;
         fixture.cluster.command(LB1, &["reload"])?;
         fixture.wait_address(LB1, STATIC, present)?;
-        ensure!(connection.request("GET", "/v1/status", "").is_ok(), "the reload restarted the daemon");
+        ensure!(
+            connection.request("GET", "/v1/status", "").is_ok(),
+            "the reload restarted the daemon"
+        );
     }
     Ok(())
 }
@@ -121,11 +184,21 @@ fn add_and_remove_address(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn move_address(fixture: &mut Fixture) -> Result<()> {
-    move_and_return(fixture, SECOND, &two_groups(&[FIRST, SECOND], &[THIRD]), &two_groups(&[FIRST], &[SECOND, THIRD]))
+    move_and_return(
+        fixture,
+        SECOND,
+        &two_groups(&[FIRST, SECOND], &[THIRD]),
+        &two_groups(&[FIRST], &[SECOND, THIRD]),
+    )
 }
 
 fn swap_addresses(fixture: &mut Fixture) -> Result<()> {
-    move_and_return(fixture, FIRST, &two_groups(&[FIRST], &[THIRD]), &two_groups(&[THIRD], &[FIRST]))
+    move_and_return(
+        fixture,
+        FIRST,
+        &two_groups(&[FIRST], &[THIRD]),
+        &two_groups(&[THIRD], &[FIRST]),
+    )
 }
 
 /// Reloads configurations that have `address` in the main group, in the extra group, and in the main group again.
@@ -135,11 +208,15 @@ fn move_and_return(fixture: &Fixture, address: &str, in_main: &str, in_extra: &s
         fixture.reload_all(config)?;
         let is_settled = |vip: &VipStatus| {
             let has_address = vip.addresses.iter().any(|held| held.starts_with(ip));
-            vip.holder.as_deref() == Some("lb1") && vip.state == "MASTER" && has_address == (vip.name == group)
+            vip.holder.as_deref() == Some("lb1")
+                && vip.state == "MASTER"
+                && has_address == (vip.name == group)
         };
-        fixture.cluster.wait(LB1, &format!("both groups, with {address} in {group}"), |status| {
-            status.vips.len() == 2 && status.vips.iter().all(is_settled)
-        })?;
+        fixture.cluster.wait(
+            LB1,
+            &format!("both groups, with {address} in {group}"),
+            |status| status.vips.len() == 2 && status.vips.iter().all(is_settled),
+        )?;
         fixture.wait_address(LB1, address, true)?;
         fixture.wait_healthy()?;
     }
@@ -155,21 +232,39 @@ fn add_sync_group(fixture: &mut Fixture) -> Result<()> {
     fixture.wait_address(LB1, SECOND, true)?;
     fixture.reload_all(&separate)?;
 
-    let synced = format!("{separate}[sync.{SYNC_GROUP}]\nvips = {:?}\n", [GROUP, EXTRA_GROUP]);
+    let synced = format!(
+        "{separate}[sync.{SYNC_GROUP}]\nvips = {:?}\n",
+        [GROUP, EXTRA_GROUP]
+    );
     fixture.expect_undisturbed(|fixture| {
-        [WITNESS, LB3, LB2].into_iter().try_for_each(|node| fixture.reload(node, &synced))?;
+        [WITNESS, LB3, LB2]
+            .into_iter()
+            .try_for_each(|node| fixture.reload(node, &synced))?;
         fixture.expect_owner_stays(LB1)
     })?;
     fixture.write_config(LB1, &synced)?;
     fixture.cluster.stop(LB1)?;
     fixture.wait_owner(LB2)?;
     fixture.wait_address(LB2, SECOND, true)?;
-    fixture.cluster.wait(LB2, "both instances in MASTER under the sync group's lease", |status| {
-        let is_synced =
-            |vip: &VipStatus| vip.sync.as_deref() == Some(SYNC_GROUP) && vip.holder.as_deref() == Some("lb2");
-        status.vips.iter().filter(|vip| is_synced(vip) && vip.state == "MASTER").count() == 2
-    })?;
-    ensure!(fixture.cluster.incarnation(LB2)? == incarnation, "the reload restarted the daemon");
+    fixture.cluster.wait(
+        LB2,
+        "both instances in MASTER under the sync group's lease",
+        |status| {
+            let is_synced = |vip: &VipStatus| {
+                vip.sync.as_deref() == Some(SYNC_GROUP) && vip.holder.as_deref() == Some("lb2")
+            };
+            status
+                .vips
+                .iter()
+                .filter(|vip| is_synced(vip) && vip.state == "MASTER")
+                .count()
+                == 2
+        },
+    )?;
+    ensure!(
+        fixture.cluster.incarnation(LB2)? == incarnation,
+        "the reload restarted the daemon"
+    );
     Ok(())
 }
 

@@ -20,17 +20,33 @@ const MEMORY_HEADROOM_BYTES: u64 = 2 << 20;
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        harmless_scenario("cpu_quota_moves_no_vip", cpu_quota).needs(&[cgroup::CPU]).needs_root().full(),
+        harmless_scenario("cpu_quota_moves_no_vip", cpu_quota)
+            .needs(&[cgroup::CPU])
+            .needs_root()
+            .full(),
         // The lease depends on real-time priority here, which a user namespace does not grant.
-        harmless_scenario("overload_by_busy_loops_moves_no_vip", busy_machine).needs_root().full(),
-        scenario("holder_in_frozen_cgroup_is_replaced", frozen_cgroup).needs(&[cgroup::FREEZER]).needs_root().full(),
-        scenario("memory_pressure_moves_no_vip", memory_pressure).needs(&[cgroup::MEMORY]).needs_root().full(),
+        harmless_scenario("overload_by_busy_loops_moves_no_vip", busy_machine)
+            .needs_root()
+            .full(),
+        scenario("holder_in_frozen_cgroup_is_replaced", frozen_cgroup)
+            .needs(&[cgroup::FREEZER])
+            .needs_root()
+            .full(),
+        scenario("memory_pressure_moves_no_vip", memory_pressure)
+            .needs(&[cgroup::MEMORY])
+            .needs_root()
+            .full(),
         scenario("blocked_log_moves_no_vip", blocked_log).full(),
     ]
 }
 
 fn start_busy_loop(fixture: &Fixture) -> Result<Process> {
-    fixture.host(LB1).start("busy", Path::new("sh"), &["-c".into(), "while :; do :; done".into()], &[])
+    fixture.host(LB1).start(
+        "busy",
+        Path::new("sh"),
+        &["-c".into(), "while :; do :; done".into()],
+        &[],
+    )
 }
 
 /// The holder shares 5 % of a CPU with a busy loop.
@@ -45,13 +61,18 @@ fn cpu_quota(fixture: &mut Fixture) -> Result<()> {
     group.add(&busy_loop)?;
     sleep(SOAK_DURATION);
     let stat = group.get("cpu.stat")?;
-    let throttled = stat.lines().find_map(|line| line.strip_prefix("nr_throttled ")).context("no nr_throttled")?;
+    let throttled = stat
+        .lines()
+        .find_map(|line| line.strip_prefix("nr_throttled "))
+        .context("no nr_throttled")?;
     ensure!(throttled != "0", "the quota was never reached: {stat}");
     Ok(())
 }
 
 fn busy_machine(fixture: &mut Fixture) -> Result<()> {
-    let _busy_loops = (0..BUSY_LOOPS).map(|_| start_busy_loop(fixture)).collect::<Result<Vec<_>>>()?;
+    let _busy_loops = (0..BUSY_LOOPS)
+        .map(|_| start_busy_loop(fixture))
+        .collect::<Result<Vec<_>>>()?;
     fixture.expect_owner_stays(LB1)
 }
 
@@ -59,7 +80,10 @@ fn frozen_cgroup(fixture: &mut Fixture) -> Result<()> {
     let group = Cgroup::new(cgroup::FREEZER)?;
     group.add(fixture.cluster.process(LB1)?)?;
     fixture.expect_failover(|_| group.set("freezer.state", "FROZEN"))?;
-    ensure!(group.get("freezer.state")? == "FROZEN", "the cgroup did not stay frozen");
+    ensure!(
+        group.get("freezer.state")? == "FROZEN",
+        "the cgroup did not stay frozen"
+    );
     group.set("freezer.state", "THAWED")
 }
 
@@ -72,12 +96,18 @@ fn memory_pressure(fixture: &mut Fixture) -> Result<()> {
     fixture.wait_healthy()?;
     fixture.expect_undisturbed(|fixture| {
         let used: u64 = group.get("memory.usage_in_bytes")?.parse()?;
-        group.set("memory.limit_in_bytes", &(used + MEMORY_HEADROOM_BYTES).to_string())?;
+        group.set(
+            "memory.limit_in_bytes",
+            &(used + MEMORY_HEADROOM_BYTES).to_string(),
+        )?;
         let start = Instant::now();
         while start.elapsed() < SOAK_DURATION {
             group.write_synchronously(&fixture.topology.dir.join("pressure"), 256)?;
         }
-        ensure!(group.get("memory.failcnt")? != "0", "the memory limit was never reached");
+        ensure!(
+            group.get("memory.failcnt")? != "0",
+            "the memory limit was never reached"
+        );
         group.set("memory.limit_in_bytes", "-1")
     })
 }
@@ -89,10 +119,17 @@ fn blocked_log(fixture: &mut Fixture) -> Result<()> {
     fs::remove_file(&log)?;
     mkfifo(&log, Mode::S_IRUSR | Mode::S_IWUSR)?;
     let pipe = File::options().read(true).write(true).open(&log)?;
-    fixture.cluster.start(LB1, &[("HAMESH_LOG", "trace".to_owned())])?;
+    fixture
+        .cluster
+        .start(LB1, &[("HAMESH_LOG", "trace".to_owned())])?;
     fixture.wait_healthy()?;
     fixture.expect_undisturbed(|fixture| {
-        let is_full = || poll(&mut [PollFd::new(&pipe, PollFlags::OUT)], Some(&Timespec::default())) == Ok(0);
+        let is_full = || {
+            poll(
+                &mut [PollFd::new(&pipe, PollFlags::OUT)],
+                Some(&Timespec::default()),
+            ) == Ok(0)
+        };
         wait_until("the pipe to fill", is_full)?;
         sleep(SOAK_DURATION);
         fixture.wait_owner(LB1)

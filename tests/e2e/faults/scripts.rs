@@ -1,6 +1,8 @@
 //! MASTER scripts start only while their lease is valid.
 
-use super::fixture::{Fixture, LB1, LB2, default_config, extra_group, long_lease_config, scenario_with};
+use super::fixture::{
+    Fixture, LB1, LB2, default_config, extra_group, long_lease_config, scenario_with,
+};
 use crate::harness::TestCase;
 use anyhow::{Result, ensure};
 use hamesh_lab::wait::wait_for;
@@ -11,28 +13,39 @@ const SECTIONS: [&str; 2] = ["vip.web", "sync.edge"];
 
 pub fn cases() -> Vec<TestCase> {
     let second = extra_group(2, &["198.51.100.2/32"], "lb1 = 200, lb2 = 150, lb3 = 100");
-    let synced = second + "[sync.edge]\nvips = [\"web\", \"extra2\"]\n" + &SECTIONS.map(scripts).concat();
+    let synced =
+        second + "[sync.edge]\nvips = [\"web\", \"extra2\"]\n" + &SECTIONS.map(scripts).concat();
     let single = default_config() + &scripts("vip.web");
     vec![
-        scenario_with("queued_master_script_is_skipped_after_move", long_lease_config() + &synced, |fixture| {
-            expect_skipped(fixture, |fixture| {
-                fixture.move_vip(LB2)?;
-                fixture.wait_owner(LB2)?;
-                unblock(fixture)
-            })
-        })
+        scenario_with(
+            "queued_master_script_is_skipped_after_move",
+            long_lease_config() + &synced,
+            |fixture| {
+                expect_skipped(fixture, |fixture| {
+                    fixture.move_vip(LB2)?;
+                    fixture.wait_owner(LB2)?;
+                    unblock(fixture)
+                })
+            },
+        )
         .needs_root(),
-        scenario_with("queued_master_script_is_skipped_after_freeze", default_config() + &synced, |fixture| {
-            expect_skipped(fixture, |fixture| {
-                fixture.cluster.freeze(LB1)?;
-                unblock(fixture)?;
-                fixture.wait_owner(LB2)?;
-                fixture.cluster.thaw(LB1)
-            })
-        })
+        scenario_with(
+            "queued_master_script_is_skipped_after_freeze",
+            default_config() + &synced,
+            |fixture| {
+                expect_skipped(fixture, |fixture| {
+                    fixture.cluster.freeze(LB1)?;
+                    unblock(fixture)?;
+                    fixture.wait_owner(LB2)?;
+                    fixture.cluster.thaw(LB1)
+                })
+            },
+        )
         .needs_root()
         .full(),
-        scenario_with("master_script_runs_after_resume", single, resume).needs_root().full(),
+        scenario_with("master_script_runs_after_resume", single, resume)
+            .needs_root()
+            .full(),
     ]
 }
 
@@ -82,7 +95,10 @@ fn expect_skipped(fixture: &mut Fixture, end_lease: fn(&mut Fixture) -> Result<(
     for section in SECTIONS {
         let calls = wait_calls(fixture, section, &master_calls(fixture.grant(LB1)?.token))?;
         let ran = calls.to_lowercase().contains(&format!("master {stale}\n"));
-        ensure!(!ran, "{section} ran a MASTER script after lease {stale} had ended: {calls:?}");
+        ensure!(
+            !ran,
+            "{section} ran a MASTER script after lease {stale} had ended: {calls:?}"
+        );
     }
     Ok(())
 }

@@ -38,13 +38,20 @@ const TRIGGERS: [(&str, Trigger); 8] = [
 pub fn cases() -> Vec<TestCase> {
     let mut cases = Vec::new();
     for (name, trigger) in TRIGGERS {
-        let case = scenario(&format!("holder_without_raft_port_is_replaced_on_{name}"), move |fixture| {
-            fixture.add_trackers()?;
-            let blocked = fixture.block_port(LB1, MESH_PORT);
-            expect_handover(fixture, trigger)?;
-            heal(blocked)
+        let case = scenario(
+            &format!("holder_without_raft_port_is_replaced_on_{name}"),
+            move |fixture| {
+                fixture.add_trackers()?;
+                let blocked = fixture.block_port(LB1, MESH_PORT);
+                expect_handover(fixture, trigger)?;
+                heal(blocked)
+            },
+        );
+        cases.push(if trigger == Trigger::LinkDown {
+            case
+        } else {
+            case.full()
         });
-        cases.push(if trigger == Trigger::LinkDown { case } else { case.full() });
     }
     for (name, inbound) in [("receive", true), ("send", false)] {
         let name = format!("leading_holder_that_cannot_{name}_on_raft_port_is_replaced");
@@ -60,15 +67,25 @@ pub fn expect_handover(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
     let start = Instant::now();
     let _lan_fault = apply(fixture, trigger)?;
     fixture.wait_owner(LB2)?;
-    if let Some(answer) = fixture.topology.observer.first_reply(start, |host| host == "lb2") {
+    if let Some(answer) = fixture
+        .topology
+        .observer
+        .first_reply(start, |host| host == "lb2")
+    {
         report_latency("handover", answer - start);
     }
     match trigger {
         Trigger::LinkDown => fixture.host(LB1).set_link_up(LAN_NIC, true),
         Trigger::TrackerFault | Trigger::LowerPriority => fixture.set_tracker(LB1, 0),
         Trigger::BetterCandidate => fixture.set_tracker(LB2, 0),
-        Trigger::Move => fixture.cluster.command(LB2, &["vip", "unpin", GROUP]).map(drop),
-        Trigger::Drain => fixture.cluster.command(LB2, &["node", "undrain", "lb1"]).map(drop),
+        Trigger::Move => fixture
+            .cluster
+            .command(LB2, &["vip", "unpin", GROUP])
+            .map(drop),
+        Trigger::Drain => fixture
+            .cluster
+            .command(LB2, &["node", "undrain", "lb1"])
+            .map(drop),
         Trigger::LanFailure | Trigger::Stop => Ok(()),
     }
 }
@@ -80,7 +97,11 @@ fn apply(fixture: &mut Fixture, trigger: Trigger) -> Result<Option<Fault>> {
         Trigger::TrackerFault => fixture.set_tracker(LB1, TRACK_FAULT)?,
         Trigger::LowerPriority => fixture.set_tracker(LB1, -150)?,
         Trigger::BetterCandidate => fixture.set_tracker(LB2, 100)?,
-        Trigger::Move => drop(fixture.cluster.command(LB2, &["vip", "move", GROUP, "--to", "lb2"])?),
+        Trigger::Move => drop(
+            fixture
+                .cluster
+                .command(LB2, &["vip", "move", GROUP, "--to", "lb2"])?,
+        ),
         Trigger::Drain => drop(fixture.cluster.command(LB2, &["node", "drain", "lb1"])?),
         Trigger::Stop => fixture.cluster.stop(LB1)?,
     }
@@ -90,8 +111,15 @@ fn apply(fixture: &mut Fixture, trigger: Trigger) -> Result<Option<Fault>> {
 /// Makes [`LB1`] the Raft leader. It returns leadership to the witness a few seconds later.
 pub fn make_holder_lead(fixture: &Fixture) -> Result<()> {
     let command_others = |verb: &[&str]| {
-        let command = |node| fixture.cluster.command(LB1, &[&["node"], verb, &[fixture.cluster.name(node)]].concat());
-        [LB2, LB3, WITNESS].into_iter().try_for_each(|node| command(node).map(drop))
+        let command = |node| {
+            fixture.cluster.command(
+                LB1,
+                &[&["node"], verb, &[fixture.cluster.name(node)]].concat(),
+            )
+        };
+        [LB2, LB3, WITNESS]
+            .into_iter()
+            .try_for_each(|node| command(node).map(drop))
     };
     command_others(&["drain", "--force"])?;
     wait_until("lb1 to lead", || fixture.cluster.leader() == Some(LB1))?;
@@ -100,9 +128,19 @@ pub fn make_holder_lead(fixture: &Fixture) -> Result<()> {
 
 fn block_leading_holder(fixture: &mut Fixture, inbound: bool) -> Result<()> {
     make_holder_lead(fixture)?;
-    let (holder, peers) = (vec![fixture.topology.mesh_port(LB1)], fixture.topology.mesh_ports_except(LB1));
-    let (from, to) = if inbound { (peers, holder) } else { (holder, peers) };
-    let blocked = fixture.topology.mesh.cut_one_way(&from, &to, FrameFilter::Udp(MESH_PORT));
+    let (holder, peers) = (
+        vec![fixture.topology.mesh_port(LB1)],
+        fixture.topology.mesh_ports_except(LB1),
+    );
+    let (from, to) = if inbound {
+        (peers, holder)
+    } else {
+        (holder, peers)
+    };
+    let blocked = fixture
+        .topology
+        .mesh
+        .cut_one_way(&from, &to, FrameFilter::Udp(MESH_PORT));
     expect_handover(fixture, Trigger::LinkDown)?;
     heal(blocked)
 }

@@ -1,7 +1,8 @@
 //! The supervisor, and the privileges of the daemon.
 
 use super::fixture::{
-    Fixture, LB1, LB2, TRACK_FAULT, default_config, long_lease_config, prepared_scenario, scenario, scenario_with,
+    Fixture, LB1, LB2, TRACK_FAULT, default_config, long_lease_config, prepared_scenario, scenario,
+    scenario_with,
 };
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
@@ -25,18 +26,43 @@ notify.any = { command = ["/bin/sh", "-c", "echo $2 $HAMESH_TOKEN $(id -u) $PPID
 pub fn cases() -> Vec<TestCase> {
     let config = || default_config() + EFFECTS;
     let cases = [
-        scenario_with("hung_daemon_is_demoted_by_its_supervisor", config(), |fixture| {
-            check_privileges(fixture)?;
-            expect_demotion(fixture, Signal::SIGSTOP)
-        }),
-        scenario_with("dead_daemon_is_demoted_by_its_supervisor", config(), |f| expect_demotion(f, Signal::SIGKILL))
-            .full(),
-        scenario_with("killed_daemon_is_restarted_and_resumes_its_lease", long_lease_config() + EFFECTS, resume).full(),
-        scenario_with("failed_upgrade_is_demoted_by_the_new_supervisor", config(), fail_during_upgrade).full(),
+        scenario_with(
+            "hung_daemon_is_demoted_by_its_supervisor",
+            config(),
+            |fixture| {
+                check_privileges(fixture)?;
+                expect_demotion(fixture, Signal::SIGSTOP)
+            },
+        ),
+        scenario_with("dead_daemon_is_demoted_by_its_supervisor", config(), |f| {
+            expect_demotion(f, Signal::SIGKILL)
+        })
+        .full(),
+        scenario_with(
+            "killed_daemon_is_restarted_and_resumes_its_lease",
+            long_lease_config() + EFFECTS,
+            resume,
+        )
+        .full(),
+        scenario_with(
+            "failed_upgrade_is_demoted_by_the_new_supervisor",
+            config(),
+            fail_during_upgrade,
+        )
+        .full(),
         scenario("hung_witness_is_restarted", hang_witness).full(),
-        scenario("frozen_supervisor_is_reported_and_moves_no_vip", freeze_supervisor).full(),
+        scenario(
+            "frozen_supervisor_is_reported_and_moves_no_vip",
+            freeze_supervisor,
+        )
+        .full(),
         scenario("daemon_dies_with_its_supervisor", kill_supervisor).full(),
-        prepared_scenario("daemon_works_below_a_directory_of_root", hide_directories, use_hidden_files).full(),
+        prepared_scenario(
+            "daemon_works_below_a_directory_of_root",
+            hide_directories,
+            use_hidden_files,
+        )
+        .full(),
     ];
     cases.map(TestCase::needs_root).into()
 }
@@ -47,16 +73,32 @@ fn check_privileges(fixture: &Fixture) -> Result<()> {
         let process = fixture.cluster.process(node)?;
         for thread in fs::read_dir(format!("/proc/{}/task", process.daemon_id()?))? {
             // The thread may have exited.
-            let Ok(status) = fs::read_to_string(thread?.path().join("status")) else { continue };
+            let Ok(status) = fs::read_to_string(thread?.path().join("status")) else {
+                continue;
+            };
             let sets = ["CapPrm", "CapEff", "CapBnd"].map(|set| format!("{set}:\t{capabilities}"));
             ensure_contains(&status, &[&sets[0], &sets[1], &sets[2], "NoNewPrivs:\t1"])?;
-            let ids = status.lines().filter(|line| ["Uid:", "Gid:", "Groups:"].iter().any(|key| line.starts_with(key)));
-            ensure!(ids.flat_map(str::split_whitespace).all(|id| id != "0"), "a thread is root: {status}");
+            let ids = status.lines().filter(|line| {
+                ["Uid:", "Gid:", "Groups:"]
+                    .iter()
+                    .any(|key| line.starts_with(key))
+            });
+            ensure!(
+                ids.flat_map(str::split_whitespace).all(|id| id != "0"),
+                "a thread is root: {status}"
+            );
         }
-        let host = if node == WITNESS { &fixture.topology.witness } else { fixture.host(node) };
+        let host = if node == WITNESS {
+            &fixture.topology.witness
+        } else {
+            fixture.host(node)
+        };
         let sockets = host.bash("ss --all --processes --tcp --udp --raw --packet")?;
         ensure_contains(&sockets, &[&format!("pid={},", process.daemon_id()?)])?;
-        ensure!(!sockets.contains(&format!("pid={},", process.id())), "the supervisor has a network socket: {sockets}");
+        ensure!(
+            !sockets.contains(&format!("pid={},", process.id())),
+            "the supervisor has a network socket: {sockets}"
+        );
     }
     Ok(())
 }
@@ -69,22 +111,36 @@ fn calls(fixture: &Fixture) -> String {
 fn wait_last_call(fixture: &Fixture, state: &str, token: u64) -> Result<()> {
     let expected = format!("{state} {token} 0 {}\n", fixture.cluster.process(LB1)?.id());
     wait_for(&expected, || {
-        ensure!(calls(fixture).ends_with(&expected), "the calls are: {}", calls(fixture));
+        ensure!(
+            calls(fixture).ends_with(&expected),
+            "the calls are: {}",
+            calls(fixture)
+        );
         Ok(())
     })
 }
 
 fn wait_effects(fixture: &Fixture, are_present: bool) -> Result<()> {
     wait_for("the address, the route and the rule", || {
-        let state = fixture.host(LB1).bash("ip -brief address; ip route; ip rule")?;
+        let state = fixture
+            .host(LB1)
+            .bash("ip -brief address; ip route; ip rule")?;
         let effects = [&format!("{VIP}/"), "198.51.100.0/24", "203.0.113.0/24"];
-        ensure!(effects.iter().all(|effect| state.contains(effect) == are_present), "the host has: {state}");
+        ensure!(
+            effects
+                .iter()
+                .all(|effect| state.contains(effect) == are_present),
+            "the host has: {state}"
+        );
         Ok(())
     })
 }
 
 /// Runs `fault` while a FIFO in place of `node.toml` keeps any new daemon from starting and cleaning up.
-fn expect_demotion_after(fixture: &mut Fixture, fault: impl FnOnce(&Fixture) -> Result<()>) -> Result<()> {
+fn expect_demotion_after(
+    fixture: &mut Fixture,
+    fault: impl FnOnce(&Fixture) -> Result<()>,
+) -> Result<()> {
     let token = fixture.grant(LB1)?.token;
     wait_last_call(fixture, "MASTER", token)?;
     wait_effects(fixture, true)?;
@@ -98,20 +154,34 @@ fn expect_demotion_after(fixture: &mut Fixture, fault: impl FnOnce(&Fixture) -> 
     wait_effects(fixture, false)?;
 
     fs::rename(file.with_extension("saved"), &file)?;
-    wait_for("a daemon to kill", || fixture.cluster.process(LB1)?.signal_daemon(Signal::SIGKILL))?;
+    wait_for("a daemon to kill", || {
+        fixture.cluster.process(LB1)?.signal_daemon(Signal::SIGKILL)
+    })?;
     fixture.wait_healthy()?;
     wait_last_call(fixture, "MASTER", fixture.grant(LB1)?.token)?;
-    let later = calls(fixture).split(&format!("BACKUP {token} ")).last().context("no call")?.to_owned();
-    ensure!(!later.contains("BACKUP"), "the demotion was notified twice: {}", calls(fixture));
+    let later = calls(fixture)
+        .split(&format!("BACKUP {token} "))
+        .last()
+        .context("no call")?
+        .to_owned();
+    ensure!(
+        !later.contains("BACKUP"),
+        "the demotion was notified twice: {}",
+        calls(fixture)
+    );
     wait_effects(fixture, true)
 }
 
 fn expect_demotion(fixture: &mut Fixture, signal: Signal) -> Result<()> {
-    expect_demotion_after(fixture, |fixture| fixture.cluster.process(LB1)?.signal_daemon(signal))
+    expect_demotion_after(fixture, |fixture| {
+        fixture.cluster.process(LB1)?.signal_daemon(signal)
+    })
 }
 
 fn fail_during_upgrade(fixture: &mut Fixture) -> Result<()> {
-    expect_demotion_after(fixture, |fixture| fixture.cluster.process(LB1)?.signal(Signal::SIGUSR2))
+    expect_demotion_after(fixture, |fixture| {
+        fixture.cluster.process(LB1)?.signal(Signal::SIGUSR2)
+    })
 }
 
 /// The restart uses the configuration in effect, so a half-edited file does not prevent it.
@@ -121,21 +191,32 @@ fn resume(fixture: &mut Fixture) -> Result<()> {
     fixture.write_config(LB1, "[vip.web")?;
     fixture.expect_undisturbed(|fixture| {
         for signal in [Signal::SIGKILL, Signal::SIGABRT, Signal::SIGKILL] {
-            fixture.cluster.restart_with(LB1, |cluster| cluster.process(LB1)?.signal_daemon(signal))?;
+            fixture
+                .cluster
+                .restart_with(LB1, |cluster| cluster.process(LB1)?.signal_daemon(signal))?;
         }
         // Together, these outlast the lease.
         fixture.expect_owner_stays(LB1)?;
         fixture.expect_owner_stays(LB1)
     })?;
-    ensure!(calls(fixture).matches("BACKUP").count() == before, "the calls are: {}", calls(fixture));
+    ensure!(
+        calls(fixture).matches("BACKUP").count() == before,
+        "the calls are: {}",
+        calls(fixture)
+    );
     fixture.write_config(LB1, &(long_lease_config() + EFFECTS))
 }
 
 fn hang_witness(fixture: &mut Fixture) -> Result<()> {
     fixture.expect_undisturbed(|fixture| {
         let hung = fixture.cluster.process(WITNESS)?.daemon_id()?;
-        fixture.cluster.process(WITNESS)?.signal_daemon(Signal::SIGSTOP)?;
-        wait_until("the hung daemon to be killed", || !Path::new(&format!("/proc/{hung}")).exists())?;
+        fixture
+            .cluster
+            .process(WITNESS)?
+            .signal_daemon(Signal::SIGSTOP)?;
+        wait_until("the hung daemon to be killed", || {
+            !Path::new(&format!("/proc/{hung}")).exists()
+        })?;
         fixture.wait_healthy()
     })
 }
@@ -146,10 +227,16 @@ fn freeze_supervisor(fixture: &mut Fixture) -> Result<()> {
         fixture.cluster.process(LB1)?.signal(Signal::SIGSTOP)?;
         fixture.wait_warning(LB2, &["lb1", "supervisor does not respond"])?;
         fixture.cluster.process(LB1)?.signal(Signal::SIGCONT)?;
-        fixture
-            .cluster
-            .wait(LB1, "no warning", |status| status.warnings.iter().all(|text| !text.contains("supervisor")))?;
-        ensure!(fixture.cluster.process(LB1)?.daemon_id()? == daemon, "the supervisor blamed the daemon for its pause");
+        fixture.cluster.wait(LB1, "no warning", |status| {
+            status
+                .warnings
+                .iter()
+                .all(|text| !text.contains("supervisor"))
+        })?;
+        ensure!(
+            fixture.cluster.process(LB1)?.daemon_id()? == daemon,
+            "the supervisor blamed the daemon for its pause"
+        );
         Ok(())
     })
 }
@@ -157,20 +244,34 @@ fn freeze_supervisor(fixture: &mut Fixture) -> Result<()> {
 fn kill_supervisor(fixture: &mut Fixture) -> Result<()> {
     let daemon = fixture.cluster.process(LB1)?.daemon_id()?;
     fixture.expect_failover(|fixture| fixture.cluster.process(LB1)?.signal(Signal::SIGKILL))?;
-    ensure!(!Path::new(&format!("/proc/{daemon}")).exists(), "the daemon is still running");
+    ensure!(
+        !Path::new(&format!("/proc/{daemon}")).exists(),
+        "the daemon is still running"
+    );
     Ok(())
 }
 
 fn hide_directories(topology: &Topology, _: &Cluster) -> Result<()> {
-    let hosts = topology.directors.iter().map(|director| &director.host).chain([&topology.witness]);
-    hosts.into_iter().try_for_each(|host| Ok(fs::set_permissions(host.dir(), Permissions::from_mode(0o700))?))
+    let hosts = topology
+        .directors
+        .iter()
+        .map(|director| &director.host)
+        .chain([&topology.witness]);
+    hosts.into_iter().try_for_each(|host| {
+        Ok(fs::set_permissions(
+            host.dir(),
+            Permissions::from_mode(0o700),
+        )?)
+    })
 }
 
 /// Uses the configuration, a tracked file, the data directory and the lease record.
 fn use_hidden_files(fixture: &mut Fixture, (): &mut ()) -> Result<()> {
     let revision = fixture.host(LB1).dir().join("new.toml");
     fs::write(&revision, default_config() + "# changed\n")?;
-    fixture.cluster.command(LB1, &["config", "apply", &revision.display().to_string()])?;
+    fixture
+        .cluster
+        .command(LB1, &["config", "apply", &revision.display().to_string()])?;
     fixture.cluster.command(LB1, &["cert", "rotate"])?;
     fixture.cluster.restart(LB1)?;
     ensure_contains(&fixture.log(LB1), &["resuming the session"])?;

@@ -45,7 +45,11 @@ impl TokenSampler {
     pub fn start(cluster: &Cluster) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let spawn = |node| {
-            let (name, socket, stop) = (cluster.name(node).to_owned(), cluster.socket(node), Arc::clone(&stop));
+            let (name, socket, stop) = (
+                cluster.name(node).to_owned(),
+                cluster.socket(node),
+                Arc::clone(&stop),
+            );
             thread::spawn(move || sample_node(&name, &socket, &stop))
         };
         let threads = (0..cluster.size()).map(spawn).collect();
@@ -63,10 +67,16 @@ impl TokenSampler {
         check_one_session_per_token(all().map(|sample| (sample.token, sample.session)))?;
         for DaemonRun { node, samples } in &runs {
             for [first, second] in samples.array_windows() {
-                ensure!(second.token >= first.token, "{node} reported token {} after {}", second.token, first.token);
+                ensure!(
+                    second.token >= first.token,
+                    "{node} reported token {} after {}",
+                    second.token,
+                    first.token
+                );
                 // A node that resumes from SIGSTOP may return its old status once, but not twice.
                 if first.serving && second.serving && first.token == second.token {
-                    let earlier = all().filter(|other| other.serving && other.received < first.requested);
+                    let earlier =
+                        all().filter(|other| other.serving && other.received < first.requested);
                     let newest = earlier.map(|other| other.token).max().unwrap_or_default();
                     ensure!(
                         newest <= first.token,
@@ -96,7 +106,10 @@ fn sample_node(node: &str, socket: &Path, stop: &AtomicBool) -> Vec<DaemonRun> {
                     break;
                 }
             }
-            runs.push(DaemonRun { node: node.to_owned(), samples });
+            runs.push(DaemonRun {
+                node: node.to_owned(),
+                samples,
+            });
         }
         if !next_tick() {
             return runs;
@@ -109,7 +122,13 @@ fn take_sample(node: &str, connection: &mut AdminConnection) -> Result<Option<Sa
     let status: Status = serde_json::from_str(&connection.request("GET", "/v1/status", "")?.1)?;
     Ok(status.vip().and_then(|vip| {
         let serving = vip.state == "MASTER" && vip.holder.as_deref() == Some(node);
-        Some(Sample { requested, received: Instant::now(), token: vip.token?, session: vip.session?, serving })
+        Some(Sample {
+            requested,
+            received: Instant::now(),
+            token: vip.token?,
+            session: vip.session?,
+            serving,
+        })
     }))
 }
 
@@ -117,8 +136,15 @@ fn take_sample(node: &str, connection: &mut AdminConnection) -> Result<Option<Sa
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum LogLine {
-    Grant { group: String, token: u64, session: u64 },
-    Entry { index: u64, action: String },
+    Grant {
+        group: String,
+        token: u64,
+        session: u64,
+    },
+    Entry {
+        index: u64,
+        action: String,
+    },
 }
 
 /// The Raft logs of all nodes.
@@ -129,21 +155,33 @@ impl RaftLogs {
     pub fn read(cluster: &Cluster) -> Result<Self> {
         let read = |node| -> Result<Vec<LogLine>> {
             let output = cluster.command(node, &["log", "--json"])?;
-            output.lines().map(|line| serde_json::from_str(line).with_context(|| format!("parsing {line}"))).collect()
+            output
+                .lines()
+                .map(|line| serde_json::from_str(line).with_context(|| format!("parsing {line}")))
+                .collect()
         };
         Ok(Self((0..cluster.size()).map(read).collect::<Result<_>>()?))
     }
 
     pub fn check_tokens(&self) -> Result<()> {
         let grant = |line: &LogLine| match line {
-            LogLine::Grant { group, token, session } if group == GROUP || group == SYNC_GROUP => {
-                Some((*token, *session))
-            }
+            LogLine::Grant {
+                group,
+                token,
+                session,
+            } if group == GROUP || group == SYNC_GROUP => Some((*token, *session)),
             LogLine::Grant { .. } | LogLine::Entry { .. } => None,
         };
         for log in &self.0 {
-            let tokens: Vec<u64> = log.iter().filter_map(grant).map(|(token, _)| token).collect();
-            ensure!(tokens.is_sorted_by(|a, b| a < b), "the tokens in a log do not increase: {tokens:?}");
+            let tokens: Vec<u64> = log
+                .iter()
+                .filter_map(grant)
+                .map(|(token, _)| token)
+                .collect();
+            ensure!(
+                tokens.is_sorted_by(|a, b| a < b),
+                "the tokens in a log do not increase: {tokens:?}"
+            );
         }
         check_one_session_per_token(self.0.iter().flatten().filter_map(grant))
     }
@@ -162,7 +200,10 @@ fn check_one_session_per_token(grants: impl Iterator<Item = (u64, u64)>) -> Resu
     let mut sessions = HashMap::new();
     for (token, session) in grants {
         let first = *sessions.entry(token).or_insert(session);
-        ensure!(first == session, "token {token} was granted to sessions {first} and {session}");
+        ensure!(
+            first == session,
+            "token {token} was granted to sessions {first} and {session}"
+        );
     }
     ensure!(!sessions.is_empty(), "no token was seen");
     Ok(())

@@ -20,8 +20,16 @@ const NEW: FormatLevel = OLD + 1;
 
 pub fn cases() -> Vec<TestCase> {
     let cases = [
-        scenario_with("mixed_formats_fail_over_in_both_directions", long_lease_config(), fail_over_while_mixed),
-        scenario_with("format_upgrade_is_reversible_until_finalized", long_lease_config(), upgrade_and_finalize),
+        scenario_with(
+            "mixed_formats_fail_over_in_both_directions",
+            long_lease_config(),
+            fail_over_while_mixed,
+        ),
+        scenario_with(
+            "format_upgrade_is_reversible_until_finalized",
+            long_lease_config(),
+            upgrade_and_finalize,
+        ),
     ];
     cases.map(|case| case.needs(&[next_build()]).full()).into()
 }
@@ -41,7 +49,11 @@ fn fail_over_while_mixed(fixture: &mut Fixture) -> Result<()> {
 
     fixture.cluster.kill(WITNESS)?;
     fixture.cluster.wait(LB2, "another leader", |status| {
-        status.cluster.leader.as_ref().is_some_and(|leader| leader != "witness")
+        status
+            .cluster
+            .leader
+            .as_ref()
+            .is_some_and(|leader| leader != "witness")
     })?;
     fixture.cluster.install(WITNESS, Path::new(next_build()))?;
     fixture.recover()?;
@@ -54,19 +66,42 @@ fn fail_over_while_mixed(fixture: &mut Fixture) -> Result<()> {
     fixture.recover()?;
 
     // The old build has stored these entries of a new leader, including the registrations of new nodes.
-    ensure!(!raft_log(fixture, LB2)?.contains("with version"), "the log has a field of the next level");
+    ensure!(
+        !raft_log(fixture, LB2)?.contains("with version"),
+        "the log has a field of the next level"
+    );
     Ok(())
 }
 
 fn upgrade_and_finalize(fixture: &mut Fixture) -> Result<()> {
     install_current_build(fixture)?;
-    let old_formats = format!("level {OLD}: log {}, lease record {}", LOG.version_at(OLD), RECORD.version_at(OLD));
+    let old_formats = format!(
+        "level {OLD}: log {}, lease record {}",
+        LOG.version_at(OLD),
+        RECORD.version_at(OLD)
+    );
     fixture.expect_undisturbed(|fixture| {
         upgrade(fixture, WITNESS)?;
         upgrade(fixture, LB1)?;
-        wait_status(fixture, LB1, &[&old_formats, &format!("wire {} and {NEW}", WIRE.version_at(OLD)), "-next"])?;
-        fixture.wait_warning(LB2, &["newer level is supported by lb1, witness", "--finalize"])?;
-        expect_refusal(fixture, LB1, &["upgrade", "--finalize"], &["exit status: 7", "lb2 supports level"])?;
+        wait_status(
+            fixture,
+            LB1,
+            &[
+                &old_formats,
+                &format!("wire {} and {NEW}", WIRE.version_at(OLD)),
+                "-next",
+            ],
+        )?;
+        fixture.wait_warning(
+            LB2,
+            &["newer level is supported by lb1, witness", "--finalize"],
+        )?;
+        expect_refusal(
+            fixture,
+            LB1,
+            &["upgrade", "--finalize"],
+            &["exit status: 7", "lb2 supports level"],
+        )?;
         // The holder and the leader read the files that the next build wrote.
         for node in [LB1, WITNESS] {
             restart_with(fixture, node, hamesh())?;
@@ -78,35 +113,68 @@ fn upgrade_and_finalize(fixture: &mut Fixture) -> Result<()> {
         sleep(Duration::from_millis(100));
         fixture.cluster.kill(LB1)?;
         fixture.recover()?;
-        NODES.into_iter().try_for_each(|node| upgrade(fixture, node))?;
+        NODES
+            .into_iter()
+            .try_for_each(|node| upgrade(fixture, node))?;
 
         fixture.cluster.stop(LB3)?;
-        expect_refusal(fixture, LB1, &["upgrade", "--finalize"], &["lb3 is unreachable"])?;
+        expect_refusal(
+            fixture,
+            LB1,
+            &["upgrade", "--finalize"],
+            &["lb3 is unreachable"],
+        )?;
         fixture.recover()?;
         wait_record_version(fixture, RECORD.version_at(OLD))?;
         fixture.cluster.command(LB2, &["upgrade", "--finalize"])?;
         for node in NODES {
-            wait_status(fixture, node, &[&format!("level {NEW}: log {NEW}, lease record {NEW}, wire {NEW}")])?;
+            wait_status(
+                fixture,
+                node,
+                &[&format!(
+                    "level {NEW}: log {NEW}, lease record {NEW}, wire {NEW}"
+                )],
+            )?;
         }
         wait_record_version(fixture, NEW)?;
-        ensure_contains(&fixture.cluster.command(LB1, &["upgrade", "--finalize"])?, &["already"])?;
+        ensure_contains(
+            &fixture.cluster.command(LB1, &["upgrade", "--finalize"])?,
+            &["already"],
+        )?;
 
         let before = fixture.cluster.incarnation(LB1)?;
         fixture.cluster.install(LB1, hamesh())?;
-        expect_refusal(fixture, LB1, &["upgrade"], &["exit status: 1", "cannot be undone", "keeps running"])?;
-        ensure!(fixture.cluster.incarnation(LB1)? == before, "the daemon restarted");
+        expect_refusal(
+            fixture,
+            LB1,
+            &["upgrade"],
+            &["exit status: 1", "cannot be undone", "keeps running"],
+        )?;
+        ensure!(
+            fixture.cluster.incarnation(LB1)? == before,
+            "the daemon restarted"
+        );
         // The holder resumes its lease from the converted files, and renews it for longer than one lease duration.
         upgrade(fixture, LB1)?;
         fixture.expect_owner_stays(LB1)?;
         fixture.expect_owner_stays(LB1)
     })?;
 
-    ensure!(raft_log(fixture, LB3)?.matches("with version").count() == 1, "expected the last start of lb1");
+    ensure!(
+        raft_log(fixture, LB3)?.matches("with version").count() == 1,
+        "expected the last start of lb1"
+    );
     fixture.cluster.install(LB3, hamesh())?;
     fixture.cluster.start(LB3, &[])?;
     let exit = fixture.cluster.process_mut(LB3)?.wait(TIMEOUT)?;
-    ensure!(exit.is_some_and(|exit| !exit.success()), "the old build did not fail: {exit:?}");
-    ensure_contains(&fixture.log(LB3), &[&format!("has format level {NEW}, but this binary supports")])?;
+    ensure!(
+        exit.is_some_and(|exit| !exit.success()),
+        "the old build did not fail: {exit:?}"
+    );
+    ensure_contains(
+        &fixture.log(LB3),
+        &[&format!("has format level {NEW}, but this binary supports")],
+    )?;
     fixture.cluster.install(LB3, Path::new(next_build()))?;
     fixture.recover()?;
     fixture.expect_failover(|fixture| fixture.cluster.stop(LB1))
@@ -129,23 +197,40 @@ fn upgrade(fixture: &Fixture, node: usize) -> Result<()> {
 fn restart_with(fixture: &Fixture, node: usize, build: &Path) -> Result<()> {
     fixture.cluster.install(node, build)?;
     let output = fixture.cluster.command(node, &["upgrade"])?;
-    ensure!(output.contains("-next (previously") == (build != hamesh()), "the wrong build runs: {output}");
+    ensure!(
+        output.contains("-next (previously") == (build != hamesh()),
+        "the wrong build runs: {output}"
+    );
     fixture.cluster.wait_all_connected()
 }
 
 fn expect_refusal(fixture: &Fixture, node: usize, command: &[&str], words: &[&str]) -> Result<()> {
-    let error = fixture.cluster.command(node, command).err().with_context(|| format!("{command:?} succeeded"))?;
+    let error = fixture
+        .cluster
+        .command(node, command)
+        .err()
+        .with_context(|| format!("{command:?} succeeded"))?;
     ensure_contains(&format!("{error:#}"), words)
 }
 
 fn wait_status(fixture: &Fixture, node: usize, words: &[&str]) -> Result<()> {
-    wait_for("the formats in the status", || ensure_contains(&fixture.cluster.status_text(node, &[])?, words))
+    wait_for("the formats in the status", || {
+        ensure_contains(&fixture.cluster.status_text(node, &[])?, words)
+    })
 }
 
 fn wait_record_version(fixture: &Fixture, version: u8) -> Result<()> {
     wait_for("the version of the holder's lease record", || {
-        let record = fs::read(fixture.cluster.socket(LB1).with_file_name("hamesh.state/lease-record"))?;
-        ensure!(record.first() == Some(&version), "expected version {version}: {record:?}");
+        let record = fs::read(
+            fixture
+                .cluster
+                .socket(LB1)
+                .with_file_name("hamesh.state/lease-record"),
+        )?;
+        ensure!(
+            record.first() == Some(&version),
+            "expected version {version}: {record:?}"
+        );
         Ok(())
     })
 }

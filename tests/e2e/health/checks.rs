@@ -74,13 +74,15 @@ www AAAA 2001:db8::100
 web CNAME www
 "#;
 
-const SMTPD: &str = "listen on 127.0.0.1 port 2525\naction none relay\nmatch for domain none.invalid action none\n";
+const SMTPD: &str =
+    "listen on 127.0.0.1 port 2525\naction none relay\nmatch for domain none.invalid action none\n";
 
 /// A query for the SOA record of example.org, with ID 0xabcd.
 const DNS_QUERY: &str = "abcd00000001000000000000076578616d706c65036f72670000060001";
 
 /// Rejects TCP connections to the DNS servers unless the check applies its `mark`, `source` and `source_port`.
-const FILTER: &str = "add table inet checks; add chain inet checks out { type filter hook output priority 0; };
+const FILTER: &str =
+    "add table inet checks; add chain inet checks out { type filter hook output priority 0; };
     add rule inet checks out tcp dport 5310 meta mark != 7 reject with tcp reset;
     add rule inet checks out tcp dport 5300 ip saddr != 127.0.0.9 reject with tcp reset;
     add rule inet checks out tcp dport 5300 tcp sport != 3333 reject with tcp reset";
@@ -89,73 +91,229 @@ const FILTER: &str = "add table inet checks; add chain inet checks out { type fi
 const CHECKS: &[(&str, &str, &str)] = &[
     ("127.0.0.1:8080", "tcp = {}", ""),
     ("127.0.0.1:8081", "tcp = {}", "connection refused"),
-    ("[::1]:8080", r#"http = { path = "/page", regex = "^all is" }"#, ""),
-    ("127.0.0.1:8080", r#"http = { path = "/page", version = "1.0", digest = "DIGEST" }"#, ""),
-    ("127.0.0.1:8080", r#"http = { path = "/page", digest = "DIGEST", no_regex = "ill" }"#, ""),
+    (
+        "[::1]:8080",
+        r#"http = { path = "/page", regex = "^all is" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:8080",
+        r#"http = { path = "/page", version = "1.0", digest = "DIGEST" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:8080",
+        r#"http = { path = "/page", digest = "DIGEST", no_regex = "ill" }"#,
+        "",
+    ),
     (
         "127.0.0.1:8080",
         r#"http = { path = "/page", digest = "0123456789abcdef0123456789abcdef" }"#,
         "unexpected digest DIGEST",
     ),
-    ("127.0.0.1:8080", r#"http = { path = "/moved" }"#, "HTTP status 301"),
-    ("127.0.0.1:8080", r#"http = { path = "/moved", status = "200, 300-399" }"#, ""),
-    ("127.0.0.1:8080", r#"http = { path = "/busy" }"#, "HTTP status 503"),
-    ("127.0.0.1:8443", r#"https = { path = "/page", host = "www.example.org", regex = "well" }"#, ""),
-    ("127.0.0.1:8443", r#"https = { path = "/page", host = "www.example.org", ca = "DIR/cert.pem" }"#, ""),
-    ("127.0.0.1:8443", r#"https = { path = "/page", host = "other.example.org" }"#, "HTTP status 404"),
+    (
+        "127.0.0.1:8080",
+        r#"http = { path = "/moved" }"#,
+        "HTTP status 301",
+    ),
+    (
+        "127.0.0.1:8080",
+        r#"http = { path = "/moved", status = "200, 300-399" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:8080",
+        r#"http = { path = "/busy" }"#,
+        "HTTP status 503",
+    ),
+    (
+        "127.0.0.1:8443",
+        r#"https = { path = "/page", host = "www.example.org", regex = "well" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:8443",
+        r#"https = { path = "/page", host = "www.example.org", ca = "DIR/cert.pem" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:8443",
+        r#"https = { path = "/page", host = "other.example.org" }"#,
+        "HTTP status 404",
+    ),
     (
         "127.0.0.1:8443",
         r#"https = { path = "/page", host = "other.example.org", ca = "DIR/cert.pem" }"#,
         "TLS: invalid peer certificate",
     ),
-    ("127.0.0.1:8443", r#"https = { path = "/page", host = "www.example.org", ca = "DIR/other.pem" }"#, "TLS: "),
+    (
+        "127.0.0.1:8443",
+        r#"https = { path = "/page", host = "www.example.org", ca = "DIR/other.pem" }"#,
+        "TLS: ",
+    ),
     ("127.0.0.1:8080", r#"https = { path = "/page" }"#, "TLS: "),
-    ("127.0.0.1:8443", r#"http = { path = "/page" }"#, "HTTP status 400"),
-    ("127.0.0.1:8444", r#"https = { path = "/page" }"#, "HTTP status 400"),
-    ("127.0.0.1:8444", r#"https = { path = "/page", certificate = "DIR/cert.pem", key = "DIR/key.pem" }"#, ""),
+    (
+        "127.0.0.1:8443",
+        r#"http = { path = "/page" }"#,
+        "HTTP status 400",
+    ),
+    (
+        "127.0.0.1:8444",
+        r#"https = { path = "/page" }"#,
+        "HTTP status 400",
+    ),
+    (
+        "127.0.0.1:8444",
+        r#"https = { path = "/page", certificate = "DIR/cert.pem", key = "DIR/key.pem" }"#,
+        "",
+    ),
     ("127.0.0.1:8090", r#"http = { path = "/alive" }"#, ""),
-    ("127.0.0.1:8090", r#"http = { path = "/own", regex = "^here I am$" }"#, ""),
-    ("127.0.0.1:8090", r#"http = { path = "/page", digest = "DIGEST" }"#, ""),
-    ("127.0.0.1:8090", r#"http = { path = "/page", version = "1.0", digest = "DIGEST" }"#, ""),
-    ("127.0.0.1:8090", r#"http = { path = "/often" }"#, "HTTP status 429"),
-    ("127.0.0.1:8090", r#"http = { path = "/none" }"#, "HTTP status 503"),
-    ("127.0.0.1:8490", r#"https = { path = "/own", host = "www.example.org", ca = "DIR/cert.pem" }"#, ""),
-    ("127.0.0.1:8490", r#"https = { path = "/own", host = "www.example.org", sni = "" }"#, "TLS: "),
-    ("127.0.0.1:5310", r#"dns = { name = "www.example.org", type = "A" }"#, ""),
-    ("[::1]:5310", r#"dns = { name = "www.example.org", type = "AAAA" }"#, ""),
-    ("127.0.0.1:5310", r#"dns = { name = "web.example.org", type = "CNAME" }"#, ""),
-    ("127.0.0.1:5310", r#"dns = { name = "example.org", type = "SOA" }"#, ""),
-    ("127.0.0.1:5310", r#"dns = { name = "example.org", type = "NS" }"#, ""),
-    ("127.0.0.1:5310", r#"dns = { name = "example.org", type = "MX" }"#, ""),
-    ("127.0.0.1:5310", r#"dns = { name = "example.org", type = "TXT" }"#, ""),
-    ("127.0.0.1:5310", r#"dns = { name = "nobody.example.org", type = "A" }"#, "DNS response code NXDOMAIN"),
-    ("127.0.0.1:5310", r#"dns = { name = "elsewhere.example.net", type = "A" }"#, "DNS response code REFUSED"),
-    ("127.0.0.1:5300", r#"dns = { name = "www.example.org", type = "A" }"#, ""),
-    ("127.0.0.1:5300", r#"dns = { name = "mail.example.org", type = "MX" }"#, "DNS response code NXDOMAIN"),
+    (
+        "127.0.0.1:8090",
+        r#"http = { path = "/own", regex = "^here I am$" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:8090",
+        r#"http = { path = "/page", digest = "DIGEST" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:8090",
+        r#"http = { path = "/page", version = "1.0", digest = "DIGEST" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:8090",
+        r#"http = { path = "/often" }"#,
+        "HTTP status 429",
+    ),
+    (
+        "127.0.0.1:8090",
+        r#"http = { path = "/none" }"#,
+        "HTTP status 503",
+    ),
+    (
+        "127.0.0.1:8490",
+        r#"https = { path = "/own", host = "www.example.org", ca = "DIR/cert.pem" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:8490",
+        r#"https = { path = "/own", host = "www.example.org", sni = "" }"#,
+        "TLS: ",
+    ),
+    (
+        "127.0.0.1:5310",
+        r#"dns = { name = "www.example.org", type = "A" }"#,
+        "",
+    ),
+    (
+        "[::1]:5310",
+        r#"dns = { name = "www.example.org", type = "AAAA" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:5310",
+        r#"dns = { name = "web.example.org", type = "CNAME" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:5310",
+        r#"dns = { name = "example.org", type = "SOA" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:5310",
+        r#"dns = { name = "example.org", type = "NS" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:5310",
+        r#"dns = { name = "example.org", type = "MX" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:5310",
+        r#"dns = { name = "example.org", type = "TXT" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:5310",
+        r#"dns = { name = "nobody.example.org", type = "A" }"#,
+        "DNS response code NXDOMAIN",
+    ),
+    (
+        "127.0.0.1:5310",
+        r#"dns = { name = "elsewhere.example.net", type = "A" }"#,
+        "DNS response code REFUSED",
+    ),
+    (
+        "127.0.0.1:5300",
+        r#"dns = { name = "www.example.org", type = "A" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:5300",
+        r#"dns = { name = "mail.example.org", type = "MX" }"#,
+        "DNS response code NXDOMAIN",
+    ),
     ("127.0.0.1:5301", "dns = {}", "port unreachable"),
-    ("127.0.0.1:5310", r#"udp = { payload = "DNS_QUERY", reply = "abcd84XX" }"#, ""),
-    ("127.0.0.1:5301", r#"udp = { payload = "DNS_QUERY" }"#, "port unreachable"),
+    (
+        "127.0.0.1:5310",
+        r#"udp = { payload = "DNS_QUERY", reply = "abcd84XX" }"#,
+        "",
+    ),
+    (
+        "127.0.0.1:5301",
+        r#"udp = { payload = "DNS_QUERY" }"#,
+        "port unreachable",
+    ),
     // See `FILTER`.
     ("127.0.0.1:5310", "tcp = {}", "connection refused"),
     ("127.0.0.1:5310", "tcp = {}, mark = 7", ""),
     ("127.0.0.1:5300", "tcp = {}", "connection refused"),
-    ("127.0.0.1:5300", r#"tcp = {}, source = "127.0.0.9", source_port = 3333, interface = "lo""#, ""),
-    ("127.0.0.1:2525", r#"smtp = { helo = "lb.example.org" }"#, ""),
+    (
+        "127.0.0.1:5300",
+        r#"tcp = {}, source = "127.0.0.9", source_port = 3333, interface = "lo""#,
+        "",
+    ),
+    (
+        "127.0.0.1:2525",
+        r#"smtp = { helo = "lb.example.org" }"#,
+        "",
+    ),
     ("127.0.0.1:8080", r#"smtp = {}"#, TIMED_OUT),
     ("127.0.0.1:1", "ping = {}", ""),
     ("[::1]:1", "ping = {}", ""),
     ("127.0.0.1:1", r#"process = { name = "dnsmasq" }"#, ""),
-    ("127.0.0.1:1", r#"process = { name = "no-such-program" }"#, "process no-such-program is not running"),
+    (
+        "127.0.0.1:1",
+        r#"process = { name = "no-such-program" }"#,
+        "process no-such-program is not running",
+    ),
 ];
 
 pub fn cases() -> Vec<TestCase> {
-    let programs = ["nft", "keepalived", "openssl", "nginx", "haproxy", "named", "dnsmasq", "smtpd"];
+    let programs = [
+        "nft",
+        "keepalived",
+        "openssl",
+        "nginx",
+        "haproxy",
+        "named",
+        "dnsmasq",
+        "smtpd",
+    ];
     // nginx and smtpd change user.
     vec![
-        TestCase::new("health::checks_classify_real_servers", checks_classify_real_servers)
-            .full()
-            .needs(&programs)
-            .needs_root(),
+        TestCase::new(
+            "health::checks_classify_real_servers",
+            checks_classify_real_servers,
+        )
+        .full()
+        .needs(&programs)
+        .needs_root(),
     ]
 }
 
@@ -166,22 +324,43 @@ fn checks_classify_real_servers(dir: &Path) -> Result<()> {
     host.output(&program("nft")?, &[FILTER], TIMEOUT)?;
     // Page digests must be compatible with keepalived's genhash.
     let genhash = run(&host, "keepalived", "-T -s 127.0.0.1 -p 8080 -u /page")?;
-    let digest = genhash.split_whitespace().last().context("genhash printed nothing")?;
-    let expand = |text: &str| expand_dir(&host, &text.replace("DIGEST", digest).replace("DNS_QUERY", DNS_QUERY));
+    let digest = genhash
+        .split_whitespace()
+        .last()
+        .context("genhash printed nothing")?;
+    let expand = |text: &str| {
+        expand_dir(
+            &host,
+            &text
+                .replace("DIGEST", digest)
+                .replace("DNS_QUERY", DNS_QUERY),
+        )
+    };
     for &(address, options, expected) in CHECKS {
-        let timeout = if expected == TIMED_OUT { SHORT_TIMEOUT } else { TIMEOUT };
+        let timeout = if expected == TIMED_OUT {
+            SHORT_TIMEOUT
+        } else {
+            TIMEOUT
+        };
         let check = parse_check(host.dir(), &expand(options), timeout)?;
         let address: SocketAddr = address.parse()?;
         let result = host.netns().run(|| {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
             Ok(runtime.block_on(hamesh::health::probe::run(address, &check)))
         })?;
         let matches = match &result.result {
             CheckResult::Up(_) => expected.is_empty(),
-            CheckResult::Down(reason) => !expected.is_empty() && reason.starts_with(&expand(expected)),
+            CheckResult::Down(reason) => {
+                !expected.is_empty() && reason.starts_with(&expand(expected))
+            }
             CheckResult::Skipped(_) => false,
         };
-        ensure!(matches, "{address} {options}: {result:?}, expected {expected:?}");
+        ensure!(
+            matches,
+            "{address} {options}: {result:?}, expected {expected:?}"
+        );
     }
     Ok(())
 }
@@ -205,8 +384,13 @@ check = {{ {options}, timeout = "{}s" }}
     fs::write(dir.join("cluster.toml"), cluster)?;
     let node = "[node]\nname = \"lb1\"\nlisten = \"10.77.9.9:7112\"\ncluster = \"cluster.toml\"\n";
     fs::write(dir.join("hamesh.toml"), node)?;
-    let config = config::load(&dir.join("hamesh.toml")).map_err(|errors| anyhow!("{options}: {errors}"))?;
-    config.services["web"].servers[0].checks.first().cloned().context("the server has no check")
+    let config =
+        config::load(&dir.join("hamesh.toml")).map_err(|errors| anyhow!("{options}: {errors}"))?;
+    config.services["web"].servers[0]
+        .checks
+        .first()
+        .cloned()
+        .context("the server has no check")
 }
 
 fn write_server_files(host: &Host) -> Result<()> {
@@ -219,7 +403,11 @@ fn write_server_files(host: &Host) -> Result<()> {
         run(host, "openssl", &request)?;
     }
     let dir = host.dir();
-    let bundle = [fs::read(dir.join("cert.pem"))?, fs::read(dir.join("key.pem"))?].concat();
+    let bundle = [
+        fs::read(dir.join("cert.pem"))?,
+        fs::read(dir.join("key.pem"))?,
+    ]
+    .concat();
     fs::write(dir.join("both.pem"), bundle)?;
     fs::create_dir(dir.join("www"))?;
     for (name, text) in [
@@ -236,7 +424,14 @@ fn write_server_files(host: &Host) -> Result<()> {
 }
 
 fn start_servers(host: &Host) -> Result<Vec<Process>> {
-    let start = |name: &str, arguments: &str| host.start(name, &program(name)?, &split_arguments(host, arguments), &[]);
+    let start = |name: &str, arguments: &str| {
+        host.start(
+            name,
+            &program(name)?,
+            &split_arguments(host, arguments),
+            &[],
+        )
+    };
     let servers = vec![
         start("nginx", "-p DIR -c DIR/nginx.conf")?,
         start(
@@ -250,12 +445,19 @@ fn start_servers(host: &Host) -> Result<Vec<Process>> {
     ];
     for port in [8080, 8444, 8090, 8490, 5300, 5310, 2525] {
         wait_for(&format!("a listener on port {port}"), || {
-            let sockets = host.netns().run(|| Ok(fs::read_to_string("/proc/thread-self/net/tcp")?))?;
+            let sockets = host
+                .netns()
+                .run(|| Ok(fs::read_to_string("/proc/thread-self/net/tcp")?))?;
             ensure_contains(&sockets, &[&format!("0100007F:{port:04X} ")])
         })?;
     }
     // BIND listens before it loads its zones.
-    wait_for("BIND", || ensure_contains(&fs::read_to_string(host.dir().join("named.log"))?, &["all zones loaded"]))?;
+    wait_for("BIND", || {
+        ensure_contains(
+            &fs::read_to_string(host.dir().join("named.log"))?,
+            &["all zones loaded"],
+        )
+    })?;
     Ok(servers)
 }
 
@@ -268,7 +470,10 @@ fn run(host: &Host, name: &str, arguments: &str) -> Result<String> {
 }
 
 fn split_arguments(host: &Host, arguments: &str) -> Vec<OsString> {
-    arguments.split(' ').map(|argument| expand_dir(host, argument).into()).collect()
+    arguments
+        .split(' ')
+        .map(|argument| expand_dir(host, argument).into())
+        .collect()
 }
 
 /// Replaces `DIR` with the directory of `host`.

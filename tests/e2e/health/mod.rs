@@ -9,7 +9,8 @@ mod policy;
 
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{
-    DIRECTORS, FAILOVER_WINDOW, FifoReader, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network,
+    DIRECTORS, FAILOVER_WINDOW, FifoReader, LB1, LB2, LB3, Testbed, base_config, ensure_contains,
+    network,
 };
 use anyhow::{Context, Result, ensure};
 use hamesh::health::{ObservationStatus, ServerState, ServiceStatus};
@@ -49,23 +50,49 @@ const ALL_DOWN: [&str; 4] = ["down"; 4];
 const FIRST_DOWN: [&str; 4] = ["down", "up", "up", "up"];
 
 /// The FIFO output from the start of a director to the failure of the first server.
-const FAILURE_EVENTS: &str = "VS [10.77.0.100]:tcp:80 UP\nRS [10.77.0.15]:tcp:8001 [10.77.0.100]:tcp:80 DOWN\n";
+const FAILURE_EVENTS: &str =
+    "VS [10.77.0.100]:tcp:80 UP\nRS [10.77.0.15]:tcp:8001 [10.77.0.100]:tcp:80 DOWN\n";
 const RECOVERY_EVENT: &str = "RS [10.77.0.15]:tcp:8001 [10.77.0.100]:tcp:80 UP\n";
 
 pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
-        TestCase::new("health::failed_server_is_removed_and_reported", failed_server_is_removed_and_reported),
-        TestCase::new("health::owner_cut_from_servers_gives_up_vip", owner_cut_from_servers_gives_up_vip),
-        TestCase::new("health::no_ipvs_reports_checks_and_warns", no_ipvs_reports_checks_and_warns),
+        TestCase::new(
+            "health::failed_server_is_removed_and_reported",
+            failed_server_is_removed_and_reported,
+        ),
+        TestCase::new(
+            "health::owner_cut_from_servers_gives_up_vip",
+            owner_cut_from_servers_gives_up_vip,
+        ),
+        TestCase::new(
+            "health::no_ipvs_reports_checks_and_warns",
+            no_ipvs_reports_checks_and_warns,
+        ),
         TestCase::new(
             "health::backup_cut_from_servers_affects_only_itself",
             backup_cut_from_servers_affects_only_itself,
         )
         .full(),
-        TestCase::new("health::restart_of_all_servers_moves_no_vip", restart_of_all_servers_moves_no_vip).full(),
-        TestCase::new("health::drain_applies_on_every_director", drain_applies_on_every_director).full(),
-        TestCase::new("health::reload_keeps_server_state", reload_keeps_server_state).full(),
-        TestCase::new("health::pool_below_min_up_keeps_all_servers", pool_below_min_up_keeps_all_servers).full(),
+        TestCase::new(
+            "health::restart_of_all_servers_moves_no_vip",
+            restart_of_all_servers_moves_no_vip,
+        )
+        .full(),
+        TestCase::new(
+            "health::drain_applies_on_every_director",
+            drain_applies_on_every_director,
+        )
+        .full(),
+        TestCase::new(
+            "health::reload_keeps_server_state",
+            reload_keeps_server_state,
+        )
+        .full(),
+        TestCase::new(
+            "health::pool_below_min_up_keeps_all_servers",
+            pool_below_min_up_keeps_all_servers,
+        )
+        .full(),
     ];
     cases.extend(checks::cases());
     cases.extend(policy::cases());
@@ -80,18 +107,37 @@ fn failed_server_is_removed_and_reported(dir: &Path) -> Result<()> {
     report_latency("failed server is down on every director", failed.elapsed());
 
     let refused = Some("connection refused");
-    bed.wait_service(&DIRECTORS, "web", "the check results of all directors", |service| {
-        let server = &service.servers[0];
-        let is_refused =
-            |result: &&ObservationStatus| result.state == ServerState::Down && result.reason.as_deref() == refused;
-        server.observations.iter().filter(is_refused).count() == DIRECTORS.len()
-            && server.reason.as_deref() == refused
-            && server.explanation == "checked by this director"
-            && server.effective_weight.is_none()
-    })?;
-    ensure_contains(&bed.cluster.command(LB2, &["service", "list"])?, &["web", "10.77.0.100:80"])?;
+    bed.wait_service(
+        &DIRECTORS,
+        "web",
+        "the check results of all directors",
+        |service| {
+            let server = &service.servers[0];
+            let is_refused = |result: &&ObservationStatus| {
+                result.state == ServerState::Down && result.reason.as_deref() == refused
+            };
+            server.observations.iter().filter(is_refused).count() == DIRECTORS.len()
+                && server.reason.as_deref() == refused
+                && server.explanation == "checked by this director"
+                && server.effective_weight.is_none()
+        },
+    )?;
+    ensure_contains(
+        &bed.cluster.command(LB2, &["service", "list"])?,
+        &["web", "10.77.0.100:80"],
+    )?;
     let details = bed.cluster.command(LB2, &["service", "show", "web"])?;
-    ensure_contains(&details, &["10.77.0.15:8001", "down", "lb1", "lb2", "lb3", "connection refused"])?;
+    ensure_contains(
+        &details,
+        &[
+            "10.77.0.15:8001",
+            "down",
+            "lb1",
+            "lb2",
+            "lb3",
+            "connection refused",
+        ],
+    )?;
     wait_fifo_events(&bed, FAILURE_EVENTS)?;
 
     pool.start(&PORTS[..1])?;
@@ -102,7 +148,10 @@ fn failed_server_is_removed_and_reported(dir: &Path) -> Result<()> {
 fn owner_cut_from_servers_gives_up_vip(dir: &Path) -> Result<()> {
     let (bed, _pool) = start(dir)?;
     let cut = cut_from_servers(&bed, LB1);
-    bed.wait_failover("lb2", "failover after the owner loses its path to the servers")?;
+    bed.wait_failover(
+        "lb2",
+        "failover after the owner loses its path to the servers",
+    )?;
     ensure!(cut.affected_frames() > 0, "the cut dropped no frames");
     wait_states(&bed, &[LB1], ALL_DOWN)?;
     wait_states(&bed, &[LB2, LB3], ALL_UP)?;
@@ -118,7 +167,10 @@ fn no_ipvs_reports_checks_and_warns(dir: &Path) -> Result<()> {
         wait_states(bed, &[LB1], FIRST_DOWN)?;
         pool.start(&PORTS[..1])?;
         wait_states(bed, &[LB1], ALL_UP)?;
-        ensure_contains(&bed.cluster.status(LB1)?.warnings.join("\n"), &["--no-ipvs"])
+        ensure_contains(
+            &bed.cluster.status(LB1)?.warnings.join("\n"),
+            &["--no-ipvs"],
+        )
     };
     verify(&bed).context("after the start")?;
     bed.reload_all(&config().replace("500ms", "400ms"))?;
@@ -135,7 +187,11 @@ fn backup_cut_from_servers_affects_only_itself(dir: &Path) -> Result<()> {
     holds_for(FAILOVER_WINDOW, || {
         for director in [LB1, LB2] {
             let service = bed.service(director, "web")?;
-            ensure!(states(&service) == ALL_UP, "{} followed lb3: {service:?}", bed.cluster.name(director));
+            ensure!(
+                states(&service) == ALL_UP,
+                "{} followed lb3: {service:?}",
+                bed.cluster.name(director)
+            );
         }
         Ok(())
     })?;
@@ -148,7 +204,11 @@ fn backup_cut_from_servers_affects_only_itself(dir: &Path) -> Result<()> {
 /// The retry keeps a director's result "up" for two seconds after the first director has reported the failure.
 fn restart_of_all_servers_moves_no_vip(dir: &Path) -> Result<()> {
     let (bed, mut pool) = start(dir)?;
-    bed.reload_all(&edit(&config(), "interval = \"500ms\"", "interval = \"6s\", retry_interval = \"2s\""))?;
+    bed.reload_all(&edit(
+        &config(),
+        "interval = \"500ms\"",
+        "interval = \"6s\", retry_interval = \"2s\"",
+    ))?;
     let since = Instant::now();
     for _ in 0..3 {
         pool.stop(&PORTS);
@@ -158,14 +218,18 @@ fn restart_of_all_servers_moves_no_vip(dir: &Path) -> Result<()> {
     }
 
     let events = bed.cluster.command(LB1, &["events"])?;
-    ensure!(!events.contains("cannot reach real servers"), "a path was reported as degraded:\n{events}");
+    ensure!(
+        !events.contains("cannot reach real servers"),
+        "a path was reported as degraded:\n{events}"
+    );
     bed.ensure_keeps_vip("lb1", since)
 }
 
 fn drain_applies_on_every_director(dir: &Path) -> Result<()> {
     let (bed, _pool) = start(dir)?;
     for (command, setting) in [("drain", Some("drained")), ("enable", None)] {
-        bed.cluster.command(LB2, &["service", command, "web", "10.77.0.15:8002"])?;
+        bed.cluster
+            .command(LB2, &["service", command, "web", "10.77.0.15:8002"])?;
         bed.wait_service(&DIRECTORS, "web", command, |service| {
             service.servers[1].admin_override.as_deref() == setting
         })?;
@@ -191,8 +255,14 @@ fn reload_keeps_server_state(dir: &Path) -> Result<()> {
             let service = bed.service(director, "web")?;
             let applied = service.servers.len() == servers && service.servers[1].weight == weight;
             ensure!(applied, "the reload was not applied: {service:?}");
-            ensure!(service.servers[0].state == ServerState::Down, "the reload reset the failed server: {service:?}");
-            ensure!(bed.host(director).dir().join("other.fifo").exists(), "the reload did not create the FIFO");
+            ensure!(
+                service.servers[0].state == ServerState::Down,
+                "the reload reset the failed server: {service:?}"
+            );
+            ensure!(
+                bed.host(director).dir().join("other.fifo").exists(),
+                "the reload did not create the FIFO"
+            );
         }
     }
     wait_states(&bed, &DIRECTORS, FIRST_DOWN)?;
@@ -208,9 +278,14 @@ fn pool_below_min_up_keeps_all_servers(dir: &Path) -> Result<()> {
     wait_states(&bed, &DIRECTORS, ALL_DOWN)?;
     let detected = Instant::now();
     for director in DIRECTORS {
-        ensure!(bed.service(director, "web")?.quorum, "the service lost its quorum");
+        ensure!(
+            bed.service(director, "web")?.quorum,
+            "the service lost its quorum"
+        );
     }
-    bed.wait_service(&DIRECTORS, "web", "the full pool", |service| service.quorum && weights(service) == [Some(1); 4])?;
+    bed.wait_service(&DIRECTORS, "web", "the full pool", |service| {
+        service.quorum && weights(service) == [Some(1); 4]
+    })?;
     report_latency("pool below min_up is restored", detected.elapsed());
     bed.ensure_keeps_vip("lb1", detected)
 }
@@ -227,10 +302,15 @@ impl ServerPool {
 
     fn start(&mut self, ports: &[u16]) -> Result<()> {
         for &port in ports {
-            let socket = self.host.netns().run(|| Ok(Socket::new(Domain::IPV4, Type::STREAM, None)?))?;
+            let socket = self
+                .host
+                .netns()
+                .run(|| Ok(Socket::new(Domain::IPV4, Type::STREAM, None)?))?;
             socket.set_reuse_address(true)?;
             let address = SocketAddr::from(([10, 77, 0, 15], port));
-            socket.bind(&address.into()).with_context(|| format!("binding {address}"))?;
+            socket
+                .bind(&address.into())
+                .with_context(|| format!("binding {address}"))?;
             socket.listen(Self::BACKLOG)?;
             self.listeners.insert(port, socket);
         }
@@ -249,7 +329,10 @@ fn config() -> String {
 /// Starts the servers and the cluster, and waits until every director reports every server as up.
 fn start(dir: &Path) -> Result<(Testbed, ServerPool)> {
     let topology = network(dir)?;
-    let mut pool = ServerPool { host: topology.peer.clone(), listeners: BTreeMap::new() };
+    let mut pool = ServerPool {
+        host: topology.peer.clone(),
+        listeners: BTreeMap::new(),
+    };
     pool.start(&PORTS)?;
     let bed = Testbed::form_without_ipvs(topology, &config())?;
     wait_states(&bed, &DIRECTORS, ALL_UP)?;
@@ -257,30 +340,50 @@ fn start(dir: &Path) -> Result<(Testbed, ServerPool)> {
 }
 
 fn cut_from_servers(bed: &Testbed, director: usize) -> Fault {
-    bed.topology.lan.cut(&[bed.topology.directors[director].lan], &[bed.topology.peer_lan], FrameFilter::Any)
+    bed.topology.lan.cut(
+        &[bed.topology.directors[director].lan],
+        &[bed.topology.peer_lan],
+        FrameFilter::Any,
+    )
 }
 
 fn states(service: &ServiceStatus) -> Vec<String> {
-    service.servers.iter().map(|server| server.state.to_string()).collect()
+    service
+        .servers
+        .iter()
+        .map(|server| server.state.to_string())
+        .collect()
 }
 
 /// The IPVS weight of each server, or `None` if it is not in the pool.
 fn weights(service: &ServiceStatus) -> Vec<Option<u32>> {
-    service.servers.iter().map(|server| server.effective_weight).collect()
+    service
+        .servers
+        .iter()
+        .map(|server| server.effective_weight)
+        .collect()
 }
 
 fn wait_states(bed: &Testbed, directors: &[usize], expected: [&str; 4]) -> Result<()> {
-    bed.wait_service(directors, "web", &format!("server states {expected:?}"), |service| states(service) == expected)
+    bed.wait_service(
+        directors,
+        "web",
+        &format!("server states {expected:?}"),
+        |service| states(service) == expected,
+    )
 }
 
 /// Waits until every director has written exactly `expected` to its FIFO since the previous call.
 fn wait_fifo_events(bed: &Testbed, expected: &str) -> Result<()> {
     DIRECTORS.into_iter().try_for_each(|director| {
         let mut fifo = FifoReader::open(&bed.host(director).dir().join("events.fifo"))?;
-        wait_for(&format!("{expected:?} from {}", bed.cluster.name(director)), || {
-            let events = fifo.read()?;
-            ensure!(events == expected, "received {events:?}");
-            Ok(())
-        })
+        wait_for(
+            &format!("{expected:?} from {}", bed.cluster.name(director)),
+            || {
+                let events = fifo.read()?;
+                ensure!(events == expected, "received {events:?}");
+                Ok(())
+            },
+        )
     })
 }

@@ -21,18 +21,40 @@ const HYSTERESIS_WINDOW: Duration = Duration::from_secs(2);
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        TestCase::new("health::alpha_server_is_unused_until_check_passes", alpha_server_is_unused_until_check_passes)
-            .full()
-            .needs_root(),
-        TestCase::new("health::inhibit_on_failure_sets_weight_zero", inhibit_on_failure_sets_weight_zero)
-            .full()
-            .needs_root(),
-        TestCase::new("health::slow_start_raises_weight_gradually", slow_start_raises_weight_gradually).full(),
-        TestCase::new("health::quorum_changes_with_hysteresis", quorum_changes_with_hysteresis).full().needs_root(),
-        TestCase::new("health::stop_notifies_only_omega_services", stop_notifies_only_omega_services)
-            .full()
-            .needs_root(),
-        TestCase::new("health::removed_service_leaves_metrics", removed_service_leaves_metrics).full(),
+        TestCase::new(
+            "health::alpha_server_is_unused_until_check_passes",
+            alpha_server_is_unused_until_check_passes,
+        )
+        .full()
+        .needs_root(),
+        TestCase::new(
+            "health::inhibit_on_failure_sets_weight_zero",
+            inhibit_on_failure_sets_weight_zero,
+        )
+        .full()
+        .needs_root(),
+        TestCase::new(
+            "health::slow_start_raises_weight_gradually",
+            slow_start_raises_weight_gradually,
+        )
+        .full(),
+        TestCase::new(
+            "health::quorum_changes_with_hysteresis",
+            quorum_changes_with_hysteresis,
+        )
+        .full()
+        .needs_root(),
+        TestCase::new(
+            "health::stop_notifies_only_omega_services",
+            stop_notifies_only_omega_services,
+        )
+        .full()
+        .needs_root(),
+        TestCase::new(
+            "health::removed_service_leaves_metrics",
+            removed_service_leaves_metrics,
+        )
+        .full(),
     ]
 }
 
@@ -61,7 +83,11 @@ fn inhibit_on_failure_sets_weight_zero(dir: &Path) -> Result<()> {
 }
 
 fn slow_start_raises_weight_gradually(dir: &Path) -> Result<()> {
-    let (bed, mut pool) = start_service(dir, &PORTS[..2], &format!("slow_start = \"{}s\"", SLOW_START.as_secs()))?;
+    let (bed, mut pool) = start_service(
+        dir,
+        &PORTS[..2],
+        &format!("slow_start = \"{}s\"", SLOW_START.as_secs()),
+    )?;
     pool.stop(&PORTS[..1]);
     wait_servers(&bed, &["down", "up"], &[None, FULL])?;
     let restarted = Instant::now();
@@ -76,12 +102,21 @@ fn slow_start_raises_weight_gradually(dir: &Path) -> Result<()> {
     for &(recovering, healthy, elapsed) in &samples {
         // The ramp starts at weight 1.
         let earliest = SLOW_START * recovering.unwrap_or(0).saturating_sub(1) / WEIGHT;
-        ensure!(elapsed >= earliest, "the weight was {recovering:?} after only {elapsed:?}");
-        ensure!(healthy == FULL, "the weight of the healthy server changed to {healthy:?}");
+        ensure!(
+            elapsed >= earliest,
+            "the weight was {recovering:?} after only {elapsed:?}"
+        );
+        ensure!(
+            healthy == FULL,
+            "the weight of the healthy server changed to {healthy:?}"
+        );
     }
     let mut steps: Vec<u32> = samples.iter().filter_map(|(weight, ..)| *weight).collect();
     steps.dedup();
-    ensure!(steps.is_sorted() && steps.len() > 2, "the weight did not rise in steps: {steps:?}");
+    ensure!(
+        steps.is_sorted() && steps.len() > 2,
+        "the weight did not rise in steps: {steps:?}"
+    );
     Ok(())
 }
 
@@ -94,14 +129,24 @@ fn quorum_changes_with_hysteresis(dir: &Path) -> Result<()> {
     );
     let (bed, mut pool) = start_service(dir, &PORTS, &options)?;
     let wait_quorum = |quorum: bool| {
-        let condition =
-            |service: &ServiceStatus| service.quorum == quorum && service.sorry_server_weight == (!quorum).then_some(1);
-        bed.wait_service(&DIRECTORS, SERVICE, &format!("quorum = {quorum}"), condition)
+        let condition = |service: &ServiceStatus| {
+            service.quorum == quorum && service.sorry_server_weight == (!quorum).then_some(1)
+        };
+        bed.wait_service(
+            &DIRECTORS,
+            SERVICE,
+            &format!("quorum = {quorum}"),
+            condition,
+        )
     };
     wait_quorum(true)?;
 
     pool.stop(&PORTS[..3]);
-    wait_servers(&bed, &["down", "down", "down", "up", "up"], &[None, None, None, FULL, FULL])?;
+    wait_servers(
+        &bed,
+        &["down", "down", "down", "up", "up"],
+        &[None, None, None, FULL, FULL],
+    )?;
     wait_quorum(true)?;
 
     pool.stop(&PORTS[3..4]);
@@ -112,11 +157,17 @@ fn quorum_changes_with_hysteresis(dir: &Path) -> Result<()> {
 
     pool.start(&PORTS[..2])?;
     wait_servers(&bed, &["up", "up", "down", "down", "up"], &[None; 5])?;
-    holds_for(HYSTERESIS_WINDOW, || ensure_notifications(&bed, "quorum", &["up", "down"]))?;
+    holds_for(HYSTERESIS_WINDOW, || {
+        ensure_notifications(&bed, "quorum", &["up", "down"])
+    })?;
     wait_quorum(false)?;
 
     pool.start(&PORTS[2..3])?;
-    wait_servers(&bed, &["up", "up", "up", "down", "up"], &[FULL, FULL, FULL, None, FULL])?;
+    wait_servers(
+        &bed,
+        &["up", "up", "up", "down", "up"],
+        &[FULL, FULL, FULL, None, FULL],
+    )?;
     wait_quorum(true)?;
     wait_notifications(&bed, "quorum", &["up", "down", "up"])?;
     wait_notifications(&bed, "8011", &["down", "up"])?;
@@ -126,10 +177,17 @@ fn quorum_changes_with_hysteresis(dir: &Path) -> Result<()> {
 fn stop_notifies_only_omega_services(dir: &Path) -> Result<()> {
     let (mut bed, mut pool) = start(dir)?;
     pool.start(&PORTS)?;
-    let omega = service_config(SERVICE, 81, &PORTS[..3], &format!("omega = true\n{}", quorum_scripts()));
+    let omega = service_config(
+        SERVICE,
+        81,
+        &PORTS[..3],
+        &format!("omega = true\n{}", quorum_scripts()),
+    );
     bed.reload_all(&(config() + &omega + &service_config("plain", 82, &PORTS[3..], "")))?;
     wait_servers(&bed, &["up"; 3], &[FULL; 3])?;
-    bed.wait_service(&DIRECTORS, "plain", "healthy servers", |service| states(service) == ["up"; 2])?;
+    bed.wait_service(&DIRECTORS, "plain", "healthy servers", |service| {
+        states(service) == ["up"; 2]
+    })?;
     pool.stop(&PORTS[..1]);
     wait_notifications(&bed, "quorum", &["up"])?;
     wait_notifications(&bed, "8011", &["down"])?;
@@ -140,7 +198,10 @@ fn stop_notifies_only_omega_services(dir: &Path) -> Result<()> {
     let mut lines: Vec<&str> = log.lines().skip(before).collect();
     // The scripts of different servers run concurrently.
     lines.sort_unstable();
-    ensure!(lines == ["8012 down", "8013 down", "quorum down"], "the stop sent {lines:?}");
+    ensure!(
+        lines == ["8012 down", "8013 down", "quorum down"],
+        "the stop sent {lines:?}"
+    );
     Ok(())
 }
 
@@ -148,7 +209,10 @@ fn removed_service_leaves_metrics(dir: &Path) -> Result<()> {
     let (bed, _pool) = start_service(dir, &PORTS, "")?;
     metrics::wait_match_status(&bed)?;
     bed.reload_all(&config())?;
-    ensure!(bed.service(LB1, SERVICE).is_err(), "the reload did not remove the service");
+    ensure!(
+        bed.service(LB1, SERVICE).is_err(),
+        "the reload did not remove the service"
+    );
     metrics::wait_match_status(&bed)
 }
 
@@ -163,10 +227,19 @@ fn start_service(dir: &Path, ports: &[u16], options: &str) -> Result<(Testbed, S
 
 fn service_config(name: &str, listen_port: u16, server_ports: &[u16], options: &str) -> String {
     let server = |port: &u16| {
-        let (up, down) = (script(&format!("{port} up")), script(&format!("{port} down")));
-        format!(r#"{{ address = "10.77.0.15:{port}", weight = {WEIGHT}, notify_up = {up}, notify_down = {down} }}"#)
+        let (up, down) = (
+            script(&format!("{port} up")),
+            script(&format!("{port} down")),
+        );
+        format!(
+            r#"{{ address = "10.77.0.15:{port}", weight = {WEIGHT}, notify_up = {up}, notify_down = {down} }}"#
+        )
     };
-    let servers = server_ports.iter().map(server).collect::<Vec<_>>().join(", ");
+    let servers = server_ports
+        .iter()
+        .map(server)
+        .collect::<Vec<_>>()
+        .join(", ");
     format!(
         r#"
 [service.{name}]
@@ -181,7 +254,11 @@ check = {{ tcp = {{}}, interval = "500ms", timeout = "2s", fall = 2, rise = 1 }}
 }
 
 fn quorum_scripts() -> String {
-    format!("quorum_up = {}\nquorum_down = {}", script("quorum up"), script("quorum down"))
+    format!(
+        "quorum_up = {}\nquorum_down = {}",
+        script("quorum up"),
+        script("quorum down")
+    )
 }
 
 /// A script that appends `line` to the [`notifications`] of its host.
@@ -197,17 +274,31 @@ fn notifications(bed: &Testbed, director: usize) -> String {
 fn ensure_notifications(bed: &Testbed, subject: &str, expected: &[&str]) -> Result<()> {
     for director in DIRECTORS {
         let log = notifications(bed, director);
-        let events: Vec<&str> = log.lines().filter_map(|line| line.strip_prefix(subject)).map(str::trim).collect();
-        ensure!(events == expected, "{subject} on {}: {events:?}, expected {expected:?}", bed.cluster.name(director));
+        let events: Vec<&str> = log
+            .lines()
+            .filter_map(|line| line.strip_prefix(subject))
+            .map(str::trim)
+            .collect();
+        ensure!(
+            events == expected,
+            "{subject} on {}: {events:?}, expected {expected:?}",
+            bed.cluster.name(director)
+        );
     }
     Ok(())
 }
 
 fn wait_notifications(bed: &Testbed, subject: &str, expected: &[&str]) -> Result<()> {
-    wait_for("the notify scripts", || ensure_notifications(bed, subject, expected))
+    wait_for("the notify scripts", || {
+        ensure_notifications(bed, subject, expected)
+    })
 }
 
-fn wait_servers(bed: &Testbed, expected_states: &[&str], expected_weights: &[Option<u32>]) -> Result<()> {
+fn wait_servers(
+    bed: &Testbed,
+    expected_states: &[&str],
+    expected_weights: &[Option<u32>],
+) -> Result<()> {
     bed.wait_service(
         &DIRECTORS,
         SERVICE,

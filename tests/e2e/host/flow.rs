@@ -52,17 +52,30 @@ impl Flow {
         let client = socket(&endpoints.client, endpoints.target, kind)?;
         let (server, peer) = if kind == Type::STREAM {
             listener.listen(8)?;
-            client.connect_timeout(&endpoints.target.into(), TIMEOUT).context("connecting")?;
+            client
+                .connect_timeout(&endpoints.target.into(), TIMEOUT)
+                .context("connecting")?;
             listener.accept().context("accepting")?
         } else {
             client.connect(&endpoints.target.into())?;
             client.send(b"x")?;
-            let peer = listener.peek_sender().context("receiving the first datagram")?;
+            let peer = listener
+                .peek_sender()
+                .context("receiving the first datagram")?;
             (&listener).read_exact(&mut [0])?;
             (listener.try_clone()?, peer)
         };
-        [&listener, &client, &server].iter().try_for_each(|socket| socket.set_nonblocking(true))?;
-        let flow = Self { endpoints: endpoints.clone(), kind, listener, client, server, peer };
+        [&listener, &client, &server]
+            .iter()
+            .try_for_each(|socket| socket.set_nonblocking(true))?;
+        let flow = Self {
+            endpoints: endpoints.clone(),
+            kind,
+            listener,
+            client,
+            server,
+            peer,
+        };
         flow.send();
         wait_for("a request", || Ok((&flow.server).read_exact(&mut [0])?))?;
         wait_for("a reply", || Ok((&flow.client).read_exact(&mut [0])?))?;
@@ -88,7 +101,10 @@ impl Flow {
         let has_data = |mut socket: &Socket| socket.read_exact(&mut [0]).is_ok();
         let received = [
             ("request", has_data(&self.server)),
-            ("reply", self.endpoints.fenced_replies && has_data(&self.client)),
+            (
+                "reply",
+                self.endpoints.fenced_replies && has_data(&self.client),
+            ),
             ("new connection", self.listener.accept().is_ok()),
         ];
         let leaks = received.into_iter().filter(|(_, received)| *received);
@@ -99,21 +115,35 @@ impl Flow {
 /// Checks that the flows carry no data in either direction, and that no new flow reaches their servers.
 pub fn check_blocked(flows: &[Flow]) -> Result<()> {
     flows.iter().for_each(Flow::send);
-    let _attempts = flows.iter().map(Flow::start_another).collect::<Result<Vec<_>>>()?;
+    let _attempts = flows
+        .iter()
+        .map(Flow::start_another)
+        .collect::<Result<Vec<_>>>()?;
     holds_for(DROP_WINDOW, || {
         let leaks: Vec<_> = flows.iter().flat_map(Flow::leaks).collect();
-        ensure!(leaks.is_empty(), "traffic passed without a lease:\n{}", leaks.join("\n"));
+        ensure!(
+            leaks.is_empty(),
+            "traffic passed without a lease:\n{}",
+            leaks.join("\n")
+        );
         Ok(())
     })
 }
 
 fn socket(host: &Host, address: SocketAddr, kind: Type) -> Result<Socket> {
-    let socket = host.netns().run(|| Ok(Socket::new(Domain::for_address(address), kind, None)?))?;
+    let socket = host
+        .netns()
+        .run(|| Ok(Socket::new(Domain::for_address(address), kind, None)?))?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     Ok(socket)
 }
 
 fn describe(endpoints: &Endpoints, kind: Type) -> String {
     let protocol = if kind == Type::STREAM { "TCP" } else { "UDP" };
-    format!("{}, {protocol} from {} to {}", endpoints.name, endpoints.client.name(), endpoints.target)
+    format!(
+        "{}, {protocol} from {} to {}",
+        endpoints.name,
+        endpoints.client.name(),
+        endpoints.target
+    )
 }

@@ -4,7 +4,8 @@ use super::fixture::{Attachment, Director, Fixture, ROUTED_CONTAINER, check_no_v
 use super::flow::{Endpoints, Flow, check_blocked};
 use crate::vm::daemon::GROUPS;
 use crate::vm::network::{
-    CLIENT, DIRECTOR, DualStack, SERVERS, V4, V6, VIP, add_addresses, ip, mac_address, nft, socket_addr,
+    CLIENT, DIRECTOR, DualStack, SERVERS, V4, V6, VIP, add_addresses, ip, mac_address, nft,
+    socket_addr,
 };
 use anyhow::{Context, Result};
 use hamesh_lab::host::Host;
@@ -77,29 +78,59 @@ fn check_fencing(fixture: &mut Fixture, flows: &[Flow], fault: Fault) -> Result<
 
 fn check_reaches_holder(standby: &Director, holder: &Director) -> Result<()> {
     let server = (&holder.container, holder.container_address);
-    open("standby", FROM_STANDBY, (&standby.daemon.host, VIP), server, true)?;
-    open("standby", FROM_STANDBY_CONTAINER, (&standby.container, VIP), server, true).map(drop)
+    open(
+        "standby",
+        FROM_STANDBY,
+        (&standby.daemon.host, VIP),
+        server,
+        true,
+    )?;
+    open(
+        "standby",
+        FROM_STANDBY_CONTAINER,
+        (&standby.container, VIP),
+        server,
+        true,
+    )
+    .map(drop)
 }
 
 /// Installs the NAT rules of all paths on both directors, and keeps the clients on lb1.
 /// Needs root, because recent kernels do not permit stateless NAT in a user namespace.
 pub fn install_rules(fixture: &Fixture) -> Result<()> {
     for director in [&fixture.lb1, &fixture.lb2] {
-        nft(&director.daemon.host, &[V4, V6].map(|family| rules(family, director.container_address)).concat())?;
+        nft(
+            &director.daemon.host,
+            &[V4, V6]
+                .map(|family| rules(family, director.container_address))
+                .concat(),
+        )?;
     }
     let lb1 = &fixture.lb1.daemon.host;
     lb1.bash(
         "for v in -4 -6; do ip $v rule add fwmark 1 lookup 9; ip $v route add local default dev lo table 9; done",
     )?;
     // Without the VIPs, lb1 routes stale clients to lb2. Its replies would end the connections under test.
-    let rule = format!("ether saddr {} th dport 1000-1999 drop", mac_address(lb1, "eth0")?);
-    let chain = format!("type filter hook prerouting priority -400; meta l4proto {{ tcp, udp }} {rule}");
-    nft(&fixture.lb2.daemon.host, &format!("table inet stale {{ chain pre {{ {chain}; }}; }}"))?;
+    let rule = format!(
+        "ether saddr {} th dport 1000-1999 drop",
+        mac_address(lb1, "eth0")?
+    );
+    let chain =
+        format!("type filter hook prerouting priority -400; meta l4proto {{ tcp, udp }} {rule}");
+    nft(
+        &fixture.lb2.daemon.host,
+        &format!("table inet stale {{ chain pre {{ {chain}; }}; }}"),
+    )?;
     fixture.pin_clients_to_lb1()
 }
 
 fn rules(family: usize, container: DualStack) -> String {
-    let (ip, vip, container, server) = (["ip", "ip6"][family], VIP[family], container[family], SERVERS[0][family]);
+    let (ip, vip, container, server) = (
+        ["ip", "ip6"][family],
+        VIP[family],
+        container[family],
+        SERVERS[0][family],
+    );
     let (l4, proxy) = ("meta l4proto { tcp, udp }", socket_addr(vip, TPROXY));
     format!(
         "table {ip} site {{
@@ -151,7 +182,14 @@ fn open(
     for family in [V4, V6] {
         let [target, listen] = [target, listen].map(|address| socket_addr(address[family], port));
         let (client, server) = (client.clone(), server.clone());
-        flows.extend(Flow::open_both(&Endpoints { name, client, target, server, listen, fenced_replies })?);
+        flows.extend(Flow::open_both(&Endpoints {
+            name,
+            client,
+            target,
+            server,
+            listen,
+            fenced_replies,
+        })?);
     }
     Ok(flows)
 }
@@ -159,28 +197,56 @@ fn open(
 /// Opens flows to a container port that is published on every local address, as Docker does it.
 pub fn open_published_flows(fixture: &Fixture) -> Result<Vec<Flow>> {
     let container = (&fixture.lb1.container, fixture.lb1.container_address);
-    open("published port", PUBLISHED, (&fixture.network.client, VIP), container, true)
+    open(
+        "published port",
+        PUBLISHED,
+        (&fixture.network.client, VIP),
+        container,
+        true,
+    )
 }
 
 fn open_netfilter_flows(fixture: &Fixture) -> Result<Vec<Flow>> {
     let Fixture { network, lb1, .. } = fixture;
-    let (host, client, remote) = (&lb1.daemon.host, (&network.client, VIP), (&network.client, CLIENT));
+    let (host, client, remote) = (
+        &lb1.daemon.host,
+        (&network.client, VIP),
+        (&network.client, CLIENT),
+    );
     let container = (&lb1.container, lb1.container_address);
     let mut flows = vec![
         open("local socket", LOCAL, client, (host, VIP), true)?,
         open_published_flows(fixture)?,
         open("DNAT", DNAT, client, container, true)?,
         // REDIRECT selects the oldest IPv4 address and the newest IPv6 address.
-        open("REDIRECT", REDIRECT, client, (host, [DIRECTOR[V4], VIP[V6]]), true)?,
+        open(
+            "REDIRECT",
+            REDIRECT,
+            client,
+            (host, [DIRECTOR[V4], VIP[V6]]),
+            true,
+        )?,
         open("TPROXY", TPROXY, client, (host, VIP), true)?,
         open("stateless NAT", STATELESS, client, container, true)?,
-        open("SNAT", FORWARDED_SNAT, (&lb1.container, CLIENT), remote, true)?,
+        open(
+            "SNAT",
+            FORWARDED_SNAT,
+            (&lb1.container, CLIENT),
+            remote,
+            true,
+        )?,
         open("SNAT", LOCAL_SNAT, (host, CLIENT), remote, true)?,
         open("DNAT", LOCAL_DNAT, (host, VIP), container, false)?,
     ];
     // A bridge does not send a translated frame back through the port on which it arrived.
     if lb1.container_address == ROUTED_CONTAINER {
-        flows.push(open("DNAT to the LAN", HAIRPIN, client, (&network.servers[0], SERVERS[0]), true)?);
+        flows.push(open(
+            "DNAT to the LAN",
+            HAIRPIN,
+            client,
+            (&network.servers[0], SERVERS[0]),
+            true,
+        )?);
     }
     Ok(flows.into_iter().flatten().collect())
 }
@@ -217,10 +283,17 @@ fn services_toml() -> String {
     let mut text = String::new();
     for (port, forwarding, server) in services {
         for family in [V4, V6] {
-            let listen =
-                |protocol| format!("listen = \"{}\"\nprotocol = \"{protocol}\"", socket_addr(VIP[family], port));
-            let keys =
-                if port >= IPVS_MARK { vec![format!("mark = {port}")] } else { vec![listen("tcp"), listen("udp")] };
+            let listen = |protocol| {
+                format!(
+                    "listen = \"{}\"\nprotocol = \"{protocol}\"",
+                    socket_addr(VIP[family], port)
+                )
+            };
+            let keys = if port >= IPVS_MARK {
+                vec![format!("mark = {port}")]
+            } else {
+                vec![listen("tcp"), listen("udp")]
+            };
             let (group, server) = (GROUPS[family], socket_addr(server[family], port));
             for (index, key) in keys.iter().enumerate() {
                 text += &format!(
@@ -243,9 +316,21 @@ fn open_ipvs_flows(fixture: &Fixture) -> Result<Vec<Flow>> {
         open("IPVS NAT", IPVS_NAT, client, container, true)?,
         open("IPVS direct routing", IPVS_DIRECT, client, direct, false)?,
         open("IPVS tunnel", IPVS_TUNNEL, client, tunnel, false)?,
-        open("IPVS NAT", IPVS_LOCAL_CLIENT, (&lb1.daemon.host, VIP), container, false)?,
+        open(
+            "IPVS NAT",
+            IPVS_LOCAL_CLIENT,
+            (&lb1.daemon.host, VIP),
+            container,
+            false,
+        )?,
         open("IPVS mark", IPVS_MARK, client, direct, false)?,
-        open("IPVS mark", IPVS_MARK_WITHOUT_VIP, (&network.client, DIRECTOR), container, false)?,
+        open(
+            "IPVS mark",
+            IPVS_MARK_WITHOUT_VIP,
+            (&network.client, DIRECTOR),
+            container,
+            false,
+        )?,
     ];
     Ok(flows.into_iter().flatten().collect())
 }

@@ -2,8 +2,8 @@
 
 use crate::harness::{hamesh, report_latency};
 use crate::vrrp::{
-    self, TAKEOVER_ADVERTS, advert_int, count_adverts, ensure_no_director_overlap, ensure_owned_since, is_director,
-    unicast_options, wait_adverts,
+    self, TAKEOVER_ADVERTS, advert_int, count_adverts, ensure_no_director_overlap,
+    ensure_owned_since, is_director, unicast_options, wait_adverts,
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, cluster_toml};
@@ -41,17 +41,26 @@ pub struct Protocol {
 
 impl Protocol {
     pub fn fast(variant: VrrpVariant) -> Self {
-        Self { variant, interval: vrrp::shortest_interval(variant) }
+        Self {
+            variant,
+            interval: vrrp::shortest_interval(variant),
+        }
     }
 
     pub fn with_default_interval(variant: VrrpVariant) -> Self {
-        Self { variant, interval: vrrp::DEFAULT_INTERVAL }
+        Self {
+            variant,
+            interval: vrrp::DEFAULT_INTERVAL,
+        }
     }
 
     /// A `cluster.toml` in which `options` follow the keys of the VIP's table.
     pub fn cluster_toml(self, priorities: &[u8], options: &str) -> String {
         let default = format!("advertisement_interval = \"{ADVERT_SECONDS}s\"");
-        let interval = format!("advertisement_interval = \"{}ms\"", self.interval.as_millis());
+        let interval = format!(
+            "advertisement_interval = \"{}ms\"",
+            self.interval.as_millis()
+        );
         cluster_toml(self.variant, priorities).replace(&default, &interval) + options
     }
 }
@@ -67,7 +76,11 @@ pub struct Fixture {
 impl Fixture {
     /// Forms a cluster with extra VIP `options`, and waits until lb1 owns the VIP.
     pub fn start(dir: &Path, protocol: Protocol, options: &str) -> Result<Self> {
-        Self::start_on(new_topology(dir, protocol)?, protocol, &protocol.cluster_toml(&PRIORITIES, options))
+        Self::start_on(
+            new_topology(dir, protocol)?,
+            protocol,
+            &protocol.cluster_toml(&PRIORITIES, options),
+        )
     }
 
     /// As [`Self::start`], with a prepared network and a complete `cluster.toml`.
@@ -75,7 +88,12 @@ impl Fixture {
         let started = Instant::now();
         let cluster = Cluster::form(&topology, hamesh(), toml, |_| {})?;
         topology.wait_owner("lb1")?;
-        Ok(Self { cluster, topology, protocol, started })
+        Ok(Self {
+            cluster,
+            topology,
+            protocol,
+            started,
+        })
     }
 
     /// The last check of every case.
@@ -104,8 +122,11 @@ impl Fixture {
     /// Writes the peer's `keepalived.conf`, with extra instance `options`.
     pub fn configure_keepalived(&self, priority: u8, options: &str) -> Result<()> {
         let Protocol { variant, interval } = self.protocol;
-        let unicast =
-            if variant.unicast { unicast_options(router_addresses(variant.ipv6).peer) } else { String::new() };
+        let unicast = if variant.unicast {
+            unicast_options(router_addresses(variant.ipv6).peer)
+        } else {
+            String::new()
+        };
         keepalived::write_config(
             &self.topology.peer,
             variant,
@@ -124,9 +145,13 @@ impl Fixture {
     /// Waits until the status of lb1 has a warning that contains `phrase`.
     pub fn wait_warning(&self, phrase: &str) -> Result<()> {
         let from = Instant::now();
-        self.cluster.wait(0, &format!("the warning `{phrase}`"), |status| {
-            status.warnings.iter().any(|warning| warning.contains(phrase))
-        })?;
+        self.cluster
+            .wait(0, &format!("the warning `{phrase}`"), |status| {
+                status
+                    .warnings
+                    .iter()
+                    .any(|warning| warning.contains(phrase))
+            })?;
         report_latency(&format!("status warning `{phrase}`"), from.elapsed());
         Ok(())
     }
@@ -137,14 +162,27 @@ impl Fixture {
     }
 
     /// As [`Self::ensure_stable_master`], for a number of advertisements.
-    pub fn ensure_stable_master_for(&self, master: &str, priority: u8, adverts: usize) -> Result<()> {
+    pub fn ensure_stable_master_for(
+        &self,
+        master: &str,
+        priority: u8,
+        adverts: usize,
+    ) -> Result<()> {
         let (observer, from) = (&self.topology.observer, Instant::now());
         wait_adverts(observer, master, adverts)?;
         ensure_owned_since(observer, master, from)?;
         for advert in observer.adverts(from, Instant::now()) {
-            let actual = (advert.host.as_str(), advert.header.version, advert.header.vrid, advert.header.priority);
+            let actual = (
+                advert.host.as_str(),
+                advert.header.version,
+                advert.header.vrid,
+                advert.header.priority,
+            );
             let expected = (master, self.protocol.variant.version, VRID, priority);
-            ensure!(actual == expected, "unexpected advertisement while {master} is MASTER: {advert:?}");
+            ensure!(
+                actual == expected,
+                "unexpected advertisement while {master} is MASTER: {advert:?}"
+            );
         }
         Ok(())
     }
@@ -156,11 +194,20 @@ impl Fixture {
         let observer = &self.topology.observer;
         let first = wait_for(&format!("an advertisement from {winner}"), || {
             let mut adverts = observer.adverts(from, Instant::now()).into_iter();
-            adverts.find(|advert| advert.host == winner && advert.header.priority > 0).context("none was sent")
+            adverts
+                .find(|advert| advert.host == winner && advert.header.priority > 0)
+                .context("none was sent")
         })?;
         let late = count_adverts(observer, loser, first.at);
-        ensure!(late <= MAX_ADVERTS_AFTER_PREEMPTION, "{loser} sent {late} advertisements after {winner} preempted it");
-        let label = if is_director(winner) { "overlap when hamesh preempts" } else { "overlap when the peer preempts" };
+        ensure!(
+            late <= MAX_ADVERTS_AFTER_PREEMPTION,
+            "{loser} sent {late} advertisements after {winner} preempted it"
+        );
+        let label = if is_director(winner) {
+            "overlap when hamesh preempts"
+        } else {
+            "overlap when the peer preempts"
+        };
         report_latency(label, observer.overlap(from, Instant::now(), |_| true));
         Ok(())
     }
@@ -175,23 +222,43 @@ pub fn new_topology(dir: &Path, protocol: Protocol) -> Result<Topology> {
 pub fn wait_sole_responder(observer: &Observer, expected: impl Fn(&str) -> bool) -> Result<()> {
     wait_for("the expected owner of the VIP", || {
         let owner = observer.stable_owner(STABLE_WINDOW);
-        ensure!(owner.is_some_and(|owner| expected(&owner)), "the owners are {:?}", observer.owners());
+        ensure!(
+            owner.is_some_and(|owner| expected(&owner)),
+            "the owners are {:?}",
+            observer.owners()
+        );
         Ok(())
     })
 }
 
 /// Checks with tshark that `capture` has at least `minimum` packets that match the display filter `required`, and no
 /// packet that matches `forbidden`.
-pub fn check_capture(capture: &Path, required: &str, minimum: usize, forbidden: &str) -> Result<()> {
+pub fn check_capture(
+    capture: &Path,
+    required: &str,
+    minimum: usize,
+    forbidden: &str,
+) -> Result<()> {
     let count = decode(capture, required)?.lines().count();
     ensure!(count >= minimum, "only {count} packets match `{required}`");
     let packets = decode(capture, forbidden)?;
-    ensure!(packets.is_empty(), "packets match `{forbidden}`:\n{packets}");
+    ensure!(
+        packets.is_empty(),
+        "packets match `{forbidden}`:\n{packets}"
+    );
     Ok(())
 }
 
 fn decode(capture: &Path, filter: &str) -> Result<String> {
-    let args = ["-n", "-r", &capture.display().to_string(), "-o", "ip.check_checksum:TRUE", "-Y", filter];
+    let args = [
+        "-n",
+        "-r",
+        &capture.display().to_string(),
+        "-o",
+        "ip.check_checksum:TRUE",
+        "-Y",
+        filter,
+    ];
     let (status, packets, error) = local_output(Path::new("tshark"), &args, TIMEOUT)?;
     ensure!(status.success(), "tshark failed: {error}");
     Ok(packets)

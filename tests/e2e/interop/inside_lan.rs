@@ -20,7 +20,11 @@ impl InsideLan {
     pub fn attach(topology: &Topology) -> Result<Self> {
         let (observer, tap) = observer(INSIDE_VIP.into(), PROBE_INTERVAL);
         let switch = Switch::new("inside", 2, Some(tap)).context("creating the inside LAN")?;
-        let routers = topology.directors.iter().map(|director| &director.host).chain([&topology.peer]);
+        let routers = topology
+            .directors
+            .iter()
+            .map(|director| &director.host)
+            .chain([&topology.peer]);
         for (host, number) in routers.zip([11, 12, 13, 15]) {
             switch.attach(host, INSIDE_NIC, [2, 0, 10, 79, 0, number])?;
             host.add_address(INSIDE_NIC, Ipv4Addr::new(10, 79, 0, number), PREFIX)?;

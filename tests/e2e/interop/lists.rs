@@ -6,7 +6,8 @@
 use super::fixture::{Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol};
 use crate::harness::{TestCase, report_latency};
 use crate::vrrp::{
-    TAKEOVER_ADVERTS, V2, V3, count_adverts, ensure_owned_since, variant_name, wait_adverts, wait_logged,
+    TAKEOVER_ADVERTS, V2, V3, count_adverts, ensure_owned_since, variant_name, wait_adverts,
+    wait_logged,
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Process;
@@ -26,16 +27,23 @@ pub fn cases() -> Vec<TestCase> {
     let cases = [V3, V2].into_iter().flat_map(|variant| {
         let name = |suffix: &str| format!("interop::{}_{suffix}", variant_name(variant));
         [
-            TestCase::new(name("list_edited_in_hamesh_first_keeps_master"), move |dir| {
-                hamesh_edited_first(dir, variant)
-            }),
-            TestCase::new(name("list_edited_in_keepalived_first_converges"), move |dir| {
-                keepalived_edited_first(dir, variant)
-            }),
-            TestCase::new(name("disjoint_list_with_same_vrid_is_ignored"), move |dir| disjoint_list(dir, variant)),
+            TestCase::new(
+                name("list_edited_in_hamesh_first_keeps_master"),
+                move |dir| hamesh_edited_first(dir, variant),
+            ),
+            TestCase::new(
+                name("list_edited_in_keepalived_first_converges"),
+                move |dir| keepalived_edited_first(dir, variant),
+            ),
+            TestCase::new(
+                name("disjoint_list_with_same_vrid_is_ignored"),
+                move |dir| disjoint_list(dir, variant),
+            ),
         ]
     });
-    cases.map(|case| case.needs(&["keepalived"]).full()).collect()
+    cases
+        .map(|case| case.needs(&["keepalived"]).full())
+        .collect()
 }
 
 fn hamesh_edited_first(dir: &Path, variant: VrrpVariant) -> Result<()> {
@@ -59,14 +67,24 @@ fn keepalived_edited_first(dir: &Path, variant: VrrpVariant) -> Result<()> {
     let topology = &fixture.topology;
     let keepalived = fixture.start_keepalived(LOW_PRIORITY, "")?;
     let from = Instant::now();
-    wait_logged(&topology.peer, "keepalived", "Entering BACKUP STATE\n", || {
-        edit_keepalived(&fixture, &keepalived, LOW_PRIORITY, &ADDRESSES)?;
-        wait_until("keepalived to claim the VIP", || count_adverts(&topology.observer, PEER, from) > 0)?;
-        fixture.wait_warning("FOREIGN")
-    })?;
+    wait_logged(
+        &topology.peer,
+        "keepalived",
+        "Entering BACKUP STATE\n",
+        || {
+            edit_keepalived(&fixture, &keepalived, LOW_PRIORITY, &ADDRESSES)?;
+            wait_until("keepalived to claim the VIP", || {
+                count_adverts(&topology.observer, PEER, from) > 0
+            })?;
+            fixture.wait_warning("FOREIGN")
+        },
+    )?;
     wait_adverts(&topology.observer, "lb1", 1)?;
     topology.wait_owner("lb1")?;
-    report_latency("overlap after editing keepalived first", topology.observer.overlap(from, Instant::now(), |_| true));
+    report_latency(
+        "overlap after editing keepalived first",
+        topology.observer.overlap(from, Instant::now(), |_| true),
+    );
 
     let from = Instant::now();
     ensure_peer_stays_backup(&fixture, from).context("after hamesh learned the list")?;
@@ -102,17 +120,30 @@ fn ensure_peer_stays_backup(fixture: &Fixture, from: Instant) -> Result<()> {
 
 /// Reloads one director per advertisement, the MASTER last.
 fn edit_hamesh(fixture: &Fixture, addresses: &[&str]) -> Result<()> {
-    let toml = fixture.protocol.cluster_toml(&PRIORITIES, "").replace(ADDRESSES[0], &addresses.join("\", \""));
+    let toml = fixture
+        .protocol
+        .cluster_toml(&PRIORITIES, "")
+        .replace(ADDRESSES[0], &addresses.join("\", \""));
     (0..PRIORITIES.len()).rev().try_for_each(|node| {
         fixture.reload_director(node, &toml)?;
         wait_adverts(&fixture.topology.observer, "lb1", 1)
     })
 }
 
-fn edit_keepalived(fixture: &Fixture, keepalived: &Process, priority: u8, addresses: &[&str]) -> Result<()> {
+fn edit_keepalived(
+    fixture: &Fixture,
+    keepalived: &Process,
+    priority: u8,
+    addresses: &[&str],
+) -> Result<()> {
     let host = &fixture.topology.peer;
     fixture.configure_keepalived(priority, "")?;
     let file = keepalived::config_path(host);
-    fs::write(&file, fs::read_to_string(&file)?.replace(ADDRESSES[0], &addresses.join("\n")))?;
-    wait_logged(host, "keepalived", "Reloading", || keepalived.signal(Signal::SIGHUP))
+    fs::write(
+        &file,
+        fs::read_to_string(&file)?.replace(ADDRESSES[0], &addresses.join("\n")),
+    )?;
+    wait_logged(host, "keepalived", "Reloading", || {
+        keepalived.signal(Signal::SIGHUP)
+    })
 }

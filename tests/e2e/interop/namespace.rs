@@ -15,7 +15,13 @@ use std::path::{Path, PathBuf};
 use std::{fs, os, process};
 
 pub fn cases() -> Vec<TestCase> {
-    vec![TestCase::new("interop::vip_is_served_in_net_namespace", serve_in_namespace).needs(&["ip", "nft"])]
+    vec![
+        TestCase::new(
+            "interop::vip_is_served_in_net_namespace",
+            serve_in_namespace,
+        )
+        .needs(&["ip", "nft"]),
+    ]
 }
 
 fn serve_in_namespace(dir: &Path) -> Result<()> {
@@ -28,7 +34,10 @@ fn serve_in_namespace(dir: &Path) -> Result<()> {
     let arguments = ["run".into(), "--config".into(), first.config_file().into()];
     let mut daemon = first.outside.start("hamesh", hamesh(), &arguments, &[])?;
     topology.wait_owner("lb1")?;
-    ensure!(first.outside.bash("nft list tables")?.is_empty(), "the gate is outside the namespace");
+    ensure!(
+        first.outside.bash("nft list tables")?.is_empty(),
+        "the gate is outside the namespace"
+    );
 
     // The mesh network is reachable only from the namespace.
     second.name_namespace()?;
@@ -41,12 +50,20 @@ fn serve_in_namespace(dir: &Path) -> Result<()> {
 
     // The next process would not find the namespace.
     fs::remove_file(first.namespace_file())?;
-    wait_logged(&first.outside, "hamesh", "has been deleted or replaced", || daemon.signal(Signal::SIGUSR2))?;
+    wait_logged(
+        &first.outside,
+        "hamesh",
+        "has been deleted or replaced",
+        || daemon.signal(Signal::SIGUSR2),
+    )?;
     first.name_namespace()?;
     let before = first.incarnation()?;
     daemon.signal(Signal::SIGUSR2)?;
     wait_for("a restart in place", || {
-        ensure!(first.incarnation()? > before, "the incarnation is unchanged");
+        ensure!(
+            first.incarnation()? > before,
+            "the incarnation is unchanged"
+        );
         Ok(())
     })?;
     topology.wait_owner("lb1")?;
@@ -55,7 +72,10 @@ fn serve_in_namespace(dir: &Path) -> Result<()> {
     ensure_contains(&first.inside.bash("nft list tables")?, &["hamesh"])?;
     first.command(&["guard", "--off"])?;
     let remains = first.inside.bash("nft list tables; ip address")?;
-    ensure!(!remains.contains("hamesh") && !remains.contains(&VIP.to_string()), "not cleaned up:\n{remains}");
+    ensure!(
+        !remains.contains("hamesh") && !remains.contains(&VIP.to_string()),
+        "not cleaned up:\n{remains}"
+    );
     Ok(())
 }
 
@@ -69,7 +89,10 @@ struct Node {
 impl Node {
     fn new(topology: &Topology, director: usize) -> Result<Self> {
         let inside = topology.directors[director].host.clone();
-        let node = Self { outside: Host::new(&format!("outside-{}", inside.name()), &topology.dir)?, inside };
+        let node = Self {
+            outside: Host::new(&format!("outside-{}", inside.name()), &topology.dir)?,
+            inside,
+        };
         let (name, address) = (node.inside.name(), topology.mesh_address(director));
         let config = format!(
             "[node]\nname = '{name}'\nlisten = '{address}:7112'\ndata_dir = 'data'\nkeepalived_config = 'keepalived.conf'\n"
@@ -88,23 +111,38 @@ impl Node {
     }
 
     fn configure_namespace(&self, name: &str) -> Result<()> {
-        keepalived::write_config(&self.outside, V3, 100, "0.2", &format!("net_namespace {name}\n"), "")
+        keepalived::write_config(
+            &self.outside,
+            V3,
+            100,
+            "0.2",
+            &format!("net_namespace {name}\n"),
+            "",
+        )
     }
 
     /// Uses a link instead of the mount of `ip netns attach`, because each command has its own mount namespace.
     fn name_namespace(&self) -> Result<()> {
         fs::create_dir_all(self.outside.dir().join("run/netns"))?;
-        let target = format!("/proc/{}/fd/{}", process::id(), self.inside.netns().as_raw_fd());
+        let target = format!(
+            "/proc/{}/fd/{}",
+            process::id(),
+            self.inside.netns().as_raw_fd()
+        );
         Ok(os::unix::fs::symlink(target, self.namespace_file())?)
     }
 
     fn command(&self, words: &[&str]) -> Result<String> {
         let config = self.config_file().display().to_string();
-        self.outside.output(hamesh(), &[words, &["--config", &config]].concat(), TIMEOUT)
+        self.outside
+            .output(hamesh(), &[words, &["--config", &config]].concat(), TIMEOUT)
     }
 
     fn ensure_fails(&self, words: &[&str], message: &str) -> Result<()> {
-        let error = self.command(words).err().with_context(|| format!("{words:?} succeeded"))?;
+        let error = self
+            .command(words)
+            .err()
+            .with_context(|| format!("{words:?} succeeded"))?;
         ensure_contains(&format!("{error:#}"), &[message])
     }
 

@@ -1,11 +1,13 @@
 //! keepalived instance options and their hamesh equivalents behave alike on the wire.
 
 use super::fixture::{
-    Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol, check_capture, new_topology, wait_sole_responder,
+    Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol, check_capture, new_topology,
+    wait_sole_responder,
 };
 use crate::harness::TestCase;
 use crate::vrrp::{
-    TAKEOVER_ADVERTS, V2, V2_AH, V3, V3_IPV6, V3_VMAC, ensure_owned_since, is_director, stop_keepalived, wait_adverts,
+    TAKEOVER_ADVERTS, V2, V2_AH, V3, V3_IPV6, V3_VMAC, ensure_owned_since, is_director,
+    stop_keepalived, wait_adverts,
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::frame::FrameFilter;
@@ -16,8 +18,7 @@ use std::path::Path;
 use std::time::Instant;
 
 /// Source addresses that no interface has.
-const UNASSIGNED_SOURCES: &str =
-    "source = { lb1 = \"10.99.0.11\", lb2 = \"10.99.0.12\", lb3 = \"10.99.0.13\" }\ntrack_src_ip = false\n";
+const UNASSIGNED_SOURCES: &str = "source = { lb1 = \"10.99.0.11\", lb2 = \"10.99.0.12\", lb3 = \"10.99.0.13\" }\ntrack_src_ip = false\n";
 
 /// An option that changes the headers of advertisements.
 struct HeaderOption {
@@ -62,24 +63,47 @@ const HEADER_OPTIONS: [HeaderOption; 4] = [
 
 pub fn cases() -> Vec<TestCase> {
     let headers = HEADER_OPTIONS.map(|option| {
-        TestCase::new(option.test_name, move |dir| header_option_interoperates(dir, &option))
-            .needs(&["keepalived", "tshark"])
+        TestCase::new(option.test_name, move |dir| {
+            header_option_interoperates(dir, &option)
+        })
+        .needs(&["keepalived", "tshark"])
     });
     let others = [
-        TestCase::new("interop::unassigned_source_allows_failback", unassigned_source_allows_failback),
-        TestCase::new("interop::nopreempt_keeps_lower_priority_master", nopreempt_keeps_lower_priority_master)
-            .needs(&["keepalived"]),
-        TestCase::new("interop::address_owner_always_preempts", address_owner_always_preempts).needs(&["keepalived"]),
-        TestCase::new("interop::no_accept_drops_traffic_to_vip", no_accept_drops_traffic_to_vip).needs(&["keepalived"]),
+        TestCase::new(
+            "interop::unassigned_source_allows_failback",
+            unassigned_source_allows_failback,
+        ),
+        TestCase::new(
+            "interop::nopreempt_keeps_lower_priority_master",
+            nopreempt_keeps_lower_priority_master,
+        )
+        .needs(&["keepalived"]),
+        TestCase::new(
+            "interop::address_owner_always_preempts",
+            address_owner_always_preempts,
+        )
+        .needs(&["keepalived"]),
+        TestCase::new(
+            "interop::no_accept_drops_traffic_to_vip",
+            no_accept_drops_traffic_to_vip,
+        )
+        .needs(&["keepalived"]),
         TestCase::new("interop::reload_enables_ah", reload_enables_ah).needs(&["keepalived"]),
     ];
-    headers.into_iter().chain(others).map(TestCase::full).collect()
+    headers
+        .into_iter()
+        .chain(others)
+        .map(TestCase::full)
+        .collect()
 }
 
 fn header_option_interoperates(dir: &Path, option: &HeaderOption) -> Result<()> {
     let fixture = Fixture::start(dir, Protocol::fast(option.variant), option.hamesh)?;
     let capture = dir.join("lan.pcap");
-    fixture.topology.lan.start_capture(&capture, &[FrameFilter::Vrrp])?;
+    fixture
+        .topology
+        .lan
+        .start_capture(&capture, &[FrameFilter::Vrrp])?;
 
     let keepalived = fixture.start_keepalived(LOW_PRIORITY, option.keepalived)?;
     fixture.ensure_stable_master("lb1", PRIORITIES[0])?;
@@ -120,8 +144,13 @@ fn nopreempt_keeps_lower_priority_master(dir: &Path) -> Result<()> {
     fixture.ensure_stable_master_for(PEER, LOW_PRIORITY, 2 * TAKEOVER_ADVERTS)?;
     stop_keepalived(keepalived)?;
     // The first director to claim keeps the VIP. That is lb1 only if it is scheduled within its lead in Skew_Time.
-    let owner = fixture.topology.wait_stable_service(fixture.protocol.interval, TIMEOUT)?;
-    ensure!(is_director(&owner), "{owner} owns the VIP after keepalived stopped");
+    let owner = fixture
+        .topology
+        .wait_stable_service(fixture.protocol.interval, TIMEOUT)?;
+    ensure!(
+        is_director(&owner),
+        "{owner} owns the VIP after keepalived stopped"
+    );
     fixture.finish()
 }
 
@@ -129,7 +158,10 @@ fn nopreempt_keeps_lower_priority_master(dir: &Path) -> Result<()> {
 fn address_owner_always_preempts(dir: &Path) -> Result<()> {
     const OWNER_PRIORITY: u8 = 255;
     let protocol = Protocol::fast(V3);
-    let toml = protocol.cluster_toml(&[OWNER_PRIORITY, PRIORITIES[1], PRIORITIES[2]], "nopreempt = true\n");
+    let toml = protocol.cluster_toml(
+        &[OWNER_PRIORITY, PRIORITIES[1], PRIORITIES[2]],
+        "nopreempt = true\n",
+    );
     let mut fixture = Fixture::start_on(new_topology(dir, protocol)?, protocol, &toml)?;
     let keepalived = fixture.start_keepalived(OWNER_PRIORITY - 1, "")?;
     fixture.ensure_stable_master("lb1", OWNER_PRIORITY)?;
@@ -175,7 +207,10 @@ fn reload_enables_ah(dir: &Path) -> Result<()> {
     let keepalived = fixture.start_keepalived(HIGH_PRIORITY, "")?;
     fixture.wait_preemption(PEER, "lb1", from)?;
     stop_keepalived(keepalived)?;
-    ensure!(fixture.cluster.incarnation(0)? == incarnation, "the reload restarted the daemon");
+    ensure!(
+        fixture.cluster.incarnation(0)? == incarnation,
+        "the reload restarted the daemon"
+    );
     fixture.finish()
 }
 
@@ -205,10 +240,18 @@ fn ensure_answers_only_arp(topology: &Topology, owner: &str) -> Result<()> {
     let clients = || topology.clients.iter().map(|(client, _)| client);
     wait_sole_responder(&topology.observer, |host| host == owner)?;
     wait_until("client requests to be dropped", || {
-        clients().all(|client| client.unanswered(client.last_reply().0, Instant::now()).len() >= LOST_REQUESTS)
+        clients().all(|client| {
+            client
+                .unanswered(client.last_reply().0, Instant::now())
+                .len()
+                >= LOST_REQUESTS
+        })
     })?;
     let from = Instant::now();
     wait_adverts(&topology.observer, owner, TAKEOVER_ADVERTS)?;
-    ensure!(clients().all(|client| client.last_reply().0 < from), "{owner} accepted traffic to the VIP");
+    ensure!(
+        clients().all(|client| client.last_reply().0 < from),
+        "{owner} accepted traffic to the VIP"
+    );
     ensure_owned_since(&topology.observer, owner, from)
 }

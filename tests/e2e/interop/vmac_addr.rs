@@ -18,7 +18,9 @@ type Scenario = fn(&mut Fixture, &InsideLan) -> Result<()>;
 
 pub fn cases() -> Vec<TestCase> {
     let case = |name: &str, scenario: Scenario| {
-        TestCase::new(name, move |dir| arp_uses_virtual_mac(dir, scenario)).needs(&["tshark", "ip"]).full()
+        TestCase::new(name, move |dir| arp_uses_virtual_mac(dir, scenario))
+            .needs(&["tshark", "ip"])
+            .full()
     };
     vec![
         case("interop::vmac_addr_follows_reloads", follows_reloads),
@@ -34,7 +36,11 @@ fn arp_uses_virtual_mac(dir: &Path, scenario: Scenario) -> Result<()> {
     let inside = InsideLan::attach(&topology)?;
     let capture = dir.join("inside.pcap");
     inside.switch.start_capture(&capture, &[FrameFilter::Arp])?;
-    let mut fixture = Fixture::start_on(topology, protocol, &cluster_toml(V3_VMAC, &PRIORITIES, None))?;
+    let mut fixture = Fixture::start_on(
+        topology,
+        protocol,
+        &cluster_toml(V3_VMAC, &PRIORITIES, None),
+    )?;
     inside.wait_owner_of_both(&fixture.topology, "lb1")?;
     wait_announcement(&fixture, &inside, "lb1")?;
 
@@ -42,7 +48,12 @@ fn arp_uses_virtual_mac(dir: &Path, scenario: Scenario) -> Result<()> {
 
     inside.switch.finish_capture()?;
     let from_vip = format!("arp.src.proto_ipv4 == {INSIDE_VIP}");
-    check_capture(&capture, &from_vip, 1, &format!("{from_vip} && arp.src.hw_mac != 00:00:5e:00:01:{VRID:02x}"))?;
+    check_capture(
+        &capture,
+        &from_vip,
+        1,
+        &format!("{from_vip} && arp.src.hw_mac != 00:00:5e:00:01:{VRID:02x}"),
+    )?;
     ensure_no_director_overlap(&inside.observer, fixture.started).context("on the inside LAN")?;
     fixture.finish()
 }
@@ -51,15 +62,24 @@ fn arp_uses_virtual_mac(dir: &Path, scenario: Scenario) -> Result<()> {
 fn follows_reloads(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
     const EXTRA_ADDRESS: &str = "10.77.0.104/24";
     let swapped = [PRIORITIES[1], PRIORITIES[0], PRIORITIES[2]];
-    for (variant, priorities, extra, owner) in
-        [(V3_VMAC, swapped, Some(EXTRA_ADDRESS), 1), (V3, PRIORITIES, None, 0), (V3_VMAC, PRIORITIES, None, 0)]
-    {
+    for (variant, priorities, extra, owner) in [
+        (V3_VMAC, swapped, Some(EXTRA_ADDRESS), 1),
+        (V3, PRIORITIES, None, 0),
+        (V3_VMAC, PRIORITIES, None, 0),
+    ] {
         fixture.reload_directors(&cluster_toml(variant, &priorities, extra))?;
         let host = &fixture.topology.directors[owner].host;
         wait_for("the reloaded addresses and devices", || {
             let addresses = run_on(host, "ip", &["address"])?;
-            let actual = (addresses.contains(EXTRA_ADDRESS), addresses.contains(&format!("vrrp.{VRID}@")));
-            ensure!(actual == (extra.is_some(), variant.vmac), "{} has:\n{addresses}", host.name());
+            let actual = (
+                addresses.contains(EXTRA_ADDRESS),
+                addresses.contains(&format!("vrrp.{VRID}@")),
+            );
+            ensure!(
+                actual == (extra.is_some(), variant.vmac),
+                "{} has:\n{addresses}",
+                host.name()
+            );
             Ok(())
         })?;
         inside.wait_owner_of_both(&fixture.topology, host.name())?;
@@ -68,32 +88,51 @@ fn follows_reloads(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
 }
 
 fn follows_failovers(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
-    let Fixture { cluster, topology, .. } = fixture;
+    let Fixture {
+        cluster, topology, ..
+    } = fixture;
     cluster.freeze(0)?;
-    inside.wait_owner_of_both(topology, "lb2").context("after freezing lb1")?;
+    inside
+        .wait_owner_of_both(topology, "lb2")
+        .context("after freezing lb1")?;
     cluster.thaw(0)?;
-    inside.wait_owner_of_both(topology, "lb1").context("after resuming lb1")?;
+    inside
+        .wait_owner_of_both(topology, "lb1")
+        .context("after resuming lb1")?;
     cluster.kill(0)?;
-    inside.wait_owner_of_both(topology, "lb2").context("after killing lb1")?;
+    inside
+        .wait_owner_of_both(topology, "lb2")
+        .context("after killing lb1")?;
     cluster.start(0, &[])?;
-    inside.wait_owner_of_both(topology, "lb1").context("after starting lb1")?;
+    inside
+        .wait_owner_of_both(topology, "lb1")
+        .context("after starting lb1")?;
 
     let host = &topology.directors[0].host;
     host.set_link_up(INSIDE_NIC, false)?;
-    inside.wait_owner_of_both(topology, "lb2").context("with the parent interface down")?;
+    inside
+        .wait_owner_of_both(topology, "lb2")
+        .context("with the parent interface down")?;
     host.set_link_up(INSIDE_NIC, true)?;
-    inside.wait_owner_of_both(topology, "lb1").context("with the parent interface up")?;
+    inside
+        .wait_owner_of_both(topology, "lb1")
+        .context("with the parent interface up")?;
 
     let device = format!("vrrp1.{VRID}");
     run_on(host, "ip", &["link", "del", &device])?;
     wait_until("the device to be recreated with the VIP", || {
-        run_on(host, "ip", &["address", "show", &device]).is_ok_and(|list| list.contains(&INSIDE_VIP.to_string()))
+        run_on(host, "ip", &["address", "show", &device])
+            .is_ok_and(|list| list.contains(&INSIDE_VIP.to_string()))
     })?;
-    inside.wait_owner_of_both(topology, "lb1").context("after deleting the device")
+    inside
+        .wait_owner_of_both(topology, "lb1")
+        .context("after deleting the device")
 }
 
 fn matches_keepalived(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
-    let options = format!("use_vmac_addr\nvirtual_ipaddress_excluded {{\n{INSIDE_VIP}/{PREFIX} dev {INSIDE_NIC}\n}}\n");
+    let options = format!(
+        "use_vmac_addr\nvirtual_ipaddress_excluded {{\n{INSIDE_VIP}/{PREFIX} dev {INSIDE_NIC}\n}}\n"
+    );
     let keepalived = fixture.start_keepalived(HIGH_PRIORITY, &options)?;
     inside.wait_owner_of_both(&fixture.topology, PEER)?;
     wait_announcement(fixture, inside, PEER)?;
@@ -104,11 +143,19 @@ fn matches_keepalived(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
 fn cluster_toml(variant: VrrpVariant, priorities: &[u8], extra_address: Option<&str>) -> String {
     let inside = format!("{INSIDE_VIP}/{PREFIX} dev vrrp1.{VRID}@{INSIDE_NIC}");
     let excluded: Vec<&str> = [inside.as_str()].into_iter().chain(extra_address).collect();
-    Protocol::fast(variant).cluster_toml(priorities, &format!("excluded_addresses = {excluded:?}\n"))
+    Protocol::fast(variant)
+        .cluster_toml(priorities, &format!("excluded_addresses = {excluded:?}\n"))
 }
 
 fn wait_announcement(fixture: &Fixture, inside: &InsideLan, sender: &str) -> Result<()> {
-    wait_until(&format!("gratuitous ARP from {sender} on the inside LAN"), || {
-        inside.observer.announcements(fixture.started, Instant::now()).iter().any(|(_, host)| host == sender)
-    })
+    wait_until(
+        &format!("gratuitous ARP from {sender} on the inside LAN"),
+        || {
+            inside
+                .observer
+                .announcements(fixture.started, Instant::now())
+                .iter()
+                .any(|(_, host)| host == sender)
+        },
+    )
 }

@@ -1,6 +1,8 @@
 //! Clones of running members, and the address changes that resemble them.
 
-use super::{ExtraNode, ensure_fails, is_reachable, start_founder, start_pair, start_trio, wait_candidates};
+use super::{
+    ExtraNode, ensure_fails, is_reachable, start_founder, start_pair, start_trio, wait_candidates,
+};
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{LB1, LB2, Testbed};
 use anyhow::{Result, ensure};
@@ -13,16 +15,33 @@ use std::time::Instant;
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        TestCase::new("members::clone_of_any_member_is_refused", clone_of_any_member_is_refused),
-        TestCase::new("members::clone_of_single_node_is_refused", clone_of_single_node_is_refused).full(),
-        TestCase::new("members::clone_of_only_voter_is_refused_by_peer", clone_of_only_voter_is_refused_by_peer).full(),
+        TestCase::new(
+            "members::clone_of_any_member_is_refused",
+            clone_of_any_member_is_refused,
+        ),
+        TestCase::new(
+            "members::clone_of_single_node_is_refused",
+            clone_of_single_node_is_refused,
+        )
+        .full(),
+        TestCase::new(
+            "members::clone_of_only_voter_is_refused_by_peer",
+            clone_of_only_voter_is_refused_by_peer,
+        )
+        .full(),
         TestCase::new("members::renumbered_trio_needs_one_address", |dir| {
             renumber_all(start_trio(dir)?, &[LB2, WITNESS])
         })
         .full(),
-        TestCase::new("members::renumbered_pair_needs_one_address", |dir| renumber_all(start_pair(dir)?, &[LB2]))
-            .full(),
-        TestCase::new("members::restart_changes_listen_address", restart_changes_listen_address).full(),
+        TestCase::new("members::renumbered_pair_needs_one_address", |dir| {
+            renumber_all(start_pair(dir)?, &[LB2])
+        })
+        .full(),
+        TestCase::new(
+            "members::restart_changes_listen_address",
+            restart_changes_listen_address,
+        )
+        .full(),
     ]
 }
 
@@ -61,7 +80,11 @@ fn clone_of_only_voter_is_refused_by_peer(dir: &Path) -> Result<()> {
     let mut bed = start_pair(dir)?;
     let machine = ExtraNode::attach(&bed.topology)?;
     copy_node(&mut bed, LB1, &machine)?;
-    let _partition = bed.topology.mesh.cut(&[machine.port], &[bed.topology.mesh_port(LB1)], FrameFilter::Any);
+    let _partition = bed.topology.mesh.cut(
+        &[machine.port],
+        &[bed.topology.mesh_port(LB1)],
+        FrameFilter::Any,
+    );
     ensure_refused(&machine)?;
     wait_clone_warning(&bed, LB2, LB1)?;
     bed.ensure_never_two_owners()
@@ -71,7 +94,12 @@ fn restart_changes_listen_address(dir: &Path) -> Result<()> {
     let mut bed = start_trio(dir)?;
     let file = config_file(&bed, LB1);
     let config = fs::read_to_string(&file)?;
-    let set_port = |port: u16| fs::write(&file, config.replace(&format!(":{MESH_PORT}"), &format!(":{port}")));
+    let set_port = |port: u16| {
+        fs::write(
+            &file,
+            config.replace(&format!(":{MESH_PORT}"), &format!(":{port}")),
+        )
+    };
 
     let start = Instant::now();
     set_port(7200)?;
@@ -81,11 +109,24 @@ fn restart_changes_listen_address(dir: &Path) -> Result<()> {
     for (port, clean) in [(7300, true), (7400, false)] {
         set_port(port)?;
         bed.cluster.restart_with(LB1, |cluster| {
-            if clean { cluster.stop(LB1) } else { cluster.kill(LB1) }?;
+            if clean {
+                cluster.stop(LB1)
+            } else {
+                cluster.kill(LB1)
+            }?;
             cluster.start(LB1, &[])
         })?;
-        let status = bed.cluster.wait(LB2, "lb1 to be reachable", |status| is_reachable(status, "lb1"))?;
-        ensure!(!status.warnings.iter().any(|warning| warning.contains("clone")), "{:?}", status.warnings);
+        let status = bed.cluster.wait(LB2, "lb1 to be reachable", |status| {
+            is_reachable(status, "lb1")
+        })?;
+        ensure!(
+            !status
+                .warnings
+                .iter()
+                .any(|warning| warning.contains("clone")),
+            "{:?}",
+            status.warnings
+        );
         wait_candidates(&bed, LB2, &["lb1"])?;
         bed.topology.wait_owner("lb1")?;
     }
@@ -100,7 +141,10 @@ fn renumber_all(mut bed: Testbed, others: &[usize]) -> Result<()> {
     }
     for &node in &nodes {
         let file = config_file(&bed, node);
-        fs::write(&file, fs::read_to_string(&file)?.replace(&format!(":{MESH_PORT}"), ":7200"))?;
+        fs::write(
+            &file,
+            fs::read_to_string(&file)?.replace(&format!(":{MESH_PORT}"), ":7200"),
+        )?;
         bed.cluster.start(node, &[])?;
     }
     for &node in &nodes {
@@ -108,17 +152,24 @@ fn renumber_all(mut bed: Testbed, others: &[usize]) -> Result<()> {
     }
 
     let first = bed.topology.mesh_address(LB1);
-    ensure_fails(bed.cluster.command(LB2, &["node", "connect", &first.to_string()]), &["no other member answers"])?;
+    ensure_fails(
+        bed.cluster
+            .command(LB2, &["node", "connect", &first.to_string()]),
+        &["no other member answers"],
+    )?;
     for &node in others {
-        let output = bed.cluster.command(node, &["node", "connect", &format!("{first}:7200")])?;
+        let output = bed
+            .cluster
+            .command(node, &["node", "connect", &format!("{first}:7200")])?;
         ensure!(output.contains("connected to lb1"), "{output}");
     }
     for &node in &nodes {
-        bed.cluster.wait(node, "all nodes to be connected", |status| {
-            status.cluster.quorum
-                && status.nodes.iter().all(|node| node.reachable)
-                && !super::warns_about_lease_port(status)
-        })?;
+        bed.cluster
+            .wait(node, "all nodes to be connected", |status| {
+                status.cluster.quorum
+                    && status.nodes.iter().all(|node| node.reachable)
+                    && !super::warns_about_lease_port(status)
+            })?;
     }
     bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
@@ -140,22 +191,41 @@ fn copy_node(bed: &mut Testbed, node: usize, machine: &ExtraNode) -> Result<()> 
     }
     bed.cluster.thaw(node)?;
     let config = fs::read_to_string(config_file(bed, node))?
-        .replace(&*bed.cluster.data_dir(node).to_string_lossy(), &data_dir.to_string_lossy())
+        .replace(
+            &*bed.cluster.data_dir(node).to_string_lossy(),
+            &data_dir.to_string_lossy(),
+        )
         .replace(
             &*bed.cluster.socket(node).to_string_lossy(),
             &machine.host.dir().join("hamesh.sock").to_string_lossy(),
         )
-        .replace(&bed.topology.mesh_address(node).to_string(), &ExtraNode::ADDRESS.to_string());
+        .replace(
+            &bed.topology.mesh_address(node).to_string(),
+            &ExtraNode::ADDRESS.to_string(),
+        );
     Ok(fs::write(machine.config_file(), config)?)
 }
 
 fn ensure_refused(machine: &ExtraNode) -> Result<()> {
-    let result = machine.host.output(hamesh(), &["run".into(), "--config".into(), machine.config_file()], TIMEOUT);
+    let result = machine.host.output(
+        hamesh(),
+        &["run".into(), "--config".into(), machine.config_file()],
+        TIMEOUT,
+    );
     ensure_fails(result, &["exit status: 7", "is a clone"])
 }
 
 fn wait_clone_warning(bed: &Testbed, node: usize, original: usize) -> Result<()> {
-    let expected = format!("clone of {} at {}", bed.cluster.name(original), ExtraNode::ADDRESS);
-    bed.cluster.wait(node, &expected, |status| status.warnings.iter().any(|warning| warning.contains(&expected)))?;
+    let expected = format!(
+        "clone of {} at {}",
+        bed.cluster.name(original),
+        ExtraNode::ADDRESS
+    );
+    bed.cluster.wait(node, &expected, |status| {
+        status
+            .warnings
+            .iter()
+            .any(|warning| warning.contains(&expected))
+    })?;
     Ok(())
 }

@@ -1,6 +1,8 @@
 //! The voters follow the nodes that run.
 
-use super::{is_reachable, join_token, start_cluster, start_pair, start_trio, voters, wait_candidates};
+use super::{
+    is_reachable, join_token, start_cluster, start_pair, start_trio, voters, wait_candidates,
+};
 use crate::harness::TestCase;
 use crate::testbed::{LB1, LB2, LB3, Testbed, ensure_fails};
 use anyhow::{Result, ensure};
@@ -12,12 +14,35 @@ use std::time::Instant;
 
 pub(super) fn cases() -> Vec<TestCase> {
     let mut cases = vec![
-        TestCase::new("members::only_vote_follows_the_holder", only_vote_follows_the_holder),
-        TestCase::new("members::voters_that_stop_together_leave_a_quorum", voters_stop_together).full(),
-        TestCase::new("members::standby_stops_while_the_witness_is_off", standby_stops_without_witness).full(),
-        TestCase::new("members::status_names_the_node_that_stopped_last", status_names_last_node).full(),
-        TestCase::new("members::reinstalled_machine_takes_its_old_name", reinstalled_machine_takes_old_name).full(),
-        TestCase::new("members::ten_replacements_cause_no_outage", ten_replacements).full(),
+        TestCase::new(
+            "members::only_vote_follows_the_holder",
+            only_vote_follows_the_holder,
+        ),
+        TestCase::new(
+            "members::voters_that_stop_together_leave_a_quorum",
+            voters_stop_together,
+        )
+        .full(),
+        TestCase::new(
+            "members::standby_stops_while_the_witness_is_off",
+            standby_stops_without_witness,
+        )
+        .full(),
+        TestCase::new(
+            "members::status_names_the_node_that_stopped_last",
+            status_names_last_node,
+        )
+        .full(),
+        TestCase::new(
+            "members::reinstalled_machine_takes_its_old_name",
+            reinstalled_machine_takes_old_name,
+        )
+        .full(),
+        TestCase::new(
+            "members::ten_replacements_cause_no_outage",
+            ten_replacements,
+        )
+        .full(),
     ];
     for (name, order) in [
         ("standby_and_witness", [LB2, WITNESS]),
@@ -25,7 +50,12 @@ pub(super) fn cases() -> Vec<TestCase> {
         ("holder_and_witness", [LB1, WITNESS]),
         ("witness_and_holder", [WITNESS, LB1]),
     ] {
-        cases.push(TestCase::new(format!("members::{name}_stop_in_turn"), move |dir| stop_in_turn(dir, order)).full());
+        cases.push(
+            TestCase::new(format!("members::{name}_stop_in_turn"), move |dir| {
+                stop_in_turn(dir, order)
+            })
+            .full(),
+        );
     }
     cases
 }
@@ -52,7 +82,8 @@ fn restore_trio(bed: &mut Testbed, stopped: [usize; 2]) -> Result<()> {
 
 fn only_vote_follows_the_holder(dir: &Path) -> Result<()> {
     let mut bed = start_pair(dir)?;
-    bed.cluster.command(LB1, &["vip", "move", "web", "--to", "lb2"])?;
+    bed.cluster
+        .command(LB1, &["vip", "move", "web", "--to", "lb2"])?;
     bed.topology.wait_owner("lb2")?;
     let start = Instant::now();
     wait_voters(&bed.cluster, LB2, &["lb2"])?;
@@ -74,7 +105,11 @@ fn stop_in_turn(dir: &Path, order: [usize; 2]) -> Result<()> {
             start = Instant::now();
         }
         let count = voters(&bed.cluster.status(survivor)?).len();
-        ensure!(count == [3, 1][index], "there are {count} voters after the stop of {}", bed.cluster.name(node));
+        ensure!(
+            count == [3, 1][index],
+            "there are {count} voters after the stop of {}",
+            bed.cluster.name(node)
+        );
     }
     bed.ensure_keeps_vip(&name, start)?;
     restore_trio(&mut bed, order)
@@ -97,7 +132,9 @@ fn standby_stops_without_witness(dir: &Path) -> Result<()> {
     let mut bed = start_trio(dir)?;
     let start = Instant::now();
     bed.cluster.kill(WITNESS)?;
-    bed.cluster.wait(LB2, "the loss of the witness", |status| !is_reachable(status, "witness"))?;
+    bed.cluster.wait(LB2, "the loss of the witness", |status| {
+        !is_reachable(status, "witness")
+    })?;
     bed.cluster.stop(LB2)?;
     bed.ensure_keeps_vip("lb1", start)?;
     restore_trio(&mut bed, [LB2, WITNESS])
@@ -113,9 +150,10 @@ fn status_names_last_node(dir: &Path) -> Result<()> {
         bed.cluster.start(node, &[])?;
     }
     for node in [LB2, WITNESS] {
-        bed.cluster.wait(node, "the name of the last voter", |status| {
-            !status.cluster.quorum && status.warnings.concat().contains("lb1 has the only vote")
-        })?;
+        bed.cluster
+            .wait(node, "the name of the last voter", |status| {
+                !status.cluster.quorum && status.warnings.concat().contains("lb1 has the only vote")
+            })?;
     }
     ensure_fails(bed.cluster.command(LB2, &["token"]), &["exit status: 4"])?;
 
@@ -138,7 +176,10 @@ fn reinstalled_machine_takes_old_name(dir: &Path) -> Result<()> {
         wait_candidates(&bed, LB1, &["lb2"])?;
         wait_voters(&bed.cluster, LB1, &["lb1", "lb2", "witness"])?;
     }
-    ensure_fails(bed.cluster.command(LB3, &["join", &token]), &["already used"])?;
+    ensure_fails(
+        bed.cluster.command(LB3, &["join", &token]),
+        &["already used"],
+    )?;
     bed.ensure_keeps_vip("lb1", start)?;
 
     bed.cluster.kill(LB1)?;
@@ -159,11 +200,18 @@ fn ten_replacements(dir: &Path) -> Result<()> {
         let name = format!("new{round}");
         let mut config: toml::Table = fs::read_to_string(cluster.config_file(node))?.parse()?;
         config["node"]["name"] = name.as_str().into();
-        config["node"]["listen"] = format!("{}:{}", bed.topology.mesh_address(node), MESH_PORT + 2 * round).into();
+        config["node"]["listen"] = format!(
+            "{}:{}",
+            bed.topology.mesh_address(node),
+            MESH_PORT + 2 * round
+        )
+        .into();
         fs::write(cluster.config_file(node), config.to_string())?;
         cluster.command(node, &["join", &token])?;
         cluster.start(node, &[])?;
-        cluster.wait(LB1, "the new member", |status| status.cluster.quorum && is_reachable(status, &name))?;
+        cluster.wait(LB1, "the new member", |status| {
+            status.cluster.quorum && is_reachable(status, &name)
+        })?;
     }
 
     // The stops alone must have kept the quorum, however many voters are gone.

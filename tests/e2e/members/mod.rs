@@ -8,7 +8,9 @@ mod rejoin;
 mod tie_breaker;
 
 use crate::harness::{TestCase, hamesh};
-use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, Testbed, base_config, ensure_contains, ensure_fails, network};
+use crate::testbed::{
+    FAILOVER_WINDOW, LB1, LB2, LB3, Testbed, base_config, ensure_contains, ensure_fails, network,
+};
 use anyhow::{Context, Result, ensure};
 use hamesh::mesh::pki::authority::{LIFETIME, expires_at};
 use hamesh::mesh::pki::identity::Identity;
@@ -38,19 +40,55 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
 
 pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
-        TestCase::new("members::invalid_joins_are_refused", invalid_joins_are_refused),
-        TestCase::new("members::join_succeeds_without_founder", join_succeeds_without_founder),
-        TestCase::new("members::removed_node_joins_again_under_its_name", removed_node_joins_again_under_its_name)
-            .full(),
-        TestCase::new("members::returning_node_finds_unknown_leader", returning_node_finds_unknown_leader).full(),
-        TestCase::new("members::blocked_lease_port_prevents_voting", blocked_lease_port_prevents_voting).full(),
-        TestCase::new("members::invalid_commands_are_refused", invalid_commands_are_refused).full(),
-        TestCase::new("members::stopped_sole_voter_hands_over", stopped_sole_voter_hands_over)
-            .full()
-            .needs(&["keepalived"]),
-        TestCase::new("members::pair_stopped_together_keeps_one_voter", pair_stopped_together_keeps_one_voter).full(),
-        TestCase::new("members::removal_leaves_director_as_only_voter", removal_leaves_director_as_only_voter).full(),
-        TestCase::new("members::witness_cannot_create_cluster", witness_cannot_create_cluster).full(),
+        TestCase::new(
+            "members::invalid_joins_are_refused",
+            invalid_joins_are_refused,
+        ),
+        TestCase::new(
+            "members::join_succeeds_without_founder",
+            join_succeeds_without_founder,
+        ),
+        TestCase::new(
+            "members::removed_node_joins_again_under_its_name",
+            removed_node_joins_again_under_its_name,
+        )
+        .full(),
+        TestCase::new(
+            "members::returning_node_finds_unknown_leader",
+            returning_node_finds_unknown_leader,
+        )
+        .full(),
+        TestCase::new(
+            "members::blocked_lease_port_prevents_voting",
+            blocked_lease_port_prevents_voting,
+        )
+        .full(),
+        TestCase::new(
+            "members::invalid_commands_are_refused",
+            invalid_commands_are_refused,
+        )
+        .full(),
+        TestCase::new(
+            "members::stopped_sole_voter_hands_over",
+            stopped_sole_voter_hands_over,
+        )
+        .full()
+        .needs(&["keepalived"]),
+        TestCase::new(
+            "members::pair_stopped_together_keeps_one_voter",
+            pair_stopped_together_keeps_one_voter,
+        )
+        .full(),
+        TestCase::new(
+            "members::removal_leaves_director_as_only_voter",
+            removal_leaves_director_as_only_voter,
+        )
+        .full(),
+        TestCase::new(
+            "members::witness_cannot_create_cluster",
+            witness_cannot_create_cluster,
+        )
+        .full(),
         TestCase::new(
             "members::stopping_voter_waits_for_starting_successor",
             stopping_voter_waits_for_starting_successor,
@@ -61,8 +99,15 @@ pub fn cases() -> Vec<TestCase> {
             readiness_is_reported_with_and_without_quorum,
         )
         .full(),
-        TestCase::new("members::witness_cannot_choose_config_of_joiner", witness_cannot_choose_config_of_joiner),
-        TestCase::new("members::expiring_certificates_are_renewed", expiring_certificates_are_renewed).full(),
+        TestCase::new(
+            "members::witness_cannot_choose_config_of_joiner",
+            witness_cannot_choose_config_of_joiner,
+        ),
+        TestCase::new(
+            "members::expiring_certificates_are_renewed",
+            expiring_certificates_are_renewed,
+        )
+        .full(),
         TestCase::new(
             "members::expired_certificate_is_renewed_only_on_director",
             expired_certificate_is_renewed_only_on_director,
@@ -86,13 +131,22 @@ fn invalid_joins_are_refused(dir: &Path) -> Result<()> {
     let expired = join_token(cluster, LB1, &["--ttl", "1s"])?;
     sleep(Duration::from_secs(1) + EXPIRY_MARGIN);
     node.ensure_join_fails("lb4", &expired, "expired")?;
-    node.ensure_join_fails("lb4", &join_token(cluster, LB1, &["--role", "witness"])?, "witness")?;
+    node.ensure_join_fails(
+        "lb4",
+        &join_token(cluster, LB1, &["--role", "witness"])?,
+        "witness",
+    )?;
     let valid = join_token(cluster, LB2, &[])?;
     node.ensure_join_fails("lb4", &valid[..valid.len() - 3], "truncated")?;
     node.ensure_join_fails("lb2", &valid, "lb2")?;
-    let _cut = topology.mesh.cut(&[node.port], &topology.mesh_ports(), FrameFilter::Any);
+    let _cut = topology
+        .mesh
+        .cut(&[node.port], &topology.mesh_ports(), FrameFilter::Any);
     node.ensure_join_fails("lb4", &valid, "cannot reach")?;
-    ensure!(cluster.status(LB1)?.nodes.len() == 2, "a refused join added a member");
+    ensure!(
+        cluster.status(LB1)?.nodes.len() == 2,
+        "a refused join added a member"
+    );
     Ok(())
 }
 
@@ -103,7 +157,9 @@ fn join_succeeds_without_founder(dir: &Path) -> Result<()> {
     let token = join_token(&bed.cluster, LB2, &[])?;
     node.join("lb4", MESH_PORT, &token)?;
     let _daemon = node.start()?;
-    bed.cluster.wait(LB2, "lb4 to be reachable", |status| is_reachable(status, "lb4"))?;
+    bed.cluster.wait(LB2, "lb4 to be reachable", |status| {
+        is_reachable(status, "lb4")
+    })?;
     node.ensure_join_fails("lb5", &token, "already used by lb4")?;
     bed.ensure_never_two_owners()
 }
@@ -116,17 +172,23 @@ fn removed_node_joins_again_under_its_name(dir: &Path) -> Result<()> {
 
     // A reachable node cannot be removed.
     for node in [LB2, LB3, WITNESS] {
-        cluster.wait(node, "lb1 to be unreachable", |status| !is_reachable(status, "lb1"))?;
+        cluster.wait(node, "lb1 to be unreachable", |status| {
+            !is_reachable(status, "lb1")
+        })?;
     }
     cluster.command(LB2, &["node", "remove", "lb1"])?;
     cluster.wait(LB2, "three voters without lb1", |status| {
-        status.cluster.quorum && status.nodes.iter().all(|node| node.name != "lb1") && voters(status).len() == 3
+        status.cluster.quorum
+            && status.nodes.iter().all(|node| node.name != "lb1")
+            && voters(status).len() == 3
     })?;
 
     fs::remove_dir_all(data_dir)?;
     cluster.command(LB1, &["join", &join_token(cluster, LB2, &[])?])?;
     cluster.start(LB1, &[])?;
-    cluster.wait(LB2, "lb1 to be reachable", |status| is_reachable(status, "lb1"))?;
+    cluster.wait(LB2, "lb1 to be reachable", |status| {
+        is_reachable(status, "lb1")
+    })?;
     wait_candidates(&bed, LB2, &["lb1"])?;
     bed.ensure_never_two_owners()
 }
@@ -148,23 +210,40 @@ fn returning_node_finds_unknown_leader(dir: &Path) -> Result<()> {
 fn blocked_lease_port_prevents_voting(dir: &Path) -> Result<()> {
     let mut bed = start_founder(dir)?;
     let (cluster, topology) = (&mut bed.cluster, &bed.topology);
-    let firewall =
-        topology.mesh.cut(&[topology.mesh_port(LB1)], &topology.mesh_ports(), FrameFilter::Udp(MESH_PORT + 1));
+    let firewall = topology.mesh.cut(
+        &[topology.mesh_port(LB1)],
+        &topology.mesh_ports(),
+        FrameFilter::Udp(MESH_PORT + 1),
+    );
     let token = |status: &Status| status.vip().and_then(|vip| vip.token);
     let before = token(&cluster.wait(LB1, "a lease", |status| token(status).is_some())?);
     for node in [LB2, LB3, WITNESS] {
         cluster.join(node, &mut |_| {})?;
     }
-    cluster.wait(LB1, "a warning about the lease port", warns_about_lease_port)?;
+    cluster.wait(
+        LB1,
+        "a warning about the lease port",
+        warns_about_lease_port,
+    )?;
     holds_for(FAILOVER_WINDOW, || {
         let status = cluster.status(LB1)?;
-        ensure!(voters(&status) == ["lb1"], "the voters are {:?}", voters(&status));
-        ensure!(token(&status) == before, "the token changed from {before:?} to {:?}", token(&status));
+        ensure!(
+            voters(&status) == ["lb1"],
+            "the voters are {:?}",
+            voters(&status)
+        );
+        ensure!(
+            token(&status) == before,
+            "the token changed from {before:?} to {:?}",
+            token(&status)
+        );
         Ok(())
     })?;
     drop(firewall);
     cluster.wait_all_connected()?;
-    cluster.wait(LB1, "three voters", |status| voters(status).len() == 3).map(drop)
+    cluster
+        .wait(LB1, "three voters", |status| voters(status).len() == 3)
+        .map(drop)
 }
 
 fn invalid_commands_are_refused(dir: &Path) -> Result<()> {
@@ -172,13 +251,28 @@ fn invalid_commands_are_refused(dir: &Path) -> Result<()> {
     const REFUSED: &str = "exit status: 7";
     let bed = start_cluster(dir)?;
     let run = |args: &[&str]| bed.cluster.command(LB1, args);
-    ensure_fails(run(&["vip", "move", GROUP, "--to", "lb9"]), &[NOT_FOUND, "there is no node `lb9`"])?;
-    ensure_fails(run(&["vip", "move", "mail", "--to", "lb3"]), &[NOT_FOUND, "there is no VIP group `mail`"])?;
-    ensure_fails(run(&["vip", "move", GROUP, "--to", "witness"]), &[REFUSED, "witness is not a candidate"])?;
-    ensure_fails(run(&["node", "remove", "lb1"]), &[REFUSED, "lb1 is running"])?;
+    ensure_fails(
+        run(&["vip", "move", GROUP, "--to", "lb9"]),
+        &[NOT_FOUND, "there is no node `lb9`"],
+    )?;
+    ensure_fails(
+        run(&["vip", "move", "mail", "--to", "lb3"]),
+        &[NOT_FOUND, "there is no VIP group `mail`"],
+    )?;
+    ensure_fails(
+        run(&["vip", "move", GROUP, "--to", "witness"]),
+        &[REFUSED, "witness is not a candidate"],
+    )?;
+    ensure_fails(
+        run(&["node", "remove", "lb1"]),
+        &[REFUSED, "lb1 is running"],
+    )?;
 
     run(&["node", "drain", "lb1"])?;
-    ensure_fails(run(&["vip", "move", GROUP, "--to", "lb1"]), &[REFUSED, "lb1 is drained"])?;
+    ensure_fails(
+        run(&["vip", "move", GROUP, "--to", "lb1"]),
+        &[REFUSED, "lb1 is drained"],
+    )?;
     bed.topology.wait_owner("lb2")?;
     bed.cluster.command(WITNESS, &["node", "undrain", "lb1"])?;
     bed.topology.wait_owner("lb1")?;
@@ -198,12 +292,15 @@ fn stopped_sole_voter_hands_over(dir: &Path) -> Result<()> {
 
     bed.cluster.start(LB1, &[])?;
     wait_pair_ready(&bed)?;
-    bed.cluster.command(LB1, &["node", "drain", "lb2", "--force"])?;
+    bed.cluster
+        .command(LB1, &["node", "drain", "lb2", "--force"])?;
     stop_voter(&mut bed, LB2, LB1)?;
     bed.ensure_never_two_owners()?;
 
     // After the removal, lb1 must treat advertisements from that machine like those of any other VRRP router.
-    bed.cluster.wait(LB1, "lb2 to be unreachable", |status| !is_reachable(status, "lb2"))?;
+    bed.cluster.wait(LB1, "lb2 to be unreachable", |status| {
+        !is_reachable(status, "lb2")
+    })?;
     bed.cluster.command(LB1, &["node", "remove", "lb2"])?;
     let program = keepalived::program()?;
     let _keepalived = keepalived::start(bed.host(LB2), &program, VrrpVariant::V3, 250)?;
@@ -221,18 +318,31 @@ fn pair_stopped_together_keeps_one_voter(dir: &Path) -> Result<()> {
         // Both nodes vote only briefly, and the backoff of `wait_for` would often miss that phase.
         let deadline = Instant::now() + TIMEOUT;
         while !voters(&cluster.status(LB2)?).contains(&"lb2") {
-            ensure!(Instant::now() < deadline, "timed out waiting for the transfer of the vote");
+            ensure!(
+                Instant::now() < deadline,
+                "timed out waiting for the transfer of the vote"
+            );
         }
         cluster.stop(LB2)?;
         cluster.stop(LB1)?;
 
-        let partition =
-            bed.topology.mesh.cut(&[bed.topology.mesh_port(LB1)], &[bed.topology.mesh_port(LB2)], FrameFilter::Any);
+        let partition = bed.topology.mesh.cut(
+            &[bed.topology.mesh_port(LB1)],
+            &[bed.topology.mesh_port(LB2)],
+            FrameFilter::Any,
+        );
         cluster.start(LB1, &[])?;
         cluster.start(LB2, &[])?;
         wait_for("one node to reach a quorum alone", || {
-            let has_quorum = |node: &usize| cluster.status(*node).is_ok_and(|status| status.cluster.quorum);
-            [LB1, LB2].into_iter().find(has_quorum).context("neither node has a quorum")
+            let has_quorum = |node: &usize| {
+                cluster
+                    .status(*node)
+                    .is_ok_and(|status| status.cluster.quorum)
+            };
+            [LB1, LB2]
+                .into_iter()
+                .find(has_quorum)
+                .context("neither node has a quorum")
         })?;
         drop(partition);
         wait_pair_ready(&bed)?;
@@ -243,11 +353,22 @@ fn pair_stopped_together_keeps_one_voter(dir: &Path) -> Result<()> {
 fn removal_leaves_director_as_only_voter(dir: &Path) -> Result<()> {
     let mut bed = start_trio(dir)?;
     bed.cluster.stop(LB2)?;
-    bed.cluster.wait(WITNESS, "lb2 to be unreachable", |status| !is_reachable(status, "lb2"))?;
-    bed.cluster.wait(LB1, "lb2 to be unreachable", |status| !is_reachable(status, "lb2"))?;
+    bed.cluster
+        .wait(WITNESS, "lb2 to be unreachable", |status| {
+            !is_reachable(status, "lb2")
+        })?;
+    bed.cluster.wait(LB1, "lb2 to be unreachable", |status| {
+        !is_reachable(status, "lb2")
+    })?;
     let run = |args: &[&str]| bed.cluster.command(LB1, args);
-    ensure_fails(run(&["node", "drain", "witness"]), &["exit status: 7", "lose its quorum", "Bring back lb2"])?;
-    ensure_fails(run(&["node", "remove", "lb2"]), &["exit status: 7", "without a standby", "--force"])?;
+    ensure_fails(
+        run(&["node", "drain", "witness"]),
+        &["exit status: 7", "lose its quorum", "Bring back lb2"],
+    )?;
+    ensure_fails(
+        run(&["node", "remove", "lb2"]),
+        &["exit status: 7", "without a standby", "--force"],
+    )?;
     run(&["node", "remove", "lb2", "--force"])?;
     bed.cluster.kill(WITNESS)?;
     bed.ensure_keeps_vip("lb1", Instant::now())
@@ -257,8 +378,14 @@ fn witness_cannot_create_cluster(dir: &Path) -> Result<()> {
     let topology = network(dir)?;
     let cluster = Cluster::configure(&topology, hamesh(), &base_config(VrrpVariant::V3))?;
     fs::copy(cluster.cluster_file(LB1), cluster.cluster_file(WITNESS))?;
-    ensure_fails(cluster.command(WITNESS, &["init"]), &["a witness cannot create a cluster"])?;
-    ensure!(!ca_key(&cluster, WITNESS).exists(), "the witness has a CA key");
+    ensure_fails(
+        cluster.command(WITNESS, &["init"]),
+        &["a witness cannot create a cluster"],
+    )?;
+    ensure!(
+        !ca_key(&cluster, WITNESS).exists(),
+        "the witness has a CA key"
+    );
     Ok(())
 }
 
@@ -267,19 +394,31 @@ fn stopping_voter_waits_for_starting_successor(dir: &Path) -> Result<()> {
     let (cluster, topology) = (&mut bed.cluster, &bed.topology);
     cluster.stop(LB2)?;
     // Keeps lb2 from finishing its start until lb1 is stopping.
-    let firewall =
-        topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Udp(MESH_PORT + 1));
+    let firewall = topology.mesh.cut(
+        &[topology.mesh_port(LB1)],
+        &[topology.mesh_port(LB2)],
+        FrameFilter::Udp(MESH_PORT + 1),
+    );
     cluster.start(LB2, &[])?;
-    cluster.wait(LB1, "lb2 to connect to the mesh port only", warns_about_lease_port)?;
+    cluster.wait(
+        LB1,
+        "lb2 to connect to the mesh port only",
+        warns_about_lease_port,
+    )?;
     cluster.process(LB1)?.signal(Signal::SIGTERM)?;
-    wait_for("lb1 to begin its stop", || ensure_contains(&fs::read_to_string(cluster.log(LB1))?, &["stopping"]))?;
+    wait_for("lb1 to begin its stop", || {
+        ensure_contains(&fs::read_to_string(cluster.log(LB1))?, &["stopping"])
+    })?;
     sleep(Duration::from_millis(500));
     drop(firewall);
     cluster.stop(LB1)?;
     topology.wait_owner("lb2")?;
 
     const ERROR: &str = "cannot transfer the only vote";
-    ensure!(!fs::read_to_string(cluster.log(LB1))?.contains(ERROR), "lb1 reported a failed transfer");
+    ensure!(
+        !fs::read_to_string(cluster.log(LB1))?.contains(ERROR),
+        "lb1 reported a failed transfer"
+    );
     cluster.stop(LB2)?;
     ensure_contains(&fs::read_to_string(cluster.log(LB2))?, &[ERROR])?;
     bed.ensure_never_two_owners()
@@ -293,16 +432,30 @@ fn readiness_is_reported_with_and_without_quorum(dir: &Path) -> Result<()> {
     socket.set_read_timeout(Some(TIMEOUT))?;
     let wait_ready = || {
         let mut message = [0; 64];
-        let length = socket.recv(&mut message).context("waiting for the readiness notification")?;
+        let length = socket
+            .recv(&mut message)
+            .context("waiting for the readiness notification")?;
         ensure_contains(str::from_utf8(&message[..length])?, &["READY=1"])
     };
-    let script = format!(r#"startup = {{ command = ["/bin/sh", "-c", "env > {}"] }}"#, script_output.display());
+    let script = format!(
+        r#"startup = {{ command = ["/bin/sh", "-c", "env > {}"] }}"#,
+        script_output.display()
+    );
     cluster.stop(LB2)?;
-    fs::write(cluster.cluster_file(LB2), format!("{}\n[notify]\n{script}\n", base_config(VrrpVariant::V3)))?;
+    fs::write(
+        cluster.cluster_file(LB2),
+        format!("{}\n[notify]\n{script}\n", base_config(VrrpVariant::V3)),
+    )?;
     cluster.start(LB2, &[("NOTIFY_SOCKET", socket_path.display().to_string())])?;
     wait_ready()?;
-    ensure!(!fs::read_to_string(cluster.log(LB2))?.contains("started without a quorum"), "lb2 reached no quorum");
-    ensure!(!fs::read_to_string(script_output)?.contains("NOTIFY_SOCKET"), "the script inherited NOTIFY_SOCKET");
+    ensure!(
+        !fs::read_to_string(cluster.log(LB2))?.contains("started without a quorum"),
+        "lb2 reached no quorum"
+    );
+    ensure!(
+        !fs::read_to_string(script_output)?.contains("NOTIFY_SOCKET"),
+        "the script inherited NOTIFY_SOCKET"
+    );
 
     cluster.kill(LB1)?;
     cluster.process(LB2)?.signal(Signal::SIGUSR2)?;
@@ -319,10 +472,19 @@ fn witness_cannot_choose_config_of_joiner(dir: &Path) -> Result<()> {
     cluster.command(WITNESS, &["reload"])?;
 
     cluster.command(LB3, &["join", &join_token(cluster, LB1, &[])?])?;
-    ensure!(fs::read_to_string(cluster.cluster_file(LB3))? == config, "lb3 did not receive the file of lb1");
+    ensure!(
+        fs::read_to_string(cluster.cluster_file(LB3))? == config,
+        "lb3 did not receive the file of lb1"
+    );
 
-    ensure_fails(cluster.command(WITNESS, &["token"]), &["exit status: 7", "Run the command on a director"])?;
-    ensure!(!ca_key(cluster, WITNESS).exists(), "the witness has the CA key");
+    ensure_fails(
+        cluster.command(WITNESS, &["token"]),
+        &["exit status: 7", "Run the command on a director"],
+    )?;
+    ensure!(
+        !ca_key(cluster, WITNESS).exists(),
+        "the witness has the CA key"
+    );
     Ok(())
 }
 
@@ -332,11 +494,20 @@ fn expiring_certificates_are_renewed(dir: &Path) -> Result<()> {
     let expiry = wall_now() + TIMEOUT;
     for node in [WITNESS, LB2] {
         restart_with_certificate(cluster, node, expiry)?;
-        wait_for(&format!("{} to renew its certificate", cluster.name(node)), || {
-            let certificate = Identity::load(&cluster.data_dir(node))?.credentials().certificate.clone();
-            ensure!(expires_at(&certificate)? >= expiry + LIFETIME / 2, "the old certificate is still installed");
-            Ok(())
-        })?;
+        wait_for(
+            &format!("{} to renew its certificate", cluster.name(node)),
+            || {
+                let certificate = Identity::load(&cluster.data_dir(node))?
+                    .credentials()
+                    .certificate
+                    .clone();
+                ensure!(
+                    expires_at(&certificate)? >= expiry + LIFETIME / 2,
+                    "the old certificate is still installed"
+                );
+                Ok(())
+            },
+        )?;
     }
     sleep(expiry.saturating_sub(wall_now()) + EXPIRY_MARGIN);
     // New TLS handshakes show that the running nodes present the renewed certificates.
@@ -351,14 +522,19 @@ fn expired_certificate_is_renewed_only_on_director(dir: &Path) -> Result<()> {
     let expired = wall_now() - Duration::from_secs(15);
     restart_with_certificate(cluster, WITNESS, expired)?;
     cluster.wait(WITNESS, "a warning about the certificate", |status| {
-        status.warnings.iter().any(|warning| warning.contains("certificate expired") && warning.contains("join"))
+        status
+            .warnings
+            .iter()
+            .any(|warning| warning.contains("certificate expired") && warning.contains("join"))
             && status.nodes.iter().filter(|node| node.reachable).count() <= 1
     })?;
     restart_with_certificate(cluster, WITNESS, wall_now() + LIFETIME)?;
     cluster.wait_all_connected()?;
 
     restart_with_certificate(cluster, LB3, expired)?;
-    cluster.wait_all_connected().context("after a director started with an expired certificate")
+    cluster
+        .wait_all_connected()
+        .context("after a director started with an expired certificate")
 }
 
 /// A machine on the mesh network that [`Cluster`] does not manage.
@@ -372,7 +548,9 @@ impl ExtraNode {
 
     fn attach(topology: &Topology) -> Result<Self> {
         let host = topology.peer.clone();
-        let port = topology.mesh.attach(&host, MESH_NIC, [2, 0, 10, 78, 0, 15])?;
+        let port = topology
+            .mesh
+            .attach(&host, MESH_NIC, [2, 0, 10, 78, 0, 15])?;
         host.add_address(MESH_NIC, Self::ADDRESS, PREFIX)?;
         Ok(Self { host, port })
     }
@@ -397,17 +575,34 @@ socket = "{dir}/hamesh.sock"
             dir = self.host.dir().display(),
         );
         fs::write(self.config_file(), config)?;
-        self.host.output(hamesh(), &["join".into(), token.into(), "--config".into(), self.config_file()], TIMEOUT)
+        self.host.output(
+            hamesh(),
+            &[
+                "join".into(),
+                token.into(),
+                "--config".into(),
+                self.config_file(),
+            ],
+            TIMEOUT,
+        )
     }
 
     fn start(&self) -> Result<Process> {
-        self.host.start("hamesh", hamesh(), &["run".into(), "--config".into(), self.config_file()], &[])
+        self.host.start(
+            "hamesh",
+            hamesh(),
+            &["run".into(), "--config".into(), self.config_file()],
+            &[],
+        )
     }
 
     fn ensure_join_fails(&self, name: &str, token: &str, message: &str) -> Result<()> {
         // A daemon on this host may be using the mesh port and the lease port after it.
         ensure_fails(self.join(name, MESH_PORT + 2, token), &[message])?;
-        ensure!(!self.host.dir().join(name).join("node.toml").exists(), "a refused join stored an identity");
+        ensure!(
+            !self.host.dir().join(name).join("node.toml").exists(),
+            "a refused join stored an identity"
+        );
         Ok(())
     }
 }
@@ -417,7 +612,9 @@ fn start_founder(dir: &Path) -> Result<Testbed> {
 }
 
 fn start_founder_with(dir: &Path, config: &str) -> Result<Testbed> {
-    Testbed::new(network(dir)?, "lb1", |topology| Cluster::bootstrap(topology, hamesh(), config, &mut |_| {}))
+    Testbed::new(network(dir)?, "lb1", |topology| {
+        Cluster::bootstrap(topology, hamesh(), config, &mut |_| {})
+    })
 }
 
 /// lb1 and lb2, with lb1 as the only voter.
@@ -439,7 +636,9 @@ fn grow_to_trio(bed: &mut Testbed) -> Result<()> {
     bed.cluster.join(LB2, &mut |_| {})?;
     wait_pair_ready(bed)?;
     bed.cluster.join(WITNESS, &mut |_| {})?;
-    bed.cluster.wait(LB1, "the witness to lead", |status| status.cluster.leader.as_deref() == Some("witness"))?;
+    bed.cluster.wait(LB1, "the witness to lead", |status| {
+        status.cluster.leader.as_deref() == Some("witness")
+    })?;
     Ok(())
 }
 
@@ -448,7 +647,8 @@ fn start_cluster(dir: &Path) -> Result<Testbed> {
     let mut bed = start_founder(dir)?;
     bed.cluster.join(LB2, &mut |_| {})?;
     bed.cluster.join(WITNESS, &mut |_| {})?;
-    bed.cluster.wait(LB1, "three voters", |status| voters(status).len() == 3)?;
+    bed.cluster
+        .wait(LB1, "three voters", |status| voters(status).len() == 3)?;
     bed.cluster.join(LB3, &mut |_| {})?;
     bed.cluster.wait_all_connected()?;
     wait_candidates(&bed, LB2, &["lb1", "lb2", "lb3"])?;
@@ -458,47 +658,73 @@ fn start_cluster(dir: &Path) -> Result<Testbed> {
 /// Waits until lb1 has the VIP and the only vote, and lb2 could take over from it.
 fn wait_pair_ready(bed: &Testbed) -> Result<()> {
     for node in [LB1, LB2] {
-        bed.cluster.wait(node, "two healthy nodes with one voter", |status| {
-            status.nodes.len() == 2
-                && status.nodes.iter().all(|node| node.reachable)
-                && !warns_about_lease_port(status)
-                && voters(status) == ["lb1"]
-        })?;
+        bed.cluster
+            .wait(node, "two healthy nodes with one voter", |status| {
+                status.nodes.len() == 2
+                    && status.nodes.iter().all(|node| node.reachable)
+                    && !warns_about_lease_port(status)
+                    && voters(status) == ["lb1"]
+            })?;
         wait_candidates(bed, node, &["lb1", "lb2"])?;
     }
     bed.topology.wait_owner("lb1")
 }
 
 fn wait_candidates(bed: &Testbed, node: usize, names: &[&str]) -> Result<()> {
-    bed.cluster.wait(node, &format!("{names:?} to be candidates for the VIP"), |status| {
-        status.vip().is_some_and(|vip| names.iter().all(|name| vip.candidates.iter().any(|found| found.node == *name)))
-    })?;
+    bed.cluster.wait(
+        node,
+        &format!("{names:?} to be candidates for the VIP"),
+        |status| {
+            status.vip().is_some_and(|vip| {
+                names
+                    .iter()
+                    .all(|name| vip.candidates.iter().any(|found| found.node == *name))
+            })
+        },
+    )?;
     Ok(())
 }
 
 fn kill_founder(bed: &mut Testbed) -> Result<()> {
     bed.cluster.kill(LB1)?;
     bed.cluster.wait(LB2, "a leader other than lb1", |status| {
-        status.cluster.quorum && status.cluster.leader.as_ref().is_some_and(|leader| leader != "lb1")
+        status.cluster.quorum
+            && status
+                .cluster
+                .leader
+                .as_ref()
+                .is_some_and(|leader| leader != "lb1")
     })?;
     bed.topology.wait_owner("lb2")
 }
 
 /// Restarts a node with a certificate that expires at `expiry`, measured from the Unix epoch.
 fn restart_with_certificate(cluster: &mut Cluster, node: usize, expiry: Duration) -> Result<()> {
-    let authority =
-        Identity::load(&cluster.data_dir(LB1))?.credentials().authority.clone().context("lb1 has no CA key")?;
+    let authority = Identity::load(&cluster.data_dir(LB1))?
+        .credentials()
+        .authority
+        .clone()
+        .context("lb1 has no CA key")?;
     cluster.stop(node)?;
     let identity = Identity::load(&cluster.data_dir(node))?;
-    let certificate =
-        authority.sign_own(&identity.credentials().key, identity.record.id, identity.record.role, expiry - LIFETIME)?;
+    let certificate = authority.sign_own(
+        &identity.credentials().key,
+        identity.record.id,
+        identity.record.role,
+        expiry - LIFETIME,
+    )?;
     identity.renew(&cluster.data_dir(node), certificate)?;
     cluster.start(node, &[])
 }
 
 fn join_token(cluster: &Cluster, node: usize, options: &[&str]) -> Result<String> {
     let output = cluster.command(node, &[&["token"], options].concat())?;
-    Ok(output.trim().lines().last().context("hamesh token printed nothing")?.to_owned())
+    Ok(output
+        .trim()
+        .lines()
+        .last()
+        .context("hamesh token printed nothing")?
+        .to_owned())
 }
 
 fn ca_key(cluster: &Cluster, node: usize) -> PathBuf {
@@ -506,13 +732,24 @@ fn ca_key(cluster: &Cluster, node: usize) -> PathBuf {
 }
 
 fn voters(status: &Status) -> Vec<&str> {
-    status.nodes.iter().filter(|node| node.voter).map(|node| node.name.as_str()).collect()
+    status
+        .nodes
+        .iter()
+        .filter(|node| node.voter)
+        .map(|node| node.name.as_str())
+        .collect()
 }
 
 fn warns_about_lease_port(status: &Status) -> bool {
-    status.warnings.iter().any(|warning| warning.contains("Open UDP 7113"))
+    status
+        .warnings
+        .iter()
+        .any(|warning| warning.contains("Open UDP 7113"))
 }
 
 fn is_reachable(status: &Status, name: &str) -> bool {
-    status.nodes.iter().any(|node| node.name == name && node.reachable)
+    status
+        .nodes
+        .iter()
+        .any(|node| node.name == name && node.reachable)
 }

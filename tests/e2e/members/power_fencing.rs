@@ -33,16 +33,36 @@ pub(super) fn cases() -> Vec<TestCase> {
             let result = body(&mut pair);
             pair.bed.ensure_never_two_owners().and(result)
         };
-        TestCase::new(format!("members::power_fencing::{name}"), test).needs(&["fence_dummy"]).full()
+        TestCase::new(format!("members::power_fencing::{name}"), test)
+            .needs(&["fence_dummy"])
+            .full()
     };
     vec![
-        case("pair_survives_crash_of_either_node", pair_survives_crash_of_either_node),
-        case("partition_powers_off_one_node", partition_powers_off_one_node),
-        case("useless_takeover_powers_off_nothing", useless_takeover_powers_off_nothing),
+        case(
+            "pair_survives_crash_of_either_node",
+            pair_survives_crash_of_either_node,
+        ),
+        case(
+            "partition_powers_off_one_node",
+            partition_powers_off_one_node,
+        ),
+        case(
+            "useless_takeover_powers_off_nothing",
+            useless_takeover_powers_off_nothing,
+        ),
         case("node_that_boots_alone_waits", node_that_boots_alone_waits),
-        case("failing_agent_prevents_takeover", failing_agent_prevents_takeover),
-        case("killed_takeover_is_completed_unless_stale", killed_takeover_is_completed_unless_stale),
-        case("maintenance_powers_off_nothing", maintenance_powers_off_nothing),
+        case(
+            "failing_agent_prevents_takeover",
+            failing_agent_prevents_takeover,
+        ),
+        case(
+            "killed_takeover_is_completed_unless_stale",
+            killed_takeover_is_completed_unless_stale,
+        ),
+        case(
+            "maintenance_powers_off_nothing",
+            maintenance_powers_off_nothing,
+        ),
     ]
 }
 
@@ -62,15 +82,23 @@ struct Pair {
 
 impl Pair {
     fn start(dir: &Path) -> Result<Self> {
-        let pair = Self { bed: start_pair(dir)?, tokens: dir.join("tokens") };
+        let pair = Self {
+            bed: start_pair(dir)?,
+            tokens: dir.join("tokens"),
+        };
         let script = format!("echo $HAMESH_TOKEN >>{}", pair.tokens.display());
-        let notify = format!("[vip.web.notify]\nmaster = {{ command = [\"/bin/sh\", \"-c\", \"{script}\"] }}\n");
+        let notify = format!(
+            "[vip.web.notify]\nmaster = {{ command = [\"/bin/sh\", \"-c\", \"{script}\"] }}\n"
+        );
         fs::write(&pair.tokens, format!("{}\n", pair.token(LB1)?))?;
         for node in [LB1, LB2] {
             pair.switch_on(node)?;
             pair.write_agent(node)?;
             fs::write(pair.bed.host(node).dir().join("bmc.pass"), SECRET)?;
-            fs::write(pair.bed.cluster.cluster_file(node), base_config(VrrpVariant::V3) + &notify)?;
+            fs::write(
+                pair.bed.cluster.cluster_file(node),
+                base_config(VrrpVariant::V3) + &notify,
+            )?;
         }
         pair.configure(LB1, &pair.power_file(LB2), Device::Working)?;
         pair.wait_warning(LB1, "has not confirmed that it uses power fencing")?;
@@ -87,7 +115,10 @@ impl Pair {
             self.running_marker(1 - node).display(),
         );
         fs::write(self.agent(node), script)?;
-        Ok(fs::set_permissions(self.agent(node), Permissions::from_mode(0o755))?)
+        Ok(fs::set_permissions(
+            self.agent(node),
+            Permissions::from_mode(0o755),
+        )?)
     }
 
     /// Replaces `[power_fencing]` and reloads. The agent does not know `token`, and prints it with a warning.
@@ -151,7 +182,10 @@ impl Pair {
         fs::remove_file(self.bed.host(node).dir().join("hamesh.state/lease-record")).ok();
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
         let record = fs::read_to_string(self.record_file(node))?;
-        fs::write(self.record_file(node), record.replace(boot_id.trim(), "an earlier boot"))?;
+        fs::write(
+            self.record_file(node),
+            record.replace(boot_id.trim(), "an earlier boot"),
+        )?;
         Ok(fs::write(self.power_file(node), "off")?)
     }
 
@@ -162,19 +196,33 @@ impl Pair {
 
     fn partition(&self) -> Fault {
         let topology = &self.bed.topology;
-        topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Any)
+        topology.mesh.cut(
+            &[topology.mesh_port(LB1)],
+            &[topology.mesh_port(LB2)],
+            FrameFilter::Any,
+        )
     }
 
     fn block_adverts(&self) -> Fault {
         let topology = &self.bed.topology;
-        topology.lan.cut(&[topology.directors[LB1].lan], &[topology.directors[LB2].lan], FrameFilter::Vrrp)
+        topology.lan.cut(
+            &[topology.directors[LB1].lan],
+            &[topology.directors[LB2].lan],
+            FrameFilter::Vrrp,
+        )
     }
 
     /// Moves the VIP, and with it the vote, to lb2.
     fn move_to_lb2(&self) -> Result<()> {
-        self.bed.cluster.command(LB1, &["vip", "move", "web", "--to", "lb2"])?;
+        self.bed
+            .cluster
+            .command(LB1, &["vip", "move", "web", "--to", "lb2"])?;
         for node in [LB1, LB2] {
-            self.bed.cluster.wait(node, "the vote to follow", |status| voters(status) == ["lb2"])?;
+            self.bed
+                .cluster
+                .wait(node, "the vote to follow", |status| {
+                    voters(status) == ["lb2"]
+                })?;
         }
         // lb1 powers off its peer only after a heartbeat under the new membership.
         sleep(LEASE);
@@ -183,17 +231,25 @@ impl Pair {
 
     fn token(&self, node: usize) -> Result<u64> {
         let status = self.bed.cluster.status(node)?;
-        let vip = status.vip().filter(|vip| vip.holder.as_deref() == Some(self.bed.cluster.name(node)));
-        vip.and_then(|vip| vip.token).context("the node has no grant")
+        let vip = status
+            .vip()
+            .filter(|vip| vip.holder.as_deref() == Some(self.bed.cluster.name(node)));
+        vip.and_then(|vip| vip.token)
+            .context("the node has no grant")
     }
 
     /// Waits until `node` serves, and its script has received its token. All tokens so far must have increased.
     fn wait_serving(&self, node: usize) -> Result<()> {
         self.bed.topology.wait_owner(self.bed.cluster.name(node))?;
         let tokens = wait_for("the MASTER script", || {
-            let tokens: Vec<u64> =
-                fs::read_to_string(&self.tokens)?.lines().map(str::parse).collect::<Result<_, _>>()?;
-            ensure!(tokens.last() == Some(&self.token(node)?), "the scripts received {tokens:?}");
+            let tokens: Vec<u64> = fs::read_to_string(&self.tokens)?
+                .lines()
+                .map(str::parse)
+                .collect::<Result<_, _>>()?;
+            ensure!(
+                tokens.last() == Some(&self.token(node)?),
+                "the scripts received {tokens:?}"
+            );
             Ok(tokens)
         })?;
         ensure!(tokens.is_sorted(), "the tokens do not increase: {tokens:?}");
@@ -204,22 +260,30 @@ impl Pair {
     fn wait_protected(&self) -> Result<()> {
         wait_pair_ready(&self.bed)?;
         for node in [LB1, LB2] {
-            self.bed.cluster.wait(node, "power fencing to be ready", |status| {
-                !["fewer than 3", "cannot take over", "power fencing"]
-                    .iter()
-                    .any(|text| status.warnings.concat().contains(text))
-            })?;
+            self.bed
+                .cluster
+                .wait(node, "power fencing to be ready", |status| {
+                    !["fewer than 3", "cannot take over", "power fencing"]
+                        .iter()
+                        .any(|text| status.warnings.concat().contains(text))
+                })?;
         }
         self.wait_serving(LB1)
     }
 
     fn wait_warning(&self, node: usize, text: &str) -> Result<()> {
-        self.bed.cluster.wait(node, text, |status| status.warnings.concat().contains(text)).map(drop)
+        self.bed
+            .cluster
+            .wait(node, text, |status| status.warnings.concat().contains(text))
+            .map(drop)
     }
 
     fn ensure_stay_on(&self, nodes: &[usize]) -> Result<()> {
         holds_for(FENCING_WINDOW, || {
-            ensure!(nodes.iter().all(|node| self.is_on(*node)), "a node was powered off");
+            ensure!(
+                nodes.iter().all(|node| self.is_on(*node)),
+                "a node was powered off"
+            );
             Ok(())
         })
     }
@@ -228,19 +292,33 @@ impl Pair {
     fn ensure_waits(&self, silent: usize, nodes: &[usize]) -> Result<()> {
         let (start, name) = (Instant::now(), self.bed.cluster.name(silent));
         self.ensure_stay_on(nodes)?;
-        ensure!(self.bed.topology.observer.first_reply(start, |host| host == name).is_none(), "{name} served");
+        ensure!(
+            self.bed
+                .topology
+                .observer
+                .first_reply(start, |host| host == name)
+                .is_none(),
+            "{name} served"
+        );
         Ok(())
     }
 
     /// The output of `hamesh doctor`, whether or not it passes.
     fn doctor(&self, node: usize) -> Result<String> {
         let (program, config) = (hamesh(), self.bed.cluster.config_file(node));
-        self.bed.host(node).bash(&format!("{} doctor --config {} || true", program.display(), config.display()))
+        self.bed.host(node).bash(&format!(
+            "{} doctor --config {} || true",
+            program.display(),
+            config.display()
+        ))
     }
 }
 
 fn pair_survives_crash_of_either_node(pair: &mut Pair) -> Result<()> {
-    ensure_contains(&pair.doctor(LB1)?, &["reports lb2 as on", "lets either continue alone"])?;
+    ensure_contains(
+        &pair.doctor(LB1)?,
+        &["reports lb2 as on", "lets either continue alone"],
+    )?;
     let start = Instant::now();
     pair.bed.cluster.kill(LB2)?;
     pair.ensure_stay_on(&[LB1, LB2])?;
@@ -256,7 +334,9 @@ fn pair_survives_crash_of_either_node(pair: &mut Pair) -> Result<()> {
         pair.bed.cluster.kill(voter)?;
         pair.wait_powered_off(voter)?;
         let cluster = &pair.bed.cluster;
-        cluster.wait(survivor, "the vote", |status| voters(status) == [cluster.name(survivor)])?;
+        cluster.wait(survivor, "the vote", |status| {
+            voters(status) == [cluster.name(survivor)]
+        })?;
         pair.wait_serving(survivor)?;
         report_latency("takeover", start.elapsed());
         pair.boot(voter)?;
@@ -285,10 +365,12 @@ fn partition_powers_off_one_node(pair: &mut Pair) -> Result<()> {
 fn useless_takeover_powers_off_nothing(pair: &mut Pair) -> Result<()> {
     let start = Instant::now();
     let _partition = pair.partition();
-    pair.ensure_stay_on(&[LB1, LB2]).context("while lb1 advertises the VIP")?;
+    pair.ensure_stay_on(&[LB1, LB2])
+        .context("while lb1 advertises the VIP")?;
 
     pair.bed.host(LB2).set_link_up(LAN_NIC, false)?;
-    pair.ensure_stay_on(&[LB1, LB2]).context("while lb2 is in FAULT")?;
+    pair.ensure_stay_on(&[LB1, LB2])
+        .context("while lb2 is in FAULT")?;
 
     // The record is replaced by a rename, which fails for a directory.
     fs::remove_file(pair.record_file(LB2))?;
@@ -296,12 +378,15 @@ fn useless_takeover_powers_off_nothing(pair: &mut Pair) -> Result<()> {
     let _blocked = pair.block_adverts();
     pair.bed.host(LB2).set_link_up(LAN_NIC, true)?;
     pair.wait_warning(LB2, "power fencing has failed")?;
-    pair.ensure_stay_on(&[LB1, LB2]).context("while lb2 cannot store its decision")?;
+    pair.ensure_stay_on(&[LB1, LB2])
+        .context("while lb2 cannot store its decision")?;
     pair.bed.ensure_keeps_vip("lb1", start)
 }
 
 fn node_that_boots_alone_waits(pair: &mut Pair) -> Result<()> {
-    [LB2, LB1].into_iter().try_for_each(|node| pair.cut_power(node))?;
+    [LB2, LB1]
+        .into_iter()
+        .try_for_each(|node| pair.cut_power(node))?;
     fs::write(pair.power_file(LB1), "on")?;
     pair.boot(LB2)?;
     pair.wait_warning(LB2, "has not reached lb1 since it booted")?;
@@ -317,7 +402,9 @@ fn node_that_boots_alone_waits(pair: &mut Pair) -> Result<()> {
     pair.wait_protected()?;
 
     // The operator overrides the wait.
-    [LB2, LB1].into_iter().try_for_each(|node| pair.cut_power(node))?;
+    [LB2, LB1]
+        .into_iter()
+        .try_for_each(|node| pair.cut_power(node))?;
     fs::write(pair.power_file(LB2), "on")?;
     pair.boot(LB1)?;
     pair.wait_warning(LB1, "`hamesh recover`")?;
@@ -329,9 +416,16 @@ fn node_that_boots_alone_waits(pair: &mut Pair) -> Result<()> {
 
 fn failing_agent_prevents_takeover(pair: &mut Pair) -> Result<()> {
     // The agent reports a missing file as off, like the BMC of another machine.
-    pair.configure(LB2, &pair.power_file(LB1).with_extension("other"), Device::Working)?;
+    pair.configure(
+        LB2,
+        &pair.power_file(LB1).with_extension("other"),
+        Device::Working,
+    )?;
     pair.wait_warning(LB2, "cannot take over from lb1 until")?;
-    ensure_contains(&pair.doctor(LB2)?, &["reports lb1 as off, but it is running"])?;
+    ensure_contains(
+        &pair.doctor(LB2)?,
+        &["reports lb1 as off, but it is running"],
+    )?;
     pair.configure(LB2, &pair.power_file(LB1), Device::Working)?;
     pair.wait_protected()?;
 
@@ -341,12 +435,19 @@ fn failing_agent_prevents_takeover(pair: &mut Pair) -> Result<()> {
     pair.wait_warning(LB2, "failed for action=status")?;
     let partition = pair.partition();
     pair.wait_warning(LB2, "has no quorum")?;
-    ensure_fails(pair.bed.cluster.command(LB2, &["recover", "--yes"]), &["advertise vip.web"])?;
+    ensure_fails(
+        pair.bed.cluster.command(LB2, &["recover", "--yes"]),
+        &["advertise vip.web"],
+    )?;
     let _blocked = pair.block_adverts();
     pair.wait_warning(LB2, "failed for action=off")?;
     let (cluster, doctor) = (&pair.bed.cluster, pair.doctor(LB2)?);
     ensure_contains(&doctor, &["Ignoring unknown option ***"])?;
-    let texts = [doctor, cluster.status_text(LB2, &["--json"])?, fs::read_to_string(cluster.log(LB2))?];
+    let texts = [
+        doctor,
+        cluster.status_text(LB2, &["--json"])?,
+        fs::read_to_string(cluster.log(LB2))?,
+    ];
     ensure!(!texts.concat().contains(SECRET), "the secret was disclosed");
     pair.configure(LB2, &pair.power_file(LB1), Device::Hanging)?;
     pair.wait_warning(LB2, "killed after a timeout")?;
@@ -361,7 +462,9 @@ fn failing_agent_prevents_takeover(pair: &mut Pair) -> Result<()> {
 fn killed_takeover_is_completed_unless_stale(pair: &mut Pair) -> Result<()> {
     let kill_at = |pair: &mut Pair, node: usize, stage: &str| {
         let file = pair.record_file(node);
-        wait_until(stage, || fs::read_to_string(&file).is_ok_and(|record| record.contains(stage)))?;
+        wait_until(stage, || {
+            fs::read_to_string(&file).is_ok_and(|record| record.contains(stage))
+        })?;
         pair.bed.cluster.kill(node)
     };
     // The stage is too short to catch, so the test stores it.
@@ -398,7 +501,9 @@ fn killed_takeover_is_completed_unless_stale(pair: &mut Pair) -> Result<()> {
 }
 
 fn maintenance_powers_off_nothing(pair: &mut Pair) -> Result<()> {
-    [LB2, LB1].into_iter().try_for_each(|node| pair.bed.cluster.restart(node).map(drop))?;
+    [LB2, LB1]
+        .into_iter()
+        .try_for_each(|node| pair.bed.cluster.restart(node).map(drop))?;
     pair.wait_protected()?;
     pair.bed.cluster.stop(LB1)?;
     pair.wait_serving(LB2)?;
@@ -415,7 +520,11 @@ fn maintenance_powers_off_nothing(pair: &mut Pair) -> Result<()> {
     // Without its lease port, lb1 cannot take the vote.
     pair.move_to_lb2()?;
     let topology = &pair.bed.topology;
-    let blocked = topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Udp(7113));
+    let blocked = topology.mesh.cut(
+        &[topology.mesh_port(LB1)],
+        &[topology.mesh_port(LB2)],
+        FrameFilter::Udp(7113),
+    );
     pair.wait_warning(LB2, "Open UDP 7113")?;
     pair.bed.cluster.stop(LB2)?;
     pair.wait_warning(LB1, "has no quorum")?;
@@ -426,7 +535,9 @@ fn maintenance_powers_off_nothing(pair: &mut Pair) -> Result<()> {
     pair.bed.cluster.command(LB2, &["vip", "unpin", "web"])?;
 
     pair.bed.cluster.join(WITNESS, &mut |_| {})?;
-    pair.bed.cluster.wait(LB1, "three voters", |status| voters(status).len() == 3)?;
+    pair.bed
+        .cluster
+        .wait(LB1, "three voters", |status| voters(status).len() == 3)?;
     pair.wait_warning(LB1, "power fencing is inactive")?;
     pair.bed.cluster.kill(LB1)?;
     pair.wait_serving(LB2)?;

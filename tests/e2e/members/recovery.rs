@@ -1,7 +1,8 @@
 //! `hamesh recover`, `backup` and `restore`, judged by the owners on the wire and the tokens that scripts receive.
 
 use super::{
-    ensure_fails, grow_to_trio, is_reachable, join_token, start_founder_with, start_pair, voters, wait_candidates,
+    ensure_fails, grow_to_trio, is_reachable, join_token, start_founder_with, start_pair, voters,
+    wait_candidates,
 };
 use crate::harness::{TestCase, hamesh, report_latency};
 use crate::testbed::{LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
@@ -22,18 +23,52 @@ pub(super) const REFUSED: &str = "exit status: 7";
 
 pub(super) fn cases() -> Vec<TestCase> {
     vec![
-        TestCase::new("members::survivor_recovers_lost_majority", survivor_recovers_lost_majority).needs_root(),
-        TestCase::new("members::pair_recovers_from_loss_of_voter", pair_recovers_from_loss_of_voter).full(),
-        TestCase::new("members::director_rejoins_after_witness", director_rejoins_after_witness).needs_root().full(),
-        TestCase::new("members::majority_overrules_mistaken_recovery", majority_overrules_mistaken_recovery)
-            .needs_root()
-            .full(),
-        TestCase::new("members::excluded_director_can_recover", excluded_director_can_recover).needs_root().full(),
-        TestCase::new("members::killed_recovery_is_completed", killed_recovery_is_completed).needs_root().full(),
-        TestCase::new("members::unsafe_recovery_is_refused", unsafe_recovery_is_refused).needs_root().full(),
-        TestCase::new("members::old_backup_keeps_tokens_increasing", old_backup_keeps_tokens_increasing)
-            .needs_root()
-            .full(),
+        TestCase::new(
+            "members::survivor_recovers_lost_majority",
+            survivor_recovers_lost_majority,
+        )
+        .needs_root(),
+        TestCase::new(
+            "members::pair_recovers_from_loss_of_voter",
+            pair_recovers_from_loss_of_voter,
+        )
+        .full(),
+        TestCase::new(
+            "members::director_rejoins_after_witness",
+            director_rejoins_after_witness,
+        )
+        .needs_root()
+        .full(),
+        TestCase::new(
+            "members::majority_overrules_mistaken_recovery",
+            majority_overrules_mistaken_recovery,
+        )
+        .needs_root()
+        .full(),
+        TestCase::new(
+            "members::excluded_director_can_recover",
+            excluded_director_can_recover,
+        )
+        .needs_root()
+        .full(),
+        TestCase::new(
+            "members::killed_recovery_is_completed",
+            killed_recovery_is_completed,
+        )
+        .needs_root()
+        .full(),
+        TestCase::new(
+            "members::unsafe_recovery_is_refused",
+            unsafe_recovery_is_refused,
+        )
+        .needs_root()
+        .full(),
+        TestCase::new(
+            "members::old_backup_keeps_tokens_increasing",
+            old_backup_keeps_tokens_increasing,
+        )
+        .needs_root()
+        .full(),
     ]
 }
 
@@ -65,9 +100,17 @@ impl TokenBed {
 
     fn start_with(dir: &Path, start: impl FnOnce(&str) -> Result<Testbed>) -> Result<Self> {
         let tokens = dir.join("tokens");
-        let script = format!("echo $HAMESH_TOKEN $(readlink /proc/self/ns/net) >>{}", tokens.display());
-        let notify = format!("[vip.web.notify]\nmaster = {{ command = [\"/bin/sh\", \"-c\", \"{script}\"] }}\n");
-        let test = Self { bed: start(&(base_config(VrrpVariant::V3) + &notify))?, tokens };
+        let script = format!(
+            "echo $HAMESH_TOKEN $(readlink /proc/self/ns/net) >>{}",
+            tokens.display()
+        );
+        let notify = format!(
+            "[vip.web.notify]\nmaster = {{ command = [\"/bin/sh\", \"-c\", \"{script}\"] }}\n"
+        );
+        let test = Self {
+            bed: start(&(base_config(VrrpVariant::V3) + &notify))?,
+            tokens,
+        };
         test.wait_serving(LB1)?;
         Ok(test)
     }
@@ -79,12 +122,22 @@ impl TokenBed {
         let tokens = wait_for("the MASTER script", || {
             let tokens = self.received_tokens()?;
             let status = cluster.status(node)?;
-            let vip = status.vip().filter(|vip| vip.holder.as_deref() == Some(cluster.name(node)));
-            let current = vip.and_then(|vip| vip.token).context("the node has no grant")?;
-            ensure!(tokens.last() == Some(&current), "the token is {current}, and the scripts received {tokens:?}");
+            let vip = status
+                .vip()
+                .filter(|vip| vip.holder.as_deref() == Some(cluster.name(node)));
+            let current = vip
+                .and_then(|vip| vip.token)
+                .context("the node has no grant")?;
+            ensure!(
+                tokens.last() == Some(&current),
+                "the token is {current}, and the scripts received {tokens:?}"
+            );
             Ok(tokens)
         })?;
-        ensure!(tokens.is_sorted_by(|a, b| a < b), "the tokens do not increase: {tokens:?}");
+        ensure!(
+            tokens.is_sorted_by(|a, b| a < b),
+            "the tokens do not increase: {tokens:?}"
+        );
         Ok(())
     }
 
@@ -96,14 +149,18 @@ impl TokenBed {
 
         let mut tokens = Vec::new();
         for line in lines {
-            let (token, _host) = line.split_once(' ').context("the script has not named its host")?;
+            let (token, _host) = line
+                .split_once(' ')
+                .context("the script has not named its host")?;
             tokens.push(token.parse()?);
         }
         Ok(tokens)
     }
 
     pub(super) fn kill(&mut self, nodes: &[usize]) -> Result<()> {
-        nodes.iter().try_for_each(|node| self.bed.cluster.kill(*node))
+        nodes
+            .iter()
+            .try_for_each(|node| self.bed.cluster.kill(*node))
     }
 }
 
@@ -116,14 +173,23 @@ fn join_again(cluster: &mut Cluster, node: usize, sponsor: usize) -> Result<()> 
 
 /// Runs `hamesh recover` on a director until the result is dropped.
 fn start_recover(bed: &Testbed, node: usize, options: &[&str]) -> Result<Process> {
-    let mut args = vec!["recover".into(), "--yes".into(), "--config".into(), bed.cluster.config_file(node).into()];
+    let mut args = vec![
+        "recover".into(),
+        "--yes".into(),
+        "--config".into(),
+        bed.cluster.config_file(node).into(),
+    ];
     args.extend(options.iter().map(OsString::from));
     bed.host(node).start("recover", hamesh(), &args, &[])
 }
 
 fn wait_refused(cluster: &mut Cluster, node: usize) -> Result<()> {
     let exit = cluster.process_mut(node)?.wait(TIMEOUT)?;
-    ensure!(exit.and_then(|exit| exit.code()) == Some(7), "{} ended with {exit:?}", cluster.name(node));
+    ensure!(
+        exit.and_then(|exit| exit.code()) == Some(7),
+        "{} ended with {exit:?}",
+        cluster.name(node)
+    );
     Ok(())
 }
 
@@ -131,15 +197,31 @@ fn survivor_recovers_lost_majority(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start(dir)?;
     test.kill(&[LB1, LB2, WITNESS])?;
     let cluster = &test.bed.cluster;
-    cluster.wait(LB3, "the advice to recover", |status| status.warnings.concat().contains("`hamesh recover`"))?;
+    cluster.wait(LB3, "the advice to recover", |status| {
+        status.warnings.concat().contains("`hamesh recover`")
+    })?;
     ensure_fails(cluster.command(LB3, &["recover"]), &[REFUSED, "--yes"])?;
-    ensure_fails(cluster.command(LB3, &["recover", "--yes", "--exclude", "lb9"]), &["exit status: 6", "lb1, lb2"])?;
+    ensure_fails(
+        cluster.command(LB3, &["recover", "--yes", "--exclude", "lb9"]),
+        &["exit status: 6", "lb1, lb2"],
+    )?;
     let start = Instant::now();
     let output = cluster.command(LB3, &["recover", "--yes", "--exclude", "lb1"])?;
-    ensure_contains(&output, &["RISK", "readmitted: lb2, witness", "excluded:   lb1", "web is on lb3"])?;
+    ensure_contains(
+        &output,
+        &[
+            "RISK",
+            "readmitted: lb2, witness",
+            "excluded:   lb1",
+            "web is on lb3",
+        ],
+    )?;
     report_latency("hamesh recover", start.elapsed());
     test.wait_serving(LB3)?;
-    ensure_contains(&cluster.command(LB3, &["events"])?, &["recovered the cluster"])?;
+    ensure_contains(
+        &cluster.command(LB3, &["events"])?,
+        &["recovered the cluster"],
+    )?;
 
     // The returning nodes would be a majority of the old voters.
     let cluster = &mut test.bed.cluster;
@@ -149,8 +231,14 @@ fn survivor_recovers_lost_majority(dir: &Path) -> Result<()> {
         cluster.start(node, &[])?;
     }
     wait_refused(cluster, LB1)?;
-    ensure_fails(cluster.command(LB1, &["run"]), &[REFUSED, "excluded", "`hamesh join`"])?;
-    ensure_fails(cluster.command(LB1, &["status"]), &["exit status: 3", "excluded", "`hamesh join`"])?;
+    ensure_fails(
+        cluster.command(LB1, &["run"]),
+        &[REFUSED, "excluded", "`hamesh join`"],
+    )?;
+    ensure_fails(
+        cluster.command(LB1, &["status"]),
+        &["exit status: 3", "excluded", "`hamesh join`"],
+    )?;
     cluster.wait(LB3, "three voters", |status| voters(status).len() == 3)?;
     test.bed.ensure_keeps_vip("lb3", returned)?;
 
@@ -181,7 +269,9 @@ fn director_rejoins_after_witness(dir: &Path) -> Result<()> {
     cluster.command(LB1, &["recover", "--yes"])?;
 
     cluster.start(WITNESS, &[])?;
-    cluster.wait(WITNESS, "the new log", |status| status.cluster.quorum && voters(status) == ["lb1"])?;
+    cluster.wait(WITNESS, "the new log", |status| {
+        status.cluster.quorum && voters(status) == ["lb1"]
+    })?;
     cluster.start(LB2, &[])?;
     cluster.wait(LB1, "three voters", |status| voters(status).len() == 3)?;
     test.bed.ensure_never_two_owners()
@@ -192,32 +282,67 @@ fn majority_overrules_mistaken_recovery(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     let (cluster, topology) = (&test.bed.cluster, &test.bed.topology);
     let director = &topology.directors[LB2];
-    let mesh_cut = topology.mesh.cut(&[director.mesh], &topology.mesh_ports_except(LB2), FrameFilter::Any);
-    let lan_cut = topology.lan.cut(&[director.lan], &topology.lan_ports_except(LB2, &[]), FrameFilter::Any);
-    cluster.wait(LB2, "the loss of the quorum", |status| !status.cluster.quorum)?;
-    ensure_fails(cluster.command(LB2, &["recover", "--yes"]), &[REFUSED, "no known host responds", "--force"])?;
+    let mesh_cut = topology.mesh.cut(
+        &[director.mesh],
+        &topology.mesh_ports_except(LB2),
+        FrameFilter::Any,
+    );
+    let lan_cut = topology.lan.cut(
+        &[director.lan],
+        &topology.lan_ports_except(LB2, &[]),
+        FrameFilter::Any,
+    );
+    cluster.wait(LB2, "the loss of the quorum", |status| {
+        !status.cluster.quorum
+    })?;
+    ensure_fails(
+        cluster.command(LB2, &["recover", "--yes"]),
+        &[REFUSED, "no known host responds", "--force"],
+    )?;
 
     director.host.set_link_up(LAN_NIC, false)?;
-    cluster.wait(LB2, "its own link as the cause", |status| status.warnings[0].contains("its own interface"))?;
-    ensure_fails(cluster.command(LB2, &["recover", "--yes"]), &[REFUSED, "no carrier", "--force"])?;
+    cluster.wait(LB2, "its own link as the cause", |status| {
+        status.warnings[0].contains("its own interface")
+    })?;
+    ensure_fails(
+        cluster.command(LB2, &["recover", "--yes"]),
+        &[REFUSED, "no carrier", "--force"],
+    )?;
     // The command waits for a VIP that the node cannot serve.
     let recover = start_recover(&test.bed, LB2, &["--force"])?;
-    cluster.wait(LB2, "the only vote", |status| status.cluster.quorum && voters(status) == ["lb2"])?;
+    cluster.wait(LB2, "the only vote", |status| {
+        status.cluster.quorum && voters(status) == ["lb2"]
+    })?;
     drop(recover);
     let recovered_index = cluster.status(LB2)?.cluster.applied;
 
     let before = cluster.status(LB1)?;
     drop(mesh_cut);
-    let after = cluster.wait(LB2, "three voters", |status| status.cluster.quorum && voters(status).len() == 3)?;
+    let after = cluster.wait(LB2, "three voters", |status| {
+        status.cluster.quorum && voters(status).len() == 3
+    })?;
     drop(lan_cut);
     director.host.set_link_up(LAN_NIC, true)?;
     test.wait_serving(LB1)?;
     for name in ["lb1", "witness"] {
-        ensure!(after.incarnation(name)? == before.incarnation(name)?, "{name} has restarted");
+        ensure!(
+            after.incarnation(name)? == before.incarnation(name)?,
+            "{name} has restarted"
+        );
     }
-    ensure!(after.cluster.applied < recovered_index, "the majority has discarded its log");
-    let token = cluster.status(LB1)?.vip().and_then(|vip| vip.token).context("lb1 has no token")?;
-    ensure!(token > recovered_index, "the token {token} is below those of the recovered node");
+    ensure!(
+        after.cluster.applied < recovered_index,
+        "the majority has discarded its log"
+    );
+    let token = cluster
+        .status(LB1)?
+        .vip()
+        .and_then(|vip| vip.token)
+        .context("lb1 has no token")?;
+    ensure!(
+        token > recovered_index,
+        "the token {token} is below those of the recovered node"
+    );
 
     wait_candidates(&test.bed, LB1, &["lb2"])?;
     test.kill(&[LB1])?;
@@ -229,14 +354,25 @@ fn majority_overrules_mistaken_recovery(dir: &Path) -> Result<()> {
 fn excluded_director_can_recover(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     test.kill(&[LB1, WITNESS])?;
-    test.bed.cluster.command(LB2, &["recover", "--yes", "--exclude", "lb1"])?;
+    test.bed
+        .cluster
+        .command(LB2, &["recover", "--yes", "--exclude", "lb1"])?;
     test.wait_serving(LB2)?;
     let cluster = &mut test.bed.cluster;
-    ensure_fails(cluster.command(LB1, &["run"]), &[REFUSED, "`hamesh recover`"])?;
-    ensure_fails(cluster.command(LB1, &["recover", "--yes"]), &[REFUSED, "still serves"])?;
+    ensure_fails(
+        cluster.command(LB1, &["run"]),
+        &[REFUSED, "`hamesh recover`"],
+    )?;
+    ensure_fails(
+        cluster.command(LB1, &["recover", "--yes"]),
+        &[REFUSED, "still serves"],
+    )?;
 
     cluster.stop(LB2)?;
-    ensure_contains(&cluster.command(LB1, &["recover", "--yes"])?, &["next: hamesh run"])?;
+    ensure_contains(
+        &cluster.command(LB1, &["recover", "--yes"])?,
+        &["next: hamesh run"],
+    )?;
     cluster.start(LB1, &[])?;
     test.wait_serving(LB1)?;
     test.bed.ensure_never_two_owners()
@@ -254,7 +390,10 @@ fn killed_recovery_is_completed(dir: &Path) -> Result<()> {
     drop(command);
     cluster.start(LB3, &[])?;
     cluster.wait(LB3, "the quorum", |status| status.cluster.quorum)?;
-    ensure_contains(&cluster.command(LB3, &["recover", "--yes"])?, &["already the only voter", "web is on lb3"])?;
+    ensure_contains(
+        &cluster.command(LB3, &["recover", "--yes"])?,
+        &["already the only voter", "web is on lb3"],
+    )?;
     ensure!(!marker.exists(), "the next start would recover again");
     test.wait_serving(LB3)?;
     test.bed.ensure_never_two_owners()
@@ -263,19 +402,40 @@ fn killed_recovery_is_completed(dir: &Path) -> Result<()> {
 fn unsafe_recovery_is_refused(dir: &Path) -> Result<()> {
     let TokenBed { mut bed, .. } = TokenBed::start(dir)?;
     let (cluster, topology, start) = (&mut bed.cluster, &bed.topology, Instant::now());
-    ensure_fails(cluster.command(WITNESS, &["recover", "--yes"]), &[REFUSED, "on a director"])?;
-    ensure_fails(cluster.command(LB3, &["recover", "--yes", "--force"]), &[REFUSED, "reaches a majority"])?;
-    let partition = topology.mesh.cut(&[topology.mesh_port(LB3)], &topology.mesh_ports_except(LB3), FrameFilter::Any);
-    cluster.wait(LB3, "the loss of the quorum", |status| !is_reachable(status, "lb1") && !status.cluster.quorum)?;
-    ensure_fails(cluster.command(LB3, &["recover", "--yes"]), &[REFUSED, "advertise vip.web"])?;
+    ensure_fails(
+        cluster.command(WITNESS, &["recover", "--yes"]),
+        &[REFUSED, "on a director"],
+    )?;
+    ensure_fails(
+        cluster.command(LB3, &["recover", "--yes", "--force"]),
+        &[REFUSED, "reaches a majority"],
+    )?;
+    let partition = topology.mesh.cut(
+        &[topology.mesh_port(LB3)],
+        &topology.mesh_ports_except(LB3),
+        FrameFilter::Any,
+    );
+    cluster.wait(LB3, "the loss of the quorum", |status| {
+        !is_reachable(status, "lb1") && !status.cluster.quorum
+    })?;
+    ensure_fails(
+        cluster.command(LB3, &["recover", "--yes"]),
+        &[REFUSED, "advertise vip.web"],
+    )?;
     // After a restart, lb3 does not know that the advertisements come from a member. It may even ignore them.
     for setting in ["", "legacy_peers = []\n"] {
         let text = fs::read_to_string(cluster.cluster_file(LB3))?;
-        fs::write(cluster.cluster_file(LB3), text.replace("[vip.web]\n", &format!("[vip.web]\n{setting}")))?;
+        fs::write(
+            cluster.cluster_file(LB3),
+            text.replace("[vip.web]\n", &format!("[vip.web]\n{setting}")),
+        )?;
         cluster.kill(LB3)?;
         cluster.start(LB3, &[])?;
         cluster.wait(LB3, "the admin socket", |_| true)?;
-        ensure_fails(cluster.command(LB3, &["recover", "--yes"]), &[REFUSED, "advertise vip.web"])?;
+        ensure_fails(
+            cluster.command(LB3, &["recover", "--yes"]),
+            &[REFUSED, "advertise vip.web"],
+        )?;
     }
     drop(partition);
     cluster.wait_all_connected()?;
@@ -285,37 +445,70 @@ fn unsafe_recovery_is_refused(dir: &Path) -> Result<()> {
 fn old_backup_keeps_tokens_increasing(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start(dir)?;
     let path = dir.join("backup");
-    let (cluster, file) = (&test.bed.cluster, path.to_str().context("the path is not UTF-8")?);
-    ensure_fails(cluster.command(WITNESS, &["backup", file]), &[REFUSED, "a director"])?;
-    let (new_file, applied) = (format!("{file}.toml"), fs::read_to_string(cluster.cluster_file(LB2))? + "# applied\n");
+    let (cluster, file) = (
+        &test.bed.cluster,
+        path.to_str().context("the path is not UTF-8")?,
+    );
+    ensure_fails(
+        cluster.command(WITNESS, &["backup", file]),
+        &[REFUSED, "a director"],
+    )?;
+    let (new_file, applied) = (
+        format!("{file}.toml"),
+        fs::read_to_string(cluster.cluster_file(LB2))? + "# applied\n",
+    );
     fs::write(&new_file, &applied)?;
     cluster.command(LB2, &["config", "apply", &new_file])?;
     cluster.command(LB2, &["backup", file])?;
-    ensure!(fs::metadata(file)?.permissions().mode() & 0o077 == 0, "other users can read the backup");
-    ensure_fails(cluster.command(LB2, &["restore", file, "--yes"]), &[REFUSED, "already belongs"])?;
+    ensure!(
+        fs::metadata(file)?.permissions().mode() & 0o077 == 0,
+        "other users can read the backup"
+    );
+    ensure_fails(
+        cluster.command(LB2, &["restore", file, "--yes"]),
+        &[REFUSED, "already belongs"],
+    )?;
     cluster.command(LB1, &["vip", "move", "web", "--to", "lb3"])?;
     test.wait_serving(LB3)?;
     test.kill(&[LB1, LB2, LB3, WITNESS])?;
-    test.bed.cluster.command(LB3, &["backup", &format!("{file}-stopped")])?;
+    test.bed
+        .cluster
+        .command(LB3, &["backup", &format!("{file}-stopped")])?;
 
     // In the second round, the backup predates a whole epoch.
     for _ in 0..2 {
         let cluster = &mut test.bed.cluster;
         fs::remove_dir_all(cluster.data_dir(LB2))?;
-        ensure_fails(cluster.command(LB2, &["restore", &format!("{file}-stopped"), "--yes"]), &["director lb3"])?;
-        [cluster.config_file(LB2), cluster.cluster_file(LB2)].iter().try_for_each(fs::remove_file)?;
+        ensure_fails(
+            cluster.command(LB2, &["restore", &format!("{file}-stopped"), "--yes"]),
+            &["director lb3"],
+        )?;
+        [cluster.config_file(LB2), cluster.cluster_file(LB2)]
+            .iter()
+            .try_for_each(fs::remove_file)?;
         cluster.command(LB2, &["restore", file, "--yes"])?;
         // This is the state after a crash just before the last step.
         fs::remove_file(cluster.data_dir(LB2).join("node.toml"))?;
         cluster.command(LB2, &["restore", file, "--yes", "--exclude", "lb3"])?;
         cluster.start(LB2, &[])?;
         test.wait_serving(LB2)?;
-        ensure_contains(&test.bed.cluster.command(LB2, &["config", "show"])?, &[&applied])?;
-        ensure_contains(&test.bed.cluster.command(LB2, &["config", "history"])?, &["confirmed"])?;
-        ensure_fails(test.bed.cluster.command(LB3, &["run"]), &[REFUSED, "epoch mismatch"])?;
+        ensure_contains(
+            &test.bed.cluster.command(LB2, &["config", "show"])?,
+            &[&applied],
+        )?;
+        ensure_contains(
+            &test.bed.cluster.command(LB2, &["config", "history"])?,
+            &["confirmed"],
+        )?;
+        ensure_fails(
+            test.bed.cluster.command(LB3, &["run"]),
+            &[REFUSED, "epoch mismatch"],
+        )?;
         test.bed.cluster.start(LB1, &[])?;
         test.wait_serving(LB1)?;
-        [LB1, LB2].into_iter().try_for_each(|node| test.bed.cluster.stop(node))?;
+        [LB1, LB2]
+            .into_iter()
+            .try_for_each(|node| test.bed.cluster.stop(node))?;
     }
     test.bed.ensure_never_two_owners()
 }

@@ -7,7 +7,9 @@ use crate::testbed::{LB1, LB2};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 use hamesh::mesh::pki::identity::{Identity, read_members};
-use hamesh::mesh::transport::{ConnectionTiming, HandlerError, LocalLog, Mesh, MeshHandler, MessageKind};
+use hamesh::mesh::transport::{
+    ConnectionTiming, HandlerError, LocalLog, Mesh, MeshHandler, MessageKind,
+};
 use hamesh_lab::cluster::{Cluster, WITNESS};
 use hamesh_lab::disk::Snapshot;
 use hamesh_lab::frame::FrameFilter;
@@ -23,16 +25,46 @@ use std::time::{Duration, Instant};
 pub(super) fn cases() -> Vec<TestCase> {
     let slow = |name, test: fn(&Path) -> Result<()>| TestCase::new(name, test).needs_root().full();
     vec![
-        TestCase::new("members::reverted_standby_rejoins_and_takes_over", reverted_standby_rejoins).needs_root(),
-        slow("members::directors_reverted_in_turn_rejoin", directors_reverted_in_turn_rejoin),
-        slow("members::directors_reverted_together_need_one_command", directors_reverted_together),
-        slow("members::reverted_majority_keeps_tokens_increasing", reverted_majority_keeps_tokens_increasing),
-        slow("members::founder_reverted_to_before_all_joins_rejoins", |dir| former_sole_voter_rejoins(dir, LB2)),
-        slow("members::founder_reverted_to_a_pair_rejoins", |dir| former_sole_voter_rejoins(dir, WITNESS)),
-        slow("members::reverted_node_with_replaced_key_stays_refused", replaced_key_stays_refused),
-        slow("members::only_node_recovers_from_damaged_log", only_node_recovers_from_damaged_log),
-        slow("members::damaged_node_record_stops_only_its_node", damaged_node_record_stops_only_its_node),
-        slow("members::refusals_of_witness_stop_no_director", refusals_of_witness_stop_no_director),
+        TestCase::new(
+            "members::reverted_standby_rejoins_and_takes_over",
+            reverted_standby_rejoins,
+        )
+        .needs_root(),
+        slow(
+            "members::directors_reverted_in_turn_rejoin",
+            directors_reverted_in_turn_rejoin,
+        ),
+        slow(
+            "members::directors_reverted_together_need_one_command",
+            directors_reverted_together,
+        ),
+        slow(
+            "members::reverted_majority_keeps_tokens_increasing",
+            reverted_majority_keeps_tokens_increasing,
+        ),
+        slow(
+            "members::founder_reverted_to_before_all_joins_rejoins",
+            |dir| former_sole_voter_rejoins(dir, LB2),
+        ),
+        slow("members::founder_reverted_to_a_pair_rejoins", |dir| {
+            former_sole_voter_rejoins(dir, WITNESS)
+        }),
+        slow(
+            "members::reverted_node_with_replaced_key_stays_refused",
+            replaced_key_stays_refused,
+        ),
+        slow(
+            "members::only_node_recovers_from_damaged_log",
+            only_node_recovers_from_damaged_log,
+        ),
+        slow(
+            "members::damaged_node_record_stops_only_its_node",
+            damaged_node_record_stops_only_its_node,
+        ),
+        slow(
+            "members::refusals_of_witness_stop_no_director",
+            refusals_of_witness_stop_no_director,
+        ),
     ]
 }
 
@@ -56,7 +88,9 @@ fn wait_rejoined(cluster: &Cluster, node: usize, reason: &str) -> Result<()> {
     let event = format!("discarded its log to rejoin the cluster, because {reason}");
     wait_for("the rejoin", || {
         let events = cluster.command(node, &["events"])?;
-        let is_reported = events.lines().any(|line| line.contains(cluster.name(node)) && line.contains(&event));
+        let is_reported = events
+            .lines()
+            .any(|line| line.contains(cluster.name(node)) && line.contains(&event));
         ensure!(is_reported, "the history lacks `{event}`:\n{events}");
         Ok(())
     })?;
@@ -96,7 +130,10 @@ fn reverted_standby_rejoins(dir: &Path) -> Result<()> {
 fn directors_reverted_in_turn_rejoin(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     let cluster = &mut test.bed.cluster;
-    let snapshots = [(LB2, take_snapshot(cluster, LB2)?), (LB1, take_snapshot(cluster, LB1)?)];
+    let snapshots = [
+        (LB2, take_snapshot(cluster, LB2)?),
+        (LB1, take_snapshot(cluster, LB1)?),
+    ];
     for node in [LB2, LB1, LB2, LB1] {
         cluster.restart(node)?;
     }
@@ -113,7 +150,10 @@ fn directors_reverted_in_turn_rejoin(dir: &Path) -> Result<()> {
 fn directors_reverted_together(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     let cluster = &mut test.bed.cluster;
-    let snapshots = [(LB2, take_snapshot(cluster, LB2)?), (LB1, take_snapshot(cluster, LB1)?)];
+    let snapshots = [
+        (LB2, take_snapshot(cluster, LB2)?),
+        (LB1, take_snapshot(cluster, LB1)?),
+    ];
     cluster.restart(LB2)?;
     cluster.restart(LB1)?;
     cluster.command(LB1, &["vip", "move", "web", "--to", "lb2"])?;
@@ -142,20 +182,38 @@ fn directors_reverted_together(dir: &Path) -> Result<()> {
 fn reverted_majority_keeps_tokens_increasing(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     let cluster = &mut test.bed.cluster;
-    let snapshots = [(LB2, take_snapshot(cluster, LB2)?), (WITNESS, take_snapshot(cluster, WITNESS)?)];
+    let snapshots = [
+        (LB2, take_snapshot(cluster, LB2)?),
+        (WITNESS, take_snapshot(cluster, WITNESS)?),
+    ];
     for holder in [LB2, LB1, LB2, LB1, LB2, LB1] {
-        test.bed.cluster.command(LB1, &["vip", "move", "web", "--to", test.bed.cluster.name(holder)])?;
+        test.bed.cluster.command(
+            LB1,
+            &["vip", "move", "web", "--to", test.bed.cluster.name(holder)],
+        )?;
         test.wait_serving(holder)?;
     }
-    let token_on = |cluster: &Cluster, node| cluster.status(node)?.vip().and_then(|vip| vip.token).context("no token");
+    let token_on = |cluster: &Cluster, node| {
+        cluster
+            .status(node)?
+            .vip()
+            .and_then(|vip| vip.token)
+            .context("no token")
+    };
     let lost_token = token_on(&test.bed.cluster, LB1)?;
 
     let (cluster, topology) = (&mut test.bed.cluster, &test.bed.topology);
     for (node, snapshot) in snapshots {
         revert(cluster, node, snapshot)?;
     }
-    let partition = topology.mesh.cut(&[topology.mesh_port(LB1)], &topology.mesh_ports_except(LB1), FrameFilter::Any);
-    cluster.wait(LB1, "the end of its lease", |status| status.vip().is_some_and(|vip| vip.gate != "open"))?;
+    let partition = topology.mesh.cut(
+        &[topology.mesh_port(LB1)],
+        &topology.mesh_ports_except(LB1),
+        FrameFilter::Any,
+    );
+    cluster.wait(LB1, "the end of its lease", |status| {
+        status.vip().is_some_and(|vip| vip.gate != "open")
+    })?;
     for node in [LB2, WITNESS] {
         cluster.start(node, &[])?;
     }
@@ -165,7 +223,10 @@ fn reverted_majority_keeps_tokens_increasing(dir: &Path) -> Result<()> {
     wait_rejoined(cluster, LB1, "the other voters have lost entries")?;
     topology.wait_owner("lb1")?;
     let token = token_on(cluster, LB1)?;
-    ensure!(token > lost_token, "the token is {token}, and was {lost_token} before the revert");
+    ensure!(
+        token > lost_token,
+        "the token is {token}, and was {lost_token} before the revert"
+    );
     test.bed.ensure_never_two_owners()
 }
 
@@ -184,7 +245,11 @@ fn former_sole_voter_rejoins(dir: &Path, first_unknown: usize) -> Result<()> {
     }
     wait_healthy(&test.bed.cluster)?;
 
-    revert(&mut test.bed.cluster, LB1, snapshot.context("no snapshot was taken")?)?;
+    revert(
+        &mut test.bed.cluster,
+        LB1,
+        snapshot.context("no snapshot was taken")?,
+    )?;
     test.wait_serving(LB2)?;
     let cluster = &mut test.bed.cluster;
     let before = cluster.status(LB2)?;
@@ -193,7 +258,10 @@ fn former_sole_voter_rejoins(dir: &Path, first_unknown: usize) -> Result<()> {
 
     let after = cluster.status(LB2)?;
     for name in ["lb2", "witness"] {
-        ensure!(after.incarnation(name)? == before.incarnation(name)?, "{name} has restarted");
+        ensure!(
+            after.incarnation(name)? == before.incarnation(name)?,
+            "{name} has restarted"
+        );
     }
     test.wait_serving(LB1)?;
     test.bed.ensure_never_two_owners()
@@ -208,7 +276,10 @@ fn replaced_key_stays_refused(dir: &Path) -> Result<()> {
     cluster.restart(LB2)?;
 
     revert(cluster, LB2, snapshot)?;
-    ensure_fails(cluster.command(LB2, &["run"]), &[REFUSED, "a key that has been replaced", "`hamesh join`"])?;
+    ensure_fails(
+        cluster.command(LB2, &["run"]),
+        &[REFUSED, "a key that has been replaced", "`hamesh join`"],
+    )?;
     test.bed.ensure_keeps_vip("lb1", start)
 }
 
@@ -218,10 +289,15 @@ fn only_node_recovers_from_damaged_log(dir: &Path) -> Result<()> {
     cluster.stop(LB1)?;
     fs::write(cluster.data_dir(LB1).join("raft.redb"), "damaged")?;
     cluster.start(LB1, &[])?;
-    cluster.wait(LB1, "the advice to recover", |status| status.warnings.concat().contains("`hamesh recover`"))?;
+    cluster.wait(LB1, "the advice to recover", |status| {
+        status.warnings.concat().contains("`hamesh recover`")
+    })?;
 
     cluster.command(LB1, &["recover", "--yes"])?;
-    ensure!(fs::read(cluster.data_dir(LB1).join("raft.redb.damaged"))? == b"damaged", "the damaged log was not kept");
+    ensure!(
+        fs::read(cluster.data_dir(LB1).join("raft.redb.damaged"))? == b"damaged",
+        "the damaged log was not kept"
+    );
     test.wait_serving(LB1)
 }
 
@@ -233,7 +309,10 @@ fn damaged_node_record_stops_only_its_node(dir: &Path) -> Result<()> {
     let path = cluster.data_dir(LB2).join("node.toml");
     let intact = fs::read_to_string(&path)?;
     fs::write(&path, intact.replace("log_origin = 0", "log_origin = 1"))?;
-    ensure_fails(cluster.command(LB2, &["run"]), &["exit status: 78", "node.toml", "checksum"])?;
+    ensure_fails(
+        cluster.command(LB2, &["run"]),
+        &["exit status: 78", "node.toml", "checksum"],
+    )?;
 
     fs::write(&path, intact)?;
     cluster.start(LB2, &[])?;
@@ -256,9 +335,20 @@ fn refusals_of_witness_stop_no_director(dir: &Path) -> Result<()> {
 
     // The runtime's threads stay in the witness's network namespace.
     let (_runtime, mesh) = test.bed.topology.witness.netns().run(|| {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
         let handler = Arc::new(Silent);
-        let bind = || Mesh::bind(&config.node.address, identity.clone(), incarnation, ConnectionTiming::MESH, handler);
+        let bind = || {
+            Mesh::bind(
+                &config.node.address,
+                identity.clone(),
+                incarnation,
+                ConnectionTiming::MESH,
+                handler,
+            )
+        };
         let mesh = runtime.block_on(async { bind() })?;
         mesh.set_members(members);
         Ok((runtime, mesh))
@@ -268,7 +358,10 @@ fn refusals_of_witness_stop_no_director(dir: &Path) -> Result<()> {
     newer.summary.epoch = identity.record.epoch.next(0, hamesh::mesh::wall_now());
     newer.summary.origin = newer.summary.epoch.log_origin();
     newer.summary.supporters = 3;
-    for (log, refusal) in [(mesh.log(), "old copy of its disk"), (newer, "epoch mismatch")] {
+    for (log, refusal) in [
+        (mesh.log(), "old copy of its disk"),
+        (newer, "epoch mismatch"),
+    ] {
         mesh.set_log(log);
         // A director that has just started has no quorum, and is most easily misled.
         for node in [LB1, LB2] {
@@ -283,7 +376,9 @@ fn refusals_of_witness_stop_no_director(dir: &Path) -> Result<()> {
                 status.cluster.quorum && reasons.any(|reason| reason.contains(refusal))
             })?;
         }
-        test.bed.topology.wait_stable_service(Duration::from_secs(2), TIMEOUT)?;
+        test.bed
+            .topology
+            .wait_stable_service(Duration::from_secs(2), TIMEOUT)?;
     }
     test.bed.ensure_never_two_owners()
 }
@@ -292,7 +387,12 @@ fn refusals_of_witness_stop_no_director(dir: &Path) -> Result<()> {
 struct Silent;
 
 impl MeshHandler for Silent {
-    fn handle_call(&self, _: NodeId, _: MessageKind, _: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, HandlerError>> {
+    fn handle_call(
+        &self,
+        _: NodeId,
+        _: MessageKind,
+        _: Vec<u8>,
+    ) -> BoxFuture<'static, Result<Vec<u8>, HandlerError>> {
         Box::pin(pending())
     }
 

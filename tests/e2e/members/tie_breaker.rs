@@ -31,23 +31,72 @@ vips = ['web', 'second']
 ";
 
 pub(super) fn cases() -> Vec<TestCase> {
-    let case = |name: &str, variant: VrrpVariant, sections: &'static str, body: fn(&mut Pair) -> Result<()>| {
+    let case = |name: &str,
+                variant: VrrpVariant,
+                sections: &'static str,
+                body: fn(&mut Pair) -> Result<()>| {
         let test = move |dir: &Path| body(&mut Pair::start(dir, variant, sections)?);
         TestCase::new(format!("members::tie_breaker::{name}"), test).full()
     };
     let ipv4 = VrrpVariant::V3;
     let ipv6 = VrrpVariant { ipv6: true, ..ipv4 };
     vec![
-        case("either_node_survives_the_other", ipv4, SYNC_GROUP, either_node_survives_the_other),
-        case("either_node_survives_the_other_with_ipv6", ipv6, "", either_node_survives_the_other),
-        case("holder_keeps_vip_through_harmless_faults", ipv4, "", holder_keeps_vip_through_harmless_faults),
-        case("side_with_the_tie_breaker_serves", ipv4, "", side_with_the_tie_breaker_serves),
-        case("blocked_mesh_has_one_owner_with_ipv6", ipv6, "", blocked_mesh_has_one_owner),
-        case("fault_fails_over_with_only_the_mesh_port_blocked", ipv4, "", fault_fails_over_without_mesh_port),
-        case("drained_survivor_can_be_undrained", ipv4, "", drained_survivor_can_be_undrained),
-        case("standby_with_slow_disk_takes_over", ipv4, "", standby_with_slow_disk_takes_over).needs(&["cc"]),
+        case(
+            "either_node_survives_the_other",
+            ipv4,
+            SYNC_GROUP,
+            either_node_survives_the_other,
+        ),
+        case(
+            "either_node_survives_the_other_with_ipv6",
+            ipv6,
+            "",
+            either_node_survives_the_other,
+        ),
+        case(
+            "holder_keeps_vip_through_harmless_faults",
+            ipv4,
+            "",
+            holder_keeps_vip_through_harmless_faults,
+        ),
+        case(
+            "side_with_the_tie_breaker_serves",
+            ipv4,
+            "",
+            side_with_the_tie_breaker_serves,
+        ),
+        case(
+            "blocked_mesh_has_one_owner_with_ipv6",
+            ipv6,
+            "",
+            blocked_mesh_has_one_owner,
+        ),
+        case(
+            "fault_fails_over_with_only_the_mesh_port_blocked",
+            ipv4,
+            "",
+            fault_fails_over_without_mesh_port,
+        ),
+        case(
+            "drained_survivor_can_be_undrained",
+            ipv4,
+            "",
+            drained_survivor_can_be_undrained,
+        ),
+        case(
+            "standby_with_slow_disk_takes_over",
+            ipv4,
+            "",
+            standby_with_slow_disk_takes_over,
+        )
+        .needs(&["cc"]),
         case("two_owners_heal", ipv4, "", two_owners_heal),
-        case("choice_is_checked_and_can_be_changed", ipv4, "", choice_is_checked_and_can_be_changed),
+        case(
+            "choice_is_checked_and_can_be_changed",
+            ipv4,
+            "",
+            choice_is_checked_and_can_be_changed,
+        ),
     ]
 }
 
@@ -62,14 +111,22 @@ impl Pair {
     fn start(dir: &Path, variant: VrrpVariant, sections: &str) -> Result<Self> {
         let topology = Topology::with_vip(dir, 1, variant.vip(), PROBE_INTERVAL)?;
         let config = cluster_toml(variant, &PRIORITIES) + sections;
-        let mut bed = Testbed::new(topology, "lb1", |net| Cluster::bootstrap(net, hamesh(), &config, &mut |_| {}))?;
+        let mut bed = Testbed::new(topology, "lb1", |net| {
+            Cluster::bootstrap(net, hamesh(), &config, &mut |_| {})
+        })?;
         bed.cluster.join(LB2, &mut |_| {})?;
         wait_candidates(&bed, LB2, &["lb1", "lb2"])?;
 
         let gateway = router_addresses(variant.ipv6).peer;
-        ensure_fails(bed.cluster.command(LB2, &["pair", "tie-breaker"]), &["no gateway"])?;
+        ensure_fails(
+            bed.cluster.command(LB2, &["pair", "tie-breaker"]),
+            &["no gateway"],
+        )?;
         ip(bed.host(LB2), &format!("route add default via {gateway}"))?;
-        ensure_contains(&bed.cluster.command(LB2, &["pair", "tie-breaker"])?, &[&gateway.to_string()])?;
+        ensure_contains(
+            &bed.cluster.command(LB2, &["pair", "tie-breaker"])?,
+            &[&gateway.to_string()],
+        )?;
 
         let mut pair = Self { bed, token: 0 };
         pair.wait_protected()?;
@@ -79,9 +136,16 @@ impl Pair {
     /// Waits until both nodes are healthy, and lb1 serves.
     fn wait_protected(&mut self) -> Result<()> {
         for node in [LB1, LB2] {
-            self.bed.cluster.wait(node, "lb1 to have the vote", |status| voters(status) == ["lb1"])?;
+            self.bed
+                .cluster
+                .wait(node, "lb1 to have the vote", |status| {
+                    voters(status) == ["lb1"]
+                })?;
             wait_for("a healthy pair", || {
-                ensure_contains(&self.bed.cluster.status_text(node, &[])?, &[": OK", "guarantee: tie-breaker"])
+                ensure_contains(
+                    &self.bed.cluster.status_text(node, &[])?,
+                    &[": OK", "guarantee: tie-breaker"],
+                )
             })?;
         }
         self.wait_serving(LB1)
@@ -90,8 +154,18 @@ impl Pair {
     /// Waits until `node` serves, with a token that is not below an earlier one.
     fn wait_serving(&mut self, node: usize) -> Result<()> {
         self.bed.topology.wait_owner(self.bed.cluster.name(node))?;
-        let token = self.bed.cluster.status(node)?.vip().and_then(|vip| vip.token).context("the VIP has no token")?;
-        ensure!(token >= self.token, "the token fell from {} to {token}", self.token);
+        let token = self
+            .bed
+            .cluster
+            .status(node)?
+            .vip()
+            .and_then(|vip| vip.token)
+            .context("the VIP has no token")?;
+        ensure!(
+            token >= self.token,
+            "the token fell from {} to {token}",
+            self.token
+        );
         self.token = token;
         Ok(())
     }
@@ -102,23 +176,37 @@ impl Pair {
     }
 
     fn wait_warning(&self, node: usize, text: &str) -> Result<()> {
-        self.bed.cluster.wait(node, text, |status| status.warnings.concat().contains(text)).map(drop)
+        self.bed
+            .cluster
+            .wait(node, text, |status| status.warnings.concat().contains(text))
+            .map(drop)
     }
 
     fn block_mesh(&self) -> Fault {
         let topology = &self.bed.topology;
-        topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Any)
+        topology.mesh.cut(
+            &[topology.mesh_port(LB1)],
+            &[topology.mesh_port(LB2)],
+            FrameFilter::Any,
+        )
     }
 
     /// Cuts `node` and the ports `beside` it off from the rest of the LAN.
     fn split_lan(&self, node: usize, beside: &[Port]) -> Fault {
         let topology = &self.bed.topology;
         let near = [&[topology.directors[node].lan], beside].concat();
-        topology.lan.cut(&near, &topology.lan_ports_except(node, beside), FrameFilter::Any)
+        topology.lan.cut(
+            &near,
+            &topology.lan_ports_except(node, beside),
+            FrameFilter::Any,
+        )
     }
 
     fn set_tie_breaker_alive(&self, is_alive: bool) {
-        self.bed.topology.lan.set_plugged(self.bed.topology.peer_lan, is_alive);
+        self.bed
+            .topology
+            .lan
+            .set_plugged(self.bed.topology.peer_lan, is_alive);
     }
 }
 
@@ -141,7 +229,10 @@ fn either_node_survives_the_other(pair: &mut Pair) -> Result<()> {
     pair.bed.cluster.kill(LB2)?;
     pair.bed.cluster.start(LB1, &[])?;
     pair.wait_serving(LB1)?;
-    ensure_contains(&pair.bed.cluster.command(LB1, &["events"])?, &["took over from lb2"])?;
+    ensure_contains(
+        &pair.bed.cluster.command(LB1, &["events"])?,
+        &["took over from lb2"],
+    )?;
 
     pair.bed.cluster.start(LB2, &[])?;
     pair.wait_protected()?;
@@ -152,21 +243,33 @@ fn holder_keeps_vip_through_harmless_faults(pair: &mut Pair) -> Result<()> {
     let start = Instant::now();
     pair.set_tie_breaker_alive(false);
     pair.wait_warning(LB1, "does not answer")?;
-    pair.bed.ensure_keeps_vip("lb1", start).context("with a dead tie-breaker")?;
+    pair.bed
+        .ensure_keeps_vip("lb1", start)
+        .context("with a dead tie-breaker")?;
     pair.set_tie_breaker_alive(true);
     pair.wait_protected()?;
 
     let topology = &pair.bed.topology;
-    let adverts = topology.lan.cut(&[topology.directors[LB1].lan], &[topology.directors[LB2].lan], FrameFilter::Vrrp);
+    let adverts = topology.lan.cut(
+        &[topology.directors[LB1].lan],
+        &[topology.directors[LB2].lan],
+        FrameFilter::Vrrp,
+    );
     let mesh = pair.block_mesh();
     pair.wait_warning(LB2, "that node is active on the LAN")?;
-    pair.bed.ensure_keeps_vip("lb1", start).context("with blocked VRRP and a blocked mesh")?;
+    pair.bed
+        .ensure_keeps_vip("lb1", start)
+        .context("with blocked VRRP and a blocked mesh")?;
     drop((adverts, mesh));
 
     pair.bed.cluster.kill(LB2)?;
-    pair.bed.ensure_keeps_vip("lb1", start).context("without the standby")?;
+    pair.bed
+        .ensure_keeps_vip("lb1", start)
+        .context("without the standby")?;
     pair.bed.cluster.restart(LB1)?;
-    pair.bed.ensure_keeps_vip("lb1", start).context("after a restart in place without the standby")?;
+    pair.bed
+        .ensure_keeps_vip("lb1", start)
+        .context("after a restart in place without the standby")?;
     pair.bed.ensure_never_two_owners()
 }
 
@@ -189,7 +292,9 @@ fn side_with_the_tie_breaker_serves(pair: &mut Pair) -> Result<()> {
     pair.bed.ensure_keeps_vip("lb1", start)?;
 
     pair.set_tie_breaker_alive(false);
-    wait_until("the gate to close", || pair.bed.topology.observer.owners().is_empty())?;
+    wait_until("the gate to close", || {
+        pair.bed.topology.observer.owners().is_empty()
+    })?;
     pair.set_tie_breaker_alive(true);
     pair.expect_takeover(LB1, "return of the tie-breaker")?;
     drop(split);
@@ -201,10 +306,14 @@ fn blocked_mesh_has_one_owner(pair: &mut Pair) -> Result<()> {
     let mesh = pair.block_mesh();
     pair.bed.cluster.kill(LB1)?;
     pair.bed.cluster.kill(LB2)?;
-    wait_until("the gate to close", || pair.bed.topology.observer.owners().is_empty())?;
+    wait_until("the gate to close", || {
+        pair.bed.topology.observer.owners().is_empty()
+    })?;
     pair.bed.cluster.start(LB2, &[])?;
     pair.bed.cluster.start(LB1, &[])?;
-    pair.bed.topology.wait_stable_service(FAILOVER_WINDOW, TIMEOUT)?;
+    pair.bed
+        .topology
+        .wait_stable_service(FAILOVER_WINDOW, TIMEOUT)?;
 
     drop(mesh);
     pair.wait_protected()?;
@@ -213,8 +322,11 @@ fn blocked_mesh_has_one_owner(pair: &mut Pair) -> Result<()> {
 
 fn fault_fails_over_without_mesh_port(pair: &mut Pair) -> Result<()> {
     let topology = &pair.bed.topology;
-    let blocked =
-        topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Udp(MESH_PORT));
+    let blocked = topology.mesh.cut(
+        &[topology.mesh_port(LB1)],
+        &[topology.mesh_port(LB2)],
+        FrameFilter::Udp(MESH_PORT),
+    );
     pair.wait_warning(LB2, "that node is active on the LAN")?;
     pair.bed.host(LB1).set_link_up(LAN_NIC, false)?;
     pair.wait_serving(LB2)?;
@@ -226,10 +338,16 @@ fn fault_fails_over_without_mesh_port(pair: &mut Pair) -> Result<()> {
 }
 
 fn drained_survivor_can_be_undrained(pair: &mut Pair) -> Result<()> {
-    pair.bed.cluster.command(LB1, &["node", "drain", "lb2", "--force"])?;
-    pair.bed.cluster.wait(LB2, "lb2 to be drained", |status| status.warnings.concat().contains("is drained"))?;
+    pair.bed
+        .cluster
+        .command(LB1, &["node", "drain", "lb2", "--force"])?;
+    pair.bed.cluster.wait(LB2, "lb2 to be drained", |status| {
+        status.warnings.concat().contains("is drained")
+    })?;
     pair.bed.cluster.kill(LB1)?;
-    pair.bed.cluster.wait(LB2, "the vote", |status| status.cluster.quorum && voters(status) == ["lb2"])?;
+    pair.bed.cluster.wait(LB2, "the vote", |status| {
+        status.cluster.quorum && voters(status) == ["lb2"]
+    })?;
 
     pair.bed.cluster.command(LB2, &["node", "undrain", "lb2"])?;
     pair.wait_serving(LB2)?;
@@ -245,7 +363,10 @@ fn standby_with_slow_disk_takes_over(pair: &mut Pair) -> Result<()> {
     pair.bed.cluster.start(LB2, &[])?;
     pair.wait_protected()?;
 
-    set_flush(pair.bed.host(LB2), Flush::Delayed(Duration::from_millis(200)))?;
+    set_flush(
+        pair.bed.host(LB2),
+        Flush::Delayed(Duration::from_millis(200)),
+    )?;
     pair.bed.cluster.kill(LB1)?;
     pair.expect_takeover(LB2, "takeover with a slow disk")?;
 
@@ -261,7 +382,10 @@ fn two_owners_heal(pair: &mut Pair) -> Result<()> {
     let gateway = router_addresses(false).peer;
     second_gateway.host.add_address(LAN_NIC, gateway, PREFIX)?;
 
-    let split = (pair.block_mesh(), pair.split_lan(LB1, &[second_gateway.lan]));
+    let split = (
+        pair.block_mesh(),
+        pair.split_lan(LB1, &[second_gateway.lan]),
+    );
     wait_until("two owners", || topology.observer.owners().len() == 2)?;
 
     // The LAN alone ends it, in favour of the later epoch.
@@ -273,8 +397,12 @@ fn two_owners_heal(pair: &mut Pair) -> Result<()> {
 
 fn choice_is_checked_and_can_be_changed(pair: &mut Pair) -> Result<()> {
     let start = Instant::now();
-    let choose = |pair: &Pair, words: &[&str]| pair.bed.cluster.command(LB1, &[&["pair"], words].concat());
-    ip(pair.bed.host(LB2), &format!("address add 10.77.0.98/{PREFIX} dev {LAN_NIC}"))?;
+    let choose =
+        |pair: &Pair, words: &[&str]| pair.bed.cluster.command(LB1, &[&["pair"], words].concat());
+    ip(
+        pair.bed.host(LB2),
+        &format!("address add 10.77.0.98/{PREFIX} dev {LAN_NIC}"),
+    )?;
     for (address, error) in [
         (Ipv4Addr::new(10, 77, 0, 100), "belongs to the cluster"),
         (Ipv4Addr::new(10, 77, 0, 11), "belongs to the cluster"),
@@ -283,18 +411,35 @@ fn choice_is_checked_and_can_be_changed(pair: &mut Pair) -> Result<()> {
         (Ipv4Addr::new(10, 77, 0, 99), "does not answer"),
         (Ipv4Addr::new(192, 0, 2, 1), "not on the LAN"),
     ] {
-        ensure_fails(choose(pair, &["tie-breaker", &address.to_string()]), &[error])?;
+        ensure_fails(
+            choose(pair, &["tie-breaker", &address.to_string()]),
+            &[error],
+        )?;
     }
 
     let file = pair.bed.cluster.config_file(LB1);
     let original = fs::read_to_string(&file)?;
     let agent = ["power-fencing", "--agent", "/bin/true", "--option"];
-    ensure_fails(choose(pair, &[&agent[..], &["action=reboot"]].concat()), &["nothing was changed"])?;
+    ensure_fails(
+        choose(pair, &[&agent[..], &["action=reboot"]].concat()),
+        &["nothing was changed"],
+    )?;
     choose(pair, &[&agent[..], &["ip=10.0.9.12"]].concat())?;
     pair.wait_warning(LB1, "has not confirmed that it uses power fencing")?;
     choose(pair, &["none"])?;
-    ensure!(fs::read_to_string(&file)? == original, "hamesh.toml was not restored");
-    ensure_contains(&choose(pair, &[])?, &["guarantee: quorum", "witness", "tie-breaker", "power-fencing"])?;
+    ensure!(
+        fs::read_to_string(&file)? == original,
+        "hamesh.toml was not restored"
+    );
+    ensure_contains(
+        &choose(pair, &[])?,
+        &[
+            "guarantee: quorum",
+            "witness",
+            "tie-breaker",
+            "power-fencing",
+        ],
+    )?;
     ensure_contains(&choose(pair, &["witness"])?, &["hamesh join hm1.witness."])?;
 
     choose(pair, &["tie-breaker", "10.77.0.15"])?;
@@ -305,8 +450,13 @@ fn choice_is_checked_and_can_be_changed(pair: &mut Pair) -> Result<()> {
     pair.set_tie_breaker_alive(false);
     pair.bed.cluster.kill(LB1)?;
     pair.wait_warning(LB2, "`hamesh recover`")?;
-    ensure_fails(pair.bed.cluster.command(LB2, &["pair", "none"]), &["lb1 is unreachable"])?;
-    pair.bed.cluster.command(LB2, &["recover", "--yes", "--force"])?;
+    ensure_fails(
+        pair.bed.cluster.command(LB2, &["pair", "none"]),
+        &["lb1 is unreachable"],
+    )?;
+    pair.bed
+        .cluster
+        .command(LB2, &["recover", "--yes", "--force"])?;
     pair.wait_serving(LB2)?;
     pair.bed.ensure_never_two_owners()
 }

@@ -4,7 +4,8 @@ mod smtp;
 
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{
-    FifoReader, LB1, LB2, Testbed, UPLINK, UPLINK_PEER, add_uplink, base_config, ensure_contains, network,
+    FifoReader, LB1, LB2, Testbed, UPLINK, UPLINK_PEER, add_uplink, base_config, ensure_contains,
+    network,
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Host;
@@ -35,17 +36,26 @@ const STATES: [&str; 6] = ["BACKUP", "MASTER", "FAULT", "BACKUP", "MASTER", "STO
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        TestCase::new("notify::scripts_fifo_and_mail_match_keepalived", scripts_fifo_and_mail_match_keepalived)
-            .needs(&["ip", "keepalived"])
-            .needs_root(),
-        TestCase::new("notify::hung_script_blocks_neither_lease_nor_stop", hung_script_blocks_neither_lease_nor_stop)
-            .full()
-            .needs(&["ip"])
-            .needs_root(),
-        TestCase::new("notify::restart_in_place_skips_startup_script", restart_in_place_skips_startup_script)
-            .full()
-            .needs(&["ip"])
-            .needs_root(),
+        TestCase::new(
+            "notify::scripts_fifo_and_mail_match_keepalived",
+            scripts_fifo_and_mail_match_keepalived,
+        )
+        .needs(&["ip", "keepalived"])
+        .needs_root(),
+        TestCase::new(
+            "notify::hung_script_blocks_neither_lease_nor_stop",
+            hung_script_blocks_neither_lease_nor_stop,
+        )
+        .full()
+        .needs(&["ip"])
+        .needs_root(),
+        TestCase::new(
+            "notify::restart_in_place_skips_startup_script",
+            restart_in_place_skips_startup_script,
+        )
+        .full()
+        .needs(&["ip"])
+        .needs_root(),
     ]
 }
 
@@ -61,33 +71,68 @@ fn scripts_fifo_and_mail_match_keepalived(dir: &Path) -> Result<()> {
     bed.cluster.start(LB1, &[])?;
     lb1.run_transitions(|| bed.topology.wait_owner("lb2"))?;
     let expected_mail = reference.state_mail();
-    wait_for(&format!("the mail that keepalived sent, {expected_mail:#?}"), || {
-        ensure!(lb1.state_mail().ends_with(&expected_mail), "received {:#?}", lb1.state_mail());
-        Ok(())
-    })?;
+    wait_for(
+        &format!("the mail that keepalived sent, {expected_mail:#?}"),
+        || {
+            ensure!(
+                lb1.state_mail().ends_with(&expected_mail),
+                "received {:#?}",
+                lb1.state_mail()
+            );
+            Ok(())
+        },
+    )?;
     bed.cluster.stop(LB1)?;
     lb1.wait_calls("<STOP>", 1)?;
 
-    let (generic, specific): (Vec<_>, Vec<_>) = lb1.calls().into_iter().partition(|call| call.starts_with("<any>"));
+    let (generic, specific): (Vec<_>, Vec<_>) = lb1
+        .calls()
+        .into_iter()
+        .partition(|call| call.starts_with("<any>"));
     let expected = STATES.map(|state| format!("<any><x><INSTANCE><web><{state}><200>"));
     ensure!(generic == expected, "the `any` script received {generic:?}");
-    let expected =
-        ["<startup>", "<backup>", "<master><a b>", "<fault>", "<backup>", "<master><a b>", "<stop>", "<shutdown><x y>"];
-    ensure!(specific == expected, "the other scripts received {specific:?}");
+    let expected = [
+        "<startup>",
+        "<backup>",
+        "<master><a b>",
+        "<fault>",
+        "<backup>",
+        "<master><a b>",
+        "<stop>",
+        "<shutdown><x y>",
+    ];
+    ensure!(
+        specific == expected,
+        "the other scripts received {specific:?}"
+    );
 
     // keepalived does not wait for one script before it starts the next. Its FIFO has the order.
     let (mut actual, mut expected) = (lb1.calls(), reference.calls());
     actual.sort();
     expected.sort();
-    ensure!(actual == expected, "hamesh passed {actual:?}, keepalived passed {expected:?}");
+    ensure!(
+        actual == expected,
+        "hamesh passed {actual:?}, keepalived passed {expected:?}"
+    );
     let (actual, expected) = (lb1.fifo.read()?, reference.fifo.read()?);
-    ensure!(actual == expected, "hamesh wrote\n{actual}keepalived wrote\n{expected}");
+    ensure!(
+        actual == expected,
+        "hamesh wrote\n{actual}keepalived wrote\n{expected}"
+    );
 
     let tokens = lb1.master_tokens();
-    ensure!(tokens.len() == 2, "lb1 was MASTER twice, with tokens {tokens:?}");
+    ensure!(
+        tokens.len() == 2,
+        "lb1 was MASTER twice, with tokens {tokens:?}"
+    );
     wait_for(&format!("a token of lb2 between {tokens:?}"), || {
         let interim = lb2.master_tokens();
-        ensure!(interim.iter().any(|&token| tokens[0] < token && token < tokens[1]), "lb2 had {interim:?}");
+        ensure!(
+            interim
+                .iter()
+                .any(|&token| tokens[0] < token && token < tokens[1]),
+            "lb2 had {interim:?}"
+        );
         Ok(())
     })?;
     bed.ensure_never_two_owners()
@@ -121,7 +166,11 @@ fn restart_in_place_skips_startup_script(dir: &Path) -> Result<()> {
     lb1.wait_calls("<startup>", 2)?;
     bed.topology.wait_owner("lb1")?;
     bed.cluster.restart(LB1)?;
-    ensure!(lb1.count_calls("<startup>") == 2, "expected one startup call per start: {:?}", lb1.calls());
+    ensure!(
+        lb1.count_calls("<startup>") == 2,
+        "expected one startup call per start: {:?}",
+        lb1.calls()
+    );
     bed.ensure_never_two_owners()
 }
 
@@ -138,7 +187,11 @@ impl Recorder {
         add_uplink(host)?;
         let path = host.dir().join("run/events.fifo");
         mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR).context("creating the FIFO")?;
-        Ok(Self { host: host.clone(), fifo: FifoReader::open(&path)?, smtp: SmtpServer::start(host)? })
+        Ok(Self {
+            host: host.clone(),
+            fifo: FifoReader::open(&path)?,
+            smtp: SmtpServer::start(host)?,
+        })
     }
 
     fn script_log(&self) -> String {
@@ -147,29 +200,51 @@ impl Recorder {
 
     /// The arguments of each script call, in order.
     fn calls(&self) -> Vec<String> {
-        self.script_log().lines().filter_map(|line| Some(line.rsplit_once(' ')?.0.to_owned())).collect()
+        self.script_log()
+            .lines()
+            .filter_map(|line| Some(line.rsplit_once(' ')?.0.to_owned()))
+            .collect()
     }
 
     fn count_calls(&self, argument: &str) -> usize {
-        self.calls().iter().filter(|call| call.contains(argument)).count()
+        self.calls()
+            .iter()
+            .filter(|call| call.contains(argument))
+            .count()
     }
 
     fn wait_calls(&self, argument: &str, count: usize) -> Result<()> {
-        wait_for(&format!("{count} script calls with {argument} on {}", self.host.name()), || {
-            ensure!(self.count_calls(argument) >= count, "calls so far: {:?}", self.calls());
-            Ok(())
-        })
+        wait_for(
+            &format!(
+                "{count} script calls with {argument} on {}",
+                self.host.name()
+            ),
+            || {
+                ensure!(
+                    self.count_calls(argument) >= count,
+                    "calls so far: {:?}",
+                    self.calls()
+                );
+                Ok(())
+            },
+        )
     }
 
     fn master_tokens(&self) -> Vec<u64> {
         let log = self.script_log();
         let calls = log.lines().filter(|line| line.starts_with("<master>"));
-        calls.filter_map(|line| line.rsplit_once(' ')?.1.parse().ok()).collect()
+        calls
+            .filter_map(|line| line.rsplit_once(' ')?.1.parse().ok())
+            .collect()
     }
 
     /// The mail subjects, except for STOP: keepalived exits before it delivers that mail.
     fn state_mail(&self) -> Vec<String> {
-        self.smtp.subjects().into_iter().filter(|subject| !subject.ends_with("Stopping")).collect()
+        self.smtp
+            .subjects()
+            .into_iter()
+            .filter(|subject| !subject.ends_with("Stopping"))
+            .collect()
     }
 
     /// Discards the script calls and FIFO lines recorded so far.
@@ -181,9 +256,14 @@ impl Recorder {
     /// Waits for MASTER, lowers and restores the priority, then causes a FAULT that lasts until `during_fault` returns.
     fn run_transitions(&mut self, during_fault: impl FnOnce() -> Result<()>) -> Result<()> {
         self.wait_calls("<MASTER>", 1)?;
-        for (carrier, line) in [(false, "MASTER_PRIORITY 180\n"), (true, "MASTER_PRIORITY 200\n")] {
+        for (carrier, line) in [
+            (false, "MASTER_PRIORITY 180\n"),
+            (true, "MASTER_PRIORITY 200\n"),
+        ] {
             self.host.set_link_up(UPLINK_PEER, carrier)?;
-            wait_for("the priority change", || ensure_contains(self.fifo.read()?, &[line]))?;
+            wait_for("the priority change", || {
+                ensure_contains(self.fifo.read()?, &[line])
+            })?;
         }
         self.host.set_link_up(LAN_NIC, false)?;
         self.wait_calls("<FAULT>", 1)?;
@@ -223,7 +303,8 @@ shutdown = {{ command = ["{script}", "shutdown", "x y"] }}
         script = write_script(&topology.dir)?.display(),
         smtp = smtp::ADDRESS,
     );
-    let [lb1, lb2, lb3] = std::array::from_fn(|director| Recorder::install(&topology.directors[director].host));
+    let [lb1, lb2, lb3] =
+        std::array::from_fn(|director| Recorder::install(&topology.directors[director].host));
     let recorders = [lb1?, lb2?, lb3?];
     Ok((Testbed::form(topology, &config)?, recorders))
 }
@@ -276,10 +357,14 @@ vrrp_instance web {{
     let mut keepalived = keepalived::run_vrrp_only(host, &keepalived::program()?)?;
     recorder.run_transitions(|| Ok(()))?;
     // A stop discards undelivered mail and terminates running scripts.
-    wait_until("keepalived's mail", || recorder.state_mail().len() >= STATES.len() - 1)?;
+    wait_until("keepalived's mail", || {
+        recorder.state_mail().len() >= STATES.len() - 1
+    })?;
     recorder.wait_calls("<master>", 2)?;
     keepalived.signal(Signal::SIGTERM)?;
-    keepalived.wait(TIMEOUT)?.context("keepalived did not exit")?;
+    keepalived
+        .wait(TIMEOUT)?
+        .context("keepalived did not exit")?;
     recorder.wait_calls("<STOP>", 1)?;
     Ok(recorder)
 }

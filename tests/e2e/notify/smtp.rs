@@ -14,7 +14,9 @@ pub struct SmtpServer(Arc<Mutex<Vec<String>>>);
 
 impl SmtpServer {
     pub fn start(host: &Host) -> Result<Self> {
-        let listener = host.netns().run(|| TcpListener::bind(ADDRESS).context("binding the SMTP port"))?;
+        let listener = host
+            .netns()
+            .run(|| TcpListener::bind(ADDRESS).context("binding the SMTP port"))?;
         let subjects = Arc::default();
         let received = Arc::clone(&subjects);
         thread::spawn(move || {
@@ -29,7 +31,10 @@ impl SmtpServer {
 
     /// In order of arrival.
     pub fn subjects(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }
 
@@ -46,7 +51,10 @@ fn serve_session(stream: &TcpStream, subjects: &Mutex<Vec<String>>) -> io::Resul
             }
             text if in_message => {
                 if let Some(subject) = text.strip_prefix("Subject: ") {
-                    subjects.lock().unwrap_or_else(PoisonError::into_inner).push(subject.to_owned());
+                    subjects
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .push(subject.to_owned());
                 }
             }
             "DATA" => {

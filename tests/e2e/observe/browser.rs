@@ -32,17 +32,43 @@ impl Browser {
         let program = find_program("chromedriver").context("chromedriver is not installed")?;
         let home = host.dir().display().to_string();
         let environment = [("HOME", home.clone()), ("TMPDIR", home)];
-        let driver = host.start("chromedriver", &program, &[format!("--port={DRIVER_PORT}").into()], &environment)?;
-        wait_for("chromedriver", || request(host, "GET", "/status", &json!({})))?;
+        let driver = host.start(
+            "chromedriver",
+            &program,
+            &[format!("--port={DRIVER_PORT}").into()],
+            &environment,
+        )?;
+        wait_for("chromedriver", || {
+            request(host, "GET", "/status", &json!({}))
+        })?;
         // Chromium's sandbox does not run as root.
-        let arguments = ["--headless", "--no-sandbox", "--disable-gpu", "--window-size=1280,1100"];
+        let arguments = [
+            "--headless",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--window-size=1280,1100",
+        ];
         let capabilities = json!({
             "goog:chromeOptions": { "args": arguments },
             "goog:loggingPrefs": { "browser": "ALL", "performance": "ALL" },
         });
-        let reply = request(host, "POST", "/session", &json!({ "capabilities": { "alwaysMatch": capabilities } }))?;
-        let session = format!("/session/{}", reply["sessionId"].as_str().context("the session has no ID")?);
-        Ok(Self { host: host.clone(), session, _driver: driver })
+        let reply = request(
+            host,
+            "POST",
+            "/session",
+            &json!({ "capabilities": { "alwaysMatch": capabilities } }),
+        )?;
+        let session = format!(
+            "/session/{}",
+            reply["sessionId"]
+                .as_str()
+                .context("the session has no ID")?
+        );
+        Ok(Self {
+            host: host.clone(),
+            session,
+            _driver: driver,
+        })
     }
 
     pub fn open(&self, url: &str) -> Result<()> {
@@ -51,39 +77,65 @@ impl Browser {
 
     /// Returns the value of a JavaScript expression.
     pub fn evaluate(&self, expression: &str) -> Result<Value> {
-        self.post("/execute/sync", &json!({ "script": format!("return {expression}"), "args": [] }))
+        self.post(
+            "/execute/sync",
+            &json!({ "script": format!("return {expression}"), "args": [] }),
+        )
     }
 
     /// The number of elements that match a CSS selector.
     pub fn count(&self, selector: &str) -> Result<u64> {
-        self.evaluate(&format!("document.querySelectorAll({selector:?}).length"))?.as_u64().context("not a number")
+        self.evaluate(&format!("document.querySelectorAll({selector:?}).length"))?
+            .as_u64()
+            .context("not a number")
     }
 
     /// Waits until one element that matches `selector` displays all of `phrases`.
     pub fn wait_text(&self, selector: &str, phrases: &[&str]) -> Result<()> {
         wait_for(&format!("{phrases:?} in `{selector}`"), || {
-            let visible = format!("[...document.querySelectorAll({selector:?})].filter((e) => e.checkVisibility())");
-            let texts: Vec<String> = serde_json::from_value(self.evaluate(&(visible + ".map((e) => e.innerText)"))?)?;
-            let found = texts.iter().any(|text| phrases.iter().all(|phrase| text.contains(phrase)));
-            ensure!(found, "found {texts:#?} on the page:\n{}", self.page_text()?);
+            let visible = format!(
+                "[...document.querySelectorAll({selector:?})].filter((e) => e.checkVisibility())"
+            );
+            let texts: Vec<String> =
+                serde_json::from_value(self.evaluate(&(visible + ".map((e) => e.innerText)"))?)?;
+            let found = texts
+                .iter()
+                .any(|text| phrases.iter().all(|phrase| text.contains(phrase)));
+            ensure!(
+                found,
+                "found {texts:#?} on the page:\n{}",
+                self.page_text()?
+            );
             Ok(())
         })
     }
 
     pub fn wait_absent(&self, selector: &str) -> Result<()> {
         wait_for(&format!("`{selector}` to disappear"), || {
-            ensure!(self.count(selector)? == 0, "the page is:\n{}", self.page_text()?);
+            ensure!(
+                self.count(selector)? == 0,
+                "the page is:\n{}",
+                self.page_text()?
+            );
             Ok(())
         })
     }
 
     pub fn click(&self, selector: &str) -> Result<()> {
-        self.post(&format!("/element/{}/click", self.wait_element(selector)?), &json!({})).map(drop)
+        self.post(
+            &format!("/element/{}/click", self.wait_element(selector)?),
+            &json!({}),
+        )
+        .map(drop)
     }
 
     /// Focuses an element and presses keys.
     pub fn press(&self, selector: &str, keys: &str) -> Result<()> {
-        self.post(&format!("/element/{}/value", self.wait_element(selector)?), &json!({ "text": keys })).map(drop)
+        self.post(
+            &format!("/element/{}/value", self.wait_element(selector)?),
+            &json!({ "text": keys }),
+        )
+        .map(drop)
     }
 
     /// Replaces the content of a text field.
@@ -103,7 +155,11 @@ impl Browser {
         for entry in self.take_log("performance")? {
             let message = &serde_json::from_str::<Value>(&entry)?["message"];
             if message["method"] == "Network.requestWillBeSent" {
-                urls.extend(message["params"]["request"]["url"].as_str().map(str::to_owned));
+                urls.extend(
+                    message["params"]["request"]["url"]
+                        .as_str()
+                        .map(str::to_owned),
+                );
             }
         }
         Ok(urls)
@@ -111,37 +167,59 @@ impl Browser {
 
     /// Sends a command of the Chrome DevTools Protocol.
     pub fn devtools(&self, command: &str, parameters: &Value) -> Result<Value> {
-        self.post("/goog/cdp/execute", &json!({ "cmd": command, "params": parameters }))
+        self.post(
+            "/goog/cdp/execute",
+            &json!({ "cmd": command, "params": parameters }),
+        )
     }
 
     /// Saves the window in both colour schemes, if `HAMESH_TEST_SCREENSHOTS` names a directory.
     pub fn save_screenshots(&self, name: &str) -> Result<()> {
-        let Some(dir) = env::var_os("HAMESH_TEST_SCREENSHOTS") else { return Ok(()) };
+        let Some(dir) = env::var_os("HAMESH_TEST_SCREENSHOTS") else {
+            return Ok(());
+        };
         for scheme in ["dark", "light"] {
-            let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
+            let features =
+                json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
             self.devtools("Emulation.setEmulatedMedia", &features)?;
             let image = self.devtools("Page.captureScreenshot", &json!({}))?;
-            let image = BASE64_STANDARD.decode(image["data"].as_str().context("the screenshot is missing")?)?;
+            let image = BASE64_STANDARD.decode(
+                image["data"]
+                    .as_str()
+                    .context("the screenshot is missing")?,
+            )?;
             fs::write(Path::new(&dir).join(format!("{name}-{scheme}.png")), image)?;
         }
         Ok(())
     }
 
     fn page_text(&self) -> Result<String> {
-        Ok(serde_json::from_value(self.evaluate("document.body.innerText")?)?)
+        Ok(serde_json::from_value(
+            self.evaluate("document.body.innerText")?,
+        )?)
     }
 
     fn wait_element(&self, selector: &str) -> Result<String> {
         wait_for(&format!("`{selector}`"), || {
-            let element = self.post("/element", &json!({ "using": "css selector", "value": selector }))?;
-            Ok(element[ELEMENT_KEY].as_str().context("the element has no ID")?.to_owned())
+            let element = self.post(
+                "/element",
+                &json!({ "using": "css selector", "value": selector }),
+            )?;
+            Ok(element[ELEMENT_KEY]
+                .as_str()
+                .context("the element has no ID")?
+                .to_owned())
         })
     }
 
     fn take_log(&self, kind: &str) -> Result<Vec<String>> {
         let entries = self.post("/se/log", &json!({ "type": kind }))?;
         let entries = entries.as_array().context("the log is not a list")?;
-        Ok(entries.iter().filter_map(|entry| entry["message"].as_str()).map(str::to_owned).collect())
+        Ok(entries
+            .iter()
+            .filter_map(|entry| entry["message"].as_str())
+            .map(str::to_owned)
+            .collect())
     }
 
     fn post(&self, path: &str, body: &Value) -> Result<Value> {
@@ -151,19 +229,38 @@ impl Browser {
 
 /// chromedriver does not close the connection after a response, so the body is read by its length.
 fn request(host: &Host, method: &str, path: &str, body: &Value) -> Result<Value> {
-    let mut stream = host.netns().run(|| Ok(TcpStream::connect(("127.0.0.1", DRIVER_PORT))?))?;
+    let mut stream = host
+        .netns()
+        .run(|| Ok(TcpStream::connect(("127.0.0.1", DRIVER_PORT))?))?;
     stream.set_read_timeout(Some(TIMEOUT * 2))?;
     let body = body.to_string();
-    let head = format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n", body.len());
+    let head = format!(
+        "{method} {path} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n",
+        body.len()
+    );
     stream.write_all((head + &body).as_bytes())?;
 
     let mut reader = BufReader::new(stream);
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
-        ensure!(reader.read_line(&mut head)? > 0, "chromedriver closed the connection");
+        ensure!(
+            reader.read_line(&mut head)? > 0,
+            "chromedriver closed the connection"
+        );
     }
-    let length = head.lines().find_map(|line| line.to_lowercase().strip_prefix("content-length:")?.trim().parse().ok());
-    let mut reply: Value = serde_json::from_reader(reader.take(length.context("the response has no length")?))?;
-    ensure!(head.starts_with("HTTP/1.1 200"), "{method} {path}: {}", reply["value"]["message"]);
+    let length = head.lines().find_map(|line| {
+        line.to_lowercase()
+            .strip_prefix("content-length:")?
+            .trim()
+            .parse()
+            .ok()
+    });
+    let mut reply: Value =
+        serde_json::from_reader(reader.take(length.context("the response has no length")?))?;
+    ensure!(
+        head.starts_with("HTTP/1.1 200"),
+        "{method} {path}: {}",
+        reply["value"]["message"]
+    );
     Ok(reply["value"].take())
 }

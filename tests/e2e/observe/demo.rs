@@ -28,10 +28,21 @@ const NO_OVERLAP: &str = "^At no time did two hamesh nodes answer";
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        TestCase::new("observe::demo_shows_gossip_failovers_and_events", demo_shows_gossip_failovers_and_events).full(),
-        TestCase::new("observe::interactive_demo_injects_faults", interactive_demo_injects_faults).full(),
-        TestCase::new("observe::unprivileged_demo_leaves_nothing_behind", unprivileged_demo_leaves_nothing_behind)
-            .full(),
+        TestCase::new(
+            "observe::demo_shows_gossip_failovers_and_events",
+            demo_shows_gossip_failovers_and_events,
+        )
+        .full(),
+        TestCase::new(
+            "observe::interactive_demo_injects_faults",
+            interactive_demo_injects_faults,
+        )
+        .full(),
+        TestCase::new(
+            "observe::unprivileged_demo_leaves_nothing_behind",
+            unprivileged_demo_leaves_nothing_behind,
+        )
+        .full(),
     ]
 }
 
@@ -53,15 +64,23 @@ pub fn demo_balances_with_ipvs(dir: &Path) -> Result<()> {
     let demo = Demo::start(dir, &[])?;
     demo.expect("IPVS balances 30 requests .*: web1 10, web2 10, web3 10$")?;
     demo.expect_web2_down_on_every_director()?;
-    demo.expect("IPVS balances 30 requests .*: web1 15, web2 0, web3 15$").map(drop)
+    demo.expect("IPVS balances 30 requests .*: web1 15, web2 0, web3 15$")
+        .map(drop)
 }
 
 fn interactive_demo_injects_faults(dir: &Path) -> Result<()> {
     // The loopback interface of the test's own sandbox is down.
     Netns::new()?.run(|| {
         let mut demo = Demo::start(dir, &["--interactive"])?;
-        let dashboard = |node| Ok(demo.expect(&format!("^Dashboard of {node}: http://(.*)/$"))?.parse()?);
-        let dashboards: Vec<SocketAddr> = ["lb1", "lb2", "lb3"].into_iter().map(dashboard).collect::<Result<_>>()?;
+        let dashboard = |node| {
+            Ok(demo
+                .expect(&format!("^Dashboard of {node}: http://(.*)/$"))?
+                .parse()?)
+        };
+        let dashboards: Vec<SocketAddr> = ["lb1", "lb2", "lb3"]
+            .into_iter()
+            .map(dashboard)
+            .collect::<Result<_>>()?;
         let token = demo.expect(r"^API token.*: (\w+)$")?;
         demo.expect(READY)?;
         rejects_bad_commands(&mut demo)?;
@@ -88,10 +107,19 @@ fn injects_node_faults(demo: &mut Demo, dashboards: &[SocketAddr]) -> Result<()>
     let get = |node: usize, path: &str| request(dashboards[node], &format!("GET {path}"), "", "");
 
     demo.send("kill lb1", &fails_over)?;
-    ensure!(get(0, "/").is_err(), "the dashboard of the killed node responds");
+    ensure!(
+        get(0, "/").is_err(),
+        "the dashboard of the killed node responds"
+    );
     ensure_contains(&get(2, "/")?, &["200 OK", "text/html"])?;
     ensure_contains(&get(2, "/v1/vips/web")?, &[r#""holder":"lb2""#])?;
-    demo.send("explain", &[r"^lb3\$ hamesh explain web", "lb1 stopped renewing its lease"])?;
+    demo.send(
+        "explain",
+        &[
+            r"^lb3\$ hamesh explain web",
+            "lb1 stopped renewing its lease",
+        ],
+    )?;
     demo.send("start lb1", &fails_back)?;
     ensure_contains(&get(0, "/v1/status")?, &[r#""node":"lb1""#])?;
 
@@ -101,11 +129,21 @@ fn injects_node_faults(demo: &mut Demo, dashboards: &[SocketAddr]) -> Result<()>
 
     // The events came from lb3 so far, and must now come from another node.
     demo.send("stop lb3", &["lb3 is stopped"])?;
-    demo.send("partition lb1 lan", &["web lb1 -> lb2: ", "client2: no reply", "client2: lb2 replies after an outage"])?;
+    demo.send(
+        "partition lb1 lan",
+        &[
+            "web lb1 -> lb2: ",
+            "client2: no reply",
+            "client2: lb2 replies after an outage",
+        ],
+    )?;
     demo.send("start lb3", &["lb3 is started"])?;
     demo.send("heal lb1", &fails_back)?;
     demo.send("status lb2", &[r"^lb2\$ hamesh status", "witness"])?;
-    demo.send("events lb2", &[r"^lb2\$ hamesh events", "lb1 stopped renewing its lease"])
+    demo.send(
+        "events lb2",
+        &[r"^lb2\$ hamesh events", "lb1 stopped renewing its lease"],
+    )
 }
 
 fn stops_web_server(demo: &mut Demo) -> Result<()> {
@@ -117,14 +155,25 @@ fn stops_web_server(demo: &mut Demo) -> Result<()> {
 
 fn accepts_token(demo: &Demo, dashboard: SocketAddr, token: &str) -> Result<()> {
     let command = r#"{"move_vip": {"vip": "web", "to": "lb2"}}"#;
-    ensure_contains(&request(dashboard, "POST /v1/commands", "wrong", command)?, &["HTTP/1.1 401"])?;
-    ensure_contains(&request(dashboard, "POST /v1/commands", token, command)?, &["HTTP/1.1 200"])?;
+    ensure_contains(
+        &request(dashboard, "POST /v1/commands", "wrong", command)?,
+        &["HTTP/1.1 401"],
+    )?;
+    ensure_contains(
+        &request(dashboard, "POST /v1/commands", token, command)?,
+        &["HTTP/1.1 200"],
+    )?;
     demo.expect("client2: lb2 replies").map(drop)
 }
 
 fn unprivileged_demo_leaves_nothing_behind(dir: &Path) -> Result<()> {
     let endings: [fn(&mut Demo) -> Result<()>; 3] = [
-        |demo| Ok(killpg(Pid::from_raw(demo.process.id().try_into()?), Signal::SIGINT)?),
+        |demo| {
+            Ok(killpg(
+                Pid::from_raw(demo.process.id().try_into()?),
+                Signal::SIGINT,
+            )?)
+        },
         |demo| Ok(demo.process.kill()?),
         |demo| {
             drop(demo.process.stdin.take());
@@ -140,7 +189,10 @@ fn unprivileged_demo_leaves_nothing_behind(dir: &Path) -> Result<()> {
             demo.send("freeze lb2", &["lb2 is frozen"])?;
             end(&mut demo)?;
             demo.wait_nothing_left()?;
-            ensure!(TcpStream::connect(dashboard).is_err(), "the dashboard's port is still open");
+            ensure!(
+                TcpStream::connect(dashboard).is_err(),
+                "the dashboard's port is still open"
+            );
         }
         Ok(())
     })
@@ -150,7 +202,11 @@ fn unprivileged_demo_leaves_nothing_behind(dir: &Path) -> Result<()> {
 fn request(server: SocketAddr, method_and_path: &str, token: &str, body: &str) -> Result<String> {
     let mut stream = TcpStream::connect(server)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
-    let authorization = if token.is_empty() { String::new() } else { format!("authorization: Bearer {token}\r\n") };
+    let authorization = if token.is_empty() {
+        String::new()
+    } else {
+        format!("authorization: Bearer {token}\r\n")
+    };
     write!(
         stream,
         "{method_and_path} HTTP/1.1\r\nhost: {server}\r\nconnection: close\r\n{authorization}\
@@ -159,7 +215,10 @@ fn request(server: SocketAddr, method_and_path: &str, token: &str, body: &str) -
     )?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
-    ensure!(!response.is_empty(), "the connection was closed without a response");
+    ensure!(
+        !response.is_empty(),
+        "the connection was closed without a response"
+    );
     Ok(response)
 }
 
@@ -177,7 +236,8 @@ impl Demo {
 
     /// Starts the demo as `nobody`. A test without root has only one user, whose privileges end at its user namespace.
     fn start_unprivileged(dir: &Path, options: &[&str]) -> Result<Self> {
-        let has_all_users = fs::read_to_string("/proc/self/uid_map")?.contains(&u32::MAX.to_string());
+        let has_all_users =
+            fs::read_to_string("/proc/self/uid_map")?.contains(&u32::MAX.to_string());
         if !(Uid::effective().is_root() && has_all_users) {
             return Self::start(dir, options);
         }
@@ -193,37 +253,71 @@ impl Demo {
         fs::set_permissions(&temp_dir, Permissions::from_mode(0o1777))?;
         // A background job inherits an ignored SIGINT.
         let mut command = Command::new("env");
-        command.arg("--default-signal=INT").arg(program).current_dir(dir);
+        command
+            .arg("--default-signal=INT")
+            .arg(program)
+            .current_dir(dir);
         if let Some(user) = user {
             command.uid(user).gid(user);
         }
-        command.arg("demo").args(options).env_remove(sandbox::STAGE).env("TMPDIR", &temp_dir).process_group(0);
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let output = BufReader::new(process.stdout.take().context("the demo has no output pipe")?);
+        command
+            .arg("demo")
+            .args(options)
+            .env_remove(sandbox::STAGE)
+            .env("TMPDIR", &temp_dir)
+            .process_group(0);
+        let mut process = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let output = BufReader::new(
+            process
+                .stdout
+                .take()
+                .context("the demo has no output pipe")?,
+        );
         let (sender, lines) = channel();
         thread::spawn(move || {
             let lines = output.lines().map_while(io::Result::ok);
-            lines.inspect(|line| println!("{line}")).try_for_each(|line| sender.send(line))
+            lines
+                .inspect(|line| println!("{line}"))
+                .try_for_each(|line| sender.send(line))
         });
-        Ok(Self { process, lines, temp_dir })
+        Ok(Self {
+            process,
+            lines,
+            temp_dir,
+        })
     }
 
     /// Reads lines until one matches, and returns the first capture group.
     fn expect(&self, pattern: &str) -> Result<String> {
         let regex = Regex::new(pattern)?;
         loop {
-            let line = self.lines.recv_timeout(STEP_TIMEOUT).with_context(|| format!("waiting for `{pattern}`"))?;
+            let line = self
+                .lines
+                .recv_timeout(STEP_TIMEOUT)
+                .with_context(|| format!("waiting for `{pattern}`"))?;
             if let Some(captures) = regex.captures(&line) {
-                return Ok(captures.get(1).map_or("", |group| group.as_str()).to_owned());
+                return Ok(captures
+                    .get(1)
+                    .map_or("", |group| group.as_str())
+                    .to_owned());
             }
         }
     }
 
     fn expect_web2_down_on_every_director(&self) -> Result<()> {
         self.expect("server failure: web2 is stopped")?;
-        for (director, others) in [("lb1", "lb2 down, lb3"), ("lb2", "lb1 down, lb3"), ("lb3", "lb1 down, lb2")] {
+        for (director, others) in [
+            ("lb1", "lb2 down, lb3"),
+            ("lb2", "lb1 down, lb3"),
+            ("lb3", "lb1 down, lb2"),
+        ] {
             let own = r"own check down \(connection refused\)";
-            self.expect(&format!("{director}: {own}; by gossip {others} down; out of the pool"))?;
+            self.expect(&format!(
+                "{director}: {own}; by gossip {others} down; out of the pool"
+            ))?;
         }
         Ok(())
     }
@@ -231,19 +325,30 @@ impl Demo {
     /// Types a command, and reads lines until each pattern has matched one, in any order.
     fn send(&mut self, command: &str, patterns: &[&str]) -> Result<()> {
         println!("> {command}");
-        writeln!(self.process.stdin.as_ref().context("the input is closed")?, "{command}")?;
-        let mut missing: Vec<Regex> = patterns.iter().map(|pattern| Regex::new(pattern)).collect::<Result<_, _>>()?;
+        writeln!(
+            self.process.stdin.as_ref().context("the input is closed")?,
+            "{command}"
+        )?;
+        let mut missing: Vec<Regex> = patterns
+            .iter()
+            .map(|pattern| Regex::new(pattern))
+            .collect::<Result<_, _>>()?;
         let deadline = Instant::now() + TIMEOUT;
         while !missing.is_empty() {
-            let line = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now()));
-            let line = line.with_context(|| format!("waiting for {missing:?} after `{command}`"))?;
+            let line = self
+                .lines
+                .recv_timeout(deadline.saturating_duration_since(Instant::now()));
+            let line =
+                line.with_context(|| format!("waiting for {missing:?} after `{command}`"))?;
             missing.retain(|regex| !regex.is_match(&line));
         }
         Ok(())
     }
 
     fn ensure_success(&mut self) -> Result<()> {
-        let status = wait_for("the demo to exit", || self.process.try_wait()?.context("it is still running"))?;
+        let status = wait_for("the demo to exit", || {
+            self.process.try_wait()?.context("it is still running")
+        })?;
         ensure!(status.success(), "the demo failed: {status}");
         Ok(())
     }
@@ -254,15 +359,22 @@ impl Demo {
         wait_for("all processes of the demo to exit", || {
             self.process.try_wait()?;
             let entries = list_dir(Path::new("/proc"));
-            let names = entries.iter().filter_map(|entry| entry.file_name()?.to_str());
+            let names = entries
+                .iter()
+                .filter_map(|entry| entry.file_name()?.to_str());
             let others =
-                Vec::from_iter(names.filter(|name| name.parse::<u32>().is_ok() && !own.iter().any(|id| id == name)));
+                Vec::from_iter(names.filter(|name| {
+                    name.parse::<u32>().is_ok() && !own.iter().any(|id| id == name)
+                }));
             ensure!(others.is_empty(), "processes are left: {others:?}");
             Ok(())
         })?;
         let files = list_dir(&self.temp_dir);
         ensure!(files.is_empty(), "files are left: {files:?}");
-        ensure!(!Path::new("/dev/shm/lb1").exists(), "the hosts' directories are left in /dev/shm");
+        ensure!(
+            !Path::new("/dev/shm/lb1").exists(),
+            "the hosts' directories are left in /dev/shm"
+        );
         Ok(())
     }
 }
@@ -274,5 +386,10 @@ impl Drop for Demo {
 }
 
 fn list_dir(dir: &Path) -> Vec<PathBuf> {
-    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+    fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+        .collect()
 }

@@ -25,16 +25,30 @@ timeout = "20s"
 "#;
 
 pub fn cases() -> Vec<TestCase> {
-    let case = |name: &str, body: fn(&Path) -> Result<()>| TestCase::new(format!("observe::events::{name}"), body);
+    let case = |name: &str, body: fn(&Path) -> Result<()>| {
+        TestCase::new(format!("observe::events::{name}"), body)
+    };
     vec![
         case("tracker_faults_have_their_cause", tracker_faults),
-        case("process_faults_have_their_cause_and_survive_restarts", process_faults).full(),
+        case(
+            "process_faults_have_their_cause_and_survive_restarts",
+            process_faults,
+        )
+        .full(),
         case("network_faults_have_their_cause", network_faults).full(),
-        case("blocked_protocols_are_named", blocked_protocols).full().needs(&["nft"]),
-        case("crash_of_all_nodes_is_in_the_history_of_the_vip", crash_of_all_nodes).full(),
+        case("blocked_protocols_are_named", blocked_protocols)
+            .full()
+            .needs(&["nft"]),
+        case(
+            "crash_of_all_nodes_is_in_the_history_of_the_vip",
+            crash_of_all_nodes,
+        )
+        .full(),
         case("operator_actions_have_their_cause", operator_actions).full(),
         case("server_faults_have_their_cause", server_faults).full(),
-        case("foreign_hosts_are_named", foreign_hosts).full().needs(&["keepalived"]),
+        case("foreign_hosts_are_named", foreign_hosts)
+            .full()
+            .needs(&["keepalived"]),
     ]
 }
 
@@ -44,31 +58,56 @@ fn config() -> String {
 
 /// Waits until the history of `node` has a line that contains all of `phrases`.
 fn expect_event(bed: &Testbed, node: usize, phrases: &[&str]) -> Result<()> {
-    wait_for(&format!("an event with {phrases:?} on {}", bed.cluster.name(node)), || {
-        let events = bed.cluster.command(node, &["events"])?;
-        ensure!(events.lines().any(|line| ensure_contains(line, phrases).is_ok()), "the events are:\n{events}");
-        Ok(())
-    })
+    wait_for(
+        &format!("an event with {phrases:?} on {}", bed.cluster.name(node)),
+        || {
+            let events = bed.cluster.command(node, &["events"])?;
+            ensure!(
+                events
+                    .lines()
+                    .any(|line| ensure_contains(line, phrases).is_ok()),
+                "the events are:\n{events}"
+            );
+            Ok(())
+        },
+    )
 }
 
 fn expect_explanation(bed: &Testbed, node: usize, phrases: &[&str]) -> Result<()> {
-    wait_for("the explanation", || ensure_contains(&bed.cluster.command(node, &["explain", "web", "--json"])?, phrases))
+    wait_for("the explanation", || {
+        ensure_contains(
+            &bed.cluster.command(node, &["explain", "web", "--json"])?,
+            phrases,
+        )
+    })
 }
 
 /// The changes of holder in the history of `node`, such as `lb1 -> lb2`. A short time without a holder is skipped.
 fn holders(bed: &Testbed, node: usize) -> Result<Vec<String>> {
     let events = bed.cluster.command(node, &["events", "--vip", "web"])?;
-    let targets = events.lines().filter_map(|line| line.split_once(" -> ")?.1.split(':').next());
-    Ok(targets.filter(|holder| *holder != "none").map(str::to_owned).collect())
+    let targets = events
+        .lines()
+        .filter_map(|line| line.split_once(" -> ")?.1.split(':').next());
+    Ok(targets
+        .filter(|holder| *holder != "none")
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Waits until each of `nodes` lists exactly these holders, so none is missing, repeated or out of order.
 fn expect_holders(bed: &Testbed, nodes: &[usize], expected: &[&str]) -> Result<()> {
     nodes.iter().try_for_each(|&node| {
-        wait_for(&format!("the holders {expected:?} on {}", bed.cluster.name(node)), || {
-            ensure!(holders(bed, node)? == expected, "the events are:\n{}", bed.cluster.command(node, &["events"])?);
-            Ok(())
-        })
+        wait_for(
+            &format!("the holders {expected:?} on {}", bed.cluster.name(node)),
+            || {
+                ensure!(
+                    holders(bed, node)? == expected,
+                    "the events are:\n{}",
+                    bed.cluster.command(node, &["events"])?
+                );
+                Ok(())
+            },
+        )
     })
 }
 
@@ -78,27 +117,56 @@ fn tracker_faults(dir: &Path) -> Result<()> {
     expect_explanation(
         &bed,
         WITNESS,
-        &[r#""successor": "lb2""#, "priority 100 is lower than 200", "a witness holds no"],
+        &[
+            r#""successor": "lb2""#,
+            "priority 100 is lower than 200",
+            "a witness holds no",
+        ],
     )?;
     fs::write(bed.host(LB1).dir().join("run/fail"), "")?;
     expect_event(&bed, LB3, &["web lb1 -> ", "lb1 entered FAULT", REASON])?;
     expect_event(&bed, LB3, &["lb1 entered FAULT for web", REASON])?;
-    expect_explanation(&bed, LB3, &[r#""holder": "lb2""#, r#""successor": "lb3""#, &format!("FAULT: {REASON}")])?;
+    expect_explanation(
+        &bed,
+        LB3,
+        &[
+            r#""holder": "lb2""#,
+            r#""successor": "lb3""#,
+            &format!("FAULT: {REASON}"),
+        ],
+    )?;
 
     fs::write(bed.host(LB2).dir().join("penalty"), "-60\n")?;
-    expect_event(&bed, LB1, &["web lb2 -> lb3: lb3 has priority 100, higher than 90 on lb2", "penalty is -60"])?;
-    NODES.into_iter().try_for_each(|node| expect_event(&bed, node, &["web lb2 -> lb3: lb3 has priority 100"]))
+    expect_event(
+        &bed,
+        LB1,
+        &[
+            "web lb2 -> lb3: lb3 has priority 100, higher than 90 on lb2",
+            "penalty is -60",
+        ],
+    )?;
+    NODES
+        .into_iter()
+        .try_for_each(|node| expect_event(&bed, node, &["web lb2 -> lb3: lb3 has priority 100"]))
 }
 
 fn process_faults(dir: &Path) -> Result<()> {
     let mut bed = Testbed::form(network(dir)?, &config())?;
     expect_explanation(&bed, WITNESS, &[r#""successor": "lb2""#])?;
     bed.cluster.kill(LB1)?;
-    expect_event(&bed, LB3, &["web lb1 -> lb2: lb1 stopped renewing its lease (token "])?;
+    expect_event(
+        &bed,
+        LB3,
+        &["web lb1 -> lb2: lb1 stopped renewing its lease (token "],
+    )?;
     expect_event(&bed, LB3, &["lb2 cannot reach lb1"])?;
     bed.cluster.start(LB1, &[])?;
     expect_event(&bed, LB3, &["lb1 started after a crash or power loss"])?;
-    expect_event(&bed, LB3, &["web lb2 -> lb1: lb1 has priority 200, higher than 150 on lb2"])?;
+    expect_event(
+        &bed,
+        LB3,
+        &["web lb2 -> lb1: lb1 has priority 200, higher than 150 on lb2"],
+    )?;
 
     bed.cluster.freeze(LB1)?;
     expect_holders(&bed, &[LB3], &["lb1", "lb2", "lb1", "lb2"])?;
@@ -111,12 +179,17 @@ fn process_faults(dir: &Path) -> Result<()> {
 
     // Alone and without a quorum, lb3 has only its own disk.
     let before = bed.cluster.command(LB3, &["events"])?;
-    [LB2, WITNESS].into_iter().try_for_each(|node| bed.cluster.kill(node))?;
+    [LB2, WITNESS]
+        .into_iter()
+        .try_for_each(|node| bed.cluster.kill(node))?;
     expect_event(&bed, LB3, &["lb3 has no quorum"])?;
     bed.cluster.kill(LB3)?;
     bed.cluster.start(LB3, &[])?;
     wait_for("the stored events", || {
-        ensure_contains(&bed.cluster.command(LB3, &["events"])?, &Vec::from_iter(before.lines()))
+        ensure_contains(
+            &bed.cluster.command(LB3, &["events"])?,
+            &Vec::from_iter(before.lines()),
+        )
     })
 }
 
@@ -125,108 +198,247 @@ fn network_faults(dir: &Path) -> Result<()> {
     let topology = &bed.topology;
     expect_explanation(&bed, WITNESS, &[r#""successor": "lb2""#])?;
     bed.host(LB1).set_link_up(LAN_NIC, false)?;
-    expect_event(&bed, LB3, &["web lb1 -> ", "lb1 entered FAULT: interface eth0 is down"])?;
+    expect_event(
+        &bed,
+        LB3,
+        &["web lb1 -> ", "lb1 entered FAULT: interface eth0 is down"],
+    )?;
     bed.host(LB1).set_link_up(LAN_NIC, true)?;
     expect_event(&bed, LB3, &["lb1 interface eth0 is no longer down"])?;
     expect_holders(&bed, &[LB3], &["lb1", "lb2", "lb1"])?;
 
-    let port = topology.lan.cut(&[topology.directors[LB1].lan], &topology.lan_ports_except(LB1, &[]), FrameFilter::Any);
-    expect_event(&bed, LB3, &["web lb1 -> lb2: the other directors could not reach lb1 on the LAN"])?;
+    let port = topology.lan.cut(
+        &[topology.directors[LB1].lan],
+        &topology.lan_ports_except(LB1, &[]),
+        FrameFilter::Any,
+    );
+    expect_event(
+        &bed,
+        LB3,
+        &["web lb1 -> lb2: the other directors could not reach lb1 on the LAN"],
+    )?;
     expect_explanation(&bed, LB3, &["preempts only once it reaches lb2 on the LAN"])?;
     drop(port);
     expect_holders(&bed, &[LB3], &["lb1", "lb2", "lb1", "lb2", "lb1"])?;
 
     // The isolated node records its side, and the others receive those events after the partition.
-    let partition = topology.mesh.cut(&[topology.mesh_port(LB1)], &topology.mesh_ports_except(LB1), FrameFilter::Any);
-    expect_event(&bed, LB3, &["web lb1 -> lb2: lb1 stopped renewing its lease"])?;
+    let partition = topology.mesh.cut(
+        &[topology.mesh_port(LB1)],
+        &topology.mesh_ports_except(LB1),
+        FrameFilter::Any,
+    );
+    expect_event(
+        &bed,
+        LB3,
+        &["web lb1 -> lb2: lb1 stopped renewing its lease"],
+    )?;
     expect_event(&bed, LB1, &["lb1 has no quorum"])?;
     expect_event(&bed, LB1, &["web lb1 -> none: lb1 stopped serving"])?;
     drop(partition);
     expect_event(&bed, LB3, &["lb1 has no quorum"])?;
-    expect_holders(&bed, &NODES, &["lb1", "lb2", "lb1", "lb2", "lb1", "lb2", "lb1"])
+    expect_holders(
+        &bed,
+        &NODES,
+        &["lb1", "lb2", "lb1", "lb2", "lb1", "lb2", "lb1"],
+    )
 }
 
 fn blocked_protocols(dir: &Path) -> Result<()> {
     let bed = Testbed::form(network(dir)?, &config())?;
     let block = |node, rule: &str| {
         let chain = "chain input { type filter hook input priority 0;";
-        bed.host(node).bash(&format!("nft 'table inet test {{ {chain} {rule} drop; }}; }}'"))
+        bed.host(node).bash(&format!(
+            "nft 'table inet test {{ {chain} {rule} drop; }}; }}'"
+        ))
     };
     expect_explanation(&bed, WITNESS, &["priority 100 is lower than 200"])?;
     block(LB3, "meta l4proto 112")?;
-    expect_event(&bed, WITNESS, &["lb3 vip.web: receives no advertisements from the holder lb1"])?;
+    expect_event(
+        &bed,
+        WITNESS,
+        &["lb3 vip.web: receives no advertisements from the holder lb1"],
+    )?;
 
     block(LB1, "udp dport 7113")?;
-    expect_event(&bed, WITNESS, &["lb1 cannot renew leases, because it reaches no quorum on UDP port 7113"])?;
-    expect_explanation(&bed, WITNESS, &[r#""holder": "lb2""#, r#""successor": "lb3""#, r#""reason": "cannot renew"#])
+    expect_event(
+        &bed,
+        WITNESS,
+        &["lb1 cannot renew leases, because it reaches no quorum on UDP port 7113"],
+    )?;
+    expect_explanation(
+        &bed,
+        WITNESS,
+        &[
+            r#""holder": "lb2""#,
+            r#""successor": "lb3""#,
+            r#""reason": "cannot renew"#,
+        ],
+    )
 }
 
 fn crash_of_all_nodes(dir: &Path) -> Result<()> {
     let mut bed = Testbed::form(network(dir)?, &config())?;
     expect_holders(&bed, &NODES, &["lb1"])?;
-    NODES.into_iter().try_for_each(|node| bed.cluster.kill(node))?;
+    NODES
+        .into_iter()
+        .try_for_each(|node| bed.cluster.kill(node))?;
     bed.cluster.start(LB1, &[])?;
-    expect_event(&bed, LB1, &["web lb1 -> none: lb1 restarted and cannot renew its lease"])?;
-    [LB2, LB3, WITNESS].into_iter().try_for_each(|node| bed.cluster.start(node, &[]))?;
-    expect_event(&bed, LB2, &["web lb1 -> none: lb1 restarted and cannot renew its lease"])?;
-    wait_for("the end of the outage", || (holders(&bed, LB2)?.len() > 1).then_some(()).context("there is no event"))
+    expect_event(
+        &bed,
+        LB1,
+        &["web lb1 -> none: lb1 restarted and cannot renew its lease"],
+    )?;
+    [LB2, LB3, WITNESS]
+        .into_iter()
+        .try_for_each(|node| bed.cluster.start(node, &[]))?;
+    expect_event(
+        &bed,
+        LB2,
+        &["web lb1 -> none: lb1 restarted and cannot renew its lease"],
+    )?;
+    wait_for("the end of the outage", || {
+        (holders(&bed, LB2)?.len() > 1)
+            .then_some(())
+            .context("there is no event")
+    })
 }
 
 fn operator_actions(dir: &Path) -> Result<()> {
     let bed = Testbed::form(network(dir)?, &config())?;
     expect_event(&bed, WITNESS, &["lb3 joined as a director"])?;
     expect_explanation(&bed, WITNESS, &["priority 100 is lower than 200"])?;
-    bed.cluster.command(LB2, &["vip", "move", "web", "--to", "lb3"])?;
+    bed.cluster
+        .command(LB2, &["vip", "move", "web", "--to", "lb3"])?;
     expect_event(&bed, WITNESS, &["web lb1 -> lb3: an operator moved it"])?;
     expect_explanation(&bed, WITNESS, &["the VIP is pinned to lb3"])?;
     bed.cluster.command(LB2, &["node", "drain", "lb3"])?;
     expect_event(&bed, WITNESS, &["web lb3 -> lb1: an operator drained lb3"])?;
 
-    ensure!(bed.reload(LB1, &(config() + "vrdi = 1\n")).is_err(), "the reload accepted an unknown key");
+    ensure!(
+        bed.reload(LB1, &(config() + "vrdi = 1\n")).is_err(),
+        "the reload accepted an unknown key"
+    );
     expect_event(&bed, WITNESS, &["lb1 rejected a reload", "vrdi"])?;
     bed.reload(LB1, &config().replace("lb1 = 200, ", ""))?;
-    expect_event(&bed, WITNESS, &["lb1 reloaded its configuration", "vip.web"])?;
+    expect_event(
+        &bed,
+        WITNESS,
+        &["lb1 reloaded its configuration", "vip.web"],
+    )?;
     expect_event(&bed, WITNESS, &["web lb1 -> ", "a reload on lb1"])?;
-    expect_explanation(&bed, WITNESS, &["drained by an operator", "gives it no priority", "no_standby"])?;
+    expect_explanation(
+        &bed,
+        WITNESS,
+        &[
+            "drained by an operator",
+            "gives it no priority",
+            "no_standby",
+        ],
+    )?;
     expect_holders(&bed, &NODES, &["lb1", "lb3", "lb1", "lb2"])
 }
 
 fn server_faults(dir: &Path) -> Result<()> {
     let topology = network(dir)?;
     let listen = |port| {
-        let socket = topology.peer.netns().run(|| Ok(Socket::new(Domain::IPV4, Type::STREAM, None)?))?;
+        let socket = topology
+            .peer
+            .netns()
+            .run(|| Ok(Socket::new(Domain::IPV4, Type::STREAM, None)?))?;
         socket.bind(&SocketAddr::from(([10, 77, 0, 15], port)).into())?;
-        socket.listen(4096).map(|()| socket).map_err(anyhow::Error::from)
+        socket
+            .listen(4096)
+            .map(|()| socket)
+            .map_err(anyhow::Error::from)
     };
     let (first, second) = (listen(8001)?, listen(8002)?);
     let bed = Testbed::form_without_ipvs(topology, &(config() + &two_server_service("shop")))?;
-    bed.wait_service(&DIRECTORS, "shop", "results from all directors", |service| {
-        service.servers.iter().all(|server| server.observations.len() == DIRECTORS.len())
-    })?;
-    let path = bed.topology.lan.cut(&[bed.topology.directors[LB1].lan], &[bed.topology.peer_lan], FrameFilter::Any);
-    expect_event(&bed, WITNESS, &["web lb1 -> lb2: lb1 cannot reach real servers that other directors reach"])?;
+    bed.wait_service(
+        &DIRECTORS,
+        "shop",
+        "results from all directors",
+        |service| {
+            service
+                .servers
+                .iter()
+                .all(|server| server.observations.len() == DIRECTORS.len())
+        },
+    )?;
+    let path = bed.topology.lan.cut(
+        &[bed.topology.directors[LB1].lan],
+        &[bed.topology.peer_lan],
+        FrameFilter::Any,
+    );
+    expect_event(
+        &bed,
+        WITNESS,
+        &["web lb1 -> lb2: lb1 cannot reach real servers that other directors reach"],
+    )?;
     let warnings = bed.cluster.status(LB1)?.warnings.concat();
-    ensure!(!warnings.contains("service.shop"), "a standby's broken path counts against the service: {warnings}");
+    ensure!(
+        !warnings.contains("service.shop"),
+        "a standby's broken path counts against the service: {warnings}"
+    );
     drop(path);
     expect_holders(&bed, &NODES, &["lb1", "lb2", "lb1"])?;
 
     drop(first);
-    expect_event(&bed, WITNESS, &["shop real server 10.77.0.15:8001 is down: connection refused"])?;
+    expect_event(
+        &bed,
+        WITNESS,
+        &["shop real server 10.77.0.15:8001 is down: connection refused"],
+    )?;
     drop(second);
-    expect_event(&bed, WITNESS, &["shop real server 10.77.0.15:8002 is down: connection refused"])?;
-    bed.cluster.wait(LB2, "the failed service", |status| status.warnings.concat().contains("2 of 2 are down"))?;
+    expect_event(
+        &bed,
+        WITNESS,
+        &["shop real server 10.77.0.15:8002 is down: connection refused"],
+    )?;
+    bed.cluster.wait(LB2, "the failed service", |status| {
+        status.warnings.concat().contains("2 of 2 are down")
+    })?;
     let events = bed.cluster.command(WITNESS, &["events"])?;
-    ensure!(events.matches("8001 is down: connection refused").count() == 1, "the failure is repeated:\n{events}");
+    ensure!(
+        events.matches("8001 is down: connection refused").count() == 1,
+        "the failure is repeated:\n{events}"
+    );
     Ok(())
 }
 
 fn foreign_hosts(dir: &Path) -> Result<()> {
     let bed = Testbed::form(network(dir)?, &config())?;
     bed.topology.peer.add_address(LAN_NIC, VIP, 32)?;
-    expect_event(&bed, WITNESS, &["lb1 vip.web: CONFLICT: the host with MAC", "also uses 10.77.0.100"])?;
+    expect_event(
+        &bed,
+        WITNESS,
+        &[
+            "lb1 vip.web: CONFLICT: the host with MAC",
+            "also uses 10.77.0.100",
+        ],
+    )?;
     bed.topology.peer.remove_address(LAN_NIC, VIP)?;
 
-    let _keepalived = keepalived::start(&bed.topology.peer, &keepalived::program()?, VrrpVariant::V3, 250)?;
-    expect_event(&bed, WITNESS, &["web lb1 -> ", "lb1 yielded", "10.77.0.15 advertises priority 250"])?;
-    expect_explanation(&bed, WITNESS, &[r#""reason": "the unfenced external router 10.77.0.15"#, r#""holder": null"#])
+    let _keepalived = keepalived::start(
+        &bed.topology.peer,
+        &keepalived::program()?,
+        VrrpVariant::V3,
+        250,
+    )?;
+    expect_event(
+        &bed,
+        WITNESS,
+        &[
+            "web lb1 -> ",
+            "lb1 yielded",
+            "10.77.0.15 advertises priority 250",
+        ],
+    )?;
+    expect_explanation(
+        &bed,
+        WITNESS,
+        &[
+            r#""reason": "the unfenced external router 10.77.0.15"#,
+            r#""holder": null"#,
+        ],
+    )
 }

@@ -14,15 +14,29 @@ use std::path::Path;
 
 const NODES: [usize; 4] = [WITNESS, LB3, LB2, LB1];
 /// Node and session IDs, structs, enum variants with a value, lists of strings, and Rust paths.
-const INTERNAL_SYNTAX: &str = r#"\b[ns]\d+\b|\b[A-Z]\w* \{|\b[A-Z][a-z]\w*\(|\["|=None\b|[a-z]{3}::\w"#;
+const INTERNAL_SYNTAX: &str =
+    r#"\b[ns]\d+\b|\b[A-Z]\w* \{|\b[A-Z][a-z]\w*\(|\["|=None\b|[a-z]{3}::\w"#;
 /// The first two depend on the privileges of the test. The others are timeouts, which depend on the machine's speed.
-const HOST_WARNINGS: [&str; 5] =
-    ["real-time scheduling", "cannot lock memory", "started without a quorum", "error=timed out", "error=no quorum"];
+const HOST_WARNINGS: [&str; 5] = [
+    "real-time scheduling",
+    "cannot lock memory",
+    "started without a quorum",
+    "error=timed out",
+    "error=no quorum",
+];
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        TestCase::new("observe::faults_are_logged_without_ids_or_debug_output", faults_are_logged_plainly).full(),
-        TestCase::new("observe::rolling_upgrade_logs_no_warning", rolling_upgrade_logs_no_warning).full(),
+        TestCase::new(
+            "observe::faults_are_logged_without_ids_or_debug_output",
+            faults_are_logged_plainly,
+        )
+        .full(),
+        TestCase::new(
+            "observe::rolling_upgrade_logs_no_warning",
+            rolling_upgrade_logs_no_warning,
+        )
+        .full(),
     ]
 }
 
@@ -31,47 +45,91 @@ fn read_log(bed: &Testbed, node: usize) -> Result<String> {
 }
 
 fn wait_logged(bed: &Testbed, node: usize, phrase: &str) -> Result<()> {
-    wait_for("a log line", || ensure_contains(&read_log(bed, node)?, &[phrase]))
+    wait_for("a log line", || {
+        ensure_contains(&read_log(bed, node)?, &[phrase])
+    })
 }
 
 fn ensure_plain(text: &str) -> Result<()> {
     let internal = Regex::new(INTERNAL_SYNTAX)?;
     let lines = Vec::from_iter(text.lines().filter(|line| internal.is_match(line)));
-    ensure!(lines.is_empty(), "IDs or debug output:\n{}", lines.join("\n"));
+    ensure!(
+        lines.is_empty(),
+        "IDs or debug output:\n{}",
+        lines.join("\n")
+    );
     Ok(())
 }
 
 fn faults_are_logged_plainly(dir: &Path) -> Result<()> {
-    let config = base_config(VrrpVariant::V3) + "notify.master = { command = ['/bin/sh', '-c', 'exit 3'] }\n";
+    let config = base_config(VrrpVariant::V3)
+        + "notify.master = { command = ['/bin/sh', '-c', 'exit 3'] }\n";
     let mut bed = Testbed::form(network(dir)?, &config)?;
-    wait_logged(&bed, LB1, "notify script failed subject=vip.web command=/bin/sh -c exit 3")?;
-    let mut errors = vec![bed.reload(LB2, "[vip.web]\nvird = 1\n").err().context("the reload succeeded")?];
+    wait_logged(
+        &bed,
+        LB1,
+        "notify script failed subject=vip.web command=/bin/sh -c exit 3",
+    )?;
+    let mut errors = vec![
+        bed.reload(LB2, "[vip.web]\nvird = 1\n")
+            .err()
+            .context("the reload succeeded")?,
+    ];
     bed.reload(LB2, &config)?;
 
     bed.cluster.freeze(LB1)?;
     bed.topology.wait_owner("lb2")?;
     bed.cluster.thaw(LB1)?;
     bed.topology.wait_owner("lb1")?;
-    bed.cluster.command(WITNESS, &["vip", "move", "web", "--to", "lb2"])?;
+    bed.cluster
+        .command(WITNESS, &["vip", "move", "web", "--to", "lb2"])?;
     bed.host(LB2).set_link_up(hamesh_lab::LAN_NIC, false)?;
     bed.topology.wait_owner("lb1")?;
 
     // lb3 keeps running while it is removed.
     let (mesh, isolated) = (&bed.topology.mesh, [bed.topology.mesh_port(LB3)]);
-    let partition = mesh.cut(&isolated, &bed.topology.mesh_ports_except(LB3), FrameFilter::Any);
-    errors.push(bed.cluster.command(LB3, &["node", "drain", "lb2"]).err().context("an isolated node drained lb2")?);
-    wait_for("the removal of lb3", || bed.cluster.command(LB1, &["node", "remove", "lb3", "--force"]))?;
+    let partition = mesh.cut(
+        &isolated,
+        &bed.topology.mesh_ports_except(LB3),
+        FrameFilter::Any,
+    );
+    errors.push(
+        bed.cluster
+            .command(LB3, &["node", "drain", "lb2"])
+            .err()
+            .context("an isolated node drained lb2")?,
+    );
+    wait_for("the removal of lb3", || {
+        bed.cluster
+            .command(LB1, &["node", "remove", "lb3", "--force"])
+    })?;
     drop(partition);
-    wait_logged(&bed, LB1, &format!("a removed node; stop hamesh there address={}", bed.topology.mesh_address(LB3)))?;
+    wait_logged(
+        &bed,
+        LB1,
+        &format!(
+            "a removed node; stop hamesh there address={}",
+            bed.topology.mesh_address(LB3)
+        ),
+    )?;
 
-    errors.iter().try_for_each(|error| ensure_plain(&format!("{error:#}")))?;
+    errors
+        .iter()
+        .try_for_each(|error| ensure_plain(&format!("{error:#}")))?;
     for node in NODES {
         ensure_plain(&bed.cluster.status(node)?.warnings.join("\n"))?;
         bed.cluster.stop(node)?;
         ensure_plain(&read_log(&bed, node)?)?;
     }
     let raft_log = bed.cluster.command(LB1, &["log"])?;
-    ensure_contains(&raft_log, &["the lease of lb1 expired", "granted web to lb2 with token", "lb3 was removed"])?;
+    ensure_contains(
+        &raft_log,
+        &[
+            "the lease of lb1 expired",
+            "granted web to lb2 with token",
+            "lb3 was removed",
+        ],
+    )?;
     ensure_plain(&(raft_log + &bed.cluster.command(LB1, &["log", "--json"])?))
 }
 
@@ -87,7 +145,9 @@ fn rolling_upgrade_logs_no_warning(dir: &Path) -> Result<()> {
     for (node, offset) in NODES.into_iter().zip(offsets) {
         let log = read_log(&bed, node)?.split_off(offset?);
         ensure_contains(&log, &["restarting in place"])?;
-        let lines = log.lines().filter(|line| !HOST_WARNINGS.iter().any(|warning| line.contains(warning)));
+        let lines = log
+            .lines()
+            .filter(|line| !HOST_WARNINGS.iter().any(|warning| line.contains(warning)));
         let lines = lines.filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
         warnings.extend(lines.map(|line| format!("{}: {line}", bed.cluster.name(node))));
     }
@@ -96,15 +156,24 @@ fn rolling_upgrade_logs_no_warning(dir: &Path) -> Result<()> {
     // The first member has no member list from a join.
     bed.cluster.stop(LB1)?;
     let offset = read_log(&bed, LB1)?.len();
-    bed.cluster.start(LB1, &[("HAMESH_LOG_FORMAT", "json".to_owned())])?;
+    bed.cluster
+        .start(LB1, &[("HAMESH_LOG_FORMAT", "json".to_owned())])?;
     bed.topology.wait_owner("lb1")?;
     bed.cluster.stop(LB1)?;
     let log = read_log(&bed, LB1)?.split_off(offset);
-    let lines = log.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>().context("parsing the log")?;
+    let lines = log
+        .lines()
+        .map(serde_json::from_str)
+        .collect::<Result<Vec<Value>, _>>()
+        .context("parsing the log")?;
     let is_claim = |line: &Value| line["message"] == "group claimed" && line["group"] == "web";
     ensure!(lines.iter().any(is_claim), "no claim in:\n{log}");
     for node in NODES {
-        ensure!(!read_log(&bed, node)?.contains("not a member"), "{} refused a member", bed.cluster.name(node));
+        ensure!(
+            !read_log(&bed, node)?.contains("not a member"),
+            "{} refused a member",
+            bed.cluster.name(node)
+        );
     }
     Ok(())
 }

@@ -17,11 +17,21 @@ const TERMINAL_COLUMNS: usize = 80;
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        TestCase::new("observe::status_names_the_fault_of_dead_standbys", status_names_the_fault_of_dead_standbys),
-        TestCase::new("observe::status_fails_while_no_node_serves", status_fails_while_no_node_serves).full(),
-        TestCase::new("observe::status_of_many_vips_fits_a_terminal", status_of_many_vips_fits_a_terminal)
-            .full()
-            .needs(&["script"]),
+        TestCase::new(
+            "observe::status_names_the_fault_of_dead_standbys",
+            status_names_the_fault_of_dead_standbys,
+        ),
+        TestCase::new(
+            "observe::status_fails_while_no_node_serves",
+            status_fails_while_no_node_serves,
+        )
+        .full(),
+        TestCase::new(
+            "observe::status_of_many_vips_fits_a_terminal",
+            status_of_many_vips_fits_a_terminal,
+        )
+        .full()
+        .needs(&["script"]),
     ]
 }
 
@@ -29,33 +39,88 @@ fn status_names_the_fault_of_dead_standbys(dir: &Path) -> Result<()> {
     let config = base_config(VrrpVariant::V3);
     let bed = Testbed::form(network(dir)?, &config)?;
     let lb1 = bed.host(LB1);
-    wait_result(lb1, "status --check", 0, &["cluster hamesh: OK", "lb1 200  lb2 150, lb3 100"])?;
+    wait_result(
+        lb1,
+        "status --check",
+        0,
+        &["cluster hamesh: OK", "lb1 200  lb2 150, lb3 100"],
+    )?;
     // All hosts share one PID namespace, so each tracks a process of its own.
     let mut proxies = Vec::new();
     for director in [LB1, LB2, LB3] {
         let name = format!("proxy{}", director + 1);
         fs::copy("/bin/sleep", dir.join(&name))?;
-        proxies.push(bed.host(director).start(&name, &dir.join(&name), &["600".into()], &[])?);
-        bed.reload(director, &format!("{config}track = [{{ process = \"{name}\" }}]\n"))?;
+        proxies.push(
+            bed.host(director)
+                .start(&name, &dir.join(&name), &["600".into()], &[])?,
+        );
+        bed.reload(
+            director,
+            &format!("{config}track = [{{ process = \"{name}\" }}]\n"),
+        )?;
     }
-    wait_result(lb1, "status --check", 1, &["differs in vip.web.track", "lb1 200  lb2 150, lb3 100"])?;
-    wait_result(lb1, &format!("explain {VIP}"), 0, &["vip web: OK", "Holder:     lb1", "Successor:  lb2"])?;
+    wait_result(
+        lb1,
+        "status --check",
+        1,
+        &["differs in vip.web.track", "lb1 200  lb2 150, lb3 100"],
+    )?;
+    wait_result(
+        lb1,
+        &format!("explain {VIP}"),
+        0,
+        &["vip web: OK", "Holder:     lb1", "Successor:  lb2"],
+    )?;
 
     proxies[LB2].kill()?;
     proxies[LB3].kill()?;
-    let faults = ["lb2: FAULT, process proxy2 is down", "lb3: FAULT, process proxy3 is down"];
+    let faults = [
+        "lb2: FAULT, process proxy2 is down",
+        "lb3: FAULT, process proxy3 is down",
+    ];
     for host in [lb1, &bed.topology.witness] {
-        let output = wait_result(host, "status", 0, &[&faults[..], &["DEGRADED", "no standby"]].concat())?;
-        ensure!(!output.contains("eth0"), "the status blames the interface:\n{output}");
+        let output = wait_result(
+            host,
+            "status",
+            0,
+            &[&faults[..], &["DEGRADED", "no standby"]].concat(),
+        )?;
+        ensure!(
+            !output.contains("eth0"),
+            "the status blames the interface:\n{output}"
+        );
     }
     ensure_result(lb1, "status --check", 1, &["DEGRADED"])?;
-    ensure_result(lb1, "status --check --wait=0s", 1, &["timed out", "proxy2 is down"])?;
-    wait_result(lb1, "explain web", 0, &["Successor:  none", "process proxy2 is down"])?;
+    ensure_result(
+        lb1,
+        "status --check --wait=0s",
+        1,
+        &["timed out", "proxy2 is down"],
+    )?;
+    wait_result(
+        lb1,
+        "explain web",
+        0,
+        &["Successor:  none", "process proxy2 is down"],
+    )?;
 
     proxies[LB1].kill()?;
-    wait_result(lb1, "status", 1, &["CRITICAL", "lb1: FAULT, process proxy1 is down", "no holder"])?;
-    let explanation: Value = serde_json::from_str(&ensure_result(lb1, "explain web --json", 0, &[])?)?;
-    ensure!(explanation["holder"].is_null() && explanation["health"] == "critical", "{explanation}");
+    wait_result(
+        lb1,
+        "status",
+        1,
+        &[
+            "CRITICAL",
+            "lb1: FAULT, process proxy1 is down",
+            "no holder",
+        ],
+    )?;
+    let explanation: Value =
+        serde_json::from_str(&ensure_result(lb1, "explain web --json", 0, &[])?)?;
+    ensure!(
+        explanation["holder"].is_null() && explanation["health"] == "critical",
+        "{explanation}"
+    );
     for unknown in ["mail", "192.0.2.1"] {
         ensure_result(lb1, &format!("explain {unknown}"), 6, &[unknown])?;
     }
@@ -65,8 +130,12 @@ fn status_names_the_fault_of_dead_standbys(dir: &Path) -> Result<()> {
 fn status_fails_while_no_node_serves(dir: &Path) -> Result<()> {
     let mut bed = Testbed::form(network(dir)?, &base_config(VrrpVariant::V3))?;
     let lb1 = bed.host(LB1).clone();
-    let _watch =
-        lb1.start("watch", Path::new("/bin/sh"), &["-c".into(), command_line(&lb1, "status --watch").into()], &[])?;
+    let _watch = lb1.start(
+        "watch",
+        Path::new("/bin/sh"),
+        &["-c".into(), command_line(&lb1, "status --watch").into()],
+        &[],
+    )?;
     let watched = |phrase| {
         wait_for("the output of --watch", || {
             ensure_contains(&fs::read_to_string(lb1.dir().join("watch.log"))?, &[phrase])
@@ -75,21 +144,39 @@ fn status_fails_while_no_node_serves(dir: &Path) -> Result<()> {
     watched("hamesh: OK")?;
 
     let ports = bed.topology.mesh_ports();
-    let cut = bed.topology.mesh.cut(&ports, &ports, FrameFilter::Udp(MESH_PORT + 1));
+    let cut = bed
+        .topology
+        .mesh
+        .cut(&ports, &ports, FrameFilter::Udp(MESH_PORT + 1));
     wait_result(&lb1, "status", 1, &["CRITICAL", "7113"])?;
-    ensure_result(&lb1, "status --wait=1s", 1, &["timed out after 1s: the cluster is critical", "7113"])?;
+    ensure_result(
+        &lb1,
+        "status --wait=1s",
+        1,
+        &["timed out after 1s: the cluster is critical", "7113"],
+    )?;
     watched("hamesh: CRITICAL")?;
     drop(cut);
     ensure_result(&lb1, "status --wait=50s --check", 0, &["hamesh: OK"])?;
 
     let cut = bed.topology.mesh.cut(&ports, &ports, FrameFilter::Any);
-    wait_result(&lb1, "status", 4, &["CRITICAL", "NO QUORUM", "lb2: unreachable"])?;
+    wait_result(
+        &lb1,
+        "status",
+        4,
+        &["CRITICAL", "NO QUORUM", "lb2: unreachable"],
+    )?;
     drop(cut);
 
     bed.cluster.freeze(LB1)?;
     ensure_result(&lb1, "status", 3, &["did not respond within 5s"])?;
     bed.cluster.kill(LB1)?;
-    ensure_result(&lb1, "status --wait=0s", 3, &["timed out", "cannot connect"])?;
+    ensure_result(
+        &lb1,
+        "status --wait=0s",
+        3,
+        &["timed out", "cannot connect"],
+    )?;
     watched("cannot connect")?;
     bed.cluster.start(LB1, &[])?;
     ensure_result(&lb1, "status --wait=50s", 0, &[])?;
@@ -109,23 +196,45 @@ fn status_of_many_vips_fits_a_terminal(dir: &Path) -> Result<()> {
     let lb1 = &topology.directors[LB1].host;
     let output = wait_result(lb1, "status", 1, &["82 more VIPs", "ok 101, critical 1"])?;
     let table = Vec::from_iter(output.lines().skip_while(|line| !line.starts_with("VIP ")));
-    ensure!(table[1].starts_with("v99 "), "the critical VIP is not the first:\n{output}");
-    ensure!(table.iter().all(|line| line.len() <= TERMINAL_COLUMNS), "the table is too wide:\n{output}");
+    ensure!(
+        table[1].starts_with("v99 "),
+        "the critical VIP is not the first:\n{output}"
+    );
+    ensure!(
+        table.iter().all(|line| line.len() <= TERMINAL_COLUMNS),
+        "the table is too wide:\n{output}"
+    );
     ensure_result(lb1, "status --all", 1, &["\nv160 ", "\nv98 "])?;
 
     let on_terminal = |variables: &str| {
-        let script =
-            format!("env -u NO_COLOR TERM=xterm {variables} script -qec '{}' /dev/null", command_line(lb1, "status"));
+        let script = format!(
+            "env -u NO_COLOR TERM=xterm {variables} script -qec '{}' /dev/null",
+            command_line(lb1, "status")
+        );
         run(lb1, &script).map(|(_, output)| output)
     };
-    ensure!(!output.contains('\x1b') && !on_terminal("NO_COLOR=1")?.contains('\x1b'), "unwanted colour");
+    ensure!(
+        !output.contains('\x1b') && !on_terminal("NO_COLOR=1")?.contains('\x1b'),
+        "unwanted colour"
+    );
     ensure_contains(&on_terminal("")?, &["\x1b[31mCRITICAL"])?;
 
     // The reader has exited before the command starts.
-    for (arguments, code) in [("status", 1), ("status --json", 1), ("status --watch", 0), ("explain web", 0)] {
-        let script = format!("exec 3> >(true); wait $! || true; {} >&3", command_line(lb1, arguments));
+    for (arguments, code) in [
+        ("status", 1),
+        ("status --json", 1),
+        ("status --watch", 0),
+        ("explain web", 0),
+    ] {
+        let script = format!(
+            "exec 3> >(true); wait $! || true; {} >&3",
+            command_line(lb1, arguments)
+        );
         let result = run(lb1, &script)?;
-        ensure!(result == (code, String::new()), "`{arguments}` into a closed pipe: {result:?}");
+        ensure!(
+            result == (code, String::new()),
+            "`{arguments}` into a closed pipe: {result:?}"
+        );
     }
     Ok(())
 }

@@ -13,32 +13,69 @@ use std::process::Command;
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        TestCase::new("package::deb_is_complete_and_passes_lintian", deb_is_complete_and_passes_lintian)
+        TestCase::new(
+            "package::deb_is_complete_and_passes_lintian",
+            deb_is_complete_and_passes_lintian,
+        )
+        .full()
+        .needs_root()
+        .needs(&["dh", "lintian"]),
+        TestCase::new("package::image_serves_a_vip", image_serves_a_vip)
             .full()
             .needs_root()
-            .needs(&["dh", "lintian"]),
-        TestCase::new("package::image_serves_a_vip", image_serves_a_vip).full().needs_root().needs(&["umoci"]),
+            .needs(&["umoci"]),
     ]
 }
 
 fn deb_is_complete_and_passes_lintian(dir: &Path) -> Result<()> {
     let deb = cached_deb(dir)?;
-    print!("{}", run(Command::new("lintian").args(["--allow-root", "--fail-on", "error"]).arg(&deb))?);
-    ensure_contains(&run(Command::new("dpkg-deb").arg("--field").arg(&deb).arg("Depends"))?, &["libc6 (>= "])?;
+    print!(
+        "{}",
+        run(Command::new("lintian")
+            .args(["--allow-root", "--fail-on", "error"])
+            .arg(&deb))?
+    );
+    ensure_contains(
+        &run(Command::new("dpkg-deb")
+            .arg("--field")
+            .arg(&deb)
+            .arg("Depends"))?,
+        &["libc6 (>= "],
+    )?;
 
     let root = dir.join("root");
-    run(Command::new("dpkg-deb").arg("--extract").args([&deb, &root]))?;
-    let bash = |script: &str| run(Command::new("bash").args(["-ec", script]).current_dir(root.join("usr")));
+    run(Command::new("dpkg-deb")
+        .arg("--extract")
+        .args([&deb, &root]))?;
+    let bash = |script: &str| {
+        run(Command::new("bash")
+            .args(["-ec", script])
+            .current_dir(root.join("usr")))
+    };
     ensure_contains(&bash("file bin/hamesh")?, &[", stripped"])?;
     let page = bash("MANWIDTH=100 man --local-file share/man/man1/hamesh-vip-move.1.gz")?;
-    ensure_contains(&page, &["--to <NODE>", "EXAMPLES\n       hamesh vip move web --to lb2\n"])?;
+    ensure_contains(
+        &page,
+        &[
+            "--to <NODE>",
+            "EXAMPLES\n       hamesh vip move web --to lb2\n",
+        ],
+    )?;
     let completions = bash(
         "source share/bash-completion/completions/hamesh
          COMP_WORDS=(hamesh node un) COMP_CWORD=2; _hamesh hamesh un node; echo -n ${COMPREPLY[@]}",
     )?;
-    ensure!(completions == "undrain", "`hamesh node un` is completed with: {completions}");
-    ensure_contains(&bash("zcat share/doc/hamesh/third-party-licenses.gz")?, &["= tokio v", "Tokio Contributors"])?;
-    bash("test -s share/zsh/vendor-completions/_hamesh; test -s share/fish/vendor_completions.d/hamesh.fish")?;
+    ensure!(
+        completions == "undrain",
+        "`hamesh node un` is completed with: {completions}"
+    );
+    ensure_contains(
+        &bash("zcat share/doc/hamesh/third-party-licenses.gz")?,
+        &["= tokio v", "Tokio Contributors"],
+    )?;
+    bash(
+        "test -s share/zsh/vendor-completions/_hamesh; test -s share/fish/vendor_completions.d/hamesh.fish",
+    )?;
     bash(concat!(
         "diff -r --exclude=package --exclude=copyright --exclude='*.gz' '",
         env!("CARGO_MANIFEST_DIR"),
@@ -55,13 +92,19 @@ fn image_serves_a_vip(dir: &Path) -> Result<()> {
         env!("CARGO_PKG_VERSION"),
         " bundle"
     );
-    run(Command::new("sh").args(["-ec", unpack]).arg(archive).current_dir(dir))?;
-    let spec: serde_json::Value = serde_json::from_slice(&fs::read(dir.join("bundle/config.json"))?)?;
+    run(Command::new("sh")
+        .args(["-ec", unpack])
+        .arg(archive)
+        .current_dir(dir))?;
+    let spec: serde_json::Value =
+        serde_json::from_slice(&fs::read(dir.join("bundle/config.json"))?)?;
     let command: Vec<String> = serde_json::from_value(spec["process"]["args"].clone())?;
     let root = dir.join("bundle/rootfs");
     let node = "[node]\nname = 'client'\nlisten = '127.0.0.1:7112'\ncluster = 'cluster.toml'\n";
     fs::write(root.join("etc/hamesh/hamesh.toml"), node)?;
-    let vip = format!("[vip.web]\ninterface = '{LAN_NIC}'\nvrid = 51\naddresses = ['{VIP}/24']\npriority = 100\n");
+    let vip = format!(
+        "[vip.web]\ninterface = '{LAN_NIC}'\nvrid = 51\naddresses = ['{VIP}/24']\npriority = 100\n"
+    );
     fs::write(root.join("etc/hamesh/cluster.toml"), vip)?;
 
     // The mounts exist only in the mount namespace of this process.
@@ -75,7 +118,14 @@ fn image_serves_a_vip(dir: &Path) -> Result<()> {
         command.join(" ")
     );
     let lan = Lan::new(dir)?;
-    lan.client().bash(&format!("echo 1 >/proc/sys/net/ipv4/conf/{LAN_NIC}/promote_secondaries"))?;
-    let _daemon = lan.client().start("hamesh", Path::new("sh"), &["-ec", &script].map(OsString::from), &[])?;
+    lan.client().bash(&format!(
+        "echo 1 >/proc/sys/net/ipv4/conf/{LAN_NIC}/promote_secondaries"
+    ))?;
+    let _daemon = lan.client().start(
+        "hamesh",
+        Path::new("sh"),
+        &["-ec", &script].map(OsString::from),
+        &[],
+    )?;
     lan.wait_owner("client")
 }

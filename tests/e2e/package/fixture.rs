@@ -14,10 +14,15 @@ const DEPLOY_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy");
 
 /// A case of the full tier, named `package::NAME`, with an empty LAN.
 pub fn case(name: &str, body: impl FnOnce(&Fixture) -> Result<()> + 'static) -> TestCase {
-    TestCase::new(format!("package::{name}"), |dir| body(&Fixture { deb: cached_deb(dir)?, lan: Lan::new(dir)? }))
-        .full()
-        .needs_root()
-        .needs(&["systemd-nspawn", "dh"])
+    TestCase::new(format!("package::{name}"), |dir| {
+        body(&Fixture {
+            deb: cached_deb(dir)?,
+            lan: Lan::new(dir)?,
+        })
+    })
+    .full()
+    .needs_root()
+    .needs(&["systemd-nspawn", "dh"])
 }
 
 pub struct Fixture {
@@ -46,7 +51,11 @@ impl Fixture {
 
     /// Boots containers and installs the package in each.
     pub fn install<const N: usize>(&self, names: [&str; N]) -> Result<[Container; N]> {
-        self.start_all(names, |container| container.power_on().and_then(|()| self.install_package(container)))
+        self.start_all(names, |container| {
+            container
+                .power_on()
+                .and_then(|()| self.install_package(container))
+        })
     }
 
     /// Installs the package, or upgrades it to the same version.
@@ -60,12 +69,25 @@ impl Fixture {
         names: [&str; N],
         start: impl Fn(&mut Container) -> Result<()> + Sync,
     ) -> Result<[Container; N]> {
-        let mut containers = names.iter().map(|name| self.lan.add(name)).collect::<Result<Vec<_>>>()?;
+        let mut containers = names
+            .iter()
+            .map(|name| self.lan.add(name))
+            .collect::<Result<Vec<_>>>()?;
         thread::scope(|scope| {
-            let threads = Vec::from_iter(containers.iter_mut().map(|container| scope.spawn(|| start(container))));
-            threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a boot thread panicked"))?)
+            let threads = Vec::from_iter(
+                containers
+                    .iter_mut()
+                    .map(|container| scope.spawn(|| start(container))),
+            );
+            threads.into_iter().try_for_each(|thread| {
+                thread
+                    .join()
+                    .map_err(|_| anyhow!("a boot thread panicked"))?
+            })
         })?;
-        containers.try_into().map_err(|_| anyhow!("expected {N} containers"))
+        containers
+            .try_into()
+            .map_err(|_| anyhow!("expected {N} containers"))
     }
 }
 
@@ -75,10 +97,21 @@ pub fn build_package(format: &str, output: &Path) -> Result<PathBuf> {
     fetch_locked_crates(cargo_home.path())?;
 
     let mut build = Command::new(format!("{DEPLOY_DIR}/package/build"));
-    build.env("CARGO_HOME", cargo_home.path()).env("CARGO_NET_OFFLINE", "true");
-    build.arg("--fast").arg("--binary").arg(hamesh()).arg("--output").arg(output).arg(format);
+    build
+        .env("CARGO_HOME", cargo_home.path())
+        .env("CARGO_NET_OFFLINE", "true");
+    build
+        .arg("--fast")
+        .arg("--binary")
+        .arg(hamesh())
+        .arg("--output")
+        .arg(output)
+        .arg(format);
     run(&mut build)?;
-    Ok(fs::read_dir(output)?.next().context("no package was built")??.path())
+    Ok(fs::read_dir(output)?
+        .next()
+        .context("no package was built")??
+        .path())
 }
 
 /// Gives the empty `cargo_home` what cargo would download on a new machine: the index, and the archives of the registry
@@ -93,7 +126,11 @@ fn fetch_locked_crates(cargo_home: &Path) -> Result<()> {
             xargs cp --parents --target-directory "$1"
     "#;
     let lock_file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.lock");
-    run(Command::new("bash").args(["-ec", script, "bash"]).arg(cargo_home).arg(lock_file)).map(drop)
+    run(Command::new("bash")
+        .args(["-ec", script, "bash"])
+        .arg(cargo_home)
+        .arg(lock_file))
+    .map(drop)
 }
 
 /// Copies the Debian package into `dir`. It is built again only if the binary or a file in deploy/ has changed.
@@ -102,7 +139,13 @@ pub fn cached_deb(dir: &Path) -> Result<PathBuf> {
     fs::create_dir_all(&cache)?;
     let lock = File::create(cache.join("lock"))?;
     lock.lock().context("locking the package cache")?;
-    let inputs = run(Command::new("find").arg(hamesh()).args([DEPLOY_DIR, "-type", "f", "-printf", "%p %s %T@\n"]))?;
+    let inputs = run(Command::new("find").arg(hamesh()).args([
+        DEPLOY_DIR,
+        "-type",
+        "f",
+        "-printf",
+        "%p %s %T@\n",
+    ]))?;
     let (stamp, cached) = (cache.join("inputs"), cache.join("hamesh.deb"));
     if !fs::read_to_string(&stamp).is_ok_and(|previous| previous == inputs) {
         fs::write(&stamp, "")?;
@@ -116,9 +159,18 @@ pub fn cached_deb(dir: &Path) -> Result<PathBuf> {
 
 /// Runs a command on this machine and returns its standard output. Packaging tools can outlast the lab's timeout.
 pub fn run(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("starting {command:?}"))?;
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    ensure!(output.status.success(), "{command:?}: {}\n{stdout}{stderr}", output.status);
+    let output = command
+        .output()
+        .with_context(|| format!("starting {command:?}"))?;
+    let (stdout, stderr) = (
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
+    );
+    ensure!(
+        output.status.success(),
+        "{command:?}: {}\n{stdout}{stderr}",
+        output.status
+    );
     Ok(stdout.into_owned())
 }
 
@@ -126,32 +178,51 @@ pub fn run(command: &mut Command) -> Result<String> {
 /// the VIP's section of cluster.toml.
 pub fn configure(node: &Container, role: &str, extra: &str) -> Result<()> {
     let (name, address) = (node.name(), node.address());
-    let settings = format!("name = '{name}'\nrole = '{role}'\nlisten = '{address}:7112'\ncluster = 'cluster.toml'");
+    let settings = format!(
+        "name = '{name}'\nrole = '{role}'\nlisten = '{address}:7112'\ncluster = 'cluster.toml'"
+    );
     node.write("/etc/hamesh/hamesh.toml", format!("[node]\n{settings}\n"))?;
     let vip = format!("interface = '{LAN_NIC}'\nvrid = {VRID}\naddresses = ['{VIP}/{PREFIX}']");
     let priority = "priority = { lb1 = 200, lb2 = 150, lb3 = 100 }";
-    node.write("/etc/hamesh/cluster.toml", format!("[vip.{GROUP}]\n{vip}\n{priority}\n{extra}\n"))
+    node.write(
+        "/etc/hamesh/cluster.toml",
+        format!("[vip.{GROUP}]\n{vip}\n{priority}\n{extra}\n"),
+    )
 }
 
 /// Creates a cluster on a configured node, and starts and enables its daemon.
 pub fn init_cluster(node: &Container) -> Result<()> {
-    node.bash("hamesh init --config /etc/hamesh/hamesh.toml; systemctl enable --now hamesh").map(drop)
+    node.bash("hamesh init --config /etc/hamesh/hamesh.toml; systemctl enable --now hamesh")
+        .map(drop)
 }
 
 /// Joins a configured node to the cluster of `member`, and starts and enables its daemon.
 pub fn join_cluster(node: &Container, member: &Container, role: &str) -> Result<()> {
     let output = member.bash(&format!("hamesh token --role {role}"))?;
-    let token = output.split_whitespace().last().context("no token was printed")?;
-    node.bash(&format!("hamesh join --config /etc/hamesh/hamesh.toml {token}; systemctl enable --now hamesh")).map(drop)
+    let token = output
+        .split_whitespace()
+        .last()
+        .context("no token was printed")?;
+    node.bash(&format!(
+        "hamesh join --config /etc/hamesh/hamesh.toml {token}; systemctl enable --now hamesh"
+    ))
+    .map(drop)
 }
 
 /// A property of hamesh.service, as `systemctl show` prints it.
 pub fn unit_property(node: &Container, name: &str) -> Result<String> {
-    Ok(node.bash(&format!("systemctl show hamesh --value --property={name}"))?.trim().to_owned())
+    Ok(node
+        .bash(&format!("systemctl show hamesh --value --property={name}"))?
+        .trim()
+        .to_owned())
 }
 
 pub fn ensure_property(node: &Container, name: &str, expected: &str) -> Result<()> {
     let value = unit_property(node, name)?;
-    ensure!(value == expected, "{name} of hamesh.service on {} is {value}, expected {expected}", node.name());
+    ensure!(
+        value == expected,
+        "{name} of hamesh.service on {} is {value}, expected {expected}",
+        node.name()
+    );
     Ok(())
 }

@@ -1,6 +1,8 @@
 //! Installation, upgrade and removal: the maintainer scripts of the .deb and the scriptlets of the .rpm.
 
-use super::fixture::{Fixture, build_package, case, configure, ensure_property, init_cluster, unit_property};
+use super::fixture::{
+    Fixture, build_package, case, configure, ensure_property, init_cluster, unit_property,
+};
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
@@ -13,10 +15,21 @@ const INSTALL_DEB: &str = "dpkg --install /root/hamesh.deb";
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        case("deb_is_installed_upgraded_and_purged", deb_is_installed_upgraded_and_purged).needs(&["nft", "nginx"]),
-        case("rpm_is_installed_upgraded_and_erased", rpm_is_installed_upgraded_and_erased).needs(&["nft", "rpmbuild"]),
-        case("removing_a_guard_leaves_keepalived_serving", removing_a_guard_leaves_keepalived_serving)
-            .needs(&["nft", "keepalived"]),
+        case(
+            "deb_is_installed_upgraded_and_purged",
+            deb_is_installed_upgraded_and_purged,
+        )
+        .needs(&["nft", "nginx"]),
+        case(
+            "rpm_is_installed_upgraded_and_erased",
+            rpm_is_installed_upgraded_and_erased,
+        )
+        .needs(&["nft", "rpmbuild"]),
+        case(
+            "removing_a_guard_leaves_keepalived_serving",
+            removing_a_guard_leaves_keepalived_serving,
+        )
+        .needs(&["nft", "keepalived"]),
     ]
 }
 
@@ -33,14 +46,21 @@ fn deb_is_installed_upgraded_and_purged(lab: &Fixture) -> Result<()> {
     // With an invalid configuration the restart is rejected, and the old process keeps the VIP.
     let pid = unit_property(&lb1, "MainPID")?;
     configure(&lb1, "director", "no_such_key = 1")?;
-    ensure_contains(&lb1.bash(&format!("{INSTALL_DEB} 2>&1"))?, &["installed but not running"])?;
+    ensure_contains(
+        &lb1.bash(&format!("{INSTALL_DEB} 2>&1"))?,
+        &["installed but not running"],
+    )?;
     ensure_property(&lb1, "MainPID", &pid)?;
     client.wait_reply_from("lb1")?;
     configure(&lb1, "director", "")?;
 
     remove(&lb1, "dpkg --remove hamesh")?;
-    lb1.bash(&format!("{INSTALL_DEB}; systemctl is-enabled hamesh; systemctl start hamesh"))?;
-    client.wait_reply_from("lb1").context("after reinstalling")?;
+    lb1.bash(&format!(
+        "{INSTALL_DEB}; systemctl is-enabled hamesh; systemctl start hamesh"
+    ))?;
+    client
+        .wait_reply_from("lb1")
+        .context("after reinstalling")?;
 
     lb1.bash(
         "touch /etc/hamesh/script
@@ -50,15 +70,27 @@ fn deb_is_installed_upgraded_and_purged(lab: &Fixture) -> Result<()> {
     )?;
     let left =
         lb1.bash("find /etc/hamesh /etc/systemd /run /var/lib -xdev -path '*hamesh*' ! -path '/run/systemd/*'")?;
-    ensure!(left == "/etc/hamesh\n/etc/hamesh/script\n", "left after the purge:\n{left}");
+    ensure!(
+        left == "/etc/hamesh\n/etc/hamesh/script\n",
+        "left after the purge:\n{left}"
+    );
     Ok(())
 }
 
 fn rpm_is_installed_upgraded_and_erased(lab: &Fixture) -> Result<()> {
     let [lb1] = lab.boot(["lb1"])?;
-    lb1.copy(&build_package("rpm", &lab.client().dir().join("rpm"))?, "/root/hamesh.rpm")?;
+    lb1.copy(
+        &build_package("rpm", &lab.client().dir().join("rpm"))?,
+        "/root/hamesh.rpm",
+    )?;
     let query = lb1.bash("rpm --query --list --requires --package /root/hamesh.rpm")?;
-    let expected = ["libc.so.6", "/hamesh-vip-move.1.gz", "/completions/hamesh", "/docs/README.md", "/LICENSE"];
+    let expected = [
+        "libc.so.6",
+        "/hamesh-vip-move.1.gz",
+        "/completions/hamesh",
+        "/docs/README.md",
+        "/LICENSE",
+    ];
     ensure_contains(&query, &expected)?;
     // On Debian, the RPM database has none of the dependencies.
     let install = "rpm --upgrade --replacepkgs --nodeps /root/hamesh.rpm";
@@ -79,12 +111,26 @@ fn start_after_installation(lab: &Fixture, node: &Container) -> Result<()> {
 
 /// The fencing token would change if the node had lost the VIP for any time.
 fn upgrade_in_place(node: &Container, command: &str) -> Result<()> {
-    let token = || node.status()?.vip().and_then(|vip| vip.token).context("the VIP has no holder");
-    let (pid, before, incarnation) = (unit_property(node, "MainPID")?, token()?, node.status()?.incarnation("lb1")?);
-    node.bash(&format!("{command}; test /proc/{pid}/exe -ef /usr/bin/hamesh"))?;
+    let token = || {
+        node.status()?
+            .vip()
+            .and_then(|vip| vip.token)
+            .context("the VIP has no holder")
+    };
+    let (pid, before, incarnation) = (
+        unit_property(node, "MainPID")?,
+        token()?,
+        node.status()?.incarnation("lb1")?,
+    );
+    node.bash(&format!(
+        "{command}; test /proc/{pid}/exe -ef /usr/bin/hamesh"
+    ))?;
     wait_for("the new process to register", || {
         let status = node.status()?;
-        ensure!(status.incarnation("lb1")? > incarnation && status.vip().is_some_and(|vip| vip.gate == "open"));
+        ensure!(
+            status.incarnation("lb1")? > incarnation
+                && status.vip().is_some_and(|vip| vip.gate == "open")
+        );
         Ok(())
     })?;
     ensure_contains(&node.journal("hamesh")?, &["resuming the session"])?;
@@ -93,9 +139,14 @@ fn upgrade_in_place(node: &Container, command: &str) -> Result<()> {
 }
 
 fn remove(node: &Container, command: &str) -> Result<()> {
-    node.bash(&format!("{command}; test ! -e /usr/bin/hamesh; test -e /var/lib/hamesh/raft.redb"))?;
+    node.bash(&format!(
+        "{command}; test ! -e /usr/bin/hamesh; test -e /var/lib/hamesh/raft.redb"
+    ))?;
     ensure_property(node, "ActiveState", "inactive")?;
-    ensure!(!node.bash("ip address")?.contains(&VIP.to_string()), "the VIP is still assigned");
+    ensure!(
+        !node.bash("ip address")?.contains(&VIP.to_string()),
+        "the VIP is still assigned"
+    );
     ensure_no_gate(node)
 }
 
@@ -108,10 +159,21 @@ fn ensure_no_gate(node: &Container) -> Result<()> {
 /// A stopped guard leaves the gate closed, and keepalived requires the guard's boot unit.
 fn removing_a_guard_leaves_keepalived_serving(lab: &Fixture) -> Result<()> {
     let [lb1] = lab.install(["lb1"])?;
-    let instance = format!("interface eth0\nvirtual_router_id 51\npriority 200\nvirtual_ipaddress {{\n{VIP}/24\n}}");
-    lb1.write("/etc/keepalived/keepalived.conf", format!("vrrp_instance web {{\n{instance}\n}}\n"))?;
+    let instance = format!(
+        "interface eth0\nvirtual_router_id 51\npriority 200\nvirtual_ipaddress {{\n{VIP}/24\n}}"
+    );
+    lb1.write(
+        "/etc/keepalived/keepalived.conf",
+        format!("vrrp_instance web {{\n{instance}\n}}\n"),
+    )?;
     let guard = "guard = true\nkeepalived_config = '/etc/keepalived/keepalived.conf'";
-    lb1.write("/etc/hamesh/hamesh.toml", format!("[node]\nname = 'lb1'\nlisten = '{}:7112'\n{guard}", lb1.address()))?;
+    lb1.write(
+        "/etc/hamesh/hamesh.toml",
+        format!(
+            "[node]\nname = 'lb1'\nlisten = '{}:7112'\n{guard}",
+            lb1.address()
+        ),
+    )?;
     lb1.bash("systemctl enable hamesh-guard-boot; systemctl start keepalived")?;
     init_cluster(&lb1)?;
     lab.wait_owner("lb1")?;

@@ -17,12 +17,26 @@ const ROLLBACK: &str = "hamesh migrate --rollback";
 
 pub fn cases() -> Vec<TestCase> {
     let cases = [
-        case("pair_with_witness_is_migrated_backup_first", pair_with_witness_is_migrated_backup_first),
-        case("pair_with_nopreempt_is_migrated_master_first", pair_with_nopreempt_is_migrated_master_first),
-        case("failed_migration_leaves_keepalived_running", failed_migration_leaves_keepalived_running),
-        case("interrupted_migration_and_crash_are_recovered", interrupted_migration_and_crash_are_recovered),
+        case(
+            "pair_with_witness_is_migrated_backup_first",
+            pair_with_witness_is_migrated_backup_first,
+        ),
+        case(
+            "pair_with_nopreempt_is_migrated_master_first",
+            pair_with_nopreempt_is_migrated_master_first,
+        ),
+        case(
+            "failed_migration_leaves_keepalived_running",
+            failed_migration_leaves_keepalived_running,
+        ),
+        case(
+            "interrupted_migration_and_crash_are_recovered",
+            interrupted_migration_and_crash_are_recovered,
+        ),
     ];
-    cases.map(|case| case.needs(&["keepalived", "haproxy", "nft"])).into()
+    cases
+        .map(|case| case.needs(&["keepalived", "haproxy", "nft"]))
+        .into()
 }
 
 fn keepalived_conf(election: &str) -> String {
@@ -52,17 +66,26 @@ vrrp_instance VI_1 {{
 }
 
 fn write_check(node: &Container, body: &str) -> Result<()> {
-    node.write("/usr/local/bin/check-haproxy", format!("#!/bin/sh\n{body}\n"))?;
-    node.bash("chmod 755 /usr/local/bin/check-haproxy").map(drop)
+    node.write(
+        "/usr/local/bin/check-haproxy",
+        format!("#!/bin/sh\n{body}\n"),
+    )?;
+    node.bash("chmod 755 /usr/local/bin/check-haproxy")
+        .map(drop)
 }
 
 /// Starts HAProxy, which responds with the host's name, and keepalived.
 fn start_services(node: &Container) -> Result<()> {
-    let response = format!("http-request return status 200 content-type text/plain string {}", node.name());
-    let frontend = format!("frontend web\n mode http\n timeout client 5s\n bind :80\n {response}\n");
+    let response = format!(
+        "http-request return status 200 content-type text/plain string {}",
+        node.name()
+    );
+    let frontend =
+        format!("frontend web\n mode http\n timeout client 5s\n bind :80\n {response}\n");
     node.write("/etc/haproxy/haproxy.cfg", frontend)?;
     write_check(node, "pidof haproxy > /dev/null")?;
-    node.bash("systemctl start haproxy; SYSTEMCTL_SKIP_SYSV=1 systemctl enable --now keepalived").map(drop)
+    node.bash("systemctl start haproxy; SYSTEMCTL_SKIP_SYSV=1 systemctl enable --now keepalived")
+        .map(drop)
 }
 
 /// Starts a pair in which lb1 is MASTER, and a client.
@@ -73,25 +96,41 @@ fn start_pair(lab: &Fixture, pair: [(&Container, &str); 2]) -> Result<TcpClient>
         start_services(node)?;
         client.wait_reply_from("lb1")?;
     }
-    pair[1].0.bash("until journalctl --unit keepalived | grep 'Entering BACKUP'; do sleep 0.2; done")?;
+    pair[1]
+        .0
+        .bash("until journalctl --unit keepalived | grep 'Entering BACKUP'; do sleep 0.2; done")?;
     Ok(client)
 }
 
 /// Runs `step`, and requires that requests succeed throughout and that `server` answers them afterwards.
-fn under_traffic<T>(client: &TcpClient, label: &str, server: &str, step: impl FnOnce() -> Result<T>) -> Result<T> {
+fn under_traffic<T>(
+    client: &TcpClient,
+    label: &str,
+    server: &str,
+    step: impl FnOnce() -> Result<T>,
+) -> Result<T> {
     let since = Instant::now();
     let result = step()?;
     client.wait_reply_from(server)?;
     report_latency(label, client.longest_gap(since));
     let unanswered = client.most_requests_between_replies(since);
-    ensure!(unanswered <= MAX_UNANSWERED_REQUESTS, "{label}: {unanswered} requests in a row got no reply");
+    ensure!(
+        unanswered <= MAX_UNANSWERED_REQUESTS,
+        "{label}: {unanswered} requests in a row got no reply"
+    );
     Ok(result)
 }
 
 /// Requires the state of `unit` and its enablement, such as `active enabled`.
 fn ensure_unit(node: &Container, unit: &str, expected: &str) -> Result<()> {
-    let state = node.bash(&format!("echo $(systemctl is-active {unit}) $(systemctl show {unit} -P UnitFileState)"))?;
-    ensure!(state.trim() == expected, "{unit} on {} is {state}, expected {expected}", node.name());
+    let state = node.bash(&format!(
+        "echo $(systemctl is-active {unit}) $(systemctl show {unit} -P UnitFileState)"
+    ))?;
+    ensure!(
+        state.trim() == expected,
+        "{unit} on {} is {state}, expected {expected}",
+        node.name()
+    );
     Ok(())
 }
 
@@ -102,23 +141,44 @@ fn ensure_only_keepalived(node: &Container, enablement: &str) -> Result<()> {
          find /var/lib -path /var/lib/hamesh/node.toml -maxdepth 2
          systemctl is-active --quiet hamesh && echo active; systemctl is-enabled --quiet hamesh && echo enabled; true",
     )?;
-    ensure!(remains.is_empty(), "hamesh has left this on {}: {remains}", node.name());
+    ensure!(
+        remains.is_empty(),
+        "hamesh has left this on {}: {remains}",
+        node.name()
+    );
     Ok(())
 }
 
 fn pair_with_witness_is_migrated_backup_first(lab: &Fixture) -> Result<()> {
     let [lb1, lb2, witness] = lab.install(["lb1", "lb2", "witness"])?;
-    let [master, backup] = ["state MASTER\npriority 101", "state BACKUP\npriority 100"].map(keepalived_conf);
+    let [master, backup] =
+        ["state MASTER\npriority 101", "state BACKUP\npriority 100"].map(keepalived_conf);
     let client = start_pair(lab, [(&lb1, &master), (&lb2, &backup)])?;
 
-    ensure_exit(&lb1, "hamesh migrate --dry-run", 0, &["VI_1", "(MASTER)", "witness", "nothing was changed"])?;
+    ensure_exit(
+        &lb1,
+        "hamesh migrate --dry-run",
+        0,
+        &["VI_1", "(MASTER)", "witness", "nothing was changed"],
+    )?;
     ensure_only_keepalived(&lb1, "enabled")?;
-    let migrate = under_traffic(&client, "migrate the BACKUP", "lb1", || next_command(&lb2, "hamesh migrate"))?;
-    ensure_exit(&lb1, &migrate, 7, &["witness", "tie-breaker", "power-fencing", "--pair none"])?;
+    let migrate = under_traffic(&client, "migrate the BACKUP", "lb1", || {
+        next_command(&lb2, "hamesh migrate")
+    })?;
+    ensure_exit(
+        &lb1,
+        &migrate,
+        7,
+        &["witness", "tie-breaker", "power-fencing", "--pair none"],
+    )?;
     ensure_only_keepalived(&lb1, "enabled")?;
-    let output =
-        under_traffic(&client, "migrate the MASTER last", "lb1", || lb1.bash(&format!("{migrate} --pair witness")))?;
-    let join = output.lines().find(|line| line.contains("hamesh join ")).context("no command for the witness")?;
+    let output = under_traffic(&client, "migrate the MASTER last", "lb1", || {
+        lb1.bash(&format!("{migrate} --pair witness"))
+    })?;
+    let join = output
+        .lines()
+        .find(|line| line.contains("hamesh join "))
+        .context("no command for the witness")?;
     under_traffic(&client, "add a witness", "lb1", || {
         witness.bash(join)?;
         ensure_exit(&lb1, &migrate, 0, &["has been migrated"])
@@ -129,28 +189,51 @@ fn pair_with_witness_is_migrated_backup_first(lab: &Fixture) -> Result<()> {
     }
 
     lb1.write(KEEPALIVED_CONF, master.replace("virtual_router_id 51", ""))?;
-    ensure_exit(&lb1, ROLLBACK, 7, &["virtual_router_id", "nothing was changed"])?;
+    ensure_exit(
+        &lb1,
+        ROLLBACK,
+        7,
+        &["virtual_router_id", "nothing was changed"],
+    )?;
     ensure_unit(&lb1, "hamesh", "active enabled")?;
     lb1.write(KEEPALIVED_CONF, &master)?;
 
-    under_traffic(&client, "roll back the holder", "lb1", || ensure_exit(&lb1, ROLLBACK, 0, &["lb1 has left"]))?;
+    under_traffic(&client, "roll back the holder", "lb1", || {
+        ensure_exit(&lb1, ROLLBACK, 0, &["lb1 has left"])
+    })?;
     let status = lb2.status()?;
-    ensure!(status.cluster.quorum && status.nodes.len() == 2, "lb1 has not left cleanly: {status:?}");
+    ensure!(
+        status.cluster.quorum && status.nodes.len() == 2,
+        "lb1 has not left cleanly: {status:?}"
+    );
     lab.wait_owner("lb1")?;
-    under_traffic(&client, "roll back the last standby", "lb1", || ensure_exit(&lb2, ROLLBACK, 0, &["on witness"]))?;
+    under_traffic(&client, "roll back the last standby", "lb1", || {
+        ensure_exit(&lb2, ROLLBACK, 0, &["on witness"])
+    })?;
     ensure_exit(&lb2, ROLLBACK, 0, &["nothing to roll back"])?;
-    [&lb1, &lb2].into_iter().try_for_each(|node| ensure_only_keepalived(node, "enabled"))
+    [&lb1, &lb2]
+        .into_iter()
+        .try_for_each(|node| ensure_only_keepalived(node, "enabled"))
 }
 
 fn pair_with_nopreempt_is_migrated_master_first(lab: &Fixture) -> Result<()> {
     let [lb1, lb2] = lab.install(["lb1", "lb2"])?;
-    let conf = keepalived_conf("state BACKUP\nnopreempt\n@first priority 150\n@^first priority 100");
-    lb1.write("/etc/default/keepalived", "DAEMON_ARGS=\"-D -f /etc/keepalived/edge.conf -i first\"\n")?;
+    let conf =
+        keepalived_conf("state BACKUP\nnopreempt\n@first priority 150\n@^first priority 100");
+    lb1.write(
+        "/etc/default/keepalived",
+        "DAEMON_ARGS=\"-D -f /etc/keepalived/edge.conf -i first\"\n",
+    )?;
     lb1.write("/etc/keepalived/edge.conf", &conf)?;
-    let client = start_pair(lab, [(&lb1, "# The unit requires this file.\n"), (&lb2, &conf)])?;
+    let client = start_pair(
+        lab,
+        [(&lb1, "# The unit requires this file.\n"), (&lb2, &conf)],
+    )?;
     lb2.bash("SYSTEMCTL_SKIP_SYSV=1 systemctl disable keepalived")?;
 
-    let migrate = under_traffic(&client, "migrate the MASTER first", "lb2", || next_command(&lb1, "hamesh migrate"))?;
+    let migrate = under_traffic(&client, "migrate the MASTER first", "lb2", || {
+        next_command(&lb1, "hamesh migrate")
+    })?;
     let gateway = Ipv4Addr::from_bits(VIP.to_bits() + 100);
     ensure_exit(
         &lb2,
@@ -162,31 +245,70 @@ fn pair_with_nopreempt_is_migrated_master_first(lab: &Fixture) -> Result<()> {
     under_traffic(&client, "migrate the new MASTER", "lb1", || {
         lb2.bash(&format!("{migrate} --pair tie-breaker={gateway}"))
     })?;
-    ensure_exit(&lb1, "hamesh status", 0, &["lb1 150", "lb2 100", "guarantee: tie-breaker"])?;
+    ensure_exit(
+        &lb1,
+        "hamesh status",
+        0,
+        &["lb1 150", "lb2 100", "guarantee: tie-breaker"],
+    )?;
 
-    under_traffic(&client, "roll back the only voter", "lb2", || ensure_exit(&lb1, ROLLBACK, 0, &["lb1 has left"]))?;
-    under_traffic(&client, "roll back the last holder", "lb1", || lb2.bash(ROLLBACK))?;
+    under_traffic(&client, "roll back the only voter", "lb2", || {
+        ensure_exit(&lb1, ROLLBACK, 0, &["lb1 has left"])
+    })?;
+    under_traffic(&client, "roll back the last holder", "lb1", || {
+        lb2.bash(ROLLBACK)
+    })?;
     ensure_only_keepalived(&lb1, "enabled")?;
     ensure_only_keepalived(&lb2, "disabled")
 }
 
 fn failed_migration_leaves_keepalived_running(lab: &Fixture) -> Result<()> {
     let [lb1, lb2] = lab.install(["lb1", "lb2"])?;
-    let [master, backup] = ["state MASTER\npriority 150", "state BACKUP\npriority 100"].map(keepalived_conf);
+    let [master, backup] =
+        ["state MASTER\npriority 150", "state BACKUP\npriority 100"].map(keepalived_conf);
     let client = start_pair(lab, [(&lb1, &master), (&lb2, &backup)])?;
     let migrate = next_command(&lb2, "hamesh migrate")? + " --pair none";
 
     let keepalived_pid = || lb1.bash("systemctl show keepalived --property MainPID");
     let before = keepalived_pid()?;
-    write_check(&lb1, "pidof haproxy > /dev/null || systemctl stop keepalived")?;
-    ensure_exit(&lb1, &migrate, 7, &["systemctl stop keepalived", "track_file", "nothing was changed"])?;
+    write_check(
+        &lb1,
+        "pidof haproxy > /dev/null || systemctl stop keepalived",
+    )?;
+    ensure_exit(
+        &lb1,
+        &migrate,
+        7,
+        &[
+            "systemctl stop keepalived",
+            "track_file",
+            "nothing was changed",
+        ],
+    )?;
     // This check succeeds only under keepalived.
     write_check(&lb1, "grep -q keepalived /proc/self/cgroup")?;
-    ensure_exit(&lb1, &format!("{migrate} --node-name lb2"), 7, &["the name lb2 belongs to"])?;
-    ensure!(keepalived_pid()? == before, "a refused migration restarted keepalived");
+    ensure_exit(
+        &lb1,
+        &format!("{migrate} --node-name lb2"),
+        7,
+        &["the name lb2 belongs to"],
+    )?;
+    ensure!(
+        keepalived_pid()? == before,
+        "a refused migration restarted keepalived"
+    );
 
     under_traffic(&client, "return from a failed migration", "lb1", || {
-        ensure_exit(&lb1, &migrate, 1, &["vip.VI_1 is in FAULT", "chk_haproxy", "returned to keepalived"])
+        ensure_exit(
+            &lb1,
+            &migrate,
+            1,
+            &[
+                "vip.VI_1 is in FAULT",
+                "chk_haproxy",
+                "returned to keepalived",
+            ],
+        )
     })?;
     ensure_only_keepalived(&lb1, "enabled")?;
     lab.wait_owner("lb1")?;
@@ -194,27 +316,44 @@ fn failed_migration_leaves_keepalived_running(lab: &Fixture) -> Result<()> {
     write_check(&lb1, "true")?;
     lb1.write(KEEPALIVED_CONF, master.replace("VI_1", "VI_2"))?;
     let migrate = next_command(&lb2, "hamesh migrate")? + " --pair none";
-    ensure_exit(&lb1, &migrate, 1, &["under the name VI_1", "returned to keepalived"])?;
+    ensure_exit(
+        &lb1,
+        &migrate,
+        1,
+        &["under the name VI_1", "returned to keepalived"],
+    )?;
 
     lb1.write(KEEPALIVED_CONF, &master)?;
     let migrate = next_command(&lb2, "hamesh migrate")? + " --pair none";
-    under_traffic(&client, "migrate after a failure", "lb1", || lb1.bash(&migrate)).map(drop)
+    under_traffic(&client, "migrate after a failure", "lb1", || {
+        lb1.bash(&migrate)
+    })
+    .map(drop)
 }
 
 fn interrupted_migration_and_crash_are_recovered(lab: &Fixture) -> Result<()> {
     let [lb1, lb2] = lab.install(["lb1", "lb2"])?;
-    let [master, backup] = ["state MASTER\npriority 150", "state BACKUP\npriority 100"].map(keepalived_conf);
+    let [master, backup] =
+        ["state MASTER\npriority 150", "state BACKUP\npriority 100"].map(keepalived_conf);
     let client = start_pair(lab, [(&lb1, &master), (&lb2, &backup)])?;
 
     under_traffic(&client, "complete an interrupted migration", "lb1", || {
         lb1.bash("hamesh migrate & while systemctl is-active --quiet keepalived; do sleep 0.1; done; kill -KILL $!")?;
         ensure_exit(&lb1, "systemctl is-enabled hamesh", 1, &["disabled"])?;
         lb1.bash("while pidof keepalived; do sleep 0.1; done")?;
-        ensure_exit(&lb1, "hamesh migrate", 0, &["already a member", "lb1 is ready"])
+        ensure_exit(
+            &lb1,
+            "hamesh migrate",
+            0,
+            &["already a member", "lb1 is ready"],
+        )
     })?;
     ensure_unit(&lb1, "keepalived", "inactive disabled")?;
 
-    lb1.write("/run/systemd/system/hamesh.service.d/crash.conf", "[Service]\nRestart=no\n")?;
+    lb1.write(
+        "/run/systemd/system/hamesh.service.d/crash.conf",
+        "[Service]\nRestart=no\n",
+    )?;
     lb1.bash("systemctl daemon-reload; systemctl kill --signal KILL hamesh")?;
     client.wait_reply_from("lb2")?;
     under_traffic(&client, "roll back after a crash", "lb1", || {

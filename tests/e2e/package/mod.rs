@@ -11,7 +11,13 @@ mod unit;
 use crate::harness::TestCase;
 
 pub fn cases() -> Vec<TestCase> {
-    let modules =
-        [contents::cases(), maintenance::cases(), migration::cases(), setup::cases(), recipes::cases(), unit::cases()];
+    let modules = [
+        contents::cases(),
+        maintenance::cases(),
+        migration::cases(),
+        setup::cases(),
+        recipes::cases(),
+        unit::cases(),
+    ];
     modules.into_iter().flatten().collect()
 }

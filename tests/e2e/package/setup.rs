@@ -10,24 +10,46 @@ use hamesh_lab::{PREFIX, VIP};
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        case("four_commands_let_three_nodes_serve_a_vip", four_commands_let_three_nodes_serve_a_vip),
-        case("one_host_is_the_witness_of_three_clusters", one_host_is_the_witness_of_three_clusters),
-        case("repeated_setup_changes_nothing", repeated_setup_changes_nothing),
-        case("failed_join_names_its_cause_and_can_be_retried", failed_join_names_its_cause_and_can_be_retried)
-            .needs(&["nft"]),
+        case(
+            "four_commands_let_three_nodes_serve_a_vip",
+            four_commands_let_three_nodes_serve_a_vip,
+        ),
+        case(
+            "one_host_is_the_witness_of_three_clusters",
+            one_host_is_the_witness_of_three_clusters,
+        ),
+        case(
+            "repeated_setup_changes_nothing",
+            repeated_setup_changes_nothing,
+        ),
+        case(
+            "failed_join_names_its_cause_and_can_be_retried",
+            failed_join_names_its_cause_and_can_be_retried,
+        )
+        .needs(&["nft"]),
     ]
 }
 
 /// Runs a command that ends by printing the command for the next node, and returns that.
 pub fn next_command(node: &Container, command: &str) -> Result<String> {
-    Ok(node.bash(command)?.lines().last().context("the command printed nothing")?.trim().to_owned())
+    Ok(node
+        .bash(command)?
+        .lines()
+        .last()
+        .context("the command printed nothing")?
+        .trim()
+        .to_owned())
 }
 
 /// Requires `command` to exit with `code` and to print all of `messages`.
 pub fn ensure_exit(node: &Container, command: &str, code: i32, messages: &[&str]) -> Result<()> {
     let output = node.try_bash(command)?;
     let text = output.stdout + &output.stderr;
-    ensure!(output.code == Some(code), "`{command}` exited with {:?}, expected {code}:\n{text}", output.code);
+    ensure!(
+        output.code == Some(code),
+        "`{command}` exited with {:?}, expected {code}:\n{text}",
+        output.code
+    );
     ensure_contains(&text, messages)
 }
 
@@ -42,13 +64,27 @@ fn four_commands_let_three_nodes_serve_a_vip(lab: &Fixture) -> Result<()> {
     let join = next_command(&lb1, &init())?;
     lb2.bash(&join)?;
     let token = lb2.bash("hamesh token")?;
-    ensure_exit(&lb3, &format!("hamesh join - <<< '{token}'"), 0, &["lb3", &lb3.address().to_string(), "ens5"])?;
+    ensure_exit(
+        &lb3,
+        &format!("hamesh join - <<< '{token}'"),
+        0,
+        &["lb3", &lb3.address().to_string(), "ens5"],
+    )?;
 
     // No wait: the last command returns when the cluster tolerates a failure.
     let status = lb3.status()?;
-    ensure!(status.nodes.iter().filter(|node| node.voter).count() == 3, "not all nodes vote: {status:?}");
-    ensure!(status.vips[0].candidates.len() == 3, "not all nodes are candidates: {status:?}");
-    ensure!(!status.warnings.concat().contains("FOREIGN"), "a member is reported as external: {status:?}");
+    ensure!(
+        status.nodes.iter().filter(|node| node.voter).count() == 3,
+        "not all nodes vote: {status:?}"
+    );
+    ensure!(
+        status.vips[0].candidates.len() == 3,
+        "not all nodes are candidates: {status:?}"
+    );
+    ensure!(
+        !status.warnings.concat().contains("FOREIGN"),
+        "a member is reported as external: {status:?}"
+    );
     lab.wait_owner("lb1")?;
     for node in ["lb2", "lb3", "lb1"] {
         lb1.bash(&format!("hamesh vip move main --to {node}"))?;
@@ -58,7 +94,8 @@ fn four_commands_let_three_nodes_serve_a_vip(lab: &Fixture) -> Result<()> {
     lb2.bash("until hamesh vip move main --to lb2; do sleep 0.2; done")?;
     lab.wait_owner("lb2")?;
     lb1.power_on()?;
-    lb1.bash("until systemctl is-active hamesh; do sleep 0.2; done").map(drop)
+    lb1.bash("until systemctl is-active hamesh; do sleep 0.2; done")
+        .map(drop)
 }
 
 fn one_host_is_the_witness_of_three_clusters(lab: &Fixture) -> Result<()> {
@@ -66,23 +103,36 @@ fn one_host_is_the_witness_of_three_clusters(lab: &Fixture) -> Result<()> {
     let clusters = [(&first, ""), (&second, ""), (&third, "--instance shop")];
     for (number, (director, options)) in (200..).zip(clusters) {
         director.bash(&format!("hamesh init --vip 10.77.0.{number}/24"))?;
-        let join = format!("hamesh join {} {options}", director.bash("hamesh token --role witness")?.trim());
+        let join = format!(
+            "hamesh join {} {options}",
+            director.bash("hamesh token --role witness")?.trim()
+        );
         ensure_exit(&witness, &join, 0, &["witness is ready"])?;
         ensure_exit(&witness, &join, 0, &["already a member"])?;
     }
-    let for_director = format!("hamesh join {} --instance web", first.bash("hamesh token")?.trim());
+    let for_director = format!(
+        "hamesh join {} --instance web",
+        first.bash("hamesh token")?.trim()
+    );
     ensure_exit(&witness, &for_director, 1, &["--instance is for witnesses"])?;
     ensure_contains(&witness.read("/etc/hamesh/witness-shop.toml")?, &[":7116"])?;
-    let user =
-        witness.bash("stat --format %U /proc/$(systemctl show --value --property MainPID hamesh-witness@shop)")?;
+    let user = witness.bash(
+        "stat --format %U /proc/$(systemctl show --value --property MainPID hamesh-witness@shop)",
+    )?;
     ensure!(user.trim() == "hamesh", "the witness runs as {user}");
 
     lab.install_package(&witness)?;
-    ensure_contains(&witness.journal("hamesh-witness@shop")?, &["restarting in place"])?;
+    ensure_contains(
+        &witness.journal("hamesh-witness@shop")?,
+        &["restarting in place"],
+    )?;
     for (director, _) in clusters {
         wait_for("the witness to be reachable", || {
             let nodes = director.status()?.nodes;
-            ensure!(nodes.len() == 2 && nodes.iter().all(|node| node.reachable), "{nodes:?}");
+            ensure!(
+                nodes.len() == 2 && nodes.iter().all(|node| node.reachable),
+                "{nodes:?}"
+            );
             Ok(())
         })?;
     }
@@ -96,39 +146,102 @@ fn repeated_setup_changes_nothing(lab: &Fixture) -> Result<()> {
     let [lb1, lb2, other] = lab.install(["lb1", "lb2", "other"])?;
     ensure_exit(&lb1, "hamesh status", 1, &["hamesh init"])?;
     ensure_exit(&lb1, "hamesh init", 1, &["--vip"])?;
-    ensure_exit(&lb1, &format!("hamesh init --vip {}/{PREFIX}", lb1.address()), 1, &["already assigned"])?;
+    ensure_exit(
+        &lb1,
+        &format!("hamesh init --vip {}/{PREFIX}", lb1.address()),
+        1,
+        &["already assigned"],
+    )?;
     ensure_exit(&lb1, &format!("{} --interface eht0", init()), 1, &["eht0"])?;
-    ensure_exit(&lb1, &format!("runuser -u nobody -- {}", init()), 5, &["as root"])?;
+    ensure_exit(
+        &lb1,
+        &format!("runuser -u nobody -- {}", init()),
+        5,
+        &["as root"],
+    )?;
     let join = next_command(&lb1, &init())?;
     ensure_exit(&lb2, &init(), 1, &["is in use by", "hamesh join"])?;
-    let handwritten = format!("[node]\nname = 'second'\nlisten = '{}:8000'\ncluster = 'vips.toml'\n", lb2.address());
+    let handwritten = format!(
+        "[node]\nname = 'second'\nlisten = '{}:8000'\ncluster = 'vips.toml'\n",
+        lb2.address()
+    );
     lb2.write("/etc/hamesh/hamesh.toml", &handwritten)?;
     ensure_exit(&lb2, &join, 0, &["second is ready"])?;
-    ensure!(lb2.read("/etc/hamesh/hamesh.toml")? == handwritten, "join changed the existing file");
+    ensure!(
+        lb2.read("/etc/hamesh/hamesh.toml")? == handwritten,
+        "join changed the existing file"
+    );
     let other_init = "hamesh init --vip 10.77.0.200/24";
-    let without_systemd = format!("unshare --mount sh -c 'mount -t tmpfs none /run/systemd; {other_init}'");
-    ensure_exit(&other, &without_systemd, 0, &["created cluster", "hamesh run --config"])?;
+    let without_systemd =
+        format!("unshare --mount sh -c 'mount -t tmpfs none /run/systemd; {other_init}'");
+    ensure_exit(
+        &other,
+        &without_systemd,
+        0,
+        &["created cluster", "hamesh run --config"],
+    )?;
     let foreign_join = next_command(&other, other_init)?;
 
     let fingerprint = |node: &Container| {
-        Ok((node.bash("sha256sum /etc/hamesh/* /var/lib/hamesh/node.*")?, unit_property(node, "MainPID")?))
+        Ok((
+            node.bash("sha256sum /etc/hamesh/* /var/lib/hamesh/node.*")?,
+            unit_property(node, "MainPID")?,
+        ))
     };
-    let fingerprints = || [&lb1, &lb2].map(fingerprint).into_iter().collect::<Result<Vec<_>>>();
+    let fingerprints = || {
+        [&lb1, &lb2]
+            .map(fingerprint)
+            .into_iter()
+            .collect::<Result<Vec<_>>>()
+    };
     let before = fingerprints()?;
     for (node, command) in [(&lb1, init()), (&lb2, join.clone())] {
         ensure_exit(node, &command, 0, &["already a member"])?;
     }
-    ensure_exit(&lb1, "hamesh init --config /etc/hamesh/hamesh.toml", 0, &["already a member"])?;
-    ensure_exit(&lb2, &format!("{join} --config /etc/hamesh/hamesh.toml"), 0, &["already a member"])?;
-    ensure_exit(&lb1, "hamesh init --vip 10.77.0.101/24", 1, &["does not have the VIP"])?;
-    ensure_exit(&lb1, &format!("{} --name edge", init()), 1, &["--name is edge"])?;
-    ensure_exit(&lb2, &format!("{join} --node-name lb2"), 1, &["second, not lb2"])?;
+    ensure_exit(
+        &lb1,
+        "hamesh init --config /etc/hamesh/hamesh.toml",
+        0,
+        &["already a member"],
+    )?;
+    ensure_exit(
+        &lb2,
+        &format!("{join} --config /etc/hamesh/hamesh.toml"),
+        0,
+        &["already a member"],
+    )?;
+    ensure_exit(
+        &lb1,
+        "hamesh init --vip 10.77.0.101/24",
+        1,
+        &["does not have the VIP"],
+    )?;
+    ensure_exit(
+        &lb1,
+        &format!("{} --name edge", init()),
+        1,
+        &["--name is edge"],
+    )?;
+    ensure_exit(
+        &lb2,
+        &format!("{join} --node-name lb2"),
+        1,
+        &["second, not lb2"],
+    )?;
     ensure_exit(&lb2, &foreign_join, 1, &["another cluster"])?;
-    ensure!(fingerprints()? == before, "a repeated command changed a file or restarted a daemon");
+    ensure!(
+        fingerprints()? == before,
+        "a repeated command changed a file or restarted a daemon"
+    );
 
     // The state after an interruption between the join and the start of the service.
     other.bash("systemctl disable --now hamesh; rm /etc/hamesh/hamesh.toml")?;
-    ensure_exit(&other, other_init, 0, &["already a member", "other is ready"])?;
+    ensure_exit(
+        &other,
+        other_init,
+        0,
+        &["already a member", "other is ready"],
+    )?;
     ensure_property(&other, "UnitFileState", "enabled")
 }
 
@@ -138,28 +251,58 @@ fn failed_join_names_its_cause_and_can_be_retried(lab: &Fixture) -> Result<()> {
     witness.write("/root/token", lb1.bash("hamesh token --role witness")?)?;
     let join = "hamesh join --token-file /root/token";
     let with_blocked_port = |node: &Container, port: u16, code, messages: &[&str]| {
-        let chain = format!("chain input {{ type filter hook input priority 0; udp dport {port} drop; }}");
+        let chain =
+            format!("chain input {{ type filter hook input priority 0; udp dport {port} drop; }}");
         node.bash(&format!("nft 'table inet test {{ {chain}; }}'"))?;
         ensure_exit(&witness, join, code, messages)?;
         node.bash("nft delete table inet test").map(drop)
     };
     with_blocked_port(&lb1, 7112, 1, &["a firewall blocks the port"])?;
-    with_blocked_port(&witness, 7113, 7, &[&format!("cannot reach this node at {}:7113", witness.address())])?;
-    ensure_exit(&witness, &format!("{join} --node-name lb1"), 7, &["the name lb1 belongs to"])?;
+    with_blocked_port(
+        &witness,
+        7113,
+        7,
+        &[&format!(
+            "cannot reach this node at {}:7113",
+            witness.address()
+        )],
+    )?;
+    ensure_exit(
+        &witness,
+        &format!("{join} --node-name lb1"),
+        7,
+        &["the name lb1 belongs to"],
+    )?;
     lb1.bash("systemctl stop hamesh")?;
     ensure_exit(&witness, join, 1, &["nothing listens"])?;
     lb1.bash("systemctl start hamesh")?;
-    ensure!(witness.bash("ls /etc/hamesh")?.is_empty(), "a failed join wrote a configuration");
+    ensure!(
+        witness.bash("ls /etc/hamesh")?.is_empty(),
+        "a failed join wrote a configuration"
+    );
 
-    ensure_exit(&witness, &format!("umask 077; {join}"), 0, &["witness is ready"])?;
-    let user = witness.bash(&format!("stat --format %U /proc/{}", unit_property(&witness, "MainPID")?))?;
+    ensure_exit(
+        &witness,
+        &format!("umask 077; {join}"),
+        0,
+        &["witness is ready"],
+    )?;
+    let user = witness.bash(&format!(
+        "stat --format %U /proc/{}",
+        unit_property(&witness, "MainPID")?
+    ))?;
     ensure!(user.trim() == "hamesh", "the witness runs as {user}");
     ensure_exit(&witness, join, 0, &["already a member"])?;
 
     witness.bash("systemctl stop hamesh")?;
     lb1.bash("hamesh node remove witness")?;
     witness.write("/root/token", lb1.bash("hamesh token --role witness")?)?;
-    ensure_exit(&witness, join, 1, &["has been removed", "move /var/lib/hamesh away"])?;
+    ensure_exit(
+        &witness,
+        join,
+        1,
+        &["has been removed", "move /var/lib/hamesh away"],
+    )?;
     witness.bash("systemctl stop hamesh; mv /var/lib/hamesh /root/former")?;
     ensure_exit(&witness, join, 0, &["witness is ready"])
 }

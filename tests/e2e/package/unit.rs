@@ -1,6 +1,8 @@
 //! hamesh.service and its drop-ins.
 
-use super::fixture::{Fixture, case, configure, ensure_property, init_cluster, join_cluster, unit_property};
+use super::fixture::{
+    Fixture, case, configure, ensure_property, init_cluster, join_cluster, unit_property,
+};
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
@@ -15,14 +17,35 @@ const SHORT_WATCHDOG: Duration = Duration::from_secs(4);
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        case("permanent_error_fails_the_unit_once", permanent_error_fails_the_unit_once),
-        case("crash_and_transient_error_restart_the_daemon", crash_and_transient_error_restart_the_daemon),
-        case("journal_has_priorities_and_no_second_timestamp", journal_has_priorities),
-        case("hung_supervisor_and_lease_thread_are_restarted", hung_supervisor_and_lease_thread_are_restarted)
-            .needs(&["perl"]),
-        case("watchdog_spares_slow_scripts_and_a_restart_in_place", watchdog_spares_a_healthy_daemon),
-        case("unprivileged_witness_decides_a_failover", unprivileged_witness_decides_a_failover),
-        case("scripts_are_restricted_only_by_the_optional_sandbox", scripts_are_restricted_only_by_the_sandbox),
+        case(
+            "permanent_error_fails_the_unit_once",
+            permanent_error_fails_the_unit_once,
+        ),
+        case(
+            "crash_and_transient_error_restart_the_daemon",
+            crash_and_transient_error_restart_the_daemon,
+        ),
+        case(
+            "journal_has_priorities_and_no_second_timestamp",
+            journal_has_priorities,
+        ),
+        case(
+            "hung_supervisor_and_lease_thread_are_restarted",
+            hung_supervisor_and_lease_thread_are_restarted,
+        )
+        .needs(&["perl"]),
+        case(
+            "watchdog_spares_slow_scripts_and_a_restart_in_place",
+            watchdog_spares_a_healthy_daemon,
+        ),
+        case(
+            "unprivileged_witness_decides_a_failover",
+            unprivileged_witness_decides_a_failover,
+        ),
+        case(
+            "scripts_are_restricted_only_by_the_optional_sandbox",
+            scripts_are_restricted_only_by_the_sandbox,
+        ),
     ]
 }
 
@@ -38,8 +61,13 @@ fn link_drop_in(node: &Container, file: &str) -> Result<()> {
 fn permanent_error_fails_the_unit_once(lab: &Fixture) -> Result<()> {
     let [lb1] = lab.install(["lb1"])?;
     let ensure_start_fails = |exit_code: &str, cause: &str| {
-        ensure!(lb1.try_bash("systemctl start hamesh")?.code == Some(1), "the start succeeded; expected: {cause}");
-        holds_for(RESTART_WINDOW, || ensure_property(&lb1, "ActiveState", "failed"))?;
+        ensure!(
+            lb1.try_bash("systemctl start hamesh")?.code == Some(1),
+            "the start succeeded; expected: {cause}"
+        );
+        holds_for(RESTART_WINDOW, || {
+            ensure_property(&lb1, "ActiveState", "failed")
+        })?;
         ensure_property(&lb1, "NRestarts", "0")?;
         ensure_property(&lb1, "ExecMainStatus", exit_code)?;
         ensure_contains(&lb1.journal("hamesh")?, &[cause])?;
@@ -54,7 +82,9 @@ fn permanent_error_fails_the_unit_once(lab: &Fixture) -> Result<()> {
     init_cluster(&lb1)?;
     lb1.bash("systemctl stop hamesh; cp -a /var/lib/hamesh /root/good; echo damaged >/var/lib/hamesh/node.toml")?;
     ensure_start_fails("78", "node.toml")?;
-    lb1.bash("cp -a /root/good/. /var/lib/hamesh; echo -n 'it is a clone' >/var/lib/hamesh/refused")?;
+    lb1.bash(
+        "cp -a /root/good/. /var/lib/hamesh; echo -n 'it is a clone' >/var/lib/hamesh/refused",
+    )?;
     ensure_start_fails("7", "the cluster refused this node: it is a clone")?;
     lb1.bash("rm /var/lib/hamesh/refused")?;
     link_drop_in(&lb1, "witness.conf")?;
@@ -65,30 +95,45 @@ fn crash_and_transient_error_restart_the_daemon(lab: &Fixture) -> Result<()> {
     let [lb1] = lab.install(["lb1"])?;
     configure(&lb1, "director", "")?;
     init_cluster(&lb1)?;
-    ensure!(lb1.status()?.cluster.quorum, "the unit was started before the node had a quorum");
+    ensure!(
+        lb1.status()?.cluster.quorum,
+        "the unit was started before the node had a quorum"
+    );
 
     lb1.bash("systemctl kill --signal=KILL hamesh")?;
     wait_for("a restart", || ensure_property(&lb1, "NRestarts", "1"))?;
-    wait_for("readiness", || ensure_property(&lb1, "ActiveState", "active"))?;
+    wait_for("readiness", || {
+        ensure_property(&lb1, "ActiveState", "active")
+    })?;
 
     // The node's address is missing, as it can be early in a boot. systemd's default is to give up after five starts.
     let address = format!("{}/24 dev eth0", lb1.address());
-    lb1.bash(&format!("systemctl stop hamesh; ip address del {address}; systemctl --no-block start hamesh"))?;
+    lb1.bash(&format!(
+        "systemctl stop hamesh; ip address del {address}; systemctl --no-block start hamesh"
+    ))?;
     wait_for("six restarts", || {
-        ensure!(unit_property(&lb1, "NRestarts")?.parse::<u32>()? > 6, "too few restarts");
+        ensure!(
+            unit_property(&lb1, "NRestarts")?.parse::<u32>()? > 6,
+            "too few restarts"
+        );
         Ok(())
     })?;
     lb1.bash(&format!("ip address add {address}"))?;
-    wait_for("readiness", || ensure_property(&lb1, "ActiveState", "active"))?;
+    wait_for("readiness", || {
+        ensure_property(&lb1, "ActiveState", "active")
+    })?;
     lab.wait_owner("lb1")
 }
 
 fn journal_has_priorities(lab: &Fixture) -> Result<()> {
     let [lb1] = lab.install(["lb1"])?;
     let wait_logged = |priority: &str, phrases: &[&str]| {
-        let command = format!("journalctl --quiet --output=cat --unit=hamesh --priority={priority}..{priority}");
+        let command = format!(
+            "journalctl --quiet --output=cat --unit=hamesh --priority={priority}..{priority}"
+        );
         wait_for("the journal", || {
-            lb1.bash(&command).and_then(|lines| ensure_contains(&lines, phrases).map(|()| lines))
+            lb1.bash(&command)
+                .and_then(|lines| ensure_contains(&lines, phrases).map(|()| lines))
         })
     };
     // The first line of this error has its summary, and later lines quote the file.
@@ -106,10 +151,18 @@ fn journal_has_priorities(lab: &Fixture) -> Result<()> {
     wait_logged("err", &["\nERROR restart rejected", "| at_restart = 1"])?;
     wait_logged("warning", &["\n WARN SIGUSR1 ignored"])?;
     let info = wait_logged("info", &["\n INFO group claimed group=web"])?;
-    ensure!(["WARN", "ERROR", "<6>", " | "].iter().all(|text| !info.contains(text)), "wrong priority:\n{info}");
+    ensure!(
+        ["WARN", "ERROR", "<6>", " | "]
+            .iter()
+            .all(|text| !info.contains(text)),
+        "wrong priority:\n{info}"
+    );
 
     configure(&lb1, "director", "")?;
-    lb1.write("/etc/systemd/system/hamesh.service.d/json.conf", "[Service]\nEnvironment=HAMESH_LOG_FORMAT=json\n")?;
+    lb1.write(
+        "/etc/systemd/system/hamesh.service.d/json.conf",
+        "[Service]\nEnvironment=HAMESH_LOG_FORMAT=json\n",
+    )?;
     lb1.bash("systemctl daemon-reload; systemctl restart hamesh; systemctl kill --signal=USR1 --kill-who=main hamesh")?;
     wait_logged("warning", &[r#""level":"WARN","message":"SIGUSR1 ignored"#]).map(drop)
 }
@@ -121,35 +174,65 @@ fn hung_supervisor_and_lease_thread_are_restarted(lab: &Fixture) -> Result<()> {
     lb1.bash("systemctl kill --signal=STOP hamesh")?;
     wait_for("a restart", || ensure_property(&lb1, "NRestarts", "1"))?;
     ensure_contains(&lb1.journal("hamesh")?, &["Watchdog timeout"])?;
-    wait_for("readiness", || ensure_property(&lb1, "ActiveState", "active"))?;
+    wait_for("readiness", || {
+        ensure_property(&lb1, "ActiveState", "active")
+    })?;
     lab.wait_owner("lb1")?;
 
     // PTRACE_SEIZE and PTRACE_INTERRUPT stop one thread. The tracer exits when that thread is killed.
     let pid = lb1.bash("grep -slx hamesh-daemon /proc/[0-9]*/comm | cut -d / -f 3")?;
     let (pid, incarnation) = (pid.trim(), lb1.status()?.incarnation("lb1")?);
-    ensure!(lb1.bash(&format!("stat --format %U /proc/{pid}"))? == "hamesh\n", "the daemon has another user");
-    let thread = lb1.bash(&format!("grep -lx lease /proc/{pid}/task/*/comm | head -n 1 | cut -d / -f 5"))?;
-    let trace = format!("syscall({}, $_, {}, 0, 0) == 0 or die $! for 0x4206, 0x4207", libc::SYS_ptrace, thread.trim());
-    lb1.write("/root/hang.pl", format!("{trace}; waitpid(-1, 0x40000000) for 1, 2"))?;
+    ensure!(
+        lb1.bash(&format!("stat --format %U /proc/{pid}"))? == "hamesh\n",
+        "the daemon has another user"
+    );
+    let thread = lb1.bash(&format!(
+        "grep -lx lease /proc/{pid}/task/*/comm | head -n 1 | cut -d / -f 5"
+    ))?;
+    let trace = format!(
+        "syscall({}, $_, {}, 0, 0) == 0 or die $! for 0x4206, 0x4207",
+        libc::SYS_ptrace,
+        thread.trim()
+    );
+    lb1.write(
+        "/root/hang.pl",
+        format!("{trace}; waitpid(-1, 0x40000000) for 1, 2"),
+    )?;
     lb1.bash("systemd-run perl /root/hang.pl")?;
     wait_for("a new daemon", || {
-        ensure!(lb1.status()?.incarnation("lb1")? > incarnation, "the hung daemon is still running");
+        ensure!(
+            lb1.status()?.incarnation("lb1")? > incarnation,
+            "the hung daemon is still running"
+        );
         Ok(())
     })?;
-    ensure_contains(&lb1.journal("hamesh")?, &["the daemon is hung", "the lease thread"])?;
+    ensure_contains(
+        &lb1.journal("hamesh")?,
+        &["the daemon is hung", "the lease thread"],
+    )?;
     lab.wait_owner("lb1")?;
     ensure_property(&lb1, "NRestarts", "1")
 }
 
 fn watchdog_spares_a_healthy_daemon(lab: &Fixture) -> Result<()> {
     let [lb1] = lab.install(["lb1"])?;
-    let (watchdog, longer) = (SHORT_WATCHDOG.as_secs(), SHORT_WATCHDOG + Duration::from_secs(1));
-    lb1.write("/etc/systemd/system/hamesh.service.d/short.conf", format!("[Service]\nWatchdogSec={watchdog}\n"))?;
+    let (watchdog, longer) = (
+        SHORT_WATCHDOG.as_secs(),
+        SHORT_WATCHDOG + Duration::from_secs(1),
+    );
+    lb1.write(
+        "/etc/systemd/system/hamesh.service.d/short.conf",
+        format!("[Service]\nWatchdogSec={watchdog}\n"),
+    )?;
     let script = |name| {
         let command = format!("sleep {} && touch /run/{name}", longer.as_secs());
         format!("{name} = {{ command = ['/bin/sh', '-c', '{command}'], timeout = '60s' }}")
     };
-    configure(&lb1, "director", &format!("[notify]\n{}\n{}", script("startup"), script("shutdown")))?;
+    configure(
+        &lb1,
+        "director",
+        &format!("[notify]\n{}\n{}", script("startup"), script("shutdown")),
+    )?;
     init_cluster(&lb1)?;
     lb1.bash("test -e /run/startup; /usr/libexec/hamesh/restart-in-place")?;
     holds_for(longer, || ensure_property(&lb1, "NRestarts", "0"))?;
@@ -157,7 +240,10 @@ fn watchdog_spares_a_healthy_daemon(lab: &Fixture) -> Result<()> {
     lb1.bash("systemctl kill --signal=TERM --kill-who=main hamesh")?;
     wait_for("the shutdown script", || lb1.bash("test -e /run/shutdown"))?;
     let journal = lb1.journal("hamesh")?;
-    ensure!(!journal.contains("Watchdog timeout"), "the watchdog has fired");
+    ensure!(
+        !journal.contains("Watchdog timeout"),
+        "the watchdog has fired"
+    );
     ensure_contains(&journal, &["restarting in place"])
 }
 
@@ -177,24 +263,47 @@ fn unprivileged_witness_decides_a_failover(lab: &Fixture) -> Result<()> {
 
     for node in [&lb1, &witness] {
         // The command fails until the VIP has its first holder.
-        wait_for("a status without critical problems", || node.bash("hamesh status"))?;
+        wait_for("a status without critical problems", || {
+            node.bash("hamesh status")
+        })?;
         node.bash("useradd -G hamesh reader; chmod 600 /etc/hamesh/hamesh.toml; runuser -u reader hamesh status")?;
-        ensure_contains(&node.bash("runuser -u reader hamesh reload 2>&1 || echo exit $?")?, &["read-only", "exit 5"])?;
+        ensure_contains(
+            &node.bash("runuser -u reader hamesh reload 2>&1 || echo exit $?")?,
+            &["read-only", "exit 5"],
+        )?;
         node.bash("chmod 644 /etc/hamesh/hamesh.toml")?;
     }
 
     let user = witness.bash("id -u hamesh")?.trim().to_owned();
     ensure!(user != "0", "the user hamesh is root");
-    let process = witness.read(&format!("/proc/{}/status", unit_property(&witness, "MainPID")?))?;
+    let process = witness.read(&format!(
+        "/proc/{}/status",
+        unit_property(&witness, "MainPID")?
+    ))?;
     let none = "0000000000000000";
-    let [uid, permitted, bounding] =
-        [format!("Uid:\t{user}\t{user}\t{user}\t{user}"), format!("CapPrm:\t{none}"), format!("CapBnd:\t{none}")];
+    let [uid, permitted, bounding] = [
+        format!("Uid:\t{user}\t{user}\t{user}\t{user}"),
+        format!("CapPrm:\t{none}"),
+        format!("CapBnd:\t{none}"),
+    ];
     ensure_contains(&process, &[&uid, &permitted, &bounding, "NoNewPrivs:\t1"])?;
 
     wait_for("three voters", || {
         let status = lb2.status()?;
-        ensure!(status.nodes.iter().filter(|node| node.voter && node.reachable).count() == 3, "{:?}", status.nodes);
-        ensure!(status.vip().context("no VIP")?.candidates.len() == 2, "lb2 is not a candidate");
+        ensure!(
+            status
+                .nodes
+                .iter()
+                .filter(|node| node.voter && node.reachable)
+                .count()
+                == 3,
+            "{:?}",
+            status.nodes
+        );
+        ensure!(
+            status.vip().context("no VIP")?.candidates.len() == 2,
+            "lb2 is not a candidate"
+        );
         Ok(())
     })?;
     lab.wait_owner("lb1")?;
@@ -202,7 +311,12 @@ fn unprivileged_witness_decides_a_failover(lab: &Fixture) -> Result<()> {
     lab.wait_owner("lb2")?;
     lb1.power_on()?;
     lab.wait_owner("lb1")?;
-    ensure!(lab.observer().overlap(start, Instant::now(), |_| true).is_zero(), "the VIP had two owners");
+    ensure!(
+        lab.observer()
+            .overlap(start, Instant::now(), |_| true)
+            .is_zero(),
+        "the VIP had two owners"
+    );
     ensure_property(&witness, "NRestarts", "0")
 }
 
@@ -215,7 +329,9 @@ fn scripts_are_restricted_only_by_the_sandbox(lab: &Fixture) -> Result<()> {
         unshare --net true && echo unshare
         setpriv --reuid=nobody true && echo setuid";
     lb1.write("/etc/hamesh/probe", script)?;
-    lb1.bash("chmod +x /etc/hamesh/probe; mkdir -p /srv/mount; install -o nobody /dev/null /srv/foreign")?;
+    lb1.bash(
+        "chmod +x /etc/hamesh/probe; mkdir -p /srv/mount; install -o nobody /dev/null /srv/foreign",
+    )?;
     configure(
         &lb1,
         "director",
@@ -223,8 +339,12 @@ fn scripts_are_restricted_only_by_the_sandbox(lab: &Fixture) -> Result<()> {
     )?;
     init_cluster(&lb1)?;
     let permitted = lb1.read("/run/probe")?;
-    ensure!(permitted == "write\nchmod\nmount\nunshare\nsetuid\n", "without the sandbox: {permitted}");
-    lb1.bash("mountpoint /srv/mount").context("the script's mount is not visible on the host")?;
+    ensure!(
+        permitted == "write\nchmod\nmount\nunshare\nsetuid\n",
+        "without the sandbox: {permitted}"
+    );
+    lb1.bash("mountpoint /srv/mount")
+        .context("the script's mount is not visible on the host")?;
 
     link_drop_in(&lb1, "sandbox.conf")?;
     lb1.bash("systemctl restart hamesh")?;

@@ -25,36 +25,87 @@ type Scenario = fn(&mut Site) -> Result<()>;
 
 pub fn cases() -> Vec<TestCase> {
     let scenarios: [(&str, Scenario); 11] = [
-        ("frozen_director_is_withdrawn", |site| replace_lb1(site, Event::Freeze)),
-        ("killed_director_is_withdrawn", |site| replace_lb1(site, Event::Kill)),
-        ("crashed_machine_is_withdrawn", |site| replace_lb1(site, Event::Crash)),
-        ("partitioned_rack_withdraws", |site| replace_lb1(site, Event::RackPartition)),
-        ("director_without_quorum_withdraws", |site| replace_lb1(site, Event::MeshPartition)),
+        ("frozen_director_is_withdrawn", |site| {
+            replace_lb1(site, Event::Freeze)
+        }),
+        ("killed_director_is_withdrawn", |site| {
+            replace_lb1(site, Event::Kill)
+        }),
+        ("crashed_machine_is_withdrawn", |site| {
+            replace_lb1(site, Event::Crash)
+        }),
+        ("partitioned_rack_withdraws", |site| {
+            replace_lb1(site, Event::RackPartition)
+        }),
+        ("director_without_quorum_withdraws", |site| {
+            replace_lb1(site, Event::MeshPartition)
+        }),
         ("failed_routing_daemon_causes_fault", routing_failure),
-        ("drained_director_hands_over", |site| hand_over(site, Event::Drain)),
-        ("stopped_director_hands_over", |site| hand_over(site, Event::Stop)),
+        ("drained_director_hands_over", |site| {
+            hand_over(site, Event::Drain)
+        }),
+        ("stopped_director_hands_over", |site| {
+            hand_over(site, Event::Stop)
+        }),
         ("move_affects_only_the_routed_vip", move_vip),
         ("restart_in_place_loses_no_request", restart_in_place),
         ("only_vips_are_announced", only_vips_are_announced),
     ];
-    let in_ci = ["frozen_director_is_withdrawn", "drained_director_hands_over"];
+    let in_ci = [
+        "frozen_director_is_withdrawn",
+        "drained_director_hands_over",
+    ];
     let mut cases = Vec::new();
     for daemon in [RoutingDaemon::Frr, RoutingDaemon::Bird] {
         for (name, scenario) in scenarios {
-            let case = case(name, daemon, move |site| site.form_cluster().and_then(|()| scenario(site)));
-            cases.push(if daemon == RoutingDaemon::Frr && in_ci.contains(&name) { case } else { case.full() });
+            let case = case(name, daemon, move |site| {
+                site.form_cluster().and_then(|()| scenario(site))
+            });
+            cases.push(if daemon == RoutingDaemon::Frr && in_ci.contains(&name) {
+                case
+            } else {
+                case.full()
+            });
         }
         cases.push(case("joined_director_receives_anycast_flows", daemon, join).full());
     }
-    cases.push(case("applied_file_changes_modes_and_removes_a_vip", RoutingDaemon::Bird, change_modes).full());
-    cases.push(case("anycast_vip_is_served_without_a_quorum", RoutingDaemon::Bird, serve_without_quorum).full());
-    cases.push(case("permanent_copy_of_a_vip_is_reported", RoutingDaemon::Bird, permanent_copy).full());
-    let control = TestCase::new("routed::two_servers_are_detected_without_the_gate", without_gate);
+    cases.push(
+        case(
+            "applied_file_changes_modes_and_removes_a_vip",
+            RoutingDaemon::Bird,
+            change_modes,
+        )
+        .full(),
+    );
+    cases.push(
+        case(
+            "anycast_vip_is_served_without_a_quorum",
+            RoutingDaemon::Bird,
+            serve_without_quorum,
+        )
+        .full(),
+    );
+    cases.push(
+        case(
+            "permanent_copy_of_a_vip_is_reported",
+            RoutingDaemon::Bird,
+            permanent_copy,
+        )
+        .full(),
+    );
+    let control = TestCase::new(
+        "routed::two_servers_are_detected_without_the_gate",
+        without_gate,
+    );
     cases.push(with_prerequisites(control, RoutingDaemon::Bird).full());
     cases
 }
 
-fn case(name: &str, daemon: RoutingDaemon, scenario: impl FnOnce(&mut Site) -> Result<()> + 'static) -> TestCase {
+fn case(
+    name: &str,
+    daemon: RoutingDaemon,
+    scenario: impl FnOnce(&mut Site) -> Result<()> + 'static,
+) -> TestCase {
     let case = TestCase::new(format!("routed::{name}_with_{daemon}"), move |dir| {
         let mut site = new_site(dir, daemon)?;
         scenario(&mut site)?;
@@ -65,11 +116,21 @@ fn case(name: &str, daemon: RoutingDaemon, scenario: impl FnOnce(&mut Site) -> R
 
 fn with_prerequisites(case: TestCase, daemon: RoutingDaemon) -> TestCase {
     let case = case.needs(&["ip", "nft", "sysctl", "bgpd"]).needs_root();
-    if daemon == RoutingDaemon::Bird { case.needs(&["bird"]) } else { case }
+    if daemon == RoutingDaemon::Bird {
+        case.needs(&["bird"])
+    } else {
+        case
+    }
 }
 
 fn new_site(dir: &Path, daemon: RoutingDaemon) -> Result<Site> {
-    Site::new(dir, &Recipe::new(Path::new(env!("CARGO_MANIFEST_DIR"))), daemon, hamesh(), LEASE_PROFILE)
+    Site::new(
+        dir,
+        &Recipe::new(Path::new(env!("CARGO_MANIFEST_DIR"))),
+        daemon,
+        hamesh(),
+        LEASE_PROFILE,
+    )
 }
 
 fn all_vips(site: &Site) -> impl Iterator<Item = &Vip> {
@@ -90,16 +151,29 @@ fn withdraw_lb1(site: &mut Site, event: Event) -> Result<()> {
         let since = Instant::now();
         holds_for(PROBE_WINDOW, || {
             all_vips(site).try_for_each(|vip| {
-                ensure!(vip.neighbours[LB1].servers(since).is_empty(), "lb1 serves {}", vip.address);
+                ensure!(
+                    vip.neighbours[LB1].servers(since).is_empty(),
+                    "lb1 serves {}",
+                    vip.address
+                );
                 Ok(())
             })
         })?;
         all_vips(site).try_for_each(|vip| {
-            ensure!(!site.network.is_announced(LB1, vip.address)?, "lb1 announces {}", vip.address);
+            ensure!(
+                !site.network.is_announced(LB1, vip.address)?,
+                "lb1 announces {}",
+                vip.address
+            );
             Ok(())
         })
     })?;
-    all_vips(site).for_each(|vip| report_latency(&format!("outage of {}", vip.address), vip.client.outage(&period)));
+    all_vips(site).for_each(|vip| {
+        report_latency(
+            &format!("outage of {}", vip.address),
+            vip.client.outage(&period),
+        )
+    });
     Ok(())
 }
 
@@ -114,10 +188,17 @@ fn hand_over(site: &mut Site, event: Event) -> Result<()> {
     let start = Instant::now();
     withdraw_lb1(site, event)?;
     for vip in &site.anycast {
-        let last_period = vip.neighbours[LB1].served_periods().pop().context("lb1 never served")?;
+        let last_period = vip.neighbours[LB1]
+            .served_periods()
+            .pop()
+            .context("lb1 never served")?;
         let served = last_period.end.saturating_duration_since(start);
         // Half of the delay allows for a stalled probe.
-        ensure!(served > ANYCAST_WITHDRAWAL_DELAY / 2, "lb1 served {} for only {served:?}", vip.address);
+        ensure!(
+            served > ANYCAST_WITHDRAWAL_DELAY / 2,
+            "lb1 served {} for only {served:?}",
+            vip.address
+        );
     }
     site.revert(event)
 }
@@ -136,7 +217,11 @@ fn ensure_tcp_reaches(site: &Site, director: usize) -> Result<()> {
     let listener = netns.run(|| Ok(TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0))?))?;
     let port = listener.local_addr()?.port();
     site.routed.iter().try_for_each(|vip| {
-        let mut client = site.network.client.netns().run(|| Ok(TcpStream::connect((vip.address, port))?))?;
+        let mut client = site
+            .network
+            .client
+            .netns()
+            .run(|| Ok(TcpStream::connect((vip.address, port))?))?;
         listener.accept()?.0.write_all(b"reply")?;
         let mut reply = String::new();
         client.read_to_string(&mut reply)?;
@@ -151,7 +236,11 @@ fn restart_in_place(site: &mut Site) -> Result<()> {
     holds_for(FAILOVER_WINDOW + ANYCAST_WITHDRAWAL_DELAY, || {
         site.routed.iter().try_for_each(|vip| {
             let servers = vip.client.servers(start);
-            ensure!(servers.iter().eq(["lb1"]), "{servers:?} served {}", vip.address);
+            ensure!(
+                servers.iter().eq(["lb1"]),
+                "{servers:?} served {}",
+                vip.address
+            );
             Ok(())
         })
     })?;
@@ -164,7 +253,11 @@ fn ensure_no_loss<'a>(mut vips: impl Iterator<Item = &'a Vip>, since: Instant) -
     vips.try_for_each(|vip| {
         wait_for("the replies in flight", || {
             let outage = vip.client.outage(&period);
-            ensure!(outage.is_zero(), "requests to {} were lost over {outage:?}", vip.address);
+            ensure!(
+                outage.is_zero(),
+                "requests to {} were lost over {outage:?}",
+                vip.address
+            );
             Ok(())
         })
     })
@@ -174,14 +267,20 @@ fn ensure_no_loss<'a>(mut vips: impl Iterator<Item = &'a Vip>, since: Instant) -
 fn only_vips_are_announced(site: &mut Site) -> Result<()> {
     let rack = &site.network.racks[LB1];
     let refused = "192.0.2.1/32 203.0.113.129/25 2001:db8:e::1/128 2001:db8:f::1:1/112";
-    rack.director
-        .bash(&format!("for a in {refused} 203.0.113.99/32 2001:db8:f::99/128; do ip address add $a dev lo; done"))?;
+    rack.director.bash(&format!(
+        "for a in {refused} 203.0.113.99/32 2001:db8:f::99/128; do ip address add $a dev lo; done"
+    ))?;
     let routes = wait_for("the routes for the last two addresses", || {
-        let routes = rack.router.bash("ip -4 route show proto bgp; ip -6 route show proto bgp")?;
+        let routes = rack
+            .router
+            .bash("ip -4 route show proto bgp; ip -6 route show proto bgp")?;
         ensure_contains(&routes, &["203.0.113.99", "2001:db8:f::99"])?;
         Ok(routes)
     })?;
-    let announced = routes.lines().filter(|route| route.contains("dev lan")).count();
+    let announced = routes
+        .lines()
+        .filter(|route| route.contains("dev lan"))
+        .count();
     ensure!(announced == all_vips(site).count() + 2, "{routes}");
     Ok(())
 }
@@ -200,20 +299,41 @@ fn join(site: &mut Site) -> Result<()> {
 fn change_modes(site: &mut Site) -> Result<()> {
     site.form_cluster()?;
     let file = site.cluster.cluster_file(LB1);
-    let (anycast, draft) = (fs::read_to_string(&file)?, file.with_file_name("draft.toml"));
-    let (before, rest) = anycast.split_once("[vip.web]").context("the recipe has no vip.web")?;
-    let removed = format!("{before}{}", rest.split_once("\n\n").context("vip.web is the last section")?.1);
+    let (anycast, draft) = (
+        fs::read_to_string(&file)?,
+        file.with_file_name("draft.toml"),
+    );
+    let (before, rest) = anycast
+        .split_once("[vip.web]")
+        .context("the recipe has no vip.web")?;
+    let removed = format!(
+        "{before}{}",
+        rest.split_once("\n\n")
+            .context("vip.web is the last section")?
+            .1
+    );
     let routed = anycast.replace("\"anycast\"", "\"routed\"");
-    for (text, expected) in [(&routed, 1), (&anycast, Site::DIRECTORS.len()), (&removed, 0)] {
+    for (text, expected) in [
+        (&routed, 1),
+        (&anycast, Site::DIRECTORS.len()),
+        (&removed, 0),
+    ] {
         fs::write(&draft, text)?;
-        site.cluster.command(LB1, &["config", "apply", "--force", &draft.to_string_lossy()])?;
+        site.cluster.command(
+            LB1,
+            &["config", "apply", "--force", &draft.to_string_lossy()],
+        )?;
         wait_for("the announcements", || {
             site.anycast.iter().try_for_each(|vip| {
                 let mut count = 0;
                 for director in [LB1, LB2, LB3] {
                     count += usize::from(site.network.is_announced(director, vip.address)?);
                 }
-                ensure!(count == expected, "{count} directors announce {}", vip.address);
+                ensure!(
+                    count == expected,
+                    "{count} directors announce {}",
+                    vip.address
+                );
                 Ok(())
             })
         })?;
@@ -227,24 +347,34 @@ fn serve_without_quorum(site: &mut Site) -> Result<()> {
     let start = Instant::now();
     for director in [LB1, LB2, LB3] {
         let file = site.cluster.cluster_file(director);
-        let text = fs::read_to_string(&file)?.replace("\"anycast\"", "\"anycast\"\nquorum_loss = \"serve\"");
+        let text = fs::read_to_string(&file)?
+            .replace("\"anycast\"", "\"anycast\"\nquorum_loss = \"serve\"");
         fs::write(&file, text)?;
         site.cluster.command(director, &["reload"])?;
     }
 
     let is_announced = |site: &Site, director, vips: &[Vip]| {
-        vips.iter().any(|vip| site.network.is_announced(director, vip.address).unwrap_or(true))
+        vips.iter().any(|vip| {
+            site.network
+                .is_announced(director, vip.address)
+                .unwrap_or(true)
+        })
     };
     let lose_quorum = |site: &Site| {
         for director in [LB1, LB2, LB3] {
             site.network.cut_mesh(director)?;
         }
-        wait_until("the routed VIP to be withdrawn", || !is_announced(site, LB1, &site.routed))
+        wait_until("the routed VIP to be withdrawn", || {
+            !is_announced(site, LB1, &site.routed)
+        })
     };
     lose_quorum(site)?;
     // An address that is not refreshed expires within this window.
     holds_for(FAILOVER_WINDOW + ANYCAST_WITHDRAWAL_DELAY, || {
-        ensure!(is_announced(site, LB1, &site.anycast), "lb1 has withdrawn the anycast VIP");
+        ensure!(
+            is_announced(site, LB1, &site.anycast),
+            "lb1 has withdrawn the anycast VIP"
+        );
         Ok(())
     })?;
     site.revert(Event::MeshPartition)?;
@@ -252,16 +382,23 @@ fn serve_without_quorum(site: &mut Site) -> Result<()> {
 
     lose_quorum(site)?;
     site.cluster.freeze(LB1)?;
-    wait_until("the frozen director to withdraw", || !is_announced(site, LB1, &site.anycast))?;
+    wait_until("the frozen director to withdraw", || {
+        !is_announced(site, LB1, &site.anycast)
+    })?;
     site.cluster.thaw(LB1)?;
     site.revert(Event::MeshPartition)
 }
 
 fn permanent_copy(site: &mut Site) -> Result<()> {
     site.form_cluster()?;
-    site.network.racks[LB3].director.bash(&format!("ip address add {} dev lo", site.routed[0].address))?;
+    site.network.racks[LB3]
+        .director
+        .bash(&format!("ip address add {} dev lo", site.routed[0].address))?;
     wait_for("the problem", || {
-        ensure_contains(&site.cluster.status_text(LB1, &[])?, &["lb3", "permanent address on lo"])
+        ensure_contains(
+            &site.cluster.status_text(LB1, &[])?,
+            &["lb3", "permanent address on lo"],
+        )
     })
 }
 
@@ -270,13 +407,18 @@ fn without_gate(dir: &Path) -> Result<()> {
     let mut site = new_site(dir, RoutingDaemon::Bird)?;
     site.form_cluster()?;
     site.cluster.stop(LB1)?;
-    site.cluster.start(LB1, &[("HAMESH_UNSAFE_NO_GATE", "1".to_owned())])?;
+    site.cluster
+        .start(LB1, &[("HAMESH_UNSAFE_NO_GATE", "1".to_owned())])?;
     site.cluster.wait_all_connected()?;
     site.wait_served_by("lb1", &Site::DIRECTORS)?;
     site.cluster.freeze(LB1)?;
     // A permanent address makes the overlap independent of how fast lb2 takes over.
     for vip in &site.routed {
-        site.network.racks[LB1].director.bash(&format!("ip address replace {} dev lo", vip.address))?;
+        site.network.racks[LB1]
+            .director
+            .bash(&format!("ip address replace {} dev lo", vip.address))?;
     }
-    wait_until("an overlap in both families", || site.routed.iter().all(|vip| !vip.overlap().is_zero()))
+    wait_until("an overlap in both families", || {
+        site.routed.iter().all(|vip| !vip.overlap().is_zero())
+    })
 }

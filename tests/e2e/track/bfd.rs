@@ -23,16 +23,25 @@ const MULTIPLIER: u32 = 10;
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        TestCase::new("track::bfd_timeout_moves_vip_and_removes_server", bfd_timeout_moves_vip_and_removes_server)
-            .full()
-            .needs(&["keepalived"]),
-        TestCase::new("track::bfd_recovers_when_frr_replaces_keepalived", bfd_recovers_when_frr_replaces_keepalived)
-            .full()
-            .needs(&["keepalived", "bfdd"])
-            .needs_root(),
-        TestCase::new("track::reload_removes_and_adds_bfd_sessions", reload_removes_and_adds_bfd_sessions)
-            .full()
-            .needs(&["keepalived"]),
+        TestCase::new(
+            "track::bfd_timeout_moves_vip_and_removes_server",
+            bfd_timeout_moves_vip_and_removes_server,
+        )
+        .full()
+        .needs(&["keepalived"]),
+        TestCase::new(
+            "track::bfd_recovers_when_frr_replaces_keepalived",
+            bfd_recovers_when_frr_replaces_keepalived,
+        )
+        .full()
+        .needs(&["keepalived", "bfdd"])
+        .needs_root(),
+        TestCase::new(
+            "track::reload_removes_and_adds_bfd_sessions",
+            reload_removes_and_adds_bfd_sessions,
+        )
+        .full()
+        .needs(&["keepalived"]),
     ]
 }
 
@@ -51,15 +60,26 @@ fn bfd_timeout_moves_vip_and_removes_server(dir: &Path) -> Result<()> {
     wait_session(&bed, &[LB3], "lb1", false)?;
     wait_for("the negotiated detection time", || {
         let session = session(&bed, LB1, "router")?;
-        ensure!(session.detection_ms == f64::from(INTERVAL_MS * MULTIPLIER), "last status: {session:?}");
+        ensure!(
+            session.detection_ms == f64::from(INTERVAL_MS * MULTIPLIER),
+            "last status: {session:?}"
+        );
         Ok(())
     })?;
 
-    let cut = bed.topology.lan.cut(&[bed.topology.directors[LB1].lan], &[bed.topology.peer_lan], FrameFilter::Any);
+    let cut = bed.topology.lan.cut(
+        &[bed.topology.directors[LB1].lan],
+        &[bed.topology.peer_lan],
+        FrameFilter::Any,
+    );
     wait_router_down(&bed, &[LB1], "a cut")?;
     bed.topology.wait_owner("lb2")?;
     ensure!(cut.affected_frames() > 0, "the cut dropped no frames");
-    bed.wait_state(LB1, "FAULT", &["FAULT, bfd router is down (control detection time expired)"])?;
+    bed.wait_state(
+        LB1,
+        "FAULT",
+        &["FAULT, bfd router is down (control detection time expired)"],
+    )?;
     wait_server(&bed, &[LB2], "up")?;
     drop(cut);
     bed.topology.wait_owner("lb1")?;
@@ -71,7 +91,9 @@ fn bfd_recovers_when_frr_replaces_keepalived(dir: &Path) -> Result<()> {
     wait_session(&bed, &DIRECTORS, "multihop", false)?;
     keepalived.kill()?;
     wait_router_down(&bed, &DIRECTORS, "a crash of the peer")?;
-    wait_until("every director to release the VIP", || bed.topology.observer.owners().is_empty())?;
+    wait_until("every director to release the VIP", || {
+        bed.topology.observer.owners().is_empty()
+    })?;
 
     let _frr = start_frr(&bed.topology.peer)?;
     wait_session(&bed, &DIRECTORS, "router", true)?;
@@ -95,14 +117,20 @@ fn reload_removes_and_adds_bfd_sessions(dir: &Path) -> Result<()> {
     keepalived.kill()?;
     wait_server(&bed, &[LB1], "down")?;
     bed.wait_state(LB1, "FAULT", &["bfd router is down"])?;
-    ensure!(bed.cluster.incarnation(LB1)? == incarnation, "a reload restarted the daemon");
+    ensure!(
+        bed.cluster.incarnation(LB1)? == incarnation,
+        "a reload restarted the daemon"
+    );
     bed.ensure_never_two_owners()
 }
 
 /// Starts the cluster with keepalived as its router, and waits until the tracked session is up.
 fn start(dir: &Path) -> Result<(Testbed, Process)> {
     let topology = network(dir)?;
-    let RouterAddresses { peer: router, directors } = router_addresses(true);
+    let RouterAddresses {
+        peer: router,
+        directors,
+    } = router_addresses(true);
     for (director, address) in topology.directors.iter().zip(directors) {
         director.host.add_address(LAN_NIC, address, PREFIX6)?;
     }
@@ -116,9 +144,14 @@ fn start(dir: &Path) -> Result<(Testbed, Process)> {
 
 fn config() -> String {
     let base = base_config(VrrpVariant::V3);
-    let RouterAddresses { peer: router, directors: [lb1, lb2, lb3] } = router_addresses(false);
+    let RouterAddresses {
+        peer: router,
+        directors: [lb1, lb2, lb3],
+    } = router_addresses(false);
     let router6 = router_addresses(true).peer;
-    let timers = format!("min_tx = \"{INTERVAL_MS}ms\"\nmin_rx = \"{INTERVAL_MS}ms\"\nmultiplier = {MULTIPLIER}");
+    let timers = format!(
+        "min_tx = \"{INTERVAL_MS}ms\"\nmin_rx = \"{INTERVAL_MS}ms\"\nmultiplier = {MULTIPLIER}"
+    );
     format!(
         r#"{base}track = [{{ bfd = "router" }}]
 [bfd.router]
@@ -150,38 +183,57 @@ check = {{ bfd = "router" }}
 }
 
 fn session(bed: &Testbed, director: usize, name: &str) -> Result<SessionStatus> {
-    let sessions: Vec<SessionStatus> = serde_json::from_value(bed.status_json(director)?["bfd"].take())?;
-    sessions.into_iter().find(|session| session.name == name).with_context(|| format!("no session is named {name}"))
+    let sessions: Vec<SessionStatus> =
+        serde_json::from_value(bed.status_json(director)?["bfd"].take())?;
+    sessions
+        .into_iter()
+        .find(|session| session.name == name)
+        .with_context(|| format!("no session is named {name}"))
 }
 
 fn wait_session(bed: &Testbed, directors: &[usize], name: &str, up: bool) -> Result<()> {
     directors.iter().try_for_each(|&director| {
-        wait_for(&format!("session {name} to have up = {up} on {}", bed.cluster.name(director)), || {
-            let session = session(bed, director, name)?;
-            ensure!(session.up == Some(up), "last status: {session:?}");
-            Ok(())
-        })
+        wait_for(
+            &format!(
+                "session {name} to have up = {up} on {}",
+                bed.cluster.name(director)
+            ),
+            || {
+                let session = session(bed, director, name)?;
+                ensure!(session.up == Some(up), "last status: {session:?}");
+                Ok(())
+            },
+        )
     })
 }
 
 fn wait_server(bed: &Testbed, directors: &[usize], state: &str) -> Result<()> {
-    bed.wait_service(directors, "web", &format!("the server to be {state}"), |web| {
-        web.servers[0].state.to_string() == state
-    })
+    bed.wait_service(
+        directors,
+        "web",
+        &format!("the server to be {state}"),
+        |web| web.servers[0].state.to_string() == state,
+    )
 }
 
 fn wait_router_down(bed: &Testbed, directors: &[usize], cause: &str) -> Result<()> {
     let start = Instant::now();
     wait_session(bed, directors, "router", false)?;
     wait_server(bed, directors, "down")?;
-    report_latency(&format!("BFD at {MULTIPLIER} x {INTERVAL_MS} ms removes a server after {cause}"), start.elapsed());
+    report_latency(
+        &format!("BFD at {MULTIPLIER} x {INTERVAL_MS} ms removes a server after {cause}"),
+        start.elapsed(),
+    );
     Ok(())
 }
 
 fn start_keepalived(host: &Host) -> Result<Process> {
     let mut config = String::new();
     for (ipv6, suffix) in [(false, ""), (true, "-6")] {
-        let RouterAddresses { peer: source, directors } = router_addresses(ipv6);
+        let RouterAddresses {
+            peer: source,
+            directors,
+        } = router_addresses(ipv6);
         for (number, neighbour) in (1..).zip(directors) {
             config += &format!(
                 "bfd_instance lb{number}{suffix} {{
@@ -200,7 +252,10 @@ fn start_keepalived(host: &Host) -> Result<Process> {
 }
 
 fn start_frr(host: &Host) -> Result<Process> {
-    let RouterAddresses { peer: source, directors } = router_addresses(false);
+    let RouterAddresses {
+        peer: source,
+        directors,
+    } = router_addresses(false);
     let mut config = "bfd\n".to_owned();
     for peer in directors {
         for mode in ["", " multihop"] {
@@ -219,5 +274,10 @@ fn start_frr(host: &Host) -> Result<Process> {
     let args = "-f /run/frr/bfdd.conf -i /run/frr/bfdd.pid -z /run/frr/zserv.api --vty_socket /run/frr \
                 --bfdctl /run/frr/bfdd.sock --log stdout";
     let args: Vec<OsString> = args.split(' ').map(OsString::from).collect();
-    host.start("bfdd", &find_program("bfdd").context("bfdd is not installed")?, &args, &[])
+    host.start(
+        "bfdd",
+        &find_program("bfdd").context("bfdd is not installed")?,
+        &args,
+        &[],
+    )
 }

@@ -12,31 +12,46 @@ use hamesh_lab::{LAN_NIC, PREFIX, VIP, VRID};
 use std::path::Path;
 use std::time::Instant;
 
-const VIRTUAL_MAC: VrrpVariant = VrrpVariant { vmac: true, ..VrrpVariant::V3 };
+const VIRTUAL_MAC: VrrpVariant = VrrpVariant {
+    vmac: true,
+    ..VrrpVariant::V3
+};
 const RENAMED_NIC: &str = "renamed0";
 
 pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
-        TestCase::new("track::deleted_vmac_device_is_recreated", deleted_vmac_device_is_recreated),
-        TestCase::new("track::group_added_by_reload_waits_for_interface", group_added_by_reload_waits_for_interface),
+        TestCase::new(
+            "track::deleted_vmac_device_is_recreated",
+            deleted_vmac_device_is_recreated,
+        ),
+        TestCase::new(
+            "track::group_added_by_reload_waits_for_interface",
+            group_added_by_reload_waits_for_interface,
+        ),
     ];
     for (suffix, variant) in [("", VrrpVariant::V3), ("_with_vmac", VIRTUAL_MAC)] {
-        cases.push(TestCase::new(format!("track::missing_interface_causes_fault{suffix}"), move |dir| {
-            missing_interface_causes_fault(dir, variant)
-        }));
-        cases.push(TestCase::new(format!("track::renamed_interface_loses_vip{suffix}"), move |dir| {
-            renamed_interface_loses_vip(dir, variant)
-        }));
+        cases.push(TestCase::new(
+            format!("track::missing_interface_causes_fault{suffix}"),
+            move |dir| missing_interface_causes_fault(dir, variant),
+        ));
+        cases.push(TestCase::new(
+            format!("track::renamed_interface_loses_vip{suffix}"),
+            move |dir| renamed_interface_loses_vip(dir, variant),
+        ));
     }
-    cases.into_iter().map(|case| case.full().needs(&["ip"])).collect()
+    cases
+        .into_iter()
+        .map(|case| case.full().needs(&["ip"]))
+        .collect()
 }
 
 fn missing_interface_causes_fault(dir: &Path, variant: VrrpVariant) -> Result<()> {
     let topology = network(dir)?;
     let delete = format!("link del {LAN_NIC}");
     ip(&topology.directors[LB1].host, &delete)?;
-    let bed =
-        Testbed::new(topology, "lb2", |topology| Cluster::form(topology, hamesh(), &base_config(variant), |_| {}))?;
+    let bed = Testbed::new(topology, "lb2", |topology| {
+        Cluster::form(topology, hamesh(), &base_config(variant), |_| {})
+    })?;
     bed.wait_state(LB1, "FAULT", &["interface eth0 does not exist"])?;
     create_interface(&bed)?;
     wait_recovery(&bed, "the interface appears")?;
@@ -92,7 +107,10 @@ fn group_added_by_reload_waits_for_interface(dir: &Path) -> Result<()> {
     let bed = Testbed::form(network(dir)?, &config)?;
     let wait_states = |states: &[&str]| {
         bed.cluster.wait(LB1, &states.join(" or "), |status| {
-            status.vips.iter().any(|vip| vip.name == "late" && states.contains(&vip.state.as_str()))
+            status
+                .vips
+                .iter()
+                .any(|vip| vip.name == "late" && states.contains(&vip.state.as_str()))
         })
     };
     bed.reload_all(&format!(
@@ -100,13 +118,19 @@ fn group_added_by_reload_waits_for_interface(dir: &Path) -> Result<()> {
     ))?;
     let reloaded = Instant::now();
     wait_states(&["FAULT"])?;
-    report_latency("new group without its interface enters FAULT", reloaded.elapsed());
+    report_latency(
+        "new group without its interface enters FAULT",
+        reloaded.elapsed(),
+    );
 
     add_uplink(bed.host(LB1))?;
     bed.host(LB1).add_address(UPLINK, [10, 99, 0, 11], PREFIX)?;
     let created = Instant::now();
     wait_states(&["BACKUP", "MASTER"])?;
-    report_latency("FAULT ends after the interface of a new group appears", created.elapsed());
+    report_latency(
+        "FAULT ends after the interface of a new group appears",
+        created.elapsed(),
+    );
     wait_states(&["MASTER"])?;
     wait_address(bed.host(LB1), UPLINK, "10.99.0.100")?;
     bed.ensure_never_two_owners()
@@ -115,19 +139,25 @@ fn group_added_by_reload_waits_for_interface(dir: &Path) -> Result<()> {
 /// Gives lb1 a new LAN interface with its original MAC and address.
 fn create_interface(bed: &Testbed) -> Result<()> {
     let addresses = router_addresses(false).directors;
-    bed.topology.lan.attach(bed.host(LB1), LAN_NIC, [2, 0, 10, 77, 0, 11])?;
+    bed.topology
+        .lan
+        .attach(bed.host(LB1), LAN_NIC, [2, 0, 10, 77, 0, 11])?;
     bed.host(LB1).add_address(LAN_NIC, addresses[LB1], PREFIX)
 }
 
 /// Waits until lb1 leaves FAULT and takes the VIP back.
 fn wait_recovery(bed: &Testbed, cause: &str) -> Result<()> {
     let start = Instant::now();
-    bed.cluster.wait(LB1, "the end of FAULT", |status| status.vip().is_some_and(|vip| vip.state != "FAULT"))?;
+    bed.cluster.wait(LB1, "the end of FAULT", |status| {
+        status.vip().is_some_and(|vip| vip.state != "FAULT")
+    })?;
     report_latency(&format!("FAULT ends after {cause}"), start.elapsed());
     bed.topology.wait_owner("lb1")
 }
 
 fn wait_vmac_device(bed: &Testbed) -> Result<()> {
     let device = format!("vrrp.{VRID}@{LAN_NIC}:");
-    wait_for("the virtual MAC device", || ensure_contains(&ip(bed.host(LB1), "link show")?, &[&device]))
+    wait_for("the virtual MAC device", || {
+        ensure_contains(&ip(bed.host(LB1), "link show")?, &[&device])
+    })
 }

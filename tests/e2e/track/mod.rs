@@ -27,20 +27,47 @@ const FLAP_LENGTH: Duration = Duration::from_millis(300);
 
 pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
-        TestCase::new("track::failing_script_causes_fault", failing_script_causes_fault).needs_root(),
-        TestCase::new("track::file_value_lowers_priority", file_value_lowers_priority),
-        TestCase::new("track::script_without_interpreter_line_runs", script_without_interpreter_line_runs)
+        TestCase::new(
+            "track::failing_script_causes_fault",
+            failing_script_causes_fault,
+        )
+        .needs_root(),
+        TestCase::new(
+            "track::file_value_lowers_priority",
+            file_value_lowers_priority,
+        ),
+        TestCase::new(
+            "track::script_without_interpreter_line_runs",
+            script_without_interpreter_line_runs,
+        )
+        .full()
+        .needs_root(),
+        TestCase::new("track::hung_script_times_out", hung_script_times_out)
             .full()
             .needs_root(),
-        TestCase::new("track::hung_script_times_out", hung_script_times_out).full().needs_root(),
-        TestCase::new("track::reload_changes_script_weight", reload_changes_script_weight).full().needs_root(),
-        TestCase::new("track::restart_keeps_vip_and_kills_hung_script", restart_keeps_vip_and_kills_hung_script)
-            .full()
-            .needs_root(),
-        TestCase::new("track::carrier_loss_counts_after_down_delay", carrier_loss_counts_after_down_delay)
-            .full()
-            .needs(&["ip"]),
-        TestCase::new("track::process_exit_lowers_priority", process_exit_lowers_priority).full(),
+        TestCase::new(
+            "track::reload_changes_script_weight",
+            reload_changes_script_weight,
+        )
+        .full()
+        .needs_root(),
+        TestCase::new(
+            "track::restart_keeps_vip_and_kills_hung_script",
+            restart_keeps_vip_and_kills_hung_script,
+        )
+        .full()
+        .needs_root(),
+        TestCase::new(
+            "track::carrier_loss_counts_after_down_delay",
+            carrier_loss_counts_after_down_delay,
+        )
+        .full()
+        .needs(&["ip"]),
+        TestCase::new(
+            "track::process_exit_lowers_priority",
+            process_exit_lowers_priority,
+        )
+        .full(),
         TestCase::new(
             "track::deleted_static_address_and_route_are_restored",
             deleted_static_address_and_route_are_restored,
@@ -60,7 +87,11 @@ fn failing_script_causes_fault(dir: &Path) -> Result<()> {
     let marker = bed.host(LB1).dir().join("run/fail");
     fs::write(&marker, "")?;
     bed.wait_failover("lb2", "failover after a tracked script fails")?;
-    bed.wait_state(LB1, "FAULT", &["FAULT, script check is down (exit status: 1)"])?;
+    bed.wait_state(
+        LB1,
+        "FAULT",
+        &["FAULT, script check is down (exit status: 1)"],
+    )?;
     fs::remove_file(marker)?;
     bed.wait_failover("lb1", "failback after a tracked script recovers")?;
     bed.ensure_never_two_owners()
@@ -70,7 +101,9 @@ fn script_without_interpreter_line_runs(dir: &Path) -> Result<()> {
     let script = dir.join("check");
     fs::write(&script, "test ! -e /run/fail\n")?;
     fs::set_permissions(&script, PermissionsExt::from_mode(0o755))?;
-    let track = format!("track = [{{ script = \"check\" }}]\n[track_script.check]\ncommand = [{script:?}]\n");
+    let track = format!(
+        "track = [{{ script = \"check\" }}]\n[track_script.check]\ncommand = [{script:?}]\n"
+    );
     let bed = Testbed::form(network(dir)?, &(base_config(VrrpVariant::V3) + &track))?;
     fs::write(bed.host(LB1).dir().join("run/fail"), "")?;
     bed.wait_state(LB1, "FAULT", &["script check is down (exit status: 1)"])?;
@@ -78,7 +111,10 @@ fn script_without_interpreter_line_runs(dir: &Path) -> Result<()> {
 }
 
 fn file_value_lowers_priority(dir: &Path) -> Result<()> {
-    let bed = Testbed::form(network(dir)?, &(base_config(VrrpVariant::V3) + "track = [{ file = \"penalty\" }]\n"))?;
+    let bed = Testbed::form(
+        network(dir)?,
+        &(base_config(VrrpVariant::V3) + "track = [{ file = \"penalty\" }]\n"),
+    )?;
     let file = bed.host(LB1).dir().join("penalty");
     fs::write(&file, format!("{PENALTY}\n"))?;
     bed.wait_failover("lb2", "failover after a tracked file lowers the priority")?;
@@ -117,17 +153,27 @@ fn restart_keeps_vip_and_kills_hung_script(dir: &Path) -> Result<()> {
     let mut bed = Testbed::form(network(dir)?, &script_config(PENALTY, LONG_TIMEOUT))?;
     let run_dir = bed.host(LB1).dir().join("run");
     fs::write(run_dir.join("hang"), "")?;
-    let pid: u32 =
-        wait_for("the script to hang", || Ok(fs::read_to_string(run_dir.join("hung.pid"))?.trim().parse()?))?;
+    let pid: u32 = wait_for("the script to hang", || {
+        Ok(fs::read_to_string(run_dir.join("hung.pid"))?
+            .trim()
+            .parse()?)
+    })?;
     fs::remove_file(run_dir.join("hang"))?;
 
     let since = Instant::now();
-    report_latency("restart in place with a hung track script", bed.cluster.restart(LB1)?);
+    report_latency(
+        "restart in place with a hung track script",
+        bed.cluster.restart(LB1)?,
+    );
     bed.ensure_keeps_vip("lb1", since)?;
-    wait_until("the hung script to be killed and reaped", || !Path::new(&format!("/proc/{pid}")).exists())?;
+    wait_until("the hung script to be killed and reaped", || {
+        !Path::new(&format!("/proc/{pid}")).exists()
+    })?;
 
     fs::write(run_dir.join("fail"), "")?;
-    bed.topology.wait_owner("lb2").context("tracking after the restart")?;
+    bed.topology
+        .wait_owner("lb2")
+        .context("tracking after the restart")?;
     bed.ensure_never_two_owners()
 }
 
@@ -149,7 +195,10 @@ up_delay = "0s"
     sleep(FLAP_LENGTH);
     set_carrier(true)?;
     holds_for(DOWN_DELAY, || {
-        ensure!(!bed.cluster.status_text(LB1, &[])?.contains(REASON), "a short flap counted as a failure");
+        ensure!(
+            !bed.cluster.status_text(LB1, &[])?.contains(REASON),
+            "a short flap counted as a failure"
+        );
         Ok(())
     })?;
     bed.ensure_keeps_vip("lb1", flapped)?;
@@ -157,7 +206,10 @@ up_delay = "0s"
     let lost = Instant::now();
     set_carrier(false)?;
     bed.topology.wait_owner("lb2")?;
-    ensure!(lost.elapsed() >= DOWN_DELAY, "the VIP moved before down_delay had passed");
+    ensure!(
+        lost.elapsed() >= DOWN_DELAY,
+        "the VIP moved before down_delay had passed"
+    );
     bed.wait_state(LB1, "BACKUP", &[REASON])?;
     set_carrier(true)?;
     bed.topology.wait_owner("lb1")?;
@@ -175,7 +227,10 @@ fn process_exit_lowers_priority(dir: &Path) -> Result<()> {
 
     // All hosts share one PID namespace, so only lb1 tracks the process.
     let since = Instant::now();
-    bed.reload(LB1, &format!("{config}track = [{{ process = \"{NAME}\", weight = {PENALTY} }}]\n"))?;
+    bed.reload(
+        LB1,
+        &format!("{config}track = [{{ process = \"{NAME}\", weight = {PENALTY} }}]\n"),
+    )?;
     bed.ensure_keeps_vip("lb1", since)?;
     agent.kill()?;
     bed.wait_failover("lb2", "failover after a tracked process exits")?;
@@ -197,8 +252,14 @@ routes = ["{ROUTE} via 10.88.0.2 dev {UPLINK}"]
     let mut bed = start_with_uplinks(dir, &options)?;
     let host = bed.host(LB1).clone();
     let ensure_present = |expected: bool| {
-        let (address, route) = (has_address(&host, UPLINK, ADDRESS)?, ip(&host, "route")?.contains(ROUTE));
-        ensure!(address == expected && route == expected, "address present: {address}, route present: {route}");
+        let (address, route) = (
+            has_address(&host, UPLINK, ADDRESS)?,
+            ip(&host, "route")?.contains(ROUTE),
+        );
+        ensure!(
+            address == expected && route == expected,
+            "address present: {address}, route present: {route}"
+        );
         Ok(())
     };
     wait_for("the static address and route", || ensure_present(true))?;
@@ -206,7 +267,9 @@ routes = ["{ROUTE} via 10.88.0.2 dev {UPLINK}"]
     ensure_present(true).context("after a restart in place")?;
     ip(&host, &format!("route del {ROUTE}"))?;
     ip(&host, &format!("address flush dev {UPLINK}"))?;
-    wait_for("the static address and route to be restored", || ensure_present(true))?;
+    wait_for("the static address and route to be restored", || {
+        ensure_present(true)
+    })?;
     bed.cluster.stop(LB1)?;
     ensure_present(false).context("after a stop")
 }
@@ -228,7 +291,10 @@ rise = 2
 
 fn start_with_uplinks(dir: &Path, options: &str) -> Result<Testbed> {
     let topology = network(dir)?;
-    topology.directors.iter().try_for_each(|director| add_uplink(&director.host))?;
+    topology
+        .directors
+        .iter()
+        .try_for_each(|director| add_uplink(&director.host))?;
     Testbed::form(topology, &(base_config(VrrpVariant::V3) + options))
 }
 
@@ -238,10 +304,17 @@ fn has_address(host: &Host, interface: &str, address: impl Display) -> Result<bo
 
 fn wait_address(host: &Host, interface: &str, address: impl Display) -> Result<()> {
     let expected = format!("{address} on {interface} of {}", host.name());
-    wait_until(&expected, || matches!(has_address(host, interface, &address), Ok(true)))
+    wait_until(&expected, || {
+        matches!(has_address(host, interface, &address), Ok(true))
+    })
 }
 
 fn wait_address_removed(host: &Host, interface: &str, address: impl Display) -> Result<()> {
-    let expected = format!("the removal of {address} from {interface} of {}", host.name());
-    wait_until(&expected, || matches!(has_address(host, interface, &address), Ok(false)))
+    let expected = format!(
+        "the removal of {address} from {interface} of {}",
+        host.name()
+    );
+    wait_until(&expected, || {
+        matches!(has_address(host, interface, &address), Ok(false))
+    })
 }

@@ -19,11 +19,18 @@ const OTHER_USER: u32 = 65534;
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        TestCase::new("track::advised_replacement_releases_vip", advised_replacement_releases_vip).needs_root(),
-        TestCase::new("track::advised_replacement_releases_vip_under_keepalived", works_under_keepalived)
-            .full()
-            .needs_root()
-            .needs(&["keepalived"]),
+        TestCase::new(
+            "track::advised_replacement_releases_vip",
+            advised_replacement_releases_vip,
+        )
+        .needs_root(),
+        TestCase::new(
+            "track::advised_replacement_releases_vip_under_keepalived",
+            works_under_keepalived,
+        )
+        .full()
+        .needs_root()
+        .needs(&["keepalived"]),
     ]
 }
 
@@ -34,17 +41,31 @@ fn advised_replacement_releases_vip(dir: &Path) -> Result<()> {
         let mut cluster = Cluster::configure(topology, hamesh(), "[lease]\nprofile = \"wan\"\n")?;
         for host in topology.directors.iter().map(|director| &director.host) {
             let file = host.dir().join("hamesh.toml");
-            let source = format!("[node]\nkeepalived_config = {:?}", keepalived::config_path(host));
+            let source = format!(
+                "[node]\nkeepalived_config = {:?}",
+                keepalived::config_path(host)
+            );
             fs::write(&file, fs::read_to_string(&file)?.replace("[node]", &source))?;
         }
         cluster.init_and_join(&mut |_| {})?;
         Ok(cluster)
     })?;
-    bed.wait_state(LB1, "MASTER", &["the script stops keepalived", "check.sh:2:", "hamesh config check"])?;
+    bed.wait_state(
+        LB1,
+        "MASTER",
+        &[
+            "the script stops keepalived",
+            "check.sh:2:",
+            "hamesh config check",
+        ],
+    )?;
     follow_advice(bed.host(LB1))?;
     bed.cluster.command(LB1, &["reload"])?;
     let status = bed.cluster.status_text(LB1, &[])?;
-    ensure!(!status.contains("the script stops"), "the warning remains:\n{status}");
+    ensure!(
+        !status.contains("the script stops"),
+        "the warning remains:\n{status}"
+    );
     fail_and_recover(&bed.topology)?;
     bed.ensure_never_two_owners()
 }
@@ -55,13 +76,21 @@ fn works_under_keepalived(dir: &Path) -> Result<()> {
     follow_advice(&topology.directors[LB1].host)?;
     let program = keepalived::program()?;
     let start = |index: usize| keepalived::run_vrrp_only(&topology.directors[index].host, &program);
-    let _daemons = DIRECTORS.into_iter().map(start).collect::<Result<Vec<_>>>()?;
+    let _daemons = DIRECTORS
+        .into_iter()
+        .map(start)
+        .collect::<Result<Vec<_>>>()?;
     topology.wait_owner("lb1")?;
     fail_and_recover(&topology)
 }
 
 fn write_configs(topology: &Topology) -> Result<()> {
-    for (host, priority) in topology.directors.iter().map(|director| &director.host).zip(PRIORITIES) {
+    for (host, priority) in topology
+        .directors
+        .iter()
+        .map(|director| &director.host)
+        .zip(PRIORITIES)
+    {
         let script = host.dir().join("check.sh");
         fs::write(&script, CHECK)?;
         fs::set_permissions(&script, PermissionsExt::from_mode(0o755))?;
@@ -94,21 +123,39 @@ vrrp_instance web {{
 /// Edits the script and `keepalived.conf` with the text that `config check` prints.
 fn follow_advice(host: &Host) -> Result<()> {
     let file = keepalived::config_path(host);
-    let check = || host.output(hamesh(), &["config", "check", &file.to_string_lossy()], TIMEOUT);
+    let check = || {
+        host.output(
+            hamesh(),
+            &["config", "check", &file.to_string_lossy()],
+            TIMEOUT,
+        )
+    };
     let advice = check()?;
     ensure_contains(&advice, &["check.sh:2:"])?;
     let between = |start: &str, end: &str| {
-        let text = advice.split_once(start).and_then(|(_, rest)| rest.split_once(end));
-        text.map(|(text, _)| text.trim()).with_context(|| format!("`{start}` is missing from:\n{advice}"))
+        let text = advice
+            .split_once(start)
+            .and_then(|(_, rest)| rest.split_once(end));
+        text.map(|(text, _)| text.trim())
+            .with_context(|| format!("`{start}` is missing from:\n{advice}"))
     };
     let line = between("replace the line with:", "Then add")?;
-    fs::write(host.dir().join("check.sh"), CHECK.replace(CHECK.lines().nth(1).context("line 2")?, line))?;
-    let (definition, reference) =
-        (between("above the instances:", "and this")?, between("each `vrrp_instance`:", "This")?);
-    let config = fs::read_to_string(&file)?.replace("track_script {", &format!("{reference}\ntrack_script {{"));
+    fs::write(
+        host.dir().join("check.sh"),
+        CHECK.replace(CHECK.lines().nth(1).context("line 2")?, line),
+    )?;
+    let (definition, reference) = (
+        between("above the instances:", "and this")?,
+        between("each `vrrp_instance`:", "This")?,
+    );
+    let config = fs::read_to_string(&file)?
+        .replace("track_script {", &format!("{reference}\ntrack_script {{"));
     fs::write(&file, format!("{definition}\n{config}"))?;
     let remaining = check()?;
-    ensure!(!remaining.contains("vrrp-fault"), "the advice did not remove the warning:\n{remaining}");
+    ensure!(
+        !remaining.contains("vrrp-fault"),
+        "the advice did not remove the warning:\n{remaining}"
+    );
     Ok(())
 }
 
@@ -119,7 +166,9 @@ fn fail_and_recover(topology: &Topology) -> Result<()> {
     host.bash("rm /run/fail")?;
     // A run of the script that has already seen /run/fail can undo the first attempt.
     hamesh_lab::wait::wait_for("lb1 to return to service", || {
-        host.bash(&format!("echo 0 > /run/vrrp-fault; ip address show | grep -qF {VIP}/"))
+        host.bash(&format!(
+            "echo 0 > /run/vrrp-fault; ip address show | grep -qF {VIP}/"
+        ))
     })?;
     topology.wait_owner("lb1")
 }

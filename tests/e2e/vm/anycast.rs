@@ -2,8 +2,8 @@
 
 use super::daemon::{Daemon, lease_toml};
 use super::network::{
-    Connection, DIRECTOR, DualStack, Network, PORT, ROUTER, SECOND_DIRECTOR, SERVER_NAMES, SERVERS, TcpServer, V4, V6,
-    accept_vips, add_addresses, ip, parse_ip, set_sysctls, socket_addr,
+    Connection, DIRECTOR, DualStack, Network, PORT, ROUTER, SECOND_DIRECTOR, SERVER_NAMES, SERVERS,
+    TcpServer, V4, V6, accept_vips, add_addresses, ip, parse_ip, set_sysctls, socket_addr,
 };
 use super::table::{open_ipvs, tcp_key};
 use anyhow::{Context, Result, anyhow, ensure};
@@ -20,9 +20,19 @@ use std::thread;
 use std::time::Duration;
 
 const ANYCAST_VIP: DualStack = ["203.0.113.10", "2001:db8:f::10"];
-const DIRECTORS: [DualStack; 4] = [DIRECTOR, SECOND_DIRECTOR, ["10.5.0.3", "fd05::3"], ["10.5.0.4", "fd05::4"]];
+const DIRECTORS: [DualStack; 4] = [
+    DIRECTOR,
+    SECOND_DIRECTOR,
+    ["10.5.0.3", "fd05::3"],
+    ["10.5.0.4", "fd05::4"],
+];
 /// The real servers, in the order of their addresses.
-const POOL: [DualStack; 4] = [["10.5.0.11", "fd05::11"], SERVERS[0], SERVERS[1], ["10.5.0.14", "fd05::14"]];
+const POOL: [DualStack; 4] = [
+    ["10.5.0.11", "fd05::11"],
+    SERVERS[0],
+    SERVERS[1],
+    ["10.5.0.14", "fd05::14"],
+];
 /// Indices into [`POOL`], and the names of these servers. [`Network`] provides the other two.
 const EXTRA_SERVERS: [(usize, &str); 2] = [(0, "s0"), (3, "s3")];
 const CONNECTIONS: usize = 300;
@@ -43,13 +53,16 @@ fn connections_survive_director_changes(dir: &Path, forwarding: &str) -> Result<
     let mut site = Site::start(dir, &cluster_toml(forwarding, &POOL[1..]))?;
     site.add_director()?;
     site.add_director()?;
-    site.directors[0]
-        .wait_status("three voters", |status| status.nodes.iter().filter(|node| node.voter).count() == 3)?;
+    site.directors[0].wait_status("three voters", |status| {
+        status.nodes.iter().filter(|node| node.voter).count() == 3
+    })?;
     site.wait_next_hops(3)?;
 
     // The first three directors get a history that the fourth lacks: an added server, and one that has recovered.
     let mut connections = site.connect(CONNECTIONS / 10)?;
-    site.directors.iter().try_for_each(|director| director.reload(&cluster_toml(forwarding, &POOL)))?;
+    site.directors
+        .iter()
+        .try_for_each(|director| director.reload(&cluster_toml(forwarding, &POOL)))?;
     site.wait_weights([1, 1, 1, 1])?;
     send_requests(&mut connections).context("after the servers were reordered")?;
     connections.into_iter().try_for_each(Connection::reset)?;
@@ -60,12 +73,20 @@ fn connections_survive_director_changes(dir: &Path, forwarding: &str) -> Result<
     site.network.stop_server(1);
     site.wait_weights([1, 1, 0, 1])?;
     let (service, server) = (socket_addr(ANYCAST_VIP[V4], PORT), POOL[1][V4]);
-    site.directors[2].host.bash(&format!("ipvsadm -d -t {service} -r {server}"))?;
-    site.wait_weights([1, 1, 0, 1]).context("after an external change")?;
+    site.directors[2]
+        .host
+        .bash(&format!("ipvsadm -d -t {service} -r {server}"))?;
+    site.wait_weights([1, 1, 0, 1])
+        .context("after an external change")?;
 
     let mut connections = site.connect(CONNECTIONS)?;
     for name in ["s0", SERVER_NAMES[0], "s3"] {
-        ensure!(connections.iter().any(|connection| connection.server == name), "{name} has no connection");
+        ensure!(
+            connections
+                .iter()
+                .any(|connection| connection.server == name),
+            "{name} has no connection"
+        );
     }
     site.directors.iter().try_for_each(check_share)?;
 
@@ -96,7 +117,11 @@ fn connections_survive_director_changes(dir: &Path, forwarding: &str) -> Result<
         let lb3 = &mut site.directors[2];
         let before = lb3.status::<Status>()?.incarnation("lb3")?;
         lb3.signal(Signal::SIGUSR2)?;
-        lb3.wait_status("a restart", |status| status.incarnation("lb3").is_ok_and(|current| current > before))?;
+        lb3.wait_status("a restart", |status| {
+            status
+                .incarnation("lb3")
+                .is_ok_and(|current| current > before)
+        })?;
         lb3.wait_gate_open()
     })
     .context("restarting lb3")?;
@@ -111,7 +136,9 @@ fn connections_survive_director_changes(dir: &Path, forwarding: &str) -> Result<
 fn cluster_toml(forwarding: &str, pool: &[DualStack]) -> String {
     let [v4, v6] = ANYCAST_VIP;
     let service = |family: usize| {
-        let servers = pool.iter().map(|server| format!("{{ address = \"{}\" }}", socket_addr(server[family], PORT)));
+        let servers = pool
+            .iter()
+            .map(|server| format!("{{ address = \"{}\" }}", socket_addr(server[family], PORT)));
         format!(
             "[service.web{family}]\nlisten = \"{}\"\nforwarding = \"{forwarding}\"\nscheduler_flags = [\"mh-port\"]\n\
              server = [{}]\ncheck = {{ tcp = {{}}, interval = \"1s\", timeout = \"5s\", fall = 2, rise = 1 }}\n",
@@ -142,23 +169,44 @@ impl Site {
             let server = TcpServer::start(&host, name)?;
             extra_servers.push((host, server));
         }
-        for server in network.servers.iter().chain(extra_servers.iter().map(|(host, _)| host)) {
+        for server in network
+            .servers
+            .iter()
+            .chain(extra_servers.iter().map(|(host, _)| host))
+        {
             add_addresses(server, "lo", &ANYCAST_VIP)?;
             ip(server, "link set tunl0 up; link set ip6tnl0 up")?;
         }
         // All flows have the same addresses, so the hash must include the ports.
-        set_sysctls(&network.router, &["ipv4/fib_multipath_hash_policy", "ipv6/fib_multipath_hash_policy"], "1")?;
-        let routing_daemons =
-            vec![start_router_bird(&network.router)?, start_director_bird(&network.director, DIRECTOR)?];
+        set_sysctls(
+            &network.router,
+            &[
+                "ipv4/fib_multipath_hash_policy",
+                "ipv6/fib_multipath_hash_policy",
+            ],
+            "1",
+        )?;
+        let routing_daemons = vec![
+            start_router_bird(&network.router)?,
+            start_director_bird(&network.director, DIRECTOR)?,
+        ];
         let directors = vec![Daemon::bootstrap(&network.director, "", cluster_toml)?];
         directors[0].wait_gate_open()?;
-        Ok(Self { network, directors, routing_daemons, _extra_servers: extra_servers })
+        Ok(Self {
+            network,
+            directors,
+            routing_daemons,
+            _extra_servers: extra_servers,
+        })
     }
 
     fn add_director(&mut self) -> Result<()> {
         let addresses = DIRECTORS[self.directors.len()];
-        let host = self.network.add_host(&format!("lb{}", self.directors.len() + 1), addresses)?;
-        self.routing_daemons.push(start_director_bird(&host, addresses)?);
+        let host = self
+            .network
+            .add_host(&format!("lb{}", self.directors.len() + 1), addresses)?;
+        self.routing_daemons
+            .push(start_director_bird(&host, addresses)?);
         let mut director = Daemon::configure(&host, addresses[V4], "")?;
         self.directors[0].join(&mut director, "director")?;
         self.directors.push(director);
@@ -168,32 +216,57 @@ impl Site {
     /// Opens `count` connections, half of them over IPv6.
     fn connect(&self, count: usize) -> Result<Vec<Connection>> {
         let targets = ANYCAST_VIP.iter().cycle().take(count);
-        targets.map(|vip| self.network.connect(socket_addr(vip, PORT))).collect()
+        targets
+            .map(|vip| self.network.connect(socket_addr(vip, PORT)))
+            .collect()
     }
 
     fn wait_next_hops(&self, expected: usize) -> Result<()> {
-        ANYCAST_VIP.iter().zip(["-4", "-6"]).try_for_each(|(vip, family)| {
-            wait_for(&format!("{expected} next hops for {vip}"), || {
-                let route = self.network.router.bash(&format!("ip {family} route show {vip}"))?;
-                ensure!(route.matches("via ").count() == expected, "the route is {route}");
-                Ok(())
+        ANYCAST_VIP
+            .iter()
+            .zip(["-4", "-6"])
+            .try_for_each(|(vip, family)| {
+                wait_for(&format!("{expected} next hops for {vip}"), || {
+                    let route = self
+                        .network
+                        .router
+                        .bash(&format!("ip {family} route show {vip}"))?;
+                    ensure!(
+                        route.matches("via ").count() == expected,
+                        "the route is {route}"
+                    );
+                    Ok(())
+                })
             })
-        })
     }
 
     /// Waits until every director's kernel has the servers of [`POOL`] in that order, with these weights.
     fn wait_weights(&self, weights: [u32; 4]) -> Result<()> {
-        for (director, family) in self.directors.iter().flat_map(|director| [(director, V4), (director, V6)]) {
-            let expected: Vec<(IpAddr, u32)> =
-                POOL.iter().map(|server| parse_ip(server[family])).zip(weights).collect();
+        for (director, family) in self
+            .directors
+            .iter()
+            .flat_map(|director| [(director, V4), (director, V6)])
+        {
+            let expected: Vec<(IpAddr, u32)> = POOL
+                .iter()
+                .map(|server| parse_ip(server[family]))
+                .zip(weights)
+                .collect();
             let mut ipvs = open_ipvs(&director.host)?;
-            wait_for(&format!("the servers {expected:?} on {}", director.host.name()), || {
-                let servers = ipvs.servers(&tcp_key(socket_addr(ANYCAST_VIP[family], PORT)))?;
-                let actual =
-                    Vec::from_iter(servers.iter().rev().map(|(endpoint, server, ..)| (endpoint.ip, server.weight)));
-                ensure!(actual == expected, "the servers are {actual:?}");
-                Ok(())
-            })?;
+            wait_for(
+                &format!("the servers {expected:?} on {}", director.host.name()),
+                || {
+                    let servers = ipvs.servers(&tcp_key(socket_addr(ANYCAST_VIP[family], PORT)))?;
+                    let actual = Vec::from_iter(
+                        servers
+                            .iter()
+                            .rev()
+                            .map(|(endpoint, server, ..)| (endpoint.ip, server.weight)),
+                    );
+                    ensure!(actual == expected, "the servers are {actual:?}");
+                    Ok(())
+                },
+            )?;
         }
         Ok(())
     }
@@ -205,18 +278,37 @@ fn check_share(director: &Daemon) -> Result<()> {
     let mut established = 0;
     for vip in ANYCAST_VIP {
         let servers = ipvs.servers(&tcp_key(socket_addr(vip, PORT)))?;
-        established += servers.iter().map(|(_, _, connections, _)| connections.active).sum::<u32>();
+        established += servers
+            .iter()
+            .map(|(_, _, connections, _)| connections.active)
+            .sum::<u32>();
     }
-    println!("{} forwards {established} of {CONNECTIONS} connections", director.host.name());
-    ensure!(established >= MIN_SHARE, "{} forwards only {established} connections", director.host.name());
+    println!(
+        "{} forwards {established} of {CONNECTIONS} connections",
+        director.host.name()
+    );
+    ensure!(
+        established >= MIN_SHARE,
+        "{} forwards only {established} connections",
+        director.host.name()
+    );
     Ok(())
 }
 
 /// Sends one request on each connection, and checks that the original server replies.
 fn send_requests(connections: &mut [Connection]) -> Result<()> {
-    let errors: Vec<_> = connections.iter_mut().filter_map(|connection| connection.ping().err()).collect();
-    let Some(first) = errors.first() else { return Ok(()) };
-    Err(anyhow!("{} of {} connections broke; the first: {first:#}", errors.len(), connections.len()))
+    let errors: Vec<_> = connections
+        .iter_mut()
+        .filter_map(|connection| connection.ping().err())
+        .collect();
+    let Some(first) = errors.first() else {
+        return Ok(());
+    };
+    Err(anyhow!(
+        "{} of {} connections broke; the first: {first:#}",
+        errors.len(),
+        connections.len()
+    ))
 }
 
 /// Sends requests on all connections during `change`, and once more afterwards.
@@ -238,7 +330,10 @@ fn with_traffic(connections: &mut [Connection], change: impl FnOnce() -> Result<
 fn start_router_bird(router: &Host) -> Result<Process> {
     let mut config = String::new();
     for (family, channel) in [(V4, "ipv4"), (V6, "ipv6")] {
-        writeln!(config, "protocol kernel {{ {channel} {{ export all; }}; merge paths on; }}")?;
+        writeln!(
+            config,
+            "protocol kernel {{ {channel} {{ export all; }}; merge paths on; }}"
+        )?;
         for neighbour in DIRECTORS.map(|director| director[family]) {
             writeln!(
                 config,
@@ -264,11 +359,23 @@ fn start_director_bird(director: &Host, addresses: DualStack) -> Result<Process>
 
 fn start_bird(host: &Host, addresses: DualStack, protocols: &str) -> Result<Process> {
     let file = host.dir().join("bird.conf");
-    fs::write(&file, format!("log stderr all;\nrouter id {};\nprotocol device {{}}\n{protocols}", addresses[V4]))?;
+    fs::write(
+        &file,
+        format!(
+            "log stderr all;\nrouter id {};\nprotocol device {{}}\n{protocols}",
+            addresses[V4]
+        ),
+    )?;
     host.start(
         "bird",
         Path::new("bird"),
-        &["-f".into(), "-s".into(), "/run/bird.ctl".into(), "-c".into(), file.into()],
+        &[
+            "-f".into(),
+            "-s".into(),
+            "/run/bird.ctl".into(),
+            "-c".into(),
+            file.into(),
+        ],
         &[],
     )
 }

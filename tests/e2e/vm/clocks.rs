@@ -70,9 +70,13 @@ fn check_gate_closes(fault: impl FnOnce() -> Result<()>) -> Result<u32> {
 pub fn stepped_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
     const SMALL_STEP: i64 = -3;
     for seconds in CLOCK_STEPS.into_iter().chain([SMALL_STEP]) {
-        let replies = check_gate_closes(|| step_clock(seconds)).with_context(|| format!("step of {seconds} s"))?;
+        let replies = check_gate_closes(|| step_clock(seconds))
+            .with_context(|| format!("step of {seconds} s"))?;
         step_clock(-seconds)?;
-        ensure!(seconds == SMALL_STEP || replies == 0, "{replies} replies after a step of {seconds} s");
+        ensure!(
+            seconds == SMALL_STEP || replies == 0,
+            "{replies} replies after a step of {seconds} s"
+        );
     }
     Ok(())
 }
@@ -86,7 +90,10 @@ pub fn slewed_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
         let (slewed, raw) = (slewed_start.elapsed(), elapsed_since(start).1);
         slew_clock(10_000, 0)?;
         result.with_context(|| format!("tick of {tick_micros} us"))?;
-        ensure!(slewed.abs_diff(raw) > raw / 20, "the clock was not slewed: {slewed:?} passed in {raw:?}");
+        ensure!(
+            slewed.abs_diff(raw) > raw / 20,
+            "the clock was not slewed: {slewed:?} passed in {raw:?}"
+        );
     }
     Ok(())
 }
@@ -103,7 +110,10 @@ pub fn suspend_does_not_extend_a_lease(_: &Path) -> Result<()> {
         fs::write("/sys/power/state", "mem").context("suspending")?;
         let (with_suspend, raw) = elapsed_since(start);
         let suspended = with_suspend.saturating_sub(raw);
-        ensure!(suspended > LEASE, "the guest was suspended for only {suspended:?}");
+        ensure!(
+            suspended > LEASE,
+            "the guest was suspended for only {suspended:?}"
+        );
         Ok(())
     };
     check_gate_closes(suspend).map(drop)
@@ -111,7 +121,10 @@ pub fn suspend_does_not_extend_a_lease(_: &Path) -> Result<()> {
 
 fn slew_clock(tick_micros: u32, ppm: i32) -> Result<()> {
     let arguments = format!("adjtimex -q -t {tick_micros} -f {}", ppm << 16);
-    let status = Command::new("busybox").args(arguments.split(' ')).status().context("starting busybox")?;
+    let status = Command::new("busybox")
+        .args(arguments.split(' '))
+        .status()
+        .context("starting busybox")?;
     ensure!(status.success(), "{arguments}: {status}");
     Ok(())
 }

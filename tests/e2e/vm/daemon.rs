@@ -1,6 +1,8 @@
 //! A hamesh daemon on a host of the guest's [`Network`](super::network::Network).
 
-use super::network::{DIRECTOR, EXTRA_VIPS, PORT, SERVERS, V4, V6, VIP, parse_ip, service_addr, socket_addr};
+use super::network::{
+    DIRECTOR, EXTRA_VIPS, PORT, SERVERS, V4, V6, VIP, parse_ip, service_addr, socket_addr,
+};
 use super::table::{mark, open_ipvs, tcp_key};
 use crate::harness::hamesh;
 use anyhow::{Context, Result, ensure};
@@ -30,7 +32,10 @@ pub const FWMARK: u32 = 7;
 pub const GROUPS: [&str; 2] = ["web", "web6"];
 
 pub fn lease_toml() -> String {
-    format!("[lease]\nttl = \"{}s\"\ndamping = \"0s\"\n", LEASE.as_secs())
+    format!(
+        "[lease]\nttl = \"{}s\"\ndamping = \"0s\"\n",
+        LEASE.as_secs()
+    )
 }
 
 /// A `[vip]` section. `priority` is a TOML value.
@@ -45,7 +50,9 @@ pub fn group_toml(name: &str, interface: &str, vrid: usize, vip: &str, priority:
 /// The lease and a VIP group for each family.
 pub fn vips_toml(priority: &str) -> String {
     lease_toml()
-        + &[V4, V6].map(|family| group_toml(GROUPS[family], "eth0", 51 + family, VIP[family], priority)).concat()
+        + &[V4, V6]
+            .map(|family| group_toml(GROUPS[family], "eth0", 51 + family, VIP[family], priority))
+            .concat()
 }
 
 /// A round-robin, direct-routing service with both real servers.
@@ -66,7 +73,10 @@ pub struct TableSize {
     pub servers: usize,
 }
 
-pub const EMPTY_TABLE: TableSize = TableSize { services: 0, servers: 0 };
+pub const EMPTY_TABLE: TableSize = TableSize {
+    services: 0,
+    servers: 0,
+};
 
 pub struct Daemon {
     pub host: Host,
@@ -83,7 +93,10 @@ impl Daemon {
              [admin]\nsocket = \"{dir}/run/hamesh.sock\"\nmetrics = \"{METRICS_ADDRESS}\"\n"
         );
         fs::write(host.dir().join("hamesh.toml"), config)?;
-        Ok(Self { host: host.clone(), process: None })
+        Ok(Self {
+            host: host.clone(),
+            process: None,
+        })
     }
 
     /// Creates and starts a cluster of one node on the network's director.
@@ -100,13 +113,22 @@ impl Daemon {
         self.wait_status("a quorum", |status| status.cluster.quorum)?;
         self.join(director, "director")?;
         self.join(witness, "witness")?;
-        self.wait_status("three voters", |status| status.nodes.iter().filter(|node| node.voter).count() == 3)
+        self.wait_status("three voters", |status| {
+            status.nodes.iter().filter(|node| node.voter).count() == 3
+        })
     }
 
     /// Joins `daemon` to this node's cluster, and starts it.
     pub fn join(&self, daemon: &mut Self, role: &str) -> Result<()> {
         let output = self.command(&["token", "--role", role])?;
-        daemon.command(&["join", output.trim().lines().last().context("hamesh token printed nothing")?])?;
+        daemon.command(&[
+            "join",
+            output
+                .trim()
+                .lines()
+                .last()
+                .context("hamesh token printed nothing")?,
+        ])?;
         daemon.start()?;
         daemon.wait_status("a quorum", |status| status.cluster.quorum)
     }
@@ -141,12 +163,18 @@ impl Daemon {
     }
 
     fn arguments(&self, words: &[&str]) -> Vec<OsString> {
-        let config = ["--config".into(), self.host.dir().join("hamesh.toml").into()];
+        let config = [
+            "--config".into(),
+            self.host.dir().join("hamesh.toml").into(),
+        ];
         words.iter().map(OsString::from).chain(config).collect()
     }
 
     pub fn start(&mut self) -> Result<()> {
-        self.process = Some(self.host.start("hamesh", hamesh(), &self.arguments(&["run"]), &[])?);
+        self.process = Some(
+            self.host
+                .start("hamesh", hamesh(), &self.arguments(&["run"]), &[])?,
+        );
         Ok(())
     }
 
@@ -168,7 +196,9 @@ impl Daemon {
     pub fn freeze_past_lease(&mut self) -> Result<()> {
         let process = self.process()?;
         process.signal_hamesh(Signal::SIGSTOP)?;
-        wait_until("hamesh to stop after SIGSTOP", || process.state() == Some('T'))?;
+        wait_until("hamesh to stop after SIGSTOP", || {
+            process.state() == Some('T')
+        })?;
         sleep(LEASE);
         Ok(())
     }
@@ -186,7 +216,9 @@ impl Daemon {
     }
 
     pub fn wait_exit(&mut self) -> Result<ExitStatus> {
-        self.process()?.wait(TIMEOUT)?.context("hamesh did not exit")
+        self.process()?
+            .wait(TIMEOUT)?
+            .context("hamesh did not exit")
     }
 
     pub fn log(&self) -> Result<String> {
@@ -221,17 +253,31 @@ impl Daemon {
 
     /// Waits until the gate is open for every VIP group.
     pub fn wait_gate_open(&self) -> Result<()> {
-        let is_open = |status: &Status| !status.vips.is_empty() && status.vips.iter().all(|vip| vip.gate == "open");
+        let is_open = |status: &Status| {
+            !status.vips.is_empty() && status.vips.iter().all(|vip| vip.gate == "open")
+        };
         self.wait_status("an open gate", is_open)
     }
 
     pub fn check_table(&self, expected: TableSize) -> Result<()> {
-        let addresses = VIP.into_iter().chain(EXTRA_VIPS).chain([LOCALNODE_VIP]).map(parse_ip).collect();
+        let addresses = VIP
+            .into_iter()
+            .chain(EXTRA_VIPS)
+            .chain([LOCALNODE_VIP])
+            .map(parse_ip)
+            .collect();
         let keys = [ServiceKey::Mark(mark(FWMARK), Family::V4)].into();
         let table = open_ipvs(&self.host)?.table(&Scope { addresses, keys })?;
         let servers = table.values().map(|service| service.servers.len()).sum();
-        let size = TableSize { services: table.len(), servers };
-        ensure!(size == expected, "{} has {size:?}, expected {expected:?}", self.host.name());
+        let size = TableSize {
+            services: table.len(),
+            servers,
+        };
+        ensure!(
+            size == expected,
+            "{} has {size:?}, expected {expected:?}",
+            self.host.name()
+        );
         Ok(())
     }
 
@@ -242,10 +288,19 @@ impl Daemon {
     /// Checks the address and weight of each real server of the main IPv4 service. `expected` is sorted by address.
     pub fn check_weights(&self, expected: &[(&str, u32)]) -> Result<()> {
         let servers = open_ipvs(&self.host)?.servers(&tcp_key(service_addr(V4)))?;
-        let mut weights: Vec<_> = servers.iter().map(|(endpoint, server, ..)| (endpoint.ip, server.weight)).collect();
+        let mut weights: Vec<_> = servers
+            .iter()
+            .map(|(endpoint, server, ..)| (endpoint.ip, server.weight))
+            .collect();
         weights.sort_unstable();
-        let expected: Vec<_> = expected.iter().map(|&(address, weight)| (parse_ip(address), weight)).collect();
-        ensure!(weights == expected, "the weights are {weights:?}, expected {expected:?}");
+        let expected: Vec<_> = expected
+            .iter()
+            .map(|&(address, weight)| (parse_ip(address), weight))
+            .collect();
+        ensure!(
+            weights == expected,
+            "the weights are {weights:?}, expected {expected:?}"
+        );
         Ok(())
     }
 }

@@ -1,7 +1,9 @@
 //! The clients of a real server that fails or is drained.
 
 use super::daemon::{Daemon, service_toml};
-use super::network::{CLIENT, Network, PORT, SERVER_NAMES, SERVERS, V4, V6, VIP, service_addr, socket_addr};
+use super::network::{
+    CLIENT, Network, PORT, SERVER_NAMES, SERVERS, V4, V6, VIP, service_addr, socket_addr,
+};
 use super::node::config_without_services;
 use super::table::open_ipvs;
 use anyhow::{Context, Result, ensure};
@@ -13,22 +15,34 @@ use std::path::Path;
 use std::time::Duration;
 
 /// A stopped server fails this check, but still replies to datagrams and on established connections.
-const CHECK: &str = "check = { tcp = {}, interval = \"1s\", timeout = \"2s\", fall = 2, rise = 1 }\n";
+const CHECK: &str =
+    "check = { tcp = {}, interval = \"1s\", timeout = \"2s\", fall = 2, rise = 1 }\n";
 const INHIBIT: &str = "inhibit_on_failure = true\n";
 /// A datagram is lost if it arrives between the removal of its server and the expiry of its flow.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn read_sysctl(network: &Network, name: &str) -> Result<String> {
-    let value = network.director.netns().run(|| Ok(fs::read_to_string(format!("/proc/sys/net/ipv4/vs/{name}"))?))?;
+    let value = network
+        .director
+        .netns()
+        .run(|| Ok(fs::read_to_string(format!("/proc/sys/net/ipv4/vs/{name}"))?))?;
     Ok(value.trim().to_owned())
 }
 
 /// The weight of a server in the main service of a family, or `None` if it is not in the table.
-fn weight(network: &Network, protocol: Protocol, family: usize, server: usize) -> Result<Option<u32>> {
+fn weight(
+    network: &Network,
+    protocol: Protocol,
+    family: usize,
+    server: usize,
+) -> Result<Option<u32>> {
     let key = ServiceKey::Address(protocol, service_addr(family).into());
     let endpoint = socket_addr(SERVERS[server][family], PORT).into();
     let servers = open_ipvs(&network.director)?.servers(&key)?;
-    Ok(servers.iter().find(|(other, ..)| *other == endpoint).map(|(_, server, ..)| server.weight))
+    Ok(servers
+        .iter()
+        .find(|(other, ..)| *other == endpoint)
+        .map(|(_, server, ..)| server.weight))
 }
 
 fn wait_weight(
@@ -38,11 +52,14 @@ fn wait_weight(
     server: usize,
     expected: Option<u32>,
 ) -> Result<()> {
-    wait_for(&format!("weight {expected:?} of {}", SERVERS[server][family]), || {
-        let weight = weight(network, protocol, family, server)?;
-        ensure!(weight == expected, "the weight is {weight:?}");
-        Ok(())
-    })
+    wait_for(
+        &format!("weight {expected:?} of {}", SERVERS[server][family]),
+        || {
+            let weight = weight(network, protocol, family, server)?;
+            ensure!(weight == expected, "the weight is {weight:?}");
+            Ok(())
+        },
+    )
 }
 
 /// A client that sends all datagrams from one port.
@@ -53,7 +70,10 @@ struct Flow {
 
 impl Flow {
     fn open(network: &Network, family: usize) -> Result<Self> {
-        let socket = network.client.netns().run(|| Ok(UdpSocket::bind(socket_addr(CLIENT[family], 0))?))?;
+        let socket = network
+            .client
+            .netns()
+            .run(|| Ok(UdpSocket::bind(socket_addr(CLIENT[family], 0))?))?;
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(Self { socket, family })
     }
@@ -81,7 +101,10 @@ pub fn udp_flows_leave_a_failed_server(dir: &Path) -> Result<()> {
     for family in [V4, V6] {
         flows.push(wait_for("a flow to the second server", || {
             let flow = Flow::open(&network, family)?;
-            ensure!(flow.server()? == SERVER_NAMES[1], "the flow reached the first server");
+            ensure!(
+                flow.server()? == SERVER_NAMES[1],
+                "the flow reached the first server"
+            );
             Ok(flow)
         })?);
     }
@@ -89,11 +112,17 @@ pub fn udp_flows_leave_a_failed_server(dir: &Path) -> Result<()> {
     network.stop_server(1);
     for flow in &flows {
         let is_moved = || flow.server().is_ok_and(|server| server == SERVER_NAMES[0]);
-        wait_until(&format!("the flow to {} to move", VIP[flow.family]), is_moved)?;
+        wait_until(
+            &format!("the flow to {} to move", VIP[flow.family]),
+            is_moved,
+        )?;
     }
     wait_weight(&network, Protocol::Udp, V4, 1, None)?;
     wait_weight(&network, Protocol::Udp, V6, 1, Some(0))?;
-    ensure!(read_sysctl(&network, "expire_nodest_conn")? == "0", "the sysctl was not restored");
+    ensure!(
+        read_sysctl(&network, "expire_nodest_conn")? == "0",
+        "the sysctl was not restored"
+    );
     Ok(())
 }
 
@@ -104,7 +133,8 @@ pub fn persistent_clients_leave_a_failed_server_but_not_a_drained_one(dir: &Path
     let mut network = Network::for_direct_routing(dir)?;
     let daemon = Daemon::bootstrap(&network.director, "", &config)?;
     daemon.wait_gate_open()?;
-    let server_of = |network: &Network, family| network.connect(service_addr(family))?.server_index();
+    let server_of =
+        |network: &Network, family| network.connect(service_addr(family))?.server_index();
 
     let mut established = network.connect(service_addr(V4))?;
     let first = established.server_index()?;
@@ -112,9 +142,13 @@ pub fn persistent_clients_leave_a_failed_server_but_not_a_drained_one(dir: &Path
     network.stop_server(first);
     wait_weight(&network, Protocol::Tcp, V4, first, Some(0))?;
     wait_until("the client to move", || {
-        network.probe(service_addr(V4)).is_ok_and(|name| name == SERVER_NAMES[second])
+        network
+            .probe(service_addr(V4))
+            .is_ok_and(|name| name == SERVER_NAMES[second])
     })?;
-    established.ping().context("a connection to the inhibited server")?;
+    established
+        .ping()
+        .context("a connection to the inhibited server")?;
     network.start_server(first)?;
     wait_weight(&network, Protocol::Tcp, V4, first, Some(1))?;
     wait_until("the sysctl to be restored", || {
@@ -126,15 +160,27 @@ pub fn persistent_clients_leave_a_failed_server_but_not_a_drained_one(dir: &Path
     let other = socket_addr(SERVERS[second][V6], PORT).to_string();
     daemon.command(&["service", "disable", "web6", &other])?;
     wait_weight(&network, Protocol::Tcp, V6, second, None)?;
-    ensure!(server_of(&network, V6)? == first, "a disabled server received a connection");
+    ensure!(
+        server_of(&network, V6)? == first,
+        "a disabled server received a connection"
+    );
     daemon.command(&["service", "enable", "web6", &other])?;
     daemon.command(&["service", "drain", "web6", &drained])?;
     wait_weight(&network, Protocol::Tcp, V6, first, Some(0))?;
-    ensure!(server_of(&network, V6)? == first, "the client left the drained server");
+    ensure!(
+        server_of(&network, V6)? == first,
+        "the client left the drained server"
+    );
 
     network.stop_server(second);
     wait_weight(&network, Protocol::Tcp, V4, second, None)?;
-    ensure!(server_of(&network, V4)? == first, "the client stayed on the failed server");
-    ensure!(server_of(&network, V6)? == first, "the client left the drained server when another failed");
+    ensure!(
+        server_of(&network, V4)? == first,
+        "the client stayed on the failed server"
+    );
+    ensure!(
+        server_of(&network, V6)? == first,
+        "the client left the drained server when another failed"
+    );
     Ok(())
 }

@@ -18,16 +18,34 @@ struct Link {
 }
 
 const LINKS: [Link; 3] = [
-    Link { name: "vlan", director_type: "type vlan id 7", router_type: "type vlan id 7", subnet: 7 },
+    Link {
+        name: "vlan",
+        director_type: "type vlan id 7",
+        router_type: "type vlan id 7",
+        subnet: 7,
+    },
     // In a VRF, incoming packets traverse the rules twice, and outgoing packets pass the VRF device first.
-    Link { name: "bluevlan", director_type: "master blue type vlan id 8", router_type: "type vlan id 8", subnet: 8 },
+    Link {
+        name: "bluevlan",
+        director_type: "master blue type vlan id 8",
+        router_type: "type vlan id 8",
+        subnet: 8,
+    },
     // An ipvlan shares the MAC address of its parent.
-    Link { name: "ipvlan", director_type: "type ipvlan mode l2", router_type: "type macvlan mode bridge", subnet: 9 },
+    Link {
+        name: "ipvlan",
+        director_type: "type ipvlan mode l2",
+        router_type: "type macvlan mode bridge",
+        subnet: 9,
+    },
 ];
 
 impl Link {
     fn addresses(&self, host_part: u8) -> [String; 2] {
-        [format!("10.{}.0.{host_part}", self.subnet), format!("fd0{}::{host_part}", self.subnet)]
+        [
+            format!("10.{}.0.{host_part}", self.subnet),
+            format!("fd0{}::{host_part}", self.subnet),
+        ]
     }
 
     fn vips(&self) -> [String; 2] {
@@ -48,7 +66,13 @@ fn cluster_toml() -> String {
     let mut text = lease_toml();
     for link in &LINKS {
         for (family, vip) in link.vips().iter().enumerate() {
-            text += &group_toml(&format!("{}{family}", link.name), link.name, 51 + family, vip, "100");
+            text += &group_toml(
+                &format!("{}{family}", link.name),
+                link.name,
+                51 + family,
+                vip,
+                "100",
+            );
         }
     }
     text + &group_toml("mac", "bluevlan", 53, "10.8.0.101", "100") + "virtual_mac = true\n"
@@ -61,7 +85,10 @@ fn check_reachable_vips(network: &Network, expected: usize) -> Result<()> {
         for link in &LINKS {
             let mac = mac_address(&network.director, link.name)?;
             for vip in link.vips() {
-                neighbours += &format!("neigh replace {vip} lladdr {mac} dev {} nud permanent; ", link.name);
+                neighbours += &format!(
+                    "neigh replace {vip} lladdr {mac} dev {} nud permanent; ",
+                    link.name
+                );
                 if !cached_mac {
                     neighbours += &format!("neigh del {vip} dev {}; ", link.name);
                 }
@@ -83,7 +110,10 @@ pub fn vips_on_vlan_vrf_and_ipvlan_are_fenced(dir: &Path) -> Result<()> {
     let network = Network::for_nat(dir)?;
     let mut daemon = Daemon::bootstrap(&network.director, "", &cluster_toml())?;
     daemon.wait_status("a quorum", |status| status.cluster.quorum)?;
-    ip(&network.director, "link add blue type vrf table 10; link set blue up")?;
+    ip(
+        &network.director,
+        "link add blue type vrf table 10; link set blue up",
+    )?;
     for link in &LINKS {
         link.create(&network.director, "eth0", link.director_type, 1)?;
         link.create(&network.router, "lan", link.router_type, 254)?;
@@ -92,7 +122,10 @@ pub fn vips_on_vlan_vrf_and_ipvlan_are_fenced(dir: &Path) -> Result<()> {
     wait_for("the VIPs", all_reachable)?;
     wait_for("the virtual MAC's device to join the VRF", || {
         let members = ip(&network.director, "link show master blue")?;
-        ensure!(members.contains("@bluevlan:"), "the VRF contains\n{members}");
+        ensure!(
+            members.contains("@bluevlan:"),
+            "the VRF contains\n{members}"
+        );
         Ok(())
     })?;
 

@@ -53,7 +53,11 @@ struct Boot {
     checks: &'static [Check],
 }
 
-const GUEST: Vm = Vm { virtual_time: true, root_in_memory: false, kernel_arguments: "" };
+const GUEST: Vm = Vm {
+    virtual_time: true,
+    root_in_memory: false,
+    kernel_arguments: "",
+};
 
 const DEFAULT_BOOT: Boot = Boot {
     name: "vm::ipvs_forwards_traffic_under_a_lease",
@@ -142,7 +146,10 @@ const FULL_BOOTS: &[Boot] = &[
         name: "vm::anycast_connections_survive_director_changes",
         vm: GUEST,
         programs: &["ip", "ipvsadm", "bird"],
-        checks: checks![anycast::direct_routing_survives_director_changes, anycast::tunnels_survive_director_changes],
+        checks: checks![
+            anycast::direct_routing_survives_director_changes,
+            anycast::tunnels_survive_director_changes
+        ],
     },
     Boot {
         name: "vm::lvs_direct_routing_recipe_balances_and_fails_over",
@@ -161,14 +168,26 @@ const FULL_BOOTS: &[Boot] = &[
         vm: GUEST,
         programs: &["ip", "nft"],
         checks: &[
-            Check { name: "paths::partition", body: |dir| all_paths_are_fenced(dir, Fault::Partition) },
-            Check { name: "paths::freeze", body: |dir| all_paths_are_fenced(dir, Fault::Freeze) },
-            Check { name: "paths::kill", body: |dir| all_paths_are_fenced(dir, Fault::Kill) },
+            Check {
+                name: "paths::partition",
+                body: |dir| all_paths_are_fenced(dir, Fault::Partition),
+            },
+            Check {
+                name: "paths::freeze",
+                body: |dir| all_paths_are_fenced(dir, Fault::Freeze),
+            },
+            Check {
+                name: "paths::kill",
+                body: |dir| all_paths_are_fenced(dir, Fault::Kill),
+            },
         ],
     },
     Boot {
         name: "vm::clock_changes_and_suspend_do_not_extend_a_lease",
-        vm: Vm { root_in_memory: true, ..GUEST },
+        vm: Vm {
+            root_in_memory: true,
+            ..GUEST
+        },
         programs: &[],
         // Suspend comes last, because the kernel cannot load modules afterwards.
         checks: checks![
@@ -179,7 +198,10 @@ const FULL_BOOTS: &[Boot] = &[
     },
     Boot {
         name: "vm::kernel_without_nf_tables_is_rejected",
-        vm: Vm { kernel_arguments: "module_blacklist=nf_tables", ..GUEST },
+        vm: Vm {
+            kernel_arguments: "module_blacklist=nf_tables",
+            ..GUEST
+        },
         programs: &["ip"],
         checks: checks![nftables::start_without_nf_tables_fails],
     },
@@ -188,12 +210,18 @@ const FULL_BOOTS: &[Boot] = &[
 impl Boot {
     fn test_case(&'static self) -> TestCase {
         let names: Vec<&str> = self.checks.iter().map(|check| check.name).collect();
-        TestCase::new(self.name, move |_| self.vm.run_current_exe(&names)).needs(REQUIRED_PROGRAMS).needs(self.programs)
+        TestCase::new(self.name, move |_| self.vm.run_current_exe(&names))
+            .needs(REQUIRED_PROGRAMS)
+            .needs(self.programs)
     }
 }
 
 pub fn cases() -> Vec<TestCase> {
-    FULL_BOOTS.iter().map(|boot| boot.test_case().full()).chain([DEFAULT_BOOT.test_case()]).collect()
+    FULL_BOOTS
+        .iter()
+        .map(|boot| boot.test_case().full())
+        .chain([DEFAULT_BOOT.test_case()])
+        .collect()
 }
 
 /// The entry point inside the guest. The arguments are the names of the checks to run.
@@ -204,8 +232,13 @@ pub fn guest_main() -> Result<()> {
     }
     let mut failed = Vec::new();
     for name in names {
-        let mut checks = FULL_BOOTS.iter().flat_map(|boot| boot.checks).chain(DEFAULT_BOOT.checks);
-        let check = checks.find(|check| check.name == name).with_context(|| format!("no check is named {name}"))?;
+        let mut checks = FULL_BOOTS
+            .iter()
+            .flat_map(|boot| boot.checks)
+            .chain(DEFAULT_BOOT.checks);
+        let check = checks
+            .find(|check| check.name == name)
+            .with_context(|| format!("no check is named {name}"))?;
         let dir = fresh_dir("vm")?;
         if let Err(error) = run_and_report(&name, || (check.body)(&dir)) {
             println!("{error:#}");
@@ -220,6 +253,10 @@ pub fn guest_main() -> Result<()> {
 fn run_and_report(name: &str, body: impl FnOnce() -> Result<()>) -> Result<()> {
     let start = Instant::now();
     let result = body();
-    println!("{name}: {} ({:.1} s)", if result.is_ok() { "ok" } else { "FAILED" }, start.elapsed().as_secs_f32());
+    println!(
+        "{name}: {} ({:.1} s)",
+        if result.is_ok() { "ok" } else { "FAILED" },
+        start.elapsed().as_secs_f32()
+    );
     result
 }

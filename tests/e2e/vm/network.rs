@@ -51,7 +51,8 @@ pub fn service_addr(family: usize) -> SocketAddr {
 pub fn ip(host: &Host, commands: &str) -> Result<String> {
     let batch = host.dir().join("ip.batch");
     fs::write(&batch, commands.replace("; ", "\n") + "\n")?;
-    host.output(Path::new("ip"), &[Path::new("-batch"), &batch], TIMEOUT).with_context(|| commands.to_owned())
+    host.output(Path::new("ip"), &[Path::new("-batch"), &batch], TIMEOUT)
+        .with_context(|| commands.to_owned())
 }
 
 pub fn nft(host: &Host, script: &str) -> Result<String> {
@@ -91,7 +92,9 @@ pub fn mark_packets(host: &Host, expression: &str, mark: u32) -> Result<()> {
 
 /// `names` are relative to `/proc/sys/net`.
 pub fn set_sysctls(host: &Host, names: &[&str], value: &str) -> Result<()> {
-    let write = |name| fs::write(format!("/proc/sys/net/{name}"), value).with_context(|| format!("setting {name}"));
+    let write = |name| {
+        fs::write(format!("/proc/sys/net/{name}"), value).with_context(|| format!("setting {name}"))
+    };
     host.netns().run(|| names.iter().try_for_each(write))
 }
 
@@ -103,15 +106,29 @@ fn enable_forwarding(host: &Host) -> Result<()> {
 pub fn attach_host(dir: &Path, name: &str, router: &Host, bridge: &str) -> Result<Host> {
     let host = Host::new(name, dir)?;
     // A redirect would let replies bypass a NAT director.
-    let redirects =
-        ["ipv4/conf/all/accept_redirects", "ipv4/conf/default/accept_redirects", "ipv6/conf/default/accept_redirects"];
+    let redirects = [
+        "ipv4/conf/all/accept_redirects",
+        "ipv4/conf/default/accept_redirects",
+        "ipv6/conf/default/accept_redirects",
+    ];
     set_sysctls(&host, &redirects, "0")?;
-    let netns = format!("/proc/{}/fd/{}", std::process::id(), host.netns().as_raw_fd());
-    ip(router, &format!("link add name {name} master {bridge} up type veth peer name eth0 netns {netns}"))?;
+    let netns = format!(
+        "/proc/{}/fd/{}",
+        std::process::id(),
+        host.netns().as_raw_fd()
+    );
+    ip(
+        router,
+        &format!("link add name {name} master {bridge} up type veth peer name eth0 netns {netns}"),
+    )?;
     Ok(host)
 }
 
-pub fn configure_eth0(host: &Host, [v4, v6]: DualStack, [gateway4, gateway6]: DualStack) -> Result<()> {
+pub fn configure_eth0(
+    host: &Host,
+    [v4, v6]: DualStack,
+    [gateway4, gateway6]: DualStack,
+) -> Result<()> {
     let commands = format!(
         "link set eth0 up; addr add {v4}/24 dev eth0; addr add {v6}/64 dev eth0; \
          route add default via {gateway4}; route add default via {gateway6}"
@@ -156,18 +173,28 @@ impl Network {
             let host = attach_host(dir, name, &router, bridge)?;
             configure_eth0(&host, addresses, gateway).map(|()| host)
         };
-        let server = |index: usize| host(SERVER_NAMES[index], "lan", SERVERS[index], server_gateway);
+        let server =
+            |index: usize| host(SERVER_NAMES[index], "lan", SERVERS[index], server_gateway);
         let client = host("client", "wan", CLIENT, ["10.6.0.1", "fd06::1"])?;
         let director = host("lb1", "lan", DIRECTOR, ROUTER)?;
         let servers = [server(0)?, server(1)?];
         enable_forwarding(&director)?;
 
-        let mut network = Self { client, router, director, servers, tcp_servers: [None, None], dir: dir.to_owned() };
+        let mut network = Self {
+            client,
+            router,
+            director,
+            servers,
+            tcp_servers: [None, None],
+            dir: dir.to_owned(),
+        };
         for (index, addresses) in SERVERS.into_iter().enumerate() {
             network.start_server(index)?;
             serve_udp(&network.servers[index], SERVER_NAMES[index])?;
             for address in addresses {
-                wait_for(&format!("a route to {address}"), || network.probe(socket_addr(address, PORT)))?;
+                wait_for(&format!("a route to {address}"), || {
+                    network.probe(socket_addr(address, PORT))
+                })?;
             }
         }
         Ok(network)
@@ -182,7 +209,8 @@ impl Network {
     }
 
     pub fn start_server(&mut self, index: usize) -> Result<()> {
-        self.tcp_servers[index] = Some(TcpServer::start(&self.servers[index], SERVER_NAMES[index])?);
+        self.tcp_servers[index] =
+            Some(TcpServer::start(&self.servers[index], SERVER_NAMES[index])?);
         Ok(())
     }
 
@@ -205,7 +233,11 @@ impl Network {
     pub fn connect_to_each_server(&self, target: SocketAddr) -> Result<[Connection; 2]> {
         let mut connections = [self.connect(target)?, self.connect(target)?];
         connections.sort_by(|a, b| a.server.cmp(&b.server));
-        ensure!(connections[0].server != connections[1].server, "both connections reached {}", connections[0].server);
+        ensure!(
+            connections[0].server != connections[1].server,
+            "both connections reached {}",
+            connections[0].server
+        );
         Ok(connections)
     }
 
@@ -236,22 +268,43 @@ impl Network {
     }
 
     /// Sends `count` datagrams to the main service. Returns the server name and the source address of each reply.
-    pub fn send_datagrams(&self, family: usize, source_port: u16, count: usize) -> Result<Vec<(String, SocketAddr)>> {
-        let socket = self.client.netns().run(|| Ok(UdpSocket::bind(socket_addr(CLIENT[family], source_port))?))?;
+    pub fn send_datagrams(
+        &self,
+        family: usize,
+        source_port: u16,
+        count: usize,
+    ) -> Result<Vec<(String, SocketAddr)>> {
+        let socket = self
+            .client
+            .netns()
+            .run(|| Ok(UdpSocket::bind(socket_addr(CLIENT[family], source_port))?))?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         let exchange = |_| {
             socket.send_to(b"request", service_addr(family))?;
             let mut buffer = [0; 64];
-            let (length, source) = socket.recv_from(&mut buffer).context("receiving a UDP reply")?;
-            Ok((String::from_utf8_lossy(&buffer[..length]).into_owned(), source))
+            let (length, source) = socket
+                .recv_from(&mut buffer)
+                .context("receiving a UDP reply")?;
+            Ok((
+                String::from_utf8_lossy(&buffer[..length]).into_owned(),
+                source,
+            ))
         };
         (0..count).map(exchange).collect()
     }
 
     /// Runs `body` while the router sends all packets for an IPv4 VIP to `director`, as with a stale ARP entry.
-    pub fn with_static_arp<T>(&self, director: &Host, vip: &str, body: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub fn with_static_arp<T>(
+        &self,
+        director: &Host,
+        vip: &str,
+        body: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
         let mac = mac_address(director, "eth0")?;
-        ip(&self.router, &format!("neigh replace {vip} lladdr {mac} dev lan nud permanent"))?;
+        ip(
+            &self.router,
+            &format!("neigh replace {vip} lladdr {mac} dev lan nud permanent"),
+        )?;
         let value = body()?;
         ip(&self.router, &format!("neigh del {vip} dev lan"))?;
         Ok(value)
@@ -261,7 +314,9 @@ impl Network {
     pub fn serves_at_mac(&self, director: &Host, vip: &str) -> Result<bool> {
         // Otherwise a director without the VIP would route the packets to the holder.
         set_sysctls(director, &["ipv4/ip_forward"], "0")?;
-        let served = self.with_static_arp(director, vip, || Ok(self.probe(socket_addr(vip, PORT)).is_ok()))?;
+        let served = self.with_static_arp(director, vip, || {
+            Ok(self.probe(socket_addr(vip, PORT)).is_ok())
+        })?;
         set_sysctls(director, &["ipv4/ip_forward"], "1")?;
         Ok(served)
     }
@@ -275,13 +330,26 @@ pub struct Connection {
 }
 
 impl Connection {
-    fn open(client: &Host, source: Option<SocketAddr>, target: SocketAddr, timeout: Duration) -> Result<Self> {
-        let socket = client.netns().run(|| Ok(Socket::new(Domain::for_address(target), Type::STREAM, None)?))?;
+    fn open(
+        client: &Host,
+        source: Option<SocketAddr>,
+        target: SocketAddr,
+        timeout: Duration,
+    ) -> Result<Self> {
+        let socket = client.netns().run(|| {
+            Ok(Socket::new(
+                Domain::for_address(target),
+                Type::STREAM,
+                None,
+            )?)
+        })?;
         if let Some(source) = source {
             socket.set_reuse_address(true)?;
             socket.bind(&source.into())?;
         }
-        socket.connect_timeout(&target.into(), timeout).with_context(|| format!("connecting to {target}"))?;
+        socket
+            .connect_timeout(&target.into(), timeout)
+            .with_context(|| format!("connecting to {target}"))?;
         socket.set_read_timeout(Some(timeout))?;
         let mut stream = BufReader::new(socket.into());
         let server = read_reply(&mut stream)?;
@@ -298,7 +366,11 @@ impl Connection {
     pub fn ping(&mut self) -> Result<()> {
         self.stream.get_mut().write_all(b"\n")?;
         let reply = read_reply(&mut self.stream)?;
-        ensure!(reply == self.server, "{reply} replied instead of {}", self.server);
+        ensure!(
+            reply == self.server,
+            "{reply} replied instead of {}",
+            self.server
+        );
         Ok(())
     }
 
@@ -309,7 +381,9 @@ impl Connection {
             // The kernel synchronizes a connection on its third packet and on every 50th after that.
             self.ping()?;
             let entries = synchronized_entries(backup)?;
-            let found = entries.iter().any(|entry| entry.contains(&port) && entry.contains("ESTABLISHED"));
+            let found = entries
+                .iter()
+                .any(|entry| entry.contains(&port) && entry.contains("ESTABLISHED"));
             ensure!(found, "synchronized entries: {entries:?}");
             Ok(())
         })
@@ -323,14 +397,23 @@ impl Connection {
 
 fn read_reply(stream: &mut BufReader<TcpStream>) -> Result<String> {
     let mut line = String::new();
-    ensure!(stream.read_line(&mut line).context("reading a reply")? > 0, "the server closed the connection");
+    ensure!(
+        stream.read_line(&mut line).context("reading a reply")? > 0,
+        "the server closed the connection"
+    );
     Ok(line.trim_end().to_owned())
 }
 
 /// The connections and persistence templates that a host has received from an IPVS sync daemon.
 pub fn synchronized_entries(host: &Host) -> Result<Vec<String>> {
-    let table = host.netns().run(|| Ok(fs::read_to_string("/proc/thread-self/net/ip_vs_conn_sync")?))?;
-    Ok(table.lines().filter(|line| line.contains("SYNC")).map(str::to_owned).collect())
+    let table = host
+        .netns()
+        .run(|| Ok(fs::read_to_string("/proc/thread-self/net/ip_vs_conn_sync")?))?;
+    Ok(table
+        .lines()
+        .filter(|line| line.contains("SYNC"))
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Sends its name on each new connection and in reply to each line. Established connections outlive it.
@@ -338,14 +421,18 @@ pub struct TcpServer(TcpListener);
 
 impl TcpServer {
     pub fn start(host: &Host, name: &'static str) -> Result<Self> {
-        let listener = host.netns().run(|| Ok(TcpListener::bind(socket_addr("::", PORT))?))?;
+        let listener = host
+            .netns()
+            .run(|| Ok(TcpListener::bind(socket_addr("::", PORT))?))?;
         let server = Self(listener.try_clone()?);
         thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 thread::spawn(move || {
                     let reply = format!("{name}\n");
                     let mut lines = BufReader::new(&stream).lines();
-                    while (&stream).write_all(reply.as_bytes()).is_ok() && matches!(lines.next(), Some(Ok(_))) {}
+                    while (&stream).write_all(reply.as_bytes()).is_ok()
+                        && matches!(lines.next(), Some(Ok(_)))
+                    {}
                 });
             }
         });
@@ -362,7 +449,9 @@ impl Drop for TcpServer {
 
 /// Replies to each datagram with `name`, until the process exits.
 fn serve_udp(host: &Host, name: &'static str) -> Result<()> {
-    let socket = host.netns().run(|| Ok(UdpSocket::bind(socket_addr("::", PORT))?))?;
+    let socket = host
+        .netns()
+        .run(|| Ok(UdpSocket::bind(socket_addr("::", PORT))?))?;
     thread::spawn(move || {
         while let Ok((_, source)) = socket.recv_from(&mut [0; 64]) {
             socket.send_to(name.as_bytes(), source).ok();

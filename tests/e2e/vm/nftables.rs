@@ -32,21 +32,35 @@ pub fn flushed_gate_is_restored(dir: &Path) -> Result<()> {
     network.wait_served_by(SERVER_NAMES)?;
 
     for index in 0..FLUSHES {
-        daemon.host.bash(&format!("nft add table ip unrelated{index}"))?;
+        daemon
+            .host
+            .bash(&format!("nft add table ip unrelated{index}"))?;
         holds_for(Duration::from_millis(100), || {
-            ensure!(!daemon.log()?.contains(GATE_RESTORED), "an unrelated table made hamesh rewrite the gate");
+            ensure!(
+                !daemon.log()?.contains(GATE_RESTORED),
+                "an unrelated table made hamesh rewrite the gate"
+            );
             Ok(())
         })?;
     }
 
     for _ in 0..FLUSHES {
-        report_latency("flushed gate restored (emulated)", flush_and_wait_for_gate(&daemon.host)?);
+        report_latency(
+            "flushed gate restored (emulated)",
+            flush_and_wait_for_gate(&daemon.host)?,
+        );
         network.wait_served_by(SERVER_NAMES)?;
     }
-    ensure!(daemon.log()?.contains(GATE_RESTORED), "only lease renewals restored the gate");
+    ensure!(
+        daemon.log()?.contains(GATE_RESTORED),
+        "only lease renewals restored the gate"
+    );
 
     daemon.freeze_past_lease()?;
-    ensure!(!network.serves_at_mac(&daemon.host, VIP[V4])?, "the restored gate stays open without a lease");
+    ensure!(
+        !network.serves_at_mac(&daemon.host, VIP[V4])?,
+        "the restored gate stays open without a lease"
+    );
     Ok(())
 }
 
@@ -58,8 +72,12 @@ pub fn guard_keeps_its_lease_across_flushes(dir: &Path) -> Result<()> {
     let network = Network::for_nat(dir)?;
     let host = &network.director;
     let program = keepalived::program()?;
-    let _keepalived = keepalived::start_with_interval(host, &program, VrrpVariant::V3, 100, ADVERT_INTERVAL)?;
-    let options = format!("guard = true\nkeepalived_config = \"{}\"", keepalived::config_path(host).display());
+    let _keepalived =
+        keepalived::start_with_interval(host, &program, VrrpVariant::V3, 100, ADVERT_INTERVAL)?;
+    let options = format!(
+        "guard = true\nkeepalived_config = \"{}\"",
+        keepalived::config_path(host).display()
+    );
     let daemon = Daemon::bootstrap(host, &options, &lease_toml())?;
 
     let holds_first_lease = || {
@@ -85,7 +103,10 @@ pub fn saved_ruleset_is_replaced(dir: &Path) -> Result<()> {
     daemon.wait_gate_open()?;
     nft(&daemon.host, "add table inet own")?;
     // The guest's root is a private overlay.
-    fs::write("/etc/nftables.conf", format!("flush ruleset\n{}", nft(&daemon.host, "list ruleset")?))?;
+    fs::write(
+        "/etc/nftables.conf",
+        format!("flush ruleset\n{}", nft(&daemon.host, "list ruleset")?),
+    )?;
     daemon.wait_warning("/etc/nftables.conf contains a saved copy")?;
     daemon.stop()?;
 
@@ -96,7 +117,10 @@ pub fn saved_ruleset_is_replaced(dir: &Path) -> Result<()> {
     let _server = TcpServer::start(&daemon.host, "lb1")?;
     network.wait_served_by(["lb1"; 2])?;
     daemon.stop()?;
-    ensure!(nft(&daemon.host, "list tables")? == "table inet own\n", "the host's table is not the only one left");
+    ensure!(
+        nft(&daemon.host, "list tables")? == "table inet own\n",
+        "the host's table is not the only one left"
+    );
     Ok(())
 }
 
@@ -108,7 +132,10 @@ pub fn start_without_nf_tables_fails(dir: &Path) -> Result<()> {
     let mut daemon = Daemon::bootstrap(&network.director, "", &config_without_services())?;
     let status = daemon.wait_exit()?;
     ensure!(status.code() == Some(78), "hamesh ended with {status}");
-    ensure!(daemon.log()?.contains("nf_tables"), "the error does not mention nf_tables");
+    ensure!(
+        daemon.log()?.contains("nf_tables"),
+        "the error does not mention nf_tables"
+    );
 
     // Events also reveal an address that was removed again before the exit.
     address_events.set_non_blocking(true)?;
@@ -126,11 +153,17 @@ pub fn start_without_nf_tables_fails(dir: &Path) -> Result<()> {
 
 /// Flushes the rule set, and returns for how long the gate was missing.
 fn flush_and_wait_for_gate(host: &Host) -> Result<Duration> {
-    let table_events = subscribe(host, NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES.cast_unsigned()])?;
+    let table_events = subscribe(
+        host,
+        NETLINK_NETFILTER,
+        &[libc::NFNLGRP_NFTABLES.cast_unsigned()],
+    )?;
     // Events have no timestamps, so they must be read while nft is still running.
     let reader = thread::spawn(move || wait_tables_recreated(&table_events));
     host.bash("nft flush ruleset")?;
-    reader.join().map_err(|_| anyhow!("the event reader panicked"))?
+    reader
+        .join()
+        .map_err(|_| anyhow!("the event reader panicked"))?
 }
 
 /// Returns the time from the deletion of the first hamesh table until all deleted tables exist again.
@@ -140,10 +173,14 @@ fn wait_tables_recreated(events: &Socket) -> Result<Duration> {
 
     let (mut missing, mut first_deletion) = (0, None);
     loop {
-        let (datagram, _) = events.recv_from_full().context("waiting for the gate to be deleted and restored")?;
+        let (datagram, _) = events
+            .recv_from_full()
+            .context("waiting for the gate to be deleted and restored")?;
         let mut rest = datagram.as_slice();
         while let Ok(message) = NetlinkBuffer::new_checked(rest) {
-            rest = rest.get(usize::try_from(message.length())?.next_multiple_of(4)..).unwrap_or_default();
+            rest = rest
+                .get(usize::try_from(message.length())?.next_multiple_of(4)..)
+                .unwrap_or_default();
             if !contains_bytes(message.payload(), b"hamesh\0") {
                 continue;
             }
@@ -166,11 +203,15 @@ fn wait_tables_recreated(events: &Socket) -> Result<Duration> {
 fn subscribe(host: &Host, protocol: isize, groups: &[u32]) -> Result<Socket> {
     let mut socket = host.netns().run(|| Ok(Socket::new(protocol)?))?;
     socket.bind_auto()?;
-    groups.iter().try_for_each(|&group| socket.add_membership(group))?;
+    groups
+        .iter()
+        .try_for_each(|&group| socket.add_membership(group))?;
     SockRef::from(&socket).set_read_timeout(Some(TIMEOUT))?;
     Ok(socket)
 }
 
 fn contains_bytes(haystack: &[u8], needle: &[u8]) -> bool {
-    haystack.windows(needle.len()).any(|window| window == needle)
+    haystack
+        .windows(needle.len())
+        .any(|window| window == needle)
 }

@@ -16,7 +16,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// The table of [`config_with_services`].
-const FULL_TABLE: TableSize = TableSize { services: 2, servers: 4 };
+const FULL_TABLE: TableSize = TableSize {
+    services: 2,
+    servers: 4,
+};
 
 pub fn config_without_services() -> String {
     vips_toml("100")
@@ -36,16 +39,24 @@ fn start_serving(dir: &Path) -> Result<(Network, Daemon)> {
 
 /// Checks that `action` makes the daemon delete the services that it has served. A single node adds them again too
 /// quickly for polling to notice, so the evidence is that the kernel's connection counters return to zero.
-fn expect_services_deleted(daemon: &mut Daemon, action: impl FnOnce(&mut Daemon) -> Result<()>) -> Result<()> {
+fn expect_services_deleted(
+    daemon: &mut Daemon,
+    action: impl FnOnce(&mut Daemon) -> Result<()>,
+) -> Result<()> {
     let mut ipvs = open_ipvs(&daemon.host)?;
     let keys = [V4, V6].map(service_addr).map(tcp_key);
     let mut check_used_services = |expected: usize| {
         let services = ipvs.services()?;
-        let used = services.iter().filter(|(key, _, traffic)| keys.contains(key) && traffic.connections > 0).count();
+        let used = services
+            .iter()
+            .filter(|(key, _, traffic)| keys.contains(key) && traffic.connections > 0)
+            .count();
         ensure!(used == expected, "{used} services have counted connections");
         Ok(())
     };
-    wait_for("the kernel to count connections", || check_used_services(keys.len()))?;
+    wait_for("the kernel to count connections", || {
+        check_used_services(keys.len())
+    })?;
     action(daemon)?;
     wait_for("the old services to be deleted", || check_used_services(0))
 }
@@ -53,28 +64,46 @@ fn expect_services_deleted(daemon: &mut Daemon, action: impl FnOnce(&mut Daemon)
 pub fn serves_only_under_a_lease(dir: &Path) -> Result<()> {
     let (network, mut daemon) = start_serving(dir)?;
     wait_for("connection counters in `service show`", || {
-        let service: ServiceStatus = serde_json::from_str(&daemon.command(&["service", "show", "web", "--json"])?)?;
+        let service: ServiceStatus =
+            serde_json::from_str(&daemon.command(&["service", "show", "web", "--json"])?)?;
         let total = service.traffic.unwrap_or_default().connections;
-        let sum: u64 = service.servers.iter().filter_map(|server| Some(server.traffic?.connections)).sum();
-        ensure!(total >= 2 && total == sum, "the service has {total} connections and its servers have {sum}");
+        let sum: u64 = service
+            .servers
+            .iter()
+            .filter_map(|server| Some(server.traffic?.connections))
+            .sum();
+        ensure!(
+            total >= 2 && total == sum,
+            "the service has {total} connections and its servers have {sum}"
+        );
         Ok(())
     })?;
 
-    for change in ["ipvsadm -C", "ipvsadm -a -t 10.5.0.100:80 -r 10.5.0.99:80 -g"] {
+    for change in [
+        "ipvsadm -C",
+        "ipvsadm -a -t 10.5.0.100:80 -r 10.5.0.99:80 -g",
+    ] {
         daemon.host.bash(change)?;
-        daemon.wait_table(FULL_TABLE).with_context(|| format!("after `{change}`"))?;
+        daemon
+            .wait_table(FULL_TABLE)
+            .with_context(|| format!("after `{change}`"))?;
     }
     network.wait_served_by(SERVER_NAMES)?;
 
     // The positive control for the probe below.
     network.with_static_arp(&daemon.host, VIP[V4], || network.connect(service_addr(V4)))?;
     daemon.freeze_past_lease()?;
-    ensure!(!network.serves_at_mac(&daemon.host, VIP[V4])?, "a frozen director serves without a lease");
+    ensure!(
+        !network.serves_at_mac(&daemon.host, VIP[V4])?,
+        "a frozen director serves without a lease"
+    );
     expect_services_deleted(&mut daemon, |daemon| daemon.signal(Signal::SIGCONT))?;
     network.wait_served_by(SERVER_NAMES)?;
 
     daemon.stop()?;
-    daemon.check_table(EMPTY_TABLE).context("after a clean stop")
+    daemon
+        .check_table(EMPTY_TABLE)
+        .context("after a clean stop")
 }
 
 /// The daemon unlocks its heap to return the parser's memory to the kernel.
@@ -112,21 +141,35 @@ pub fn reload_changes_services_and_keeps_connections(dir: &Path) -> Result<()> {
         -a -t 10.5.0.100:81 -r 10.5.0.13:81 -g -w 1\n";
 
     let (network, daemon) = start_serving(dir)?;
-    let [mut to_kept_server, _to_removed_server] = network.connect_to_each_server(service_addr(V4))?;
+    let [mut to_kept_server, _to_removed_server] =
+        network.connect_to_each_server(service_addr(V4))?;
     let new_config = config_without_services() + NEW_SERVICES;
-    ensure!(daemon.reload(&new_config.replace("wrr", "unknown")).is_err(), "an unknown scheduler was accepted");
-    daemon.check_table(FULL_TABLE).context("after a rejected reload")?;
+    ensure!(
+        daemon
+            .reload(&new_config.replace("wrr", "unknown"))
+            .is_err(),
+        "an unknown scheduler was accepted"
+    );
+    daemon
+        .check_table(FULL_TABLE)
+        .context("after a rejected reload")?;
 
     daemon.reload(&new_config)?;
     wait_for("the new services and timeout", || {
         let rules = saved_rules(&daemon.host)?;
         ensure!(rules == NEW_RULES, "ipvsadm -Sn printed\n{rules}");
         let timeout = open_ipvs(&daemon.host)?.timeouts()?.tcp;
-        ensure!(timeout == Duration::from_secs(500), "the TCP timeout is {timeout:?}");
+        ensure!(
+            timeout == Duration::from_secs(500),
+            "the TCP timeout is {timeout:?}"
+        );
         Ok(())
     })?;
     to_kept_server.ping().context("after the first reload")?;
-    ensure!(network.distribution(service_addr(V4), 2)? == [2, 0], "the removed server received a connection");
+    ensure!(
+        network.distribution(service_addr(V4), 2)? == [2, 0],
+        "the removed server received a connection"
+    );
 
     daemon.reload(&config_with_services())?;
     daemon.wait_table(FULL_TABLE)?;
@@ -139,21 +182,34 @@ pub fn restart_in_place_keeps_a_dead_server_out(dir: &Path) -> Result<()> {
     let mut network = Network::for_direct_routing(dir)?;
     network.stop_server(1);
     let check = r#"check = { tcp = {}, interval = "1s", timeout = "1s", fall = 3, rise = 1 }"#;
-    let mut daemon =
-        Daemon::bootstrap(&network.director, "", &(config_without_services() + &service_toml(V4) + check))?;
+    let mut daemon = Daemon::bootstrap(
+        &network.director,
+        "",
+        &(config_without_services() + &service_toml(V4) + check),
+    )?;
     daemon.wait_gate_open()?;
     let live_server = [(SERVERS[0][V4], 1)];
-    wait_for("the dead server to be removed", || daemon.check_weights(&live_server))?;
+    wait_for("the dead server to be removed", || {
+        daemon.check_weights(&live_server)
+    })?;
 
-    let incarnation = |daemon: &Daemon| daemon.status().map(|status: Status| status.nodes[0].incarnation);
+    let incarnation = |daemon: &Daemon| {
+        daemon
+            .status()
+            .map(|status: Status| status.nodes[0].incarnation)
+    };
     let before = incarnation(&daemon)?;
     daemon.signal(Signal::SIGUSR2)?;
     let deadline = Instant::now() + TIMEOUT;
     while !incarnation(&daemon).is_ok_and(|current| current > before) {
         ensure!(Instant::now() < deadline, "hamesh did not restart");
-        holds_for(Duration::from_millis(200), || daemon.check_weights(&live_server))?;
+        holds_for(Duration::from_millis(200), || {
+            daemon.check_weights(&live_server)
+        })?;
     }
-    holds_for(Duration::from_secs(1), || daemon.check_weights(&live_server))?;
+    holds_for(Duration::from_secs(1), || {
+        daemon.check_weights(&live_server)
+    })?;
 
     network.start_server(1)?;
     daemon.reload(&config_with_services())?;
@@ -170,19 +226,29 @@ pub fn start_after_kill_removes_stale_services(dir: &Path) -> Result<()> {
     };
 
     let (network, mut daemon) = start_serving(dir)?;
-    daemon.host.bash(&format!("ipvsadm -A -t {FOREIGN_SERVICE} -s rr"))?;
+    daemon
+        .host
+        .bash(&format!("ipvsadm -A -t {FOREIGN_SERVICE} -s rr"))?;
     daemon.kill()?;
     sleep(LEASE);
     daemon.check_table(FULL_TABLE).context("after SIGKILL")?;
-    ensure!(!network.serves_at_mac(&daemon.host, VIP[V4])?, "a killed director serves without a lease");
+    ensure!(
+        !network.serves_at_mac(&daemon.host, VIP[V4])?,
+        "a killed director serves without a lease"
+    );
     expect_services_deleted(&mut daemon, start_new_session)?;
     network.wait_served_by(SERVER_NAMES)?;
-    ensure!(saved_rules(&daemon.host)?.contains(FOREIGN_SERVICE), "the foreign service was deleted");
+    ensure!(
+        saved_rules(&daemon.host)?.contains(FOREIGN_SERVICE),
+        "the foreign service was deleted"
+    );
 
     // Stale services are removed even if they are no longer configured.
     let flush = "[ipvs]\nflush = true\n";
     daemon.kill()?;
-    daemon.check_table(FULL_TABLE).context("after the second SIGKILL")?;
+    daemon
+        .check_table(FULL_TABLE)
+        .context("after the second SIGKILL")?;
     daemon.write_cluster_toml(&(config_without_services() + flush))?;
     start_new_session(&mut daemon)?;
     daemon.wait_table(EMPTY_TABLE)?;
@@ -191,7 +257,10 @@ pub fn start_after_kill_removes_stale_services(dir: &Path) -> Result<()> {
     daemon.wait_status("a quorum", |status| status.cluster.quorum)?;
     daemon.reload(&(config_with_services() + flush))?;
     network.wait_served_by(SERVER_NAMES)?;
-    ensure!(!saved_rules(&daemon.host)?.contains(FOREIGN_SERVICE), "the foreign service survived `flush = true`");
+    ensure!(
+        !saved_rules(&daemon.host)?.contains(FOREIGN_SERVICE),
+        "the foreign service survived `flush = true`"
+    );
     Ok(())
 }
 
@@ -212,7 +281,9 @@ pub fn large_table_is_complete_before_the_gate_opens(dir: &Path) -> Result<()> {
             (0..servers).map(server).collect::<String>()
         )
     };
-    let fillers: String = (0..FILLER_SERVICES).map(|index| nat_service(1000 + index, SERVERS_PER_FILLER)).collect();
+    let fillers: String = (0..FILLER_SERVICES)
+        .map(|index| nat_service(1000 + index, SERVERS_PER_FILLER))
+        .collect();
     let config = config_without_services() + &fillers + &nat_service(LAST_PORT, 1);
 
     let network = Network::for_nat(dir)?;
@@ -220,14 +291,28 @@ pub fn large_table_is_complete_before_the_gate_opens(dir: &Path) -> Result<()> {
         let daemon = Daemon::bootstrap(&network.director, "", &config)?;
         let deadline = Instant::now() + TIMEOUT;
         network.client.netns().run(|| {
-            while let Err(error) = TcpStream::connect_timeout(&socket_addr(VIP[V4], LAST_PORT), PROBE_INTERVAL) {
-                ensure!(error.kind() != ErrorKind::ConnectionRefused, "the gate opened before the table was complete");
-                ensure!(Instant::now() < deadline, "the last service is unreachable: {error}");
+            while let Err(error) =
+                TcpStream::connect_timeout(&socket_addr(VIP[V4], LAST_PORT), PROBE_INTERVAL)
+            {
+                ensure!(
+                    error.kind() != ErrorKind::ConnectionRefused,
+                    "the gate opened before the table was complete"
+                );
+                ensure!(
+                    Instant::now() < deadline,
+                    "the last service is unreachable: {error}"
+                );
             }
             Ok(())
         })?;
-        let (services, servers) = (FILLER_SERVICES + 1, FILLER_SERVICES * SERVERS_PER_FILLER + 1);
-        daemon.check_table(TableSize { services: services.into(), servers: servers.into() })
+        let (services, servers) = (
+            FILLER_SERVICES + 1,
+            FILLER_SERVICES * SERVERS_PER_FILLER + 1,
+        );
+        daemon.check_table(TableSize {
+            services: services.into(),
+            servers: servers.into(),
+        })
     })
 }
 
@@ -237,21 +322,38 @@ pub fn watchdog_fires_only_while_frozen(dir: &Path) -> Result<()> {
     let network = Network::for_direct_routing(dir)?;
     let host = &network.director;
     // With soft_noboot, softdog logs a message instead of resetting the machine.
-    host.bash(&format!("modprobe softdog soft_margin={} soft_noboot=1", WATCHDOG_TIMEOUT.as_secs()))?;
+    host.bash(&format!(
+        "modprobe softdog soft_margin={} soft_noboot=1",
+        WATCHDOG_TIMEOUT.as_secs()
+    ))?;
     let expirations_after_timeout = || {
         sleep(WATCHDOG_TIMEOUT + Duration::from_secs(1));
-        host.bash("busybox dmesg").map(|log| log.matches("Reboot ignored").count())
+        host.bash("busybox dmesg")
+            .map(|log| log.matches("Reboot ignored").count())
     };
 
-    let mut daemon = Daemon::bootstrap(host, "watchdog = \"/dev/watchdog\"", &config_with_services())?;
+    let mut daemon = Daemon::bootstrap(
+        host,
+        "watchdog = \"/dev/watchdog\"",
+        &config_with_services(),
+    )?;
     network.wait_served_by(SERVER_NAMES)?;
-    ensure!(expirations_after_timeout()? == 0, "the watchdog fired while hamesh was running");
+    ensure!(
+        expirations_after_timeout()? == 0,
+        "the watchdog fired while hamesh was running"
+    );
     let second_open = File::options().write(true).open("/dev/watchdog");
-    ensure!(second_open.is_err_and(|error| error.kind() == ErrorKind::ResourceBusy), "the watchdog is not in use");
+    ensure!(
+        second_open.is_err_and(|error| error.kind() == ErrorKind::ResourceBusy),
+        "the watchdog is not in use"
+    );
 
     daemon.kill()?;
     daemon.start()?;
-    ensure!(expirations_after_timeout()? == 0, "the watchdog fired although hamesh was restarted");
+    ensure!(
+        expirations_after_timeout()? == 0,
+        "the watchdog fired although hamesh was restarted"
+    );
     network.wait_served_by(SERVER_NAMES)?;
 
     daemon.signal(Signal::SIGSTOP)?;
@@ -264,6 +366,9 @@ pub fn watchdog_fires_only_while_frozen(dir: &Path) -> Result<()> {
     network.wait_served_by(SERVER_NAMES)?;
 
     daemon.stop()?;
-    ensure!(expirations_after_timeout()? == expirations, "the watchdog fired after a clean stop");
+    ensure!(
+        expirations_after_timeout()? == expirations,
+        "the watchdog fired after a clean stop"
+    );
     Ok(())
 }

@@ -21,10 +21,17 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub fn direct_routing_balances_and_fails_over(dir: &Path) -> Result<()> {
     let client = Host::new("client", dir)?;
-    ip(&client, "link add lan address 02:00:00:00:00:fe up type bridge; addr add 10.0.0.250/24 dev lan")?;
+    ip(
+        &client,
+        "link add lan address 02:00:00:00:00:fe up type bridge; addr add 10.0.0.250/24 dev lan",
+    )?;
     let add_host = |name: &str, address: &str| {
         let host = attach_host(dir, name, &client, "lan")?;
-        ip(&host, &format!("link set eth0 up; addr add {address}/24 dev eth0")).map(|_| host)
+        ip(
+            &host,
+            &format!("link set eth0 up; addr add {address}/24 dev eth0"),
+        )
+        .map(|_| host)
     };
 
     let mut web1 = start_real_server(&add_host("web1", WEB_SERVERS[0])?)?;
@@ -32,16 +39,24 @@ pub fn direct_routing_balances_and_fails_over(dir: &Path) -> Result<()> {
     for address in WEB_SERVERS {
         wait_for("nginx", || get(&client, format!("{address}:80").parse()?))?;
     }
-    ensure!(get(&client, HTTP_VIP).is_err(), "a real server answers ARP requests for the VIP");
+    ensure!(
+        get(&client, HTTP_VIP).is_err(),
+        "a real server answers ARP requests for the VIP"
+    );
 
-    let cluster_toml = fs::read_to_string(recipe::source_dir(RECIPE).join("cluster.toml"))? + &lease_toml();
+    let cluster_toml =
+        fs::read_to_string(recipe::source_dir(RECIPE).join("cluster.toml"))? + &lease_toml();
     let add_director = |name, address| {
         let daemon = Daemon::configure(&add_host(name, address)?, address, "")?;
         daemon.write_cluster_toml(&cluster_toml).map(|()| daemon)
     };
     let mut lb1 = add_director("lb1", "10.0.0.11")?;
     let mut lb2 = add_director("lb2", "10.0.0.12")?;
-    let mut witness = Daemon::configure(&add_host("witness", "10.0.0.13")?, "10.0.0.13", "role = \"witness\"")?;
+    let mut witness = Daemon::configure(
+        &add_host("witness", "10.0.0.13")?,
+        "10.0.0.13",
+        "role = \"witness\"",
+    )?;
     lb1.command(&["init"])?;
     lb1.start()?;
     lb1.admit(&mut lb2, &mut witness)?;
@@ -59,15 +74,31 @@ pub fn direct_routing_balances_and_fails_over(dir: &Path) -> Result<()> {
 /// Starts an nginx that replies with the host's name.
 fn start_real_server(host: &Host) -> Result<Process> {
     let commands = recipe::commands(RECIPE, "Set up the real servers")?;
-    host.bash(&format!("cd '{}'\n{commands}", recipe::source_dir(RECIPE).display()))?;
+    host.bash(&format!(
+        "cd '{}'\n{commands}",
+        recipe::source_dir(RECIPE).display()
+    ))?;
     let path = host.dir().join("nginx.conf");
-    let server = format!("server {{ listen 80; access_log off; return 200 {}; }}", host.name());
-    fs::write(&path, format!("daemon off; master_process off; events {{}} http {{ {server} }}"))?;
-    host.start("nginx", Path::new("nginx"), &["-c".into(), path.into()], &[])
+    let server = format!(
+        "server {{ listen 80; access_log off; return 200 {}; }}",
+        host.name()
+    );
+    fs::write(
+        &path,
+        format!("daemon off; master_process off; events {{}} http {{ {server} }}"),
+    )?;
+    host.start(
+        "nginx",
+        Path::new("nginx"),
+        &["-c".into(), path.into()],
+        &[],
+    )
 }
 
 fn get(client: &Host, target: SocketAddr) -> Result<String> {
-    let mut stream = client.netns().run(|| Ok(TcpStream::connect_timeout(&target, REQUEST_TIMEOUT)?))?;
+    let mut stream = client
+        .netns()
+        .run(|| Ok(TcpStream::connect_timeout(&target, REQUEST_TIMEOUT)?))?;
     stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     http_get(&mut stream, "/").with_context(|| format!("requesting {target}"))
 }

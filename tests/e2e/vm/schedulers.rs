@@ -1,13 +1,17 @@
 //! The effect of schedulers, weights, thresholds, persistence and one-packet scheduling on real connections.
 
 use super::network::{
-    CLIENT, Connection, Network, SERVER_NAMES, SERVERS, V4, V6, VIP, add_addresses, ip, mark_packets, parse_ip,
-    service_addr, socket_addr,
+    CLIENT, Connection, Network, SERVER_NAMES, SERVERS, V4, V6, VIP, add_addresses, ip,
+    mark_packets, parse_ip, service_addr, socket_addr,
 };
 use super::table::{mark, open_ipvs, tcp_key, write_table, write_table_in};
-use super::traffic::{become_director, dual_stack_table, persistent_table, round_robin_table, two_server_service};
+use super::traffic::{
+    become_director, dual_stack_table, persistent_table, round_robin_table, two_server_service,
+};
 use anyhow::{Context, Result, ensure};
-use hamesh::model::ipvs::{Connections, Forwarding, Granularity, Protocol, Scope, Service, ServiceKey, Table};
+use hamesh::model::ipvs::{
+    Connections, Forwarding, Granularity, Protocol, Scope, Service, ServiceKey, Table,
+};
 use hamesh_lab::wait::wait_for;
 use hamesh_raft::command::Family;
 use std::collections::BTreeSet;
@@ -15,16 +19,33 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 /// Additional addresses of the director, enough to be hashed to both servers.
-const DESTINATIONS: [&str; 8] =
-    ["10.5.0.101", "10.5.0.102", "10.5.0.103", "10.5.0.105", "10.5.0.106", "10.5.0.107", "10.5.0.108", "10.5.0.109"];
+const DESTINATIONS: [&str; 8] = [
+    "10.5.0.101",
+    "10.5.0.102",
+    "10.5.0.103",
+    "10.5.0.105",
+    "10.5.0.106",
+    "10.5.0.107",
+    "10.5.0.108",
+    "10.5.0.109",
+];
 /// Additional addresses of the client. The first half of each list is in the client's own subnet.
-const CLIENTS: [&str; 8] =
-    ["10.6.0.3", "10.6.0.4", "10.6.0.5", "10.6.0.6", "10.6.1.3", "10.6.1.4", "10.6.1.5", "10.6.1.6"];
+const CLIENTS: [&str; 8] = [
+    "10.6.0.3", "10.6.0.4", "10.6.0.5", "10.6.0.6", "10.6.1.3", "10.6.1.4", "10.6.1.5", "10.6.1.6",
+];
 const CLIENTS6: [&str; 2] = ["fd06::3", "fd06:0:0:1::3"];
 
 fn add_client_addresses(network: &Network) -> Result<()> {
-    add_addresses(&network.client, "eth0", &[CLIENTS.as_slice(), &CLIENTS6].concat())?;
-    ip(&network.router, "route add 10.6.1.0/24 via 10.6.0.2; route add fd06:0:0:1::/64 via fd06::2").map(drop)
+    add_addresses(
+        &network.client,
+        "eth0",
+        &[CLIENTS.as_slice(), &CLIENTS6].concat(),
+    )?;
+    ip(
+        &network.router,
+        "route add 10.6.1.0/24 via 10.6.0.2; route add fd06:0:0:1::/64 via fd06::2",
+    )
+    .map(drop)
 }
 
 fn nat_service(scheduler: &str, weights: [u32; 2]) -> Service {
@@ -50,7 +71,12 @@ impl<'a> TestService<'a> {
         let port = unused_port();
         let key = tcp_key(socket_addr(VIP[V4], port));
         write_table(&mut open_ipvs(&network.director)?, &[(key, service)].into())?;
-        Ok(Self { network, key, port, connections: Default::default() })
+        Ok(Self {
+            network,
+            key,
+            port,
+            connections: Default::default(),
+        })
     }
 
     /// A firewall-mark service, which covers one port on all of the director's addresses.
@@ -58,9 +84,21 @@ impl<'a> TestService<'a> {
         let port = unused_port();
         mark_packets(&network.director, &format!("tcp dport {port}"), port.into())?;
         let key = ServiceKey::Mark(mark(port.into()), Family::V4);
-        let scope = Scope { keys: [ServiceKey::Mark(mark(port.into()), Family::V4)].into(), ..Scope::default() };
-        write_table_in(&mut open_ipvs(&network.director)?, &scope, &[(key, service)].into())?;
-        Ok(Self { network, key, port, connections: Default::default() })
+        let scope = Scope {
+            keys: [ServiceKey::Mark(mark(port.into()), Family::V4)].into(),
+            ..Scope::default()
+        };
+        write_table_in(
+            &mut open_ipvs(&network.director)?,
+            &scope,
+            &[(key, service)].into(),
+        )?;
+        Ok(Self {
+            network,
+            key,
+            port,
+            connections: Default::default(),
+        })
     }
 
     /// Opens `count` connections to the VIP and keeps them open. Returns the server of each.
@@ -80,7 +118,12 @@ impl<'a> TestService<'a> {
 
     /// The server that a connection from this source reaches.
     fn server_for(&self, source: &str, source_port: u16) -> Result<usize> {
-        self.network.connect_from(socket_addr(source, source_port), socket_addr(VIP[V4], self.port))?.server_index()
+        self.network
+            .connect_from(
+                socket_addr(source, source_port),
+                socket_addr(VIP[V4], self.port),
+            )?
+            .server_index()
     }
 
     fn open_counts(&self) -> [usize; 2] {
@@ -93,11 +136,17 @@ impl<'a> TestService<'a> {
         self.wait_kernel_counts(server, |counts| counts.active == 0)
     }
 
-    fn wait_kernel_counts(&self, server: usize, condition: impl Fn(&Connections) -> bool) -> Result<()> {
+    fn wait_kernel_counts(
+        &self,
+        server: usize,
+        condition: impl Fn(&Connections) -> bool,
+    ) -> Result<()> {
         let mut ipvs = open_ipvs(&self.network.director)?;
         wait_for("the kernel to release closed connections", || {
             let servers = ipvs.servers(&self.key)?;
-            let entry = servers.iter().find(|(endpoint, ..)| endpoint.ip == parse_ip(SERVERS[server][V4]));
+            let entry = servers
+                .iter()
+                .find(|(endpoint, ..)| endpoint.ip == parse_ip(SERVERS[server][V4]));
             let (_, _, counts, _) = entry.context("the server is missing")?;
             ensure!(condition(counts), "the server has {counts:?}");
             Ok(())
@@ -107,7 +156,11 @@ impl<'a> TestService<'a> {
 
 pub fn each_scheduler_follows_its_policy(dir: &Path) -> Result<()> {
     let network = Network::for_nat(dir)?;
-    add_addresses(&network.director, "eth0", &[VIP.as_slice(), &DESTINATIONS].concat())?;
+    add_addresses(
+        &network.director,
+        "eth0",
+        &[VIP.as_slice(), &DESTINATIONS].concat(),
+    )?;
     add_client_addresses(&network)?;
     check_weighted_round_robin(&network)?;
     check_least_connections(&network)?;
@@ -120,17 +173,26 @@ pub fn each_scheduler_follows_its_policy(dir: &Path) -> Result<()> {
 
 fn check_weighted_round_robin(network: &Network) -> Result<()> {
     let mut ipvs = open_ipvs(&network.director)?;
-    let table =
-        |weights| dual_stack_table(Protocol::Tcp, |family| two_server_service(family, "wrr", Forwarding::Nat, weights));
+    let table = |weights| {
+        dual_stack_table(Protocol::Tcp, |family| {
+            two_server_service(family, "wrr", Forwarding::Nat, weights)
+        })
+    };
     for (weights, expected) in [([3, 1], [15, 5]), ([1, 4], [4, 16]), ([0, 1], [0, 20])] {
         write_table(&mut ipvs, &table(weights))?;
         for target in [V4, V6].map(service_addr) {
             let counts = network.distribution(target, 20)?;
-            ensure!(counts == expected, "wrr on {target} with weights {weights:?} distributed {counts:?}");
+            ensure!(
+                counts == expected,
+                "wrr on {target} with weights {weights:?} distributed {counts:?}"
+            );
         }
     }
     write_table(&mut ipvs, &table([0, 0]))?;
-    ensure!(network.probe(service_addr(V4)).is_err(), "wrr chose a server of weight 0");
+    ensure!(
+        network.probe(service_addr(V4)).is_err(),
+        "wrr chose a server of weight 0"
+    );
     Ok(())
 }
 
@@ -147,12 +209,18 @@ fn check_least_connections(network: &Network) -> Result<()> {
         for (additional, expected) in [(2, after_two), (6, after_eight)] {
             service.open(additional)?;
             let counts = service.open_counts();
-            ensure!(counts == expected, "{scheduler} distributed {counts:?}, expected {expected:?}");
+            ensure!(
+                counts == expected,
+                "{scheduler} distributed {counts:?}, expected {expected:?}"
+            );
         }
         // Unlike round robin, these schedulers refill a server that has become idle.
         service.close_all(0)?;
         let chosen = service.open(after_eight[0] - 1)?;
-        ensure!(!chosen.contains(&1), "{scheduler} chose {chosen:?} while server 0 was idle");
+        ensure!(
+            !chosen.contains(&1),
+            "{scheduler} chose {chosen:?} while server 0 was idle"
+        );
     }
     Ok(())
 }
@@ -165,22 +233,34 @@ fn check_two_random_choices(network: &Network) -> Result<()> {
     let mut service = TestService::on_vip(network, nat_service("twos", [1, 1]))?;
     service.open(64)?;
     let counts = service.open_counts();
-    ensure!(counts.iter().all(|&count| count >= 12), "twos distributed {counts:?}");
+    ensure!(
+        counts.iter().all(|&count| count >= 12),
+        "twos distributed {counts:?}"
+    );
     Ok(())
 }
 
 fn check_failover_and_overflow(network: &Network) -> Result<()> {
     for (weights, heaviest) in [([1, 5], 1), ([5, 1], 0), ([0, 1], 1)] {
         let chosen = TestService::on_vip(network, nat_service("fo", weights))?.open(4)?;
-        ensure!(chosen == [heaviest; 4], "fo with weights {weights:?} chose {chosen:?}");
+        ensure!(
+            chosen == [heaviest; 4],
+            "fo with weights {weights:?} chose {chosen:?}"
+        );
     }
     // The kernel allows each server one connection more than its weight.
     let mut service = TestService::on_vip(network, nat_service("ovf", [1, 2]))?;
     let chosen = service.open(5)?;
     ensure!(chosen == [1, 1, 1, 0, 0], "ovf chose {chosen:?}");
-    ensure!(network.probe(socket_addr(VIP[V4], service.port)).is_err(), "ovf chose a full server");
+    ensure!(
+        network.probe(socket_addr(VIP[V4], service.port)).is_err(),
+        "ovf chose a full server"
+    );
     service.close_all(1)?;
-    ensure!(service.open(1)? == [1], "ovf did not return to the heavier server");
+    ensure!(
+        service.open(1)? == [1],
+        "ovf did not return to the heavier server"
+    );
     Ok(())
 }
 
@@ -188,9 +268,15 @@ fn check_destination_hashing(network: &Network) -> Result<()> {
     let mut service = TestService::on_all_addresses(network, nat_service("dh", [1, 1]))?;
     for destination in DESTINATIONS {
         let chosen = service.open_to(destination, 3)?;
-        ensure!(chosen == [chosen[0]; 3], "dh chose {chosen:?} for {destination}");
+        ensure!(
+            chosen == [chosen[0]; 3],
+            "dh chose {chosen:?} for {destination}"
+        );
     }
-    ensure!(!service.open_counts().contains(&0), "dh chose one server for all destinations");
+    ensure!(
+        !service.open_counts().contains(&0),
+        "dh chose one server for all destinations"
+    );
     Ok(())
 }
 
@@ -199,15 +285,30 @@ fn check_locality(network: &Network) -> Result<()> {
         let mut service = TestService::on_all_addresses(network, nat_service(scheduler, [2, 2]))?;
         let chosen = service.open(3)?;
         let (first, second) = (chosen[0], 1 - chosen[0]);
-        ensure!(chosen == [first; 3], "{scheduler} chose {chosen:?} for one destination");
-        ensure!(service.open(1)? == [second], "{scheduler} chose an overloaded server");
+        ensure!(
+            chosen == [first; 3],
+            "{scheduler} chose {chosen:?} for one destination"
+        );
+        ensure!(
+            service.open(1)? == [second],
+            "{scheduler} chose an overloaded server"
+        );
         // lblc has moved the destination to the second server, whereas lblcr has assigned it to both.
         service.close_all(first)?;
         if scheduler == "lblc" {
-            ensure!(service.open(1)? == [second], "lblc moved the destination back");
-            ensure!(service.open_to(DESTINATIONS[0], 1)? == [first], "lblc gave a new destination to the busy server");
+            ensure!(
+                service.open(1)? == [second],
+                "lblc moved the destination back"
+            );
+            ensure!(
+                service.open_to(DESTINATIONS[0], 1)? == [first],
+                "lblc gave a new destination to the busy server"
+            );
         } else {
-            ensure!(service.open(1)? == [first], "lblcr did not choose the idle server");
+            ensure!(
+                service.open(1)? == [first],
+                "lblcr did not choose the idle server"
+            );
         }
     }
     Ok(())
@@ -216,17 +317,33 @@ fn check_locality(network: &Network) -> Result<()> {
 fn check_source_hashing(network: &Network) -> Result<()> {
     for scheduler in ["sh", "mh"] {
         let service = TestService::on_vip(network, nat_service(scheduler, [1, 1]))?;
-        let connect_all = || CLIENTS.iter().map(|client| service.server_for(client, 0)).collect::<Result<Vec<_>>>();
+        let connect_all = || {
+            CLIENTS
+                .iter()
+                .map(|client| service.server_for(client, 0))
+                .collect::<Result<Vec<_>>>()
+        };
         let (first, second) = (connect_all()?, connect_all()?);
-        ensure!(first == second, "{scheduler} chose {first:?} and then {second:?}");
-        ensure!(first.contains(&0) && first.contains(&1), "{scheduler} chose one server for all clients");
+        ensure!(
+            first == second,
+            "{scheduler} chose {first:?} and then {second:?}"
+        );
+        ensure!(
+            first.contains(&0) && first.contains(&1),
+            "{scheduler} chose one server for all clients"
+        );
 
         let mut with_port = nat_service(scheduler, [1, 1]);
         // The flag sh-port or mh-port.
         with_port.settings.flags.second = true;
         let service = TestService::on_vip(network, with_port)?;
-        let used: Result<BTreeSet<_>> = (20_001..=20_008).map(|port| service.server_for(CLIENTS[0], port)).collect();
-        ensure!(used?.len() == 2, "{scheduler}-port chose one server for all source ports");
+        let used: Result<BTreeSet<_>> = (20_001..=20_008)
+            .map(|port| service.server_for(CLIENTS[0], port))
+            .collect();
+        ensure!(
+            used?.len() == 2,
+            "{scheduler}-port chose one server for all source ports"
+        );
     }
     Ok(())
 }
@@ -235,26 +352,48 @@ pub fn thresholds_limit_connections(dir: &Path) -> Result<()> {
     let network = Network::for_nat(dir)?;
     become_director(&network.director)?;
     let mut limited = nat_service("rr", [1, 1]);
-    let first = limited.servers_mut().values_mut().next().context("the service has no server")?;
+    let first = limited
+        .servers_mut()
+        .values_mut()
+        .next()
+        .context("the service has no server")?;
     (first.upper_threshold, first.lower_threshold) = (3, 2);
     let mut service = TestService::on_vip(&network, limited)?;
     let chosen = service.open(10)?;
-    ensure!(service.open_counts() == [3, 7], "with an upper threshold of 3, rr chose {chosen:?}");
+    ensure!(
+        service.open_counts() == [3, 7],
+        "with an upper threshold of 3, rr chose {chosen:?}"
+    );
 
-    service.connections[0].drain(..).try_for_each(Connection::reset)?;
+    service.connections[0]
+        .drain(..)
+        .try_for_each(Connection::reset)?;
     service.wait_kernel_counts(0, |counts| counts.active + counts.inactive < 2)?;
-    ensure!(service.open(4)?.contains(&0), "the server received no connection below its lower threshold");
+    ensure!(
+        service.open(4)?.contains(&0),
+        "the server received no connection below its lower threshold"
+    );
     Ok(())
 }
 
 pub fn persistence_binds_a_client_to_a_server(dir: &Path) -> Result<()> {
     let network = Network::for_nat(dir)?;
     let mut ipvs = become_director(&network.director)?;
-    write_table(&mut ipvs, &persistent_table(Forwarding::Nat, Granularity::single_address))?;
+    write_table(
+        &mut ipvs,
+        &persistent_table(Forwarding::Nat, Granularity::single_address),
+    )?;
     for target in [V4, V6].map(service_addr) {
         let counts = network.distribution(target, 8)?;
-        ensure!(counts.contains(&8), "{target} distributed one client as {counts:?}");
-        let bound: u32 = ipvs.servers(&tcp_key(target))?.iter().map(|(_, _, counts, _)| counts.persistent).sum();
+        ensure!(
+            counts.contains(&8),
+            "{target} distributed one client as {counts:?}"
+        );
+        let bound: u32 = ipvs
+            .servers(&tcp_key(target))?
+            .iter()
+            .map(|(_, _, counts, _)| counts.persistent)
+            .sum();
         ensure!(bound == 1, "{target} counts {bound} persistent clients");
     }
     Ok(())
@@ -269,12 +408,19 @@ pub fn persistence_granularity_groups_clients(dir: &Path) -> Result<()> {
     });
     write_table(&mut become_director(&network.director)?, &table)?;
     for (family, clients) in [(V4, CLIENTS.as_slice()), (V6, &CLIENTS6)] {
-        let server_for = |client| network.connect_from(socket_addr(client, 0), service_addr(family))?.server_index();
+        let server_for = |client| {
+            network
+                .connect_from(socket_addr(client, 0), service_addr(family))?
+                .server_index()
+        };
         let own_server = server_for(CLIENT[family])?;
         let (own_subnet, other_subnet) = clients.split_at(clients.len() / 2);
         for (subnet, expected) in [(own_subnet, own_server), (other_subnet, 1 - own_server)] {
             for client in subnet {
-                ensure!(server_for(client)? == expected, "{client} did not reach the server of its subnet");
+                ensure!(
+                    server_for(client)? == expected,
+                    "{client} did not reach the server of its subnet"
+                );
             }
         }
     }
@@ -287,14 +433,20 @@ pub fn one_packet_schedules_each_datagram(dir: &Path) -> Result<()> {
     let mut ipvs = become_director(&network.director)?;
     for (one_packet, expected) in [(false, [0, 6]), (true, [3, 3])] {
         let mut table = round_robin_table(Protocol::Udp, Forwarding::Direct);
-        table.values_mut().for_each(|service| service.settings.one_packet = one_packet);
+        table
+            .values_mut()
+            .for_each(|service| service.settings.one_packet = one_packet);
         write_table(&mut ipvs, &Table::new())?;
         write_table(&mut ipvs, &table)?;
         for family in [V4, V6] {
             let replies = network.send_datagrams(family, unused_port(), 6)?;
-            let mut counts = SERVER_NAMES.map(|name| replies.iter().filter(|(server, _)| server == name).count());
+            let mut counts = SERVER_NAMES
+                .map(|name| replies.iter().filter(|(server, _)| server == name).count());
             counts.sort_unstable();
-            ensure!(counts == expected, "with one_packet = {one_packet} the replies are {replies:?}");
+            ensure!(
+                counts == expected,
+                "with one_packet = {one_packet} the replies are {replies:?}"
+            );
         }
     }
     Ok(())

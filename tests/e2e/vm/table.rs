@@ -5,8 +5,8 @@ use anyhow::{Context, Result, ensure};
 use hamesh::config::IpvsTimeouts;
 use hamesh::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole};
 use hamesh::model::ipvs::{
-    Change, Checksum, Endpoint, Forwarding, Granularity, Persistence, Protocol, RealServer, Scope, Service, ServiceKey,
-    Settings, Table, Tunnel, diff,
+    Change, Checksum, Endpoint, Forwarding, Granularity, Persistence, Protocol, RealServer, Scope,
+    Service, ServiceKey, Settings, Table, Tunnel, diff,
 };
 use hamesh_lab::host::Host;
 use hamesh_raft::command::Family;
@@ -16,7 +16,10 @@ use std::path::Path;
 use std::time::Duration;
 
 fn endpoint(literal: &str) -> Endpoint {
-    literal.parse::<SocketAddr>().expect("a valid socket address literal").into()
+    literal
+        .parse::<SocketAddr>()
+        .expect("a valid socket address literal")
+        .into()
 }
 
 fn key(protocol: Protocol, literal: &str) -> ServiceKey {
@@ -31,13 +34,24 @@ pub fn mark(number: u32) -> NonZeroU32 {
     NonZeroU32::new(number).expect("a firewall mark is not 0")
 }
 
-pub fn service(scheduler: &str, servers: impl IntoIterator<Item = (Endpoint, RealServer)>) -> Service {
+pub fn service(
+    scheduler: &str,
+    servers: impl IntoIterator<Item = (Endpoint, RealServer)>,
+) -> Service {
     Service::new(Settings::new(scheduler), servers.into_iter().collect())
 }
 
 /// A sync daemon on `eth0` that leaves all optional settings to the kernel.
 pub fn sync_daemon(role: SyncRole, id: u8) -> SyncDaemon {
-    SyncDaemon { role, interface: "eth0".to_owned(), id, maxlen: None, group: None, port: None, ttl: None }
+    SyncDaemon {
+        role,
+        interface: "eth0".to_owned(),
+        id,
+        maxlen: None,
+        group: None,
+        port: None,
+        ttl: None,
+    }
 }
 
 pub fn open_ipvs(host: &Host) -> Result<Ipvs> {
@@ -46,8 +60,15 @@ pub fn open_ipvs(host: &Host) -> Result<Ipvs> {
 
 /// The VIPs, and the marks of [`sample_table`].
 fn default_scope() -> Scope {
-    let keys = [ServiceKey::Mark(mark(7), Family::V4), ServiceKey::Mark(mark(8), Family::V6)].into();
-    Scope { addresses: VIP.map(parse_ip).into(), keys }
+    let keys = [
+        ServiceKey::Mark(mark(7), Family::V4),
+        ServiceKey::Mark(mark(8), Family::V6),
+    ]
+    .into();
+    Scope {
+        addresses: VIP.map(parse_ip).into(),
+        keys,
+    }
 }
 
 pub fn write_table(ipvs: &mut Ipvs, desired: &Table) -> Result<()> {
@@ -60,7 +81,10 @@ pub fn write_table_in(ipvs: &mut Ipvs, scope: &Scope, desired: &Table) -> Result
     let errors = ipvs.apply(&diff(&current, desired));
     ensure!(errors.is_empty(), "the kernel rejected changes: {errors:?}");
     let written = ipvs.table(scope)?;
-    ensure!(diff(&written, desired).is_empty(), "the kernel has {written:?}, expected {desired:?}");
+    ensure!(
+        diff(&written, desired).is_empty(),
+        "the kernel has {written:?}, expected {desired:?}"
+    );
     Ok(())
 }
 
@@ -93,11 +117,20 @@ fn sample_table() -> Table {
     sip.settings.one_packet = true;
     let persistence = |seconds, granularity, engine: Option<&str>| {
         let (timeout, engine) = (Duration::from_secs(seconds), engine.map(str::to_owned));
-        Some(Persistence { timeout, granularity, engine })
+        Some(Persistence {
+            timeout,
+            granularity,
+            engine,
+        })
     };
-    sip.settings.persistence = persistence(30, Granularity::single_address(Family::V4), Some("sip"));
+    sip.settings.persistence =
+        persistence(30, Granularity::single_address(Family::V4), Some("sip"));
     let mut all_ports = service("wlc", [(endpoint("10.5.0.12:0"), nat(1))]);
-    all_ports.settings.persistence = persistence(360, Granularity::Netmask(Ipv4Addr::new(255, 255, 255, 0)), None);
+    all_ports.settings.persistence = persistence(
+        360,
+        Granularity::Netmask(Ipv4Addr::new(255, 255, 255, 0)),
+        None,
+    );
     let mut marked = service("sh", [(endpoint("[fd05::12]:0"), direct(2))]);
     marked.settings.persistence = persistence(60, Granularity::Prefix(64), None);
     marked.settings.flags.second = true;
@@ -121,8 +154,18 @@ fn sample_table() -> Table {
                     (endpoint("10.5.0.15:80"), gue(6080, Checksum::None)),
                     (endpoint("10.5.0.16:80"), gue(6081, Checksum::Full)),
                     (endpoint("10.5.0.17:80"), gue(6082, Checksum::Remote)),
-                    (endpoint("10.5.0.18:80"), tunnel(Tunnel::Gre { checksum: Checksum::None })),
-                    (endpoint("10.5.0.19:80"), tunnel(Tunnel::Gre { checksum: Checksum::Full })),
+                    (
+                        endpoint("10.5.0.18:80"),
+                        tunnel(Tunnel::Gre {
+                            checksum: Checksum::None,
+                        }),
+                    ),
+                    (
+                        endpoint("10.5.0.19:80"),
+                        tunnel(Tunnel::Gre {
+                            checksum: Checksum::Full,
+                        }),
+                    ),
                     (endpoint("[fd05::20]:80"), tunnel(Tunnel::Ipip)),
                 ],
             ),
@@ -131,9 +174,18 @@ fn sample_table() -> Table {
         (key(Protocol::Tcp, "10.5.0.100:443"), hashed),
         (key(Protocol::Udp, "10.5.0.100:5060"), sip),
         (key(Protocol::Sctp, "10.5.0.100:9899"), service("lc", [])),
-        (key(Protocol::Tcp, "[fd05::100]:80"), service("fo", [(endpoint("[fd05::12]:80"), nat(2_147_483_647))])),
-        (key(Protocol::Udp, "[fd05::100]:53"), service("sed", [(endpoint("[fd05::13]:53"), direct(1))])),
-        (ServiceKey::Mark(mark(7), Family::V4), service("ovf", [(endpoint("10.5.0.12:0"), direct(5))])),
+        (
+            key(Protocol::Tcp, "[fd05::100]:80"),
+            service("fo", [(endpoint("[fd05::12]:80"), nat(2_147_483_647))]),
+        ),
+        (
+            key(Protocol::Udp, "[fd05::100]:53"),
+            service("sed", [(endpoint("[fd05::13]:53"), direct(1))]),
+        ),
+        (
+            ServiceKey::Mark(mark(7), Family::V4),
+            service("ovf", [(endpoint("10.5.0.12:0"), direct(5))]),
+        ),
         (ServiceKey::Mark(mark(8), Family::V6), marked),
     ])
 }
@@ -216,12 +268,20 @@ pub fn table_restored_by_ipvsadm_reads_back_equal(dir: &Path) -> Result<()> {
     let mut expected = sample_table();
     write_table(&mut ipvs, &expected)?;
     host.bash("ipvsadm -Sn >/run/saved; ipvsadm -C")?;
-    ensure!(ipvs.table(&default_scope())?.is_empty(), "ipvsadm -C left services behind");
+    ensure!(
+        ipvs.table(&default_scope())?.is_empty(),
+        "ipvsadm -C left services behind"
+    );
     host.bash("ipvsadm -R </run/saved")?;
     // ipvsadm saves no thresholds.
-    let servers = expected.values_mut().flat_map(|service| service.servers_mut().values_mut());
+    let servers = expected
+        .values_mut()
+        .flat_map(|service| service.servers_mut().values_mut());
     servers.for_each(|server| (server.upper_threshold, server.lower_threshold) = (0, 0));
-    ensure!(diff(&ipvs.table(&default_scope())?, &expected).is_empty(), "ipvsadm restored a different table");
+    ensure!(
+        diff(&ipvs.table(&default_scope())?, &expected).is_empty(),
+        "ipvsadm restored a different table"
+    );
     Ok(())
 }
 
@@ -232,22 +292,33 @@ pub fn updates_keep_foreign_services(dir: &Path) -> Result<()> {
     // Change every setting, weight and forwarding method, and add and remove entries.
     let mut changed = sample_table();
     let removed = key(Protocol::Tcp, "10.5.0.100:443");
-    changed.remove(&removed).context("the sample table lacks the service")?;
+    changed
+        .remove(&removed)
+        .context("the sample table lacks the service")?;
     changed.insert(key(Protocol::Udp, "10.5.0.100:443"), service("twos", []));
     for service in changed.values_mut() {
         service.settings.scheduler = "lblcr".to_owned();
         service.settings.persistence = None;
         service.settings.one_packet = false;
-        service.settings.flags = hamesh::model::ipvs::SchedulerFlags { first: false, second: false, third: true };
+        service.settings.flags = hamesh::model::ipvs::SchedulerFlags {
+            first: false,
+            second: false,
+            third: true,
+        };
         service.servers_mut().pop_first();
         for server in service.servers_mut().values_mut() {
             server.weight = 77;
-            server.forwarding = Forwarding::Tunnel(Tunnel::Gue { port: 9, checksum: Checksum::Full });
+            server.forwarding = Forwarding::Tunnel(Tunnel::Gue {
+                port: 9,
+                checksum: Checksum::Full,
+            });
         }
     }
     // A service for every port must be persistent.
     let all_ports = key(Protocol::Tcp, "10.5.0.100:0");
-    changed.remove(&all_ports).context("the sample table lacks the service")?;
+    changed
+        .remove(&all_ports)
+        .context("the sample table lacks the service")?;
     write_table(&mut ipvs, &changed)?;
     write_table(&mut ipvs, &sample_table())?;
     write_table(&mut ipvs, &Table::new())?;
@@ -261,7 +332,10 @@ pub fn updates_keep_foreign_services(dir: &Path) -> Result<()> {
 
 pub fn rejected_change_is_reported_and_others_apply(dir: &Path) -> Result<()> {
     let (_host, mut ipvs) = host_with_routes(dir)?;
-    let (first, second) = (key(Protocol::Tcp, "10.5.0.100:1"), key(Protocol::Tcp, "10.5.0.100:2"));
+    let (first, second) = (
+        key(Protocol::Tcp, "10.5.0.100:1"),
+        key(Protocol::Tcp, "10.5.0.100:2"),
+    );
     let server = RealServer::new(Forwarding::Nat, 1);
     let changes = [
         Change::AddServer(first, endpoint("10.5.0.12:1"), server),
@@ -272,20 +346,37 @@ pub fn rejected_change_is_reported_and_others_apply(dir: &Path) -> Result<()> {
     ];
     let errors = ipvs.apply(&changes);
     ensure!(errors.len() == 4, "expected four errors: {errors:?}");
-    for (change, error) in [&changes[0], &changes[1], &changes[3], &changes[4]].into_iter().zip(&errors) {
-        ensure!(error.to_string().starts_with(&change.to_string()), "the error for `{change}` is `{error}`");
+    for (change, error) in [&changes[0], &changes[1], &changes[3], &changes[4]]
+        .into_iter()
+        .zip(&errors)
+    {
+        ensure!(
+            error.to_string().starts_with(&change.to_string()),
+            "the error for `{change}` is `{error}`"
+        );
     }
     let table = ipvs.table(&default_scope())?;
-    ensure!(table.keys().eq([&second]), "expected only the valid service: {table:?}");
+    ensure!(
+        table.keys().eq([&second]),
+        "expected only the valid service: {table:?}"
+    );
     Ok(())
 }
 
 pub fn timeouts_and_sync_daemons_read_back_equal(dir: &Path) -> Result<()> {
     let (host, mut ipvs) = host_with_routes(dir)?;
     let seconds = Duration::from_secs;
-    let timeouts = IpvsTimeouts { tcp: seconds(800), tcp_fin: seconds(60), udp: seconds(200) };
+    let timeouts = IpvsTimeouts {
+        tcp: seconds(800),
+        tcp_fin: seconds(60),
+        udp: seconds(200),
+    };
     ipvs.set_timeouts(timeouts)?;
-    ensure!(ipvs.timeouts()? == timeouts, "the timeouts are {:?}", ipvs.timeouts()?);
+    ensure!(
+        ipvs.timeouts()? == timeouts,
+        "the timeouts are {:?}",
+        ipvs.timeouts()?
+    );
     let output = host.bash("ipvsadm -Ln --timeout")?;
     ensure!(output.contains("800 60 200"), "ipvsadm printed {output}");
     let with_defaults = |role, id| SyncDaemon {
@@ -298,14 +389,29 @@ pub fn timeouts_and_sync_daemons_read_back_equal(dir: &Path) -> Result<()> {
     };
     ipvs.start_sync(&sync_daemon(SyncRole::Master, 51))?;
     ipvs.start_sync(&sync_daemon(SyncRole::Backup, 52))?;
-    let both = [with_defaults(SyncRole::Master, 51), with_defaults(SyncRole::Backup, 52)];
-    ensure!(ipvs.sync_daemons()? == both, "running: {:?}", ipvs.sync_daemons()?);
+    let both = [
+        with_defaults(SyncRole::Master, 51),
+        with_defaults(SyncRole::Backup, 52),
+    ];
+    ensure!(
+        ipvs.sync_daemons()? == both,
+        "running: {:?}",
+        ipvs.sync_daemons()?
+    );
     let output = host.bash("ipvsadm -Ln --daemon")?;
-    ensure!(output.contains("master sync daemon (mcast=eth0, syncid=51"), "ipvsadm printed {output}");
+    ensure!(
+        output.contains("master sync daemon (mcast=eth0, syncid=51"),
+        "ipvsadm printed {output}"
+    );
     ipvs.stop_sync(SyncRole::Master)?;
-    ensure!(ipvs.sync_daemons()? == both[1..], "running: {:?}", ipvs.sync_daemons()?);
+    ensure!(
+        ipvs.sync_daemons()? == both[1..],
+        "running: {:?}",
+        ipvs.sync_daemons()?
+    );
     ipvs.stop_sync(SyncRole::Backup)?;
-    ipvs.stop_sync(SyncRole::Backup).context("stopping a daemon that is not running")?;
+    ipvs.stop_sync(SyncRole::Backup)
+        .context("stopping a daemon that is not running")?;
     Ok(())
 }
 

@@ -7,13 +7,20 @@ use hamesh_lab::wait::wait_for;
 use nix::sys::signal::Signal;
 use std::path::Path;
 
-const FULL_TABLE: TableSize = TableSize { services: 2, servers: 4 };
+const FULL_TABLE: TableSize = TableSize {
+    services: 2,
+    servers: 4,
+};
 
 pub fn services_follow_a_takeover(dir: &Path) -> Result<()> {
     let network = Network::for_direct_routing(dir)?;
     let config = vips_toml("{ lb1 = 200, lb2 = 100 }") + &service_toml(V4) + &service_toml(V6);
     let mut lb1 = Daemon::bootstrap(&network.director, "", &config)?;
-    let mut lb2 = Daemon::configure(&network.add_host("lb2", SECOND_DIRECTOR)?, SECOND_DIRECTOR[V4], "")?;
+    let mut lb2 = Daemon::configure(
+        &network.add_host("lb2", SECOND_DIRECTOR)?,
+        SECOND_DIRECTOR[V4],
+        "",
+    )?;
     let wait_holder = |director: &Daemon| {
         director.wait_gate_open()?;
         director.wait_table(FULL_TABLE)?;
@@ -28,7 +35,10 @@ pub fn services_follow_a_takeover(dir: &Path) -> Result<()> {
 
     lb1.signal(Signal::SIGSTOP)?;
     wait_holder(&lb2)?;
-    ensure!(!network.serves_at_mac(&lb1.host, VIP[V4])?, "the frozen director still forwards");
+    ensure!(
+        !network.serves_at_mac(&lb1.host, VIP[V4])?,
+        "the frozen director still forwards"
+    );
 
     lb1.signal(Signal::SIGCONT)?;
     lb2.wait_table(EMPTY_TABLE)?;

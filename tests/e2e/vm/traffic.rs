@@ -1,14 +1,15 @@
 //! Client traffic through each forwarding method, over IPv4 and IPv6. The checks write the IPVS table themselves.
 
 use super::network::{
-    CLIENT, Connection, Network, PORT, SECOND_DIRECTOR, SERVER_NAMES, SERVERS, V4, V6, VIP, add_addresses, ip,
-    service_addr, socket_addr, synchronized_entries,
+    CLIENT, Connection, Network, PORT, SECOND_DIRECTOR, SERVER_NAMES, SERVERS, V4, V6, VIP,
+    add_addresses, ip, service_addr, socket_addr, synchronized_entries,
 };
 use super::table::{open_ipvs, service, sync_daemon, tcp_key, write_table};
 use anyhow::{Context, Result, ensure};
 use hamesh::kernel::ipvs::{Ipvs, SyncRole, resync_connections};
 use hamesh::model::ipvs::{
-    Checksum, Forwarding, Granularity, Persistence, Protocol, RealServer, Service, ServiceKey, Table, Tunnel,
+    Checksum, Forwarding, Granularity, Persistence, Protocol, RealServer, Service, ServiceKey,
+    Table, Tunnel,
 };
 use hamesh_lab::host::Host;
 use hamesh_lab::wait::{TIMEOUT, wait_for};
@@ -31,25 +32,51 @@ pub fn become_director(host: &Host) -> Result<Ipvs> {
 }
 
 /// A service with both real servers.
-pub fn two_server_service(family: usize, scheduler: &str, forwarding: Forwarding, weights: [u32; 2]) -> Service {
+pub fn two_server_service(
+    family: usize,
+    scheduler: &str,
+    forwarding: Forwarding,
+    weights: [u32; 2],
+) -> Service {
     let endpoints = SERVERS.map(|server| socket_addr(server[family], PORT).into());
-    service(scheduler, endpoints.into_iter().zip(weights.map(|weight| RealServer::new(forwarding, weight))))
+    service(
+        scheduler,
+        endpoints
+            .into_iter()
+            .zip(weights.map(|weight| RealServer::new(forwarding, weight))),
+    )
 }
 
 /// The main service of each family.
 pub fn dual_stack_table(protocol: Protocol, service_of: impl Fn(usize) -> Service) -> Table {
-    [V4, V6].map(|family| (ServiceKey::Address(protocol, service_addr(family).into()), service_of(family))).into()
+    [V4, V6]
+        .map(|family| {
+            (
+                ServiceKey::Address(protocol, service_addr(family).into()),
+                service_of(family),
+            )
+        })
+        .into()
 }
 
 pub fn round_robin_table(protocol: Protocol, forwarding: Forwarding) -> Table {
-    dual_stack_table(protocol, |family| two_server_service(family, "rr", forwarding, [1, 1]))
+    dual_stack_table(protocol, |family| {
+        two_server_service(family, "rr", forwarding, [1, 1])
+    })
 }
 
-pub fn persistent_table(forwarding: Forwarding, granularity_of: impl Fn(Family) -> Granularity) -> Table {
+pub fn persistent_table(
+    forwarding: Forwarding,
+    granularity_of: impl Fn(Family) -> Granularity,
+) -> Table {
     let mut table = round_robin_table(Protocol::Tcp, forwarding);
     for (key, service) in &mut table {
         let (timeout, granularity) = (Duration::from_secs(300), granularity_of(key.family()));
-        service.settings.persistence = Some(Persistence { timeout, granularity, engine: None });
+        service.settings.persistence = Some(Persistence {
+            timeout,
+            granularity,
+            engine: None,
+        });
     }
     table
 }
@@ -57,21 +84,33 @@ pub fn persistent_table(forwarding: Forwarding, granularity_of: impl Fn(Family) 
 fn check_round_robin(network: &Network) -> Result<()> {
     for target in [V4, V6].map(service_addr) {
         let counts = network.distribution(target, 2 * CONNECTIONS_PER_SERVER)?;
-        ensure!(counts == [CONNECTIONS_PER_SERVER; 2], "{target} distributed connections as {counts:?}");
+        ensure!(
+            counts == [CONNECTIONS_PER_SERVER; 2],
+            "{target} distributed connections as {counts:?}"
+        );
     }
     Ok(())
 }
 
 /// The kernel updates its counters every two seconds.
 fn wait_connections_counted(ipvs: &mut Ipvs, per_server: usize) -> Result<()> {
-    wait_for(&format!("the kernel to count {per_server} connections per server"), || {
-        for target in [V4, V6].map(service_addr) {
-            let counts: Vec<u64> =
-                ipvs.servers(&tcp_key(target))?.iter().map(|(.., traffic)| traffic.connections).collect();
-            ensure!(counts == [u64::try_from(per_server)?; 2], "{target} has counted {counts:?}");
-        }
-        Ok(())
-    })
+    wait_for(
+        &format!("the kernel to count {per_server} connections per server"),
+        || {
+            for target in [V4, V6].map(service_addr) {
+                let counts: Vec<u64> = ipvs
+                    .servers(&tcp_key(target))?
+                    .iter()
+                    .map(|(.., traffic)| traffic.connections)
+                    .collect();
+                ensure!(
+                    counts == [u64::try_from(per_server)?; 2],
+                    "{target} has counted {counts:?}"
+                );
+            }
+            Ok(())
+        },
+    )
 }
 
 pub fn nat_balances_tcp_and_udp(dir: &Path) -> Result<()> {
@@ -82,7 +121,11 @@ pub fn nat_balances_tcp_and_udp(dir: &Path) -> Result<()> {
     write_table(&mut ipvs, &table)?;
     check_round_robin(&network)?;
     for family in [V4, V6] {
-        let mut replies = [network.send_datagrams(family, 5001, 1)?, network.send_datagrams(family, 5002, 1)?].concat();
+        let mut replies = [
+            network.send_datagrams(family, 5001, 1)?,
+            network.send_datagrams(family, 5002, 1)?,
+        ]
+        .concat();
         replies.sort();
         let expected = SERVER_NAMES.map(|name| (name.to_owned(), service_addr(family)));
         ensure!(replies == expected, "the UDP replies are {replies:?}");
@@ -93,7 +136,10 @@ pub fn nat_balances_tcp_and_udp(dir: &Path) -> Result<()> {
 pub fn direct_routing_balances_tcp(dir: &Path) -> Result<()> {
     let network = Network::for_direct_routing(dir)?;
     let mut ipvs = become_director(&network.director)?;
-    write_table(&mut ipvs, &round_robin_table(Protocol::Tcp, Forwarding::Direct))?;
+    write_table(
+        &mut ipvs,
+        &round_robin_table(Protocol::Tcp, Forwarding::Direct),
+    )?;
     check_round_robin(&network)?;
     wait_connections_counted(&mut ipvs, CONNECTIONS_PER_SERVER)
 }
@@ -101,42 +147,65 @@ pub fn direct_routing_balances_tcp(dir: &Path) -> Result<()> {
 pub fn every_tunnel_type_balances_tcp(dir: &Path) -> Result<()> {
     let network = Network::for_direct_routing(dir)?;
     let mut ipvs = become_director(&network.director)?;
-    network.director.bash("modprobe -a ipip ip6_tunnel ip_gre ip6_gre fou fou6")?;
+    network
+        .director
+        .bash("modprobe -a ipip ip6_tunnel ip_gre ip6_gre fou fou6")?;
     for server in &network.servers {
         // The fallback devices accept packets from any tunnel endpoint.
-        ip(server, "link set tunl0 up; link set ip6tnl0 up; link set gre0 up; link set ip6gre0 up")?;
+        ip(
+            server,
+            "link set tunl0 up; link set ip6tnl0 up; link set gre0 up; link set ip6gre0 up",
+        )?;
         server.bash("ip fou add port 6080 gue; ip -6 fou add port 6080 gue")?;
     }
     let mut connections = 0;
     let mut check_tunnel = |tunnel| {
-        write_table(&mut ipvs, &round_robin_table(Protocol::Tcp, Forwarding::Tunnel(tunnel)))?;
+        write_table(
+            &mut ipvs,
+            &round_robin_table(Protocol::Tcp, Forwarding::Tunnel(tunnel)),
+        )?;
         connections += CONNECTIONS_PER_SERVER;
         check_round_robin(&network).with_context(|| format!("{tunnel:?}"))
     };
     check_tunnel(Tunnel::Ipip)?;
     for checksum in [Checksum::None, Checksum::Full, Checksum::Remote] {
-        check_tunnel(Tunnel::Gue { port: 6080, checksum })?;
+        check_tunnel(Tunnel::Gue {
+            port: 6080,
+            checksum,
+        })?;
     }
-    check_tunnel(Tunnel::Gre { checksum: Checksum::None })?;
+    check_tunnel(Tunnel::Gre {
+        checksum: Checksum::None,
+    })?;
 
     // The fallback devices reject GRE with a checksum, and these devices reject GRE without one.
     for (server, [v4, v6]) in network.servers.iter().zip(SERVERS) {
         ip(
             server,
-            &format!("link add csum4 up type gre local {v4} icsum; link add csum6 up type ip6gre local {v6} icsum"),
+            &format!(
+                "link add csum4 up type gre local {v4} icsum; link add csum6 up type ip6gre local {v6} icsum"
+            ),
         )?;
     }
-    check_tunnel(Tunnel::Gre { checksum: Checksum::Full })?;
+    check_tunnel(Tunnel::Gre {
+        checksum: Checksum::Full,
+    })?;
     wait_connections_counted(&mut ipvs, connections)
 }
 
 pub fn nat_balances_sctp(dir: &Path) -> Result<()> {
     let network = Network::for_nat(dir)?;
     network.director.bash("modprobe sctp")?;
-    write_table(&mut become_director(&network.director)?, &round_robin_table(Protocol::Sctp, Forwarding::Nat))?;
+    write_table(
+        &mut become_director(&network.director)?,
+        &round_robin_table(Protocol::Sctp, Forwarding::Nat),
+    )?;
     for family in [V4, V6] {
         for (index, name) in SERVER_NAMES.into_iter().enumerate() {
-            let listener = bind_sctp(&network.servers[index], socket_addr(SERVERS[index][family], PORT))?;
+            let listener = bind_sctp(
+                &network.servers[index],
+                socket_addr(SERVERS[index][family], PORT),
+            )?;
             listener.listen(16)?;
             thread::spawn(move || {
                 while let Ok((association, _)) = listener.accept() {
@@ -153,7 +222,11 @@ pub fn nat_balances_sctp(dir: &Path) -> Result<()> {
             replies.push(String::from_utf8_lossy(&buffer[..length]).into_owned());
         }
         replies.sort();
-        ensure!(replies == ["s1", "s1", "s2", "s2"], "{} reached {replies:?}", VIP[family]);
+        ensure!(
+            replies == ["s1", "s1", "s2", "s2"],
+            "{} reached {replies:?}",
+            VIP[family]
+        );
     }
     Ok(())
 }
@@ -161,7 +234,13 @@ pub fn nat_balances_sctp(dir: &Path) -> Result<()> {
 /// Binding to one address disables multihoming, whose additional addresses NAT does not translate.
 fn bind_sctp(host: &Host, address: SocketAddr) -> Result<Socket> {
     let protocol = Some(libc::IPPROTO_SCTP.into());
-    let socket = host.netns().run(|| Ok(Socket::new(Domain::for_address(address), Type::STREAM, protocol)?))?;
+    let socket = host.netns().run(|| {
+        Ok(Socket::new(
+            Domain::for_address(address),
+            Type::STREAM,
+            protocol,
+        )?)
+    })?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.set_write_timeout(Some(TIMEOUT))?;
     socket.bind(&address.into())?;
@@ -170,7 +249,9 @@ fn bind_sctp(host: &Host, address: SocketAddr) -> Result<Socket> {
 
 /// The backup has no services while it receives the connections, so it must bind them to their servers afterwards.
 pub fn synchronized_connections_survive_failover(dir: &Path) -> Result<()> {
-    const CLIENTS: [&str; 6] = ["10.6.0.3", "10.6.0.4", "10.6.0.5", "10.6.0.6", "10.6.0.7", "10.6.0.8"];
+    const CLIENTS: [&str; 6] = [
+        "10.6.0.3", "10.6.0.4", "10.6.0.5", "10.6.0.6", "10.6.0.7", "10.6.0.8",
+    ];
     const SYNC_ID: u8 = 5;
 
     let network = Network::for_direct_routing(dir)?;
@@ -184,33 +265,63 @@ pub fn synchronized_connections_survive_failover(dir: &Path) -> Result<()> {
     open_ipvs(&backup)?.start_sync(&receiver)?;
     let mut master_ipvs = become_director(&network.director)?;
     master_ipvs.start_sync(&sync_daemon(SyncRole::Master, SYNC_ID))?;
-    let table = persistent_table(Forwarding::Tunnel(Tunnel::Ipip), Granularity::single_address);
+    let table = persistent_table(
+        Forwarding::Tunnel(Tunnel::Ipip),
+        Granularity::single_address,
+    );
     write_table(&mut master_ipvs, &table)?;
 
     let connect = |client| network.connect_from(socket_addr(client, 0), service_addr(V4));
-    let mut connections = CLIENTS.into_iter().map(connect).collect::<Result<Vec<_>>>()?;
+    let mut connections = CLIENTS
+        .into_iter()
+        .map(connect)
+        .collect::<Result<Vec<_>>>()?;
     connections.push(network.connect(service_addr(V6))?);
-    connections.iter_mut().try_for_each(|connection| connection.wait_synchronized(&backup))?;
+    connections
+        .iter_mut()
+        .try_for_each(|connection| connection.wait_synchronized(&backup))?;
     // Each connection has a persistence template.
     let entries = 2 * connections.len();
     wait_for("the persistence templates to be synchronized", || {
         let received = synchronized_entries(&backup)?.len();
-        ensure!(received == entries, "the backup has {received} of {entries} entries");
+        ensure!(
+            received == entries,
+            "the backup has {received} of {entries} entries"
+        );
         Ok(())
     })?;
 
-    ip(&network.director, &format!("addr del {}/32 dev eth0; addr del {}/128 dev eth0", VIP[V4], VIP[V6]))?;
+    ip(
+        &network.director,
+        &format!(
+            "addr del {}/32 dev eth0; addr del {}/128 dev eth0",
+            VIP[V4], VIP[V6]
+        ),
+    )?;
     master_ipvs.flush()?;
     write_table(&mut become_director(&backup)?, &table)?;
-    let replayed = backup.netns().run(|| Ok(resync_connections(&receiver, &BTreeMap::new())?))?;
-    ensure!(replayed == entries, "{replayed} of {entries} entries were replayed");
+    let replayed = backup
+        .netns()
+        .run(|| Ok(resync_connections(&receiver, &BTreeMap::new())?))?;
+    ensure!(
+        replayed == entries,
+        "{replayed} of {entries} entries were replayed"
+    );
     ip(&network.router, "neigh flush dev lan")?;
 
-    connections.iter_mut().try_for_each(Connection::ping).context("after the failover")?;
+    connections
+        .iter_mut()
+        .try_for_each(Connection::ping)
+        .context("after the failover")?;
     // In reverse order, round robin without the templates would give each client the other server.
     for (client, old) in CLIENTS.into_iter().zip(&connections).rev() {
         let new = connect(client)?;
-        ensure!(new.server == old.server, "{client} moved from {} to {}", old.server, new.server);
+        ensure!(
+            new.server == old.server,
+            "{client} moved from {} to {}",
+            old.server,
+            new.server
+        );
     }
     Ok(())
 }

@@ -10,7 +10,9 @@ use std::{env, fs};
 
 /// Writes the seeds into the directory `$HAMESH_FUZZ_SEEDS`, if that variable is set.
 pub fn export_seeds(seeds: fn() -> Vec<Vec<u8>>) {
-    let Some(directory) = env::var_os("HAMESH_FUZZ_SEEDS") else { return };
+    let Some(directory) = env::var_os("HAMESH_FUZZ_SEEDS") else {
+        return;
+    };
     for (index, seed) in seeds().iter().enumerate() {
         fs::write(Path::new(&directory).join(format!("seed-{index}")), seed).expect("write a seed");
     }
@@ -25,8 +27,12 @@ mod replay {
             println!("seed {index}");
             target(seed);
         }
-        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name);
-        for entry in fs::read_dir(corpus).expect("list the corpus; `tests/fuzz/run --update-corpus` creates it") {
+        let corpus = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("corpus")
+            .join(name);
+        for entry in fs::read_dir(corpus)
+            .expect("list the corpus; `tests/fuzz/run --update-corpus` creates it")
+        {
             let path = entry.unwrap().path();
             println!("{}", path.display());
             target(&fs::read(path).unwrap());

@@ -1,6 +1,8 @@
 //! Restricts file access with Landlock. A fuzzed configuration can name any path, such as `/dev/watchdog`.
 
-use landlock::{ABI, Access, AccessFs, PathBeneath, PathFd, Ruleset, RulesetAttr, RulesetCreatedAttr};
+use landlock::{
+    ABI, Access, AccessFs, PathBeneath, PathFd, Ruleset, RulesetAttr, RulesetCreatedAttr,
+};
 use std::path::Path;
 use std::{env, fs, panic, thread};
 
@@ -13,12 +15,18 @@ pub fn run<T: Send>(directory: &Path, action: impl FnOnce() -> T + Send) -> T {
         Ruleset::default()
             .handle_access(AccessFs::from_all(ABI::V1))
             .and_then(Ruleset::create)
-            .and_then(|rules| rules.add_rule(PathBeneath::new(directory, AccessFs::ReadFile | AccessFs::ReadDir)))
+            .and_then(|rules| {
+                rules.add_rule(PathBeneath::new(
+                    directory,
+                    AccessFs::ReadFile | AccessFs::ReadDir,
+                ))
+            })
             .and_then(|rules| rules.restrict_self())
             .expect("apply the Landlock rules");
         action()
     };
-    thread::scope(|scope| scope.spawn(restricted).join()).unwrap_or_else(|error| panic::resume_unwind(error))
+    thread::scope(|scope| scope.spawn(restricted).join())
+        .unwrap_or_else(|error| panic::resume_unwind(error))
 }
 
 /// Whether this kernel enforces the restrictions of [`run`].

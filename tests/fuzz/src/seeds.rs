@@ -12,7 +12,9 @@ use hamesh::vrrp::{arp, ndp};
 use hamesh_fencing::message::{Message, Renew, SessionQuery};
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_raft::codec::{LEVELS, LOG, RECORD, WIRE};
-use hamesh_raft::command::{Command, Family, FencingToken, GateId, Leadership, NodeId, Role, SessionId};
+use hamesh_raft::command::{
+    Command, Family, FencingToken, GateId, Leadership, NodeId, Role, SessionId,
+};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
 use hamesh_raft::{EntryPayload, LogEntry};
@@ -45,7 +47,8 @@ pub fn arp_ndp() -> Vec<Vec<u8>> {
 pub fn bfd() -> Vec<Vec<u8>> {
     let packet = |state, your_discriminator: u32| {
         let interval = Duration::from_millis(300);
-        let (diagnostic, poll, is_final, demand) = (bfd::Diagnostic::NONE, your_discriminator != 0, false, false);
+        let (diagnostic, poll, is_final, demand) =
+            (bfd::Diagnostic::NONE, your_discriminator != 0, false, false);
         let (min_tx, min_rx) = (interval, interval);
         bfd::Packet {
             diagnostic,
@@ -88,10 +91,24 @@ pub fn gossip() -> Vec<Vec<u8>> {
     // Name, generation and address.
     let node = [&text(b"1")[..], &[0; 8], &[6], &[0; 16], &[1, 0]].concat();
     let digest = [&[1, 0][..], &node, &[0; 24]].concat();
-    let entry = [&[1][..], &text(b"key"), &text(b"value"), &[1], &[0; 7], &[0]].concat();
+    let entry = [
+        &[1][..],
+        &text(b"key"),
+        &text(b"value"),
+        &[1],
+        &[0; 7],
+        &[0],
+    ]
+    .concat();
     let operations = [&[0][..], &node, &[0; 16], &entry].concat();
-    let delta = [&[2, u8::try_from(operations.len()).unwrap_or(0), 0][..], &operations, &[0]].concat();
-    let message = |kind: u8, parts: &[&[u8]]| [&[0x53, 0xb0, 0, kind], &parts.concat()[..]].concat();
+    let delta = [
+        &[2, u8::try_from(operations.len()).unwrap_or(0), 0][..],
+        &operations,
+        &[0],
+    ]
+    .concat();
+    let message =
+        |kind: u8, parts: &[&[u8]]| [&[0x53, 0xb0, 0, kind], &parts.concat()[..]].concat();
     vec![
         message(0, &[&digest, &text(b"hamesh")]),
         message(1, &[&digest, &delta]),
@@ -102,7 +119,10 @@ pub fn gossip() -> Vec<Vec<u8>> {
 
 /// A list of server states and a list of weights.
 pub fn health_observations() -> Vec<Vec<u8>> {
-    vec![b"0000000000000001u0000000000000002d".to_vec(), b"0000000000000001=7%100;0000000000000001-6%40;".to_vec()]
+    vec![
+        b"0000000000000001u0000000000000002d".to_vec(),
+        b"0000000000000001=7%100;0000000000000001-6%40;".to_vec(),
+    ]
 }
 
 /// A director's token.
@@ -128,30 +148,63 @@ pub fn mesh_message() -> Vec<Vec<u8>> {
         applied: 70_001,
     };
     let valid = [
-        WIRE.encode(LEVELS.newest, &Message::SessionQuery(SessionQuery { sid: SessionId(3), round: 1 })),
         WIRE.encode(
             LEVELS.newest,
-            &Message::Renew(Renew { sid: SessionId(3), seq: 900, process: u64::MAX, acted_index: 3 }),
+            &Message::SessionQuery(SessionQuery {
+                sid: SessionId(3),
+                round: 1,
+            }),
+        ),
+        WIRE.encode(
+            LEVELS.newest,
+            &Message::Renew(Renew {
+                sid: SessionId(3),
+                seq: 900,
+                process: u64::MAX,
+                acted_index: 3,
+            }),
         ),
         RECORD.encode(LEVELS.newest, &record),
     ];
-    let filled = (0..24).flat_map(|kind| [0, 1, 4].map(|fill| [vec![LEVELS.newest, kind], vec![fill; 60]].concat()));
+    let filled = (0..24).flat_map(|kind| {
+        [0, 1, 4].map(|fill| [vec![LEVELS.newest, kind], vec![fill; 60]].concat())
+    });
     valid.into_iter().chain(filled).collect()
 }
 
 /// One log entry of each kind, and a snapshot.
 pub fn raft_log() -> Vec<Vec<u8>> {
-    let entry =
-        |payload| LOG.encode(LEVELS.newest, &LogEntry { index: 70_000, leadership: Leadership::default(), payload });
-    let drain = Command::Drain { node: NodeId(2), drained: true };
-    let payloads =
-        [EntryPayload::Blank, EntryPayload::Command(drain.into()), EntryPayload::Membership(Membership::default())];
-    payloads.map(entry).into_iter().chain([LOG.encode(LEVELS.newest, &State::default())]).collect()
+    let entry = |payload| {
+        LOG.encode(
+            LEVELS.newest,
+            &LogEntry {
+                index: 70_000,
+                leadership: Leadership::default(),
+                payload,
+            },
+        )
+    };
+    let drain = Command::Drain {
+        node: NodeId(2),
+        drained: true,
+    };
+    let payloads = [
+        EntryPayload::Blank,
+        EntryPayload::Command(drain.into()),
+        EntryPayload::Membership(Membership::default()),
+    ];
+    payloads
+        .map(entry)
+        .into_iter()
+        .chain([LOG.encode(LEVELS.newest, &State::default())])
+        .collect()
 }
 
 /// Filler bytes after each request and response tag.
 pub fn raft_rpc() -> Vec<Vec<u8>> {
-    (0..5).flat_map(|kind| [0, 1].map(|fill| [vec![LEVELS.newest, kind], vec![fill; 80]].concat())).collect()
+    (0..5)
+        .flat_map(|kind| [0, 1].map(|fill| [vec![LEVELS.newest, kind], vec![fill; 80]].concat()))
+        .collect()
 }
 
 /// A greeting of two lines.
@@ -161,10 +214,23 @@ pub fn smtp_reply() -> Vec<Vec<u8>> {
 
 /// VRRP address lists, an IPVS scope, and a certificate as PEM and DER.
 pub fn state_files() -> Vec<Vec<u8>> {
-    let lists = BTreeMap::from([("web".to_owned(), AddressLists::new(&[vrrp::source(Family::V4)]))]);
-    let scope = Scope { addresses: Family::ALL.map(vrrp::source).into(), keys: BTreeSet::new() };
+    let lists = BTreeMap::from([(
+        "web".to_owned(),
+        AddressLists::new(&[vrrp::source(Family::V4)]),
+    )]);
+    let scope = Scope {
+        addresses: Family::ALL.map(vrrp::source).into(),
+        keys: BTreeSet::new(),
+    };
     let certificate = Authority::create(CLUSTER, Duration::ZERO)
-        .and_then(|authority| authority.sign_own(&PrivateKey::generate()?, NodeId(1), Role::Director, Duration::ZERO))
+        .and_then(|authority| {
+            authority.sign_own(
+                &PrivateKey::generate()?,
+                NodeId(1),
+                Role::Director,
+                Duration::ZERO,
+            )
+        })
         .expect("create a certificate");
     vec![
         RECORD.encode(LEVELS.newest, &lists),
@@ -186,11 +252,17 @@ pub fn vrrp_advert() -> Vec<Vec<u8>> {
 
 /// Authenticated packets, since the fuzzer cannot forge the digest.
 pub fn vrrp_ah() -> Vec<Vec<u8>> {
-    let (IpAddr::V4(from), IpAddr::V4(to)) = (vrrp::source(Family::V4), multicast_group(Family::V4)) else {
+    let (IpAddr::V4(from), IpAddr::V4(to)) =
+        (vrrp::source(Family::V4), multicast_group(Family::V4))
+    else {
         unreachable!()
     };
-    let codecs = vrrp::codecs().into_iter().filter(|codec| codec.family == Family::V4);
-    codecs.map(|codec| vrrp::ah_authenticator().sign(from, to, TTL, &vrrp::advert(&codec))).collect()
+    let codecs = vrrp::codecs()
+        .into_iter()
+        .filter(|codec| codec.family == Family::V4);
+    codecs
+        .map(|codec| vrrp::ah_authenticator().sign(from, to, TTL, &vrrp::advert(&codec)))
+        .collect()
 }
 
 /// Each advertisement with and without a valid trailer.
@@ -198,7 +270,15 @@ pub fn vrrp_hmac() -> Vec<Vec<u8>> {
     let seeds = vrrp::codecs().into_iter().flat_map(|codec| {
         let (advert, header) = (vrrp::advert(&codec), vrrp::ip_header(codec.family));
         let mut signer = vrrp::hmac_authenticator(hmac::Mode::Enforce);
-        [signer.sign(vrrp::hmac_clock(), advert.clone(), header.source, header.destination), advert]
+        [
+            signer.sign(
+                vrrp::hmac_clock(),
+                advert.clone(),
+                header.source,
+                header.destination,
+            ),
+            advert,
+        ]
     });
     seeds.collect()
 }

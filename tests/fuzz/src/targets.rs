@@ -70,14 +70,27 @@ pub fn gossip(input: &[u8]) {
 pub fn health_observations(input: &[u8]) {
     let text = &*String::from_utf8_lossy(input);
     // Weights apply only to healthy servers, so one server is always up.
-    let entries = [("seen/00", text), ("seen/01", "0000000000000001u"), ("weight/00", text), ("why/00", text)];
-    let entries = entries.map(|(key, value)| (key.to_owned(), value.into())).into();
+    let entries = [
+        ("seen/00", text),
+        ("seen/01", "0000000000000001u"),
+        ("weight/00", text),
+        ("why/00", text),
+    ];
+    let entries = entries
+        .map(|(key, value)| (key.to_owned(), value.into()))
+        .into();
     let decoded = observation::decode(&entries);
     assert_eq!(observation::decode(&observation::encode(&decoded)), decoded);
     let mut decoder = observation::Decoder::default();
     decoder.update(std::sync::Arc::new(entries));
     consume(decoder.reason(observation::TargetId(1)));
-    assert!(decoder.update(std::sync::Arc::default()).keys().eq(decoded.keys()), "not all results were withdrawn");
+    assert!(
+        decoder
+            .update(std::sync::Arc::default())
+            .keys()
+            .eq(decoded.keys()),
+        "not all results were withdrawn"
+    );
 }
 
 /// The argument of `hamesh join`.
@@ -115,7 +128,8 @@ pub fn smtp_reply(input: &[u8]) {
 pub fn state_files(input: &[u8]) {
     decode::<BTreeMap<String, AddressLists>>(RECORD, input);
     consume(serde_json::from_slice::<Scope>(input));
-    let from_pem = authority::certificates_from_pem(&String::from_utf8_lossy(input)).unwrap_or_default();
+    let from_pem =
+        authority::certificates_from_pem(&String::from_utf8_lossy(input)).unwrap_or_default();
     let certificate = from_pem.first().map_or(input, |certificate| certificate);
     consume(authority::node_of(certificate, CLUSTER));
     consume(authority::role_of(certificate));
@@ -124,7 +138,9 @@ pub fn state_files(input: &[u8]) {
 
 /// The contents of a tracked file.
 pub fn track_file(input: &[u8]) {
-    consume(hamesh::health::probe::local::parse_number(&String::from_utf8_lossy(input)));
+    consume(hamesh::health::probe::local::parse_number(
+        &String::from_utf8_lossy(input),
+    ));
 }
 
 /// VRRP advertisements, both unchanged and with a correct checksum.
@@ -149,21 +165,33 @@ pub fn vrrp_ah(input: &[u8]) {
 pub fn vrrp_hmac(input: &[u8]) {
     for family in Family::ALL {
         for mode in [hmac::Mode::Enforce, hmac::Mode::Permissive] {
-            consume(vrrp::hmac_authenticator(mode).verify(vrrp::hmac_clock(), input, &vrrp::ip_header(family)));
+            consume(vrrp::hmac_authenticator(mode).verify(
+                vrrp::hmac_clock(),
+                input,
+                &vrrp::ip_header(family),
+            ));
         }
     }
 }
 
 fn decode<T: DeserializeOwned>(format: Format, input: &[u8]) {
     for input in versions_of(format, input) {
-        consume(format.decode::<T>(&input, 1 << 16).map_err(|error| error.to_string()));
+        consume(
+            format
+                .decode::<T>(&input, 1 << 16)
+                .map_err(|error| error.to_string()),
+        );
     }
 }
 
 /// Returns `input` unchanged and with each supported version byte, so that the corpus outlasts a new version.
 fn versions_of(format: Format, input: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let body = input.get(1..).unwrap_or_default();
-    format.versions.iter().map(move |version| [&[*version], body].concat()).chain([input.to_vec()])
+    format
+        .versions
+        .iter()
+        .map(move |version| [&[*version], body].concat())
+        .chain([input.to_vec()])
 }
 
 /// Keeps the compiler from removing the call that produced `result`.

@@ -17,13 +17,21 @@ pub fn source(family: Family) -> IpAddr {
 }
 
 pub fn ip_header(family: Family) -> IpHeader {
-    IpHeader { source: source(family), destination: multicast_group(family), ttl: TTL }
+    IpHeader {
+        source: source(family),
+        destination: multicast_group(family),
+        ttl: TTL,
+    }
 }
 
 pub fn codecs() -> [AdvertCodec; 4] {
     [
         codec(Version::V2, Family::V4, Auth::None),
-        codec(Version::V2, Family::V4, Auth::Pass(Password::truncated("secret"))),
+        codec(
+            Version::V2,
+            Family::V4,
+            Auth::Pass(Password::truncated("secret")),
+        ),
         codec(Version::V3, Family::V4, Auth::None),
         codec(Version::V3, Family::V6, Auth::None),
     ]
@@ -31,11 +39,23 @@ pub fn codecs() -> [AdvertCodec; 4] {
 
 fn codec(version: Version, family: Family, auth: Auth) -> AdvertCodec {
     let addresses = match family {
-        Family::V4 => vec![Ipv4Addr::new(10, 0, 0, 1).into(), Ipv4Addr::new(10, 0, 0, 9).into()],
+        Family::V4 => vec![
+            Ipv4Addr::new(10, 0, 0, 1).into(),
+            Ipv4Addr::new(10, 0, 0, 9).into(),
+        ],
         Family::V6 => vec![Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1).into()],
     };
     let (interval, checksum) = (Duration::from_secs(1), ChecksumMode::Pseudo);
-    AdvertCodec { family, version, vrid: 51, interval, auth, checksum, addresses, unicast: None }
+    AdvertCodec {
+        family,
+        version,
+        vrid: 51,
+        interval,
+        auth,
+        checksum,
+        addresses,
+        unicast: None,
+    }
 }
 
 pub fn advert(codec: &AdvertCodec) -> Vec<u8> {
@@ -48,7 +68,12 @@ pub fn ah_authenticator() -> AhAuthenticator {
 
 pub fn hmac_authenticator(mode: hmac::Mode) -> hmac::HmacAuthenticator {
     let keys = BTreeMap::from([(1, hmac::Key(vec![7; 32]))]);
-    hmac::HmacAuthenticator::new(hmac::Settings { keys, active: 1, mode, window: None })
+    hmac::HmacAuthenticator::new(hmac::Settings {
+        keys,
+        active: 1,
+        mode,
+        window: None,
+    })
 }
 
 pub fn hmac_clock() -> hmac::Timestamp {
@@ -62,7 +87,11 @@ pub fn repair_checksum(message: &mut [u8], family: Family) {
     message[6..8].fill(0);
     // Version 2 has no pseudo-header.
     let v2 = message[0] >> 4 == 2;
-    let form = if v2 { ChecksumMode::Plain } else { ChecksumMode::Pseudo };
+    let form = if v2 {
+        ChecksumMode::Plain
+    } else {
+        ChecksumMode::Pseudo
+    };
     let sum = checksum::compute(form, message, source(family), multicast_group(family));
     message[6..8].copy_from_slice(&sum.to_be_bytes());
 }

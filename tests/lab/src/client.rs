@@ -7,7 +7,8 @@ use anyhow::{Context, Result};
 use nix::cmsg_space;
 use nix::libc::{in_pktinfo, in6_pktinfo};
 use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recv, recvmsg, sendmsg, setsockopt, sockopt,
+    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recv, recvmsg, sendmsg,
+    setsockopt, sockopt,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, Socket, Type};
@@ -37,7 +38,12 @@ pub(crate) struct Worker {
 
 impl Worker {
     /// Calls `step` repeatedly with a socket from [`bind_udp`].
-    fn start(host: &Host, vip: IpAddr, port: u16, mut step: impl FnMut(&UdpSocket) + Send + 'static) -> Result<Self> {
+    fn start(
+        host: &Host,
+        vip: IpAddr,
+        port: u16,
+        mut step: impl FnMut(&UdpSocket) + Send + 'static,
+    ) -> Result<Self> {
         let socket = bind_udp(host, vip, port)?;
         Self::repeat(host, move || step(&socket))
     }
@@ -46,14 +52,19 @@ impl Worker {
     pub(crate) fn repeat(host: &Host, mut step: impl FnMut() + Send + 'static) -> Result<Self> {
         let stopping = Arc::new(AtomicBool::new(false));
         let stop_requested = Arc::clone(&stopping);
-        let thread = thread::Builder::new().name(format!("udp {}", host.name())).spawn(move || {
-            // Keep this thread's scheduling delays out of the measurements.
-            drop(sys::set_realtime_priority(sys::LAB_THREAD_PRIORITY));
-            while !stop_requested.load(Ordering::Relaxed) {
-                step();
-            }
-        })?;
-        Ok(Self { stopping, thread: Some(thread) })
+        let thread = thread::Builder::new()
+            .name(format!("udp {}", host.name()))
+            .spawn(move || {
+                // Keep this thread's scheduling delays out of the measurements.
+                drop(sys::set_realtime_priority(sys::LAB_THREAD_PRIORITY));
+                while !stop_requested.load(Ordering::Relaxed) {
+                    step();
+                }
+            })?;
+        Ok(Self {
+            stopping,
+            thread: Some(thread),
+        })
     }
 }
 
@@ -80,11 +91,17 @@ pub(crate) fn bind_udp(host: &Host, vip: IpAddr, port: u16) -> Result<UdpSocket>
         if vip.is_ipv6() {
             socket.set_only_v6(true).context("IPV6_V6ONLY")?;
         }
-        socket.bind(&address.into()).context("binding a UDP socket")?;
+        socket
+            .bind(&address.into())
+            .context("binding a UDP socket")?;
         let socket = UdpSocket::from(socket);
         match vip {
-            IpAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4PacketInfo, &true).context("IP_PKTINFO")?,
-            IpAddr::V6(_) => setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true).context("IPV6_PKTINFO")?,
+            IpAddr::V4(_) => {
+                setsockopt(&socket, sockopt::Ipv4PacketInfo, &true).context("IP_PKTINFO")?
+            }
+            IpAddr::V6(_) => {
+                setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true).context("IPV6_PKTINFO")?
+            }
         }
         Ok(socket)
     })
@@ -118,21 +135,46 @@ fn echo(socket: &UdpSocket, name: &str) -> nix::Result<()> {
     let mut control = cmsg_space!(in6_pktinfo);
     let (from, length, messages) = {
         let mut parts = [IoSliceMut::new(&mut payload)];
-        let received =
-            recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::empty())?;
-        (received.address, received.bytes, received.cmsgs()?.collect::<Vec<_>>())
+        let received = recvmsg::<SockaddrStorage>(
+            socket.as_raw_fd(),
+            &mut parts,
+            Some(&mut control),
+            MsgFlags::empty(),
+        )?;
+        (
+            received.address,
+            received.bytes,
+            received.cmsgs()?.collect::<Vec<_>>(),
+        )
     };
-    let parts = [IoSlice::new(&payload[..length]), IoSlice::new(name.as_bytes())];
+    let parts = [
+        IoSlice::new(&payload[..length]),
+        IoSlice::new(name.as_bytes()),
+    ];
     let reply = |control: ControlMessage<'_>| {
-        sendmsg(socket.as_raw_fd(), &parts, &[control], MsgFlags::empty(), from.as_ref()).map(drop)
+        sendmsg(
+            socket.as_raw_fd(),
+            &parts,
+            &[control],
+            MsgFlags::empty(),
+            from.as_ref(),
+        )
+        .map(drop)
     };
     for message in messages {
         // Set only the source address, and let routing choose the interface.
         if let ControlMessageOwned::Ipv4PacketInfo(info) = message {
-            let source = in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: info.ipi_addr, ..info };
+            let source = in_pktinfo {
+                ipi_ifindex: 0,
+                ipi_spec_dst: info.ipi_addr,
+                ..info
+            };
             return reply(ControlMessage::Ipv4PacketInfo(&source));
         } else if let ControlMessageOwned::Ipv6PacketInfo(info) = message {
-            let source = in6_pktinfo { ipi6_ifindex: 0, ..info };
+            let source = in6_pktinfo {
+                ipi6_ifindex: 0,
+                ..info
+            };
             return reply(ControlMessage::Ipv6PacketInfo(&source));
         }
     }
@@ -187,11 +229,24 @@ impl Client {
             lock(&shared).unanswered.insert(sequence, Instant::now());
             // A request that cannot be sent counts as unanswered.
             drop(socket.send_to(&sequence.to_be_bytes(), target));
-            lock(&shared).lateness.record(next, Instant::now(), interval);
+            lock(&shared)
+                .lateness
+                .record(next, Instant::now(), interval);
             next = (next + interval).max(Instant::now());
-            receive_replies(socket, next, sequence, interval * MIN_OUTAGE_INTERVALS, &shared);
+            receive_replies(
+                socket,
+                next,
+                sequence,
+                interval * MIN_OUTAGE_INTERVALS,
+                &shared,
+            );
         })?;
-        Ok(Self { host: host.clone(), interval, history, worker })
+        Ok(Self {
+            host: host.clone(),
+            interval,
+            history,
+            worker,
+        })
     }
 
     /// The name of the client's host.
@@ -214,14 +269,20 @@ impl Client {
         let all = history.outages.iter().chain(std::iter::once(&ongoing));
         let inside = all.map(|(start, end)| ((*start).max(from), (*end).min(to)));
         inside
-            .filter(|(start, end)| end.saturating_duration_since(*start) > self.interval * MIN_OUTAGE_INTERVALS)
+            .filter(|(start, end)| {
+                end.saturating_duration_since(*start) > self.interval * MIN_OUTAGE_INTERVALS
+            })
             .collect()
     }
 
     /// The longest of the [`Client::outages`].
     #[must_use]
     pub fn longest_outage(&self, from: Instant, to: Instant) -> Duration {
-        self.outages(from, to).into_iter().map(|(start, end)| end - start).max().unwrap_or_default()
+        self.outages(from, to)
+            .into_iter()
+            .map(|(start, end)| end - start)
+            .max()
+            .unwrap_or_default()
     }
 
     /// The client's longest scheduling delay in `[from, to]`.
@@ -240,7 +301,12 @@ impl Client {
     /// The send times of the requests in `[from, to]` that are still unanswered, including those in flight.
     #[must_use]
     pub fn unanswered(&self, from: Instant, to: Instant) -> Vec<Instant> {
-        lock(&self.history).unanswered.values().copied().filter(|sent| (from..=to).contains(sent)).collect()
+        lock(&self.history)
+            .unanswered
+            .values()
+            .copied()
+            .filter(|sent| (from..=to).contains(sent))
+            .collect()
     }
 
     /// The number of replies from each host.
@@ -251,17 +317,29 @@ impl Client {
 }
 
 /// Receives replies until `until`. Old requests that waited for neighbour resolution do not end an outage.
-fn receive_replies(socket: &UdpSocket, until: Instant, sequence: u64, min_outage: Duration, shared: &Mutex<History>) {
+fn receive_replies(
+    socket: &UdpSocket,
+    until: Instant,
+    sequence: u64,
+    min_outage: Duration,
+    shared: &Mutex<History>,
+) {
     let mut payload = [0; 64];
     loop {
         let left = until.saturating_duration_since(Instant::now());
-        let Ok(wait) = Timespec::try_from(left) else { return };
+        let Ok(wait) = Timespec::try_from(left) else {
+            return;
+        };
         // A socket read timeout is too coarse, because it is rounded up to whole jiffies.
         if left.is_zero() || poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&wait)).is_err() {
             return;
         }
-        let Ok(length) = recv(socket.as_raw_fd(), &mut payload, MsgFlags::MSG_DONTWAIT) else { continue };
-        let Some((number, name)) = payload[..length].split_first_chunk::<8>() else { continue };
+        let Ok(length) = recv(socket.as_raw_fd(), &mut payload, MsgFlags::MSG_DONTWAIT) else {
+            continue;
+        };
+        let Some((number, name)) = payload[..length].split_first_chunk::<8>() else {
+            continue;
+        };
         let number = u64::from_be_bytes(*number);
         let now = Instant::now();
         let name = String::from_utf8_lossy(name);

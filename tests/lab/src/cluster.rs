@@ -56,15 +56,20 @@ pub const WITNESS: usize = 3;
 /// `config` does not contain `old`, so the caller would run with a configuration that it did not intend.
 #[must_use]
 pub fn edit(config: &str, old: &str, new: &str) -> String {
-    assert!(config.contains(old), "the configuration does not contain `{old}`");
+    assert!(
+        config.contains(old),
+        "the configuration does not contain `{old}`"
+    );
     config.replace(old, new)
 }
 
 /// Returns a `cluster.toml` with one VIP group. `priorities` starts with lb1.
 #[must_use]
 pub fn cluster_toml(variant: VrrpVariant, priorities: &[u8]) -> String {
-    let priority: Vec<String> =
-        (1..).zip(priorities).map(|(number, priority)| format!("lb{number} = {priority}")).collect();
+    let priority: Vec<String> = (1..)
+        .zip(priorities)
+        .map(|(number, priority)| format!("lb{number} = {priority}"))
+        .collect();
     let mut lines = match variant.auth {
         Auth::None => String::new(),
         Auth::Pass => format!("authentication = {{ pass_file = \"{PASS_FILE}\" }}\n"),
@@ -75,7 +80,11 @@ pub fn cluster_toml(variant: VrrpVariant, priorities: &[u8]) -> String {
     }
     if variant.unicast {
         let RouterAddresses { peer, directors } = router_addresses(variant.ipv6);
-        let peers: Vec<String> = directors.iter().chain([&peer]).map(|peer| format!("\"{peer}\"")).collect();
+        let peers: Vec<String> = directors
+            .iter()
+            .chain([&peer])
+            .map(|peer| format!("\"{peer}\""))
+            .collect();
         lines += &format!("unicast = {{ peers = [{}] }}\n", peers.join(", "));
     }
     let (vip, prefix) = (variant.vip(), variant.prefix_len());
@@ -132,7 +141,11 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::form`].
-    pub fn form_without_ipvs(topology: &Topology, program: &Path, cluster_toml: &str) -> Result<Self> {
+    pub fn form_without_ipvs(
+        topology: &Topology,
+        program: &Path,
+        cluster_toml: &str,
+    ) -> Result<Self> {
         let mut cluster = Self::configure(topology, program, cluster_toml)?.without_ipvs();
         cluster.init_and_join(&mut |_| {})?;
         Ok(cluster)
@@ -168,7 +181,11 @@ impl Cluster {
     ///
     /// # Errors
     /// A file cannot be written.
-    pub fn configure_hosts(hosts: &[(Host, Ipv4Addr)], program: &Path, cluster_toml: &str) -> Result<Self> {
+    pub fn configure_hosts(
+        hosts: &[(Host, Ipv4Addr)],
+        program: &Path,
+        cluster_toml: &str,
+    ) -> Result<Self> {
         let cluster = Self::write_node_configs(hosts, program, false)?;
         // The other nodes receive cluster.toml when they join.
         let file = cluster.cluster_file(0);
@@ -183,9 +200,18 @@ impl Cluster {
     pub fn set_api_token(&self, token: &str) -> Result<()> {
         for node in &self.nodes {
             let file = node.host.dir().join("api.token");
-            File::options().write(true).create_new(true).mode(0o600).open(&file)?.write_all(token.as_bytes())?;
+            File::options()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&file)?
+                .write_all(token.as_bytes())?;
             // `[admin]` is the last section.
-            writeln!(File::options().append(true).open(node.config())?, "token_file = \"{}\"", file.display())?;
+            writeln!(
+                File::options().append(true).open(node.config())?,
+                "token_file = \"{}\"",
+                file.display()
+            )?;
         }
         Ok(())
     }
@@ -198,9 +224,25 @@ impl Cluster {
         Self::write_node_configs(&mesh_hosts(topology), program, true)
     }
 
-    fn write_node_configs(hosts: &[(Host, Ipv4Addr)], program: &Path, guards: bool) -> Result<Self> {
-        let nodes = hosts.iter().map(|(host, _)| Node { host: host.clone(), process: None }).collect();
-        let cluster = Self { program: program.to_owned(), nodes, guards, run_options: &[], environment: Vec::new() };
+    fn write_node_configs(
+        hosts: &[(Host, Ipv4Addr)],
+        program: &Path,
+        guards: bool,
+    ) -> Result<Self> {
+        let nodes = hosts
+            .iter()
+            .map(|(host, _)| Node {
+                host: host.clone(),
+                process: None,
+            })
+            .collect();
+        let cluster = Self {
+            program: program.to_owned(),
+            nodes,
+            guards,
+            run_options: &[],
+            environment: Vec::new(),
+        };
         for (index, (node, (_, address))) in cluster.nodes.iter().zip(hosts).enumerate() {
             let file = node.config();
             let text = node_toml(node, guards, &format!("{address}:{MESH_PORT}"), index);
@@ -244,10 +286,15 @@ impl Cluster {
     pub fn join(&mut self, index: usize, on_command: &mut impl FnMut(&str)) -> Result<()> {
         let role = self.nodes[index].role();
         let name = self.nodes[index].host.name().to_owned();
-        on_command(&format!("lb1: hamesh token --role {role}    {name}: hamesh join ..."));
+        on_command(&format!(
+            "lb1: hamesh token --role {role}    {name}: hamesh join ..."
+        ));
         let output = self.command(0, &["token", "--role", role])?;
         let token = output.lines().rev().find(|line| !line.trim().is_empty());
-        let token = token.context("hamesh token printed nothing")?.trim().to_owned();
+        let token = token
+            .context("hamesh token printed nothing")?
+            .trim()
+            .to_owned();
         self.command(index, &["join", &token])?;
         self.start(index, &[])?;
         self.wait(index, "a quorum", |status| status.cluster.quorum)?;
@@ -270,14 +317,19 @@ impl Cluster {
         let node = &self.nodes[node];
         let mut args: Vec<OsString> = words.iter().map(OsString::from).collect();
         args.extend(["--config".into(), node.config().into_os_string()]);
-        node.host.output(&node.program(&self.program), &args, TIMEOUT)
+        node.host
+            .output(&node.program(&self.program), &args, TIMEOUT)
     }
 
     /// Prepares a hamesh command that uses a node's admin socket. It prints to the output of this process.
     #[must_use]
     pub fn client_command(&self, node: usize, words: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
-        command.args(words).arg("--socket").arg(self.socket(node)).stdin(Stdio::null());
+        command
+            .args(words)
+            .arg("--socket")
+            .arg(self.socket(node))
+            .stdin(Stdio::null());
         command
     }
 
@@ -297,12 +349,24 @@ impl Cluster {
     /// # Errors
     /// It cannot be started.
     pub fn start(&mut self, node: usize, environment: &[(&str, String)]) -> Result<()> {
-        let command = if self.guards && node != WITNESS { "guard" } else { "run" };
+        let command = if self.guards && node != WITNESS {
+            "guard"
+        } else {
+            "run"
+        };
         let node = &mut self.nodes[node];
-        let mut args = vec![command.into(), "--config".into(), node.config().into_os_string()];
+        let mut args = vec![
+            command.into(),
+            "--config".into(),
+            node.config().into_os_string(),
+        ];
         args.extend(self.run_options.iter().map(OsString::from));
         let environment = [&self.environment, environment].concat();
-        node.process = Some(node.host.start("hamesh", &node.program(&self.program), &args, &environment)?);
+        node.process =
+            Some(
+                node.host
+                    .start("hamesh", &node.program(&self.program), &args, &environment)?,
+            );
         Ok(())
     }
 
@@ -312,7 +376,9 @@ impl Cluster {
     /// It was not started.
     pub fn process_mut(&mut self, node: usize) -> Result<&mut Process> {
         let node = &mut self.nodes[node];
-        node.process.as_mut().with_context(|| format!("hamesh is not running on {}", node.host.name()))
+        node.process
+            .as_mut()
+            .with_context(|| format!("hamesh is not running on {}", node.host.name()))
     }
 
     /// The daemon of a node.
@@ -321,7 +387,9 @@ impl Cluster {
     /// It was not started.
     pub fn process(&self, node: usize) -> Result<&Process> {
         let node = &self.nodes[node];
-        node.process.as_ref().with_context(|| format!("hamesh is not running on {}", node.host.name()))
+        node.process
+            .as_ref()
+            .with_context(|| format!("hamesh is not running on {}", node.host.name()))
     }
 
     /// Sends SIGTERM and waits for the daemon to exit.
@@ -335,8 +403,14 @@ impl Cluster {
         self.nodes[node].process = None;
         match status {
             Some(status) if status.success() => Ok(()),
-            Some(status) => bail!("hamesh on {} failed after SIGTERM: {status}", self.name(node)),
-            None => bail!("hamesh on {} did not exit within {TIMEOUT:?} of SIGTERM", self.name(node)),
+            Some(status) => bail!(
+                "hamesh on {} failed after SIGTERM: {status}",
+                self.name(node)
+            ),
+            None => bail!(
+                "hamesh on {} did not exit within {TIMEOUT:?} of SIGTERM",
+                self.name(node)
+            ),
         }
     }
 
@@ -345,18 +419,26 @@ impl Cluster {
     /// # Errors
     /// The daemon does not report a new incarnation within [`TIMEOUT`].
     pub fn restart(&mut self, node: usize) -> Result<Duration> {
-        self.restart_with(node, |cluster| cluster.process_mut(node)?.signal(Signal::SIGUSR2))
+        self.restart_with(node, |cluster| {
+            cluster.process_mut(node)?.signal(Signal::SIGUSR2)
+        })
     }
 
     /// Like [`Cluster::restart`], but calls `trigger` instead of sending SIGUSR2.
     ///
     /// # Errors
     /// The error of `trigger`, or as [`Cluster::restart`].
-    pub fn restart_with(&mut self, node: usize, trigger: impl FnOnce(&mut Self) -> Result<()>) -> Result<Duration> {
+    pub fn restart_with(
+        &mut self,
+        node: usize,
+        trigger: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<Duration> {
         let before = self.incarnation(node)?;
         let start = Instant::now();
         trigger(self)?;
-        self.wait(node, "a new incarnation", |status| status.incarnation(self.name(node)).ok() > Some(before))?;
+        self.wait(node, "a new incarnation", |status| {
+            status.incarnation(self.name(node)).ok() > Some(before)
+        })?;
         Ok(start.elapsed())
     }
 
@@ -385,7 +467,9 @@ impl Cluster {
     pub fn freeze(&mut self, node: usize) -> Result<()> {
         let process = self.process_mut(node)?;
         process.signal_hamesh(Signal::SIGSTOP)?;
-        wait_until("the daemon to stop after SIGSTOP", || process.state() == Some('T'))
+        wait_until("the daemon to stop after SIGSTOP", || {
+            process.state() == Some('T')
+        })
     }
 
     /// Resumes a frozen daemon with SIGCONT.
@@ -471,7 +555,8 @@ impl Cluster {
     /// # Errors
     /// The daemon does not respond.
     pub fn status_text(&self, node: usize, options: &[&str]) -> Result<String> {
-        let mut args: Vec<OsString> = vec!["status".into(), "--socket".into(), self.socket(node).into()];
+        let mut args: Vec<OsString> =
+            vec!["status".into(), "--socket".into(), self.socket(node).into()];
         args.extend(options.iter().map(OsString::from));
         let (exit, out, err) = local_output(&self.program, &args, TIMEOUT)?;
         if out.is_empty() {
@@ -484,14 +569,21 @@ impl Cluster {
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
         let running = (0..self.size()).filter(|node| self.is_running(*node));
-        running.filter_map(|node| self.status(node).ok()).find_map(|status| self.index_of(&status.cluster.leader?))
+        running
+            .filter_map(|node| self.status(node).ok())
+            .find_map(|status| self.index_of(&status.cluster.leader?))
     }
 
     /// Waits until the status of a node satisfies `condition`, and returns that status.
     ///
     /// # Errors
     /// That does not happen within [`TIMEOUT`]. The error includes the last status.
-    pub fn wait(&self, node: usize, expected: &str, condition: impl Fn(&Status) -> bool) -> Result<Status> {
+    pub fn wait(
+        &self,
+        node: usize,
+        expected: &str,
+        condition: impl Fn(&Status) -> bool,
+    ) -> Result<Status> {
         wait_for(&format!("{expected} on {}", self.name(node)), || {
             let mut status = self.status(node)?;
             if condition(&status) {
@@ -523,7 +615,11 @@ impl Cluster {
 
 impl Node {
     fn role(&self) -> &'static str {
-        if self.host.name() == "witness" { "witness" } else { "director" }
+        if self.host.name() == "witness" {
+            "witness"
+        } else {
+            "director"
+        }
     }
 
     fn program_link(&self) -> PathBuf {
@@ -531,7 +627,9 @@ impl Node {
     }
 
     fn program(&self, default: &Path) -> PathBuf {
-        Some(self.program_link()).filter(|link| link.is_symlink()).unwrap_or_else(|| default.to_owned())
+        Some(self.program_link())
+            .filter(|link| link.is_symlink())
+            .unwrap_or_else(|| default.to_owned())
     }
 
     fn config(&self) -> PathBuf {
@@ -545,15 +643,24 @@ impl Node {
 
 /// The directors and the witness, with their mesh addresses.
 fn mesh_hosts(topology: &Topology) -> Vec<(Host, Ipv4Addr)> {
-    let hosts = topology.directors.iter().map(|director| &director.host).chain([&topology.witness]);
-    hosts.enumerate().map(|(index, host)| (host.clone(), topology.mesh_address(index))).collect()
+    let hosts = topology
+        .directors
+        .iter()
+        .map(|director| &director.host)
+        .chain([&topology.witness]);
+    hosts
+        .enumerate()
+        .map(|(index, host)| (host.clone(), topology.mesh_address(index)))
+        .collect()
 }
 
 fn node_toml(node: &Node, guards: bool, listen: &str, index: usize) -> String {
     let dir = node.host.dir().display();
     let role = node.role();
     let sources = match (role, guards) {
-        ("director", true) => format!("guard = true\nkeepalived_config = \"{dir}/keepalived.conf\"\n"),
+        ("director", true) => {
+            format!("guard = true\nkeepalived_config = \"{dir}/keepalived.conf\"\n")
+        }
         (_, true) => String::new(),
         (_, false) => format!("cluster = \"{dir}/cluster.toml\"\n"),
     };

@@ -31,8 +31,18 @@ pub enum Flush {
 pub fn build_flush_library(dir: &Path) -> Result<String> {
     let source = dir.join("flush_fault.c");
     let library = source.with_extension("so");
-    fs::write(&source, include_str!("flush_fault.c")).with_context(|| source.display().to_string())?;
-    run("cc", &["-shared".as_ref(), "-fPIC".as_ref(), "-o".as_ref(), library.as_ref(), source.as_ref()])?;
+    fs::write(&source, include_str!("flush_fault.c"))
+        .with_context(|| source.display().to_string())?;
+    run(
+        "cc",
+        &[
+            "-shared".as_ref(),
+            "-fPIC".as_ref(),
+            "-o".as_ref(),
+            library.as_ref(),
+            source.as_ref(),
+        ],
+    )?;
     Ok(library.display().to_string())
 }
 
@@ -42,7 +52,10 @@ pub fn build_flush_library(dir: &Path) -> Result<String> {
 /// The host's directory cannot be written.
 pub fn set_flush(host: &Host, flush: Flush) -> Result<()> {
     let run_dir = host.dir().join("run");
-    let counter = File::options().create(true).append(true).open(run_dir.join("flush-count"))?;
+    let counter = File::options()
+        .create(true)
+        .append(true)
+        .open(run_dir.join("flush-count"))?;
     // The daemon may run as another user.
     counter.set_permissions(Permissions::from_mode(0o666))?;
 
@@ -77,9 +90,17 @@ impl SmallDisk {
     pub fn mount(mount_point: &Path, size_mib: u32) -> Result<Self> {
         fs::create_dir_all(mount_point).with_context(|| mount_point.display().to_string())?;
         let options = format!("size={size_mib}m,mode=700");
-        mount(Some("tmpfs"), mount_point, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))
-            .with_context(|| format!("mounting a tmpfs on {}", mount_point.display()))?;
-        Ok(Self { mount_point: mount_point.to_owned() })
+        mount(
+            Some("tmpfs"),
+            mount_point,
+            Some("tmpfs"),
+            MsFlags::empty(),
+            Some(options.as_str()),
+        )
+        .with_context(|| format!("mounting a tmpfs on {}", mount_point.display()))?;
+        Ok(Self {
+            mount_point: mount_point.to_owned(),
+        })
     }
 
     /// Uses up all free space.
@@ -87,9 +108,14 @@ impl SmallDisk {
     /// # Errors
     /// A write fails for another reason.
     pub fn fill(&self) -> Result<()> {
-        let mut filler = File::options().create(true).append(true).open(self.mount_point.join("filler"))?;
+        let mut filler = File::options()
+            .create(true)
+            .append(true)
+            .open(self.mount_point.join("filler"))?;
         match io::copy(&mut io::repeat(0), &mut filler) {
-            Err(error) if error.kind() != ErrorKind::StorageFull => Err(error).context("filling the disk"),
+            Err(error) if error.kind() != ErrorKind::StorageFull => {
+                Err(error).context("filling the disk")
+            }
             Ok(_) | Err(_) => Ok(()),
         }
     }
@@ -118,7 +144,10 @@ impl Snapshot {
     pub fn take(dir: &Path) -> Result<Self> {
         let copy = dir.with_extension("snapshot");
         run("cp", &["-aT".as_ref(), dir.as_ref(), copy.as_ref()])?;
-        Ok(Self { original: dir.to_owned(), copy })
+        Ok(Self {
+            original: dir.to_owned(),
+            copy,
+        })
     }
 
     /// Replaces the directory with the copy. No daemon may be using it.
@@ -126,13 +155,18 @@ impl Snapshot {
     /// # Errors
     /// The directory cannot be replaced, for example because it is a mount point.
     pub fn revert(self) -> Result<()> {
-        let result = fs::remove_dir_all(&self.original).and_then(|()| fs::rename(&self.copy, &self.original));
+        let result = fs::remove_dir_all(&self.original)
+            .and_then(|()| fs::rename(&self.copy, &self.original));
         result.with_context(|| format!("reverting {}", self.original.display()))
     }
 }
 
 fn run(program: &str, args: &[&OsStr]) -> Result<()> {
     let (status, _, errors) = local_output(Path::new(program), args, TIMEOUT)?;
-    ensure!(status.success(), "{program} ended with {status}: {}", errors.trim());
+    ensure!(
+        status.success(),
+        "{program} ended with {status}: {}",
+        errors.trim()
+    );
     Ok(())
 }

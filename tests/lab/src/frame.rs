@@ -1,8 +1,8 @@
 //! Classifies, parses and builds Ethernet frames for the switch and the observer.
 
 use etherparse::{
-    ArpEthIpv4Packet, ArpOperation, EtherType, Ethernet2Header, Ethernet2HeaderSlice, Icmpv6Type, IpNumber,
-    LaxNetSlice, LaxSlicedPacket, PacketBuilder, TransportSlice, UdpHeaderSlice,
+    ArpEthIpv4Packet, ArpOperation, EtherType, Ethernet2Header, Ethernet2HeaderSlice, Icmpv6Type,
+    IpNumber, LaxNetSlice, LaxSlicedPacket, PacketBuilder, TransportSlice, UdpHeaderSlice,
 };
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -40,16 +40,24 @@ impl FrameFilter {
             (Self::Vrrp, Some(LaxNetSlice::Ipv4(ip))) => {
                 [IpNumber::VRRP, IpNumber::AUTHENTICATION_HEADER].contains(&ip.header().protocol())
             }
-            (Self::Vrrp, Some(LaxNetSlice::Ipv6(ip))) => ip.header().next_header() == IpNumber::VRRP,
-            (Self::Icmpv6, Some(LaxNetSlice::Ipv6(ip))) => ip.header().next_header() == IpNumber::IPV6_ICMP,
-            (Self::Udp(port), Some(LaxNetSlice::Ipv4(ip))) if ip.header().protocol() == IpNumber::UDP => {
+            (Self::Vrrp, Some(LaxNetSlice::Ipv6(ip))) => {
+                ip.header().next_header() == IpNumber::VRRP
+            }
+            (Self::Icmpv6, Some(LaxNetSlice::Ipv6(ip))) => {
+                ip.header().next_header() == IpNumber::IPV6_ICMP
+            }
+            (Self::Udp(port), Some(LaxNetSlice::Ipv4(ip)))
+                if ip.header().protocol() == IpNumber::UDP =>
+            {
                 let udp = UdpHeaderSlice::from_slice(ip.payload().payload);
                 udp.is_ok_and(|udp| udp.source_port() == port || udp.destination_port() == port)
             }
             (Self::EverySecondFlow, Some(LaxNetSlice::Ipv4(ip))) => {
                 (ip.header().source()[3] ^ ip.header().destination()[3]) % 2 == 1
             }
-            (Self::BestEffort, Some(LaxNetSlice::Ipv4(ip))) => ip.header().dcp().value() != DSCP_CS6,
+            (Self::BestEffort, Some(LaxNetSlice::Ipv4(ip))) => {
+                ip.header().dcp().value() != DSCP_CS6
+            }
             (Self::BestEffort, _) => true,
             _ => false,
         }
@@ -58,7 +66,9 @@ impl FrameFilter {
 
 /// Parses leniently, because some tests send malformed packets. Tagged frames belong to another LAN.
 fn parse_untagged(frame: &[u8]) -> Option<LaxSlicedPacket<'_>> {
-    LaxSlicedPacket::from_ethernet(frame).ok().filter(|packet| packet.link_exts.is_empty())
+    LaxSlicedPacket::from_ethernet(frame)
+        .ok()
+        .filter(|packet| packet.link_exts.is_empty())
 }
 
 /// Returns the destination MAC address.
@@ -76,7 +86,9 @@ pub fn source(frame: &[u8]) -> Option<Mac> {
 /// Returns the ARP packet in `frame`, if it has one.
 #[must_use]
 pub fn parse_arp(frame: &[u8]) -> Option<ArpEthIpv4Packet> {
-    let LaxNetSlice::Arp(arp) = parse_untagged(frame)?.net? else { return None };
+    let LaxNetSlice::Arp(arp) = parse_untagged(frame)?.net? else {
+        return None;
+    };
     arp.to_packet().try_eth_ipv4().ok()
 }
 
@@ -89,7 +101,11 @@ pub fn is_gratuitous(arp: &ArpEthIpv4Packet) -> bool {
 /// Builds a broadcast ARP request for `target`.
 #[must_use]
 pub fn arp_request(mac: Mac, source: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
-    let ethernet = Ethernet2Header { source: mac, destination: BROADCAST, ether_type: EtherType::ARP };
+    let ethernet = Ethernet2Header {
+        source: mac,
+        destination: BROADCAST,
+        ether_type: EtherType::ARP,
+    };
     let arp = ArpEthIpv4Packet {
         operation: ArpOperation::REQUEST,
         sender_mac: mac,
@@ -103,7 +119,9 @@ pub fn arp_request(mac: Mac, source: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
 /// Returns the target address if `frame` is a neighbour advertisement (RFC 4861 section 4.4).
 #[must_use]
 pub fn neighbour_advert_target(frame: &[u8]) -> Option<Ipv6Addr> {
-    let TransportSlice::Icmpv6(icmp) = parse_untagged(frame)?.transport? else { return None };
+    let TransportSlice::Icmpv6(icmp) = parse_untagged(frame)?.transport? else {
+        return None;
+    };
     let target = Ipv6Addr::from(*icmp.payload().first_chunk::<16>()?);
     matches!(icmp.icmp_type(), Icmpv6Type::NeighborAdvertisement(_)).then_some(target)
 }
@@ -118,7 +136,10 @@ pub fn neighbour_solicitation(mac: Mac, source: Ipv6Addr, target: Ipv6Addr) -> V
     PacketBuilder::ethernet2(mac, [0x33, 0x33, 0xff, a, b, c])
         .ipv6(source.octets(), solicited_node, 255)
         .icmpv6(Icmpv6Type::NeighborSolicitation)
-        .write_to_vec(&mut frame, &[&target.octets()[..], &SOURCE_LINK_ADDRESS_OPTION, &mac].concat())
+        .write_to_vec(
+            &mut frame,
+            &[&target.octets()[..], &SOURCE_LINK_ADDRESS_OPTION, &mac].concat(),
+        )
         .expect("a 24-byte payload fits in an IPv6 packet");
     frame
 }
@@ -147,7 +168,12 @@ impl VrrpHeader {
             LaxNetSlice::Arp(_) => return None,
         };
         let &[version_and_type, vrid, priority] = payload.payload.first_chunk()?;
-        (payload.ip_number == IpNumber::VRRP).then_some(Self { version: version_and_type >> 4, vrid, priority, source })
+        (payload.ip_number == IpNumber::VRRP).then_some(Self {
+            version: version_and_type >> 4,
+            vrid,
+            priority,
+            source,
+        })
     }
 }
 
@@ -162,16 +188,26 @@ mod tests {
     fn arp_request_round_trips() {
         let frame = arp_request(MAC, [10, 0, 0, 1].into(), [10, 0, 0, 2].into());
         let arp = parse_arp(&frame).unwrap();
-        assert_eq!((arp.operation, arp.sender_mac, arp.target_mac), (ArpOperation::REQUEST, MAC, [0; 6]));
-        assert_eq!((arp.sender_ipv4, arp.target_ipv4), ([10, 0, 0, 1], [10, 0, 0, 2]));
+        assert_eq!(
+            (arp.operation, arp.sender_mac, arp.target_mac),
+            (ArpOperation::REQUEST, MAC, [0; 6])
+        );
+        assert_eq!(
+            (arp.sender_ipv4, arp.target_ipv4),
+            ([10, 0, 0, 1], [10, 0, 0, 2])
+        );
         assert!(FrameFilter::Arp.matches(&frame) && !FrameFilter::Vrrp.matches(&frame));
-        assert_eq!((destination(&frame), source(&frame)), (Some(BROADCAST), Some(MAC)));
+        assert_eq!(
+            (destination(&frame), source(&frame)),
+            (Some(BROADCAST), Some(MAC))
+        );
     }
 
     #[test]
     fn neighbour_solicitation_has_target_and_valid_checksum() {
         const ICMP_OFFSET: usize = 54;
-        let [source, target, group] = ["fe80::6f:1", "fd77::100", "ff02::1:ff00:100"].map(|ip| ip.parse().unwrap());
+        let [source, target, group] =
+            ["fe80::6f:1", "fd77::100", "ff02::1:ff00:100"].map(|ip| ip.parse().unwrap());
         let mut frame = neighbour_solicitation(MAC, source, target);
         let icmp = etherparse::Icmpv6Slice::from_slice(&frame[ICMP_OFFSET..]).unwrap();
         assert_eq!(icmp.icmp_type(), Icmpv6Type::NeighborSolicitation);
@@ -183,12 +219,29 @@ mod tests {
 
     #[test]
     fn vrrp_header_is_parsed_with_and_without_authentication_header() {
-        let auth = IpAuthHeader::new(IpNumber::VRRP, 1, 1, &[0; 12]).unwrap().to_bytes();
-        for (protocol, extension) in [(IpNumber::VRRP, &[][..]), (IpNumber::AUTHENTICATION_HEADER, &auth)] {
+        let auth = IpAuthHeader::new(IpNumber::VRRP, 1, 1, &[0; 12])
+            .unwrap()
+            .to_bytes();
+        for (protocol, extension) in [
+            (IpNumber::VRRP, &[][..]),
+            (IpNumber::AUTHENTICATION_HEADER, &auth),
+        ] {
             let mut frame = Vec::new();
-            let builder = PacketBuilder::ethernet2(MAC, BROADCAST).ipv4([10, 0, 0, 1], [224, 0, 0, 18], 255);
-            builder.write(&mut frame, protocol, &[extension, &[0x21, 51, 200, 0]].concat()).unwrap();
-            let expected = VrrpHeader { version: 2, vrid: 51, priority: 200, source: [10, 0, 0, 1].into() };
+            let builder =
+                PacketBuilder::ethernet2(MAC, BROADCAST).ipv4([10, 0, 0, 1], [224, 0, 0, 18], 255);
+            builder
+                .write(
+                    &mut frame,
+                    protocol,
+                    &[extension, &[0x21, 51, 200, 0]].concat(),
+                )
+                .unwrap();
+            let expected = VrrpHeader {
+                version: 2,
+                vrid: 51,
+                priority: 200,
+                source: [10, 0, 0, 1].into(),
+            };
             assert_eq!(VrrpHeader::parse(&frame), Some(expected));
             assert!(FrameFilter::Vrrp.matches(&frame));
         }
@@ -200,7 +253,9 @@ mod tests {
         for length in 0..frame.len() {
             let short = &frame[..length];
             assert!(parse_arp(short).is_none() && VrrpHeader::parse(short).is_none());
-            assert!(neighbour_advert_target(short).is_none() && !FrameFilter::Udp(53).matches(short));
+            assert!(
+                neighbour_advert_target(short).is_none() && !FrameFilter::Udp(53).matches(short)
+            );
         }
     }
 }

@@ -47,7 +47,10 @@ impl Frr {
             variant.vip()
         );
         let zebra = start_daemon(host, "zebra", "")?;
-        Ok(Self { vrrpd: start_daemon(host, "vrrpd", &configuration)?, zebra })
+        Ok(Self {
+            vrrpd: start_daemon(host, "vrrpd", &configuration)?,
+            zebra,
+        })
     }
 
     /// Sends SIGTERM, which makes vrrpd release the VIP, and waits for it to exit.
@@ -66,7 +69,9 @@ impl Frr {
 /// # Errors
 /// A daemon cannot be started, or rejects a line.
 pub fn start_bgp(host: &Host, configuration: &str) -> Result<Vec<Process>> {
-    let daemons = ["zebra", "bfdd", "bgpd"].into_iter().map(|name| start_daemon(host, name, ""));
+    let daemons = ["zebra", "bfdd", "bgpd"]
+        .into_iter()
+        .map(|name| start_daemon(host, name, ""));
     let daemons = daemons.collect::<Result<_>>()?;
     fs::write(host.dir().join("run/frr/frr.conf"), configuration)?;
     host.bash("vtysh --inputfile /run/frr/frr.conf")?;
@@ -90,7 +95,9 @@ fn start_daemon(host: &Host, name: &str, configuration: &str) -> Result<Process>
     let sockets = [format!("{name}.vty"), "zserv.api".to_owned()];
     // Test by connecting, as a stale socket file may exist.
     wait_until(&format!("{name} to listen on {}", host.name()), || {
-        sockets.iter().all(|socket| UnixStream::connect(run.join(socket)).is_ok())
+        sockets
+            .iter()
+            .all(|socket| UnixStream::connect(run.join(socket)).is_ok())
     })?;
     Ok(process)
 }
@@ -98,16 +105,23 @@ fn start_daemon(host: &Host, name: &str, configuration: &str) -> Result<Process>
 /// Creates the macvlan with the VIP, unless it exists. It has no carrier until FRR becomes MASTER.
 fn create_macvlan(host: &Host, variant: VrrpVariant) -> Result<()> {
     let ip = |words: &[&str]| host.output(&PathBuf::from("/sbin/ip"), words, TIMEOUT);
-    let (name, family) = if variant.ipv6 { ("vrrp6", 2) } else { ("vrrp4", 1) };
+    let (name, family) = if variant.ipv6 {
+        ("vrrp6", 2)
+    } else {
+        ("vrrp4", 1)
+    };
     if ip(&["link", "show", name]).is_ok() {
         return Ok(());
     }
     host.netns().run(|| {
         // By default the parent interface would also answer ARP requests for the VIP.
-        fs::write(format!("/proc/sys/net/ipv4/conf/{LAN_NIC}/arp_ignore"), "1").context("arp_ignore")
+        fs::write(format!("/proc/sys/net/ipv4/conf/{LAN_NIC}/arp_ignore"), "1")
+            .context("arp_ignore")
     })?;
     let mac = format!("00:00:5e:00:{family:02x}:{VRID:02x}");
-    ip(&["link", "add", name, "link", LAN_NIC, "address", &mac, "type", "macvlan", "mode", "bridge"])?;
+    ip(&[
+        "link", "add", name, "link", LAN_NIC, "address", &mac, "type", "macvlan", "mode", "bridge",
+    ])?;
     ip(&["link", "set", name, "protodown", "on"])?;
     let address = format!("{}/{}", variant.vip(), variant.prefix_len());
     let nodad: &[&str] = if variant.ipv6 { &["nodad"] } else { &[] };

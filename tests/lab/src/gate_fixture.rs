@@ -40,12 +40,30 @@ pub fn run_child() -> Result<()> {
     let vip: IpAddr = args().nth(2).context("missing VIP argument")?.parse()?;
     // Like the daemon, continue at normal priority if real-time scheduling is not permitted.
     drop(super::sys::set_realtime_priority(LEASE_THREAD_PRIORITY));
-    let family = if vip.is_ipv4() { Family::V4 } else { Family::V6 };
-    let group = [GroupDefinition { family, vrid: super::VRID, addresses: vec![vip] }];
-    let devices = GateConfig { vrrp_interfaces: vec![LAN_NIC.to_owned()], ..GateConfig::default() };
+    let family = if vip.is_ipv4() {
+        Family::V4
+    } else {
+        Family::V6
+    };
+    let group = [GroupDefinition {
+        family,
+        vrid: super::VRID,
+        addresses: vec![vip],
+    }];
+    let devices = GateConfig {
+        vrrp_interfaces: vec![LAN_NIC.to_owned()],
+        ..GateConfig::default()
+    };
     let mut gate = Gate::acquire()?.install(GateId(1), &group, &devices)?;
     gate.hold(&group)?;
-    println!("{}", if gate.is_persistent() { "persistent" } else { "not persistent" });
+    println!(
+        "{}",
+        if gate.is_persistent() {
+            "persistent"
+        } else {
+            "not persistent"
+        }
+    );
     for line in stdin().lock().lines() {
         let line = line?;
         let (boottime, raw) = line.split_once(' ').context("expected two timestamps")?;
@@ -82,18 +100,41 @@ impl GateFixture {
         let (director, client) = (Netns::new()?, Netns::new()?);
         let target = director.as_raw_fd();
         client.netlink(|handle| async move {
-            handle.link().add(LinkVeth::new(LAN_NIC, "far").build()).execute().await?;
-            let far = LinkUnspec::new_with_index(link_index(&handle, "far").await?).name(LAN_NIC).setns_by_fd(target);
+            handle
+                .link()
+                .add(LinkVeth::new(LAN_NIC, "far").build())
+                .execute()
+                .await?;
+            let far = LinkUnspec::new_with_index(link_index(&handle, "far").await?)
+                .name(LAN_NIC)
+                .setns_by_fd(target);
             handle.link().change(far.build()).execute().await?;
             let near = link_index(&handle, LAN_NIC).await?;
-            handle.link().change(LinkUnspec::new_with_index(near).up().build()).execute().await?;
+            handle
+                .link()
+                .change(LinkUnspec::new_with_index(near).up().build())
+                .execute()
+                .await?;
             Ok(())
         })?;
-        director.run(|| Ok(std::fs::write("/proc/sys/net/ipv6/conf/eth0/accept_dad", "0")?))?;
+        director.run(|| {
+            Ok(std::fs::write(
+                "/proc/sys/net/ipv6/conf/eth0/accept_dad",
+                "0",
+            )?)
+        })?;
         director.netlink(|handle| async move {
             let near = link_index(&handle, LAN_NIC).await?;
-            handle.link().change(LinkUnspec::new_with_index(near).up().build()).execute().await?;
-            let prefix = if vip.is_ipv4() { super::PREFIX } else { super::PREFIX6 };
+            handle
+                .link()
+                .change(LinkUnspec::new_with_index(near).up().build())
+                .execute()
+                .await?;
+            let prefix = if vip.is_ipv4() {
+                super::PREFIX
+            } else {
+                super::PREFIX6
+            };
             handle.address().add(near, vip, prefix).execute().await?;
             Ok(())
         })?;
@@ -104,12 +145,24 @@ impl GateFixture {
         };
         let mut process = director.run(|| {
             let mut command = Command::new(current_exe()?);
-            command.args([CHILD_ARGUMENT, &vip.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
+            command
+                .args([CHILD_ARGUMENT, &vip.to_string()])
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped());
             command.spawn().context("starting the child")
         })?;
         let stdin = process.stdin.take().context("the child has no stdin")?;
         let stdout = BufReader::new(process.stdout.take().context("the child has no stdout")?);
-        let mut fixture = Self { director, vip, socket, probe, process, stdin, stdout, persistent: false };
+        let mut fixture = Self {
+            director,
+            vip,
+            socket,
+            probe,
+            process,
+            stdin,
+            stdout,
+            persistent: false,
+        };
         fixture.persistent = fixture.read_line()? == "persistent";
         Ok(fixture)
     }
@@ -128,7 +181,10 @@ impl GateFixture {
 
     fn read_line(&mut self) -> Result<String> {
         let mut line = String::new();
-        ensure!(self.stdout.read_line(&mut line)? > 0, "the child has exited");
+        ensure!(
+            self.stdout.read_line(&mut line)? > 0,
+            "the child has exited"
+        );
         Ok(line.trim().to_owned())
     }
 
@@ -163,7 +219,8 @@ impl GateFixture {
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
-        kill(Pid::from_raw(i32::try_from(self.process.id())?), signal).with_context(|| signal.to_string())
+        kill(Pid::from_raw(i32::try_from(self.process.id())?), signal)
+            .with_context(|| signal.to_string())
     }
 
     /// Sends an ARP request or a neighbour solicitation for the VIP.
@@ -171,7 +228,10 @@ impl GateFixture {
     /// # Errors
     /// The socket fails.
     pub fn send_probe(&self) -> Result<()> {
-        self.socket.send(&self.probe).map(drop).context("sending a probe")
+        self.socket
+            .send(&self.probe)
+            .map(drop)
+            .context("sending a probe")
     }
 
     /// Drains the socket and returns the kernel's wall-clock timestamp of the last reply, if there was one.
@@ -183,18 +243,29 @@ impl GateFixture {
         let (mut bytes, mut last) = ([0; 128], None);
         loop {
             let mut buffers = [IoSliceMut::new(&mut bytes)];
-            let received =
-                recvmsg::<LinkAddr>(self.socket.as_raw_fd(), &mut buffers, Some(&mut control), MsgFlags::MSG_DONTWAIT);
+            let received = recvmsg::<LinkAddr>(
+                self.socket.as_raw_fd(),
+                &mut buffers,
+                Some(&mut control),
+                MsgFlags::MSG_DONTWAIT,
+            );
             let message = match received {
                 Ok(message) => message,
                 Err(nix::Error::EAGAIN) => return Ok(last),
                 Err(error) => return Err(error).context("receiving a reply"),
             };
             let timestamp = message.cmsgs()?.find_map(|control| {
-                if let ControlMessageOwned::ScmTimestampns(at) = control { Some(Duration::from(at)) } else { None }
+                if let ControlMessageOwned::ScmTimestampns(at) = control {
+                    Some(Duration::from(at))
+                } else {
+                    None
+                }
             });
             let length = message.bytes;
-            if bytes.get(..length).is_some_and(|frame| self.is_reply(frame)) {
+            if bytes
+                .get(..length)
+                .is_some_and(|frame| self.is_reply(frame))
+            {
                 last = timestamp.or(last);
             }
         }
@@ -202,8 +273,9 @@ impl GateFixture {
 
     fn is_reply(&self, frame: &[u8]) -> bool {
         match self.vip {
-            IpAddr::V4(vip) => frame::parse_arp(frame)
-                .is_some_and(|arp| arp.operation == ArpOperation::REPLY && arp.sender_ipv4_addr() == vip),
+            IpAddr::V4(vip) => frame::parse_arp(frame).is_some_and(|arp| {
+                arp.operation == ArpOperation::REPLY && arp.sender_ipv4_addr() == vip
+            }),
             IpAddr::V6(vip) => frame::neighbour_advert_target(frame) == Some(vip),
         }
     }
@@ -222,11 +294,20 @@ fn client_socket(vip: IpAddr) -> Result<(Socket, Mac)> {
     const ETH_P_ARP: u16 = 0x0806;
     const ETH_P_IPV6: u16 = 0x86dd;
     let protocol = if vip.is_ipv4() { ETH_P_ARP } else { ETH_P_IPV6 };
-    let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(i32::from(protocol.to_be()))))?;
+    let socket = Socket::new(
+        Domain::PACKET,
+        Type::RAW,
+        Some(Protocol::from(i32::from(protocol.to_be()))),
+    )?;
     let links = getifaddrs()?.filter(|interface| interface.interface_name == LAN_NIC);
-    let link =
-        links.filter_map(|link| link.address?.as_link_addr().copied()).next().context("the client has no interface")?;
+    let link = links
+        .filter_map(|link| link.address?.as_link_addr().copied())
+        .next()
+        .context("the client has no interface")?;
     setsockopt(&socket, ReceiveTimestampns, &true)?;
     bind(socket.as_raw_fd(), &link)?;
-    Ok((socket, link.addr().context("the client has no MAC address")?))
+    Ok((
+        socket,
+        link.addr().context("the client has no MAC address")?,
+    ))
 }

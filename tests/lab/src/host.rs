@@ -31,12 +31,18 @@ impl Netns {
     pub fn new() -> Result<Self> {
         let thread = thread::spawn(|| -> Result<OwnedFd> {
             unshare(CloneFlags::CLONE_NEWNET).context("creating a network namespace")?;
-            Ok(File::open("/proc/thread-self/ns/net").context("opening the network namespace")?.into())
+            Ok(File::open("/proc/thread-self/ns/net")
+                .context("opening the network namespace")?
+                .into())
         });
         let netns = Self(Arc::new(check_panic(thread.join())??));
         netns.netlink(|handle| async move {
             let lo = link_index(&handle, "lo").await?;
-            handle.link().change(LinkUnspec::new_with_index(lo).up().build()).execute().await?;
+            handle
+                .link()
+                .change(LinkUnspec::new_with_index(lo).up().build())
+                .execute()
+                .await?;
             Ok(())
         })?;
         Ok(netns)
@@ -51,7 +57,8 @@ impl Netns {
             check_panic(
                 scope
                     .spawn(|| {
-                        setns(&*self.0, CloneFlags::CLONE_NEWNET).context("entering a network namespace")?;
+                        setns(&*self.0, CloneFlags::CLONE_NEWNET)
+                            .context("entering a network namespace")?;
                         work()
                     })
                     .join(),
@@ -69,9 +76,12 @@ impl Netns {
         F: Future<Output = Result<T>>,
     {
         self.run(|| {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_io()
+                .build()?;
             runtime.block_on(async {
-                let (connection, handle, _) = rtnetlink::new_connection().context("opening route netlink")?;
+                let (connection, handle, _) =
+                    rtnetlink::new_connection().context("opening route netlink")?;
                 let driver = tokio::spawn(connection);
                 let result = request(handle).await;
                 driver.abort();
@@ -104,8 +114,14 @@ fn check_panic<T>(result: thread::Result<T>) -> Result<T> {
 pub async fn link_index(handle: &Handle, name: &str) -> Result<u32> {
     use futures_util::TryStreamExt;
     let mut found = handle.link().get().match_name(name.to_owned()).execute();
-    let link = found.try_next().await.with_context(|| format!("looking up link {name}"))?;
-    Ok(link.with_context(|| format!("link {name} not found"))?.header.index)
+    let link = found
+        .try_next()
+        .await
+        .with_context(|| format!("looking up link {name}"))?;
+    Ok(link
+        .with_context(|| format!("link {name} not found"))?
+        .header
+        .index)
 }
 
 /// A machine in the test network.
@@ -123,18 +139,24 @@ impl Host {
     /// The namespace or the directory cannot be created.
     pub fn new(name: &str, dir: &Path) -> Result<Self> {
         let dir = dir.join(name);
-        fs::create_dir_all(dir.join("run")).with_context(|| format!("creating {}", dir.display()))?;
+        fs::create_dir_all(dir.join("run"))
+            .with_context(|| format!("creating {}", dir.display()))?;
         let netns = Netns::new()?;
         // Reverse path filtering would drop requests that arrive on a second interface to the same LAN.
         netns.run(|| {
             for scope in ["all", "default"] {
-                fs::write(format!("/proc/sys/net/ipv4/conf/{scope}/rp_filter"), "0").context("rp_filter")?;
+                fs::write(format!("/proc/sys/net/ipv4/conf/{scope}/rp_filter"), "0")
+                    .context("rp_filter")?;
                 // Skip the delay of duplicate address detection. The file is missing on kernels without IPv6.
                 fs::write(format!("/proc/sys/net/ipv6/conf/{scope}/accept_dad"), "0").ok();
             }
             Ok(())
         })?;
-        Ok(Self { name: name.to_owned(), netns, dir })
+        Ok(Self {
+            name: name.to_owned(),
+            netns,
+            dir,
+        })
     }
 
     /// The host's name.
@@ -161,9 +183,15 @@ impl Host {
     /// A netlink request fails.
     pub fn connect(&self, interface: &str, peer: &Self, peer_interface: &str) -> Result<()> {
         let result = self.netns.netlink(|handle| async move {
-            handle.link().add(LinkVeth::new(interface, "peer").build()).execute().await?;
+            handle
+                .link()
+                .add(LinkVeth::new(interface, "peer").build())
+                .execute()
+                .await?;
             let far_end = LinkUnspec::new_with_index(link_index(&handle, "peer").await?);
-            let moved = far_end.name(peer_interface.to_owned()).setns_by_fd(peer.netns.as_raw_fd());
+            let moved = far_end
+                .name(peer_interface.to_owned())
+                .setns_by_fd(peer.netns.as_raw_fd());
             Ok(handle.link().change(moved.build()).execute().await?)
         });
         result.with_context(|| format!("connecting {} to {}", peer.name, self.name))
@@ -173,12 +201,25 @@ impl Host {
     ///
     /// # Errors
     /// A netlink request fails.
-    pub fn add_address(&self, interface: &str, address: impl Into<IpAddr>, prefix: u8) -> Result<()> {
+    pub fn add_address(
+        &self,
+        interface: &str,
+        address: impl Into<IpAddr>,
+        prefix: u8,
+    ) -> Result<()> {
         let address = address.into();
         self.netns.netlink(|handle| async move {
             let index = link_index(&handle, interface).await?;
-            handle.address().add(index, address, prefix).execute().await?;
-            handle.link().change(LinkUnspec::new_with_index(index).up().build()).execute().await?;
+            handle
+                .address()
+                .add(index, address, prefix)
+                .execute()
+                .await?;
+            handle
+                .link()
+                .change(LinkUnspec::new_with_index(index).up().build())
+                .execute()
+                .await?;
             Ok(())
         })
     }
@@ -192,7 +233,11 @@ impl Host {
         let address = address.into();
         self.netns.netlink(|handle| async move {
             let index = link_index(&handle, interface).await?;
-            let query = handle.address().get().set_link_index_filter(index).set_address_filter(address);
+            let query = handle
+                .address()
+                .get()
+                .set_link_index_filter(index)
+                .set_address_filter(address);
             let found: Vec<_> = query.execute().try_collect().await?;
             let present = !found.is_empty();
             for message in found {
@@ -209,7 +254,11 @@ impl Host {
     pub fn set_link_up(&self, interface: &str, up: bool) -> Result<()> {
         self.netns.netlink(|handle| async move {
             let link = LinkUnspec::new_with_index(link_index(&handle, interface).await?);
-            handle.link().change(if up { link.up() } else { link.down() }.build()).execute().await?;
+            handle
+                .link()
+                .change(if up { link.up() } else { link.down() }.build())
+                .execute()
+                .await?;
             Ok(())
         })
     }
@@ -226,19 +275,44 @@ impl Host {
         environment: &[(&str, String)],
     ) -> Result<Process> {
         let log = self.dir.join(format!("{name}.log"));
-        let out = File::options().create(true).append(true).open(&log).with_context(|| log.display().to_string())?;
-        let child = self.spawn(program, args, environment, out.try_clone()?.into(), out.into())?;
-        Ok(Process { child, label: format!("{name} on {}", self.name) })
+        let out = File::options()
+            .create(true)
+            .append(true)
+            .open(&log)
+            .with_context(|| log.display().to_string())?;
+        let child = self.spawn(
+            program,
+            args,
+            environment,
+            out.try_clone()?.into(),
+            out.into(),
+        )?;
+        Ok(Process {
+            child,
+            label: format!("{name} on {}", self.name),
+        })
     }
 
     /// Runs a program on this host and returns its standard output.
     ///
     /// # Errors
     /// The program cannot be started, fails, or is killed after `timeout`. The error includes its standard error.
-    pub fn output<S: AsRef<OsStr>>(&self, program: &Path, args: &[S], timeout: Duration) -> Result<String> {
+    pub fn output<S: AsRef<OsStr>>(
+        &self,
+        program: &Path,
+        args: &[S],
+        timeout: Duration,
+    ) -> Result<String> {
         let args: Vec<OsString> = args.iter().map(|arg| arg.as_ref().to_owned()).collect();
         let child = self.spawn(program, &args, &[], Stdio::piped(), Stdio::piped())?;
-        let command = || format!("{}: {} {}", self.name, program.display(), args.join(OsStr::new(" ")).display());
+        let command = || {
+            format!(
+                "{}: {} {}",
+                self.name,
+                program.display(),
+                args.join(OsStr::new(" ")).display()
+            )
+        };
         let (status, stdout, stderr) = wait_with_output(child, timeout).with_context(command)?;
         if !status.success() {
             bail!("{}: {status}: {}", command(), stderr.trim());
@@ -266,12 +340,24 @@ impl Host {
         self.netns.run(|| {
             unshare(CloneFlags::CLONE_NEWNS).context("creating a mount namespace")?;
             let none = None::<&str>;
-            mount(Some(&self.dir.join("run")), "/run", none, MsFlags::MS_BIND, none)
-                .context("mounting the host's /run")?;
+            mount(
+                Some(&self.dir.join("run")),
+                "/run",
+                none,
+                MsFlags::MS_BIND,
+                none,
+            )
+            .context("mounting the host's /run")?;
             let mut command = Command::new(program);
-            command.args(args).stdin(Stdio::null()).stdout(stdout).stderr(stderr);
+            command
+                .args(args)
+                .stdin(Stdio::null())
+                .stdout(stdout)
+                .stderr(stderr);
             command.envs(environment.iter().map(|(key, value)| (key, value)));
-            command.spawn().with_context(|| format!("starting {}", program.display()))
+            command
+                .spawn()
+                .with_context(|| format!("starting {}", program.display()))
         })
     }
 }
@@ -293,7 +379,11 @@ fn wait_with_output(mut child: Child, timeout: Duration) -> Result<(ExitStatus, 
         child.kill().context("killing the process")?;
         child.wait().context("reaping the process")?;
         let stderr = check_panic(err.join())?;
-        bail!("timed out after {timeout:?}{}{}", if stderr.is_empty() { "" } else { ": " }, stderr.trim());
+        bail!(
+            "timed out after {timeout:?}{}{}",
+            if stderr.is_empty() { "" } else { ": " },
+            stderr.trim()
+        );
     };
     Ok((status, check_panic(out.join())?, check_panic(err.join())?))
 }
@@ -316,7 +406,10 @@ fn wait(child: &mut Child, timeout: Duration) -> Result<Option<ExitStatus>> {
 pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let daemons = ["/usr/local/sbin", "/usr/sbin", "/usr/lib/frr"].map(PathBuf::from);
-    std::env::split_paths(&path).chain(daemons).map(|dir| dir.join(name)).find(|file| file.is_file())
+    std::env::split_paths(&path)
+        .chain(daemons)
+        .map(|dir| dir.join(name))
+        .find(|file| file.is_file())
 }
 
 /// Runs a program outside any host. Returns its exit status, standard output and standard error.
@@ -329,8 +422,17 @@ pub fn local_output<S: AsRef<OsStr>>(
     timeout: Duration,
 ) -> Result<(ExitStatus, String, String)> {
     let mut command = Command::new(program);
-    command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    wait_with_output(command.spawn().with_context(|| format!("starting {}", program.display()))?, timeout)
+    command
+        .args(args)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    wait_with_output(
+        command
+            .spawn()
+            .with_context(|| format!("starting {}", program.display()))?,
+        timeout,
+    )
 }
 
 /// A process on a host. Dropping it kills the process and its descendants.
@@ -360,7 +462,9 @@ impl Process {
     /// # Errors
     /// No daemon is running.
     pub fn daemon_id(&self) -> Result<u32> {
-        self.daemon_ids().pop().with_context(|| format!("{} has no daemon", self.label))
+        self.daemon_ids()
+            .pop()
+            .with_context(|| format!("{} has no daemon", self.label))
     }
 
     /// Sends a signal to hamesh's daemon, but not to its supervisor.
@@ -368,7 +472,8 @@ impl Process {
     /// # Errors
     /// No daemon is running.
     pub fn signal_daemon(&self, signal: Signal) -> Result<()> {
-        kill(pid(self.daemon_id()?)?, signal).with_context(|| format!("{signal} to the daemon of {}", self.label))
+        kill(pid(self.daemon_id()?)?, signal)
+            .with_context(|| format!("{signal} to the daemon of {}", self.label))
     }
 
     /// Sends a signal to hamesh's supervisor and daemon, but not to their scripts. Use it for SIGSTOP and SIGCONT.
@@ -387,7 +492,10 @@ impl Process {
     /// There are two during a restart in place. A daemon that has just started is still named after `/proc/self/exe`.
     fn daemon_ids(&self) -> Vec<u32> {
         let name = |id: &u32| fs::read_to_string(format!("/proc/{id}/comm")).unwrap_or_default();
-        descendants(self.id()).into_iter().filter(|id| ["hamesh-daemon", "exe"].contains(&name(id).trim())).collect()
+        descendants(self.id())
+            .into_iter()
+            .filter(|id| ["hamesh-daemon", "exe"].contains(&name(id).trim()))
+            .collect()
     }
 
     /// Sends a signal to the process and its descendants, parents first.
@@ -402,7 +510,8 @@ impl Process {
             if let Err(error) = kill(pid(id)?, signal)
                 && error != nix::Error::ESRCH
             {
-                return Err(error).with_context(|| format!("{signal} to a child of {}", self.label));
+                return Err(error)
+                    .with_context(|| format!("{signal} to a child of {}", self.label));
             }
         }
         Ok(())
@@ -446,7 +555,9 @@ impl Process {
                 let threads = fs::read_dir(format!("/proc/{id}/task")).map_or(0, Iterator::count);
                 threads <= 1 && stat(*id).is_none_or(|(state, _)| state == 'Z')
             };
-            wait_until("the killed daemon to exit", || daemons.iter().all(has_exited))?;
+            wait_until("the killed daemon to exit", || {
+                daemons.iter().all(has_exited)
+            })?;
         }
         Ok(())
     }
@@ -473,12 +584,22 @@ fn stat(id: u32) -> Option<(char, u32)> {
 
 fn descendants(ancestor: u32) -> Vec<u32> {
     let listing = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let all: Vec<u32> = listing.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    let parents: Vec<(u32, u32)> = all.into_iter().filter_map(|id| Some((id, stat(id)?.1))).collect();
+    let all: Vec<u32> = listing
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect();
+    let parents: Vec<(u32, u32)> = all
+        .into_iter()
+        .filter_map(|id| Some((id, stat(id)?.1)))
+        .collect();
     let mut process_tree = vec![ancestor];
     let mut next = 0;
     while let Some(&id) = process_tree.get(next) {
-        process_tree.extend(parents.iter().filter(|(_, parent)| *parent == id).map(|(child, _)| *child));
+        process_tree.extend(
+            parents
+                .iter()
+                .filter(|(_, parent)| *parent == id)
+                .map(|(child, _)| *child),
+        );
         next += 1;
     }
     process_tree.split_off(1)

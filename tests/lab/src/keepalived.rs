@@ -22,7 +22,13 @@ pub fn program() -> Result<PathBuf> {
 /// # Errors
 /// The configuration cannot be written, or keepalived cannot be started.
 pub fn start(host: &Host, program: &Path, variant: VrrpVariant, priority: u8) -> Result<Process> {
-    start_with_interval(host, program, variant, priority, &ADVERT_SECONDS.to_string())
+    start_with_interval(
+        host,
+        program,
+        variant,
+        priority,
+        &ADVERT_SECONDS.to_string(),
+    )
 }
 
 /// Like [`start`], with `interval` as the value of `advert_int`.
@@ -39,7 +45,10 @@ pub fn start_with_interval(
     let mut lines = String::new();
     if variant.unicast {
         let RouterAddresses { peer, directors } = router_addresses(variant.ipv6);
-        let peers: String = directors.iter().map(|peer| format!("        {peer}\n")).collect();
+        let peers: String = directors
+            .iter()
+            .map(|peer| format!("        {peer}\n"))
+            .collect();
         lines += &format!("    unicast_src_ip {peer}\n    unicast_peer {{\n{peers}    }}\n");
     }
     write_config(host, variant, priority, interval, "", &lines)?;
@@ -134,6 +143,9 @@ fn run(host: &Host, program: &Path, options: &[&str]) -> Result<Process> {
         "-c".into(),
         pid_file("checkers.pid"),
     ];
-    let args: Vec<OsString> = args.into_iter().chain(options.iter().map(OsString::from)).collect();
+    let args: Vec<OsString> = args
+        .into_iter()
+        .chain(options.iter().map(OsString::from))
+        .collect();
     host.start("keepalived", program, &args, &[])
 }

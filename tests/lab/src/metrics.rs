@@ -32,8 +32,12 @@ pub fn metrics(host: &Host) -> Result<BTreeMap<String, f64>> {
         let (name, value) = line.rsplit_once(' ')?;
         Some((name.to_owned(), value.parse().ok()?))
     };
-    let lines = page.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    lines.map(|line| parse(line).with_context(|| format!("malformed sample: `{line}`"))).collect()
+    let lines = page
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
+    lines
+        .map(|line| parse(line).with_context(|| format!("malformed sample: `{line}`")))
+        .collect()
 }
 
 /// Sends one GET request, reads until the server closes the connection, and returns the body.
@@ -41,10 +45,15 @@ pub fn metrics(host: &Host) -> Result<BTreeMap<String, f64>> {
 /// # Errors
 /// The connection fails, or the status is not 200.
 pub fn http_get(stream: &mut (impl Read + Write), path: &str) -> Result<String> {
-    write!(stream, "GET {path} HTTP/1.1\r\nhost: hamesh\r\nconnection: close\r\n\r\n")?;
+    write!(
+        stream,
+        "GET {path} HTTP/1.1\r\nhost: hamesh\r\nconnection: close\r\n\r\n"
+    )?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
-    let (head, body) = response.split_once("\r\n\r\n").context("incomplete HTTP response")?;
+    let (head, body) = response
+        .split_once("\r\n\r\n")
+        .context("incomplete HTTP response")?;
     ensure!(head.starts_with("HTTP/1.1 200"), "{head}");
     Ok(body.to_owned())
 }

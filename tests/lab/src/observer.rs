@@ -119,7 +119,14 @@ pub fn observer(vip: IpAddr, interval: Duration) -> (Observer, Box<dyn Tap>) {
         lateness: Lateness::default(),
     };
     let history = Arc::new(Mutex::new(history));
-    (Observer(Arc::clone(&history)), Box::new(Prober { history, interval, next: now }))
+    (
+        Observer(Arc::clone(&history)),
+        Box::new(Prober {
+            history,
+            interval,
+            next: now,
+        }),
+    )
 }
 
 /// Replies are accepted for this many latest probes.
@@ -147,22 +154,31 @@ impl Tap for Prober {
 
     fn handle_frame(&mut self, now: Instant, from: Port, frame: &[u8]) -> bool {
         let mut history = lock(&self.history);
-        let Some(&host) = history.host_of.get(&from) else { return false };
+        let Some(&host) = history.host_of.get(&from) else {
+            return false;
+        };
         if let Some(header) = VrrpHeader::parse(frame) {
             let mac = source(frame).unwrap_or_default();
             let lists_vip = match history.vip {
                 IpAddr::V4(vip) => frame.array_windows().any(|bytes| *bytes == vip.octets()),
                 IpAddr::V6(vip) => frame.array_windows().any(|bytes| *bytes == vip.octets()),
             };
-            let advert =
-                Advert { at: now, host: history.hosts[host].clone(), mac, header, probe: history.probe, lists_vip };
+            let advert = Advert {
+                at: now,
+                host: history.hosts[host].clone(),
+                mac,
+                header,
+                probe: history.probe,
+                lists_vip,
+            };
             history.adverts.push(advert);
         } else if let Some(arp) = frame::parse_arp(frame) {
             let from_vip = history.vip == arp.sender_ipv4_addr();
             if arp.target_mac.starts_with(&PROBE_MAC_PREFIX) {
                 let [_, _, number @ ..] = arp.target_mac;
                 let number = u32::from_be_bytes(number);
-                let recent = history.probe.wrapping_sub(number) < u32::try_from(PROBE_HISTORY).unwrap_or(0);
+                let recent =
+                    history.probe.wrapping_sub(number) < u32::try_from(PROBE_HISTORY).unwrap_or(0);
                 if arp.operation == ArpOperation::REPLY && from_vip && recent {
                     history.record_reply(host, number, now);
                 }
@@ -171,7 +187,8 @@ impl Tap for Prober {
             if frame::is_gratuitous(&arp) && from_vip {
                 history.announcements.push((now, host));
             }
-        } else if frame::neighbour_advert_target(frame).is_some_and(|target| history.vip == target) {
+        } else if frame::neighbour_advert_target(frame).is_some_and(|target| history.vip == target)
+        {
             match destination(frame) {
                 Some([a, b, c, d, e, low]) if [a, b] == PROBE_MAC_PREFIX && [c, d, e] == [0; 3] => {
                     let age = history.probe.wrapping_sub(low.into()) % IPV6_PROBE_SOURCES;
@@ -191,7 +208,11 @@ impl Tap for Prober {
 
     fn tick(&mut self, now: Instant) -> Option<Vec<u8>> {
         let due = self.next;
-        self.next = if now > due + self.interval { now + self.interval } else { due + self.interval };
+        self.next = if now > due + self.interval {
+            now + self.interval
+        } else {
+            due + self.interval
+        };
         let mut history = lock(&self.history);
         let number = history.probe + 1;
         history.probe = number;
@@ -207,7 +228,14 @@ impl Tap for Prober {
                 let source_index = u8::try_from(number % IPV6_PROBE_SOURCES).unwrap_or_default();
                 let source = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0x6f, source_index.into());
                 frame::neighbour_solicitation(
-                    [PROBE_MAC_PREFIX[0], PROBE_MAC_PREFIX[1], 0, 0, 0, source_index],
+                    [
+                        PROBE_MAC_PREFIX[0],
+                        PROBE_MAC_PREFIX[1],
+                        0,
+                        0,
+                        0,
+                        source_index,
+                    ],
                     source,
                     vip,
                 )
@@ -231,7 +259,13 @@ impl History {
             }
             Some(_) | None => {
                 self.latest.insert(host, self.spans.len());
-                self.spans.push(OwnershipSpan { host, from: now, to: sent, first_probe: probe, last_probe: probe });
+                self.spans.push(OwnershipSpan {
+                    host,
+                    from: now,
+                    to: sent,
+                    first_probe: probe,
+                    last_probe: probe,
+                });
             }
         }
     }
@@ -239,7 +273,9 @@ impl History {
     /// Whether a reply to `probe` extends `span`. It does not if another host's whole span lies between the two.
     /// In that case the VIP moved away and back, which is not an overlap.
     fn continues_span(&self, span: &OwnershipSpan, probe: u32) -> bool {
-        let replaced = self.latest_spans().any(|other| span.last_probe < other.first_probe && other.last_probe < probe);
+        let replaced = self
+            .latest_spans()
+            .any(|other| span.last_probe < other.first_probe && other.last_probe < probe);
         probe.saturating_sub(span.last_probe) <= SPAN_MERGE_PROBES && !replaced
     }
 
@@ -259,7 +295,9 @@ impl Observer {
     #[must_use]
     pub fn owners(&self) -> Vec<String> {
         let history = lock(&self.0);
-        let fresh = history.latest_spans().filter(|span| history.probe.saturating_sub(span.last_probe) < RECENT_PROBES);
+        let fresh = history
+            .latest_spans()
+            .filter(|span| history.probe.saturating_sub(span.last_probe) < RECENT_PROBES);
         let mut owners: Vec<String> = fresh.map(|span| history.hosts[span.host].clone()).collect();
         owners.sort();
         owners
@@ -269,7 +307,9 @@ impl Observer {
     #[must_use]
     pub fn stable_owner(&self, window: Duration) -> Option<String> {
         let from = Instant::now().checked_sub(window)?;
-        self.owners().into_iter().find(|host| self.owned_since(host, from))
+        self.owners()
+            .into_iter()
+            .find(|host| self.owned_since(host, from))
     }
 
     /// Whether `host` answered the probes continuously from `from` until now, and no other host answered any. Unlike
@@ -277,23 +317,41 @@ impl Observer {
     #[must_use]
     pub fn owned_since(&self, host: &str, from: Instant) -> bool {
         let history = lock(&self.0);
-        let Some(span) = history.latest_spans().find(|span| history.hosts[span.host] == host) else {
+        let Some(span) = history
+            .latest_spans()
+            .find(|span| history.hosts[span.host] == host)
+        else {
             return false;
         };
-        let alone = history.spans.iter().all(|other| other.host == span.host || other.to < from);
-        alone && span.from <= from && history.probe.saturating_sub(span.last_probe) <= SPAN_MERGE_PROBES
+        let alone = history
+            .spans
+            .iter()
+            .all(|other| other.host == span.host || other.to < from);
+        alone
+            && span.from <= from
+            && history.probe.saturating_sub(span.last_probe) <= SPAN_MERGE_PROBES
     }
 
     /// The spans that intersect `[from, to]`.
     #[must_use]
     pub fn spans(&self, from: Instant, to: Instant) -> Vec<OwnershipSpan> {
         let history = lock(&self.0);
-        history.spans.iter().filter(|span| span.to >= from && span.from <= to).copied().collect()
+        history
+            .spans
+            .iter()
+            .filter(|span| span.to >= from && span.from <= to)
+            .copied()
+            .collect()
     }
 
     /// The total time in `[from, to]` during which two or more of the included hosts owned the VIP.
     #[must_use]
-    pub fn overlap(&self, from: Instant, to: Instant, include_host: impl Fn(&str) -> bool) -> Duration {
+    pub fn overlap(
+        &self,
+        from: Instant,
+        to: Instant,
+        include_host: impl Fn(&str) -> bool,
+    ) -> Duration {
         let hosts = self.hosts();
         let mut spans = self.spans(from, to);
         spans.retain(|span| include_host(&hosts[span.host]));
@@ -308,28 +366,46 @@ impl Observer {
         let gaps = history.gaps.iter().chain(std::iter::once(&ongoing));
         let inside = gaps.map(|(start, end)| ((*start).max(from), (*end).min(to)));
         inside
-            .filter(|(start, end)| end.saturating_duration_since(*start) > history.interval * MIN_GAP_INTERVALS)
+            .filter(|(start, end)| {
+                end.saturating_duration_since(*start) > history.interval * MIN_GAP_INTERVALS
+            })
             .collect()
     }
 
     /// The longest of the [`Observer::gaps`].
     #[must_use]
     pub fn longest_gap(&self, from: Instant, to: Instant) -> Duration {
-        self.gaps(from, to).into_iter().map(|(start, end)| end - start).max().unwrap_or_default()
+        self.gaps(from, to)
+            .into_iter()
+            .map(|(start, end)| end - start)
+            .max()
+            .unwrap_or_default()
     }
 
     /// The first time, at or after `from`, that one of the included hosts answered for the VIP.
     #[must_use]
-    pub fn first_reply(&self, from: Instant, include_host: impl Fn(&str) -> bool) -> Option<Instant> {
+    pub fn first_reply(
+        &self,
+        from: Instant,
+        include_host: impl Fn(&str) -> bool,
+    ) -> Option<Instant> {
         let history = lock(&self.0);
-        let spans = history.spans.iter().filter(|span| span.to >= from && include_host(&history.hosts[span.host]));
+        let spans = history
+            .spans
+            .iter()
+            .filter(|span| span.to >= from && include_host(&history.hosts[span.host]));
         spans.map(|span| span.from.max(from)).min()
     }
 
     /// The advertisements sent in `[from, to]`.
     #[must_use]
     pub fn adverts(&self, from: Instant, to: Instant) -> Vec<Advert> {
-        lock(&self.0).adverts.iter().filter(|advert| advert.at >= from && advert.at <= to).cloned().collect()
+        lock(&self.0)
+            .adverts
+            .iter()
+            .filter(|advert| advert.at >= from && advert.at <= to)
+            .cloned()
+            .collect()
     }
 
     /// The advertisements of `[from, to]` that claim the VIP (priority above 0) for a host that did not answer for it.
@@ -341,18 +417,33 @@ impl Observer {
                 span.first_probe <= advert.probe + CLAIM_WINDOW_PROBES
                     && advert.probe <= span.last_probe + CLAIM_WINDOW_PROBES
             };
-            history.spans.iter().filter(near).any(|span| history.hosts[span.host] == advert.host)
+            history
+                .spans
+                .iter()
+                .filter(near)
+                .any(|span| history.hosts[span.host] == advert.host)
         };
-        let inside = history.adverts.iter().filter(|advert| advert.at >= from && advert.at <= to);
-        inside.filter(|advert| advert.lists_vip && advert.header.priority > 0 && !answered(advert)).cloned().collect()
+        let inside = history
+            .adverts
+            .iter()
+            .filter(|advert| advert.at >= from && advert.at <= to);
+        inside
+            .filter(|advert| advert.lists_vip && advert.header.priority > 0 && !answered(advert))
+            .cloned()
+            .collect()
     }
 
     /// The time and sender of each gratuitous ARP or unsolicited neighbour advertisement for the VIP in `[from, to]`.
     #[must_use]
     pub fn announcements(&self, from: Instant, to: Instant) -> Vec<(Instant, String)> {
         let history = lock(&self.0);
-        let inside = history.announcements.iter().filter(|(at, _)| *at >= from && *at <= to);
-        inside.map(|(at, host)| (*at, history.hosts[*host].clone())).collect()
+        let inside = history
+            .announcements
+            .iter()
+            .filter(|(at, _)| *at >= from && *at <= to);
+        inside
+            .map(|(at, host)| (*at, history.hosts[*host].clone()))
+            .collect()
     }
 
     /// The observer's longest scheduling delay in `[from, to]`. Compare it with [`MAX_LATENESS`].
@@ -400,8 +491,15 @@ mod tests {
     fn double_claim_overlaps_and_handover_does_not() {
         let base = Instant::now();
         let end = base + Duration::from_secs(1);
-        assert_eq!(overlap(&[span(base, 0, 0, 100), span(base, 1, 100, 200)], base, end), Duration::ZERO);
-        let double = [span(base, 0, 0, 100), span(base, 1, 80, 200), span(base, 2, 90, 95)];
+        assert_eq!(
+            overlap(&[span(base, 0, 0, 100), span(base, 1, 100, 200)], base, end),
+            Duration::ZERO
+        );
+        let double = [
+            span(base, 0, 0, 100),
+            span(base, 1, 80, 200),
+            span(base, 2, 90, 95),
+        ];
         assert_eq!(overlap(&double, base, end), Duration::from_millis(20));
     }
 
@@ -412,7 +510,9 @@ mod tests {
         for (probe, hosts) in (1..).zip(probes) {
             let now = start + Duration::from_secs(1) * (probe - 1);
             tap.tick(now);
-            hosts.iter().for_each(|&host| lock(&observer.0).record_reply(host, probe, now));
+            hosts
+                .iter()
+                .for_each(|&host| lock(&observer.0).record_reply(host, probe, now));
         }
         observer
     }
@@ -429,15 +529,22 @@ mod tests {
     #[test]
     fn quick_move_and_return_is_not_an_overlap() {
         let start = Instant::now();
-        let overlap = |probes| replay(start, probes).overlap(start, start + Duration::from_secs(9), |_| true);
+        let overlap =
+            |probes| replay(start, probes).overlap(start, start + Duration::from_secs(9), |_| true);
         assert_eq!(overlap(&[&[0], &[1], &[1], &[0]]), Duration::ZERO);
-        assert_eq!(overlap(&[&[0], &[0, 1], &[0, 1], &[0]]), Duration::from_secs(1));
+        assert_eq!(
+            overlap(&[&[0], &[0, 1], &[0, 1], &[0]]),
+            Duration::from_secs(1)
+        );
     }
 
     #[test]
     fn two_spans_of_one_host_never_overlap() {
         let base = Instant::now();
         let spans = [span(base, 0, 0, 100), span(base, 0, 50, 200)];
-        assert_eq!(overlap(&spans, base, base + Duration::from_secs(1)), Duration::ZERO);
+        assert_eq!(
+            overlap(&spans, base, base + Duration::from_secs(1)),
+            Duration::ZERO
+        );
     }
 }

@@ -21,10 +21,20 @@ impl Capture {
     pub fn create(path: &Path, filters: &[FrameFilter]) -> io::Result<Self> {
         let mut file = BufWriter::new(File::create(path)?);
         // Magic number, version 2.4, time zone offset, timestamp accuracy, snapshot length, link type.
-        for word in [0xa1b2_c3d4, 0x0004_0002, 0, 0, SNAPSHOT_LENGTH, LINKTYPE_ETHERNET] {
+        for word in [
+            0xa1b2_c3d4,
+            0x0004_0002,
+            0,
+            0,
+            SNAPSHOT_LENGTH,
+            LINKTYPE_ETHERNET,
+        ] {
             file.write_all(&u32::to_le_bytes(word))?;
         }
-        Ok(Self { filters: filters.to_vec(), file })
+        Ok(Self {
+            filters: filters.to_vec(),
+            file,
+        })
     }
 
     /// Appends `frame` if it matches a filter.
@@ -32,9 +42,13 @@ impl Capture {
         if !self.filters.iter().any(|filter| filter.matches(frame)) {
             return Ok(());
         }
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let (seconds, length) =
-            (u32::try_from(now.as_secs()).unwrap_or(u32::MAX), u32::try_from(frame.len()).unwrap_or(SNAPSHOT_LENGTH));
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
+        let (seconds, length) = (
+            u32::try_from(now.as_secs()).unwrap_or(u32::MAX),
+            u32::try_from(frame.len()).unwrap_or(SNAPSHOT_LENGTH),
+        );
         for word in [seconds, now.subsec_micros(), length, length] {
             self.file.write_all(&word.to_le_bytes())?;
         }

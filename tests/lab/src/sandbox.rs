@@ -55,11 +55,18 @@ pub fn enter_with_listeners(count: usize) -> Result<Side> {
         Ok(MAIN) => {
             let descriptors = std::env::var(LISTENERS).unwrap_or_default();
             let inherit = |number: &str| Ok(sys::inherit_listener(number.parse()?)?);
-            descriptors.split_whitespace().take(count).map(inherit).collect::<Result<_>>().map(Side::Inside)
+            descriptors
+                .split_whitespace()
+                .take(count)
+                .map(inherit)
+                .collect::<Result<_>>()
+                .map(Side::Inside)
         }
         Ok(INIT) => init().map(Side::Outside),
         Ok(_) | Err(_) => {
-            let listeners: Vec<TcpListener> = (0..count).map(|_| bind_inheritable()).collect::<Result<_>>()?;
+            let listeners: Vec<TcpListener> = (0..count)
+                .map(|_| bind_inheritable())
+                .collect::<Result<_>>()?;
             create_namespaces(&listeners).map(Side::Outside)
         }
     }
@@ -78,28 +85,43 @@ fn create_namespaces(listeners: &[TcpListener]) -> Result<ExitCode> {
         flags |= CloneFlags::CLONE_NEWUSER;
     }
     if let Err(error) = unshare(flags) {
-        let reason =
-            if user.is_root() { "root without CAP_SYS_ADMIN" } else { "unprivileged user namespaces are not allowed" };
-        bail!("cannot create the namespaces for the test network: {reason} ({error}); run this as root on the host");
+        let reason = if user.is_root() {
+            "root without CAP_SYS_ADMIN"
+        } else {
+            "unprivileged user namespaces are not allowed"
+        };
+        bail!(
+            "cannot create the namespaces for the test network: {reason} ({error}); run this as root on the host"
+        );
     }
     if !user.is_root() {
         fs::write("/proc/self/setgroups", "deny").context("setgroups")?;
         fs::write("/proc/self/uid_map", format!("0 {user} 1")).context("uid_map")?;
         fs::write("/proc/self/gid_map", format!("0 {group} 1")).context("gid_map")?;
     }
-    let descriptors = Vec::from_iter(listeners.iter().map(|listener| listener.as_raw_fd().to_string()));
-    let status = stage_command(INIT)?.env(LISTENERS, descriptors.join(" ")).status();
+    let descriptors = Vec::from_iter(
+        listeners
+            .iter()
+            .map(|listener| listener.as_raw_fd().to_string()),
+    );
+    let status = stage_command(INIT)?
+        .env(LISTENERS, descriptors.join(" "))
+        .status();
     Ok(exit_code(status.context("starting the sandbox")?))
 }
 
 fn stage_command(stage: &str) -> Result<Command> {
-    let mut command = Command::new(std::env::current_exe().context("locating the current executable")?);
+    let mut command =
+        Command::new(std::env::current_exe().context("locating the current executable")?);
     command.args(std::env::args_os().skip(1)).env(STAGE, stage);
     Ok(command)
 }
 
 fn exit_code(status: ExitStatus) -> ExitCode {
-    status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from)
+    status
+        .code()
+        .and_then(|code| u8::try_from(code).ok())
+        .map_or(ExitCode::FAILURE, ExitCode::from)
 }
 
 /// Runs as process 1. It is killed when its parent exits, so Ctrl-C needs no handler. It reaps orphans, because a
@@ -108,10 +130,19 @@ fn init() -> Result<ExitCode> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
         .context("PR_SET_PDEATHSIG")?;
     let none = None::<&str>;
-    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).context("making mounts private")?;
-    mount(Some("proc"), "/proc", Some("proc"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC, none)
-        .context("mounting /proc for the new PID namespace")?;
-    let main = stage_command(MAIN)?.spawn().context("starting the program in the sandbox")?;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
+        .context("making mounts private")?;
+    mount(
+        Some("proc"),
+        "/proc",
+        Some("proc"),
+        MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC,
+        none,
+    )
+    .context("mounting /proc for the new PID namespace")?;
+    let main = stage_command(MAIN)?
+        .spawn()
+        .context("starting the program in the sandbox")?;
     let main = Pid::from_raw(i32::try_from(main.id())?);
     loop {
         let exited = wait().context("waiting for the sandboxed program")?;

@@ -90,7 +90,9 @@ impl Status {
     /// There is no such member.
     pub fn incarnation(&self, name: &str) -> Result<u64> {
         let node = self.nodes.iter().find(|node| node.name == name);
-        Ok(node.with_context(|| format!("{name} is not a member"))?.incarnation)
+        Ok(node
+            .with_context(|| format!("{name} is not a member"))?
+            .incarnation)
     }
 
     /// The status of the VIP group [`GROUP`].

@@ -79,7 +79,9 @@ pub enum Impairment {
 
 impl Drop for Fault {
     fn drop(&mut self) {
-        lock(&self.shared.state).rules.retain(|rule| !Arc::ptr_eq(rule, &self.rule));
+        lock(&self.shared.state)
+            .rules
+            .retain(|rule| !Arc::ptr_eq(rule, &self.rule));
     }
 }
 
@@ -138,11 +140,24 @@ impl Switch {
             rng: fastrand::Rng::with_seed(seed),
             capture: None,
         };
-        let shared = Arc::new(Shared { state: Mutex::new(state), stopping: AtomicBool::new(false) });
-        let forwarder =
-            Forwarder { shared: Arc::clone(&shared), tap, sockets: Vec::new(), delayed: DelayQueue::default() };
-        let thread = thread::Builder::new().name(format!("switch {name}")).spawn(move || forwarder.run())?;
-        Ok(Self { shared, netns: Mutex::new(Netns::new()?), thread: Some(thread) })
+        let shared = Arc::new(Shared {
+            state: Mutex::new(state),
+            stopping: AtomicBool::new(false),
+        });
+        let forwarder = Forwarder {
+            shared: Arc::clone(&shared),
+            tap,
+            sockets: Vec::new(),
+            delayed: DelayQueue::default(),
+        };
+        let thread = thread::Builder::new()
+            .name(format!("switch {name}"))
+            .spawn(move || forwarder.run())?;
+        Ok(Self {
+            shared,
+            netns: Mutex::new(Netns::new()?),
+            thread: Some(thread),
+        })
     }
 
     /// Creates `interface` in `host` and connects it to a new port. The interface is down and has no IP address.
@@ -157,16 +172,27 @@ impl Switch {
         let index = netns.netlink(|handle| {
             let (near, far) = (&near, &far);
             async move {
-                handle.link().add(LinkVeth::new(near, far).build()).execute().await.context("creating a veth pair")?;
+                handle
+                    .link()
+                    .add(LinkVeth::new(near, far).build())
+                    .execute()
+                    .await
+                    .context("creating a veth pair")?;
                 let moved = LinkUnspec::new_with_index(link_index(&handle, far).await?)
                     .name(interface)
                     .address(mac.to_vec())
                     .setns_by_fd(target);
-                handle.link().change(moved.build()).execute().await.context("moving the interface into the host")?;
+                handle
+                    .link()
+                    .change(moved.build())
+                    .execute()
+                    .await
+                    .context("moving the interface into the host")?;
                 link_index(&handle, near).await
             }
         })?;
-        host.netns().run(|| sys::disable_offloads(interface).context("disabling offloads"))?;
+        host.netns()
+            .run(|| sys::disable_offloads(interface).context("disabling offloads"))?;
         let socket = netns.run(|| {
             // Keep the port from sending IPv6 packets of its own. The file is missing on kernels without IPv6.
             let disabled = fs::write(format!("/proc/sys/net/ipv6/conf/{near}/disable_ipv6"), "1");
@@ -177,12 +203,22 @@ impl Switch {
             }
             sys::packet_socket(index).context("opening a packet socket")
         })?;
-        socket.set_recv_buffer_size(4 << 20).context("enlarging the receive buffer")?;
+        socket
+            .set_recv_buffer_size(4 << 20)
+            .context("enlarging the receive buffer")?;
         netns.netlink(|handle| async move {
-            handle.link().change(LinkUnspec::new_with_index(index).up().build()).execute().await?;
+            handle
+                .link()
+                .change(LinkUnspec::new_with_index(index).up().build())
+                .execute()
+                .await?;
             Ok(())
         })?;
-        let port = PortState { socket: Arc::new(socket), host: host.name().to_owned(), plugged: true };
+        let port = PortState {
+            socket: Arc::new(socket),
+            host: host.name().to_owned(),
+            plugged: true,
+        };
         lock(&self.shared.state).ports.push(port);
         Ok(Port(number))
     }
@@ -200,8 +236,13 @@ impl Switch {
     /// A netlink request fails.
     pub fn set_carrier(&self, port: Port, carrier: bool) -> Result<()> {
         lock(&self.netns).netlink(|handle| async move {
-            let link = LinkUnspec::new_with_index(link_index(&handle, &format!("p{}", port.0)).await?);
-            handle.link().change(if carrier { link.up() } else { link.down() }.build()).execute().await?;
+            let link =
+                LinkUnspec::new_with_index(link_index(&handle, &format!("p{}", port.0)).await?);
+            handle
+                .link()
+                .change(if carrier { link.up() } else { link.down() }.build())
+                .execute()
+                .await?;
             Ok(())
         })
     }
@@ -215,7 +256,11 @@ impl Switch {
     /// Drops matching frames between `left` and `right`, in both directions.
     #[must_use]
     pub fn cut(&self, left: &[Port], right: &[Port], filter: FrameFilter) -> Fault {
-        self.rule(paths(left, right).chain(paths(right, left)).collect(), filter, Impairment::Loss(1000))
+        self.rule(
+            paths(left, right).chain(paths(right, left)).collect(),
+            filter,
+            Impairment::Loss(1000),
+        )
     }
 
     /// Drops `permille` of 1,000 frames between any two of `ports`, at random.
@@ -226,7 +271,13 @@ impl Switch {
 
     /// Impairs matching frames sent from `from` to `to`. The reverse direction is unaffected.
     #[must_use]
-    pub fn impair(&self, from: &[Port], to: &[Port], filter: FrameFilter, impairment: Impairment) -> Fault {
+    pub fn impair(
+        &self,
+        from: &[Port],
+        to: &[Port],
+        filter: FrameFilter,
+        impairment: Impairment,
+    ) -> Fault {
         self.rule(paths(from, to).collect(), filter, impairment)
     }
 
@@ -250,16 +301,27 @@ impl Switch {
     /// # Errors
     /// No capture was started, or a write failed.
     pub fn finish_capture(&self) -> Result<()> {
-        let capture = lock(&self.shared.state).capture.take().context("the capture was not started or has failed")?;
+        let capture = lock(&self.shared.state)
+            .capture
+            .take()
+            .context("the capture was not started or has failed")?;
         Ok(capture.finish()?)
     }
 
     fn rule(&self, paths: Vec<(Port, Port)>, filter: FrameFilter, impairment: Impairment) -> Fault {
-        let rule =
-            Rule { paths, filter, impairment, affected: AtomicU64::new(0), busy_until: Mutex::new(Instant::now()) };
+        let rule = Rule {
+            paths,
+            filter,
+            impairment,
+            affected: AtomicU64::new(0),
+            busy_until: Mutex::new(Instant::now()),
+        };
         let rule = Arc::new(rule);
         lock(&self.shared.state).rules.push(Arc::clone(&rule));
-        Fault { shared: Arc::clone(&self.shared), rule }
+        Fault {
+            shared: Arc::clone(&self.shared),
+            rule,
+        }
     }
 }
 
@@ -275,7 +337,8 @@ impl Drop for Switch {
 }
 
 fn paths<'a>(from: &'a [Port], to: &'a [Port]) -> impl Iterator<Item = (Port, Port)> + 'a {
-    from.iter().flat_map(move |&a| to.iter().filter(move |&&b| a != b).map(move |&b| (a, b)))
+    from.iter()
+        .flat_map(move |&a| to.iter().filter(move |&&b| a != b).map(move |&b| (a, b)))
 }
 
 /// The state of the forwarding thread.
@@ -326,16 +389,31 @@ impl Forwarder {
 
     fn wait(&self) -> Vec<usize> {
         let now = Instant::now();
-        let until = [self.tap.as_ref().map(|tap| tap.next_tick()), self.delayed.next_deadline()];
-        let until = until.into_iter().flatten().map(|at| at.saturating_duration_since(now));
+        let until = [
+            self.tap.as_ref().map(|tap| tap.next_tick()),
+            self.delayed.next_deadline(),
+        ];
+        let until = until
+            .into_iter()
+            .flatten()
+            .map(|at| at.saturating_duration_since(now));
         let timeout = until.fold(Self::MAX_POLL_TIMEOUT, Duration::min);
-        let timeout = Timespec { tv_sec: 0, tv_nsec: i64::from(timeout.subsec_nanos()) };
-        let mut polled: Vec<PollFd<'_>> =
-            self.sockets.iter().map(|socket| PollFd::new(&**socket, PollFlags::IN)).collect();
+        let timeout = Timespec {
+            tv_sec: 0,
+            tv_nsec: i64::from(timeout.subsec_nanos()),
+        };
+        let mut polled: Vec<PollFd<'_>> = self
+            .sockets
+            .iter()
+            .map(|socket| PollFd::new(&**socket, PollFlags::IN))
+            .collect();
         if poll(&mut polled, Some(&timeout)).is_err() {
             return Vec::new(); // EINTR: the next iteration polls again
         }
-        let ready = polled.iter().enumerate().filter(|(_, fd)| !fd.revents().is_empty());
+        let ready = polled
+            .iter()
+            .enumerate()
+            .filter(|(_, fd)| !fd.revents().is_empty());
         ready.map(|(number, _)| number).collect()
     }
 
@@ -343,10 +421,16 @@ impl Forwarder {
     const RECEIVE_BATCH: usize = 64;
 
     fn drain(&mut self, number: usize, buffer: &mut [u8]) {
-        let Some(socket) = self.sockets.get(number).map(Arc::clone) else { return };
+        let Some(socket) = self.sockets.get(number).map(Arc::clone) else {
+            return;
+        };
         for _ in 0..Self::RECEIVE_BATCH {
             // EAGAIN means that the port is drained, ENETDOWN that the host is gone.
-            let Ok(length) = rustix::net::recv(&*socket, &mut *buffer, rustix::net::RecvFlags::empty()) else { return };
+            let Ok(length) =
+                rustix::net::recv(&*socket, &mut *buffer, rustix::net::RecvFlags::empty())
+            else {
+                return;
+            };
             if let Some(frame) = buffer.get(..length.0) {
                 self.forward(Port(number), frame);
             }
@@ -359,14 +443,25 @@ impl Forwarder {
         if !state.ports.get(from.0).is_some_and(|port| port.plugged) {
             return;
         }
-        if self.tap.as_mut().is_some_and(|tap| tap.handle_frame(now, from, frame)) {
+        if self
+            .tap
+            .as_mut()
+            .is_some_and(|tap| tap.handle_frame(now, from, frame))
+        {
             return;
         }
         // Discard an incomplete capture, so that `finish_capture` fails.
-        if state.capture.as_mut().is_some_and(|capture| capture.record(frame).is_err()) {
+        if state
+            .capture
+            .as_mut()
+            .is_some_and(|capture| capture.record(frame).is_err())
+        {
             state.capture = None;
         }
-        let (Some(source), Some(destination)) = (frame::source(frame), frame::destination(frame)) else { return };
+        let (Some(source), Some(destination)) = (frame::source(frame), frame::destination(frame))
+        else {
+            return;
+        };
         state.mac_table.insert(source, from);
         let known = state.mac_table.get(&destination).copied();
         for number in 0..state.ports.len() {
@@ -408,7 +503,10 @@ impl State {
         frame: &'a [u8],
     ) -> Vec<(Instant, Cow<'a, [u8]>)> {
         let mut copies = vec![(now, Cow::Borrowed(frame))];
-        let rules = self.rules.iter().filter(|rule| rule.paths.contains(&(from, to)) && rule.filter.matches(frame));
+        let rules = self
+            .rules
+            .iter()
+            .filter(|rule| rule.paths.contains(&(from, to)) && rule.filter.matches(frame));
         for rule in rules {
             let mut chance = |permille: u16| self.rng.u16(0..1000) < permille;
             let affected = match rule.impairment {
@@ -427,8 +525,13 @@ impl State {
                     copies.extend(copies.clone());
                     true
                 }
-                Impairment::Corrupt(permille) if chance(permille) && frame.len() > ETHER_TYPE_OFFSET => {
-                    let (at, bit) = (self.rng.usize(ETHER_TYPE_OFFSET..frame.len()), self.rng.u8(0..8));
+                Impairment::Corrupt(permille)
+                    if chance(permille) && frame.len() > ETHER_TYPE_OFFSET =>
+                {
+                    let (at, bit) = (
+                        self.rng.usize(ETHER_TYPE_OFFSET..frame.len()),
+                        self.rng.u8(0..8),
+                    );
                     for (_, copy) in &mut copies {
                         if let Some(byte) = copy.to_mut().get_mut(at) {
                             *byte ^= 1 << bit;
@@ -438,7 +541,8 @@ impl State {
                 }
                 Impairment::Loss(_) | Impairment::Duplicate(_) | Impairment::Corrupt(_) => false,
                 Impairment::Delay(min, max) => {
-                    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+                    let micros =
+                        |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
                     for (at, _) in &mut copies {
                         *at += Duration::from_micros(self.rng.u64(micros(min)..=micros(max)));
                     }
@@ -453,12 +557,15 @@ impl State {
                     } else {
                         let length = u32::try_from(frame.len()).unwrap_or(u32::MAX);
                         *busy_until = start + Duration::from_secs(1) * length / rate.max(1);
-                        copies.iter_mut().for_each(|(at, _)| *at = (*at).max(*busy_until));
+                        copies
+                            .iter_mut()
+                            .for_each(|(at, _)| *at = (*at).max(*busy_until));
                     }
                     overflows
                 }
             };
-            rule.affected.fetch_add(u64::from(affected), Ordering::Relaxed);
+            rule.affected
+                .fetch_add(u64::from(affected), Ordering::Relaxed);
         }
         copies
     }
@@ -482,7 +589,10 @@ impl DelayQueue {
     }
 
     fn pop_due(&mut self, now: Instant) -> Option<(Port, Vec<u8>)> {
-        let first = self.frames.first_entry().filter(|first| first.key().0 <= now)?;
+        let first = self
+            .frames
+            .first_entry()
+            .filter(|first| first.key().0 <= now)?;
         Some(first.remove())
     }
 }

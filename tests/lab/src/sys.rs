@@ -1,5 +1,8 @@
 //! System calls for which the dependencies have no safe wrapper.
-#![allow(unsafe_code, reason = "these system calls and inherited file descriptors have no safe wrapper here")]
+#![allow(
+    unsafe_code,
+    reason = "these system calls and inherited file descriptors have no safe wrapper here"
+)]
 
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::io;
@@ -57,9 +60,12 @@ pub(crate) fn inherit_listener(descriptor: RawFd) -> io::Result<TcpListener> {
     // SAFETY: F_GETFD and F_SETFD access no memory. Rust opens every descriptor with FD_CLOEXEC, so an open descriptor
     // without the flag has no owner in this process, and setting the flag makes a second call fail.
     unsafe {
-        if libc::fcntl(descriptor, libc::F_GETFD) != 0 || libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC) != 0
+        if libc::fcntl(descriptor, libc::F_GETFD) != 0
+            || libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC) != 0
         {
-            return Err(io::Error::other(format!("file descriptor {descriptor} was not inherited")));
+            return Err(io::Error::other(format!(
+                "file descriptor {descriptor} was not inherited"
+            )));
         }
         Ok(TcpListener::from_raw_fd(descriptor))
     }
@@ -111,9 +117,17 @@ pub const LAB_THREAD_PRIORITY: i32 = 10;
 /// # Errors
 /// EPERM without CAP_SYS_NICE in the initial user namespace.
 pub fn set_realtime_priority(priority: i32) -> io::Result<()> {
-    let parameters = libc::sched_param { sched_priority: priority };
+    let parameters = libc::sched_param {
+        sched_priority: priority,
+    };
     // SAFETY: thread 0 is the caller, the parameters live through the call.
-    if unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK, &raw const parameters) } != 0
+    if unsafe {
+        libc::sched_setscheduler(
+            0,
+            libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK,
+            &raw const parameters,
+        )
+    } != 0
     {
         return Err(io::Error::last_os_error());
     }
@@ -123,12 +137,24 @@ pub fn set_realtime_priority(priority: i32) -> io::Result<()> {
 /// The CPU time of all threads of a process, including those that have exited.
 pub(crate) fn process_cpu_time(id: u32) -> io::Result<Duration> {
     let id = libc::pid_t::try_from(id).map_err(|_| io::ErrorKind::InvalidInput)?;
-    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    let (mut clock, mut time) = (
+        0,
+        libc::timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        },
+    );
     // SAFETY: each call writes one value through a pointer to a local variable of that type.
-    if unsafe { libc::clock_getcpuclockid(id, &raw mut clock) != 0 || libc::clock_gettime(clock, &raw mut time) != 0 } {
+    if unsafe {
+        libc::clock_getcpuclockid(id, &raw mut clock) != 0
+            || libc::clock_gettime(clock, &raw mut time) != 0
+    } {
         return Err(io::Error::from_raw_os_error(libc::ESRCH));
     }
-    Ok(Duration::new(time.tv_sec.try_into().unwrap_or(0), time.tv_nsec.try_into().unwrap_or(0)))
+    Ok(Duration::new(
+        time.tv_sec.try_into().unwrap_or(0),
+        time.tv_nsec.try_into().unwrap_or(0),
+    ))
 }
 
 /// The size of a memory page in bytes.

@@ -45,7 +45,9 @@ impl TcpClient {
     /// # Errors
     /// Its thread cannot be started.
     pub fn start(host: &Host, server: SocketAddr, request: &[u8]) -> Result<Self> {
-        Self::spawn(host, server, request.into(), |response| (!response.is_empty()).then_some(response))
+        Self::spawn(host, server, request.into(), |response| {
+            (!response.is_empty()).then_some(response)
+        })
     }
 
     /// Starts a client on `host` that sends `GET path`. Only a response with status 200 is a reply.
@@ -64,17 +66,24 @@ impl TcpClient {
         let replies = Arc::new(Mutex::new(Vec::new()));
         let (stop, stopped) = oneshot::channel();
         let requests = send_requests(server, request, parse, Arc::clone(&replies));
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         // A thread inherits the network namespace of its creator.
         let thread = host.netns().run(|| {
-            Ok(thread::Builder::new().name(format!("tcp {}", host.name())).spawn(move || {
-                // Keep this thread's scheduling delays out of the measurements.
-                drop(sys::set_realtime_priority(sys::LAB_THREAD_PRIORITY));
-                runtime.spawn(requests);
-                runtime.block_on(stopped).ok();
-            })?)
+            Ok(thread::Builder::new()
+                .name(format!("tcp {}", host.name()))
+                .spawn(move || {
+                    // Keep this thread's scheduling delays out of the measurements.
+                    drop(sys::set_realtime_priority(sys::LAB_THREAD_PRIORITY));
+                    runtime.spawn(requests);
+                    runtime.block_on(stopped).ok();
+                })?)
         })?;
-        Ok(Self { replies, worker: Some((stop, thread)) })
+        Ok(Self {
+            replies,
+            worker: Some((stop, thread)),
+        })
     }
 
     /// Waits for the reply to a request that is sent after this call, and returns its trimmed body.
@@ -101,16 +110,28 @@ impl TcpClient {
 
     fn last_body(&self, since: Instant) -> Result<String> {
         let replies = lock(&self.replies);
-        Ok(replies.last().filter(|reply| reply.sent >= since).context("no request has succeeded")?.body.clone())
+        Ok(replies
+            .last()
+            .filter(|reply| reply.sent >= since)
+            .context("no request has succeeded")?
+            .body
+            .clone())
     }
 
     /// The longest time without a reply, from `since` until now.
     #[must_use]
     pub fn longest_gap(&self, since: Instant) -> Duration {
         let replies = lock(&self.replies);
-        let arrivals = replies.iter().map(|reply| reply.received).filter(|received| *received >= since);
+        let arrivals = replies
+            .iter()
+            .map(|reply| reply.received)
+            .filter(|received| *received >= since);
         let times = Vec::from_iter([since].into_iter().chain(arrivals).chain([Instant::now()]));
-        times.array_windows().map(|[earlier, later]| *later - *earlier).max().unwrap_or_default()
+        times
+            .array_windows()
+            .map(|[earlier, later]| *later - *earlier)
+            .max()
+            .unwrap_or_default()
     }
 
     /// The largest number of requests that were sent between two consecutive replies, for replies from `since` on.
@@ -119,15 +140,23 @@ impl TcpClient {
     #[must_use]
     pub fn most_requests_between_replies(&self, since: Instant) -> u64 {
         let replies = lock(&self.replies);
-        let pairs = replies.array_windows().filter(|[_, later]| later.received >= since);
-        pairs.map(|[earlier, later]| later.requests_sent - earlier.requests_sent).max().unwrap_or_default()
+        let pairs = replies
+            .array_windows()
+            .filter(|[_, later]| later.received >= since);
+        pairs
+            .map(|[earlier, later]| later.requests_sent - earlier.requests_sent)
+            .max()
+            .unwrap_or_default()
     }
 
     /// The number of replies with each trimmed body, to requests sent from `since` on.
     #[must_use]
     pub fn reply_counts(&self, since: Instant) -> BTreeMap<String, u64> {
         let mut counts = BTreeMap::new();
-        for reply in lock(&self.replies).iter().filter(|reply| reply.sent >= since) {
+        for reply in lock(&self.replies)
+            .iter()
+            .filter(|reply| reply.sent >= since)
+        {
             *counts.entry(reply.body.clone()).or_default() += 1;
         }
         counts
@@ -145,7 +174,12 @@ impl Drop for TcpClient {
     }
 }
 
-async fn send_requests(server: SocketAddr, request: Arc<[u8]>, parse: Parser, replies: Arc<Mutex<Vec<Reply>>>) {
+async fn send_requests(
+    server: SocketAddr,
+    request: Arc<[u8]>,
+    parse: Parser,
+    replies: Arc<Mutex<Vec<Reply>>>,
+) {
     let mut ticks = interval(REQUEST_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let counter = Arc::new(AtomicU64::new(0));

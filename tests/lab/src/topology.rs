@@ -93,8 +93,17 @@ pub struct RouterAddresses {
 /// Returns the routers' IPv4 or IPv6 addresses.
 #[must_use]
 pub fn router_addresses(ipv6: bool) -> RouterAddresses {
-    let address = |number| if ipv6 { IpAddr::V6(lan_ipv6(number)) } else { IpAddr::V4(lan_ipv4(number)) };
-    RouterAddresses { peer: address(PEER), directors: [0, 1, 2].map(|index| address(FIRST_DIRECTOR + index)) }
+    let address = |number| {
+        if ipv6 {
+            IpAddr::V6(lan_ipv6(number))
+        } else {
+            IpAddr::V4(lan_ipv4(number))
+        }
+    };
+    RouterAddresses {
+        peer: address(PEER),
+        directors: [0, 1, 2].map(|index| address(FIRST_DIRECTOR + index)),
+    }
 }
 
 fn mesh_ipv4(number: u8) -> Ipv4Addr {
@@ -117,7 +126,8 @@ impl Topology {
     pub fn with_vip(dir: &Path, seed: u64, vip: IpAddr, probe_interval: Duration) -> Result<Self> {
         let (observer, tap) = observer(vip, probe_interval);
         let lan = Switch::new("lan", seed, Some(tap)).context("creating the LAN")?;
-        let mesh = Switch::new("mesh", seed.wrapping_add(1), None).context("creating the mesh network")?;
+        let mesh =
+            Switch::new("mesh", seed.wrapping_add(1), None).context("creating the mesh network")?;
         let join_lan = |host: &Host, number: u8| -> Result<Port> {
             let port = lan.attach(host, LAN_NIC, [2, 0, 10, 77, 0, number])?;
             host.add_address(LAN_NIC, lan_ipv4(number), PREFIX)?;
@@ -141,7 +151,14 @@ impl Topology {
             lan.set_plugged(second_lan, false);
             let mesh = join_mesh(&host, number)?;
             let echo_server = EchoServer::start(&host, vip)?;
-            directors.push(Director { host, lan: port, second_lan, mesh, priority, echo_server });
+            directors.push(Director {
+                host,
+                lan: port,
+                second_lan,
+                mesh,
+                priority,
+                echo_server,
+            });
         }
         let witness = Host::new("witness", dir)?;
         let witness_mesh = join_mesh(&witness, WITNESS)?;
@@ -173,28 +190,42 @@ impl Topology {
     /// The members' ports on the mesh network.
     #[must_use]
     pub fn mesh_ports(&self) -> Vec<Port> {
-        (0..=self.directors.len()).map(|node| self.mesh_port(node)).collect()
+        (0..=self.directors.len())
+            .map(|node| self.mesh_port(node))
+            .collect()
     }
 
     /// The mesh address of a node: 0 to 2 are the directors, and 3 is the witness.
     #[must_use]
     pub fn mesh_address(&self, node: usize) -> Ipv4Addr {
         let number = u8::try_from(node).map_or(WITNESS, |node| FIRST_DIRECTOR + node);
-        mesh_ipv4(if node < self.directors.len() { number } else { WITNESS })
+        mesh_ipv4(if node < self.directors.len() {
+            number
+        } else {
+            WITNESS
+        })
     }
 
     /// The index of the director with this name.
     #[must_use]
     pub fn director_index(&self, name: &str) -> Option<usize> {
-        self.directors.iter().position(|director| director.host.name() == name)
+        self.directors
+            .iter()
+            .position(|director| director.host.name() == name)
     }
 
     /// All LAN ports except those of `director` and those in `excluded`.
     #[must_use]
     pub fn lan_ports_except(&self, director: usize, excluded: &[Port]) -> Vec<Port> {
-        let others = self.directors.iter().enumerate().filter(|(index, _)| *index != director);
+        let others = self
+            .directors
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| *index != director);
         let others = others.flat_map(|(_, other)| [other.lan, other.second_lan]);
-        let all = others.chain([self.peer_lan]).chain(self.clients.iter().map(|(_, port)| *port));
+        let all = others
+            .chain([self.peer_lan])
+            .chain(self.clients.iter().map(|(_, port)| *port));
         all.filter(|port| !excluded.contains(port)).collect()
     }
 
@@ -208,13 +239,18 @@ impl Topology {
     /// The mesh port of a node, indexed as in [`Topology::mesh_address`].
     #[must_use]
     pub fn mesh_port(&self, node: usize) -> Port {
-        self.directors.get(node).map_or(self.witness_mesh, |director| director.mesh)
+        self.directors
+            .get(node)
+            .map_or(self.witness_mesh, |director| director.mesh)
     }
 
     /// The longest scheduling delay of the observer and the clients in `[from, to]`.
     #[must_use]
     pub fn lateness(&self, from: Instant, to: Instant) -> Duration {
-        let clients = self.clients.iter().map(|(client, _)| client.lateness(from, to));
+        let clients = self
+            .clients
+            .iter()
+            .map(|(client, _)| client.lateness(from, to));
         let delays = clients.chain([self.observer.lateness(from, to)]);
         delays.max().unwrap_or_default()
     }
@@ -269,7 +305,10 @@ mod tests {
     fn network() -> (tempfile::TempDir, Topology) {
         let dir = tempfile::tempdir().unwrap();
         let topology = Topology::new(dir.path(), 7).unwrap();
-        topology.directors[0].host.add_address(LAN_NIC, VIP, 32).unwrap();
+        topology.directors[0]
+            .host
+            .add_address(LAN_NIC, VIP, 32)
+            .unwrap();
         topology.wait_owner("lb1").unwrap();
         (dir, topology)
     }
@@ -285,10 +324,20 @@ mod tests {
         let (_dir, topology) = network();
         let overlap = |from| topology.observer.overlap(from, Instant::now(), |_| true);
         assert_eq!(overlap(start), Duration::ZERO);
-        let _cut = topology.lan.cut(&[topology.directors[0].lan], &topology.lan_ports_except(0, &[]), FrameFilter::Any);
-        topology.directors[1].host.add_address(LAN_NIC, VIP, 32).unwrap();
+        let _cut = topology.lan.cut(
+            &[topology.directors[0].lan],
+            &topology.lan_ports_except(0, &[]),
+            FrameFilter::Any,
+        );
+        topology.directors[1]
+            .host
+            .add_address(LAN_NIC, VIP, 32)
+            .unwrap();
         wait_until("an overlap", || overlap(start) > Duration::from_millis(200)).unwrap();
-        topology.directors[0].host.remove_address(LAN_NIC, VIP).unwrap();
+        topology.directors[0]
+            .host
+            .remove_address(LAN_NIC, VIP)
+            .unwrap();
         let removed = Instant::now();
         wait_until("one owner", || topology.observer.owners() == ["lb2"]).unwrap();
         assert_eq!(overlap(removed), Duration::ZERO);
@@ -298,10 +347,23 @@ mod tests {
     #[ignore = "needs network namespaces"]
     fn one_way_cut_affects_only_the_client_behind_it() {
         let (_dir, topology) = network();
-        let cut = topology.lan.cut_one_way(&[topology.directors[0].lan], &[topology.clients[1].1], FrameFilter::Any);
+        let cut = topology.lan.cut_one_way(
+            &[topology.directors[0].lan],
+            &[topology.clients[1].1],
+            FrameFilter::Any,
+        );
         let (start, before) = (Instant::now(), replies(&topology, 0));
-        wait_until("lost replies", || cut.affected_frames() > 200 && replies(&topology, 0) > before + 200).unwrap();
-        assert!(topology.clients[1].0.unanswered(start, Instant::now()).len() > 100);
+        wait_until("lost replies", || {
+            cut.affected_frames() > 200 && replies(&topology, 0) > before + 200
+        })
+        .unwrap();
+        assert!(
+            topology.clients[1]
+                .0
+                .unanswered(start, Instant::now())
+                .len()
+                > 100
+        );
         drop(cut);
         topology.wait_owner("lb1").unwrap();
     }
@@ -310,13 +372,21 @@ mod tests {
     #[ignore = "needs network namespaces"]
     fn lossy_link_drops_the_configured_share() {
         let (_dir, topology) = network();
-        let _loss = topology.lan.lossy(&[topology.directors[0].lan, topology.clients[0].1], 300);
+        let _loss = topology
+            .lan
+            .lossy(&[topology.directors[0].lan, topology.clients[0].1], 300);
         let (start, before) = (Instant::now(), replies(&topology, 0));
         wait_until("400 replies", || replies(&topology, 0) > before + 400).unwrap();
         let answered = usize::try_from(replies(&topology, 0) - before).unwrap();
-        let lost = topology.clients[0].0.unanswered(start, Instant::now()).len();
+        let lost = topology.clients[0]
+            .0
+            .unanswered(start, Instant::now())
+            .len();
         // Request and reply each survive with 70 %, which gives 49 % with a standard deviation of under 2 %.
-        assert!((39..59).contains(&(answered * 100 / (answered + lost))), "{answered} answered, {lost} lost");
+        assert!(
+            (39..59).contains(&(answered * 100 / (answered + lost))),
+            "{answered} answered, {lost} lost"
+        );
     }
 
     #[test]
@@ -325,7 +395,9 @@ mod tests {
         let (_dir, topology) = network();
         topology.lan.set_plugged(topology.directors[0].lan, false);
         wait_until("no owner", || topology.observer.owners().is_empty()).unwrap();
-        topology.lan.set_plugged(topology.directors[0].second_lan, true);
+        topology
+            .lan
+            .set_plugged(topology.directors[0].second_lan, true);
         wait_until("lb1 to answer", || topology.observer.owners() == ["lb1"]).unwrap();
     }
 }

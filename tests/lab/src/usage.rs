@@ -38,7 +38,12 @@ impl Memory {
 
 impl fmt::Display for Memory {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{:.1} MiB anonymous + {:.1} MiB binary", mib(self.anonymous), mib(self.binary))
+        write!(
+            formatter,
+            "{:.1} MiB anonymous + {:.1} MiB binary",
+            mib(self.anonymous),
+            mib(self.binary)
+        )
     }
 }
 
@@ -64,7 +69,10 @@ impl Process {
     /// not child processes that have exited.
     #[must_use]
     pub fn cpu_time(&self) -> Duration {
-        self.process_tree().into_iter().filter_map(|id| sys::process_cpu_time(id).ok()).sum()
+        self.process_tree()
+            .into_iter()
+            .filter_map(|id| sys::process_cpu_time(id).ok())
+            .sum()
     }
 
     /// The program's memory. Descendants that run another executable, such as scripts, are excluded.
@@ -74,12 +82,19 @@ impl Process {
     pub fn memory(&self) -> Result<Memory> {
         let binary = executable(self.id()).context("the process has exited")?;
         let (mut anonymous, mut pages) = (0, BTreeSet::new());
-        for id in self.process_tree().into_iter().filter(|id| executable(*id).as_ref() == Some(&binary)) {
+        for id in self
+            .process_tree()
+            .into_iter()
+            .filter(|id| executable(*id).as_ref() == Some(&binary))
+        {
             // A descendant can exit at any time.
             anonymous += status_field(&format!("/proc/{id}"), "RssAnon:").unwrap_or_default() << 10;
             pages.extend(resident_pages(id, &binary).unwrap_or_default());
         }
-        Ok(Memory { anonymous, binary: pages.len() as u64 * sys::page_size() })
+        Ok(Memory {
+            anonymous,
+            binary: pages.len() as u64 * sys::page_size(),
+        })
     }
 
     /// Whether a process has its main heap locked in memory, according to `VmFlags` in proc_pid_smaps(5).
@@ -102,7 +117,10 @@ impl Process {
             let dir = entry.path().display().to_string();
             let schedstat = fs::read_to_string(format!("{dir}/schedstat")).ok()?;
             let usage = ThreadUsage {
-                name: fs::read_to_string(format!("{dir}/comm")).ok()?.trim().to_owned(),
+                name: fs::read_to_string(format!("{dir}/comm"))
+                    .ok()?
+                    .trim()
+                    .to_owned(),
                 wakeups: status_field(&dir, "voluntary_ctxt_switches:")?,
                 cpu_time: Duration::from_nanos(schedstat.split(' ').next()?.parse().ok()?),
             };
@@ -119,7 +137,10 @@ impl Process {
 
     /// The entries of `/proc/PID/{dir}` of all processes.
     fn proc_entries(&self, dir: &str) -> impl Iterator<Item = fs::DirEntry> {
-        let listings = self.process_tree().into_iter().flat_map(move |id| fs::read_dir(format!("/proc/{id}/{dir}")));
+        let listings = self
+            .process_tree()
+            .into_iter()
+            .flat_map(move |id| fs::read_dir(format!("/proc/{id}/{dir}")));
         listings.flatten().flatten()
     }
 }
@@ -131,7 +152,12 @@ fn executable(id: u32) -> Option<PathBuf> {
 /// The number after `key` in the file `status` of a process or a thread.
 fn status_field(dir: &str, key: &str) -> Option<u64> {
     let text = fs::read_to_string(format!("{dir}/status")).ok()?;
-    text.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next()?.parse().ok()
+    text.lines()
+        .find_map(|line| line.strip_prefix(key))?
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()
 }
 
 /// The pages of `file` that are resident in a process, as page numbers within the file.
@@ -147,9 +173,17 @@ fn resident_pages(id: u32, file: &Path) -> Option<Vec<u64>> {
         let (start, end) = (page_number(fields.next()?)?, page_number(fields.next()?)?);
         let offset = page_number(line.split(' ').nth(2)?)?;
         let mut entries = vec![[0; 8]; usize::try_from(end - start).ok()?];
-        pagemap.read_exact_at(entries.as_flattened_mut(), start * 8).ok()?;
-        let is_resident = |entry| u64::from_ne_bytes(entry) & RESIDENT_FILE_PAGE == RESIDENT_FILE_PAGE;
-        pages.extend((offset..).zip(entries).filter(|(_, entry)| is_resident(*entry)).map(|(page, _)| page));
+        pagemap
+            .read_exact_at(entries.as_flattened_mut(), start * 8)
+            .ok()?;
+        let is_resident =
+            |entry| u64::from_ne_bytes(entry) & RESIDENT_FILE_PAGE == RESIDENT_FILE_PAGE;
+        pages.extend(
+            (offset..)
+                .zip(entries)
+                .filter(|(_, entry)| is_resident(*entry))
+                .map(|(page, _)| page),
+        );
     }
     Some(pages)
 }

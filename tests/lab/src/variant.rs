@@ -32,9 +32,18 @@ pub enum Auth {
 
 impl VrrpVariant {
     /// VRRPv3 over IPv4 multicast.
-    pub const V3: Self = Self { version: 3, ipv6: false, vmac: false, unicast: false, auth: Auth::None };
+    pub const V3: Self = Self {
+        version: 3,
+        ipv6: false,
+        vmac: false,
+        unicast: false,
+        auth: Auth::None,
+    };
     /// VRRPv2 over IPv4 multicast, without authentication.
-    pub const V2: Self = Self { version: 2, ..Self::V3 };
+    pub const V2: Self = Self {
+        version: 2,
+        ..Self::V3
+    };
 
     /// The password for [`Auth::Pass`] and [`Auth::Ah`].
     pub const PASSWORD: &'static str = "k4l1m3ra";
@@ -54,6 +63,7 @@ impl VrrpVariant {
     /// The virtual MAC address (RFC 9568 section 7.3), if it is used.
     #[must_use]
     pub fn virtual_mac(self) -> Option<Mac> {
-        self.vmac.then_some([0, 0, 0x5e, 0, if self.ipv6 { 2 } else { 1 }, VRID])
+        self.vmac
+            .then_some([0, 0, 0x5e, 0, if self.ipv6 { 2 } else { 1 }, VRID])
     }
 }

@@ -31,8 +31,14 @@ impl Vm {
     /// # Errors
     /// `tests/lab/vm fetch` has not been run, the guest does not boot, or the executable fails.
     pub fn run_current_exe(&self, arguments: &[&str]) -> Result<()> {
-        let status = self.command(arguments)?.status().with_context(|| format!("starting {SCRIPT}"))?;
-        ensure!(status.success(), "the run in the virtual machine failed; see the output above");
+        let status = self
+            .command(arguments)?
+            .status()
+            .with_context(|| format!("starting {SCRIPT}"))?;
+        ensure!(
+            status.success(),
+            "the run in the virtual machine failed; see the output above"
+        );
         Ok(())
     }
 
@@ -55,5 +61,6 @@ impl Vm {
 /// Whether this process runs in a guest that `tests/lab/vm` booted.
 #[must_use]
 pub fn is_guest() -> bool {
-    fs::read_to_string("/proc/cmdline").is_ok_and(|line| line.split_whitespace().any(|word| word == GUEST_MARKER))
+    fs::read_to_string("/proc/cmdline")
+        .is_ok_and(|line| line.split_whitespace().any(|word| word == GUEST_MARKER))
 }

@@ -24,7 +24,8 @@ pub fn wait_for<T>(expected: &str, mut check: impl FnMut() -> Result<T>) -> Resu
         let expired = Instant::now() >= deadline;
         let result = check();
         if result.is_ok() || expired {
-            return result.with_context(|| format!("timed out after {TIMEOUT:?} waiting for {expected}"));
+            return result
+                .with_context(|| format!("timed out after {TIMEOUT:?} waiting for {expected}"));
         }
         sleep(interval);
         interval = MAX_POLL_INTERVAL.min(interval * 3 / 2);

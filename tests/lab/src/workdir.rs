@@ -27,9 +27,11 @@ pub fn with_fresh_dir<T>(purpose: &str, work: impl FnOnce(&Path) -> Result<T>) -
 /// # Errors
 /// The directory cannot be created.
 pub fn fresh_dir(purpose: &str) -> Result<PathBuf> {
-    let dir = tempfile::TempDir::with_prefix(format!("hamesh-{purpose}-")).context("creating a temporary directory")?;
+    let dir = tempfile::TempDir::with_prefix(format!("hamesh-{purpose}-"))
+        .context("creating a temporary directory")?;
     // Script security requires a directory that only its owner can write, whatever the umask.
-    fs::set_permissions(&dir, Permissions::from_mode(0o755)).context("setting the mode of the temporary directory")?;
+    fs::set_permissions(&dir, Permissions::from_mode(0o755))
+        .context("setting the mode of the temporary directory")?;
     Ok(dir.keep())
 }
 
@@ -42,8 +44,14 @@ pub fn fresh_dir(purpose: &str) -> Result<PathBuf> {
 pub fn memory_dir() -> Result<PathBuf> {
     // A new directory would outlive the sandbox. This one always exists, and holds nothing that the hosts need.
     let dir = "/dev/shm";
-    mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some("mode=755"))
-        .with_context(|| format!("mounting a private tmpfs on {dir}"))?;
+    mount(
+        Some("tmpfs"),
+        dir,
+        Some("tmpfs"),
+        MsFlags::MS_NOSUID | MsFlags::MS_NODEV,
+        Some("mode=755"),
+    )
+    .with_context(|| format!("mounting a private tmpfs on {dir}"))?;
     Ok(dir.into())
 }
 
@@ -62,10 +70,21 @@ pub fn save_logs(dir: &Path, purpose: &str) -> Result<PathBuf> {
 }
 
 fn list_logs(dir: &Path) -> Vec<PathBuf> {
-    let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let entries = |dir: PathBuf| {
+        fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
     // A test may have replaced a log with a FIFO, which would block the read.
-    let is_log = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "log") && file.is_file();
-    let mut logs: Vec<PathBuf> = entries(dir.to_owned()).flat_map(entries).filter(is_log).collect();
+    let is_log = |file: &PathBuf| {
+        file.extension().is_some_and(|extension| extension == "log") && file.is_file()
+    };
+    let mut logs: Vec<PathBuf> = entries(dir.to_owned())
+        .flat_map(entries)
+        .filter(is_log)
+        .collect();
     logs.sort();
     logs
 }
@@ -77,6 +96,8 @@ pub fn print_log_tails(dir: &Path) {
         let text = String::from_utf8_lossy(&bytes);
         let lines: Vec<&str> = text.lines().collect();
         println!("end of {}:", log.display());
-        lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].iter().for_each(|line| println!("    {line}"));
+        lines[lines.len().saturating_sub(LOG_TAIL_LINES)..]
+            .iter()
+            .for_each(|line| println!("    {line}"));
     }
 }

@@ -5,7 +5,9 @@ use crate::environment::Environment;
 use crate::gate::Held;
 use crate::node::Node;
 use hamesh::config::LEASE_PROFILES;
-use hamesh_raft::command::{FencingToken, GateId, GroupName, NodeId, SessionId, split_anycast_group};
+use hamesh_raft::command::{
+    FencingToken, GateId, GroupName, NodeId, SessionId, split_anycast_group,
+};
 use hamesh_raft::state::State;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,18 +47,31 @@ impl Checks {
             }
         }
         for (sid, id) in std::mem::take(&mut env.observed.expired) {
-            let status = nodes.iter().find(|node| node.id() == id).and_then(|node| node.lease_status(now));
-            let remaining = status.filter(|status| status.sid == Some(sid)).and_then(|status| status.remaining);
+            let status = nodes
+                .iter()
+                .find(|node| node.id() == id)
+                .and_then(|node| node.lease_status(now));
+            let remaining = status
+                .filter(|status| status.sid == Some(sid))
+                .and_then(|status| status.remaining);
             if let Some(remaining) = remaining.filter(|remaining| !remaining.is_zero()) {
-                env.fail(format!("lease required: session {sid} of {id} was expired {remaining:?} too early"));
+                env.fail(format!(
+                    "lease required: session {sid} of {id} was expired {remaining:?} too early"
+                ));
             }
         }
         if env.observed.any_gate_open || changed {
             env.observed.any_gate_open = nodes.iter().any(|node| node.host.has_open_gate(now));
         }
         for Node { host, .. } in nodes {
-            if host.gates().any(|gate| now > gate.must_close_by && gate.is_open(&host.clocks, now)) {
-                env.fail(format!("kernel expiry: {} has not run for a whole lease, but its gate is open", host.id));
+            if host
+                .gates()
+                .any(|gate| now > gate.must_close_by && gate.is_open(&host.clocks, now))
+            {
+                env.fail(format!(
+                    "kernel expiry: {} has not run for a whole lease, but its gate is open",
+                    host.id
+                ));
             }
         }
         // The passage of time can only close a gate.
@@ -69,11 +84,21 @@ impl Checks {
         let mut all = Vec::new();
         for node in nodes {
             for gate in node.host.gates() {
-                all.extend(gate.open(&node.host.clocks, env.now).iter().map(|held| Open { node, gate: gate.id, held }));
+                all.extend(
+                    gate.open(&node.host.clocks, env.now)
+                        .iter()
+                        .map(|held| Open {
+                            node,
+                            gate: gate.id,
+                            held,
+                        }),
+                );
             }
         }
         for (position, first) in all.iter().enumerate() {
-            all[position + 1..].iter().for_each(|second| check_single_owner(env, first, second));
+            all[position + 1..]
+                .iter()
+                .for_each(|second| check_single_owner(env, first, second));
         }
         all.iter().for_each(|open| self.check_lease(env, open));
         all.iter().for_each(|open| self.check_deadline(env, open));
@@ -81,16 +106,37 @@ impl Checks {
 
     /// An open gate matches a committed grant. This finds a stale holder even if no other node has taken over yet.
     fn check_lease(&self, env: &mut Environment, open: &Open<'_>) {
-        let (Held { group, token, definition }, id, state) = (open.held, open.node.id(), &self.committed);
+        let (
+            Held {
+                group,
+                token,
+                definition,
+            },
+            id,
+            state,
+        ) = (open.held, open.node.id(), &self.committed);
         // A successor may open before the log makes it the holder. The single owner check covers that case.
-        let grant = state.holder(group).into_iter().chain(state.successor(group)).find(|grant| {
-            grant.token == *token && state.sessions.get(&grant.sid).is_some_and(|session| session.node == id)
-        });
+        let grant = state
+            .holder(group)
+            .into_iter()
+            .chain(state.successor(group))
+            .find(|grant| {
+                grant.token == *token
+                    && state
+                        .sessions
+                        .get(&grant.sid)
+                        .is_some_and(|session| session.node == id)
+            });
         let Some(grant) = grant else {
             let granted = state.holder(group).map(|grant| grant.token);
-            return env.fail(format!("lease required: {group} is open on {id} under {token} instead of {granted:?}"));
+            return env.fail(format!(
+                "lease required: {group} is open on {id} under {token} instead of {granted:?}"
+            ));
         };
-        if let Some(address) = definition.addresses.iter().find(|address| !grant.definition.addresses.contains(address))
+        if let Some(address) = definition
+            .addresses
+            .iter()
+            .find(|address| !grant.definition.addresses.contains(address))
         {
             env.fail(format!("lease required: {address} is open on {id}, but the lease of {group} does not cover it"));
         }
@@ -98,33 +144,67 @@ impl Checks {
 
     /// A gate is not armed for longer than the committed lease duration, on which the voters rely.
     fn check_deadline(&self, env: &mut Environment, Open { node, gate, .. }: &Open<'_>) {
-        let Some(session) = self.committed.sessions.values().find(|session| session.gate == *gate) else { return };
+        let Some(session) = self
+            .committed
+            .sessions
+            .values()
+            .find(|session| session.gate == *gate)
+        else {
+            return;
+        };
         let now = node.host.clocks.read(env.now);
-        let deadline = node.host.gates().find(|own| own.id == *gate).and_then(|gate| gate.deadline(now));
-        let remaining = deadline.map(|deadline| now.until(deadline)).unwrap_or_default();
+        let deadline = node
+            .host
+            .gates()
+            .find(|own| own.id == *gate)
+            .and_then(|gate| gate.deadline(now));
+        let remaining = deadline
+            .map(|deadline| now.until(deadline))
+            .unwrap_or_default();
         if remaining > session.ttl {
             let id = node.id();
-            env.fail(format!("kernel expiry: {id} is armed for {remaining:?}, but its lease is {:?}", session.ttl));
+            env.fail(format!(
+                "kernel expiry: {id} is armed for {remaining:?}, but its lease is {:?}",
+                session.ttl
+            ));
         }
     }
 
     /// All nodes reach the same states, and a group's tokens increase and are never granted twice.
-    fn check_tokens(&mut self, env: &mut Environment, node: NodeId, index: u64, state: &Arc<State>) {
+    fn check_tokens(
+        &mut self,
+        env: &mut Environment,
+        node: NodeId,
+        index: u64,
+        state: &Arc<State>,
+    ) {
         if let Some(known) = self.state_by_index.get(&index) {
             if known != state {
-                env.fail(format!("increasing tokens: the state of {node} diverges at entry {index}"));
+                env.fail(format!(
+                    "increasing tokens: the state of {node} diverges at entry {index}"
+                ));
             }
             return;
         }
         self.state_by_index.insert(index, state.clone());
         for (name, group) in &state.groups {
-            let Some((sid, token)) = group.holder.as_ref().map(|grant| (grant.sid, grant.token)) else { continue };
+            let Some((sid, token)) = group.holder.as_ref().map(|grant| (grant.sid, grant.token))
+            else {
+                continue;
+            };
             let grantee = *self.grantees.entry((name.clone(), token)).or_insert(sid);
             if grantee != sid {
-                env.fail(format!("increasing tokens: token {token} of {name} was granted to {grantee} and {sid}"));
+                env.fail(format!(
+                    "increasing tokens: token {token} of {name} was granted to {grantee} and {sid}"
+                ));
             }
-            let (latest_index, latest_token) = self.latest_tokens.entry(name.clone()).or_insert((index, token));
-            if (index > *latest_index && token < *latest_token) || (index < *latest_index && token > *latest_token) {
+            let (latest_index, latest_token) = self
+                .latest_tokens
+                .entry(name.clone())
+                .or_insert((index, token));
+            if (index > *latest_index && token < *latest_token)
+                || (index < *latest_index && token > *latest_token)
+            {
                 env.fail(format!("increasing tokens: tokens {latest_token} and {token} of {name} are out of order"));
             }
             if index > *latest_index {
@@ -137,23 +217,45 @@ impl Checks {
     fn check_new_sessions(&mut self, env: &mut Environment, state: &State) {
         for (sid, session) in &state.sessions {
             let opened_at = *self.session_opened_at.entry(*sid).or_insert_with(|| {
-                env.count(if session.lengthened { "lease: session lengthened" } else { profile_event(session.ttl) });
-                if state.sessions.values().any(|other| other.ttl != session.ttl) {
+                env.count(if session.lengthened {
+                    "lease: session lengthened"
+                } else {
+                    profile_event(session.ttl)
+                });
+                if state
+                    .sessions
+                    .values()
+                    .any(|other| other.ttl != session.ttl)
+                {
                     env.count("lease: sessions with different durations");
                 }
                 env.now
             });
-            let was_fenced = self.committed.sessions.get(sid).is_some_and(|session| session.fenced.is_some());
+            let was_fenced = self
+                .committed
+                .sessions
+                .get(sid)
+                .is_some_and(|session| session.fenced.is_some());
             // A session that is cut off from the log and misses a grant is fenced at any age (rule "stalled holder").
-            let is_cut_off = || state.members.keys().any(|peer| env.is_mesh_cut(*peer, session.node));
+            let is_cut_off = || {
+                state
+                    .members
+                    .keys()
+                    .any(|peer| env.is_mesh_cut(*peer, session.node))
+            };
             let age = env.now - opened_at;
             if session.fenced.is_some()
                 && !was_fenced
                 && age < session.ttl
-                && self.healed_at.is_some_and(|healed_at| opened_at > healed_at)
+                && self
+                    .healed_at
+                    .is_some_and(|healed_at| opened_at > healed_at)
                 && !(state.held_by(*sid).next().is_some() && is_cut_off())
             {
-                env.fail(format!("new session grace: session {sid} of {} was fenced after {age:?}", session.node));
+                env.fail(format!(
+                    "new session grace: session {sid} of {} was fenced after {age:?}",
+                    session.node
+                ));
             }
         }
     }
@@ -162,15 +264,26 @@ impl Checks {
 fn check_single_owner(env: &mut Environment, first: &Open<'_>, second: &Open<'_>) {
     let (here, there) = (first.node.id(), second.node.id());
     let (group, other) = (&first.held.group, &second.held.group);
-    let shared =
-        first.held.definition.addresses.iter().find(|address| second.held.definition.addresses.contains(address));
+    let shared = first
+        .held
+        .definition
+        .addresses
+        .iter()
+        .find(|address| second.held.definition.addresses.contains(address));
     let anycast_vip = |group| split_anycast_group(group).map(|(vip, _)| vip);
     if group == other && first.gate != second.gate {
-        env.fail(format!("single owner: {group} is open on {here} and on {there}"));
-    } else if group != other && anycast_vip(group).is_some() && anycast_vip(group) == anycast_vip(other) {
+        env.fail(format!(
+            "single owner: {group} is open on {here} and on {there}"
+        ));
+    } else if group != other
+        && anycast_vip(group).is_some()
+        && anycast_vip(group) == anycast_vip(other)
+    {
         env.count("lease: anycast on several directors");
     } else if let Some(address) = shared.filter(|_| group != other) {
-        env.fail(format!("single owner: {address} is open as {group} on {here} and as {other} on {there}"));
+        env.fail(format!(
+            "single owner: {address} is open as {group} on {here} and as {other} on {there}"
+        ));
     }
 }
 
@@ -185,7 +298,10 @@ fn count_preemptions(env: &mut Environment, state: &State) {
 }
 
 fn profile_event(ttl: Duration) -> &'static str {
-    match LEASE_PROFILES.into_iter().find(|(_, profile)| profile.ttl == ttl) {
+    match LEASE_PROFILES
+        .into_iter()
+        .find(|(_, profile)| profile.ttl == ttl)
+    {
         Some(("fast", _)) => "lease: session with profile fast",
         Some(("default", _)) => "lease: session with profile default",
         Some(("vm", _)) => "lease: session with profile vm",

@@ -53,7 +53,10 @@ impl Clocks {
 
     pub fn read(&self, now: Time) -> LeaseInstant {
         let raw = scaled(self.awake(now), self.raw_rate);
-        LeaseInstant::from_parts(self.boot_offset + raw + self.suspend_time(now), self.raw_offset + raw)
+        LeaseInstant::from_parts(
+            self.boot_offset + raw + self.suspend_time(now),
+            self.raw_offset + raw,
+        )
     }
 
     /// The clock of kernel timers. It is slewed, and stops during suspend.
@@ -69,7 +72,11 @@ impl Clocks {
 
     pub fn step_wall(&mut self, forward: bool, by: Duration) {
         self.backward_steps += u32::from(!forward);
-        self.wall_offset = if forward { self.wall_offset + by } else { self.wall_offset.saturating_sub(by) };
+        self.wall_offset = if forward {
+            self.wall_offset + by
+        } else {
+            self.wall_offset.saturating_sub(by)
+        };
     }
 
     pub fn backward_steps(&self) -> u32 {
@@ -105,7 +112,10 @@ impl Clocks {
     }
 
     pub fn suspend_time(&self, now: Time) -> Duration {
-        self.past_suspend_time + self.suspended_since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
+        self.past_suspend_time
+            + self
+                .suspended_since
+                .map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
     fn awake(&self, now: Time) -> Duration {

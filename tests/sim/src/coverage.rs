@@ -173,7 +173,11 @@ pub struct Counters(Vec<(&'static str, u64)>);
 
 impl Counters {
     pub fn add(&mut self, event: &'static str) {
-        match self.0.iter().position(|(name, _)| std::ptr::eq(*name, event)) {
+        match self
+            .0
+            .iter()
+            .position(|(name, _)| std::ptr::eq(*name, event))
+        {
             Some(position) => {
                 self.0[position].1 += 1;
                 self.0.swap(position, position.saturating_sub(1));

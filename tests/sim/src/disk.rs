@@ -42,7 +42,10 @@ fn current_fault(env: &Environment, host: &Host) -> Option<DiskFault> {
 
 /// Whether a write that began now would not complete.
 pub fn is_stalled(env: &Environment, host: &Host) -> bool {
-    matches!(current_fault(env, host), Some(DiskFault::Fails | DiskFault::Hangs))
+    matches!(
+        current_fault(env, host),
+        Some(DiskFault::Fails | DiskFault::Hangs)
+    )
 }
 
 pub struct Writer {
@@ -53,7 +56,11 @@ pub struct Writer {
 
 impl Writer {
     pub fn new(now: Time) -> Self {
-        Self { monitor: DiskMonitor::default(), probe_at: now + PROBE_INTERVAL, is_writing: false }
+        Self {
+            monitor: DiskMonitor::default(),
+            probe_at: now + PROBE_INTERVAL,
+            is_writing: false,
+        }
     }
 
     pub fn health(&self, now: Time) -> DiskHealth {
@@ -61,7 +68,12 @@ impl Writer {
     }
 
     /// Starts a write if one is needed and none is pending. Returns its duration.
-    pub fn start_write(&mut self, env: &mut Environment, host: &Host, has_unflushed: bool) -> Option<Duration> {
+    pub fn start_write(
+        &mut self,
+        env: &mut Environment,
+        host: &Host,
+        has_unflushed: bool,
+    ) -> Option<Duration> {
         let is_probe_due = env.now >= self.probe_at;
         if self.is_writing || !(has_unflushed || is_probe_due) {
             return None;
@@ -70,8 +82,15 @@ impl Writer {
         let fault = current_fault(env, host);
         if is_probe_due {
             self.probe_at = env.now + PROBE_INTERVAL;
-            let available = if fault == Some(DiskFault::Full) { 0 } else { DISK_SIZE / 2 };
-            self.monitor.set_space(Some(DiskSpace { available, size: DISK_SIZE }));
+            let available = if fault == Some(DiskFault::Full) {
+                0
+            } else {
+                DISK_SIZE / 2
+            };
+            self.monitor.set_space(Some(DiskSpace {
+                available,
+                size: DISK_SIZE,
+            }));
         }
         self.is_writing = true;
         self.monitor.write_started(instant(env.now));
@@ -89,7 +108,9 @@ impl Writer {
     pub fn finish_write(&mut self, env: &Environment, host: &Host) -> bool {
         match current_fault(env, host) {
             Some(DiskFault::Hangs) => {}
-            Some(DiskFault::Fails) => self.monitor.write_ended(instant(env.now), Some("I/O error".to_owned())),
+            Some(DiskFault::Fails) => self
+                .monitor
+                .write_ended(instant(env.now), Some("I/O error".to_owned())),
             Some(DiskFault::Slow(_) | DiskFault::Full) | None => {
                 self.monitor.write_ended(instant(env.now), None);
                 self.is_writing = false;

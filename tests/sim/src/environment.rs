@@ -111,15 +111,33 @@ impl Environment {
     pub fn new(seed: u64, traced: bool, max_drift_ppm: u32) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         let profile = random_profile(&mut rng);
-        let profiles = [profile, if rng.bool() { profile } else { random_profile(&mut rng) }];
-        let is_wan = profiles.iter().all(|profile| profile.ttl >= Duration::from_secs(1)) && rng.bool();
+        let profiles = [
+            profile,
+            if rng.bool() {
+                profile
+            } else {
+                random_profile(&mut rng)
+            },
+        ];
+        let is_wan = profiles
+            .iter()
+            .all(|profile| profile.ttl >= Duration::from_secs(1))
+            && rng.bool();
         Self {
             now: Time::ZERO,
             baseline: Settings::random(&mut rng, profile),
             directors: Vec::new(),
-            latency: if is_wan { Duration::from_millis(20) } else { Duration::ZERO },
+            latency: if is_wan {
+                Duration::from_millis(20)
+            } else {
+                Duration::ZERO
+            },
             // The larger value exposes a promise that omits this delay. Message delays can hide the real 12 ms.
-            close_delay: if rng.bool() { MAX_CLOSE_DELAY } else { MAX_CLOSE_DELAY * 20 },
+            close_delay: if rng.bool() {
+                MAX_CLOSE_DELAY
+            } else {
+                MAX_CLOSE_DELAY * 20
+            },
             max_drift_ppm,
             running: BTreeSet::new(),
             faults_enabled: true,
@@ -205,7 +223,11 @@ impl Environment {
 
     pub fn trace(&mut self, node: NodeId, line: impl FnOnce() -> String) {
         if let Some(trace) = &mut self.trace {
-            trace.push(format!("{:>10.4} {node} {}", self.now.as_secs_f64(), line()));
+            trace.push(format!(
+                "{:>10.4} {node} {}",
+                self.now.as_secs_f64(),
+                line()
+            ));
         }
     }
 
@@ -217,15 +239,30 @@ impl Environment {
 
     /// Ends the schedule with a violation.
     pub fn fail(&mut self, violation: String) {
-        self.violation.get_or_insert(format!("{:.4} s: {violation}", self.now.as_secs_f64()));
+        self.violation
+            .get_or_insert(format!("{:.4} s: {violation}", self.now.as_secs_f64()));
     }
 
     pub fn schedule(&mut self, delay: Duration, event: Event) {
         self.queue.push(nanos(self.now + delay), event);
     }
 
-    pub fn deliver(&mut self, delay: Duration, node: NodeId, pid: Option<u64>, event: ProcessEvent) {
-        self.schedule(delay, Event::Process(Delivery { node, pid, event, stale_clock: None }));
+    pub fn deliver(
+        &mut self,
+        delay: Duration,
+        node: NodeId,
+        pid: Option<u64>,
+        event: ProcessEvent,
+    ) {
+        self.schedule(
+            delay,
+            Event::Process(Delivery {
+                node,
+                pid,
+                event,
+                stale_clock: None,
+            }),
+        );
     }
 
     /// Passes an event to the node's director almost immediately.
@@ -237,11 +274,15 @@ impl Environment {
     /// Advances time to the next event, or to `end` if none is due by then.
     pub fn next_event(&mut self, end: Time) -> Option<Event> {
         let next = self.queue.pop(nanos(end));
-        self.now = self.now.max(next.as_ref().map_or(end, |(at, ..)| Time::from_nanos(*at)));
+        self.now = self
+            .now
+            .max(next.as_ref().map_or(end, |(at, ..)| Time::from_nanos(*at)));
         let (at, sequence, event) = next?;
         self.event_count += 1;
         for word in [at, sequence, self.rng.get_seed()] {
-            self.hash = (self.hash ^ word).wrapping_mul(0x0100_0000_01b3).rotate_left(17);
+            self.hash = (self.hash ^ word)
+                .wrapping_mul(0x0100_0000_01b3)
+                .rotate_left(17);
         }
         Some(event)
     }
@@ -257,13 +298,20 @@ impl Environment {
         let latest = nanos(self.now + MAX_REMAINING_DELAY);
         self.queue.retain(|at, event| {
             use Command::{Drain, Pin, PrepareTransfer};
-            let Event::Process(Delivery { event, .. }) = event else { return true };
+            let Event::Process(Delivery { event, .. }) = event else {
+                return true;
+            };
             // A pause can hold back a SIGTERM for longer than the recovery takes.
             let is_stop = matches!(event, ProcessEvent::Executor(ExecutorEvent::Stop));
-            let ProcessEvent::Received(_, message) = event else { return !is_stop };
+            let ProcessEvent::Received(_, message) = event else {
+                return !is_stop;
+            };
             let moves_a_vip = matches!(
                 **message,
-                Message::Propose { command: Pin { .. } | Drain { .. } | PrepareTransfer { .. }, .. }
+                Message::Propose {
+                    command: Pin { .. } | Drain { .. } | PrepareTransfer { .. },
+                    ..
+                }
             );
             !moves_a_vip && at < latest
         });
@@ -271,7 +319,9 @@ impl Environment {
 
     /// Cuts mesh links for `duration`.
     pub fn cut_mesh(&mut self, links: Links, duration: Duration) {
-        self.trace(NO_NODE, || format!("mesh links cut for {duration:?}: {links:?}"));
+        self.trace(NO_NODE, || {
+            format!("mesh links cut for {duration:?}: {links:?}")
+        });
         let id = self.new_id();
         self.mesh_cuts.insert(id, links);
         self.schedule(duration, Event::Repair(id));
@@ -293,7 +343,8 @@ impl Environment {
     }
 
     pub fn is_mesh_cut(&self, from: NodeId, to: NodeId) -> bool {
-        self.mesh_cuts.values().any(|cut| cut.contains(&(from, to))) || !self.networks.connects(from, to)
+        self.mesh_cuts.values().any(|cut| cut.contains(&(from, to)))
+            || !self.networks.connects(from, to)
     }
 
     /// The running nodes with which `node` can exchange messages.
@@ -301,7 +352,9 @@ impl Environment {
         let is_connected = |peer: &NodeId| {
             let is_cut = self.is_mesh_cut(node, *peer) || self.is_mesh_cut(*peer, node);
             let faults = &self.persistent_faults;
-            *peer != node && !is_cut && (faults.can_vote(*peer) || faults.has(*peer, &[PersistentFault::Stopped]))
+            *peer != node
+                && !is_cut
+                && (faults.can_vote(*peer) || faults.has(*peer, &[PersistentFault::Stopped]))
         };
         self.running.iter().copied().filter(is_connected).collect()
     }
@@ -350,13 +403,19 @@ impl Environment {
     }
 
     fn transmit(&mut self, delay: Duration, from: NodeId, to: NodeId, message: Message) {
-        let last_arrival = &mut self.last_arrival[usize::from(node_number(from))][usize::from(node_number(to))];
+        let last_arrival =
+            &mut self.last_arrival[usize::from(node_number(from))][usize::from(node_number(to))];
         if self.now + delay < *last_arrival {
             self.count("network: message reordered");
         } else {
             *last_arrival = self.now + delay;
         }
-        self.deliver(delay, to, None, ProcessEvent::Received(from, Box::new(message)));
+        self.deliver(
+            delay,
+            to,
+            None,
+            ProcessEvent::Received(from, Box::new(message)),
+        );
     }
 }
 
@@ -369,7 +428,9 @@ impl Timer {
 
     /// Returns the delay of the event to queue, unless an earlier one is pending.
     pub fn set(&mut self, env: &mut Environment, delay: Duration) -> Option<Duration> {
-        if self.0.is_some_and(|at| at <= env.now + delay + Duration::from_micros(Self::MAX_LATENESS_MICROS)) {
+        if self.0.is_some_and(|at| {
+            at <= env.now + delay + Duration::from_micros(Self::MAX_LATENESS_MICROS)
+        }) {
             return None;
         }
         let delay = delay + env.micros(200..Self::MAX_LATENESS_MICROS);
@@ -389,7 +450,10 @@ pub fn node_number(node: NodeId) -> u8 {
 
 /// The links between `node` and each of `peers`, in both directions.
 pub fn links_between(node: NodeId, peers: impl IntoIterator<Item = NodeId>) -> Links {
-    peers.into_iter().flat_map(|peer| [(node, peer), (peer, node)]).collect()
+    peers
+        .into_iter()
+        .flat_map(|peer| [(node, peer), (peer, node)])
+        .collect()
 }
 
 /// Favours a short lease, which needs fewer events per expiry.

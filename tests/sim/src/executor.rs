@@ -12,8 +12,8 @@ use crate::settings::{INSTANCES, instance_index};
 use crate::{host_checks, lan};
 use hamesh::config::Config;
 use hamesh::director::{
-    Action, Advertisement, Announcement, Director, Event, FenceOp, Hold, HostError, InstanceChange, Operation,
-    OperationId, PeerLinkState, ReloadError, Setup, StartMode, VrrpPacket,
+    Action, Advertisement, Announcement, Director, Event, FenceOp, Hold, HostError, InstanceChange,
+    Operation, OperationId, PeerLinkState, ReloadError, Setup, StartMode, VrrpPacket,
 };
 use hamesh::model::ipvs::ServiceGroup;
 use hamesh::model::track::TrackEffect;
@@ -116,10 +116,19 @@ impl Executor {
                 process: env.rng.u64(..),
                 gate: host.gate.id,
             },
-            timing: LeaseTiming { ttl, promise: promise_duration(ttl, env.close_delay), renew_interval },
+            timing: LeaseTiming {
+                ttl,
+                promise: promise_duration(ttl, env.close_delay),
+                renew_interval,
+            },
             config: config.clone(),
             resumed: host.record.clone(),
-            open_definitions: host.gate.held().iter().map(|held| held.definition.clone()).collect(),
+            open_definitions: host
+                .gate
+                .held()
+                .iter()
+                .map(|held| held.definition.clone())
+                .collect(),
             persistent_gate: env.rng.bool(),
             links,
             address_lists: Default::default(),
@@ -172,17 +181,27 @@ impl Executor {
     }
 
     fn is_due(&self, now: LeaseInstant) -> bool {
-        self.director.next_deadline().is_some_and(|deadline| now.reached(deadline))
+        self.director
+            .next_deadline()
+            .is_some_and(|deadline| now.reached(deadline))
     }
 
     fn schedule(&self, cx: &mut Context<'_>, delay: Duration, event: ExecutorEvent) {
-        cx.env.deliver(delay, cx.host.id, Some(self.pid), ProcessEvent::Executor(event));
+        cx.env.deliver(
+            delay,
+            cx.host.id,
+            Some(self.pid),
+            ProcessEvent::Executor(event),
+        );
     }
 
     /// Passes on the events that the replica has queued.
     pub fn handle_cluster_events(&mut self, cx: &mut Context<'_>, now: LeaseInstant) {
         self.now = self.now.later(now);
-        cx.replica.director_events.drain(..).for_each(|event| self.director.handle_event(event));
+        cx.replica
+            .director_events
+            .drain(..)
+            .for_each(|event| self.director.handle_event(event));
         self.poll(cx);
     }
 
@@ -200,12 +219,16 @@ impl Executor {
                 }
             }
             ExecutorEvent::TrackersChanged => self.report_trackers(cx),
-            ExecutorEvent::GossipChanged => self.director.handle_event(Event::Peers(cx.env.gossip.clone())),
+            ExecutorEvent::GossipChanged => self
+                .director
+                .handle_event(Event::Peers(cx.env.gossip.clone())),
             ExecutorEvent::WallClockStepped => self.must_rearm = true,
             ExecutorEvent::Reload => {
-                cx.env.trace(cx.host.id, || format!("reloads {:?}", cx.host.settings()));
+                cx.env
+                    .trace(cx.host.id, || format!("reloads {:?}", cx.host.settings()));
                 self.pending_reloads.push_back(cx.host.config().clone());
-                self.director.handle_event(Event::Reload(cx.host.config().clone()));
+                self.director
+                    .handle_event(Event::Reload(cx.host.config().clone()));
             }
             ExecutorEvent::Revision(known) => self.director.handle_event(Event::Revision(known)),
             ExecutorEvent::Stop => {
@@ -234,34 +257,72 @@ impl Executor {
         }
         self.poll(cx);
         let is_overdue = self.step.is_none() && self.is_due(now);
-        self.checks.overdue_ticks = if is_overdue { self.checks.overdue_ticks + 1 } else { 0 };
+        self.checks.overdue_ticks = if is_overdue {
+            self.checks.overdue_ticks + 1
+        } else {
+            0
+        };
         if self.checks.overdue_ticks > MAX_OVERDUE_TICKS {
-            cx.env.fail(format!("no busy loop: the deadline of {} stays in the past", cx.host.id));
+            cx.env.fail(format!(
+                "no busy loop: the deadline of {} stays in the past",
+                cx.host.id
+            ));
         }
     }
 
     fn report_trackers(&mut self, cx: &mut Context<'_>) {
-        self.failed_trackers.clone_from(&cx.host.faults.failed_trackers);
-        for (name, instance) in self.config.clone().instances.iter().filter(|(_, instance)| !instance.track.is_empty())
+        self.failed_trackers
+            .clone_from(&cx.host.faults.failed_trackers);
+        for (name, instance) in self
+            .config
+            .clone()
+            .instances
+            .iter()
+            .filter(|(_, instance)| !instance.track.is_empty())
         {
-            let priority = instance.priority.filter(|_| !self.failed_trackers.contains(name.as_str()));
-            self.input(cx, Event::Track(name.clone(), priority.map_or(TrackEffect::Fault, TrackEffect::Priority)));
+            let priority = instance
+                .priority
+                .filter(|_| !self.failed_trackers.contains(name.as_str()));
+            self.input(
+                cx,
+                Event::Track(
+                    name.clone(),
+                    priority.map_or(TrackEffect::Fault, TrackEffect::Priority),
+                ),
+            );
         }
     }
 
-    fn receive_packet(&mut self, cx: &mut Context<'_>, Packet { instance, vrrp, must_be_ignored }: Packet) {
+    fn receive_packet(
+        &mut self,
+        cx: &mut Context<'_>,
+        Packet {
+            instance,
+            vrrp,
+            must_be_ignored,
+        }: Packet,
+    ) {
         if !cx.host.kernel.is_usable(&vrrp.interface) {
             return;
         }
         let (source, now) = (vrrp.header.source, cx.read_clock());
-        let is_external = !cx.env.directors.iter().any(|node| lan::address_of(*node) == source);
+        let is_external = !cx
+            .env
+            .directors
+            .iter()
+            .any(|node| lan::address_of(*node) == source);
         // A change can be attributed to the packet only if the director has nothing else to do.
-        let is_observed = (must_be_ignored || is_external) && self.step.is_none() && !self.is_due(now);
-        let status = |director: &Director| is_observed.then(|| director.status(now).instances.remove(instance))?;
+        let is_observed =
+            (must_be_ignored || is_external) && self.step.is_none() && !self.is_due(now);
+        let status = |director: &Director| {
+            is_observed.then(|| director.status(now).instances.remove(instance))?
+        };
         let before = status(&self.director);
         self.director.handle_event(Event::Packet(vrrp));
         self.poll(cx);
-        let (Some(before), Some(after)) = (before, status(&self.director)) else { return };
+        let (Some(before), Some(after)) = (before, status(&self.director)) else {
+            return;
+        };
         let is_discarded = before.discard_counts != after.discard_counts;
         if is_discarded {
             cx.env.count("lan: packet discarded");
@@ -270,7 +331,9 @@ impl Executor {
         let (before, after) = (before.vrrp.state, after.vrrp.state);
         if must_be_ignored && before != after {
             let id = cx.host.id;
-            cx.env.fail(format!("input validation: {source} moved {instance} on {id} from {before:?} to {after:?}"));
+            cx.env.fail(format!(
+                "input validation: {source} moved {instance} on {id} from {before:?} to {after:?}"
+            ));
         } else if matches!(before, State::Master(_)) && !matches!(after, State::Master(_)) {
             cx.env.count("lan: preempted by a legacy peer");
         }
@@ -285,14 +348,27 @@ impl Executor {
             {
                 return self.begin_step(cx, Step::Arm(arming, None));
             }
-            let Some(action) = self.director.poll_action(self.now, UNIX_TIME) else { return self.on_idle(cx) };
+            let Some(action) = self.director.poll_action(self.now, UNIX_TIME) else {
+                return self.on_idle(cx);
+            };
             self.now = cx.read_clock();
             self.checks.consecutive_actions += 1;
             if self.checks.consecutive_actions > MAX_CONSECUTIVE_ACTIONS {
-                return cx.env.fail(format!("no busy loop: the director of {} never becomes idle", cx.host.id));
+                return cx.env.fail(format!(
+                    "no busy loop: the director of {} never becomes idle",
+                    cx.host.id
+                ));
             }
-            let releases = matches!(action, Action::Send(_, LeaseMessage::TransferReady(_) | LeaseMessage::Relay(_)));
-            if releases || matches!(action, Action::Fence(_) | Action::Propose(_) | Action::Stopped { .. }) {
+            let releases = matches!(
+                action,
+                Action::Send(_, LeaseMessage::TransferReady(_) | LeaseMessage::Relay(_))
+            );
+            if releases
+                || matches!(
+                    action,
+                    Action::Fence(_) | Action::Propose(_) | Action::Stopped { .. }
+                )
+            {
                 self.begin_step(cx, Step::Perform(action));
             } else {
                 self.perform(cx, action);
@@ -302,7 +378,11 @@ impl Executor {
 
     fn on_idle(&mut self, cx: &mut Context<'_>) {
         let now = cx.read_clock();
-        if let Some(delay) = self.director.next_deadline().and_then(|at| self.timer.set(cx.env, now.until(at))) {
+        if let Some(delay) = self
+            .director
+            .next_deadline()
+            .and_then(|at| self.timer.set(cx.env, now.until(at)))
+        {
             self.schedule(cx, delay, ExecutorEvent::Timer);
         }
         self.checks.consecutive_actions = 0;
@@ -319,19 +399,35 @@ impl Executor {
             && !host_checks::has_unfinished_claim(&self.director, cx.host.id, now);
         if has_settled {
             cx.env.count("director: host checked after settling");
-            cx.report(host_checks::when_settled(cx.host, &self.director, &self.config, &cx.replica.raft.state, now));
-            (self.checks.changed, self.checks.reloaded, cx.host.externally_changed) = (false, false, false);
+            cx.report(host_checks::when_settled(
+                cx.host,
+                &self.director,
+                &self.config,
+                &cx.replica.raft.state,
+                now,
+            ));
+            (
+                self.checks.changed,
+                self.checks.reloaded,
+                cx.host.externally_changed,
+            ) = (false, false, false);
         }
     }
 
     fn begin_step(&mut self, cx: &mut Context<'_>, step: Step) {
         self.step = Some(step);
-        let delay = if cx.env.fault_occurs(10) { cx.env.millis(2..60) } else { cx.env.micros(10..400) };
+        let delay = if cx.env.fault_occurs(10) {
+            cx.env.millis(2..60)
+        } else {
+            cx.env.micros(10..400)
+        };
         self.schedule(cx, delay, ExecutorEvent::Step);
     }
 
     fn finish_step(&mut self, cx: &mut Context<'_>) {
-        let Host { gate, clocks, id, .. } = cx.host;
+        let Host {
+            gate, clocks, id, ..
+        } = cx.host;
         match self.step.take().expect("a step is in progress") {
             Step::Perform(action) => self.perform(cx, action),
             Step::Arm(arming, op) => {
@@ -353,7 +449,8 @@ impl Executor {
                     result = Err(HostError::new("arming took too long"));
                 }
                 if let Some(op) = op {
-                    self.director.complete_fence(self.now, UNIX_TIME, op, result);
+                    self.director
+                        .complete_fence(self.now, UNIX_TIME, op, result);
                 }
             }
         }
@@ -362,27 +459,40 @@ impl Executor {
     fn perform(&mut self, cx: &mut Context<'_>, action: Action) {
         let id = cx.host.id;
         cx.env.trace(id, || {
-            let Action::Fence(FenceOp::Configure(configs)) = &action else { return format!("action {action:?}") };
+            let Action::Fence(FenceOp::Configure(configs)) = &action else {
+                return format!("action {action:?}");
+            };
             format!("action Fence(Configure({} configurations))", configs.len())
         });
         match action {
             Action::Fence(op) => match self.fence(cx, &op) {
                 Ok(Some(arming)) => self.begin_step(cx, Step::Arm(arming, Some(op))),
-                result => self.director.complete_fence(self.now, UNIX_TIME, op, result.map(drop)),
+                result => self
+                    .director
+                    .complete_fence(self.now, UNIX_TIME, op, result.map(drop)),
             },
             Action::Start(id, operation) => self.queue_job(cx, Job::Operation(id, operation)),
             Action::DisableServices(groups) => self.queue_job(cx, Job::DisableServices(groups)),
             Action::WatchLinks(watched) => {
-                cx.host.kernel.unreported.extend(watched.names.iter().cloned());
+                cx.host
+                    .kernel
+                    .unreported
+                    .extend(watched.names.iter().cloned());
                 self.watched_links = watched.names;
                 cx.env.notify(id, ExecutorEvent::LinksChanged);
             }
             Action::CloseSockets(name) => {
-                cx.host.kernel.devices.entry(name).and_modify(|device| device.has_sockets = false);
+                cx.host
+                    .kernel
+                    .devices
+                    .entry(name)
+                    .and_modify(|device| device.has_sockets = false);
             }
             Action::Advertise(advertisement) => advertise(cx, advertisement),
             Action::Announce(announcement) => announce(cx, &announcement),
-            Action::Probe { interface, target, .. } => {
+            Action::Probe {
+                interface, target, ..
+            } => {
                 if cx.host.kernel.is_usable(&interface)
                     && let Some(reply) = lan::probe(cx.env, id, interface, target.address)
                 {
@@ -395,7 +505,9 @@ impl Executor {
                 } else if matches!(message, LeaseMessage::TransferReady(_)) {
                     cx.env.count("lease: TransferReady sent");
                 }
-                nodes.into_iter().for_each(|to| cx.env.send(id, to, Message::Lease(message.clone())));
+                nodes
+                    .into_iter()
+                    .for_each(|to| cx.env.send(id, to, Message::Lease(message.clone())));
             }
             Action::Propose(command) => cx.replica.propose(cx.env, command),
             Action::Publish(instance, state) => publish(cx, instance, state),
@@ -427,7 +539,9 @@ impl Executor {
             FenceOp::Arm(deadline) => {
                 cx.try_call(Call::Arm)?;
                 let arming = Arming::new(&cx.host.clocks, cx.env.now, *deadline);
-                return arming.map(Some).ok_or_else(|| HostError::new("the deadline is too close"));
+                return arming
+                    .map(Some)
+                    .ok_or_else(|| HostError::new("the deadline is too close"));
             }
             FenceOp::WriteRecord(record) => {
                 cx.try_call(Call::WriteRecord)?;
@@ -443,7 +557,9 @@ impl Executor {
                     cx.env.count("director: release overtook a claim");
                 }
                 cx.try_call(Call::CloseGroup)?;
-                holds.iter().for_each(|hold| cx.host.gate.release(&hold.definitions));
+                holds
+                    .iter()
+                    .for_each(|hold| cx.host.gate.release(&hold.definitions));
             }
             FenceOp::CloseAll => {
                 cx.try_call(Call::CloseGate)?;
@@ -457,21 +573,33 @@ impl Executor {
             }
             FenceOp::Configure(configs) => {
                 cx.try_call(Call::ConfigureGate)?;
-                cx.host.gate.guard(configs.iter().flat_map(|config| config.definitions()).collect());
+                cx.host.gate.guard(
+                    configs
+                        .iter()
+                        .flat_map(|config| config.definitions())
+                        .collect(),
+                );
                 cx.host.kernel.attach_gate();
             }
             FenceOp::RefreshInterfaces => {
-                cx.try_call(Call::ConfigureGate).inspect_err(|_| self.checks.operation_failed = true)?;
+                cx.try_call(Call::ConfigureGate)
+                    .inspect_err(|_| self.checks.operation_failed = true)?;
                 cx.host.kernel.attach_gate();
             }
-            FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode(..) => cx.try_call(Call::ConfigureGate)?,
+            FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode(..) => {
+                cx.try_call(Call::ConfigureGate)?
+            }
         }
         cx.report(host_checks::after_change(cx.host));
         Ok(None)
     }
 
     fn open(&self, cx: &mut Context<'_>, hold: &Hold) {
-        cx.report(host_checks::before_open(cx.host, (!self.checks.reloaded).then_some(&self.config), hold));
+        cx.report(host_checks::before_open(
+            cx.host,
+            (!self.checks.reloaded).then_some(&self.config),
+            hold,
+        ));
         let Context { env, host, .. } = cx;
         host.gate.hold(hold);
         env.observed.gate_opened = true;
@@ -485,25 +613,32 @@ impl Executor {
 
     fn finish_reload(&mut self, cx: &mut Context<'_>, result: &Result<(), ReloadError>) {
         let Some(config) = self.pending_reloads.pop_front() else {
-            return cx.env.fail(format!("reload: {} reported two results for one request", cx.host.id));
+            return cx.env.fail(format!(
+                "reload: {} reported two results for one request",
+                cx.host.id
+            ));
         };
         if result.is_err() {
             return cx.env.count("reload: rejected");
         }
         for name in INSTANCES {
-            cx.env.count(match (self.config.instances.get(name), config.instances.get(name)) {
-                (None, None) => continue,
-                (None, Some(_)) => "reload: instance added",
-                (Some(_), None) => "reload: instance deleted",
-                (Some(old), Some(new)) if old.sync_group != new.sync_group => "reload: sync group changed",
-                (Some(old), Some(new)) => match InstanceChange::between(old, new) {
-                    InstanceChange::Unchanged => continue,
-                    InstanceChange::InPlace => "reload: instance changed in place",
-                    InstanceChange::Amend => "reload: some addresses changed",
-                    InstanceChange::Readdress => "reload: all addresses changed",
-                    InstanceChange::Replace => "reload: instance replaced",
+            cx.env.count(
+                match (self.config.instances.get(name), config.instances.get(name)) {
+                    (None, None) => continue,
+                    (None, Some(_)) => "reload: instance added",
+                    (Some(_), None) => "reload: instance deleted",
+                    (Some(old), Some(new)) if old.sync_group != new.sync_group => {
+                        "reload: sync group changed"
+                    }
+                    (Some(old), Some(new)) => match InstanceChange::between(old, new) {
+                        InstanceChange::Unchanged => continue,
+                        InstanceChange::InPlace => "reload: instance changed in place",
+                        InstanceChange::Amend => "reload: some addresses changed",
+                        InstanceChange::Readdress => "reload: all addresses changed",
+                        InstanceChange::Replace => "reload: instance replaced",
+                    },
                 },
-            });
+            );
         }
         (self.config, self.checks.reloaded) = (config, true);
         self.report_trackers(cx);
@@ -524,18 +659,27 @@ impl Executor {
                 Worker::Ipvs => "kernel: IPVS operation delayed",
                 Worker::Netlink => "kernel: netlink operation delayed",
             });
-            delay += cx.host.faults.slow_kernel_until.saturating_sub(cx.env.now) + cx.env.millis(2..60);
+            delay +=
+                cx.host.faults.slow_kernel_until.saturating_sub(cx.env.now) + cx.env.millis(2..60);
         }
         self.schedule(cx, delay, ExecutorEvent::JobDone(worker));
     }
 
     fn finish_job(&mut self, cx: &mut Context<'_>, worker: Worker) {
-        match self.jobs[worker as usize].pop_front().expect("a job is in progress") {
-            Job::DisableServices(groups) => cx.host.kernel.services.retain(|group| !groups.contains(group)),
+        match self.jobs[worker as usize]
+            .pop_front()
+            .expect("a job is in progress")
+        {
+            Job::DisableServices(groups) => cx
+                .host
+                .kernel
+                .services
+                .retain(|group| !groups.contains(group)),
             Job::Operation(id, operation) => {
                 let result = run_operation(cx, &operation);
                 self.checks.operation_failed |= result.is_err();
-                cx.env.trace(cx.host.id, || format!("{id:?} completed: {result:?}"));
+                cx.env
+                    .trace(cx.host.id, || format!("{id:?} completed: {result:?}"));
                 self.director.handle_event(Event::Completed(id, result));
             }
         }
@@ -555,19 +699,28 @@ impl Job {
             Self::DisableServices(_)
             | Self::Operation(
                 _,
-                Operation::EnableServices(_) | Operation::ReplayConnections(_) | Operation::ShutDownIpvs,
+                Operation::EnableServices(_)
+                | Operation::ReplayConnections(_)
+                | Operation::ShutDownIpvs,
             ) => Worker::Ipvs,
             Self::Operation(..) => Worker::Netlink,
         }
     }
 
     fn is_part_of_a_claim(&self) -> bool {
-        matches!(self, Self::Operation(_, Operation::EnableServices(_) | Operation::AddAddresses(..)))
+        matches!(
+            self,
+            Self::Operation(
+                _,
+                Operation::EnableServices(_) | Operation::AddAddresses(..)
+            )
+        )
     }
 }
 
 fn run_operation(cx: &mut Context<'_>, operation: &Operation) -> Result<(), HostError> {
-    if matches!(operation, Operation::AddAddresses(set, _) if set.placements.is_empty() && !set.routing.is_empty()) {
+    if matches!(operation, Operation::AddAddresses(set, _) if set.placements.is_empty() && !set.routing.is_empty())
+    {
         cx.env.count("director: routes withdrawn before a release");
     }
     match operation {
@@ -590,7 +743,9 @@ fn run_operation(cx: &mut Context<'_>, operation: &Operation) -> Result<(), Host
             cx.try_call(Call::ChangeLink)?;
         }
         // The daemon's IPVS thread retries by itself and reports no failure.
-        Operation::EnableServices(_) | Operation::ReplayConnections(_) | Operation::ShutDownIpvs => {}
+        Operation::EnableServices(_)
+        | Operation::ReplayConnections(_)
+        | Operation::ShutDownIpvs => {}
         Operation::SetLocalRoutes(_) => {}
     }
     cx.host.kernel.perform(cx.env.now, operation)
@@ -599,30 +754,68 @@ fn run_operation(cx: &mut Context<'_>, operation: &Operation) -> Result<(), Host
 /// A closed gate passes only advertisements with priority 0.
 fn advertise(
     Context { env, host, .. }: &mut Context<'_>,
-    Advertisement { interface, header, bytes, .. }: Advertisement,
+    Advertisement {
+        interface,
+        header,
+        bytes,
+        ..
+    }: Advertisement,
 ) {
     let (vrid, priority) = (bytes[1], bytes[2]);
-    let is_open = host.gate.open(&host.clocks, env.now).iter().any(|held| held.definition.vrid == vrid);
+    let is_open = host
+        .gate
+        .open(&host.clocks, env.now)
+        .iter()
+        .any(|held| held.definition.vrid == vrid);
     if !host.kernel.is_usable(&interface) || (priority > 0 && !is_open) {
         return;
     }
     let index = instance_index(vrid);
     let last = &mut env.observed.lan[index];
-    *(if priority > 0 { &mut last.advertisement } else { &mut last.priority_zero }) = Some((host.id, env.now));
+    *(if priority > 0 {
+        &mut last.advertisement
+    } else {
+        &mut last.priority_zero
+    }) = Some((host.id, env.now));
     let interface = env.baseline.interface_of(index).into();
-    let vrrp = VrrpPacket { interface, header, ah_ip_header: None, payload: bytes };
-    lan::multicast(env, host.id, &Packet { instance: INSTANCES[index], vrrp, must_be_ignored: false });
+    let vrrp = VrrpPacket {
+        interface,
+        header,
+        ah_ip_header: None,
+        payload: bytes,
+    };
+    lan::multicast(
+        env,
+        host.id,
+        &Packet {
+            instance: INSTANCES[index],
+            vrrp,
+            must_be_ignored: false,
+        },
+    );
 }
 
-fn announce(Context { env, host, .. }: &mut Context<'_>, Announcement { interface, addresses, .. }: &Announcement) {
+fn announce(
+    Context { env, host, .. }: &mut Context<'_>,
+    Announcement {
+        interface,
+        addresses,
+        ..
+    }: &Announcement,
+) {
     for held in host.gate.open(&host.clocks, env.now) {
         if held.definition.addresses == *addresses && host.kernel.is_usable(interface) {
-            env.observed.lan[instance_index(held.definition.vrid)].gratuitous_arp = Some((host.id, env.now));
+            env.observed.lan[instance_index(held.definition.vrid)].gratuitous_arp =
+                Some((host.id, env.now));
         }
     }
 }
 
-fn publish(Context { env, host, .. }: &mut Context<'_>, instance: GroupName, state: Option<PeerLinkState>) {
+fn publish(
+    Context { env, host, .. }: &mut Context<'_>,
+    instance: GroupName,
+    state: Option<PeerLinkState>,
+) {
     let states = env.gossip.groups.entry(instance).or_default();
     match state {
         Some(state) => states.insert(host.id, state),
@@ -632,7 +825,12 @@ fn publish(Context { env, host, .. }: &mut Context<'_>, instance: GroupName, sta
         let delay = env.millis(20..200);
         env.next_gossip_round = env.now + delay;
         for node in env.directors.clone() {
-            env.deliver(delay, node, None, ProcessEvent::Executor(ExecutorEvent::GossipChanged));
+            env.deliver(
+                delay,
+                node,
+                None,
+                ProcessEvent::Executor(ExecutorEvent::GossipChanged),
+            );
         }
     }
 }

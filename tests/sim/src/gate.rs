@@ -62,8 +62,15 @@ impl Arming {
     /// Returns `None` if the deadline is too close.
     pub fn new(clocks: &Clocks, now: Time, deadline: LeaseInstant) -> Option<Self> {
         let remaining = clocks.read(now).until(deadline) * ARMED_PERCENT / 100;
-        let timeout = remaining.checked_sub(MARGIN).filter(|timeout| !timeout.is_zero())?;
-        Some(Self { computed_at: now, deadline, timeout, wall: clocks.wall(now) + timeout })
+        let timeout = remaining
+            .checked_sub(MARGIN)
+            .filter(|timeout| !timeout.is_zero())?;
+        Some(Self {
+            computed_at: now,
+            deadline,
+            timeout,
+            wall: clocks.wall(now) + timeout,
+        })
     }
 
     /// Whether the system call has taken so long that it must be undone.
@@ -76,12 +83,35 @@ impl Arming {
 impl Gate {
     pub fn new(rng: &mut fastrand::Rng, kind: GateKind) -> Self {
         let id = GateId(rng.u128(..));
-        Self { id, kind, must_close_by: Time::ZERO, guarded: Vec::new(), held: Vec::new(), expiry: None }
+        Self {
+            id,
+            kind,
+            must_close_by: Time::ZERO,
+            guarded: Vec::new(),
+            held: Vec::new(),
+            expiry: None,
+        }
     }
 
-    pub fn arm(&mut self, clocks: &Clocks, now: Time, Arming { deadline, timeout, wall, .. }: Arming) {
+    pub fn arm(
+        &mut self,
+        clocks: &Clocks,
+        now: Time,
+        Arming {
+            deadline,
+            timeout,
+            wall,
+            ..
+        }: Arming,
+    ) {
         let (jiffies, suspend_time) = (clocks.jiffies(now) + timeout, clocks.suspend_time(now));
-        self.expiry = Some(Expiry { deadline, jiffies, wall, suspend_time, backward_steps: clocks.backward_steps() });
+        self.expiry = Some(Expiry {
+            deadline,
+            jiffies,
+            wall,
+            suspend_time,
+            backward_steps: clocks.backward_steps(),
+        });
     }
 
     pub fn disarm(&mut self) {
@@ -90,7 +120,11 @@ impl Gate {
 
     /// Replaces the guarded definitions, and releases the held ones that they do not cover.
     pub fn guard(&mut self, definitions: Vec<GroupDefinition>) {
-        self.held.retain(|held| definitions.iter().any(|definition| definition.covers(&held.definition)));
+        self.held.retain(|held| {
+            definitions
+                .iter()
+                .any(|definition| definition.covers(&held.definition))
+        });
         self.guarded = definitions;
     }
 
@@ -98,16 +132,32 @@ impl Gate {
         self.amend(&hold.definitions, hold);
     }
 
-    pub fn amend(&mut self, before: &[GroupDefinition], Hold { group, token, definitions }: &Hold) {
+    pub fn amend(
+        &mut self,
+        before: &[GroupDefinition],
+        Hold {
+            group,
+            token,
+            definitions,
+        }: &Hold,
+    ) {
         self.held.retain(|held| !before.contains(&held.definition));
         for definition in definitions {
-            self.held.push(Held { definition: definition.clone(), group: group.clone(), token: *token });
+            self.held.push(Held {
+                definition: definition.clone(),
+                group: group.clone(),
+                token: *token,
+            });
         }
     }
 
     /// Like the real gate, this matches by definition and not by name.
     pub fn release(&mut self, definitions: &[GroupDefinition]) {
-        self.held.retain(|held| !definitions.iter().any(|definition| definition.covers(&held.definition)));
+        self.held.retain(|held| {
+            !definitions
+                .iter()
+                .any(|definition| definition.covers(&held.definition))
+        });
     }
 
     pub fn retain(&mut self, keep: impl FnMut(&Held) -> bool) {
@@ -120,7 +170,9 @@ impl Gate {
     }
 
     pub fn guards(&self, address: &IpAddr) -> bool {
-        self.guarded.iter().any(|definition| definition.addresses.contains(address))
+        self.guarded
+            .iter()
+            .any(|definition| definition.addresses.contains(address))
     }
 
     pub fn held(&self) -> &[Held] {
@@ -133,7 +185,11 @@ impl Gate {
 
     /// The instances whose traffic passes now.
     pub fn open(&self, clocks: &Clocks, now: Time) -> &[Held] {
-        if self.is_open(clocks, now) { &self.held } else { &[] }
+        if self.is_open(clocks, now) {
+            &self.held
+        } else {
+            &[]
+        }
     }
 
     pub fn is_open(&self, clocks: &Clocks, now: Time) -> bool {
@@ -142,14 +198,18 @@ impl Gate {
 
     fn is_armed(&self, clocks: &Clocks, now: Time) -> bool {
         self.expiry.is_some_and(|expiry| match self.kind {
-            GateKind::Nftables => clocks.jiffies(now) < expiry.jiffies && clocks.wall(now) < expiry.wall,
+            GateKind::Nftables => {
+                clocks.jiffies(now) < expiry.jiffies && clocks.wall(now) < expiry.wall
+            }
             GateKind::WorstCase(delay) => !clocks.read(now).reached(expiry.deadline + delay),
         })
     }
 
     /// The deadline for which the gate was last armed, unless it has passed.
     pub fn deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        self.expiry.map(|expiry| expiry.deadline).filter(|deadline| !now.reached(*deadline))
+        self.expiry
+            .map(|expiry| expiry.deadline)
+            .filter(|deadline| !now.reached(*deadline))
     }
 
     pub fn close_delay(&self) -> Duration {
@@ -161,11 +221,13 @@ impl Gate {
 
     /// Whether a suspend since the last arming has delayed the relative timeout.
     pub fn is_timeout_late(&self, clocks: &Clocks, now: Time) -> bool {
-        self.expiry.is_some_and(|expiry| expiry.suspend_time != clocks.suspend_time(now))
+        self.expiry
+            .is_some_and(|expiry| expiry.suspend_time != clocks.suspend_time(now))
     }
 
     /// Whether a clock step since the last arming has delayed the wall clock limit.
     pub fn is_wall_limit_late(&self, clocks: &Clocks) -> bool {
-        self.expiry.is_some_and(|expiry| expiry.backward_steps != clocks.backward_steps())
+        self.expiry
+            .is_some_and(|expiry| expiry.backward_steps != clocks.backward_steps())
     }
 }

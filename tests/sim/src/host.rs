@@ -74,7 +74,13 @@ pub enum Call {
 }
 
 impl Host {
-    pub fn new(env: &mut Environment, id: NodeId, version: Version, gate_kind: GateKind, disk: Disk) -> Self {
+    pub fn new(
+        env: &mut Environment,
+        id: NodeId,
+        version: Version,
+        gate_kind: GateKind,
+        disk: Disk,
+    ) -> Self {
         let profile = env.pick_profile();
         let settings = env.baseline.for_node(&mut env.rng, id, profile);
         Self {
@@ -132,13 +138,26 @@ impl Host {
     /// Whether clients reach all of the group: its gate is open, and its addresses and services exist.
     pub fn serves(&self, now: Time, group: &str) -> bool {
         let is_complete = |Held { definition, .. }: &Held| {
-            let needs_service = self.settings.instances[instance_index(definition.vrid)].has_service;
-            definition.addresses.iter().all(|address| self.kernel.has_valid_address(address, now))
-                && (!needs_service || self.kernel.services.contains(&instance_name(definition).into()))
+            let needs_service =
+                self.settings.instances[instance_index(definition.vrid)].has_service;
+            definition
+                .addresses
+                .iter()
+                .all(|address| self.kernel.has_valid_address(address, now))
+                && (!needs_service
+                    || self
+                        .kernel
+                        .services
+                        .contains(&instance_name(definition).into()))
         };
         self.gate.holds(group)
             && self.gate.is_open(&self.clocks, now)
-            && self.gate.held().iter().filter(|held| held.group == group).all(is_complete)
+            && self
+                .gate
+                .held()
+                .iter()
+                .filter(|held| held.group == group)
+                .all(is_complete)
     }
 
     /// Decides whether a call succeeds. Some calls also fail at random, at a rate per thousand.
@@ -155,8 +174,15 @@ impl Host {
             Call::ChangeLink => (60, "kernel: changing an interface failed"),
         };
         let faults = &mut self.faults;
-        let is_planned = faults.failing_calls.extract_if(.., |failing| *failing == call).next().is_some();
-        if is_planned || env.fault_occurs(rate) || (call == Call::AddAddresses && faults.cannot_add_addresses) {
+        let is_planned = faults
+            .failing_calls
+            .extract_if(.., |failing| *failing == call)
+            .next()
+            .is_some();
+        if is_planned
+            || env.fault_occurs(rate)
+            || (call == Call::AddAddresses && faults.cannot_add_addresses)
+        {
             env.record(self.id, event);
             return Err(HostError::new("injected failure"));
         }
@@ -165,7 +191,8 @@ impl Host {
 
     pub fn replace_namespace(&mut self, env: &mut Environment) {
         let gate = Gate::new(&mut env.rng, self.gate.kind);
-        self.abandoned_gates.push(std::mem::replace(&mut self.gate, gate));
+        self.abandoned_gates
+            .push(std::mem::replace(&mut self.gate, gate));
         self.kernel = Kernel::new(self.id);
     }
 
@@ -179,9 +206,16 @@ impl Host {
     /// Models the system calls of a start. Afterwards `record` is the session to resume, and the kernel has nothing
     /// that belongs to other groups. Returns the interfaces that have been set up.
     pub fn recover(&mut self, env: &mut Environment) -> Vec<Link> {
-        let recorded = self.record.as_ref().and_then(|record| resumable(&self.config, record, self.gate.id));
+        let recorded = self
+            .record
+            .as_ref()
+            .and_then(|record| resumable(&self.config, record, self.gate.id));
         let resumed = recorded.filter(|recorded| {
-            let is_recorded = |held: &Held| recorded.iter().any(|definition| definition.covers(&held.definition));
+            let is_recorded = |held: &Held| {
+                recorded
+                    .iter()
+                    .any(|definition| definition.covers(&held.definition))
+            };
             // Adopting the gate can also fail.
             self.gate.held().iter().all(is_recorded) && !env.fault_occurs(100)
         });
@@ -195,19 +229,40 @@ impl Host {
 
         let Self { kernel, config, .. } = self;
         let specs = link_specs(config);
-        kernel.services = self.record.iter().flat_map(|record| resumed_services(config, record)).collect();
-        kernel.services.retain(|group| config.services.values().any(|service| service.group() == *group));
-        kernel.devices.retain(|name, device| device.vmac.is_none() || specs.contains_key(name));
+        kernel.services = self
+            .record
+            .iter()
+            .flat_map(|record| resumed_services(config, record))
+            .collect();
+        kernel.services.retain(|group| {
+            config
+                .services
+                .values()
+                .any(|service| service.group() == *group)
+        });
+        kernel
+            .devices
+            .retain(|name, device| device.vmac.is_none() || specs.contains_key(name));
         for (name, spec) in &specs {
-            if spec.vmac.as_ref().is_some_and(|(parent, _)| kernel.devices.contains_key(parent)) {
+            if spec
+                .vmac
+                .as_ref()
+                .is_some_and(|(parent, _)| kernel.devices.contains_key(parent))
+            {
                 kernel.create_device(name, spec.vmac.clone());
                 kernel.set_up(name, true);
             }
         }
-        let kept = self.record.as_ref().map(|record| resumed_addresses(config, record)).unwrap_or_default();
+        let kept = self
+            .record
+            .as_ref()
+            .map(|record| resumed_addresses(config, record))
+            .unwrap_or_default();
         for (name, device) in &mut kernel.devices {
             (device.gate_attached, device.has_sockets) = (true, specs.contains_key(name));
-            device.addresses.retain(|address, _| kept.contains(&(name.as_str(), *address)));
+            device
+                .addresses
+                .retain(|address, _| kept.contains(&(name.as_str(), *address)));
         }
         specs.keys().filter_map(|name| kernel.link(name)).collect()
     }
@@ -216,7 +271,9 @@ impl Host {
         self.record = None;
         self.gate.close();
         if env.fault_occurs(200) {
-            env.trace(self.id, || "the gate was deleted while hamesh was stopped".to_owned());
+            env.trace(self.id, || {
+                "the gate was deleted while hamesh was stopped".to_owned()
+            });
             self.gate = Gate::new(&mut env.rng, self.gate.kind);
         }
         if env.fault_occurs(150) {

@@ -41,8 +41,16 @@ pub struct Device {
 impl Kernel {
     pub fn new(node: NodeId) -> Self {
         let (devices, services, unreported) = Default::default();
-        let mut kernel = Self { devices, services, unreported, node, last_index: 0 };
-        INTERFACES.into_iter().for_each(|name| kernel.create_device(name, None));
+        let mut kernel = Self {
+            devices,
+            services,
+            unreported,
+            node,
+            last_index: 0,
+        };
+        INTERFACES
+            .into_iter()
+            .for_each(|name| kernel.create_device(name, None));
         kernel
     }
 
@@ -50,7 +58,12 @@ impl Kernel {
     pub fn create_device(&mut self, name: &str, vmac: Option<(String, Mac)>) {
         if !self.devices.contains_key(name) {
             self.last_index += 1;
-            let device = Device { index: self.last_index, up: vmac.is_none(), vmac, ..Device::default() };
+            let device = Device {
+                index: self.last_index,
+                up: vmac.is_none(),
+                vmac,
+                ..Device::default()
+            };
             self.devices.insert(name.to_owned(), device);
             self.unreported.insert(name.to_owned());
         }
@@ -72,25 +85,46 @@ impl Kernel {
 
     /// Deletes all VIPs, as another program might.
     pub fn flush_addresses(&mut self) {
-        for (name, device) in self.devices.iter_mut().filter(|(_, device)| !device.addresses.is_empty()) {
+        for (name, device) in self
+            .devices
+            .iter_mut()
+            .filter(|(_, device)| !device.addresses.is_empty())
+        {
             device.addresses.clear();
             self.unreported.insert(name.clone());
         }
     }
 
     pub fn attach_gate(&mut self) {
-        self.devices.values_mut().for_each(|device| device.gate_attached = true);
+        self.devices
+            .values_mut()
+            .for_each(|device| device.gate_attached = true);
     }
 
     fn with_children(&self, name: &str) -> Vec<String> {
-        let is_child = |device: &Device| device.vmac.as_ref().is_some_and(|(parent, _)| parent == name);
-        let affected = self.devices.iter().filter(|(other, device)| *other == name || is_child(device));
+        let is_child = |device: &Device| {
+            device
+                .vmac
+                .as_ref()
+                .is_some_and(|(parent, _)| parent == name)
+        };
+        let affected = self
+            .devices
+            .iter()
+            .filter(|(other, device)| *other == name || is_child(device));
         affected.map(|(name, _)| name.clone()).collect()
     }
 
     pub fn is_up(&self, name: &str) -> bool {
-        let parent_is_up = |device: &Device| device.vmac.as_ref().is_none_or(|(parent, _)| self.is_up(parent));
-        self.devices.get(name).is_some_and(|device| device.up && parent_is_up(device))
+        let parent_is_up = |device: &Device| {
+            device
+                .vmac
+                .as_ref()
+                .is_none_or(|(parent, _)| self.is_up(parent))
+        };
+        self.devices
+            .get(name)
+            .is_some_and(|device| device.up && parent_is_up(device))
     }
 
     /// Whether the process can send and receive on the interface.
@@ -103,8 +137,16 @@ impl Kernel {
         let device = self.devices.get(name)?;
         let address = device.vmac.is_none().then(|| address_of(self.node));
         Some(Link {
-            interface: Interface { index: device.index, name: name.to_owned() },
-            mac: Some(device.vmac.as_ref().map_or(mac_of(self.node), |(_, mac)| *mac)),
+            interface: Interface {
+                index: device.index,
+                name: name.to_owned(),
+            },
+            mac: Some(
+                device
+                    .vmac
+                    .as_ref()
+                    .map_or(mac_of(self.node), |(_, mac)| *mac),
+            ),
             up: self.is_up(name),
             primary_v4: address,
             own_addresses: address.into_iter().map(IpAddr::V4).collect(),
@@ -113,15 +155,25 @@ impl Kernel {
     }
 
     pub fn addresses(&self) -> impl Iterator<Item = &IpAddr> {
-        self.devices.values().flat_map(|device| device.addresses.keys())
+        self.devices
+            .values()
+            .flat_map(|device| device.addresses.keys())
     }
 
     pub fn virtual_mac_devices(&self) -> impl Iterator<Item = &String> {
-        self.devices.iter().filter(|(_, device)| device.vmac.is_some()).map(|(name, _)| name)
+        self.devices
+            .iter()
+            .filter(|(_, device)| device.vmac.is_some())
+            .map(|(name, _)| name)
     }
 
     pub fn has_valid_address(&self, address: &IpAddr, now: Time) -> bool {
-        self.devices.values().any(|device| device.addresses.get(address).is_some_and(|expiry| now < *expiry))
+        self.devices.values().any(|device| {
+            device
+                .addresses
+                .get(address)
+                .is_some_and(|expiry| now < *expiry)
+        })
     }
 
     pub fn perform(&mut self, now: Time, operation: &Operation) -> Result<(), HostError> {
@@ -132,11 +184,15 @@ impl Kernel {
             Operation::AddAddresses(set, lifetime) | Operation::RestoreAddresses(set, lifetime) => {
                 self.add_addresses(&set.placements, now + *lifetime)?;
             }
-            Operation::RefreshAddresses(placements, lifetime) => self.add_addresses(placements, now + *lifetime)?,
+            Operation::RefreshAddresses(placements, lifetime) => {
+                self.add_addresses(placements, now + *lifetime)?
+            }
             Operation::RemoveAddresses(set) => {
                 for Placement { interface, vips } in &set.placements {
                     if let Ok(device) = self.device(interface) {
-                        device.addresses.retain(|address, _| vips.iter().all(|vip| vip.address != *address));
+                        device
+                            .addresses
+                            .retain(|address, _| vips.iter().all(|vip| vip.address != *address));
                     }
                 }
             }
@@ -158,14 +214,20 @@ impl Kernel {
 
     fn add_addresses(&mut self, placements: &[Placement], expiry: Time) -> Result<(), HostError> {
         for Placement { interface, vips } in placements {
-            self.device(interface)?.addresses.extend(vips.iter().map(|vip| (vip.address, expiry + LIFETIME_MARGIN)));
+            self.device(interface)?.addresses.extend(
+                vips.iter()
+                    .map(|vip| (vip.address, expiry + LIFETIME_MARGIN)),
+            );
         }
         Ok(())
     }
 
     /// Fails if the interface has been deleted or re-created.
     fn device(&mut self, interface: &Interface) -> Result<&mut Device, HostError> {
-        let device = self.devices.get_mut(&interface.name).filter(|device| device.index == interface.index);
+        let device = self
+            .devices
+            .get_mut(&interface.name)
+            .filter(|device| device.index == interface.index);
         device.ok_or_else(|| HostError::new("no such device"))
     }
 }

@@ -30,8 +30,16 @@ pub fn multicast(env: &mut Environment, from: NodeId, packet: &Packet) {
 }
 
 /// Returns the reply to an ARP request. A director always replies unless the LAN is cut.
-pub fn probe(env: &Environment, from: NodeId, interface: String, address: IpAddr) -> Option<NeighbourPacket> {
-    let to = *env.directors.iter().find(|node| address_of(**node) == address)?;
+pub fn probe(
+    env: &Environment,
+    from: NodeId,
+    interface: String,
+    address: IpAddr,
+) -> Option<NeighbourPacket> {
+    let to = *env
+        .directors
+        .iter()
+        .find(|node| address_of(**node) == address)?;
     let reply = NeighbourPacket {
         interface,
         address,

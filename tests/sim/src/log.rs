@@ -48,8 +48,9 @@ impl Disk {
 
     /// The membership of the snapshot, and those in the log.
     pub fn memberships(&self) -> impl Iterator<Item = Membership> {
-        let changes =
-            (self.snapshot.index + 1..).zip(&self.log).filter_map(|(index, entry)| membership_of(index, entry));
+        let changes = (self.snapshot.index + 1..)
+            .zip(&self.log)
+            .filter_map(|(index, entry)| membership_of(index, entry));
         std::iter::once(self.snapshot.membership.clone()).chain(changes)
     }
 }

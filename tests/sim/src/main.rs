@@ -34,7 +34,12 @@ struct SimOptions {
     #[arg(long, value_name = "N", group = "length")]
     seed: Option<u64>,
     /// The first seed
-    #[arg(long, value_name = "SEED", conflicts_with = "seed", default_value_t = 1)]
+    #[arg(
+        long,
+        value_name = "SEED",
+        conflicts_with = "seed",
+        default_value_t = 1
+    )]
     from: u64,
     /// The maximum clock drift
     #[arg(long, value_name = "PPM", default_value_t = MAX_DRIFT_PPM)]
@@ -57,14 +62,27 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn simulate(SimOptions { runs, minutes, seed, from, drift, fail_fast }: SimOptions) -> Result<(), String> {
+fn simulate(
+    SimOptions {
+        runs,
+        minutes,
+        seed,
+        from,
+        drift,
+        fail_fast,
+    }: SimOptions,
+) -> Result<(), String> {
     if !simulator::is_deterministic(seed.unwrap_or(from), drift) {
         return Err("the simulation is not deterministic".to_owned());
     }
     if let Some(seed) = seed {
         return simulator::replay(seed, drift);
     }
-    let end = if minutes.is_some() { u64::MAX } else { from.saturating_add(runs) };
+    let end = if minutes.is_some() {
+        u64::MAX
+    } else {
+        from.saturating_add(runs)
+    };
     let start = Instant::now();
     let report = simulator::explore(from..end, drift, |report| {
         (fail_fast && !report.violations.is_empty())

@@ -27,13 +27,17 @@ pub struct Networks {
 impl Networks {
     /// Connects each node to all networks.
     pub fn new(ids: &[NodeId]) -> Self {
-        let members = BTreeMap::from_iter((1..).zip(ids).map(|(host, id)| (*id, mesh_address(host))));
+        let members =
+            BTreeMap::from_iter((1..).zip(ids).map(|(host, id)| (*id, mesh_address(host))));
         let nodes = members.iter().map(|(id, address)| {
             let mut paths = PathTable::new(*id, address.listen().collect(), |address| address);
             paths.set_members(members.clone());
             (*id, (address.clone(), paths))
         });
-        Self { losses: BTreeMap::new(), nodes: nodes.collect() }
+        Self {
+            losses: BTreeMap::new(),
+            nodes: nodes.collect(),
+        }
     }
 
     /// Whether a copy of a datagram reaches `to`, and QUIC there attributes it to `from`.
@@ -41,20 +45,32 @@ impl Networks {
         if self.losses.is_empty() || from == to {
             return true;
         }
-        let (Some((source, sender)), Some((target, receiver))) = (self.nodes.get(&from), self.nodes.get(&to)) else {
+        let (Some((source, sender)), Some((target, receiver))) =
+            (self.nodes.get(&from), self.nodes.get(&to))
+        else {
             return true;
         };
-        sender.destinations(sender.alias(to, target)).into_iter().flatten().any(|(network, destination)| {
-            let affects =
-                |loss: &LinkLoss| loss.network == network && loss.node.is_none_or(|id| id == from || id == to);
-            !self.losses.values().any(affects)
-                && destination == target.links()[network].listen
-                && receiver.receive(source.links()[network].listen, Duration::ZERO) == receiver.alias(from, source)
-        })
+        sender
+            .destinations(sender.alias(to, target))
+            .into_iter()
+            .flatten()
+            .any(|(network, destination)| {
+                let affects = |loss: &LinkLoss| {
+                    loss.network == network && loss.node.is_none_or(|id| id == from || id == to)
+                };
+                !self.losses.values().any(affects)
+                    && destination == target.links()[network].listen
+                    && receiver.receive(source.links()[network].listen, Duration::ZERO)
+                        == receiver.alias(from, source)
+            })
     }
 }
 
 fn mesh_address(host: u8) -> MeshAddress {
-    let links = (0..).take(NETWORK_COUNT).map(|network| SocketAddr::from(([10, 3, network, host], 7112)));
-    Vec::from_iter(links.map(LinkAddress::direct)).try_into().expect("the number of links is valid")
+    let links = (0..)
+        .take(NETWORK_COUNT)
+        .map(|network| SocketAddr::from(([10, 3, network, host], 7112)));
+    Vec::from_iter(links.map(LinkAddress::direct))
+        .try_into()
+        .expect("the number of links is valid")
 }

@@ -37,8 +37,14 @@ impl Node {
 
     /// The configured lease duration, or the longer one that the node uses.
     pub fn ttl(&self) -> Duration {
-        let current = self.executor().map(|executor| executor.director().holder().ttl());
-        self.host.settings().profile.ttl.max(current.unwrap_or_default())
+        let current = self
+            .executor()
+            .map(|executor| executor.director().holder().ttl());
+        self.host
+            .settings()
+            .profile
+            .ttl
+            .max(current.unwrap_or_default())
     }
 
     pub fn raft(&self) -> Option<&Raft> {
@@ -58,7 +64,12 @@ impl Node {
     }
 
     pub fn lease_status(&self, now: Time) -> Option<holder::Status> {
-        Some(self.executor()?.director().holder().status(self.host.clocks.read(now)))
+        Some(
+            self.executor()?
+                .director()
+                .holder()
+                .status(self.host.clocks.read(now)),
+        )
     }
 
     pub fn propose(&self, env: &mut Environment, command: Command) {
@@ -79,8 +90,16 @@ impl Node {
             host.load_file(host.stored_file);
         }
         let (pid, now) = (env.new_id(), host.clocks.read(env.now));
-        let executor = env.directors.contains(&host.id).then(|| Executor::new(env, host, pid, now));
-        let mut process = Process { pid, started_at: env.now, replica: Replica::new(env, host, pid, now), executor };
+        let executor = env
+            .directors
+            .contains(&host.id)
+            .then(|| Executor::new(env, host, pid, now));
+        let mut process = Process {
+            pid,
+            started_at: env.now,
+            replica: Replica::new(env, host, pid, now),
+            executor,
+        };
         process.finish_replica_event(env, host, now);
         self.process = Some(process);
         env.running.insert(self.id());
@@ -99,28 +118,46 @@ impl Node {
     }
 
     pub fn deliver(&mut self, env: &mut Environment, delivery: Delivery) {
-        let Self { host, process: Some(process) } = self else { return };
+        let Self {
+            host,
+            process: Some(process),
+        } = self
+        else {
+            return;
+        };
         if delivery.pid.is_some_and(|pid| pid != process.pid) {
             return;
         }
         if env.now < host.paused_until {
-            let is_packet =
-                matches!(delivery.event, ProcessEvent::Received(..) | ProcessEvent::Executor(ExecutorEvent::Packet(_)));
+            let is_packet = matches!(
+                delivery.event,
+                ProcessEvent::Received(..) | ProcessEvent::Executor(ExecutorEvent::Packet(_))
+            );
             if !(is_packet && host.clocks.is_suspended()) {
                 let delay = host.paused_until - env.now + env.micros(0..300);
                 env.schedule(delay, Event::Process(delivery));
             }
             return;
         }
-        let now = delivery.stale_clock.as_deref().copied().unwrap_or_else(|| host.clocks.read(env.now));
+        let now = delivery
+            .stale_clock
+            .as_deref()
+            .copied()
+            .unwrap_or_else(|| host.clocks.read(env.now));
         if delivery.stale_clock.is_none() && env.fault_occurs(1) {
             env.record(host.id, "process: paused after reading the clock");
             let pause = env.lease_percent(1..250);
             host.paused_until = env.now + pause;
-            let delivery = Delivery { pid: Some(process.pid), stale_clock: Some(Box::new(now)), ..delivery };
+            let delivery = Delivery {
+                pid: Some(process.pid),
+                stale_clock: Some(Box::new(now)),
+                ..delivery
+            };
             return env.schedule(pause, Event::Process(delivery));
         }
-        if let ProcessEvent::Executor(ExecutorEvent::Step | ExecutorEvent::JobDone(_)) = delivery.event {
+        if let ProcessEvent::Executor(ExecutorEvent::Step | ExecutorEvent::JobDone(_)) =
+            delivery.event
+        {
             match &mut host.faults.kill_after_steps {
                 Some(0) => return self.kill(env, "process: killed between steps"),
                 Some(steps) => *steps -= 1,
@@ -128,11 +165,18 @@ impl Node {
             }
         }
         // A lease that is being shortened may still have its long deadline.
-        host.gate.must_close_by = host.gate.must_close_by.max(env.now + process.max_open_time(env, host));
+        host.gate.must_close_by = host
+            .gate
+            .must_close_by
+            .max(env.now + process.max_open_time(env, host));
         process.handle(env, host, now, delivery.event);
         if let LogStatus::Demoted { index, leadership } = process.replica.log_status {
             let status = LogStatus::Usable { votes_from: index };
-            host.disk = Disk { vote: leadership, status, ..host.first_disk.clone() };
+            host.disk = Disk {
+                vote: leadership,
+                status,
+                ..host.first_disk.clone()
+            };
             self.kill(env, "rejoin: log discarded");
             self.start(env);
         } else if process.replica.has_stopped() {
@@ -145,26 +189,49 @@ impl Node {
 impl Process {
     /// How long the gate may stay open after this process last ran: one lease.
     fn max_open_time(&self, env: &Environment, host: &Host) -> Duration {
-        let current = self.executor.as_ref().map(|executor| executor.director().holder().ttl());
+        let current = self
+            .executor
+            .as_ref()
+            .map(|executor| executor.director().holder().ttl());
         let ttl = host.settings().profile.ttl.max(current.unwrap_or_default());
         let nominal = ttl + host.gate.close_delay();
         nominal * (MILLION + 2 * env.max_drift_ppm) / MILLION
     }
 
-    fn handle(&mut self, env: &mut Environment, host: &mut Host, now: LeaseInstant, event: ProcessEvent) {
+    fn handle(
+        &mut self,
+        env: &mut Environment,
+        host: &mut Host,
+        now: LeaseInstant,
+        event: ProcessEvent,
+    ) {
         match event {
             // A witness has no VIPs to release.
-            ProcessEvent::Executor(ExecutorEvent::Stop) if self.executor.is_none() => self.replica.stop(now),
+            ProcessEvent::Executor(ExecutorEvent::Stop) if self.executor.is_none() => {
+                self.replica.stop(now)
+            }
             ProcessEvent::Executor(event) => {
-                let Some(executor) = &mut self.executor else { return };
-                return executor.handle(&mut Context { env, host, replica: &mut self.replica }, now, event);
+                let Some(executor) = &mut self.executor else {
+                    return;
+                };
+                return executor.handle(
+                    &mut Context {
+                        env,
+                        host,
+                        replica: &mut self.replica,
+                    },
+                    now,
+                    event,
+                );
             }
             ProcessEvent::Received(from, message) if matches!(*message, Message::Forged(_)) => {
                 return self.receive_forged(env, host, now, from, &message);
             }
             ProcessEvent::Received(from, message) => self.replica.receive(env, now, from, *message),
             ProcessEvent::ReplicaTimer => self.replica.on_timer(env, host, now),
-            ProcessEvent::Flushed { generation, index } => self.replica.on_flushed(env, host, generation, index),
+            ProcessEvent::Flushed { generation, index } => {
+                self.replica.on_flushed(env, host, generation, index)
+            }
         }
         self.finish_replica_event(env, host, now);
     }
@@ -190,13 +257,24 @@ impl Process {
         message: &Message,
     ) {
         env.count("lease: forged message received");
-        let remaining = |process: &Self| process.executor.as_ref()?.director().holder().status(now).remaining;
+        let remaining = |process: &Self| {
+            process
+                .executor
+                .as_ref()?
+                .director()
+                .holder()
+                .status(now)
+                .remaining
+        };
         let (lease_before, promises_before) = (remaining(self), self.replica.voter.activities(now));
         self.replica.receive(env, now, from, message.clone());
         let promises_changed = self.replica.voter.activities(now) != promises_before;
         self.finish_replica_event(env, host, now);
         if promises_changed || remaining(self) > lease_before {
-            env.fail(format!("input validation: {} accepted {message:?} from {from}", host.id));
+            env.fail(format!(
+                "input validation: {} accepted {message:?} from {from}",
+                host.id
+            ));
         }
     }
 }

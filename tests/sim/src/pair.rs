@@ -74,12 +74,24 @@ pub fn run(seed: u64, trace: &mut dyn FnMut(NodeId, u32, &'static str)) -> Resul
         power_off_at: None,
     });
     let (rng, last_epoch) = (fastrand::Rng::with_seed(seed), ClusterEpoch::FIRST);
-    let mut pair = Pair { rng, tick: 0, machines, has_faults: true, is_partitioned: false, last_epoch, trace };
+    let mut pair = Pair {
+        rng,
+        tick: 0,
+        machines,
+        has_faults: true,
+        is_partitioned: false,
+        last_epoch,
+        trace,
+    };
     pair.run_for(FAULT_TICKS, &[0, 1])?;
 
     (pair.has_faults, pair.is_partitioned) = (false, false);
     pair.run_for(SETTLING_TICKS, &[0, 1])?;
-    if !pair.machines.iter().all(|machine| machine.is_cleared() && machine.record.is_ready()) {
+    if !pair
+        .machines
+        .iter()
+        .all(|machine| machine.is_cleared() && machine.record.is_ready())
+    {
         return Err("bounded failover: the pair does not form again".to_owned());
     }
     let (failed, survivor) = if pair.rng.bool() { (0, 1) } else { (1, 0) };
@@ -89,7 +101,10 @@ pub fn run(seed: u64, trace: &mut dyn FnMut(NodeId, u32, &'static str)) -> Resul
     if machine.is_cleared() && membership(machine.membership).is_quorum(&[NODES[survivor]].into()) {
         Ok(())
     } else {
-        Err(format!("bounded failover: {} does not continue without its peer", NODES[survivor]))
+        Err(format!(
+            "bounded failover: {} does not continue without its peer",
+            NODES[survivor]
+        ))
     }
 }
 
@@ -100,13 +115,21 @@ fn membership(index: u64) -> Membership {
         2 => &NODES[1..],
         _ => &NODES,
     };
-    Membership { index, voter_sets: vec![voters.iter().copied().collect()], ..Membership::default() }
+    Membership {
+        index,
+        voter_sets: vec![voters.iter().copied().collect()],
+        ..Membership::default()
+    }
 }
 
 impl Machine {
     /// The process is irrelevant: a gate outlasts it, and it can start again.
     fn is_cleared(&self) -> bool {
-        self.is_on && matches!(self.record.stage, Stage::Cleared | Stage::PoweringOff { .. })
+        self.is_on
+            && matches!(
+                self.record.stage,
+                Stage::Cleared | Stage::PoweringOff { .. }
+            )
     }
 }
 
@@ -136,14 +159,22 @@ impl Pair<'_> {
     }
 
     fn step(&mut self, node: usize, is_maintained: bool) -> Result<(), String> {
-        if self.machines[node].power_off_at.take_if(|at| *at <= self.tick).is_some() {
+        if self.machines[node]
+            .power_off_at
+            .take_if(|at| *at <= self.tick)
+            .is_some()
+        {
             self.cut_power(node, "pair: powered off by the peer");
         }
         if self.has_faults {
             self.inject_fault(node);
         }
         if self.machines[node].process.is_none() {
-            return if is_maintained && (!self.has_faults || self.one_in(60)) { self.start(node) } else { Ok(()) };
+            return if is_maintained && (!self.has_faults || self.one_in(60)) {
+                self.start(node)
+            } else {
+                Ok(())
+            };
         }
         match self.rng.u8(..4) {
             0 => self.run_agent(node),
@@ -168,7 +199,14 @@ impl Pair<'_> {
             }
             6..12 => {
                 self.is_partitioned = !self.is_partitioned;
-                self.record(node, if self.is_partitioned { "pair: partitioned" } else { "pair: partition healed" });
+                self.record(
+                    node,
+                    if self.is_partitioned {
+                        "pair: partitioned"
+                    } else {
+                        "pair: partition healed"
+                    },
+                );
             }
             _ => {}
         }
@@ -179,16 +217,36 @@ impl Pair<'_> {
         let machine = &mut self.machines[node];
         let takes_over = machine.record.stage == Stage::PeerOff;
         if takes_over {
-            machine.epoch = takeover_epoch(machine.epoch, machine.epoch.first_token, now, NODES[node], NODES[1 - node]);
+            machine.epoch = takeover_epoch(
+                machine.epoch,
+                machine.epoch.first_token,
+                now,
+                NODES[node],
+                NODES[1 - node],
+            );
             (machine.membership, machine.record.stage) = (2 * node as u64, Stage::Cleared);
-            if !machine.epoch.supersedes(std::mem::replace(&mut self.last_epoch, machine.epoch)) {
+            if !machine
+                .epoch
+                .supersedes(std::mem::replace(&mut self.last_epoch, machine.epoch))
+            {
                 return Err("increasing tokens: a takeover begins below an earlier one".to_owned());
             }
         }
         let fencing = PowerFencing::new(NODES[node], machine.record);
-        machine.process = Some(Process { fencing, heartbeat: Heartbeat::DueAt(self.tick), agent: None });
+        machine.process = Some(Process {
+            fencing,
+            heartbeat: Heartbeat::DueAt(self.tick),
+            agent: None,
+        });
         machine.is_on = true;
-        self.record(node, if takes_over { "pair: took over" } else { "pair: started" });
+        self.record(
+            node,
+            if takes_over {
+                "pair: took over"
+            } else {
+                "pair: started"
+            },
+        );
         Ok(())
     }
 
@@ -198,8 +256,15 @@ impl Pair<'_> {
     }
 
     fn kill_agent(&mut self, node: usize) {
-        if self.machines[node].process.as_mut().and_then(|process| process.agent.take()).is_some() {
-            self.machines[1 - node].power_off_at.take_if(|at| *at > self.tick + LATE_COMMAND_TICKS);
+        if self.machines[node]
+            .process
+            .as_mut()
+            .and_then(|process| process.agent.take())
+            .is_some()
+        {
+            self.machines[1 - node]
+                .power_off_at
+                .take_if(|at| *at > self.tick + LATE_COMMAND_TICKS);
         }
     }
 
@@ -212,7 +277,9 @@ impl Pair<'_> {
 
     /// Stores the record, and starts or kills the agent, as the daemon does after each event.
     fn apply_decisions(&mut self, node: usize) {
-        let Some(process) = &self.machines[node].process else { return };
+        let Some(process) = &self.machines[node].process else {
+            return;
+        };
         let (record, task) = (process.fencing.record(), process.fencing.agent_task());
         let is_unchanged = process.agent.map(|(running, _)| running) == task;
         self.machines[node].record = record;
@@ -220,7 +287,9 @@ impl Pair<'_> {
             self.kill_agent(node);
             self.process(node).agent = task.map(|task| (task, None));
             if task == Some(AgentTask::PowerOff) {
-                self.machines[1 - node].power_off_at.get_or_insert(self.tick + self.rng.u32(..20));
+                self.machines[1 - node]
+                    .power_off_at
+                    .get_or_insert(self.tick + self.rng.u32(..20));
             }
         }
         // The restart in place can take any time, during which the process still receives heartbeats.
@@ -231,14 +300,19 @@ impl Pair<'_> {
 
     /// The agent also runs while the daemon is paused, so its result can be arbitrarily old.
     fn run_agent(&mut self, node: usize) {
-        let Machine { is_on, power_off_at, .. } = self.machines[1 - node];
+        let Machine {
+            is_on,
+            power_off_at,
+            ..
+        } = self.machines[1 - node];
         let fails = self.has_faults && self.one_in(30);
         let result = match self.process(node).agent {
             None => return,
             Some(_) if fails => None,
             Some((AgentTask::PowerOff, None)) if power_off_at.is_some() => return,
             Some((task, None)) => {
-                self.process(node).agent = Some((task, Some(if is_on { Power::On } else { Power::Off })));
+                self.process(node).agent =
+                    Some((task, Some(if is_on { Power::On } else { Power::Off })));
                 return;
             }
             Some((_, power)) => power,
@@ -249,22 +323,34 @@ impl Pair<'_> {
     }
 
     fn advance_heartbeat(&mut self, node: usize) {
-        let (peer, index, next) = (1 - node, self.machines[node].membership, Heartbeat::DueAt(self.tick + 1));
+        let (peer, index, next) = (
+            1 - node,
+            self.machines[node].membership,
+            Heartbeat::DueAt(self.tick + 1),
+        );
         let is_lost = self.has_faults && self.one_in(20);
         let heartbeat = self.process(node).heartbeat;
         self.process(node).heartbeat = match heartbeat {
             Heartbeat::DueAt(tick) if tick > self.tick => return,
             Heartbeat::DueAt(_) => Heartbeat::Sent { membership: index },
-            Heartbeat::Sent { membership } if self.is_connected() && self.process(peer).fencing.on_heartbeat() => {
+            Heartbeat::Sent { membership }
+                if self.is_connected() && self.process(peer).fencing.on_heartbeat() =>
+            {
                 Heartbeat::Answered { membership }
             }
             Heartbeat::Answered { membership } if !is_lost => {
-                self.process(node).fencing.on_answer(Answer::Active, membership);
+                self.process(node)
+                    .fencing
+                    .on_answer(Answer::Active, membership);
                 next
             }
             Heartbeat::Sent { .. } | Heartbeat::Answered { .. } => {
                 let is_useful = !(self.has_faults && self.one_in(20));
-                self.process(node).fencing.on_missed(FAILURE_TIMEOUT, &membership(index), is_useful);
+                self.process(node).fencing.on_missed(
+                    FAILURE_TIMEOUT,
+                    &membership(index),
+                    is_useful,
+                );
                 next
             }
         };
@@ -273,7 +359,10 @@ impl Pair<'_> {
     /// Rejoins a newer epoch, receives the next membership, or appends one that Raft allows.
     fn replicate(&mut self, node: usize) {
         let peer = 1 - node;
-        let (own, theirs) = (self.machines[node].membership, self.machines[peer].membership);
+        let (own, theirs) = (
+            self.machines[node].membership,
+            self.machines[peer].membership,
+        );
         let epoch = self.machines[peer].epoch;
         if self.is_reachable() && epoch.supersedes(self.machines[node].epoch) {
             self.record(node, "pair: rejoined");
@@ -282,7 +371,11 @@ impl Pair<'_> {
         } else if self.is_connected() && own < theirs {
             self.machines[node].membership += 1;
         } else if self.is_connected() && own == theirs && membership(own).is_voter(NODES[node]) {
-            let is_due = if self.has_faults { self.one_in(8) } else { own % 2 == 1 };
+            let is_due = if self.has_faults {
+                self.one_in(8)
+            } else {
+                own % 2 == 1
+            };
             self.machines[node].membership += u64::from(is_due);
         }
     }
@@ -300,7 +393,10 @@ impl Pair<'_> {
     }
 
     fn process(&mut self, node: usize) -> &mut Process {
-        self.machines[node].process.as_mut().expect("the process exists")
+        self.machines[node]
+            .process
+            .as_mut()
+            .expect("the process exists")
     }
 
     fn one_in(&mut self, cases: u32) -> bool {

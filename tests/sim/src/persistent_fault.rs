@@ -29,12 +29,26 @@ pub enum PersistentFault {
 }
 
 /// These cut a node off from the log but not from its lease.
-pub const LOG_FAULTS: [PersistentFault; 4] = [DiskFails, DiskHangs, RaftPortBlocked, RaftPortCannotSend];
+pub const LOG_FAULTS: [PersistentFault; 4] =
+    [DiskFails, DiskHangs, RaftPortBlocked, RaftPortCannotSend];
 /// These end a node's lease and its vote.
-pub const NODE_FAULTS: [PersistentFault; 7] =
-    [LeasePortCannotSend, LeasePortCannotReceive, Isolated, CannotReceive, Killed, Frozen, Stopped];
-pub const HANDOVER_REASONS: [PersistentFault; 6] =
-    [LinkDown, LanDropsFrames, PriorityLowered, BetterCandidate, Moved, Drained];
+pub const NODE_FAULTS: [PersistentFault; 7] = [
+    LeasePortCannotSend,
+    LeasePortCannotReceive,
+    Isolated,
+    CannotReceive,
+    Killed,
+    Frozen,
+    Stopped,
+];
+pub const HANDOVER_REASONS: [PersistentFault; 6] = [
+    LinkDown,
+    LanDropsFrames,
+    PriorityLowered,
+    BetterCandidate,
+    Moved,
+    Drained,
+];
 
 /// The faults in force, each with its node and start time.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +56,9 @@ pub struct PersistentFaults(Vec<(PersistentFault, NodeId, Time)>);
 
 impl PersistentFaults {
     pub fn has(&self, node: NodeId, faults: &[PersistentFault]) -> bool {
-        self.0.iter().any(|(fault, victim, _)| *victim == node && faults.contains(fault))
+        self.0
+            .iter()
+            .any(|(fault, victim, _)| *victim == node && faults.contains(fault))
     }
 
     /// Whether a fault drops this message. A node that cannot receive Raft messages sends none either. This stands in
@@ -52,7 +68,8 @@ impl PersistentFaults {
             self.has(from, &[Isolated, LeasePortCannotSend])
                 || self.has(to, &[Isolated, CannotReceive, LeasePortCannotReceive])
         } else {
-            let blocked = |node| self.has(node, &[Isolated, CannotReceive, RaftPortBlocked, DiskFails]);
+            let blocked =
+                |node| self.has(node, &[Isolated, CannotReceive, RaftPortBlocked, DiskFails]);
             blocked(from) || blocked(to) || self.has(from, &[RaftPortCannotSend])
         }
     }
@@ -80,7 +97,9 @@ impl PersistentFaults {
     /// Whether the node's lease port was already blocked at `time`.
     pub fn blocked_lease_port(&self, node: NodeId, time: Time) -> bool {
         self.0.iter().any(|(fault, victim, since)| {
-            matches!(fault, LeasePortCannotSend | LeasePortCannotReceive) && *victim == node && *since <= time
+            matches!(fault, LeasePortCannotSend | LeasePortCannotReceive)
+                && *victim == node
+                && *since <= time
         })
     }
 }

@@ -17,7 +17,12 @@ const SLOT_BITS: u32 = 20;
 
 impl<T> EventQueue<T> {
     pub fn new() -> Self {
-        Self { heap: BinaryHeap::new(), slots: Vec::new(), free: Vec::new(), seq: 0 }
+        Self {
+            heap: BinaryHeap::new(),
+            slots: Vec::new(),
+            free: Vec::new(),
+            seq: 0,
+        }
     }
 
     pub fn push(&mut self, at: u64, event: T) {
@@ -45,7 +50,9 @@ impl<T> EventQueue<T> {
     pub fn retain(&mut self, keep: impl Fn(u64, &T) -> bool) {
         let mut heap = std::mem::take(&mut self.heap).into_vec();
         heap.retain(|Reverse((at, key))| {
-            let kept = self.slots[index(*key)].as_ref().is_some_and(|event| keep(*at, event));
+            let kept = self.slots[index(*key)]
+                .as_ref()
+                .is_some_and(|event| keep(*at, event));
             if !kept {
                 self.take(*key);
             }

@@ -101,7 +101,12 @@ pub struct Raft {
 impl Raft {
     /// Loads the disk and reports its contents, as the real store does.
     pub fn start(me: NodeId, disk: &Disk, heartbeat: Duration, election_at: Time) -> Self {
-        let Snapshot { index, leadership, state, membership } = disk.snapshot.clone();
+        let Snapshot {
+            index,
+            leadership,
+            state,
+            membership,
+        } = disk.snapshot.clone();
         let mut raft = Self {
             me,
             role: Role::Follower,
@@ -136,7 +141,12 @@ impl Raft {
 
     pub fn last(&self) -> (Leadership, u64) {
         let index = self.base.1 + self.log.len() as u64;
-        (self.log.last().map_or(self.base.0, |entry| entry.leadership), index)
+        (
+            self.log
+                .last()
+                .map_or(self.base.0, |entry| entry.leadership),
+            index,
+        )
     }
 
     pub fn vote(&self) -> Leadership {
@@ -150,7 +160,16 @@ impl Raft {
             Role::Candidate(_) => "candidate",
             Role::Leader { .. } => "leader",
         };
-        let Self { vote, base, durable, verified, commit, applied, leader, .. } = self;
+        let Self {
+            vote,
+            base,
+            durable,
+            verified,
+            commit,
+            applied,
+            leader,
+            ..
+        } = self;
         let (last, effective) = (self.last(), self.effective());
         format!(
             "{role} of {leader:?} vote {vote:?} base {base:?} durable {durable} verified {verified} commit {commit} \
@@ -195,8 +214,12 @@ impl Raft {
     }
 
     fn update_effective(&mut self) {
-        let found = (self.base.1 + 1..=self.last().1).rev().zip(self.log.iter().rev());
-        let found = found.into_iter().find_map(|(index, entry)| membership_of(index, entry));
+        let found = (self.base.1 + 1..=self.last().1)
+            .rev()
+            .zip(self.log.iter().rev());
+        let found = found
+            .into_iter()
+            .find_map(|(index, entry)| membership_of(index, entry));
         self.effective = found.map_or_else(|| self.membership.clone(), Arc::new);
     }
 
@@ -205,7 +228,10 @@ impl Raft {
         if !self.is_leader() || self.vote != under {
             return false;
         }
-        self.append(Arc::new(Entry { leadership: under, payload }));
+        self.append(Arc::new(Entry {
+            leadership: under,
+            payload,
+        }));
         self.replicate(now);
         true
     }
@@ -237,12 +263,20 @@ impl Raft {
                 let effective = self.effective();
                 // A removed voter may be needed as leader until its removal is committed.
                 if effective.is_voter(self.me) || self.membership.is_voter(self.me) {
-                    self.vote = Leadership { term: self.vote.term + 1, node: self.me };
+                    self.vote = Leadership {
+                        term: self.vote.term + 1,
+                        node: self.me,
+                    };
                     self.role = Role::Candidate(BTreeSet::from([self.me]));
                     self.leader = None;
                     let (leadership, last) = (self.vote, self.last());
-                    for node in effective.voters().into_iter().filter(|node| *node != self.me) {
-                        self.outputs.push(Output::Send(node, Rpc::RequestVote { leadership, last }));
+                    for node in effective
+                        .voters()
+                        .into_iter()
+                        .filter(|node| *node != self.me)
+                    {
+                        self.outputs
+                            .push(Output::Send(node, Rpc::RequestVote { leadership, last }));
                     }
                     self.count_votes(now);
                 }
@@ -253,19 +287,26 @@ impl Raft {
 
     pub fn receive(&mut self, now: Time, from: NodeId, rpc: Rpc, timeout: Duration) {
         // The leader has closed its connection to a removed learner.
-        if matches!(rpc, Rpc::Matched { .. } | Rpc::Mismatch { .. }) && !self.effective.has_member(from) {
+        if matches!(rpc, Rpc::Matched { .. } | Rpc::Mismatch { .. })
+            && !self.effective.has_member(from)
+        {
             return;
         }
         match rpc {
             Rpc::RequestVote { leadership, last } => {
                 if leadership > self.vote && last >= self.last() {
                     self.follow(leadership, None, now + timeout);
-                    self.outputs.push(Output::Send(from, Rpc::Voted(leadership)));
+                    self.outputs
+                        .push(Output::Send(from, Rpc::Voted(leadership)));
                 } else if leadership < self.vote {
-                    self.outputs.push(Output::Send(from, Rpc::Rejected(self.vote)));
+                    self.outputs
+                        .push(Output::Send(from, Rpc::Rejected(self.vote)));
                 } else if !self.is_leader() {
                     // Adopt the term without voting. Otherwise a node with a better log might never catch up.
-                    self.vote = self.vote.max(Leadership { term: leadership.term, node: NodeId(0) });
+                    self.vote = self.vote.max(Leadership {
+                        term: leadership.term,
+                        node: NodeId(0),
+                    });
                     self.role = Role::Follower;
                 }
             }
@@ -286,15 +327,33 @@ impl Raft {
             Rpc::Rejected(vote) => {
                 if vote > self.vote {
                     // Adopt the term, but not the sender's vote.
-                    self.follow(Leadership { term: vote.term, node: NodeId(0) }.max(self.vote), None, self.election_at);
+                    self.follow(
+                        Leadership {
+                            term: vote.term,
+                            node: NodeId(0),
+                        }
+                        .max(self.vote),
+                        None,
+                        self.election_at,
+                    );
                 }
             }
-            Rpc::Append { leadership, prev, entries, commit } => {
+            Rpc::Append {
+                leadership,
+                prev,
+                entries,
+                commit,
+            } => {
                 self.append_entries(now, from, leadership, prev, entries, commit, timeout);
             }
-            Rpc::Install { leadership, snapshot } => {
+            Rpc::Install {
+                leadership,
+                snapshot,
+            } => {
                 if leadership < self.vote {
-                    return self.outputs.push(Output::Send(from, Rpc::Rejected(self.vote)));
+                    return self
+                        .outputs
+                        .push(Output::Send(from, Rpc::Rejected(self.vote)));
                 }
                 self.follow(leadership, Some(from), now + timeout);
                 self.install(snapshot);
@@ -303,7 +362,11 @@ impl Raft {
             Rpc::Matched { leadership, index } => self.matched(now, from, leadership, index),
             Rpc::Mismatch { leadership, last } => {
                 if leadership == self.vote
-                    && let Role::Leader { next, last_response, .. } = &mut self.role
+                    && let Role::Leader {
+                        next,
+                        last_response,
+                        ..
+                    } = &mut self.role
                 {
                     last_response.insert(from, now);
                     next.insert(from, last + 1);
@@ -317,14 +380,23 @@ impl Raft {
     pub fn flushed(&mut self, now: Time, index: u64) {
         self.durable = self.durable.max(index);
         self.outputs.push(Output::Flushed(index));
-        if self.is_leader() { self.advance_commit(now) } else { self.acknowledge() }
+        if self.is_leader() {
+            self.advance_commit(now)
+        } else {
+            self.acknowledge()
+        }
     }
 
     /// Writes the vote and the flushed entries to `disk`.
     pub fn persist(&self, disk: &mut Disk) {
         disk.vote = self.vote;
         let keep = self.durable.saturating_sub(self.base.1);
-        disk.log = self.log.iter().take(usize::try_from(keep).unwrap_or(usize::MAX)).cloned().collect();
+        disk.log = self
+            .log
+            .iter()
+            .take(usize::try_from(keep).unwrap_or(usize::MAX))
+            .cloned()
+            .collect();
     }
 
     pub fn has_unflushed(&self) -> bool {
@@ -352,10 +424,14 @@ impl Raft {
         if vote != self.vote {
             self.verified = 0;
         }
-        (self.vote, self.leader, self.role, self.election_at) = (vote, leader, Role::Follower, election_at);
+        (self.vote, self.leader, self.role, self.election_at) =
+            (vote, leader, Role::Follower, election_at);
     }
 
-    #[expect(clippy::too_many_arguments, reason = "takes the fields of an Append message")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "takes the fields of an Append message"
+    )]
     fn append_entries(
         &mut self,
         now: Time,
@@ -367,12 +443,16 @@ impl Raft {
         timeout: Duration,
     ) {
         if leadership < self.vote {
-            return self.outputs.push(Output::Send(from, Rpc::Rejected(self.vote)));
+            return self
+                .outputs
+                .push(Output::Send(from, Rpc::Rejected(self.vote)));
         }
         self.follow(leadership, Some(from), now + timeout);
         if prev.1 > self.base.1 && self.leadership_at(prev.1) != Some(prev.0) {
             let last = self.last().1.min(prev.1 - 1);
-            return self.outputs.push(Output::Send(from, Rpc::Mismatch { leadership, last }));
+            return self
+                .outputs
+                .push(Output::Send(from, Rpc::Mismatch { leadership, last }));
         }
         let end = prev.1 + entries.len() as u64;
         for (index, entry) in (prev.1 + 1..).zip(entries) {
@@ -393,7 +473,13 @@ impl Raft {
     fn append(&mut self, entry: Arc<Entry>) {
         self.log.push(entry.clone());
         if let Some(membership) = membership_of(self.last().1, &entry) {
-            if let Role::Leader { next, matched, last_response, .. } = &mut self.role {
+            if let Role::Leader {
+                next,
+                matched,
+                last_response,
+                ..
+            } = &mut self.role
+            {
                 for removed in &self.effective.members() - &membership.members() {
                     next.remove(&removed);
                     matched.remove(&removed);
@@ -406,7 +492,10 @@ impl Raft {
     }
 
     fn truncate(&mut self, from: u64) {
-        assert!(from > self.commit, "the Raft model truncated a committed entry");
+        assert!(
+            from > self.commit,
+            "the Raft model truncated a committed entry"
+        );
         self.log.truncate(self.offset(from));
         self.durable = self.durable.min(from - 1);
         self.update_effective();
@@ -429,17 +518,28 @@ impl Raft {
         }
         self.durable = self.durable.max(snapshot.index);
         self.base = (snapshot.leadership, snapshot.index);
-        (self.commit, self.applied, self.verified) = (snapshot.index, snapshot.index, snapshot.index);
+        (self.commit, self.applied, self.verified) =
+            (snapshot.index, snapshot.index, snapshot.index);
         (self.state, self.membership) = (snapshot.state, Arc::new(snapshot.membership));
         self.update_effective();
-        self.outputs.extend([Output::Installed, Output::Applied, Output::Flushed(snapshot.index)]);
+        self.outputs.extend([
+            Output::Installed,
+            Output::Applied,
+            Output::Flushed(snapshot.index),
+        ]);
     }
 
     /// Reports the last flushed entry that matches the leader's log.
     fn acknowledge(&mut self) {
         if let (Some(leader), Role::Follower) = (self.leader, &self.role) {
             let index = self.verified.min(self.durable);
-            self.outputs.push(Output::Send(leader, Rpc::Matched { leadership: self.vote, index }));
+            self.outputs.push(Output::Send(
+                leader,
+                Rpc::Matched {
+                    leadership: self.vote,
+                    index,
+                },
+            ));
         }
     }
 
@@ -453,10 +553,16 @@ impl Raft {
             if let Payload::Command(command) = &entry.payload {
                 let mut expires = None;
                 if let Command::Expire { sid, .. } = command {
-                    expires = self.state.sessions.get(sid).map(|session| Output::Expired(*sid, session.node));
+                    expires = self
+                        .state
+                        .sessions
+                        .get(sid)
+                        .map(|session| Output::Expired(*sid, session.node));
                 }
-                let outcome = Arc::make_mut(&mut self.state).apply(index, entry.leadership, command);
-                self.outputs.extend(expires.filter(|_| outcome == Outcome::Done));
+                let outcome =
+                    Arc::make_mut(&mut self.state).apply(index, entry.leadership, command);
+                self.outputs
+                    .extend(expires.filter(|_| outcome == Outcome::Done));
             }
             if let Some(membership) = membership_of(index, &entry) {
                 self.membership = Arc::new(membership);
@@ -473,7 +579,10 @@ impl Raft {
     fn leadership_at(&self, index: u64) -> Option<Leadership> {
         match index.checked_sub(self.base.1)? {
             0 => Some(self.base.0),
-            _ => self.log.get(self.offset(index)).map(|entry| entry.leadership),
+            _ => self
+                .log
+                .get(self.offset(index))
+                .map(|entry| entry.leadership),
         }
     }
 }
@@ -484,7 +593,10 @@ impl Raft {
     pub fn responsive(&self, since: Time) -> BTreeSet<NodeId> {
         match &self.role {
             Role::Leader { last_response, .. } => {
-                let fresh = last_response.iter().filter(|(_, at)| **at >= since).map(|(node, _)| *node);
+                let fresh = last_response
+                    .iter()
+                    .filter(|(_, at)| **at >= since)
+                    .map(|(node, _)| *node);
                 fresh.chain([self.me]).collect()
             }
             Role::Follower | Role::Candidate(_) => BTreeSet::new(),
@@ -492,18 +604,42 @@ impl Raft {
     }
 
     pub fn progress(&self) -> LogProgress {
-        let Role::Leader { next, matched, .. } = &self.role else { return LogProgress::default() };
+        let Role::Leader { next, matched, .. } = &self.role else {
+            return LogProgress::default();
+        };
         let followers = next.keys().filter(|node| **node != self.me);
-        let matched = followers.map(|node| (*node, matched.get(node).copied().unwrap_or(0))).collect();
-        LogProgress { appended: self.last().1, applied: self.applied, matched }
+        let matched = followers
+            .map(|node| (*node, matched.get(node).copied().unwrap_or(0)))
+            .collect();
+        LogProgress {
+            appended: self.last().1,
+            applied: self.applied,
+            matched,
+        }
     }
 
     /// Compares with earlier results of [`Self::progress`] and [`Self::responsive`], without allocating.
-    pub fn is_replication_unchanged(&self, progress: &LogProgress, responsive: &BTreeSet<NodeId>, since: Time) -> bool {
-        let Role::Leader { matched, last_response, .. } = &self.role else { return true };
+    pub fn is_replication_unchanged(
+        &self,
+        progress: &LogProgress,
+        responsive: &BTreeSet<NodeId>,
+        since: Time,
+    ) -> bool {
+        let Role::Leader {
+            matched,
+            last_response,
+            ..
+        } = &self.role
+        else {
+            return true;
+        };
         (progress.appended, progress.applied) == (self.last().1, self.applied)
-            && matched.iter().all(|(node, index)| progress.matched.get(node) == Some(index))
-            && last_response.iter().all(|(node, at)| responsive.contains(node) == (*at >= since))
+            && matched
+                .iter()
+                .all(|(node, index)| progress.matched.get(node) == Some(index))
+            && last_response
+                .iter()
+                .all(|(node, at)| responsive.contains(node) == (*at >= since))
     }
 
     fn count_votes(&mut self, now: Time) {
@@ -511,9 +647,18 @@ impl Raft {
         if let Role::Candidate(votes) = &self.role
             && effective.is_quorum(votes)
         {
-            let next = effective.members().into_iter().map(|node| (node, self.last().1 + 1)).collect();
+            let next = effective
+                .members()
+                .into_iter()
+                .map(|node| (node, self.last().1 + 1))
+                .collect();
             let blank = self.last().1 + 1;
-            self.role = Role::Leader { blank, next, matched: BTreeMap::new(), last_response: BTreeMap::new() };
+            self.role = Role::Leader {
+                blank,
+                next,
+                matched: BTreeMap::new(),
+                last_response: BTreeMap::new(),
+            };
             self.leader = Some(self.me);
             self.outputs.push(Output::Elected);
             self.propose(now, self.vote, Payload::Blank);
@@ -524,7 +669,15 @@ impl Raft {
         if leadership != self.vote {
             return;
         }
-        let Role::Leader { next, matched, last_response, .. } = &mut self.role else { return };
+        let Role::Leader {
+            next,
+            matched,
+            last_response,
+            ..
+        } = &mut self.role
+        else {
+            return;
+        };
         last_response.insert(from, now);
         let known = matched.entry(from).or_default();
         *known = index.max(*known);
@@ -535,10 +688,15 @@ impl Raft {
 
     fn advance_commit(&mut self, now: Time) {
         let effective = self.effective();
-        let Role::Leader { matched, .. } = &self.role else { return };
+        let Role::Leader { matched, .. } = &self.role else {
+            return;
+        };
         let (durable, me) = (self.durable, self.me);
         let reached = |index: u64| -> BTreeSet<NodeId> {
-            let others = matched.iter().filter(|(_, at)| **at >= index).map(|(node, _)| *node);
+            let others = matched
+                .iter()
+                .filter(|(_, at)| **at >= index)
+                .map(|(node, _)| *node);
             others.chain((durable >= index).then_some(me)).collect()
         };
         let candidates = (self.commit + 1..=self.last().1).rev();
@@ -573,15 +731,34 @@ impl Raft {
     }
 
     fn send_to(&mut self, node: NodeId) {
-        let Role::Leader { next, .. } = &self.role else { return };
+        let Role::Leader { next, .. } = &self.role else {
+            return;
+        };
         let first = next.get(&node).copied().unwrap_or(1).min(self.last().1 + 1);
         let leadership = self.vote;
         if first <= self.base.1 {
-            return self.outputs.push(Output::Send(node, Rpc::Install { leadership, snapshot: self.snapshot() }));
+            return self.outputs.push(Output::Send(
+                node,
+                Rpc::Install {
+                    leadership,
+                    snapshot: self.snapshot(),
+                },
+            ));
         }
-        let entries =
-            (first..=self.last().1.min(first + APPEND_BATCH)).map(|index| self.log[self.offset(index)].clone());
-        let (entries, prev) = (entries.collect(), (self.leadership_at(first - 1).unwrap_or_default(), first - 1));
-        self.outputs.push(Output::Send(node, Rpc::Append { leadership, prev, entries, commit: self.commit }));
+        let entries = (first..=self.last().1.min(first + APPEND_BATCH))
+            .map(|index| self.log[self.offset(index)].clone());
+        let (entries, prev) = (
+            entries.collect(),
+            (self.leadership_at(first - 1).unwrap_or_default(), first - 1),
+        );
+        self.outputs.push(Output::Send(
+            node,
+            Rpc::Append {
+                leadership,
+                prev,
+                entries,
+                commit: self.commit,
+            },
+        ));
     }
 }

@@ -10,7 +10,9 @@ use crate::log::{Payload, membership_of};
 use crate::raft::{Output, Raft, Rpc};
 use crate::version::Version;
 use hamesh::cluster::membership::departure::{Departure, DepartureStep};
-use hamesh::cluster::membership::planner::{self, ClusterSnapshot, Planner, REACHABLE_WINDOW, is_demoted};
+use hamesh::cluster::membership::planner::{
+    self, ClusterSnapshot, Planner, REACHABLE_WINDOW, is_demoted,
+};
 use hamesh::config::RaftTiming;
 use hamesh::director;
 use hamesh_fencing::clock::LeaseInstant;
@@ -92,7 +94,12 @@ impl Replica {
         let mut voter = Voter::new(host.id, now);
         voter.handle(now, voter::Event::VotesFrom(host.disk.status.votes_from()));
         Self {
-            raft: Raft::start(host.id, &host.disk, timing.heartbeat, env.now + election_timeout(env, timing)),
+            raft: Raft::start(
+                host.id,
+                &host.disk,
+                timing.heartbeat,
+                env.now + election_timeout(env, timing),
+            ),
             voter,
             director_events: Vec::new(),
             log_status: host.disk.status,
@@ -143,7 +150,11 @@ impl Replica {
 
     /// Empty unless this node is the leader.
     pub fn lagging_followers(&self, now: Time) -> BTreeSet<NodeId> {
-        if self.raft.is_leader() { self.followers.lagging(disk::instant(now)) } else { BTreeSet::new() }
+        if self.raft.is_leader() {
+            self.followers.lagging(disk::instant(now))
+        } else {
+            BTreeSet::new()
+        }
     }
 
     /// A node that has noticed a fault of its disk neither sends nor receives Raft messages.
@@ -174,12 +185,21 @@ impl Replica {
         if self.is_grantor_due(now) {
             self.run_grantor(env, now, grantor::Event::Tick(self.voter.activities(now)));
             if self.is_grantor_due(now) {
-                env.fail(format!("no busy loop: the grantor of {} is still due after a tick", self.id));
+                env.fail(format!(
+                    "no busy loop: the grantor of {} is still due after a tick",
+                    self.id
+                ));
             }
         }
     }
 
-    pub fn on_flushed(&mut self, env: &mut Environment, host: &mut Host, generation: u64, index: u64) {
+    pub fn on_flushed(
+        &mut self,
+        env: &mut Environment,
+        host: &mut Host,
+        generation: u64,
+        index: u64,
+    ) {
         if generation != self.log_generation {
             return;
         }
@@ -187,27 +207,53 @@ impl Replica {
             self.raft.flushed(env.now, index);
             self.raft.persist(&mut host.disk);
         } else {
-            env.deliver(disk::RETRY_INTERVAL, self.id, Some(self.pid), ProcessEvent::Flushed { generation, index });
+            env.deliver(
+                disk::RETRY_INTERVAL,
+                self.id,
+                Some(self.pid),
+                ProcessEvent::Flushed { generation, index },
+            );
         }
     }
 
-    pub fn receive(&mut self, env: &mut Environment, now: LeaseInstant, from: NodeId, message: Message) {
+    pub fn receive(
+        &mut self,
+        env: &mut Environment,
+        now: LeaseInstant,
+        from: NodeId,
+        message: Message,
+    ) {
         if !self.version.can_decode(&message) {
             return env.count("upgrade: message not decodable");
         }
         match message {
-            Message::Lease(message) | Message::Forged(message) => self.receive_lease_message(env, now, from, message),
+            Message::Lease(message) | Message::Forged(message) => {
+                self.receive_lease_message(env, now, from, message)
+            }
             Message::Raft(rpc) if !self.accepts(&rpc) => env.count("rejoin: Raft message refused"),
             Message::Raft(rpc) => self.receive_rpc(env, from, rpc),
-            Message::Demoted { incarnation, index, leadership } => {
+            Message::Demoted {
+                incarnation,
+                index,
+                leadership,
+            } => {
                 if incarnation == self.incarnation {
                     self.log_status = LogStatus::Demoted { index, leadership };
                 }
             }
             Message::Propose { command, hops } => match (self.raft.leading(), self.raft.leader) {
-                (Some(leadership), _) => self.append(env, leadership, self.grantor.assign_successors(command)),
+                (Some(leadership), _) => {
+                    self.append(env, leadership, self.grantor.assign_successors(command))
+                }
                 (None, Some(leader)) if leader != self.id && hops < MAX_PROPOSAL_HOPS => {
-                    env.send(self.id, leader, Message::Propose { command, hops: hops + 1 });
+                    env.send(
+                        self.id,
+                        leader,
+                        Message::Propose {
+                            command,
+                            hops: hops + 1,
+                        },
+                    );
                 }
                 (None, _) => {}
             },
@@ -221,40 +267,65 @@ impl Replica {
         if let Rpc::Matched { leadership, index } = rpc
             && leadership == self.followers.leadership()
         {
-            self.followers.response_received(disk::instant(env.now), from, index >= self.raft.applied);
+            self.followers.response_received(
+                disk::instant(env.now),
+                from,
+                index >= self.raft.applied,
+            );
         }
         // Until then, a node whose disk hangs responds to heartbeats, but it cannot vote or apply entries as a follower.
         if self.is_disk_stalled {
             match &mut rpc {
                 Rpc::Append { commit, .. } => *commit = 0,
-                Rpc::RequestVote { .. } | Rpc::Voted(_) | Rpc::Install { .. } | Rpc::TimeoutNow(_) => return,
+                Rpc::RequestVote { .. }
+                | Rpc::Voted(_)
+                | Rpc::Install { .. }
+                | Rpc::TimeoutNow(_) => return,
                 Rpc::Rejected(_) | Rpc::Matched { .. } | Rpc::Mismatch { .. } => {}
             }
         }
-        self.raft.receive(env.now, from, rpc, election_timeout(env, self.timing));
+        self.raft
+            .receive(env.now, from, rpc, election_timeout(env, self.timing));
     }
 
-    fn receive_lease_message(&mut self, env: &mut Environment, now: LeaseInstant, from: NodeId, message: LeaseMessage) {
+    fn receive_lease_message(
+        &mut self,
+        env: &mut Environment,
+        now: LeaseInstant,
+        from: NodeId,
+        message: LeaseMessage,
+    ) {
         match message {
             LeaseMessage::SessionReport(report) if report.round != STANDBY_ROUND => {
                 self.run_grantor(env, now, grantor::Event::ReportReceived(from, report));
             }
-            LeaseMessage::Relay(proposals) => self.run_grantor(env, now, grantor::Event::Relayed(from, proposals)),
+            LeaseMessage::Relay(proposals) => {
+                self.run_grantor(env, now, grantor::Event::Relayed(from, proposals))
+            }
             LeaseMessage::Ack(_)
             | LeaseMessage::SessionReport(_)
             | LeaseMessage::TransferReady(_)
             | LeaseMessage::Ping(_)
             | LeaseMessage::Pong(_) => {
-                self.director_events.push(director::Event::Message(from, message));
+                self.director_events
+                    .push(director::Event::Message(from, message));
             }
             LeaseMessage::Renew(_) | LeaseMessage::SessionQuery(_) => {
                 if let LeaseMessage::SessionQuery(query) = &message
                     && !self.raft.is_flushed()
-                    && self.raft.state.sessions.get(&query.sid).is_some_and(|session| session.fenced.is_some())
+                    && self
+                        .raft
+                        .state
+                        .sessions
+                        .get(&query.sid)
+                        .is_some_and(|session| session.fenced.is_some())
                 {
                     env.count("lease: voter queried before flushing the fence");
                 }
-                for voter::Action::Reply(reply) in self.voter.handle(now, voter::Event::Received(from, &message)) {
+                for voter::Action::Reply(reply) in self
+                    .voter
+                    .handle(now, voter::Event::Received(from, &message))
+                {
                     env.send(self.id, from, Message::Lease(reply));
                 }
             }
@@ -267,12 +338,26 @@ impl Replica {
         self.update_grantor(env, now);
         self.handle_raft_outputs(env, host, now);
         self.is_disk_stalled = disk::is_stalled(env, host);
-        if let Some(delay) = self.writer.start_write(env, host, self.raft.has_unflushed()) {
-            let event = ProcessEvent::Flushed { generation: self.log_generation, index: self.raft.last().1 };
+        if let Some(delay) = self
+            .writer
+            .start_write(env, host, self.raft.has_unflushed())
+        {
+            let event = ProcessEvent::Flushed {
+                generation: self.log_generation,
+                index: self.raft.last().1,
+            };
             env.deliver(delay, self.id, Some(self.pid), event);
         }
-        let grantor_delay = self.grantor.next_deadline(now).map_or(Duration::MAX, |deadline| now.until(deadline));
-        let delay = self.raft.next_deadline().min(self.poll_at).saturating_sub(env.now).min(grantor_delay);
+        let grantor_delay = self
+            .grantor
+            .next_deadline(now)
+            .map_or(Duration::MAX, |deadline| now.until(deadline));
+        let delay = self
+            .raft
+            .next_deadline()
+            .min(self.poll_at)
+            .saturating_sub(env.now)
+            .min(grantor_delay);
         if let Some(delay) = self.timer.set(env, delay) {
             env.deliver(delay, self.id, Some(self.pid), ProcessEvent::ReplicaTimer);
         }
@@ -286,19 +371,29 @@ impl Replica {
             if outputs.is_empty() {
                 return;
             }
-            outputs.into_iter().for_each(|output| self.handle_raft_output(env, host, now, output));
+            outputs
+                .into_iter()
+                .for_each(|output| self.handle_raft_output(env, host, now, output));
         }
     }
 
-    fn handle_raft_output(&mut self, env: &mut Environment, host: &mut Host, now: LeaseInstant, output: Output) {
+    fn handle_raft_output(
+        &mut self,
+        env: &mut Environment,
+        host: &mut Host,
+        now: LeaseInstant,
+        output: Output,
+    ) {
         match output {
             Output::Send(to, rpc) => self.send_rpc(env, to, rpc),
             Output::Appended(index, entry) => {
                 if let Payload::Command(command) = &entry.payload {
-                    self.voter.handle(now, voter::Event::Appended(index, command));
+                    self.voter
+                        .handle(now, voter::Event::Appended(index, command));
                 }
                 if let Some(membership) = membership_of(index, &entry) {
-                    self.voter.handle(now, voter::Event::MembershipAppended(membership));
+                    self.voter
+                        .handle(now, voter::Event::MembershipAppended(membership));
                 }
             }
             Output::Truncated(from) => {
@@ -348,13 +443,21 @@ impl Replica {
             env.count("raft: applied before flushing");
         }
         if self.raft.membership != self.applied_membership {
-            (self.applied_membership, env.observed.voters_changed_at) = (self.raft.membership.clone(), env.now);
+            (self.applied_membership, env.observed.voters_changed_at) =
+                (self.raft.membership.clone(), env.now);
         }
-        let ClusterView { state, applied, membership, effective } = self.view();
+        let ClusterView {
+            state,
+            applied,
+            membership,
+            effective,
+        } = self.view();
         env.observed.applied.push((self.id, applied, state.clone()));
-        self.voter.handle(now, voter::Event::Applied(applied, &state, &membership));
+        self.voter
+            .handle(now, voter::Event::Applied(applied, &state, &membership));
         self.run_grantor(env, now, grantor::Event::Applied(state.clone(), membership));
-        self.director_events.push(director::Event::Applied(applied, state, effective));
+        self.director_events
+            .push(director::Event::Applied(applied, state, effective));
         self.confirm_demotions(env);
     }
 
@@ -376,8 +479,17 @@ impl Replica {
         {
             self.register_at = env.now + REGISTER_RETRY_INTERVAL;
             let (rack, address) = (member.rack.clone(), member.address.clone());
-            let command = Command::Register { node: self.id, incarnation, rack, address };
-            if is_catching_up { self.propose_through_peer(env, command) } else { self.propose(env, command) }
+            let command = Command::Register {
+                node: self.id,
+                incarnation,
+                rack,
+                address,
+            };
+            if is_catching_up {
+                self.propose_through_peer(env, command)
+            } else {
+                self.propose(env, command)
+            }
         }
     }
 }
@@ -385,17 +497,23 @@ impl Replica {
 // The grantor.
 impl Replica {
     fn is_grantor_due(&self, now: LeaseInstant) -> bool {
-        self.grantor.next_deadline(now).is_some_and(|deadline| now.reached(deadline))
+        self.grantor
+            .next_deadline(now)
+            .is_some_and(|deadline| now.reached(deadline))
     }
 
     fn responsive_nodes(&self, env: &Environment) -> BTreeSet<NodeId> {
-        self.raft.responsive(env.now.saturating_sub(self.timing.heartbeat * 4))
+        self.raft
+            .responsive(env.now.saturating_sub(self.timing.heartbeat * 4))
     }
 
     fn update_grantor(&mut self, env: &mut Environment, now: LeaseInstant) {
         let (leadership, last) = (self.raft.leading(), &self.grantor_inputs);
         let since = env.now.saturating_sub(self.timing.heartbeat * 4);
-        if leadership == last.leadership && self.raft.is_replication_unchanged(&last.progress, &last.responsive, since)
+        if leadership == last.leadership
+            && self
+                .raft
+                .is_replication_unchanged(&last.progress, &last.responsive, since)
         {
             return;
         }
@@ -408,14 +526,18 @@ impl Replica {
         self.run_grantor(env, now, grantor::Event::ReachableNodes(responsive.clone()));
         self.run_grantor(env, now, grantor::Event::Progress(progress.clone()));
         let inputs = &mut self.grantor_inputs;
-        (inputs.leadership, inputs.responsive, inputs.progress) = (leadership, responsive, progress);
+        (inputs.leadership, inputs.responsive, inputs.progress) =
+            (leadership, responsive, progress);
     }
 
     fn update_lan_reports(&mut self, env: &mut Environment, now: LeaseInstant) {
         if !self.raft.is_leader() {
             return;
         }
-        let reports = env.forced_lan_reports.clone().unwrap_or_else(|| env.gossip.lan_reports());
+        let reports = env
+            .forced_lan_reports
+            .clone()
+            .unwrap_or_else(|| env.gossip.lan_reports());
         if reports != self.grantor_inputs.lan_reports {
             self.grantor_inputs.lan_reports = reports.clone();
             self.run_grantor(env, now, grantor::Event::LanReports(reports));
@@ -428,16 +550,25 @@ impl Replica {
                 grantor::Action::Propose(leadership, command) => {
                     if let Command::PrepareTransfer { successors, .. } = &command {
                         env.count("lease: grantor named a successor");
-                        for (group, _) in successors.iter().filter(|(group, to)| self.is_preemption(group, *to)) {
+                        for (group, _) in successors
+                            .iter()
+                            .filter(|(group, to)| self.is_preemption(group, *to))
+                        {
                             let grant = self.raft.state.holder(group);
-                            env.observed.preempted.extend(grant.map(|grant| (group.clone(), grant.token)));
+                            env.observed
+                                .preempted
+                                .extend(grant.map(|grant| (group.clone(), grant.token)));
                         }
                     }
                     self.append(env, leadership, command);
                 }
                 grantor::Action::SendQuery(voters, query) => {
                     for voter in voters {
-                        env.send(self.id, voter, Message::Lease(LeaseMessage::SessionQuery(query.clone())));
+                        env.send(
+                            self.id,
+                            voter,
+                            Message::Lease(LeaseMessage::SessionQuery(query.clone())),
+                        );
                     }
                 }
             }
@@ -447,9 +578,17 @@ impl Replica {
     /// Whether a transfer is due to priority, rather than to an operator or a LAN failure.
     fn is_preemption(&self, group: &str, successor: SessionId) -> bool {
         let (state, reports) = (&self.raft.state, &self.grantor_inputs.lan_reports);
-        let is_drained = state.holder_node(group).is_some_and(|node| state.members[&node].drained);
-        let is_pinned = state.groups.get(group).is_some_and(|group| group.pinned.is_some());
-        let report = state.sessions.get(&successor).and_then(|session| reports.get(group)?.get(&session.node));
+        let is_drained = state
+            .holder_node(group)
+            .is_some_and(|node| state.members[&node].drained);
+        let is_pinned = state
+            .groups
+            .get(group)
+            .is_some_and(|group| group.pinned.is_some());
+        let report = state
+            .sessions
+            .get(&successor)
+            .and_then(|session| reports.get(group)?.get(&session.node));
         !is_drained && !is_pinned && report == Some(&LanReachability::Holder)
     }
 
@@ -458,22 +597,56 @@ impl Replica {
         let kinds = [
             ("command: Fence", matches!(command, Command::Fence { .. })),
             ("command: Expire", matches!(command, Command::Expire { .. })),
-            ("command: Release", matches!(command, Command::Release { .. })),
-            ("command: PrepareTransfer", matches!(command, Command::PrepareTransfer { .. })),
-            ("command: CloseSession", matches!(command, Command::CloseSession { .. })),
-            ("command: OpenSession", matches!(command, Command::OpenSession { .. })),
-            ("command: ShortenLease", matches!(command, Command::ShortenLease { .. })),
-            ("command: Pin", matches!(command, Command::Pin { node: Some(_), .. })),
-            ("command: Drain", matches!(command, Command::Drain { drained: true, .. })),
+            (
+                "command: Release",
+                matches!(command, Command::Release { .. }),
+            ),
+            (
+                "command: PrepareTransfer",
+                matches!(command, Command::PrepareTransfer { .. }),
+            ),
+            (
+                "command: CloseSession",
+                matches!(command, Command::CloseSession { .. }),
+            ),
+            (
+                "command: OpenSession",
+                matches!(command, Command::OpenSession { .. }),
+            ),
+            (
+                "command: ShortenLease",
+                matches!(command, Command::ShortenLease { .. }),
+            ),
+            (
+                "command: Pin",
+                matches!(command, Command::Pin { node: Some(_), .. }),
+            ),
+            (
+                "command: Drain",
+                matches!(command, Command::Drain { drained: true, .. }),
+            ),
         ];
-        kinds.into_iter().filter(|(_, matches)| *matches).for_each(|(kind, _)| env.count(kind));
-        env.trace(self.id, || format!("appends entry {}: {command:?}", self.raft.last().1 + 1));
-        if let Command::Rejoin { node, incarnation, .. } = command
+        kinds
+            .into_iter()
+            .filter(|(_, matches)| *matches)
+            .for_each(|(kind, _)| env.count(kind));
+        env.trace(self.id, || {
+            format!("appends entry {}: {command:?}", self.raft.last().1 + 1)
+        });
+        if let Command::Rejoin {
+            node, incarnation, ..
+        } = command
             && is_demoted(&self.view(), node)
         {
-            self.demotions.push(Demotion { node, incarnation, index: self.raft.last().1 + 1, leadership });
+            self.demotions.push(Demotion {
+                node,
+                incarnation,
+                index: self.raft.last().1 + 1,
+                leadership,
+            });
         }
-        self.raft.propose(env.now, leadership, Payload::Command(command));
+        self.raft
+            .propose(env.now, leadership, Payload::Command(command));
     }
 }
 
@@ -481,18 +654,33 @@ impl Replica {
 impl Replica {
     fn snapshot(&self, env: &Environment) -> ClusterSnapshot {
         let without_self = |nodes: BTreeSet<NodeId>| &nodes - &[self.id].into();
-        let responded = without_self(self.raft.responsive(env.now.saturating_sub(REACHABLE_WINDOW)));
+        let responded = without_self(
+            self.raft
+                .responsive(env.now.saturating_sub(REACHABLE_WINDOW)),
+        );
         let mesh_peers = &responded | &env.connected_peers(self.id);
-        let is_blocked = |node| env.persistent_faults.blocked_lease_port(node, env.now.saturating_sub(IDLE_TIMEOUT));
-        let LogProgress { appended, matched, .. } = self.raft.progress();
+        let is_blocked = |node| {
+            env.persistent_faults
+                .blocked_lease_port(node, env.now.saturating_sub(IDLE_TIMEOUT))
+        };
+        let LogProgress {
+            appended, matched, ..
+        } = self.raft.progress();
         ClusterSnapshot {
             node: self.id,
             view: self.view(),
             is_leader: self.raft.leading().is_some(),
             last_log_index: appended,
-            reachable: matched.into_iter().filter(|(node, _)| responded.contains(node)).collect(),
+            reachable: matched
+                .into_iter()
+                .filter(|(node, _)| responded.contains(node))
+                .collect(),
             responsive: without_self(self.responsive_nodes(env)),
-            lease_peers: mesh_peers.iter().copied().filter(|peer| !is_blocked(*peer) && !is_blocked(self.id)).collect(),
+            lease_peers: mesh_peers
+                .iter()
+                .copied()
+                .filter(|peer| !is_blocked(*peer) && !is_blocked(self.id))
+                .collect(),
             mesh_peers,
         }
     }
@@ -504,11 +692,19 @@ impl Replica {
         now: LeaseInstant,
         cluster: &ClusterSnapshot,
     ) -> Option<planner::Action> {
-        let Lifecycle::Stopping(departure) = &mut self.lifecycle else { return None };
+        let Lifecycle::Stopping(departure) = &mut self.lifecycle else {
+            return None;
+        };
         match departure.next_step(now, cluster) {
             DepartureStep::Announce => {
                 let incarnation = self.raft.state.members[&self.id].incarnation;
-                self.propose(env, Command::AnnounceStop { node: self.id, incarnation });
+                self.propose(
+                    env,
+                    Command::AnnounceStop {
+                        node: self.id,
+                        incarnation,
+                    },
+                );
                 None
             }
             DepartureStep::Wait(_) if env.selects_voters() => None,
@@ -529,16 +725,28 @@ impl Replica {
         }
 
         match action {
-            Some(planner::Action::ChangeVoters(voters)) if selects_voters || self.has_rejoining_voter() => {
+            Some(planner::Action::ChangeVoters(voters))
+                if selects_voters || self.has_rejoining_voter() =>
+            {
                 env.count("membership: planner changed the voters");
-                if cluster.view.effective.voters().iter().any(|node| self.raft.state.members[node].stopping) {
+                if cluster
+                    .view
+                    .effective
+                    .voters()
+                    .iter()
+                    .any(|node| self.raft.state.members[node].stopping)
+                {
                     env.record(self.id, "membership: vote handover at a stop");
                 }
                 self.change_voters(env, voters);
             }
             Some(planner::Action::TransferLeadership(to)) => {
                 env.record(self.id, "membership: planner moved the leadership");
-                env.send(self.id, to, Message::Raft(Rpc::TimeoutNow(self.raft.vote())));
+                env.send(
+                    self.id,
+                    to,
+                    Message::Raft(Rpc::TimeoutNow(self.raft.vote())),
+                );
             }
             Some(planner::Action::AddLearner(node)) => {
                 self.change_learners(env, &cluster.view.effective.learners | &[node].into());
@@ -551,15 +759,26 @@ impl Replica {
     }
 
     fn force_voters(&mut self, env: &mut Environment) {
-        let Some(target) = env.forced_voters.as_ref().filter(|_| self.raft.leading().is_some()) else { return };
+        let Some(target) = env
+            .forced_voters
+            .as_ref()
+            .filter(|_| self.raft.leading().is_some())
+        else {
+            return;
+        };
         let current = self.raft.effective().voters();
         // Removing the leader or a sole voter could leave a cluster that cannot elect anyone.
-        let keeps_leader = target.contains(&self.id) && (current.len() > 1 || current.is_subset(target));
+        let keeps_leader =
+            target.contains(&self.id) && (current.len() > 1 || current.is_subset(target));
         if current != *target
             && keeps_leader
             && !self.raft.is_changing_voters()
             && self.raft.state.may_change_voters()
-            && target.is_subset(&self.raft.responsive(env.now.saturating_sub(REACHABLE_WINDOW)))
+            && target.is_subset(
+                &self
+                    .raft
+                    .responsive(env.now.saturating_sub(REACHABLE_WINDOW)),
+            )
         {
             self.change_voters(env, target.clone());
             env.count("membership: arbitrary voters forced");
@@ -568,9 +787,18 @@ impl Replica {
 
     fn change_voters(&mut self, env: &mut Environment, target: BTreeSet<NodeId>) {
         let current = self.raft.effective();
-        env.trace(self.id, || format!("changes the voters from {:?} to {target:?}", current.voters()));
+        env.trace(self.id, || {
+            format!(
+                "changes the voters from {:?} to {target:?}",
+                current.voters()
+            )
+        });
         let learners = &current.members() - &target;
-        self.raft.propose(env.now, self.raft.vote(), Payload::Membership(vec![current.voters(), target], learners));
+        self.raft.propose(
+            env.now,
+            self.raft.vote(),
+            Payload::Membership(vec![current.voters(), target], learners),
+        );
     }
 }
 
@@ -582,7 +810,9 @@ impl Replica {
 
     fn accepts(&self, rpc: &Rpc) -> bool {
         match rpc {
-            Rpc::Append { .. } | Rpc::Install { .. } => matches!(self.log_status, LogStatus::Usable { .. }),
+            Rpc::Append { .. } | Rpc::Install { .. } => {
+                matches!(self.log_status, LogStatus::Usable { .. })
+            }
             Rpc::RequestVote { .. } | Rpc::TimeoutNow(_) => self.may_vote(),
             Rpc::Voted(_) | Rpc::Rejected(_) | Rpc::Matched { .. } | Rpc::Mismatch { .. } => true,
         }
@@ -591,13 +821,27 @@ impl Replica {
     fn request_demotion(&self, env: &mut Environment) {
         if self.log_status.fault().is_some() {
             let address = self.raft.state.members[&self.id].address.clone();
-            self.propose_through_peer(env, Command::Rejoin { node: self.id, incarnation: self.incarnation, address });
+            self.propose_through_peer(
+                env,
+                Command::Rejoin {
+                    node: self.id,
+                    incarnation: self.incarnation,
+                    address,
+                },
+            );
         }
     }
 
     /// A rejoining node knows no leader, so any member that receives the command forwards it.
     fn propose_through_peer(&self, env: &mut Environment, command: Command) {
-        let peers = Vec::from_iter(self.raft.state.members.keys().copied().filter(|node| *node != self.id));
+        let peers = Vec::from_iter(
+            self.raft
+                .state
+                .members
+                .keys()
+                .copied()
+                .filter(|node| *node != self.id),
+        );
         let peer = env.pick(&peers);
         env.send(self.id, peer, Message::Propose { command, hops: 0 });
     }
@@ -605,12 +849,25 @@ impl Replica {
     fn confirm_demotions(&mut self, env: &mut Environment) {
         let leading = self.raft.leading();
         for demotion in std::mem::take(&mut self.demotions) {
-            let Demotion { node, incarnation, index, leadership } = demotion;
+            let Demotion {
+                node,
+                incarnation,
+                index,
+                leadership,
+            } = demotion;
             if leading != Some(leadership) {
                 continue;
             }
             if index <= self.raft.applied {
-                env.send(self.id, node, Message::Demoted { incarnation, index, leadership });
+                env.send(
+                    self.id,
+                    node,
+                    Message::Demoted {
+                        incarnation,
+                        index,
+                        leadership,
+                    },
+                );
             } else {
                 self.demotions.push(demotion);
             }
@@ -618,16 +875,25 @@ impl Replica {
     }
 
     fn has_rejoining_voter(&self) -> bool {
-        self.raft.effective().voters().iter().any(|node| self.raft.state.members[node].rejoining)
+        self.raft
+            .effective()
+            .voters()
+            .iter()
+            .any(|node| self.raft.state.members[node].rejoining)
     }
 
     fn change_learners(&mut self, env: &mut Environment, learners: BTreeSet<NodeId>) {
         env.trace(self.id, || format!("changes the learners to {learners:?}"));
         let voter_sets = self.raft.effective().voter_sets.clone();
-        self.raft.propose(env.now, self.raft.vote(), Payload::Membership(voter_sets, learners));
+        self.raft.propose(
+            env.now,
+            self.raft.vote(),
+            Payload::Membership(voter_sets, learners),
+        );
     }
 }
 
 fn election_timeout(env: &mut Environment, timing: RaftTiming) -> Duration {
-    timing.election_min + (timing.election_max - timing.election_min) * env.rng.u32(0..100_000) / 100_000
+    timing.election_min
+        + (timing.election_max - timing.election_min) * env.rng.u32(0..100_000) / 100_000
 }

@@ -1,6 +1,8 @@
 //! The parts of a node's configuration that schedules vary.
 
-use hamesh::config::{ClusterConfig, Config, LeaseProfile, NodeConfig, Track, TrackTarget, VipMode};
+use hamesh::config::{
+    ClusterConfig, Config, LeaseProfile, NodeConfig, Track, TrackTarget, VipMode,
+};
 use hamesh::vrrp::LegacyPeers;
 use hamesh_raft::command::{GroupDefinition, GroupName, NodeId, anycast_group};
 use std::net::{IpAddr, Ipv4Addr};
@@ -21,7 +23,9 @@ const FIRST_VRID: u8 = 51;
 static TEMPLATE: LazyLock<Config> = LazyLock::new(|| {
     let mut toml = format!("[sync.{SYNC_GROUP}]\nvips = {:?}\n", &INSTANCES[..2]);
     toml += "[ipvs]\nsync = { interface = \"eth0\" }\n";
-    toml += &format!("[service.{STANDALONE_SERVICE}]\nlisten = \"10.5.0.1:80\"\nforwarding = \"nat\"\nserver = []\n");
+    toml += &format!(
+        "[service.{STANDALONE_SERVICE}]\nlisten = \"10.5.0.1:80\"\nforwarding = \"nat\"\nserver = []\n"
+    );
     for (name, vrid) in INSTANCES.into_iter().zip(FIRST_VRID..) {
         toml += &format!(
             r#"
@@ -41,7 +45,9 @@ static TEMPLATE: LazyLock<Config> = LazyLock::new(|| {
         );
     }
     let node = NodeConfig::new("lb", (Ipv4Addr::new(10, 3, 0, 1), 7112).into());
-    ClusterConfig::from_toml(&toml).and_then(|cluster| cluster.resolve(&node)).expect("the template is valid")
+    ClusterConfig::from_toml(&toml)
+        .and_then(|cluster| cluster.resolve(&node))
+        .expect("the template is valid")
 });
 
 #[derive(Clone, Debug)]
@@ -80,8 +86,16 @@ pub struct InstanceSettings {
 
 impl Settings {
     pub fn random(rng: &mut fastrand::Rng, profile: LeaseProfile) -> Self {
-        let legacy_peers = if rng.u8(0..3) == 0 { vec![LEGACY_PEER] } else { Vec::new() };
-        let intervals: &[u64] = if legacy_peers.is_empty() { &[100, 300, 1000] } else { &[100, 300] };
+        let legacy_peers = if rng.u8(0..3) == 0 {
+            vec![LEGACY_PEER]
+        } else {
+            Vec::new()
+        };
+        let intervals: &[u64] = if legacy_peers.is_empty() {
+            &[100, 300, 1000]
+        } else {
+            &[100, 300]
+        };
         let instances = (0..rng.usize(1..=INSTANCES.len())).map(|_| InstanceSettings {
             priority: 100,
             has_service: rng.bool(),
@@ -104,7 +118,11 @@ impl Settings {
 
     /// A copy for one node, with random priorities.
     pub fn for_node(&self, rng: &mut fastrand::Rng, node: NodeId, profile: LeaseProfile) -> Self {
-        let mut settings = Self { node, profile, ..self.clone() };
+        let mut settings = Self {
+            node,
+            profile,
+            ..self.clone()
+        };
         for instance in &mut settings.instances {
             (instance.priority, instance.preempt) = (rng.u8(50..250), rng.bool());
         }
@@ -113,17 +131,25 @@ impl Settings {
 
     pub fn group_of(&self, instance: usize) -> &'static str {
         let is_possible = self.instances.len() >= 2;
-        if self.has_sync_group && is_possible && instance < 2 { SYNC_GROUP } else { INSTANCES[instance] }
+        if self.has_sync_group && is_possible && instance < 2 {
+            SYNC_GROUP
+        } else {
+            INSTANCES[instance]
+        }
     }
 
     pub fn groups(&self) -> Vec<GroupName> {
-        let mut groups: Vec<_> = (0..self.instances.len()).map(|index| self.group_of(index).to_owned()).collect();
+        let mut groups: Vec<_> = (0..self.instances.len())
+            .map(|index| self.group_of(index).to_owned())
+            .collect();
         groups.dedup();
         groups
     }
 
     pub fn instances_of(&self, group: &str) -> Vec<usize> {
-        (0..self.instances.len()).filter(|index| self.group_of(*index) == group).collect()
+        (0..self.instances.len())
+            .filter(|index| self.group_of(*index) == group)
+            .collect()
     }
 
     pub fn interface_of(&self, instance: usize) -> &'static str {
@@ -132,45 +158,82 @@ impl Settings {
 
     /// How long a router may wait for a legacy MASTER before it requests the lease.
     pub fn legacy_wait(&self) -> Duration {
-        if self.legacy_peers.is_empty() { Duration::ZERO } else { self.advert_interval * 4 }
+        if self.legacy_peers.is_empty() {
+            Duration::ZERO
+        } else {
+            self.advert_interval * 4
+        }
     }
 
     pub fn to_config(&self) -> Arc<Config> {
-        let mut config = Config { lease: self.profile, ..TEMPLATE.clone() };
+        let mut config = Config {
+            lease: self.profile,
+            ..TEMPLATE.clone()
+        };
         if !self.has_standalone_service {
             config.services.remove(STANDALONE_SERVICE);
         }
-        config.sync_groups.retain(|name, _| name == self.group_of(0));
+        config
+            .sync_groups
+            .retain(|name, _| name == self.group_of(0));
         for (index, name) in INSTANCES.into_iter().enumerate() {
             let is_synced = self.group_of(index) == SYNC_GROUP;
-            let settings = self.instances.get(index).filter(|settings| is_synced || !settings.deleted);
+            let settings = self
+                .instances
+                .get(index)
+                .filter(|settings| is_synced || !settings.deleted);
             if !settings.is_some_and(|settings| settings.has_service) {
                 config.services.remove(name);
             }
-            let (Some(settings), Some(instance)) = (settings, config.instances.get_mut(name)) else {
+            let (Some(settings), Some(instance)) = (settings, config.instances.get_mut(name))
+            else {
                 config.instances.remove(name);
                 continue;
             };
             let network = if settings.renumbered { 4 } else { 1 };
-            let own = (0..3 - settings.moved_addresses).map(|host| [10, network, instance.vrid, host]);
-            let received = self.instances.get(index + 1).map_or(0, |next| next.moved_addresses);
+            let own =
+                (0..3 - settings.moved_addresses).map(|host| [10, network, instance.vrid, host]);
+            let received = self
+                .instances
+                .get(index + 1)
+                .map_or(0, |next| next.moved_addresses);
             let received = (3 - received..3).map(|host| [10, 1, instance.vrid + 1, host]);
-            instance.addresses = own.chain(received).map(|octets| IpAddr::from(octets).into()).collect();
-            instance.interface = if settings.has_mistyped_interface { "eht0" } else { self.interface_of(index) }.into();
+            instance.addresses = own
+                .chain(received)
+                .map(|octets| IpAddr::from(octets).into())
+                .collect();
+            instance.interface = if settings.has_mistyped_interface {
+                "eht0"
+            } else {
+                self.interface_of(index)
+            }
+            .into();
             instance.interval = self.advert_interval;
             instance.legacy_peers = self.legacy_peers.clone();
             instance.sync_group.take_if(|_| !is_synced);
             (instance.priority, instance.nopreempt) = (Some(settings.priority), !settings.preempt);
-            instance.mode =
-                if is_synced && settings.mode == VipMode::Anycast { VipMode::Routed } else { settings.mode };
-            instance.anycast_group =
-                (instance.mode == VipMode::Anycast).then(|| anycast_group(name, &self.node.to_string()));
-            instance.serves_without_quorum = self.serves_without_quorum && instance.mode == VipMode::Anycast;
-            instance.withdrawal_delay = if instance.uses_vrrp() { Duration::ZERO } else { self.profile.ttl / 8 };
-            instance.virtual_mac =
-                (settings.has_virtual_mac && instance.uses_vrrp()).then(|| format!("vrrp.{}", instance.vrid));
+            instance.mode = if is_synced && settings.mode == VipMode::Anycast {
+                VipMode::Routed
+            } else {
+                settings.mode
+            };
+            instance.anycast_group = (instance.mode == VipMode::Anycast)
+                .then(|| anycast_group(name, &self.node.to_string()));
+            instance.serves_without_quorum =
+                self.serves_without_quorum && instance.mode == VipMode::Anycast;
+            instance.withdrawal_delay = if instance.uses_vrrp() {
+                Duration::ZERO
+            } else {
+                self.profile.ttl / 8
+            };
+            instance.virtual_mac = (settings.has_virtual_mac && instance.uses_vrrp())
+                .then(|| format!("vrrp.{}", instance.vrid));
             if settings.has_tracker {
-                instance.track.push(Track { target: TrackTarget::Script(name.to_owned()), weight: 0, reverse: false });
+                instance.track.push(Track {
+                    target: TrackTarget::Script(name.to_owned()),
+                    weight: 0,
+                    reverse: false,
+                });
             }
         }
         Arc::new(config)

@@ -24,7 +24,11 @@ pub struct Report {
 impl Report {
     /// The required events that no schedule produced while a lease was live.
     pub fn missing_events(&self) -> Vec<&'static str> {
-        REQUIRED_EVENTS.iter().copied().filter(|event| self.counts.get(event).is_none_or(|count| *count == 0)).collect()
+        REQUIRED_EVENTS
+            .iter()
+            .copied()
+            .filter(|event| self.counts.get(event).is_none_or(|count| *count == 0))
+            .collect()
     }
 
     fn add(&mut self, seed: u64, world: &World) {
@@ -34,7 +38,10 @@ impl Report {
             *self.counts.entry(event).or_default() += count;
         }
         if let Some(violation) = &world.env.violation {
-            self.violations.insert(seed, format!("{violation}, gate {:?}", world.nodes[0].host.gate.kind));
+            self.violations.insert(
+                seed,
+                format!("{violation}, gate {:?}", world.nodes[0].host.gate.kind),
+            );
         }
     }
 }
@@ -53,14 +60,27 @@ impl fmt::Display for Report {
             writeln!(f, "seed {seed}: {violation}")?;
         }
         if let Some(seed) = self.violations.keys().next() {
-            writeln!(f, "to replay, with the same --drift if any: tests/run sim --seed {seed}")?;
+            writeln!(
+                f,
+                "to replay, with the same --drift if any: tests/run sim --seed {seed}"
+            )?;
         }
-        write!(f, "{} schedules, {} events, {} violations", self.schedules, self.events, self.violations.len())
+        write!(
+            f,
+            "{} schedules, {} events, {} violations",
+            self.schedules,
+            self.events,
+            self.violations.len()
+        )
     }
 }
 
 /// Runs one schedule per seed, on all cores, until the seeds run out or `should_stop` returns true.
-pub fn explore(seeds: Range<u64>, drift_ppm: u32, should_stop: impl Fn(&Report) -> bool + Sync) -> Report {
+pub fn explore(
+    seeds: Range<u64>,
+    drift_ppm: u32,
+    should_stop: impl Fn(&Report) -> bool + Sync,
+) -> Report {
     let (seeds, report) = (Mutex::new(seeds), Mutex::new(Report::default()));
     let next_seed = || seeds.lock().unwrap_or_else(PoisonError::into_inner).next();
     run_on_all_cores(|| {
@@ -85,7 +105,10 @@ pub fn replay(seed: u64, drift_ppm: u32) -> Result<(), String> {
     for line in world.env.trace.iter().flatten() {
         println!("{line}");
     }
-    println!("seed {seed}: {} events, trace {:016x}", world.env.event_count, world.env.hash);
+    println!(
+        "seed {seed}: {} events, trace {:016x}",
+        world.env.event_count, world.env.hash
+    );
     world.env.violation.map_or(Ok(()), Err)
 }
 
@@ -136,7 +159,10 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
         run_tie_breaker(seed, &mut world.env);
     }
     for node in &world.nodes {
-        world.env.trace(node.id(), || node.raft().map_or_else(|| "not running".to_owned(), Raft::summary));
+        world.env.trace(node.id(), || {
+            node.raft()
+                .map_or_else(|| "not running".to_owned(), Raft::summary)
+        });
     }
     world
 }

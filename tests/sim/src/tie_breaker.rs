@@ -155,7 +155,9 @@ impl Pair<'_> {
     }
 
     fn owners(&self) -> Vec<usize> {
-        (0..2).filter(|node| self.machines[*node].gate_open_until > self.now).collect()
+        (0..2)
+            .filter(|node| self.machines[*node].gate_open_until > self.now)
+            .collect()
     }
 
     fn run_checked(&mut self, time: Duration) -> Result<(), String> {
@@ -178,11 +180,19 @@ impl Pair<'_> {
         let owner = match self.owners()[..] {
             [] => return Ok(()),
             [owner] => owner,
-            _ => return Err(format!("single owner: both directors serve at {:?}", self.now)),
+            _ => {
+                return Err(format!(
+                    "single owner: both directors serve at {:?}",
+                    self.now
+                ));
+            }
         };
         let epoch = self.machines[owner].gate_epoch;
         if std::mem::replace(&mut self.served_epoch, epoch).supersedes(epoch) {
-            return Err(format!("increasing tokens: {} serves in an earlier epoch at {:?}", NODES[owner], self.now));
+            return Err(format!(
+                "increasing tokens: {} serves in an earlier epoch at {:?}",
+                NODES[owner], self.now
+            ));
         }
         Ok(())
     }
@@ -235,7 +245,12 @@ impl Pair<'_> {
             return;
         }
         self.record(node, "tie-breaker: LAN changed");
-        let choices = [Lan::Whole, Lan::TieBreakerDead, Lan::Split { side: 0 }, Lan::Split { side: 1 }];
+        let choices = [
+            Lan::Whole,
+            Lan::TieBreakerDead,
+            Lan::Split { side: 0 },
+            Lan::Split { side: 1 },
+        ];
         self.lan = choices[self.rng.usize(..choices.len())];
         self.lan_changed_at = self.now;
     }
@@ -243,7 +258,8 @@ impl Pair<'_> {
     /// The next process starts within `max_millis`.
     fn stop(&mut self, node: usize, max_millis: u64) {
         self.machines[node].process = None;
-        self.machines[node].busy_until = self.now + Duration::from_millis(self.rng.u64(..max_millis));
+        self.machines[node].busy_until =
+            self.now + Duration::from_millis(self.rng.u64(..max_millis));
     }
 
     fn start(&mut self, node: usize) {
@@ -256,13 +272,23 @@ impl Pair<'_> {
             machine.is_sole_voter = true;
         }
 
-        let machine = TieBreaker::new(self.clock(), self.conditions(node), self.machines[node].stored_mandate);
-        self.machines[node].process = Some(Process { machine, queue: VecDeque::new(), queue_empty_at: self.clock() });
+        let machine = TieBreaker::new(
+            self.clock(),
+            self.conditions(node),
+            self.machines[node].stored_mandate,
+        );
+        self.machines[node].process = Some(Process {
+            machine,
+            queue: VecDeque::new(),
+            queue_empty_at: self.clock(),
+        });
     }
 
     /// Sends before it receives, which is the worse order after a pause.
     fn run_process(&mut self, node: usize) {
-        let Some(mut process) = self.machines[node].process.take() else { return };
+        let Some(mut process) = self.machines[node].process.take() else {
+            return;
+        };
         let now = self.clock();
         process.machine.set_conditions(self.conditions(node));
 
@@ -270,7 +296,9 @@ impl Pair<'_> {
         if round.ping {
             self.send_on_mesh(node, Packet::Ping { sent_at: now });
         }
-        let is_answered = round.probe.is_some_and(|probe| self.send_probe(node, probe));
+        let is_answered = round
+            .probe
+            .is_some_and(|probe| self.send_probe(node, probe));
 
         while let Some(packet) = process.queue.pop_front() {
             match packet {
@@ -289,7 +317,12 @@ impl Pair<'_> {
 
         let machine = &mut self.machines[node];
         machine.stored_mandate = process.machine.stored_mandate().or(machine.stored_mandate);
-        if machine.is_sole_voter && process.machine.promises_until().is_some_and(|end| !now.reached(end)) {
+        if machine.is_sole_voter
+            && process
+                .machine
+                .promises_until()
+                .is_some_and(|end| !now.reached(end))
+        {
             machine.gate_open_until = self.now + TTL + MAX_CLOSE_DELAY;
             machine.gate_epoch = machine.epoch;
         }
@@ -308,7 +341,13 @@ impl Pair<'_> {
             self.deliver(1 - node, Packet::Beacon(beacon));
         }
         let is_lost = self.has_faults && self.rng.u8(..20) == 0;
-        !is_lost && [Lan::Whole, Lan::Split { side: node }, Lan::SplitWithBothAnswered].contains(&self.lan)
+        !is_lost
+            && [
+                Lan::Whole,
+                Lan::Split { side: node },
+                Lan::SplitWithBothAnswered,
+            ]
+            .contains(&self.lan)
     }
 
     fn send_on_mesh(&mut self, node: usize, packet: Packet) {
@@ -326,8 +365,12 @@ impl Pair<'_> {
 
     /// Under faults, the disk may take seconds.
     fn take_over(&mut self, node: usize) {
-        let Some(process) = &self.machines[node].process else { return };
-        let Stage::TakingOver(epoch) = process.machine.status(self.clock()).stage else { return };
+        let Some(process) = &self.machines[node].process else {
+            return;
+        };
+        let Stage::TakingOver(epoch) = process.machine.status(self.clock()).stage else {
+            return;
+        };
         if self.has_faults && self.rng.u8(..40) > 0 {
             return;
         }
@@ -344,7 +387,13 @@ impl Pair<'_> {
 
     /// Replicates the epoch, or rejoins a log with a later one. A rejoining node first closes its gate.
     fn follow_peer(&mut self, node: usize) {
-        let Machine { log, epoch, ref process, busy_until, .. } = self.machines[1 - node];
+        let Machine {
+            log,
+            epoch,
+            ref process,
+            busy_until,
+            ..
+        } = self.machines[1 - node];
         let is_reachable = !self.is_mesh_blocked && process.is_some() && busy_until <= self.now;
         if !is_reachable || !epoch.supersedes(self.machines[node].epoch) {
             return;
@@ -362,10 +411,21 @@ impl Pair<'_> {
     }
 
     fn conditions(&self, node: usize) -> Conditions {
-        let Machine { epoch, is_sole_voter, can_serve, .. } = self.machines[node];
+        let Machine {
+            epoch,
+            is_sole_voter,
+            can_serve,
+            ..
+        } = self.machines[node];
         Conditions {
             epoch,
-            next_epoch: takeover_epoch(epoch, epoch.first_token, START_TIME + self.now, NODES[node], NODES[1 - node]),
+            next_epoch: takeover_epoch(
+                epoch,
+                epoch.first_token,
+                START_TIME + self.now,
+                NODES[node],
+                NODES[1 - node],
+            ),
             has_lower_id: node == 0,
             is_sole_voter,
             can_serve,

@@ -19,12 +19,19 @@ pub enum Version {
 
 impl Version {
     pub fn can_decode(self, message: &Message) -> bool {
-        let Message::Raft(Rpc::Append { entries, .. }) = message else { return true };
+        let Message::Raft(Rpc::Append { entries, .. }) = message else {
+            return true;
+        };
         self.can_decode_entries(entries)
     }
 
     pub fn can_decode_entries(self, entries: &[Arc<Entry>]) -> bool {
-        let is_new = |entry: &Arc<Entry>| matches!(entry.payload, Payload::Command(Command::OverrideRealServer { .. }));
+        let is_new = |entry: &Arc<Entry>| {
+            matches!(
+                entry.payload,
+                Payload::Command(Command::OverrideRealServer { .. })
+            )
+        };
         self == Self::Newer || !entries.iter().any(is_new)
     }
 
@@ -33,14 +40,23 @@ impl Version {
         if self == Self::Newer {
             return command;
         }
-        if let Command::Release { group, to: Some(to), .. } = &mut command {
+        if let Command::Release {
+            group,
+            to: Some(to),
+            ..
+        } = &mut command
+        {
             *to = newest_candidate(state, group).unwrap_or(*to);
         } else if let Command::Grant { grants }
         | Command::CloseSession { grants, .. }
         | Command::Expire { grants, .. }
-        | Command::PrepareTransfer { successors: grants, .. } = &mut command
+        | Command::PrepareTransfer {
+            successors: grants, ..
+        } = &mut command
         {
-            grants.iter_mut().for_each(|(group, to)| *to = newest_candidate(state, group).unwrap_or(*to));
+            grants
+                .iter_mut()
+                .for_each(|(group, to)| *to = newest_candidate(state, group).unwrap_or(*to));
         }
         command
     }
@@ -48,9 +64,19 @@ impl Version {
 
 /// Stands in for any command that only the newer build knows.
 pub fn new_command() -> Command {
-    Command::OverrideRealServer { service: "web".to_owned(), server: (Ipv4Addr::LOCALHOST, 80).into(), setting: None }
+    Command::OverrideRealServer {
+        service: "web".to_owned(),
+        server: (Ipv4Addr::LOCALHOST, 80).into(),
+        setting: None,
+    }
 }
 
 fn newest_candidate(state: &State, group: &str) -> Option<SessionId> {
-    state.groups.get(group)?.candidates.keys().copied().rfind(|sid| state.ineligible_reason(group, *sid).is_none())
+    state
+        .groups
+        .get(group)?
+        .candidates
+        .keys()
+        .copied()
+        .rfind(|sid| state.ineligible_reason(group, *sid).is_none())
 }

@@ -38,19 +38,32 @@ pub struct World {
 impl World {
     /// A random cluster whose nodes have all joined and are about to start.
     pub fn new(mut env: Environment) -> Self {
-        let ids: Vec<NodeId> = (1..=env.pick(&[2, 3, 3, 3, 4, 5, 5, 6])).map(NodeId).collect();
+        let ids: Vec<NodeId> = (1..=env.pick(&[2, 3, 3, 3, 4, 5, 5, 6]))
+            .map(NodeId)
+            .collect();
         let voters = env.pick(&[1, 3, 3, 3, 5, 5]).min(max_voters(ids.len()));
         let witness = (ids.len() > 2 && env.rng.bool()).then(|| env.pick(&ids[..voters]));
-        env.directors = ids.iter().copied().filter(|id| Some(*id) != witness).collect();
+        env.directors = ids
+            .iter()
+            .copied()
+            .filter(|id| Some(*id) != witness)
+            .collect();
         env.networks = Networks::new(&ids);
         let disk = initial_disk(&mut env, &ids, voters);
         let gate_kind = env.pick(&[GateKind::Nftables, GateKind::WorstCase(env.close_delay)]);
         let mixed_versions = env.one_in(4);
         let nodes = ids.into_iter().map(|id| {
-            let version = if mixed_versions && env.rng.bool() { Version::Older } else { Version::Newer };
+            let version = if mixed_versions && env.rng.bool() {
+                Version::Older
+            } else {
+                Version::Newer
+            };
             let delay = env.millis(0..50);
             env.schedule(delay, Event::Start(id));
-            Node { host: Host::new(&mut env, id, version, gate_kind, disk.clone()), process: None }
+            Node {
+                host: Host::new(&mut env, id, version, gate_kind, disk.clone()),
+                process: None,
+            }
         });
         Self {
             nodes: nodes.collect(),
@@ -80,7 +93,9 @@ impl World {
         if env.violation.is_some() {
             return false;
         }
-        let Some(event) = env.next_event(end) else { return false };
+        let Some(event) = env.next_event(end) else {
+            return false;
+        };
         match event {
             Event::Process(delivery) => nodes[position(delivery.node)].deliver(env, delivery),
             Event::Start(id) => nodes[position(id)].start(env),
@@ -94,7 +109,11 @@ impl World {
                 env.networks.losses.remove(&id);
             }
             Event::Fault(id) => {
-                if let Some(fault) = self.deferred_faults.remove(&id).filter(|_| env.faults_enabled) {
+                if let Some(fault) = self
+                    .deferred_faults
+                    .remove(&id)
+                    .filter(|_| env.faults_enabled)
+                {
                     fault(self);
                 }
             }
@@ -128,7 +147,11 @@ impl World {
     }
 
     pub fn ids_where(&self, condition: impl Fn(&Node) -> bool) -> Vec<NodeId> {
-        self.nodes.iter().filter(|node| condition(node)).map(Node::id).collect()
+        self.nodes
+            .iter()
+            .filter(|node| condition(node))
+            .map(Node::id)
+            .collect()
     }
 
     pub fn peers_of(&self, id: NodeId) -> Vec<NodeId> {
@@ -141,7 +164,10 @@ impl World {
     }
 
     pub fn leader(&self) -> Option<NodeId> {
-        self.nodes.iter().find(|node| node.is_leader()).map(Node::id)
+        self.nodes
+            .iter()
+            .find(|node| node.is_leader())
+            .map(Node::id)
     }
 
     /// The leader's effective membership.
@@ -205,7 +231,11 @@ impl World {
 
 /// The largest odd number of voters among this many nodes.
 pub fn max_voters(nodes: usize) -> usize {
-    if nodes.is_multiple_of(2) { nodes - 1 } else { nodes }
+    if nodes.is_multiple_of(2) {
+        nodes - 1
+    } else {
+        nodes
+    }
 }
 
 fn position(id: NodeId) -> usize {
@@ -216,28 +246,70 @@ fn position(id: NodeId) -> usize {
 fn initial_disk(env: &mut Environment, ids: &[NodeId], voters: usize) -> Disk {
     let mut commands = Vec::new();
     for id in ids {
-        let role = if env.directors.contains(id) { Role::Director } else { Role::Witness };
+        let role = if env.directors.contains(id) {
+            Role::Director
+        } else {
+            Role::Witness
+        };
         let (name, rack) = (format!("lb{}", id.0), env.pick(&["a", "b", "c"]).to_owned());
-        let member = NewMember { name, role, rack, address: (Ipv4Addr::LOCALHOST, 7112).into(), key: [0; 32] };
+        let member = NewMember {
+            name,
+            role,
+            rack,
+            address: (Ipv4Addr::LOCALHOST, 7112).into(),
+            key: [0; 32],
+        };
         if commands.is_empty() {
             let (cluster, epoch) = (ClusterId(1), ClusterEpoch::FIRST);
-            commands.push(Command::Bootstrap { cluster, name: "sim".to_owned(), epoch, first_member: member });
+            commands.push(Command::Bootstrap {
+                cluster,
+                name: "sim".to_owned(),
+                epoch,
+                first_member: member,
+            });
         } else {
             let (invitation, expires_at) = (InvitationId(id.0), Duration::from_secs(1));
-            commands.push(Command::Invite { id: invitation, secret_hash: [0; 32], role, expires_at, count: 1 });
-            commands.push(Command::Join { invitation, member, at: Duration::ZERO });
+            commands.push(Command::Invite {
+                id: invitation,
+                secret_hash: [0; 32],
+                role,
+                expires_at,
+                count: 1,
+            });
+            commands.push(Command::Join {
+                invitation,
+                member,
+                at: Duration::ZERO,
+            });
         }
     }
-    let (leadership, mut state) = (Leadership { term: 1, node: ids[0] }, State::default());
+    let (leadership, mut state) = (
+        Leadership {
+            term: 1,
+            node: ids[0],
+        },
+        State::default(),
+    );
     for (index, command) in (1..).zip(&commands) {
         state.apply(index, leadership, command);
     }
     let index = commands.len() as u64;
-    let [voters, learners] = [&ids[..voters], &ids[voters..]].map(|nodes| nodes.iter().copied().collect());
-    let membership = Membership { leadership, index, voter_sets: vec![voters], learners };
+    let [voters, learners] =
+        [&ids[..voters], &ids[voters..]].map(|nodes| nodes.iter().copied().collect());
+    let membership = Membership {
+        leadership,
+        index,
+        voter_sets: vec![voters],
+        learners,
+    };
     Disk {
         vote: leadership,
-        snapshot: Snapshot { index, leadership, state: Arc::new(state), membership },
+        snapshot: Snapshot {
+            index,
+            leadership,
+            state: Arc::new(state),
+            membership,
+        },
         ..Disk::default()
     }
 }

@@ -6,7 +6,10 @@ use hamesh_sim::simulator;
 #[test]
 fn same_seed_produces_same_trace() {
     for seed in 1..=24 {
-        assert!(simulator::is_deterministic(seed, MAX_DRIFT_PPM), "seed {seed}");
+        assert!(
+            simulator::is_deterministic(seed, MAX_DRIFT_PPM),
+            "seed {seed}"
+        );
     }
 }
 

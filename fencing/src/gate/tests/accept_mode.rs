@@ -12,17 +12,35 @@ fn no_accept_vip_answers_arp_but_drops_packets() {
     assert!(lan.echoes(VIP) && lan.echoes(OTHER_VIP));
     gate.set_no_accept(&[VIP.into()]).unwrap();
     assert_eq!((lan.arp_replies(VIP), lan.echoes(VIP)), (3, false));
-    assert_eq!((lan.arp_replies(OTHER_VIP), lan.echoes(OTHER_VIP)), (3, true), "other VIPs are unaffected");
+    assert_eq!(
+        (lan.arp_replies(OTHER_VIP), lan.echoes(OTHER_VIP)),
+        (3, true),
+        "other VIPs are unaffected"
+    );
     gate.repair().unwrap();
-    assert_eq!((lan.arp_replies(VIP), lan.echoes(VIP)), (3, false), "after a repair");
+    assert_eq!(
+        (lan.arp_replies(VIP), lan.echoes(VIP)),
+        (3, false),
+        "after a repair"
+    );
     drop(gate);
-    let mut gate = lan.director.run(|| acquire().adopt(&groups(), &config()).unwrap());
-    assert_eq!((lan.arp_replies(VIP), lan.echoes(VIP)), (3, false), "after adoption");
+    let mut gate = lan
+        .director
+        .run(|| acquire().adopt(&groups(), &config()).unwrap());
+    assert_eq!(
+        (lan.arp_replies(VIP), lan.echoes(VIP)),
+        (3, false),
+        "after adoption"
+    );
     gate.set_no_accept(&[]).unwrap();
     assert!(lan.echoes(VIP));
     gate.set_no_accept(&[VIP.into()]).unwrap();
     gate.close().unwrap();
-    assert_eq!((lan.arp_replies(VIP), lan.echoes(VIP)), (0, false), "after closing");
+    assert_eq!(
+        (lan.arp_replies(VIP), lan.echoes(VIP)),
+        (0, false),
+        "after closing"
+    );
 }
 
 #[test]

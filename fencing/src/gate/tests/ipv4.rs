@@ -8,7 +8,13 @@ fn advert(vrid: u8, priority: u8) -> Vec<u8> {
 }
 
 fn authenticated(vrid: u8, priority: u8) -> Vec<u8> {
-    let header = [&[112, 4, 0, 0][..], &DIRECTOR.octets(), &[0, 0, 0, 1], &[7; 12]].concat();
+    let header = [
+        &[112, 4, 0, 0][..],
+        &DIRECTOR.octets(),
+        &[0, 0, 0, 1],
+        &[7; 12],
+    ]
+    .concat();
     [header, advert(vrid, priority)].concat()
 }
 
@@ -28,16 +34,24 @@ pub(super) fn adverts_that_pass(lan: &Lan) -> (Adverts, Adverts) {
             Some(51) => Some((frame.bytes[34 + 25], frame.bytes[34 + 26])),
             _ => None,
         };
-        frames.iter().filter(|frame| is_ip_from(frame, DIRECTOR)).filter_map(parse).collect::<Vec<_>>()
+        frames
+            .iter()
+            .filter(|frame| is_ip_from(frame, DIRECTOR))
+            .filter_map(parse)
+            .collect::<Vec<_>>()
     };
-    let router = socket2::SockAddr::from(std::net::SocketAddrV4::new(Ipv4Addr::new(224, 0, 0, 18), 0));
+    let router =
+        socket2::SockAddr::from(std::net::SocketAddrV4::new(Ipv4Addr::new(224, 0, 0, 18), 0));
     for (vrid, priority) in [(WEB, 150), (WEB, 0), (API, 150)] {
         // A closed gate causes EPERM.
         drop(raw.send_to(&advert(vrid, priority), &router));
     }
     let by_raw = adverts_in(capture.frames_within(SECOND / 20));
     for (vrid, priority) in [(WEB, 150), (WEB, 0), (API, 150)] {
-        for payload in [(112, advert(vrid, priority)), (51, authenticated(vrid, priority))] {
+        for payload in [
+            (112, advert(vrid, priority)),
+            (51, authenticated(vrid, priority)),
+        ] {
             packet.send(&ip_frame(packet.mac, DIRECTOR, payload.0, &payload.1));
         }
     }
@@ -48,12 +62,20 @@ pub(super) fn adverts_that_pass(lan: &Lan) -> (Adverts, Adverts) {
 #[ignore = "needs network namespaces"]
 fn closed_gate_blocks_vips() {
     let lan = Lan::new();
-    assert_eq!(lan.arp_replies(VIP), 3, "control: the VIP answers without a gate");
+    assert_eq!(
+        lan.arp_replies(VIP),
+        3,
+        "control: the VIP answers without a gate"
+    );
     assert!(lan.echoes(VIP));
     let _gate = installed(&lan);
     assert_eq!(lan.arp_replies(VIP), 0);
     assert!(!lan.echoes(VIP));
-    assert_eq!(lan.arp_replies(DIRECTOR), 3, "the director's own address is not guarded");
+    assert_eq!(
+        lan.arp_replies(DIRECTOR),
+        3,
+        "the director's own address is not guarded"
+    );
     assert!(lan.echoes(DIRECTOR));
 }
 
@@ -63,12 +85,19 @@ fn localnode_accepts_only_packets_forwarded_by_directors() {
     let lan = Lan::new();
     let member = lan.client.packet_socket("br0", ETH_P_ALL).mac;
     let client = member.map(|byte| format!("{byte:02x}")).join(":");
-    lan.director.ip(&format!("neigh replace {CLIENT} lladdr {client} dev eth0 nud permanent"));
+    lan.director.ip(&format!(
+        "neigh replace {CLIENT} lladdr {client} dev eth0 nud permanent"
+    ));
     let mut gate = installed(&lan);
     gate.set_localnode(&[VIP.into()], &[member]).unwrap();
-    assert_eq!((lan.echoes(VIP), lan.arp_replies(VIP)), (true, 0), "IP passes but ARP does not");
+    assert_eq!(
+        (lan.echoes(VIP), lan.arp_replies(VIP)),
+        (true, 0),
+        "IP passes but ARP does not"
+    );
     assert!(!lan.echoes(OTHER_VIP), "not a localnode address");
-    gate.set_localnode(&[VIP.into()], &[[2, 0, 0, 0, 0, 1]]).unwrap();
+    gate.set_localnode(&[VIP.into()], &[[2, 0, 0, 0, 0, 1]])
+        .unwrap();
     assert!(!lan.echoes(VIP), "the sender is not a director");
     gate.set_localnode(&[], &[member]).unwrap();
     assert!(!lan.echoes(VIP));
@@ -79,7 +108,10 @@ fn localnode_accepts_only_packets_forwarded_by_directors() {
 fn closed_gate_blocks_vips_on_other_interfaces() {
     let lan = Lan::new();
     lan.client.ip("link set p0 down");
-    assert!(eventually(|| lan.arp_replies(VIP) == 3), "without a gate eth1 answers for the address of eth0");
+    assert!(
+        eventually(|| lan.arp_replies(VIP) == 3),
+        "without a gate eth1 answers for the address of eth0"
+    );
     let _gate = installed(&lan);
     assert_eq!(lan.arp_replies(VIP), 0);
 }
@@ -137,7 +169,10 @@ fn amend_replaces_held_addresses() {
     let [one, other] = [VIP, OTHER_VIP].map(|vip| group(WEB, vip));
     let mut addresses = [one.addresses.clone(), other.addresses.clone()].concat();
     addresses.sort_unstable();
-    let both = GroupDefinition { addresses, ..one.clone() };
+    let both = GroupDefinition {
+        addresses,
+        ..one.clone()
+    };
     let mut gate = lan.director.run({
         let both = vec![both.clone()];
         move || acquire().install(ID, &both, &config()).unwrap()
@@ -145,16 +180,31 @@ fn amend_replaces_held_addresses() {
     gate.hold(std::slice::from_ref(&one)).unwrap();
     gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.arp_replies(VIP), lan.arp_replies(OTHER_VIP)), (3, 0));
-    for (before, after, arp_replies) in [(&one, &both, (3, 3)), (&both, &other, (0, 3)), (&other, &one, (3, 0))] {
-        gate.amend(std::slice::from_ref(before), std::slice::from_ref(after)).unwrap();
-        assert_eq!((lan.arp_replies(VIP), lan.arp_replies(OTHER_VIP)), arp_replies);
+    for (before, after, arp_replies) in [
+        (&one, &both, (3, 3)),
+        (&both, &other, (0, 3)),
+        (&other, &one, (3, 0)),
+    ] {
+        gate.amend(std::slice::from_ref(before), std::slice::from_ref(after))
+            .unwrap();
+        assert_eq!(
+            (lan.arp_replies(VIP), lan.arp_replies(OTHER_VIP)),
+            arp_replies
+        );
         assert_eq!(gate.held(), std::slice::from_ref(after));
     }
     let stray = group(WEB, CLIENT);
-    assert!(matches!(gate.amend(std::slice::from_ref(&one), &[stray]), Err(GateError::Unguarded(_))));
+    assert!(matches!(
+        gate.amend(std::slice::from_ref(&one), &[stray]),
+        Err(GateError::Unguarded(_))
+    ));
     assert_eq!((lan.arp_replies(VIP), gate.held()), (3, &[one][..]));
     gate.release(&[both]).unwrap();
-    assert_eq!(lan.arp_replies(VIP), 0, "releasing a superset releases the group");
+    assert_eq!(
+        lan.arp_replies(VIP),
+        0,
+        "releasing a superset releases the group"
+    );
 }
 
 #[test]
@@ -168,14 +218,23 @@ fn closed_gate_passes_only_priority_zero_advertisements() {
     assert_eq!(adverts_that_pass(&lan), (vec![(WEB, 0)], vec![(WEB, 0); 2]));
     gate.hold(&web()).unwrap();
     gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
-    assert_eq!(adverts_that_pass(&lan), (vec![(WEB, 150), (WEB, 0)], [[(WEB, 150); 2], [(WEB, 0); 2]].concat()));
+    assert_eq!(
+        adverts_that_pass(&lan),
+        (
+            vec![(WEB, 150), (WEB, 0)],
+            [[(WEB, 150); 2], [(WEB, 0); 2]].concat()
+        )
+    );
 }
 
 #[test]
 #[ignore = "needs network namespaces"]
 fn closed_gate_blocks_packet_sockets() {
     let lan = Lan::new();
-    let (client, director) = (lan.client.packet_socket("p0", ETH_P_ALL), lan.director.packet_socket("eth0", ARP));
+    let (client, director) = (
+        lan.client.packet_socket("p0", ETH_P_ALL),
+        lan.director.packet_socket("eth0", ARP),
+    );
     let ip = lan.director.packet_socket("eth0", 0x0800);
     let announce = || {
         director.send(&arp(1, director.mac, VIP, VIP));
@@ -191,12 +250,23 @@ fn closed_gate_blocks_packet_sockets() {
     assert_eq!(announce(), [true, true, true]);
     let mut gate = installed(&lan);
     assert!(gate.fences_packet_sockets());
-    assert_eq!(announce(), [false, true, false], "a probe from the director's address passes");
+    assert_eq!(
+        announce(),
+        [false, true, false],
+        "a probe from the director's address passes"
+    );
     gate.reconfigure(&groups(), &GateConfig::default()).unwrap();
-    assert_eq!(announce(), [true, true, true], "the egress chain has no interfaces");
+    assert_eq!(
+        announce(),
+        [true, true, true],
+        "the egress chain has no interfaces"
+    );
     gate.reconfigure(
         &groups(),
-        &GateConfig { vrrp_interfaces: vec!["eth1".into(), "eth0".into()], ..GateConfig::default() },
+        &GateConfig {
+            vrrp_interfaces: vec!["eth1".into(), "eth0".into()],
+            ..GateConfig::default()
+        },
     )
     .unwrap();
     assert_eq!(announce(), [false, true, false]);
@@ -208,23 +278,37 @@ fn closed_gate_blocks_packet_sockets() {
 fn packet_sockets_are_fenced_on_interface_created_later() {
     for auto_attach in [true, false] {
         let lan = Lan::new();
-        let config = || GateConfig { vrrp_interfaces: vec!["eth0".into(), "late0".into()], ..GateConfig::default() };
+        let config = || GateConfig {
+            vrrp_interfaces: vec!["eth0".into(), "late0".into()],
+            ..GateConfig::default()
+        };
         let mut gate = lan.director.run(move || {
             let build = |mut features: KernelFeatures, names: &[String], usage: &Usage| {
                 features.missing_interfaces = auto_attach;
-                let names = if auto_attach { names } else { &["eth0".to_owned()] };
+                let names = if auto_attach {
+                    names
+                } else {
+                    &["eth0".to_owned()]
+                };
                 requests::create_gate(ID, features, names, usage)
             };
-            let mut gate = acquire().into_gate(ID, true, &groups(), &config(), Adopted::default(), build).unwrap();
+            let mut gate = acquire()
+                .into_gate(ID, true, &groups(), &config(), Adopted::default(), build)
+                .unwrap();
             gate.features.missing_interfaces = auto_attach;
             gate
         });
         for _ in 0..2 {
-            lan.director.ip(&format!("link add late0 type veth peer name far0 netns {}", lan.client.thread_id()));
+            lan.director.ip(&format!(
+                "link add late0 type veth peer name far0 netns {}",
+                lan.client.thread_id()
+            ));
             lan.client.ip("link set far0 up");
             lan.director.ip("link set late0 up");
-            let (client, director) =
-                (lan.client.packet_socket("far0", ETH_P_ALL), lan.director.packet_socket("late0", ARP));
+            let (client, director) = (
+                lan.client.packet_socket("far0", ETH_P_ALL),
+                lan.director.packet_socket("late0", ARP),
+            );
             let announce = || {
                 director.send(&arp(1, director.mac, VIP, VIP));
                 director.send(&arp(1, director.mac, DIRECTOR, VIP));
@@ -259,15 +343,23 @@ fn backup_can_exchange_traffic_with_master() {
         socket
     });
     server.echo_once();
-    assert!(socket.recv_from(&mut [0; 16]).is_ok(), "no reply from the MASTER's VIP");
+    assert!(
+        socket.recv_from(&mut [0; 16]).is_ok(),
+        "no reply from the MASTER's VIP"
+    );
     // The MASTER's gratuitous ARP must update the BACKUP's cache.
     let capture = lan.client.packet_socket("br0", ARP);
     let new = [2, 0, 0, 0, 0, 9];
     let mut announcement = arp(1, new, VIP, VIP);
     announcement[6..12].copy_from_slice(&capture.mac);
     capture.send(&announcement);
-    let neighbours = || String::from_utf8(lan.director.command("ip", "neigh show 10.9.0.10").stdout).unwrap();
-    assert!(eventually(|| neighbours().contains("02:00:00:00:00:09")), "announcement not received: {}", neighbours());
+    let neighbours =
+        || String::from_utf8(lan.director.command("ip", "neigh show 10.9.0.10").stdout).unwrap();
+    assert!(
+        eventually(|| neighbours().contains("02:00:00:00:00:09")),
+        "announcement not received: {}",
+        neighbours()
+    );
 }
 
 struct EchoServer(UdpSocket);
@@ -292,7 +384,10 @@ fn closed_gate_passes_routed_traffic_but_blocks_source_nat() {
     let lan = Lan::new();
     // The director is this host's router.
     let remote = Host::new();
-    remote.ip(&format!("link add eth0 type veth peer name eth2 netns {}", lan.director.thread_id()));
+    remote.ip(&format!(
+        "link add eth0 type veth peer name eth2 netns {}",
+        lan.director.thread_id()
+    ));
     remote.ip("link set eth0 up");
     remote.ip("addr add 10.8.0.2/24 dev eth0");
     remote.ip("route add default via 10.8.0.1");
@@ -313,11 +408,19 @@ fn closed_gate_passes_routed_traffic_but_blocks_source_nat() {
     // Source NAT to the VIP, as on a NAT gateway or for the replies of an IPVS service.
     let nat = "add table ip t; add chain ip t p { type nat hook postrouting priority 100; }; \
                add rule ip t p ip saddr 10.8.0.2 snat to 10.9.0.10";
-    let translate = lan.director.run(move || std::process::Command::new("nft").arg(nat).status().unwrap());
+    let translate = lan
+        .director
+        .run(move || std::process::Command::new("nft").arg(nat).status().unwrap());
     assert!(translate.success());
-    assert!(!passes(Ipv4Addr::new(10, 8, 0, 2)), "source NAT to a VIP needs the lease");
+    assert!(
+        !passes(Ipv4Addr::new(10, 8, 0, 2)),
+        "source NAT to a VIP needs the lease"
+    );
     gate.set_localnode(&[VIP.into()], &[]).unwrap();
-    assert!(passes(Ipv4Addr::new(10, 8, 0, 2)), "a local real server may reply from the VIP");
+    assert!(
+        passes(Ipv4Addr::new(10, 8, 0, 2)),
+        "a local real server may reply from the VIP"
+    );
     gate.set_localnode(&[], &[]).unwrap();
     // The remote host becomes the MASTER, and its packets are routed through the BACKUP.
     lan.director.ip("addr del 10.9.0.10/24 dev eth0");
@@ -333,10 +436,16 @@ fn closed_gate_passes_routed_traffic_but_blocks_source_nat() {
 fn reconfiguration_neither_drops_held_nor_passes_fenced_traffic() {
     const ROUNDS: u8 = 100;
     let lan = Lan::new();
-    let [client, held, fenced] = [(&lan.client, CLIENT), (&lan.director, VIP), (&lan.director, OTHER_VIP)]
-        .map(|(host, address)| host.run(move || UdpSocket::bind((address, 9)).unwrap()));
+    let [client, held, fenced] = [
+        (&lan.client, CLIENT),
+        (&lan.director, VIP),
+        (&lan.director, OTHER_VIP),
+    ]
+    .map(|(host, address)| host.run(move || UdpSocket::bind((address, 9)).unwrap()));
     let deliver = |server: &UdpSocket| {
-        client.send_to(b"hello", server.local_addr().unwrap()).unwrap();
+        client
+            .send_to(b"hello", server.local_addr().unwrap())
+            .unwrap();
         server.recv(&mut [0; 8]).is_ok()
     };
     // Without the gate, both addresses are reachable. This also fills the client's neighbour table.
@@ -352,8 +461,13 @@ fn reconfiguration_neither_drops_held_nor_passes_fenced_traffic() {
     thread::scope(|scope| {
         let reconfiguration = scope.spawn(|| {
             for round in 0..ROUNDS {
-                let added = (0..round).map(|number| group(100 + number, Ipv4Addr::new(10, 9, 1, number)));
-                gate.reconfigure(&Vec::from_iter(groups().into_iter().chain(added)), &config()).unwrap();
+                let added =
+                    (0..round).map(|number| group(100 + number, Ipv4Addr::new(10, 9, 1, number)));
+                gate.reconfigure(
+                    &Vec::from_iter(groups().into_iter().chain(added)),
+                    &config(),
+                )
+                .unwrap();
             }
         });
         while !reconfiguration.is_finished() {
@@ -370,9 +484,21 @@ fn open_gate_can_be_reconfigured() {
     let mut gate = installed(&lan);
     gate.hold(&groups()).unwrap();
     gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
-    gate.reconfigure(&[group(WEB, VIP), group(54, OTHER_VIP)], &config()).unwrap();
-    assert_eq!((lan.arp_replies(VIP), lan.arp_replies(OTHER_VIP)), (3, 0), "another VRID is another group");
+    gate.reconfigure(&[group(WEB, VIP), group(54, OTHER_VIP)], &config())
+        .unwrap();
+    assert_eq!(
+        (lan.arp_replies(VIP), lan.arp_replies(OTHER_VIP)),
+        (3, 0),
+        "another VRID is another group"
+    );
     gate.reconfigure(&web(), &config()).unwrap();
-    assert_eq!((lan.arp_replies(VIP), lan.arp_replies(OTHER_VIP)), (3, 3), "the removed address is no longer guarded");
-    assert!(matches!(gate.hold(&[group(API, OTHER_VIP)]), Err(GateError::Unguarded(_))));
+    assert_eq!(
+        (lan.arp_replies(VIP), lan.arp_replies(OTHER_VIP)),
+        (3, 3),
+        "the removed address is no longer guarded"
+    );
+    assert!(matches!(
+        gate.hold(&[group(API, OTHER_VIP)]),
+        Err(GateError::Unguarded(_))
+    ));
 }

@@ -60,7 +60,9 @@ impl Host {
             ready.send(nix::unistd::gettid().as_raw()).unwrap();
             queue.iter().for_each(|job| job());
         });
-        let thread_id = thread_id.recv().expect("cannot create a network namespace: run as root or in `unshare -Urnm`");
+        let thread_id = thread_id
+            .recv()
+            .expect("cannot create a network namespace: run as root or in `unshare -Urnm`");
         let host = Self { jobs, thread_id };
         host.ip("link set lo up");
         host
@@ -76,7 +78,8 @@ impl Host {
         let (done, result) = mpsc::channel();
         let job = move || {
             // Sending only fails after the test has ended.
-            done.send(std::panic::catch_unwind(std::panic::AssertUnwindSafe(job))).unwrap_or_default();
+            done.send(std::panic::catch_unwind(std::panic::AssertUnwindSafe(job)))
+                .unwrap_or_default();
         };
         self.jobs.send(Box::new(job)).unwrap();
         match result.recv().unwrap() {
@@ -87,23 +90,36 @@ impl Host {
 
     pub fn command(&self, program: &str, arguments: &str) -> std::process::Output {
         let (program, arguments) = (program.to_owned(), arguments.to_owned());
-        self.run(move || Command::new(program).args(arguments.split_whitespace()).output().unwrap())
+        self.run(move || {
+            Command::new(program)
+                .args(arguments.split_whitespace())
+                .output()
+                .unwrap()
+        })
     }
 
     pub fn ip(&self, arguments: &str) {
         let output = self.command("ip", arguments);
-        assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "ip {arguments}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 
     /// A packet socket on an interface for frames of any (`ETH_P_ALL`) or one protocol.
     pub fn packet_socket(&self, interface: &'static str, protocol: u16) -> PacketSocket {
         self.run(move || {
             let protocol = Protocol::from(i32::from(protocol.to_be()));
-            let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol)).unwrap();
+            let socket =
+                Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol)).unwrap();
             let address = link(interface);
             setsockopt(&socket, ReceiveTimestampns, &true).unwrap();
             bind(socket.as_raw_fd(), &address).unwrap();
-            let capture = PacketSocket { socket, mac: address.addr().unwrap() };
+            let capture = PacketSocket {
+                socket,
+                mac: address.addr().unwrap(),
+            };
             capture.frames();
             capture
         })
@@ -111,8 +127,13 @@ impl Host {
 }
 
 fn link(interface: &str) -> LinkAddr {
-    let mut links = getifaddrs().unwrap().filter(|i| i.interface_name == interface).filter_map(|i| i.address);
-    links.find_map(|address| address.as_link_addr().copied()).unwrap_or_else(|| panic!("no interface {interface}"))
+    let mut links = getifaddrs()
+        .unwrap()
+        .filter(|i| i.interface_name == interface)
+        .filter_map(|i| i.address);
+    links
+        .find_map(|address| address.as_link_addr().copied())
+        .unwrap_or_else(|| panic!("no interface {interface}"))
 }
 
 pub struct PacketSocket {
@@ -141,18 +162,30 @@ impl PacketSocket {
         let mut bytes = [0; 2048];
         loop {
             let mut buffers = [IoSliceMut::new(&mut bytes)];
-            let Ok(message) =
-                recvmsg::<LinkAddr>(self.socket.as_raw_fd(), &mut buffers, Some(&mut control), MsgFlags::empty())
-            else {
+            let Ok(message) = recvmsg::<LinkAddr>(
+                self.socket.as_raw_fd(),
+                &mut buffers,
+                Some(&mut control),
+                MsgFlags::empty(),
+            ) else {
                 return frames;
             };
             let timestamp = message.cmsgs().unwrap().find_map(|control| {
-                if let ControlMessageOwned::ScmTimestampns(time) = control { Some(Duration::from(time)) } else { None }
+                if let ControlMessageOwned::ScmTimestampns(time) = control {
+                    Some(Duration::from(time))
+                } else {
+                    None
+                }
             });
-            let is_outgoing = message.address.is_some_and(|address| address.pkttype() == OUTGOING);
+            let is_outgoing = message
+                .address
+                .is_some_and(|address| address.pkttype() == OUTGOING);
             let length = message.bytes;
             if !is_outgoing {
-                frames.push(Frame { at: timestamp.unwrap(), bytes: bytes[..length].to_vec() });
+                frames.push(Frame {
+                    at: timestamp.unwrap(),
+                    bytes: bytes[..length].to_vec(),
+                });
             }
         }
     }
@@ -164,7 +197,11 @@ impl PacketSocket {
         let mut by_sender = BTreeMap::new();
         // Counting polls lengthens the window when the machine pauses.
         for _ in 0..DROP_WINDOW.as_millis() / POLL_INTERVAL.as_millis() {
-            for frame in self.frames_within(POLL_INTERVAL).into_iter().filter(&is_reply) {
+            for frame in self
+                .frames_within(POLL_INTERVAL)
+                .into_iter()
+                .filter(&is_reply)
+            {
                 *by_sender.entry(frame.bytes[6..12].to_vec()).or_insert(0) += 1;
             }
             if by_sender.values().any(|replies| *replies >= REQUESTS) {
@@ -196,14 +233,22 @@ pub const ETH_P_ALL: u16 = 3;
 
 /// An ARP packet over Ethernet.
 pub fn arp(operation: u8, from: [u8; 6], sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
-    let mut frame = [&[0xff; 6][..], &from, &[8, 6, 0, 1, 8, 0, 6, 4, 0, operation], &from].concat();
+    let mut frame = [
+        &[0xff; 6][..],
+        &from,
+        &[8, 6, 0, 1, 8, 0, 6, 4, 0, operation],
+        &from,
+    ]
+    .concat();
     frame.extend([&sender.octets()[..], &[0xff; 6], &target.octets()].concat());
     frame
 }
 
 /// Whether the frame is ARP with this sender.
 pub fn is_arp_from(frame: &Frame, sender: Ipv4Addr) -> bool {
-    frame.bytes.len() >= 42 && frame.bytes[12..14] == [8, 6] && frame.bytes[28..32] == sender.octets()
+    frame.bytes.len() >= 42
+        && frame.bytes[12..14] == [8, 6]
+        && frame.bytes[28..32] == sender.octets()
 }
 
 /// Whether the frame is an ARP reply with this sender.
@@ -213,18 +258,36 @@ pub fn is_arp_reply(frame: &Frame, sender: Ipv4Addr) -> bool {
 
 /// Whether the frame is IPv4 with this source.
 pub fn is_ip_from(frame: &Frame, source: Ipv4Addr) -> bool {
-    frame.bytes.len() >= 34 && frame.bytes[12..14] == [8, 0] && frame.bytes[26..30] == source.octets()
+    frame.bytes.len() >= 34
+        && frame.bytes[12..14] == [8, 0]
+        && frame.bytes[26..30] == source.octets()
 }
 
 /// An IPv4 frame with a protocol and a payload.
 pub fn ip_frame(from: [u8; 6], source: Ipv4Addr, protocol: u8, payload: &[u8]) -> Vec<u8> {
     let length = u16::try_from(20 + payload.len()).unwrap().to_be_bytes();
-    let mut header = [&[0x45, 0xc0], &length[..], &[0, 1, 0, 0, 255, protocol, 0, 0], &source.octets()].concat();
+    let mut header = [
+        &[0x45, 0xc0],
+        &length[..],
+        &[0, 1, 0, 0, 255, protocol, 0, 0],
+        &source.octets(),
+    ]
+    .concat();
     header.extend([224, 0, 0, 18]);
-    let sum = header.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1])).sum::<u32>();
+    let sum = header
+        .chunks(2)
+        .map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1]))
+        .sum::<u32>();
     let sum = !u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap();
     header[10..12].copy_from_slice(&sum.to_be_bytes());
-    [&[1, 0, 0x5e, 0, 0, 18], &from[..], &[8, 0], &header, payload].concat()
+    [
+        &[1, 0, 0x5e, 0, 0, 18],
+        &from[..],
+        &[8, 0],
+        &header,
+        payload,
+    ]
+    .concat()
 }
 
 /// The director and its client.
@@ -240,7 +303,10 @@ impl Lan {
         client.ip("link add br0 type bridge");
         client.ip("link set br0 up");
         for i in 0..2 {
-            director.ip(&format!("link add eth{i} type veth peer name p{i} netns {}", client.thread_id));
+            director.ip(&format!(
+                "link add eth{i} type veth peer name p{i} netns {}",
+                client.thread_id
+            ));
             client.ip(&format!("link set p{i} master br0 up"));
             director.ip(&format!("link set eth{i} up"));
         }
@@ -251,7 +317,10 @@ impl Lan {
         }
         let lan = Self { director, client };
         // Wait for the bridge to start forwarding.
-        assert!(eventually(|| lan.arp_replies(DIRECTOR) > 0), "the LAN does not come up");
+        assert!(
+            eventually(|| lan.arp_replies(DIRECTOR) > 0),
+            "the LAN does not come up"
+        );
         lan
     }
 
@@ -262,21 +331,32 @@ impl Lan {
         self.director.ip("link set eth9 up");
         self.director.ip("link set eth9x up");
         self.director.ip("addr add 10.8.0.1/24 dev eth9");
-        self.director.ip("neigh add 10.8.0.2 lladdr 02:00:00:00:00:02 dev eth9");
+        self.director
+            .ip("neigh add 10.8.0.2 lladdr 02:00:00:00:00:02 dev eth9");
         self.client.ip(&format!("route add 10.8.0.0/24 via {VIP}"));
     }
 
     /// Whether a packet from the client reaches the network of [`Self::use_vip_as_gateway`] in time.
     pub fn forwards(&self, within: Duration) -> bool {
         let remote = self.director.packet_socket("eth9x", ETH_P_ALL);
-        self.client.run(|| UdpSocket::bind((CLIENT, 0)).unwrap().send_to(b"through", ("10.8.0.2", 9)).unwrap());
-        remote.frames_within(within).iter().any(|frame| is_ip_from(frame, CLIENT))
+        self.client.run(|| {
+            UdpSocket::bind((CLIENT, 0))
+                .unwrap()
+                .send_to(b"through", ("10.8.0.2", 9))
+                .unwrap()
+        });
+        remote
+            .frames_within(within)
+            .iter()
+            .any(|frame| is_ip_from(frame, CLIENT))
     }
 
     /// How many of three ARP requests from the client get a reply.
     pub fn arp_replies(&self, target: Ipv4Addr) -> usize {
         let capture = self.client.packet_socket("br0", ARP);
-        capture.count_replies(&arp(1, capture.mac, CLIENT, target), |frame| is_arp_reply(frame, target))
+        capture.count_replies(&arp(1, capture.mac, CLIENT, target), |frame| {
+            is_arp_reply(frame, target)
+        })
     }
 
     /// Whether the client's UDP datagram to `target` is echoed. A static neighbour entry bypasses ARP.
@@ -286,17 +366,31 @@ impl Lan {
 
     /// As [`Self::echoes`], for either family. This thread acts as both ends, so scheduling cannot affect the result.
     pub fn echoes_from(&self, source: IpAddr, target: IpAddr) -> bool {
-        let mac = self.director.run(|| link("eth0").addr().unwrap()).map(|byte| format!("{byte:02x}")).join(":");
-        self.client.ip(&format!("neigh replace {target} lladdr {mac} dev br0 nud permanent"));
-        let [client, server] = [(&self.client, source), (&self.director, target)].map(|(host, address)| {
-            let socket = host.run(move || UdpSocket::bind((address, 0)).unwrap());
-            socket.set_read_timeout(Some(DROP_WINDOW)).unwrap();
-            socket
-        });
-        client.send_to(b"hello", server.local_addr().unwrap()).unwrap();
+        let mac = self
+            .director
+            .run(|| link("eth0").addr().unwrap())
+            .map(|byte| format!("{byte:02x}"))
+            .join(":");
+        self.client.ip(&format!(
+            "neigh replace {target} lladdr {mac} dev br0 nud permanent"
+        ));
+        let [client, server] =
+            [(&self.client, source), (&self.director, target)].map(|(host, address)| {
+                let socket = host.run(move || UdpSocket::bind((address, 0)).unwrap());
+                socket.set_read_timeout(Some(DROP_WINDOW)).unwrap();
+                socket
+            });
+        client
+            .send_to(b"hello", server.local_addr().unwrap())
+            .unwrap();
         // A closed gate drops the request, or rejects the reply with EPERM.
-        let echoed = server.recv_from(&mut [0; 64]).and_then(|(_, from)| server.send_to(b"hello", from)).is_ok()
-            && client.recv_from(&mut [0; 64]).is_ok_and(|(_, from)| from.ip() == target);
+        let echoed = server
+            .recv_from(&mut [0; 64])
+            .and_then(|(_, from)| server.send_to(b"hello", from))
+            .is_ok()
+            && client
+                .recv_from(&mut [0; 64])
+                .is_ok_and(|(_, from)| from.ip() == target);
         self.client.ip(&format!("neigh del {target} dev br0"));
         echoed
     }
@@ -319,7 +413,12 @@ impl GateProcess {
     pub fn start(host: &Host) -> Self {
         let mut child = host.run(|| {
             Command::new(std::env::current_exe().unwrap())
-                .args(["--exact", "gate::tests::child_process", "--nocapture", "--test-threads=1"])
+                .args([
+                    "--exact",
+                    "gate::tests::child_process",
+                    "--nocapture",
+                    "--test-threads=1",
+                ])
                 .env(CHILD_ENV, "yes")
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
@@ -335,7 +434,10 @@ impl GateProcess {
         writeln!(self.child.stdin.as_mut().unwrap(), "{command}").unwrap();
         loop {
             let mut line = String::new();
-            assert!(self.output.read_line(&mut line).unwrap() > 0, "the child exited after: {command}");
+            assert!(
+                self.output.read_line(&mut line).unwrap() > 0,
+                "the child exited after: {command}"
+            );
             // Skip the output of the test harness.
             if let Some(reply) = line.trim().strip_prefix("> ") {
                 return reply.to_owned();

@@ -12,10 +12,25 @@ fn others_cannot_flush_the_gate_of_a_frozen_process() {
     let mut process = GateProcess::start(&lan.director);
     assert_eq!(process.execute("install"), "done");
     process.signal(SIGSTOP);
-    assert!(lan.director.command("nft", "flush ruleset").status.success());
+    assert!(
+        lan.director
+            .command("nft", "flush ruleset")
+            .status
+            .success()
+    );
     assert_eq!((lan.arp_replies(VIP), lan.echoes(VIP)), (0, false));
-    assert!(!lan.director.command("nft", "delete table inet hamesh").status.success());
-    assert!(!lan.director.command("nft", "add element inet hamesh held4 { 10.9.0.10 }").status.success());
+    assert!(
+        !lan.director
+            .command("nft", "delete table inet hamesh")
+            .status
+            .success()
+    );
+    assert!(
+        !lan.director
+            .command("nft", "add element inet hamesh held4 { 10.9.0.10 }")
+            .status
+            .success()
+    );
     process.signal(SIGCONT);
 }
 
@@ -28,7 +43,11 @@ fn adoption_of_open_gate_loses_no_packet() {
     assert_eq!(first.execute("hold"), "done");
     let (with_suspend, raw) = LeaseInstant::now().to_parts();
     assert_eq!(
-        first.execute(&format!("arm {} {}", (with_suspend + LONG_LEASE).as_nanos(), (raw + LONG_LEASE).as_nanos())),
+        first.execute(&format!(
+            "arm {} {}",
+            (with_suspend + LONG_LEASE).as_nanos(),
+            (raw + LONG_LEASE).as_nanos()
+        )),
         "done"
     );
     // Probe continuously, from before the process is killed until after the adoption.
@@ -42,11 +61,15 @@ fn adoption_of_open_gate_loses_no_packet() {
             }
             let start = Instant::now();
             let mut frames = Vec::new();
-            while start.elapsed() < TIMEOUT && !frames.iter().any(|frame| is_arp_reply(frame, VIP)) {
+            while start.elapsed() < TIMEOUT && !frames.iter().any(|frame| is_arp_reply(frame, VIP))
+            {
                 frames.extend(capture.frames_within(Duration::from_millis(1)));
             }
             unanswered += usize::from(!frames.iter().any(|frame| is_arp_reply(frame, VIP)));
-            assert!(!frames.iter().any(|frame| is_arp_reply(frame, OTHER_VIP)), "fencing was interrupted");
+            assert!(
+                !frames.iter().any(|frame| is_arp_reply(frame, OTHER_VIP)),
+                "fencing was interrupted"
+            );
         }
         unanswered
     });
@@ -60,7 +83,12 @@ fn adoption_of_open_gate_loses_no_packet() {
         let gate = lan.director.run(adopt);
         assert_eq!(gate.held(), web());
         assert!(gate.is_persistent());
-        assert!(lan.director.command("nft", "flush ruleset").status.success());
+        assert!(
+            lan.director
+                .command("nft", "flush ruleset")
+                .status
+                .success()
+        );
     }
     let mut gate = lan.director.run(adopt);
     gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
@@ -83,7 +111,10 @@ fn install_replaces_existing_gate_atomically() {
         while stopped.try_recv() == Err(mpsc::TryRecvError::Empty) {
             capture.send(&arp(1, capture.mac, CLIENT, VIP));
             let frames = capture.frames_within(Duration::from_micros(100));
-            arp_replies += frames.iter().filter(|frame| is_arp_reply(frame, VIP)).count();
+            arp_replies += frames
+                .iter()
+                .filter(|frame| is_arp_reply(frame, VIP))
+                .count();
         }
         arp_replies
     });
@@ -93,8 +124,13 @@ fn install_replaces_existing_gate_atomically() {
     }
     stop.send(()).unwrap();
     assert_eq!(prober.join().unwrap(), 0);
-    lan.director.run(move || gate.take().unwrap().remove().unwrap());
-    assert_eq!(lan.arp_replies(VIP), 3, "control: the VIP answers without a gate");
+    lan.director
+        .run(move || gate.take().unwrap().remove().unwrap());
+    assert_eq!(
+        lan.arp_replies(VIP),
+        3,
+        "control: the VIP answers without a gate"
+    );
 }
 
 #[test]
@@ -105,7 +141,11 @@ fn adoption_releases_group_that_is_no_longer_configured() {
     gate.hold(&groups()).unwrap();
     gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     drop(gate);
-    let adopt = || acquire().adopt(&[group(WEB, VIP), group(53, OTHER_VIP)], &config()).unwrap();
+    let adopt = || {
+        acquire()
+            .adopt(&[group(WEB, VIP), group(53, OTHER_VIP)], &config())
+            .unwrap()
+    };
     let gate = lan.director.run(adopt);
     assert_eq!(gate.held(), web());
     assert_eq!((lan.arp_replies(VIP), lan.arp_replies(OTHER_VIP)), (3, 0));
@@ -120,11 +160,25 @@ fn existing_gate_is_compared_with_new_configuration() {
         gate.hold(&web()).unwrap();
         drop(gate);
         let mut ruleset = acquire();
-        assert_eq!(ruleset.stale_addresses(&groups()).unwrap(), Vec::<IpAddr>::new());
-        assert_eq!(ruleset.stale_addresses(&web()).unwrap(), [IpAddr::from(OTHER_VIP)]);
+        assert_eq!(
+            ruleset.stale_addresses(&groups()).unwrap(),
+            Vec::<IpAddr>::new()
+        );
+        assert_eq!(
+            ruleset.stale_addresses(&web()).unwrap(),
+            [IpAddr::from(OTHER_VIP)]
+        );
         assert!(ruleset.holds_only(&web(), &config()).unwrap());
-        assert!(!ruleset.holds_only(&[group(WEB, OTHER_VIP)], &config()).unwrap(), "different addresses");
-        assert!(!ruleset.holds_only(&[group(API, VIP)], &config()).unwrap(), "different VRID");
+        assert!(
+            !ruleset
+                .holds_only(&[group(WEB, OTHER_VIP)], &config())
+                .unwrap(),
+            "different addresses"
+        );
+        assert!(
+            !ruleset.holds_only(&[group(API, VIP)], &config()).unwrap(),
+            "different VRID"
+        );
         assert!(!ruleset.holds_only(&[], &config()).unwrap());
     });
 }
@@ -137,10 +191,24 @@ fn damaged_gate_cannot_be_adopted() {
     assert_eq!(lan.director.run(found), None);
     drop(installed(&lan));
     assert_eq!(lan.director.run(found), Some(ID));
-    assert!(lan.director.command("nft", "flush chain arp hamesh lease").status.success());
-    assert_eq!(lan.director.run(found), None, "an empty lease chain would never close");
+    assert!(
+        lan.director
+            .command("nft", "flush chain arp hamesh lease")
+            .status
+            .success()
+    );
+    assert_eq!(
+        lan.director.run(found),
+        None,
+        "an empty lease chain would never close"
+    );
     drop(installed(&lan));
-    assert!(lan.director.command("nft", "delete table netdev hamesh").status.success());
+    assert!(
+        lan.director
+            .command("nft", "delete table netdev hamesh")
+            .status
+            .success()
+    );
     assert_eq!(lan.director.run(found), None);
     let gate = installed(&lan);
     assert_eq!(lan.arp_replies(VIP), 0);
@@ -152,9 +220,16 @@ fn damaged_gate_cannot_be_adopted() {
 #[ignore = "needs network namespaces"]
 fn one_director_per_network_namespace() {
     let (host, other_host) = (Host::new(), Host::new());
-    let install = || acquire().install(ID, &groups(), &GateConfig::default()).unwrap();
+    let install = || {
+        acquire()
+            .install(ID, &groups(), &GateConfig::default())
+            .unwrap()
+    };
     let gate = host.run(install);
-    assert!(matches!(host.run(|| Gate::acquire().err()), Some(GateError::Locked)));
+    assert!(matches!(
+        host.run(|| Gate::acquire().err()),
+        Some(GateError::Locked)
+    ));
     drop(other_host.run(install));
     drop(gate);
     drop(host.run(install));
@@ -186,9 +261,17 @@ fn damage_to_unprotected_gate_is_detected_and_repaired() {
     assert!(gate.is_intact().unwrap());
     gate.set_localnode(&[VIP.into()], &[[2; 6]]).unwrap();
     gate.set_no_accept(&[OTHER_VIP.into()]).unwrap();
-    let nft = |command: &str| assert!(lan.director.command("nft", command).status.success(), "{command}");
+    let nft = |command: &str| {
+        assert!(
+            lan.director.command("nft", command).status.success(),
+            "{command}"
+        )
+    };
     nft("add table ip theirs; add chain ip theirs x; add rule ip theirs x accept");
-    assert!(gate.is_intact().unwrap(), "other tables do not affect the gate");
+    assert!(
+        gate.is_intact().unwrap(),
+        "other tables do not affect the gate"
+    );
     for damage in [
         "flush chain inet hamesh postrouting",
         "flush chain arp hamesh lease",
@@ -207,13 +290,29 @@ fn damage_to_unprotected_gate_is_detected_and_repaired() {
     gate.set_localnode(&[], &[]).unwrap();
     gate.set_no_accept(&[]).unwrap();
     for _ in 0..2 {
-        assert!(lan.director.command("nft", "flush ruleset").status.success());
-        assert_eq!(lan.arp_replies(OTHER_VIP), 3, "control: the flush removed the gate");
+        assert!(
+            lan.director
+                .command("nft", "flush ruleset")
+                .status
+                .success()
+        );
+        assert_eq!(
+            lan.arp_replies(OTHER_VIP),
+            3,
+            "control: the flush removed the gate"
+        );
         assert!(!gate.is_intact().unwrap());
         // Make the repair fail.
-        gate.template.as_mut().unwrap().requests.push(requests::delete_chain(Table::Inet, "missing"));
+        gate.template
+            .as_mut()
+            .unwrap()
+            .requests
+            .push(requests::delete_chain(Table::Inet, "missing"));
         assert!(gate.repair().is_err());
-        assert!(!gate.is_intact().unwrap(), "a failed repair must leave the damage detectable");
+        assert!(
+            !gate.is_intact().unwrap(),
+            "a failed repair must leave the damage detectable"
+        );
         gate.template.as_mut().unwrap().requests.pop();
         gate.repair().unwrap();
         assert!(gate.is_intact().unwrap());
@@ -221,11 +320,25 @@ fn damage_to_unprotected_gate_is_detected_and_repaired() {
     }
     // This has no effect and so adds no generation. The flush that follows must not be mistaken for it.
     gate.set_no_accept(&[]).unwrap();
-    assert!(lan.director.command("nft", "flush ruleset").status.success());
+    assert!(
+        lan.director
+            .command("nft", "flush ruleset")
+            .status
+            .success()
+    );
     assert!(!gate.is_intact().unwrap());
     gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
-    assert_eq!((lan.arp_replies(VIP), lan.arp_replies(OTHER_VIP)), (3, 0), "arming also repairs the gate");
-    assert!(lan.director.command("nft", "flush ruleset").status.success());
+    assert_eq!(
+        (lan.arp_replies(VIP), lan.arp_replies(OTHER_VIP)),
+        (3, 0),
+        "arming also repairs the gate"
+    );
+    assert!(
+        lan.director
+            .command("nft", "flush ruleset")
+            .status
+            .success()
+    );
     gate.release(&web()).unwrap();
     assert_eq!((lan.arp_replies(VIP), lan.arp_replies(OTHER_VIP)), (0, 0));
 }
@@ -237,23 +350,80 @@ fn feature_is_disabled_only_if_kernel_lacks_it() {
     let requests = requests::create_gate(ID, all, &config().egress_interfaces(), &Usage::default());
     let index = |matches: &dyn Fn(&str) -> bool| {
         let requests: Vec<_> = requests.iter().map(ToString::to_string).collect();
-        requests.iter().position(|request| matches(request)).unwrap()
+        requests
+            .iter()
+            .position(|request| matches(request))
+            .unwrap()
     };
     let table = index(&|request| request.starts_with("new table"));
-    let egress = requests.len() - requests.iter().rev().position(|request| request.table == Table::Netdev).unwrap();
-    let egress = (0..egress).rev().find(|i| requests[*i].to_string().starts_with("new chain")).unwrap();
+    let egress = requests.len()
+        - requests
+            .iter()
+            .rev()
+            .position(|request| request.table == Table::Netdev)
+            .unwrap();
+    let egress = (0..egress)
+        .rev()
+        .find(|i| requests[*i].to_string().starts_with("new chain"))
+        .unwrap();
     let rule = index(&|request| request.starts_with("new rule") && request.contains("`inet "));
-    let egress_rule = (egress..requests.len()).find(|i| requests[*i].to_string().starts_with("new rule")).unwrap();
+    let egress_rule = (egress..requests.len())
+        .find(|i| requests[*i].to_string().starts_with("new rule"))
+        .unwrap();
     let fallback = |index, errno| {
-        fallback_features(all, &requests, &CommitError::Rejected(vec![(requests.len(), Errno::NOENT), (index, errno)]))
+        fallback_features(
+            all,
+            &requests,
+            &CommitError::Rejected(vec![(requests.len(), Errno::NOENT), (index, errno)]),
+        )
     };
-    assert_eq!(fallback(table, Errno::OPNOTSUPP), Some(KernelFeatures { persistent: false, ..all }));
-    assert_eq!(fallback(table, Errno::INVAL), Some(KernelFeatures { persistent: false, ..all }));
-    assert_eq!(fallback(egress, Errno::OPNOTSUPP), Some(KernelFeatures { egress: false, ..all }));
-    assert_eq!(fallback(egress, Errno::NOENT), Some(KernelFeatures { missing_interfaces: false, ..all }));
-    assert_eq!(fallback(rule, Errno::NOENT), Some(KernelFeatures { notrack: false, ..all }));
-    assert_eq!(fallback(egress_rule, Errno::OPNOTSUPP), Some(KernelFeatures { route_match: false, ..all }));
-    for (index, errno) in [(table, Errno::PERM), (egress, Errno::NOMEM), (rule, Errno::NOMEM)] {
+    assert_eq!(
+        fallback(table, Errno::OPNOTSUPP),
+        Some(KernelFeatures {
+            persistent: false,
+            ..all
+        })
+    );
+    assert_eq!(
+        fallback(table, Errno::INVAL),
+        Some(KernelFeatures {
+            persistent: false,
+            ..all
+        })
+    );
+    assert_eq!(
+        fallback(egress, Errno::OPNOTSUPP),
+        Some(KernelFeatures {
+            egress: false,
+            ..all
+        })
+    );
+    assert_eq!(
+        fallback(egress, Errno::NOENT),
+        Some(KernelFeatures {
+            missing_interfaces: false,
+            ..all
+        })
+    );
+    assert_eq!(
+        fallback(rule, Errno::NOENT),
+        Some(KernelFeatures {
+            notrack: false,
+            ..all
+        })
+    );
+    assert_eq!(
+        fallback(egress_rule, Errno::OPNOTSUPP),
+        Some(KernelFeatures {
+            route_match: false,
+            ..all
+        })
+    );
+    for (index, errno) in [
+        (table, Errno::PERM),
+        (egress, Errno::NOMEM),
+        (rule, Errno::NOMEM),
+    ] {
         assert_eq!(fallback(index, errno), None);
     }
 }
@@ -266,8 +436,14 @@ fn without_egress_hook_only_packet_sockets_bypass_gate() {
     const EGRESS: [u8; 8] = [8, 0, 1, 0, 0, 0, 0, 1];
     const UNKNOWN_HOOK: u8 = 2;
     let remove_egress_hook = |request: &mut Request| {
-        let is_base = request.table == Table::Netdev && request.kind == NfTablesMessageType::NewChain;
-        if let Some(index) = request.bytes.windows(EGRESS.len()).position(|bytes| bytes == EGRESS).filter(|_| is_base) {
+        let is_base =
+            request.table == Table::Netdev && request.kind == NfTablesMessageType::NewChain;
+        if let Some(index) = request
+            .bytes
+            .windows(EGRESS.len())
+            .position(|bytes| bytes == EGRESS)
+            .filter(|_| is_base)
+        {
             request.bytes[index + EGRESS.len() - 1] = UNKNOWN_HOOK;
         }
     };
@@ -278,20 +454,40 @@ fn without_egress_hook_only_packet_sockets_bypass_gate() {
             requests.iter_mut().for_each(remove_egress_hook);
             requests
         };
-        acquire().into_gate(ID, true, &groups(), &config(), Adopted::default(), build).unwrap()
+        acquire()
+            .into_gate(ID, true, &groups(), &config(), Adopted::default(), build)
+            .unwrap()
     });
-    assert_eq!(gate.features, KernelFeatures { egress: false, ..KernelFeatures::all(gate.is_persistent()) });
+    assert_eq!(
+        gate.features,
+        KernelFeatures {
+            egress: false,
+            ..KernelFeatures::all(gate.is_persistent())
+        }
+    );
     assert!(!gate.fences_packet_sockets());
     let announced = || {
-        let (client, director) = (lan.client.packet_socket("p0", ETH_P_ALL), lan.director.packet_socket("eth0", ARP));
+        let (client, director) = (
+            lan.client.packet_socket("p0", ETH_P_ALL),
+            lan.director.packet_socket("eth0", ARP),
+        );
         director.send(&arp(1, director.mac, VIP, VIP));
-        client.frames_within(SECOND / 20).iter().any(|frame| is_arp_from(frame, VIP))
+        client
+            .frames_within(SECOND / 20)
+            .iter()
+            .any(|frame| is_arp_from(frame, VIP))
     };
-    assert_eq!((lan.arp_replies(VIP), lan.echoes(VIP), announced()), (0, false, true));
+    assert_eq!(
+        (lan.arp_replies(VIP), lan.echoes(VIP), announced()),
+        (0, false, true)
+    );
     assert_eq!(ipv4::adverts_that_pass(&lan).0, [(WEB, 0)]);
     gate.reconfigure(
         &groups(),
-        &GateConfig { vrrp_interfaces: vec!["eth0".into(), "eth1".into()], ..GateConfig::default() },
+        &GateConfig {
+            vrrp_interfaces: vec!["eth0".into(), "eth1".into()],
+            ..GateConfig::default()
+        },
     )
     .unwrap();
     gate.interfaces_changed().unwrap();
@@ -306,13 +502,23 @@ fn without_egress_hook_only_packet_sockets_bypass_gate() {
 #[ignore = "needs network namespaces"]
 fn exempt_address_passes_a_closed_gate_until_the_exemption_ends() {
     let lan = Lan::new();
-    let exempting = || GateConfig { exempt_addresses: [VIP.into()].into(), ..config() };
-    let gate = lan.director.run(move || acquire().install(ID, &groups(), &exempting()).unwrap());
+    let exempting = || GateConfig {
+        exempt_addresses: [VIP.into()].into(),
+        ..config()
+    };
+    let gate = lan
+        .director
+        .run(move || acquire().install(ID, &groups(), &exempting()).unwrap());
     assert_eq!((lan.echoes(VIP), lan.echoes(OTHER_VIP)), (true, false));
 
     drop(gate);
-    let mut gate = lan.director.run(move || acquire().adopt(&groups(), &exempting()).unwrap());
+    let mut gate = lan
+        .director
+        .run(move || acquire().adopt(&groups(), &exempting()).unwrap());
     gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     gate.reconfigure(&groups(), &config()).unwrap();
-    assert!(!lan.echoes(VIP), "the adopted gate holds a group that was never claimed");
+    assert!(
+        !lan.echoes(VIP),
+        "the adopted gate holds a group that was never claimed"
+    );
 }

@@ -11,7 +11,9 @@ mod lifecycle;
 mod monitor;
 mod virtual_mac;
 
-use super::handle::{Adopted, arm_timeout, fallback_features, for_all_tables, max_arm_latency, next_generation};
+use super::handle::{
+    Adopted, arm_timeout, fallback_features, for_all_tables, max_arm_latency, next_generation,
+};
 use super::lock::Lock;
 use super::netlink::{CommitError, Request};
 use super::sets::Set;
@@ -38,7 +40,11 @@ const LONG_LEASE: Duration = Duration::from_secs(3600);
 type Adverts = Vec<(u8, u8)>;
 
 fn group(vrid: u8, address: Ipv4Addr) -> GroupDefinition {
-    GroupDefinition { family: Family::V4, vrid, addresses: vec![address.into()] }
+    GroupDefinition {
+        family: Family::V4,
+        vrid,
+        addresses: vec![address.into()],
+    }
 }
 
 fn groups() -> Vec<GroupDefinition> {
@@ -46,7 +52,10 @@ fn groups() -> Vec<GroupDefinition> {
 }
 
 fn config() -> GateConfig {
-    GateConfig { vrrp_interfaces: vec!["eth0".into()], ..GateConfig::default() }
+    GateConfig {
+        vrrp_interfaces: vec!["eth0".into()],
+        ..GateConfig::default()
+    }
 }
 
 /// Retries transient errors. A child that another test has forked shares the sockets of a dropped gate until it
@@ -72,8 +81,12 @@ fn install() -> Gate {
 
 /// Installs a gate that other processes can change, as before Linux 6.9.
 fn install_unprotected() -> Gate {
-    let build = |features, names: &[String], usage: &Usage| requests::create_gate(ID, features, names, usage);
-    acquire().into_gate(ID, false, &groups(), &config(), Adopted::default(), build).unwrap()
+    let build = |features, names: &[String], usage: &Usage| {
+        requests::create_gate(ID, features, names, usage)
+    };
+    acquire()
+        .into_gate(ID, false, &groups(), &config(), Adopted::default(), build)
+        .unwrap()
 }
 
 /// Installs a gate on the director.
@@ -126,7 +139,10 @@ fn child_process() {
             (["hold"], Some(gate)) => gate.hold(&web()).unwrap(),
             (["arm", with_suspend, raw], Some(gate)) => {
                 let nanos = |text: &str| Duration::from_nanos(text.parse().unwrap());
-                if !try_arm(gate, LeaseInstant::from_parts(nanos(with_suspend), nanos(raw))) {
+                if !try_arm(
+                    gate,
+                    LeaseInstant::from_parts(nanos(with_suspend), nanos(raw)),
+                ) {
                     println!("> late");
                     continue;
                 }

@@ -4,11 +4,17 @@ use super::*;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 fn is_readable(monitor: &RulesetMonitor) -> bool {
-    poll(&mut [PollFd::new(monitor, PollFlags::IN)], Some(&Timespec::default())).unwrap() > 0
+    poll(
+        &mut [PollFd::new(monitor, PollFlags::IN)],
+        Some(&Timespec::default()),
+    )
+    .unwrap()
+        > 0
 }
 
 fn monitored_gate(lan: &Lan) -> (Gate, RulesetMonitor) {
-    lan.director.run(|| (install_unprotected(), RulesetMonitor::new().unwrap()))
+    lan.director
+        .run(|| (install_unprotected(), RulesetMonitor::new().unwrap()))
 }
 
 #[test]
@@ -18,9 +24,16 @@ fn monitor_reports_only_changes_by_other_processes() {
     let (mut gate, mut monitor) = monitored_gate(&lan);
     gate.hold(&web()).unwrap();
     assert!(!monitor.drain(&gate));
-    for damage in ["flush ruleset", "flush chain arp hamesh lease", "add element inet hamesh held4 { 10.9.0.11 }"] {
+    for damage in [
+        "flush ruleset",
+        "flush chain arp hamesh lease",
+        "add element inet hamesh held4 { 10.9.0.11 }",
+    ] {
         gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
-        assert!(!is_readable(&monitor), "the gate's own transactions must be filtered out");
+        assert!(
+            !is_readable(&monitor),
+            "the gate's own transactions must be filtered out"
+        );
         assert!(lan.director.command("nft", damage).status.success());
         assert!(is_readable(&monitor) && monitor.drain(&gate), "{damage}");
         assert!(!gate.is_intact().unwrap(), "{damage}");

@@ -24,7 +24,15 @@ fn step() -> impl Strategy<Value = Step> {
         Just(Commit),
         any::<u8>().prop_map(Campaign),
         select(vec![Holder, Holder, Isolated, Majority]).prop_map(Report),
-        select(vec![Pin, Release, Release, ToggleRenewals, ToggleLag, Reelect, Suspend]),
+        select(vec![
+            Pin,
+            Release,
+            Release,
+            ToggleRenewals,
+            ToggleLag,
+            Reelect,
+            Suspend
+        ]),
     ]
 }
 
@@ -39,7 +47,13 @@ struct Driver {
 
 impl Driver {
     fn new() -> Self {
-        Self { fixture: Fixture::new(), renewing: [true; 3], lagging: [false; 3], proposals: Vec::new(), ticks: 0 }
+        Self {
+            fixture: Fixture::new(),
+            renewing: [true; 3],
+            lagging: [false; 3],
+            proposals: Vec::new(),
+            ticks: 0,
+        }
     }
 
     fn handle(&mut self, event: Event) {
@@ -47,23 +61,45 @@ impl Driver {
             match action {
                 Action::Propose(_, command) => self.proposals.push(command),
                 Action::SendQuery(voters, SessionQuery { sid, round }) => {
-                    let report = SessionReport { sid, round, activity: self.fixture.local_activity[&sid] };
-                    voters.into_iter().for_each(|voter| self.handle(Event::ReportReceived(voter, report.clone())));
+                    let report = SessionReport {
+                        sid,
+                        round,
+                        activity: self.fixture.local_activity[&sid],
+                    };
+                    voters.into_iter().for_each(|voter| {
+                        self.handle(Event::ReportReceived(voter, report.clone()))
+                    });
                 }
             }
         }
     }
 
     fn commit(&mut self, commands: impl IntoIterator<Item = Command>) {
-        commands.into_iter().for_each(|command| self.fixture.append(command));
-        self.handle(Event::Applied(Arc::new(self.fixture.state.clone()), voters(1, &[1, 2, 3])));
+        commands
+            .into_iter()
+            .for_each(|command| self.fixture.append(command));
+        self.handle(Event::Applied(
+            Arc::new(self.fixture.state.clone()),
+            voters(1, &[1, 2, 3]),
+        ));
         let index = self.fixture.index;
-        let matched = (1..).map(NodeId).zip(self.lagging.map(|lags| if lags { 0 } else { index })).collect();
-        self.handle(Event::Progress(LogProgress { appended: index, applied: index, matched }));
+        let matched = (1..)
+            .map(NodeId)
+            .zip(self.lagging.map(|lags| if lags { 0 } else { index }))
+            .collect();
+        self.handle(Event::Progress(LogProgress {
+            appended: index,
+            applied: index,
+            matched,
+        }));
     }
 
     fn apply(&mut self, step: Step, director: usize) {
-        let (node, sid, group) = (NodeId(director as u64 + 1), self.fixture.sids[director], "web".to_owned());
+        let (node, sid, group) = (
+            NodeId(director as u64 + 1),
+            self.fixture.sids[director],
+            "web".to_owned(),
+        );
         match step {
             Step::Commit => {
                 let proposals = std::mem::take(&mut self.proposals);
@@ -71,24 +107,45 @@ impl Driver {
             }
             Step::Campaign(priority) => {
                 let addresses = vec![Ipv4Addr::new(203, 0, 113, 1).into()];
-                let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses };
-                self.commit([Command::DeclareCandidacy { sid, group, definition, priority, preempt: true }]);
+                let definition = GroupDefinition {
+                    family: Family::V4,
+                    vrid: 1,
+                    addresses,
+                };
+                self.commit([Command::DeclareCandidacy {
+                    sid,
+                    group,
+                    definition,
+                    priority,
+                    preempt: true,
+                }]);
             }
             Step::Report(reachability) => {
                 let mut reports = self.fixture.grantor.lan_reports.clone();
                 reports.entry(group).or_default().insert(node, reachability);
                 self.handle(Event::LanReports(reports));
             }
-            Step::Pin => self.commit([Command::Pin { group, node: Some(node) }]),
+            Step::Pin => self.commit([Command::Pin {
+                group,
+                node: Some(node),
+            }]),
             Step::Release => {
                 let token = self.fixture.state.holder(&group).map(|grant| grant.token);
-                self.commit(token.map(|token| Command::Release { group, token, to: None }));
+                self.commit(token.map(|token| Command::Release {
+                    group,
+                    token,
+                    to: None,
+                }));
             }
             Step::ToggleRenewals => self.renewing[director] ^= true,
             Step::ToggleLag => self.lagging[director] ^= true,
             Step::Reelect => {
                 self.handle(Event::LeadershipChanged(None));
-                assert_eq!(self.time_to_deadline(), Duration::MAX, "a follower needs no ticks");
+                assert_eq!(
+                    self.time_to_deadline(),
+                    Duration::MAX,
+                    "a follower needs no ticks"
+                );
                 self.handle(Event::LeadershipChanged(Some(LEADERSHIP)));
             }
             Step::Suspend => {
@@ -104,8 +161,13 @@ impl Driver {
         fixture.now = fixture.now + interval;
         for (director, (sid, activity)) in fixture.local_activity.iter_mut().enumerate() {
             activity.idle_time += interval;
-            activity.durably_fenced = fixture.state.sessions.get(sid).is_none_or(|session| session.fenced.is_some());
-            if self.renewing[director] && !activity.durably_fenced && activity.idle_time >= TTL / 5 {
+            activity.durably_fenced = fixture
+                .state
+                .sessions
+                .get(sid)
+                .is_none_or(|session| session.fenced.is_some());
+            if self.renewing[director] && !activity.durably_fenced && activity.idle_time >= TTL / 5
+            {
                 activity.idle_time = Duration::ZERO;
                 if !self.lagging[director] {
                     activity.acted_index = fixture.index;
@@ -121,16 +183,31 @@ impl Driver {
 
     fn time_to_deadline(&self) -> Duration {
         let now = self.fixture.now;
-        self.fixture.grantor.next_deadline(now).map_or(Duration::MAX, |deadline| now.until(deadline))
+        self.fixture
+            .grantor
+            .next_deadline(now)
+            .map_or(Duration::MAX, |deadline| now.until(deadline))
     }
 
     /// Whether an extra tick with a full scan would produce an action or change a later decision.
     fn has_pending_work(&self) -> bool {
-        let Fixture { grantor, now, local_activity, .. } = &self.fixture;
-        let preemptor = |grantor: &Grantor| grantor.groups.get("web").and_then(|timers| timers.preemptor);
+        let Fixture {
+            grantor,
+            now,
+            local_activity,
+            ..
+        } = &self.fixture;
+        let preemptor = |grantor: &Grantor| {
+            grantor
+                .groups
+                .get("web")
+                .and_then(|timers| timers.preemptor)
+        };
         let mut polled = grantor.clone();
         polled.schedule.request_scan(*now);
-        !polled.handle(*now, Event::Tick(local_activity.clone())).is_empty()
+        !polled
+            .handle(*now, Event::Tick(local_activity.clone()))
+            .is_empty()
             || polled.responsive != grantor.responsive
             || preemptor(&polled) != preemptor(grantor)
     }

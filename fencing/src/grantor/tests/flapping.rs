@@ -13,22 +13,47 @@ impl Flapping {
         let mut fixture = Fixture::new();
         let definition = fixture.state.holder("web").unwrap().definition.clone();
         let (sid, group) = (fixture.sids[2], "web".to_owned());
-        fixture.append(Command::DeclareCandidacy { sid, group, definition, priority: 200, preempt: true });
+        fixture.append(Command::DeclareCandidacy {
+            sid,
+            group,
+            definition,
+            priority: 200,
+            preempt: true,
+        });
         let reports = BTreeMap::from([(NodeId(3), LanReachability::Holder)]);
-        fixture.grantor.handle(at(0), Event::LanReports(BTreeMap::from([("web".to_owned(), reports)])));
-        let mut flapping = Self { fixture, millis: 1000 };
+        fixture.grantor.handle(
+            at(0),
+            Event::LanReports(BTreeMap::from([("web".to_owned(), reports)])),
+        );
+        let mut flapping = Self {
+            fixture,
+            millis: 1000,
+        };
         flapping.transfer_to(2);
         flapping
     }
 
     fn transfer_to(&mut self, index: usize) {
         let fixture = &mut self.fixture;
-        let (from, to) = (fixture.state.holder("web").unwrap().clone(), fixture.sids[index]);
+        let (from, to) = (
+            fixture.state.holder("web").unwrap().clone(),
+            fixture.sids[index],
+        );
         let candidacy = fixture.state.groups["web"].candidates[&from.sid].clone();
-        fixture.append(Command::Release { group: "web".to_owned(), token: from.token, to: Some(to) });
+        fixture.append(Command::Release {
+            group: "web".to_owned(),
+            token: from.token,
+            to: Some(to),
+        });
         let (group, definition) = ("web".to_owned(), candidacy.definition);
         let (priority, preempt) = (candidacy.priority, candidacy.preempt);
-        fixture.append(Command::DeclareCandidacy { sid: from.sid, group, definition, priority, preempt });
+        fixture.append(Command::DeclareCandidacy {
+            sid: from.sid,
+            group,
+            definition,
+            priority,
+            preempt,
+        });
         fixture.now = at(self.millis);
         fixture.deliver_state(&voters(1, &[1, 2, 3]));
     }
@@ -48,7 +73,10 @@ impl Flapping {
     }
 
     fn losses(&self) -> (u32, Duration) {
-        self.fixture.grantor.losses.get(at(self.millis), "web", NodeId(3))
+        self.fixture
+            .grantor
+            .losses
+            .get(at(self.millis), "web", NodeId(3))
     }
 }
 
@@ -59,12 +87,19 @@ fn hold_down_grows_with_each_loss() {
         flapping.transfer_to(0);
         assert_eq!(flapping.losses().0, losses);
         let elapsed = flapping.time_to_preempt().unwrap();
-        assert!(elapsed.abs_diff(seconds * 1000) <= 200, "loss {losses}: preempted after {elapsed} ms");
+        assert!(
+            elapsed.abs_diff(seconds * 1000) <= 200,
+            "loss {losses}: preempted after {elapsed} ms"
+        );
         assert_eq!(flapping.losses(), (losses, Duration::ZERO));
         flapping.millis += 5000;
     }
     flapping.millis += 60_000;
-    assert_eq!(flapping.losses(), (0, Duration::ZERO), "the count expires after a minute");
+    assert_eq!(
+        flapping.losses(),
+        (0, Duration::ZERO),
+        "the count expires after a minute"
+    );
     flapping.transfer_to(0);
     assert_eq!(flapping.losses(), (1, Duration::ZERO));
 }
@@ -76,12 +111,22 @@ fn losses_survive_leader_change_and_do_not_affect_free_groups() {
         flapping.transfer_to(0);
         flapping.transfer_to(2);
     }
-    flapping.fixture.grantor.handle(at(flapping.millis), Event::LeadershipChanged(None));
-    flapping.fixture.grantor.handle(at(flapping.millis), Event::LeadershipChanged(Some(LEADERSHIP)));
+    flapping
+        .fixture
+        .grantor
+        .handle(at(flapping.millis), Event::LeadershipChanged(None));
+    flapping.fixture.grantor.handle(
+        at(flapping.millis),
+        Event::LeadershipChanged(Some(LEADERSHIP)),
+    );
     flapping.transfer_to(0);
     assert_eq!(flapping.losses(), (6, Duration::from_secs(8)));
     let token = flapping.fixture.state.holder("web").unwrap().token;
-    let release = |to| Command::Release { group: "web".to_owned(), token, to };
+    let release = |to| Command::Release {
+        group: "web".to_owned(),
+        token,
+        to,
+    };
     let third = flapping.fixture.sids[2];
     flapping.fixture.tick(flapping.millis, &[]);
     assert_eq!(
@@ -94,13 +139,31 @@ fn losses_survive_leader_change_and_do_not_affect_free_groups() {
 #[test]
 fn pin_drain_and_preemption_are_not_losses() {
     let mut flapping = Flapping::new();
-    flapping.fixture.append(Command::Pin { group: "web".to_owned(), node: Some(NodeId(1)) });
+    flapping.fixture.append(Command::Pin {
+        group: "web".to_owned(),
+        node: Some(NodeId(1)),
+    });
     flapping.transfer_to(0);
     assert_eq!(flapping.losses().0, 0, "pinned");
-    flapping.fixture.append(Command::Pin { group: "web".to_owned(), node: None });
+    flapping.fixture.append(Command::Pin {
+        group: "web".to_owned(),
+        node: None,
+    });
     flapping.transfer_to(2);
-    assert_eq!(flapping.fixture.grantor.losses.get(at(flapping.millis), "web", NodeId(1)).0, 0, "preempted");
-    flapping.fixture.append(Command::Drain { node: NodeId(3), drained: true });
+    assert_eq!(
+        flapping
+            .fixture
+            .grantor
+            .losses
+            .get(at(flapping.millis), "web", NodeId(1))
+            .0,
+        0,
+        "preempted"
+    );
+    flapping.fixture.append(Command::Drain {
+        node: NodeId(3),
+        drained: true,
+    });
     flapping.transfer_to(0);
     assert_eq!(flapping.losses().0, 0, "drained");
 }

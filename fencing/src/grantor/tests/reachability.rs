@@ -5,9 +5,18 @@ use LanReachability::{AdvertsOnly, Isolated, Majority, SomeHosts, Unknown};
 fn replacement(holder: Option<LanReachability>, standbys: [LanReachability; 2]) -> Option<u64> {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.proposed_transfer(5000), None);
-    let reports = [2, 3].map(NodeId).into_iter().zip(standbys).chain(holder.map(|report| (NodeId(1), report)));
-    fixture.grantor.handle(at(5000), Event::LanReports(BTreeMap::from([("web".to_owned(), reports.collect())])));
-    fixture.proposed_transfer(5001).map(|(_, sid)| fixture.state.sessions[&sid].node.0)
+    let reports = [2, 3]
+        .map(NodeId)
+        .into_iter()
+        .zip(standbys)
+        .chain(holder.map(|report| (NodeId(1), report)));
+    fixture.grantor.handle(
+        at(5000),
+        Event::LanReports(BTreeMap::from([("web".to_owned(), reports.collect())])),
+    );
+    fixture
+        .proposed_transfer(5001)
+        .map(|(_, sid)| fixture.state.sessions[&sid].node.0)
 }
 
 #[test]
@@ -20,7 +29,10 @@ fn isolated_holder_is_replaced_at_once_by_any_connected_standby() {
 #[test]
 fn holder_without_report_is_replaced_only_if_unreachable() {
     assert_eq!(replacement(None, [SomeHosts, Isolated]), Some(2));
-    assert_eq!(replacement(None, [SomeHosts, LanReachability::Holder]), None);
+    assert_eq!(
+        replacement(None, [SomeHosts, LanReachability::Holder]),
+        None
+    );
     assert_eq!(replacement(None, [AdvertsOnly, AdvertsOnly]), None);
 }
 

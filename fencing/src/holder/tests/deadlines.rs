@@ -40,9 +40,23 @@ struct Driver {
 impl Driver {
     fn handle(&mut self, event: Event) {
         for action in self.fixture.handle(self.now, event) {
-            if let Action::SendRenew(_, Renew { sid, seq, process, .. }) = action {
-                let ack = Ack { sid, seq, process, membership: voters(1, &[1]) };
-                self.handle(Event::AckReceived(NodeId(if self.has_quorum { 1 } else { 2 }), ack));
+            if let Action::SendRenew(
+                _,
+                Renew {
+                    sid, seq, process, ..
+                },
+            ) = action
+            {
+                let ack = Ack {
+                    sid,
+                    seq,
+                    process,
+                    membership: voters(1, &[1]),
+                };
+                self.handle(Event::AckReceived(
+                    NodeId(if self.has_quorum { 1 } else { 2 }),
+                    ack,
+                ));
             } else if let Action::WriteRecord(record) = action {
                 self.record = record;
             } else if let Action::Propose(_) = action {
@@ -70,26 +84,59 @@ impl Driver {
         match step {
             Step::Commit => {
                 fixture.commit(&std::mem::take(&mut self.proposals));
-                let grants = Vec::from_iter(fixture.holder.status(self.now).sid.map(|sid| (web(), sid)));
+                let grants =
+                    Vec::from_iter(fixture.holder.status(self.now).sid.map(|sid| (web(), sid)));
                 let index = fixture.append(&Command::Grant { grants });
-                self.handle(Event::Applied(index, Arc::new(self.fixture.state.clone()), voters(1, &[1])));
+                self.handle(Event::Applied(
+                    index,
+                    Arc::new(self.fixture.state.clone()),
+                    voters(1, &[1]),
+                ));
             }
             Step::CompleteOperations => self.complete_operations(Event::Claimed),
             Step::FailClaims => self.complete_operations(Event::ClaimFailed),
-            Step::Campaign { priority, addresses } => {
-                let addresses = (1..=addresses).map(|host| Ipv4Addr::new(203, 0, 113, host).into()).collect();
-                let definition = GroupDefinition { addresses, ..candidate().definition };
-                self.handle(Event::Campaign(web(), Candidate { definition, priority, preempt: true }));
+            Step::Campaign {
+                priority,
+                addresses,
+            } => {
+                let addresses = (1..=addresses)
+                    .map(|host| Ipv4Addr::new(203, 0, 113, host).into())
+                    .collect();
+                let definition = GroupDefinition {
+                    addresses,
+                    ..candidate().definition
+                };
+                self.handle(Event::Campaign(
+                    web(),
+                    Candidate {
+                        definition,
+                        priority,
+                        preempt: true,
+                    },
+                ));
             }
             Step::Resign => self.handle(Event::Resign(web())),
             Step::ToggleQuorum => self.has_quorum = !self.has_quorum,
             Step::FailFencing => self.handle(Event::FencingFailed),
             Step::Restart => {
-                let Some(record) = self.record.clone() else { return };
-                let (incarnation, address) = (fixture.holder.identity.incarnation + 1, (Ipv4Addr::LOCALHOST, 1).into());
-                let register = Command::Register { node: NODE, incarnation, rack: String::new(), address };
+                let Some(record) = self.record.clone() else {
+                    return;
+                };
+                let (incarnation, address) = (
+                    fixture.holder.identity.incarnation + 1,
+                    (Ipv4Addr::LOCALHOST, 1).into(),
+                );
+                let register = Command::Register {
+                    node: NODE,
+                    incarnation,
+                    rack: String::new(),
+                    address,
+                };
                 self.proposals.push(Action::Propose(register));
-                let identity = Identity { incarnation, ..fixture.holder.identity };
+                let identity = Identity {
+                    incarnation,
+                    ..fixture.holder.identity
+                };
                 fixture.holder = Holder::resume(self.now, identity, TIMING, DAMPING, record);
                 self.operations.clear();
             }
@@ -102,7 +149,10 @@ impl Driver {
     }
 
     fn is_due(&self) -> bool {
-        self.fixture.holder.next_deadline(self.now).is_some_and(|deadline| self.now.reached(deadline))
+        self.fixture
+            .holder
+            .next_deadline(self.now)
+            .is_some_and(|deadline| self.now.reached(deadline))
     }
 }
 

@@ -22,12 +22,33 @@ impl Cluster {
             let id = InvitationId(node);
             let role = Role::Director;
             let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
-            let member = NewMember { name: format!("lb{node}"), role, rack: String::new(), address, key: [0; 32] };
-            fixture.append(&Command::Invite { id, secret_hash: [0; 32], role, expires_at: TTL, count: 1 });
-            fixture.append(&Command::Join { invitation: id, member, at: Duration::ZERO });
+            let member = NewMember {
+                name: format!("lb{node}"),
+                role,
+                rack: String::new(),
+                address,
+                key: [0; 32],
+            };
+            fixture.append(&Command::Invite {
+                id,
+                secret_hash: [0; 32],
+                role,
+                expires_at: TTL,
+                count: 1,
+            });
+            fixture.append(&Command::Join {
+                invitation: id,
+                member,
+                at: Duration::ZERO,
+            });
         }
         fixture.handle(at(0), Event::Campaign(web(), candidate()));
-        let mut cluster = Self { fixture, millis: 0, is_connected: true, history: Vec::new() };
+        let mut cluster = Self {
+            fixture,
+            millis: 0,
+            is_connected: true,
+            history: Vec::new(),
+        };
         cluster.run(500);
         cluster
     }
@@ -36,8 +57,11 @@ impl Cluster {
         for _ in 0..millis / STEP_MILLIS {
             self.millis += STEP_MILLIS;
             let now = at(self.millis);
-            let actions =
-                if self.is_connected { self.fixture.deliver_state(now) } else { self.fixture.handle(now, Event::Tick) };
+            let actions = if self.is_connected {
+                self.fixture.deliver_state(now)
+            } else {
+                self.fixture.handle(now, Event::Tick)
+            };
             self.perform(actions);
         }
     }
@@ -46,17 +70,24 @@ impl Cluster {
         let now = at(self.millis);
         for action in actions {
             self.history.push((self.millis, action.clone()));
-            #[expect(clippy::wildcard_enum_match_arm, reason = "other actions are only recorded")]
+            #[expect(
+                clippy::wildcard_enum_match_arm,
+                reason = "other actions are only recorded"
+            )]
             let next = match action {
                 Action::CloseGate => self.fixture.handle(now, Event::GateClosed),
-                Action::Claim(group, token, _) => self.fixture.handle(now, Event::Claimed(group, token)),
+                Action::Claim(group, token, _) => {
+                    self.fixture.handle(now, Event::Claimed(group, token))
+                }
                 Action::SendRenew(_, renew) if self.is_connected => {
                     self.fixture.ack(now, renew.sid, 1, &voters(1, &[1]))
                 }
                 Action::Propose(command) if self.is_connected => {
                     self.fixture.append(&command);
                     if let Some(sid) = self.fixture.state.candidate_on("web", NODE) {
-                        self.fixture.append(&Command::Grant { grants: vec![(web(), sid)] });
+                        self.fixture.append(&Command::Grant {
+                            grants: vec![(web(), sid)],
+                        });
                     }
                     Vec::new()
                 }
@@ -78,7 +109,10 @@ impl Cluster {
     fn lease_seconds(&self) -> u64 {
         let state = &self.fixture.state;
         let session = &state.sessions[&state.holder("web").unwrap().sid];
-        assert!(session.promise + Duration::from_micros(10) >= promise_duration(session.ttl, MAX_CLOSE_DELAY));
+        assert!(
+            session.promise + Duration::from_micros(10)
+                >= promise_duration(session.ttl, MAX_CLOSE_DELAY)
+        );
         assert_eq!(session.lengthened, session.ttl > TTL);
         session.ttl.as_secs()
     }
@@ -97,7 +131,12 @@ impl Cluster {
         let node = NodeId(2);
         let gate = GateId(2);
         let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 2));
-        self.fixture.append(&Command::Register { node, incarnation: 1, rack: String::new(), address });
+        self.fixture.append(&Command::Register {
+            node,
+            incarnation: 1,
+            rack: String::new(),
+            address,
+        });
         let sid = SessionId(self.fixture.append(&Command::OpenSession {
             node,
             incarnation: 1,
@@ -108,12 +147,23 @@ impl Cluster {
             gate,
             closed_gate: Some(gate),
         }));
-        let definition = GroupDefinition { family: Family::V4, vrid: 2, addresses: Vec::new() };
+        let definition = GroupDefinition {
+            family: Family::V4,
+            vrid: 2,
+            addresses: Vec::new(),
+        };
         let group = group.to_owned();
-        let candidacy =
-            Command::DeclareCandidacy { sid, group: group.clone(), definition, priority: 100, preempt: false };
+        let candidacy = Command::DeclareCandidacy {
+            sid,
+            group: group.clone(),
+            definition,
+            priority: 100,
+            preempt: false,
+        };
         self.fixture.append(&candidacy);
-        self.fixture.append(&Command::Grant { grants: vec![(group, sid)] });
+        self.fixture.append(&Command::Grant {
+            grants: vec![(group, sid)],
+        });
     }
 }
 
@@ -122,7 +172,11 @@ fn repeated_losses_lengthen_the_lease_up_to_the_maximum() {
     let mut cluster = Cluster::new(3);
     for (stall_millis, seconds) in [(1500, 1), (1500, 4), (3000, 4), (5000, 8), (9000, 8)] {
         cluster.stall(stall_millis);
-        assert_eq!(cluster.lease_seconds(), seconds, "after a stall of {stall_millis} ms");
+        assert_eq!(
+            cluster.lease_seconds(),
+            seconds,
+            "after a stall of {stall_millis} ms"
+        );
     }
 }
 
@@ -172,29 +226,49 @@ fn lease_is_shortened_without_a_gap_and_after_the_last_long_deadline() {
     let grant = cluster.fixture.state.holder("web").cloned();
     cluster.history.clear();
     cluster.run(35_000);
-    assert_eq!((cluster.lease_seconds(), cluster.fixture.state.holder("web").cloned()), (1, grant));
+    assert_eq!(
+        (
+            cluster.lease_seconds(),
+            cluster.fixture.state.holder("web").cloned()
+        ),
+        (1, grant)
+    );
 
     let mut armed_at = cluster.history[0].0;
     let mut latest_deadline = at(0);
     let mut recorded_ttl = None;
     let mut proposal_count = 0;
     for (millis, action) in &cluster.history {
-        assert!(millis - armed_at <= 250, "the gate was not armed before {action:?}");
+        assert!(
+            millis - armed_at <= 250,
+            "the gate was not armed before {action:?}"
+        );
         if let Action::Arm(deadline) = action {
             armed_at = *millis;
             latest_deadline = latest_deadline.later(*deadline);
         } else if let Action::WriteRecord(Some(record)) = action {
             recorded_ttl = Some(record.ttl);
         } else if let Action::Propose(Command::ShortenLease { .. }) = action {
-            assert!(at(*millis).until(latest_deadline) <= TTL, "the gate may still be armed for the long lease");
-            assert_eq!(recorded_ttl, Some(TTL), "the next process would resume the long lease");
+            assert!(
+                at(*millis).until(latest_deadline) <= TTL,
+                "the gate may still be armed for the long lease"
+            );
+            assert_eq!(
+                recorded_ttl,
+                Some(TTL),
+                "the next process would resume the long lease"
+            );
             proposal_count += 1;
         }
     }
     assert_eq!(proposal_count, 1);
 
     cluster.stall(1500);
-    assert_eq!(cluster.lease_seconds(), 4, "a relapse counts as a repeated loss");
+    assert_eq!(
+        cluster.lease_seconds(),
+        4,
+        "a relapse counts as a repeated loss"
+    );
 }
 
 #[test]
@@ -203,15 +277,25 @@ fn resumed_session_is_shortened_whichever_lease_was_recorded() {
         let mut cluster = Cluster::lengthened();
         let grant = cluster.fixture.state.holder("web").unwrap().clone();
         let grants = [(web(), grant.token)].into();
-        let record = LeaseRecord { ttl: recorded_ttl, grants, ..cluster.fixture.holder.empty_record(grant.sid) };
+        let record = LeaseRecord {
+            ttl: recorded_ttl,
+            grants,
+            ..cluster.fixture.holder.empty_record(grant.sid)
+        };
         let identity = cluster.fixture.holder.identity;
-        cluster.fixture.holder = Holder::resume(at(cluster.millis), identity, TIMING, DAMPING, record);
-        cluster.fixture.handle(at(cluster.millis), Event::Campaign(web(), candidate()));
+        cluster.fixture.holder =
+            Holder::resume(at(cluster.millis), identity, TIMING, DAMPING, record);
+        cluster
+            .fixture
+            .handle(at(cluster.millis), Event::Campaign(web(), candidate()));
 
         cluster.run(long_millis);
         assert_eq!(cluster.lease_seconds(), 4);
         cluster.run(1000);
-        assert_eq!((cluster.lease_seconds(), cluster.fixture.state.holder("web")), (1, Some(&grant)));
+        assert_eq!(
+            (cluster.lease_seconds(), cluster.fixture.state.holder("web")),
+            (1, Some(&grant))
+        );
     }
 }
 
@@ -219,13 +303,21 @@ fn resumed_session_is_shortened_whichever_lease_was_recorded() {
 fn candidacy_for_the_group_of_another_director_is_deferred_after_a_loss() {
     let mut cluster = Cluster::new(3);
     cluster.grant_to_peer("dns", 1, TTL, false);
-    cluster.fixture.handle(at(cluster.millis), Event::Campaign("dns".to_owned(), candidate()));
+    cluster.fixture.handle(
+        at(cluster.millis),
+        Event::Campaign("dns".to_owned(), candidate()),
+    );
     cluster.run(500);
     cluster.stall(1500);
 
     let last_declared = |wanted: &str| {
         let is_wanted = |action: &Action| matches!(action, Action::Propose(Command::DeclareCandidacy { group, .. }) if group == wanted);
-        cluster.history.iter().rfind(|(_, action)| is_wanted(action)).unwrap().0
+        cluster
+            .history
+            .iter()
+            .rfind(|(_, action)| is_wanted(action))
+            .unwrap()
+            .0
     };
     assert_eq!(last_declared("dns") - last_declared("web"), 1000);
 }
@@ -236,7 +328,10 @@ fn previous_holder_retries_at_once_when_a_peer_has_a_new_session() {
     cluster.is_connected = false;
     cluster.run(5200);
     let (last_attempt, _) = cluster.history.last().unwrap();
-    assert!((250..1500).contains(&(cluster.millis - last_attempt)), "the next regular attempt is not due soon");
+    assert!(
+        (250..1500).contains(&(cluster.millis - last_attempt)),
+        "the next regular attempt is not due soon"
+    );
 
     cluster.grant_to_peer("dns", 1, TTL, false);
     cluster.is_connected = true;
@@ -246,7 +341,9 @@ fn previous_holder_retries_at_once_when_a_peer_has_a_new_session() {
 
 #[test]
 fn longest_promise_covers_unseen_sessions_except_in_a_pair_with_power_fencing() {
-    for (members, has_power_fencing, seconds) in [(3, false, 8), (3, true, 8), (2, false, 8), (2, true, 1)] {
+    for (members, has_power_fencing, seconds) in
+        [(3, false, 8), (3, true, 8), (2, false, 8), (2, true, 1)]
+    {
         let state = Cluster::new(members).fixture.state;
         let promise = longest_promise(&state, TTL, has_power_fencing, MAX_CLOSE_DELAY);
         assert_eq!(promise, promise_duration(TTL * seconds, MAX_CLOSE_DELAY));

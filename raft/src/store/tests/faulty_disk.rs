@@ -20,7 +20,10 @@ struct Faults {
 
 impl FaultyDisk {
     pub(crate) fn new() -> Self {
-        let disk = Self { contents: Arc::new(InMemoryBackend::new()), faults: Arc::default() };
+        let disk = Self {
+            contents: Arc::new(InMemoryBackend::new()),
+            faults: Arc::default(),
+        };
         database::commit(&disk.open().unwrap(), &[], &mut None).unwrap();
         disk
     }
@@ -68,7 +71,9 @@ impl StorageBackend for FaultyDisk {
     fn sync_data(&self) -> io::Result<()> {
         let mut faults = self.faults.lock().unwrap();
         if let Some(left) = &mut faults.flushes_left {
-            *left = left.checked_sub(1).ok_or_else(|| io::Error::other("the disk has failed"))?;
+            *left = left
+                .checked_sub(1)
+                .ok_or_else(|| io::Error::other("the disk has failed"))?;
         }
         let flush_time = faults.flush_time;
         drop(faults);

@@ -12,7 +12,10 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 use std::time::Duration;
 
-const LEADERSHIP: Leadership = Leadership { term: 3, node: NodeId(2) };
+const LEADERSHIP: Leadership = Leadership {
+    term: 3,
+    node: NodeId(2),
+};
 
 impl Store {
     /// Whether the store has no vote, entry or snapshot.
@@ -25,12 +28,17 @@ fn entry(index: u64) -> LogEntry {
     LogEntry {
         index,
         leadership: LEADERSHIP,
-        payload: EntryPayload::Command(Arc::new(Command::Fence { sid: SessionId(index) })),
+        payload: EntryPayload::Command(Arc::new(Command::Fence {
+            sid: SessionId(index),
+        })),
     }
 }
 
 fn log_id(index: u64) -> LogId {
-    LogId { leadership: LEADERSHIP, index }
+    LogId {
+        leadership: LEADERSHIP,
+        index,
+    }
 }
 
 fn write_and_wait<T>(write: impl FnOnce(FlushCallback) -> T) -> Result<(), StoreError> {
@@ -41,7 +49,16 @@ fn write_and_wait<T>(write: impl FnOnce(FlushCallback) -> T) -> Result<(), Store
 
 fn populated_store(dir: &Path) -> Store {
     let store = Store::open(dir).unwrap();
-    write_and_wait(|done| store.save_vote(Vote { leadership: LEADERSHIP, committed: true }, done)).unwrap();
+    write_and_wait(|done| {
+        store.save_vote(
+            Vote {
+                leadership: LEADERSHIP,
+                committed: true,
+            },
+            done,
+        )
+    })
+    .unwrap();
     write_and_wait(|done| store.append((0..40).map(entry).collect(), done)).unwrap();
     store
 }
@@ -51,17 +68,31 @@ fn replaced_log_is_the_same_in_memory_and_on_disk() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
     store.save_committed(Some(log_id(39)));
-    store.save_status(LogStatus::Unusable(LogFault::Superseded)).unwrap();
+    store
+        .save_status(LogStatus::Unusable(LogFault::Superseded))
+        .unwrap();
 
     store.replace(State::default(), 1000, NodeId(1)).unwrap();
 
-    let leadership = Leadership { term: LEADERSHIP.term + 1, node: NodeId(1) };
-    let last = Some(LogId { leadership, index: 1000 });
+    let leadership = Leadership {
+        term: LEADERSHIP.term + 1,
+        node: NodeId(1),
+    };
+    let last = Some(LogId {
+        leadership,
+        index: 1000,
+    });
     let assert_replaced = |store: Store| {
         assert_eq!(store.log_bounds(), (last, last));
         assert_eq!(store.entries(..), []);
         assert_eq!(store.committed(), last);
-        assert_eq!(store.vote(), Some(Vote { leadership, committed: false }));
+        assert_eq!(
+            store.vote(),
+            Some(Vote {
+                leadership,
+                committed: false
+            })
+        );
         assert_eq!(store.count_durable(leadership, last.as_slice()), Some(1));
         assert_eq!(store.status(), LogStatus::default());
         assert_eq!(store.incarnation(), 1);
@@ -76,18 +107,40 @@ fn cleared_store_keeps_incarnation_and_votes_only_after_demotion() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
     store.save_incarnation(7).unwrap();
-    store.save_status(LogStatus::Unusable(LogFault::Superseded)).unwrap();
+    store
+        .save_status(LogStatus::Unusable(LogFault::Superseded))
+        .unwrap();
     store.clear().unwrap();
-    assert_eq!((store.status().fault(), store.vote()), (Some(LogFault::Superseded), None));
+    assert_eq!(
+        (store.status().fault(), store.vote()),
+        (Some(LogFault::Superseded), None)
+    );
 
-    let leadership = Leadership { term: 9, node: NodeId(2) };
-    store.save_status(LogStatus::Demoted { index: 5, leadership }).unwrap();
+    let leadership = Leadership {
+        term: 9,
+        node: NodeId(2),
+    };
+    store
+        .save_status(LogStatus::Demoted {
+            index: 5,
+            leadership,
+        })
+        .unwrap();
     store.clear().unwrap();
     drop(store);
 
     let store = Store::open(dir.path()).unwrap();
-    assert_eq!((store.incarnation(), store.log_bounds(), store.log_origin()), (7, (None, None), None));
-    assert_eq!(store.vote(), Some(Vote { leadership, committed: false }));
+    assert_eq!(
+        (store.incarnation(), store.log_bounds(), store.log_origin()),
+        (7, (None, None), None)
+    );
+    assert_eq!(
+        store.vote(),
+        Some(Vote {
+            leadership,
+            committed: false
+        })
+    );
     write_and_wait(|done| store.append((0..5).map(entry).collect(), done)).unwrap();
     assert!(store.is_catching_up() && !store.may_vote());
     write_and_wait(|done| store.append(vec![entry(5)], done)).unwrap();
@@ -98,21 +151,37 @@ fn cleared_store_keeps_incarnation_and_votes_only_after_demotion() {
 fn acknowledged_writes_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
-    assert!(matches!(Store::open(dir.path()), Err(StoreError::InUse { .. })));
+    assert!(matches!(
+        Store::open(dir.path()),
+        Err(StoreError::InUse { .. })
+    ));
     store.save_incarnation(7).unwrap();
     write_and_wait(|done| store.truncate(30, done)).unwrap();
-    let snapshot = Snapshot { last: Some(log_id(10)), ..Snapshot::default() };
+    let snapshot = Snapshot {
+        last: Some(log_id(10)),
+        ..Snapshot::default()
+    };
     write_and_wait(|done| store.save_snapshot(Arc::new(snapshot.clone()), done)).unwrap();
     write_and_wait(|done| store.purge(log_id(9), done)).unwrap();
     store.save_committed(Some(log_id(20)));
     drop(store);
 
     let store = Store::open(dir.path()).unwrap();
-    assert_eq!(store.vote(), Some(Vote { leadership: LEADERSHIP, committed: true }));
+    assert_eq!(
+        store.vote(),
+        Some(Vote {
+            leadership: LEADERSHIP,
+            committed: true
+        })
+    );
     assert_eq!(store.log_bounds(), (Some(log_id(9)), Some(log_id(29))));
     assert_eq!(store.entries(..), (10..30).map(entry).collect::<Vec<_>>());
     assert_eq!(store.snapshot().as_deref(), Some(&snapshot));
-    assert_eq!(store.committed(), Some(log_id(20)), "closing saves the commit index");
+    assert_eq!(
+        store.committed(),
+        Some(log_id(20)),
+        "closing saves the commit index"
+    );
     assert_eq!(store.incarnation(), 7);
     assert!(!store.is_blank());
 }
@@ -125,19 +194,36 @@ fn entries_are_readable_immediately_and_acknowledged_in_order() {
     for index in 0..500 {
         let sender = sender.clone();
         store
-            .append(vec![entry(index)], Box::new(move |result| sender.send((index, result.is_ok())).unwrap()))
+            .append(
+                vec![entry(index)],
+                Box::new(move |result| sender.send((index, result.is_ok())).unwrap()),
+            )
             .unwrap();
         assert_eq!(store.entries(index..).len(), 1);
     }
-    assert_eq!(reports.iter().take(500).collect::<Vec<_>>(), (0..500).map(|index| (index, true)).collect::<Vec<_>>());
+    assert_eq!(
+        reports.iter().take(500).collect::<Vec<_>>(),
+        (0..500).map(|index| (index, true)).collect::<Vec<_>>()
+    );
 }
 
 #[test]
 fn append_with_gap_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
-    assert!(store.append(vec![entry(41)], Box::new(|_| panic!("unexpected callback"))).is_err());
-    assert!(store.append(vec![entry(40), entry(42)], Box::new(|_| panic!("unexpected callback"))).is_err());
+    assert!(
+        store
+            .append(vec![entry(41)], Box::new(|_| panic!("unexpected callback")))
+            .is_err()
+    );
+    assert!(
+        store
+            .append(
+                vec![entry(40), entry(42)],
+                Box::new(|_| panic!("unexpected callback"))
+            )
+            .is_err()
+    );
     assert_eq!(store.log_bounds().1, Some(log_id(39)));
 }
 
@@ -146,7 +232,10 @@ fn older_snapshot_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
     for index in [20, 10] {
-        let snapshot = Snapshot { last: Some(log_id(index)), ..Snapshot::default() };
+        let snapshot = Snapshot {
+            last: Some(log_id(index)),
+            ..Snapshot::default()
+        };
         write_and_wait(|done| store.save_snapshot(Arc::new(snapshot), done)).unwrap();
     }
     drop(store);
@@ -158,11 +247,19 @@ fn older_snapshot_is_ignored() {
 fn close_rejects_writes_and_releases_lock() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
     runtime.block_on(store.close());
-    assert!(matches!(store.save_incarnation(1), Err(StoreError::Closed { .. })));
+    assert!(matches!(
+        store.save_incarnation(1),
+        Err(StoreError::Closed { .. })
+    ));
     runtime.block_on(store.close());
-    assert_eq!(Store::open(dir.path()).unwrap().log_bounds().1, Some(log_id(39)));
+    assert_eq!(
+        Store::open(dir.path()).unwrap().log_bounds().1,
+        Some(log_id(39))
+    );
 }
 
 fn wait_until(condition: impl Fn() -> bool) {
@@ -179,16 +276,33 @@ fn failed_write_is_confirmed_only_when_its_retry_succeeds() {
     for successful_flushes in [0, 1] {
         let disk = FaultyDisk::new();
         let store = disk.store();
-        write_and_wait(|done| store.save_vote(Vote { leadership: LEADERSHIP, committed: true }, done)).unwrap();
+        write_and_wait(|done| {
+            store.save_vote(
+                Vote {
+                    leadership: LEADERSHIP,
+                    committed: true,
+                },
+                done,
+            )
+        })
+        .unwrap();
         write_and_wait(|done| store.append(vec![entry(0)], done)).unwrap();
 
         disk.fail_after(successful_flushes);
         let (sender, confirmed) = mpsc::channel();
-        store.append(vec![entry(1)], Box::new(move |result| sender.send(result).unwrap())).unwrap();
+        store
+            .append(
+                vec![entry(1)],
+                Box::new(move |result| sender.send(result).unwrap()),
+            )
+            .unwrap();
         wait_until(|| !store.can_write());
         store.append(vec![entry(2)], Box::new(drop)).unwrap();
         assert!(confirmed.try_recv().is_err());
-        assert_eq!(store.count_durable(LEADERSHIP, &[0, 1, 2].map(log_id)), Some(1));
+        assert_eq!(
+            store.count_durable(LEADERSHIP, &[0, 1, 2].map(log_id)),
+            Some(1)
+        );
 
         disk.repair();
         confirmed.recv().unwrap().unwrap();
@@ -203,13 +317,21 @@ fn failed_disk_fails_a_start_and_does_not_block_a_stop() {
     let disk = FaultyDisk::new();
     let store = disk.store();
     disk.fail_after(0);
-    assert!(matches!(store.save_incarnation(1), Err(StoreError::WriteFailed { .. })));
+    assert!(matches!(
+        store.save_incarnation(1),
+        Err(StoreError::WriteFailed { .. })
+    ));
 
     let disk = FaultyDisk::new();
     let store = disk.store();
     disk.fail_after(0);
     let (sender, confirmed) = mpsc::channel();
-    store.append(vec![entry(0)], Box::new(move |result| sender.send(result).unwrap())).unwrap();
+    store
+        .append(
+            vec![entry(0)],
+            Box::new(move |result| sender.send(result).unwrap()),
+        )
+        .unwrap();
     drop(store);
     assert!(confirmed.recv().unwrap().is_err());
 }
@@ -218,9 +340,24 @@ fn failed_disk_fails_a_start_and_does_not_block_a_stop() {
 fn entries_are_not_confirmed_to_another_leader_or_with_another_id() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
-    let other = Leadership { term: 4, node: NodeId(1) };
-    assert_eq!(store.count_durable(LEADERSHIP, &[38, 39, 40].map(log_id)), Some(2));
-    assert_eq!(store.count_durable(LEADERSHIP, &[LogId { leadership: other, index: 39 }]), Some(0));
+    let other = Leadership {
+        term: 4,
+        node: NodeId(1),
+    };
+    assert_eq!(
+        store.count_durable(LEADERSHIP, &[38, 39, 40].map(log_id)),
+        Some(2)
+    );
+    assert_eq!(
+        store.count_durable(
+            LEADERSHIP,
+            &[LogId {
+                leadership: other,
+                index: 39
+            }]
+        ),
+        Some(0)
+    );
     assert_eq!(store.count_durable(other, &[log_id(39)]), None);
 }
 
@@ -230,7 +367,10 @@ fn file_is_private_and_keeps_its_reservation() {
     let dir = parent.path().join("data");
     drop(populated_store(&dir));
     let file = dir.join(FILE).metadata().unwrap();
-    assert_eq!((dir.metadata().unwrap().mode() & 0o777, file.mode() & 0o777), (0o700, 0o600));
+    assert_eq!(
+        (dir.metadata().unwrap().mode() & 0o777, file.mode() & 0o777),
+        (0o700, 0o600)
+    );
     assert!(file.blocks() * 512 >= 8 << 20, "{} blocks", file.blocks());
 }
 
@@ -251,14 +391,20 @@ fn corruption_error_names_file_and_key() {
             "vote",
             "malformed",
             Box::new(move |t| {
-                t.open_table(meta).unwrap().insert("vote", &[FIRST_LEVEL, 0][..]).unwrap();
+                t.open_table(meta)
+                    .unwrap()
+                    .insert("vote", &[FIRST_LEVEL, 0][..])
+                    .unwrap();
             }),
         ),
         (
             "log/7",
             "malformed",
             Box::new(move |t| {
-                t.open_table(log).unwrap().insert(7, &[FIRST_LEVEL, 7, 3, 2, 200][..]).unwrap();
+                t.open_table(log)
+                    .unwrap()
+                    .insert(7, &[FIRST_LEVEL, 7, 3, 2, 200][..])
+                    .unwrap();
             }),
         ),
         (
@@ -273,7 +419,10 @@ fn corruption_error_names_file_and_key() {
             "does not cover the purged entries",
             Box::new(move |t| {
                 let purged = LOG.encode(FIRST_LEVEL, &log_id(3));
-                t.open_table(meta).unwrap().insert("purged", purged.as_slice()).unwrap();
+                t.open_table(meta)
+                    .unwrap()
+                    .insert("purged", purged.as_slice())
+                    .unwrap();
             }),
         ),
     ];
@@ -282,7 +431,10 @@ fn corruption_error_names_file_and_key() {
         drop(populated_store(dir.path()));
         modify_database(dir.path(), change);
         let error = Store::open(dir.path()).unwrap_err();
-        assert!(matches!(&error, StoreError::Corrupt { key: found, .. } if found == key), "{key}: {error}");
+        assert!(
+            matches!(&error, StoreError::Corrupt { key: found, .. } if found == key),
+            "{key}: {error}"
+        );
         let text = error.to_string();
         for part in ["raft.redb", reason] {
             assert!(text.contains(part), "{part} is not in: {text}");
@@ -299,16 +451,29 @@ fn unsupported_version_is_reported_and_left_unchanged() {
         drop(populated_store(dir.path()));
         modify_database(dir.path(), |t| {
             if vote {
-                t.open_table(meta).unwrap().insert("vote", &[99u8, 0][..]).unwrap();
+                t.open_table(meta)
+                    .unwrap()
+                    .insert("vote", &[99u8, 0][..])
+                    .unwrap();
             } else {
-                t.open_table(log).unwrap().insert(39, &[99u8, 1, 2, 3][..]).unwrap();
+                t.open_table(log)
+                    .unwrap()
+                    .insert(39, &[99u8, 1, 2, 3][..])
+                    .unwrap();
             }
         });
         for _ in 0..2 {
             let error = Store::open(dir.path()).unwrap_err();
-            assert!(matches!(error, StoreError::UnsupportedVersion { found: 99, .. }), "{error}");
+            assert!(
+                matches!(error, StoreError::UnsupportedVersion { found: 99, .. }),
+                "{error}"
+            );
             let text = error.to_string();
-            for part in ["raft.redb", "format level 99", "run the version of hamesh that wrote it"] {
+            for part in [
+                "raft.redb",
+                "format level 99",
+                "run the version of hamesh that wrote it",
+            ] {
                 assert!(text.contains(part), "{part} is not in: {text}");
             }
         }
@@ -321,10 +486,16 @@ fn truncated_file_is_reported_as_corrupt() {
     drop(populated_store(dir.path()));
     let original = std::fs::read(dir.path().join(FILE)).unwrap();
     let step = original.len() / 40;
-    for length in (0..original.len()).step_by(step).chain([1, 63, 64, 320, original.len() - 1]) {
+    for length in (0..original.len())
+        .step_by(step)
+        .chain([1, 63, 64, 320, original.len() - 1])
+    {
         std::fs::write(dir.path().join(FILE), &original[..length]).unwrap();
         let error = Store::open(dir.path()).unwrap_err();
-        assert!(matches!(error, StoreError::Corrupt { .. }), "cut to {length}: {error}");
+        assert!(
+            matches!(error, StoreError::Corrupt { .. }),
+            "cut to {length}: {error}"
+        );
     }
 }
 
@@ -340,11 +511,18 @@ fn flipped_bits_are_detected_or_harmless() {
     let (mut refused, mut harmless) = (0, 0);
     for original in [killed, closed] {
         // redb's header with its two commit slots, every bit of its flags, and a sample of the pages.
-        let used: Vec<usize> = (512..original.len()).filter(|&offset| original[offset] != 0).collect();
-        let pages = used.iter().step_by(used.len().div_ceil(300)).map(|&offset| (offset, 0x41));
+        let used: Vec<usize> = (512..original.len())
+            .filter(|&offset| original[offset] != 0)
+            .collect();
+        let pages = used
+            .iter()
+            .step_by(used.len().div_ceil(300))
+            .map(|&offset| (offset, 0x41));
         // Bit 0 selects the commit slot. Flipping it is indistinguishable from a crash during a commit.
         let flags = (1..8).map(|bit| (9, 1 << bit));
-        let header = (0..320).filter(|&offset| offset != 9).map(|offset| (offset, 0x41));
+        let header = (0..320)
+            .filter(|&offset| offset != 9)
+            .map(|offset| (offset, 0x41));
         for (offset, mask) in header.chain(flags).chain(pages) {
             let mut flipped = original.clone();
             flipped[offset] ^= mask;
@@ -354,10 +532,17 @@ fn flipped_bits_are_detected_or_harmless() {
                     harmless += 1;
                     assert_eq!(
                         store.vote(),
-                        Some(Vote { leadership: LEADERSHIP, committed: true }),
+                        Some(Vote {
+                            leadership: LEADERSHIP,
+                            committed: true
+                        }),
                         "byte {offset} by {mask:#x}"
                     );
-                    assert_eq!(store.entries(..), (0..40).map(entry).collect::<Vec<_>>(), "byte {offset} by {mask:#x}");
+                    assert_eq!(
+                        store.entries(..),
+                        (0..40).map(entry).collect::<Vec<_>>(),
+                        "byte {offset} by {mask:#x}"
+                    );
                 }
                 Err(StoreError::Corrupt { .. }) => refused += 1,
                 Err(other) => panic!("byte {offset} by {mask:#x}: {other}"),
@@ -365,22 +550,36 @@ fn flipped_bits_are_detected_or_harmless() {
         }
     }
     // The harmless flips are in unused pages.
-    assert!(refused > 150, "only {refused} flips were noticed, {harmless} were harmless");
+    assert!(
+        refused > 150,
+        "only {refused} flips were noticed, {harmless} were harmless"
+    );
 }
 
 /// Applies `change` to every record of the file except the level.
 fn for_each_record(dir: &Path, change: impl Fn(&mut Vec<u8>)) {
     use redb::ReadableTable;
     modify_database(dir, |transaction| {
-        let mut log = transaction.open_table(redb::TableDefinition::<u64, &[u8]>::new("log")).unwrap();
-        let entries = log.iter().unwrap().flatten().map(|(index, record)| (index.value(), record.value().to_vec()));
+        let mut log = transaction
+            .open_table(redb::TableDefinition::<u64, &[u8]>::new("log"))
+            .unwrap();
+        let entries = log
+            .iter()
+            .unwrap()
+            .flatten()
+            .map(|(index, record)| (index.value(), record.value().to_vec()));
         for (index, mut record) in Vec::from_iter(entries) {
             change(&mut record);
             log.insert(index, record.as_slice()).unwrap();
         }
-        let mut meta = transaction.open_table(redb::TableDefinition::<&str, &[u8]>::new("meta")).unwrap();
-        let records =
-            meta.iter().unwrap().flatten().map(|(key, record)| (key.value().to_owned(), record.value().to_vec()));
+        let mut meta = transaction
+            .open_table(redb::TableDefinition::<&str, &[u8]>::new("meta"))
+            .unwrap();
+        let records = meta
+            .iter()
+            .unwrap()
+            .flatten()
+            .map(|(key, record)| (key.value().to_owned(), record.value().to_vec()));
         for (key, mut record) in Vec::from_iter(records.filter(|(key, _)| key != "level")) {
             change(&mut record);
             meta.insert(key.as_str(), record.as_slice()).unwrap();
@@ -395,11 +594,17 @@ fn file_of_version_6_is_read_and_converted_by_the_first_write() {
     let (entries, vote) = (store.entries(..), store.vote());
     drop(store);
     for_each_record(dir.path(), |record| record[0] = 6);
-    let snapshot = Snapshot { last: Some(log_id(0)), ..Snapshot::default() };
+    let snapshot = Snapshot {
+        last: Some(log_id(0)),
+        ..Snapshot::default()
+    };
     modify_database(dir.path(), |transaction| {
-        let mut meta = transaction.open_table(redb::TableDefinition::<&str, &[u8]>::new("meta")).unwrap();
+        let mut meta = transaction
+            .open_table(redb::TableDefinition::<&str, &[u8]>::new("meta"))
+            .unwrap();
         meta.remove("level").unwrap();
-        meta.insert("snapshot", LOG.encode(6, &snapshot).as_slice()).unwrap();
+        meta.insert("snapshot", LOG.encode(6, &snapshot).as_slice())
+            .unwrap();
     });
     for _ in 0..2 {
         let store = Store::open(dir.path()).unwrap();
@@ -407,7 +612,9 @@ fn file_of_version_6_is_read_and_converted_by_the_first_write() {
         assert_eq!(store.snapshot().as_deref(), Some(&snapshot));
         store.save_incarnation(1).unwrap();
     }
-    for_each_record(dir.path(), |record| assert_eq!(record[0], LOG.version_at(FIRST_LEVEL)));
+    for_each_record(dir.path(), |record| {
+        assert_eq!(record[0], LOG.version_at(FIRST_LEVEL))
+    });
 }
 
 #[test]
@@ -415,10 +622,15 @@ fn uncommitted_raise_keeps_older_build_from_opening_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let (store, next) = (Store::open(dir.path()).unwrap(), LEVELS.newest + 1);
     assert_eq!(store.format_level(), LEVELS.oldest);
-    let raise = LogEntry { payload: EntryPayload::Command(Command::RaiseFormatLevel(next).into()), ..entry(0) };
+    let raise = LogEntry {
+        payload: EntryPayload::Command(Command::RaiseFormatLevel(next).into()),
+        ..entry(0)
+    };
     write_and_wait(|done| store.append(vec![raise], done)).unwrap();
     write_and_wait(|done| store.truncate(0, done)).unwrap();
     assert_eq!(store.format_level(), next);
     drop(store);
-    assert!(matches!(Store::open(dir.path()), Err(StoreError::UnsupportedVersion { found, .. }) if found == next));
+    assert!(
+        matches!(Store::open(dir.path()), Err(StoreError::UnsupportedVersion { found, .. }) if found == next)
+    );
 }

@@ -63,7 +63,11 @@ impl VolatileDisk {
         for op in &disk.unflushed {
             match op {
                 Op::Write(at, data) => {
-                    for (i, sector) in data.chunks(SECTOR).enumerate().filter(|_| random().is_multiple_of(2)) {
+                    for (i, sector) in data
+                        .chunks(SECTOR)
+                        .enumerate()
+                        .filter(|_| random().is_multiple_of(2))
+                    {
                         Op::Write(at + i * SECTOR, sector.to_vec()).apply(&mut image);
                     }
                 }
@@ -80,7 +84,9 @@ impl StorageBackend for VolatileDisk {
         Ok(self.0.lock().unwrap().cached.len() as u64)
     }
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
-        out.copy_from_slice(&self.0.lock().unwrap().cached[to_index(offset)..to_index(offset) + out.len()]);
+        out.copy_from_slice(
+            &self.0.lock().unwrap().cached[to_index(offset)..to_index(offset) + out.len()],
+        );
         Ok(())
     }
     fn set_len(&self, length: u64) -> Result<(), io::Error> {
@@ -123,7 +129,9 @@ fn acknowledged_writes_survive_power_loss() {
         seed
     };
     let mut disk = VolatileDisk::default();
-    let database = redb::Database::builder().create_with_backend(disk.clone()).unwrap();
+    let database = redb::Database::builder()
+        .create_with_backend(disk.clone())
+        .unwrap();
     database::commit(&database, &[], &mut None).unwrap();
     drop(database);
     let (mut next, mut torn) = (0, 0);
@@ -142,14 +150,29 @@ fn acknowledged_writes_survive_power_loss() {
             next += entries.len() as u64;
             let (logged, end) = (logged.clone(), next);
             store
-                .append(entries, Box::new(move |done| logged.store(done.map(|()| end).unwrap(), Ordering::SeqCst)))
+                .append(
+                    entries,
+                    Box::new(move |done| {
+                        logged.store(done.map(|()| end).unwrap(), Ordering::SeqCst)
+                    }),
+                )
                 .unwrap();
             if random().is_multiple_of(4) {
                 last_term += 1;
                 let (voted, term) = (voted.clone(), last_term);
-                let vote = Vote { leadership: Leadership { term, node: NodeId(1) }, committed: false };
-                store
-                    .save_vote(vote, Box::new(move |done| voted.store(done.map(|()| term).unwrap(), Ordering::SeqCst)));
+                let vote = Vote {
+                    leadership: Leadership {
+                        term,
+                        node: NodeId(1),
+                    },
+                    committed: false,
+                };
+                store.save_vote(
+                    vote,
+                    Box::new(move |done| {
+                        voted.store(done.map(|()| term).unwrap(), Ordering::SeqCst)
+                    }),
+                );
             }
         }
         // Read the acknowledgements before the power loss. A flush in between can only add data.
@@ -164,12 +187,21 @@ fn acknowledged_writes_survive_power_loss() {
         let store = store_on(disk.clone());
         let kept = store.entries(..);
         let len = kept.len() as u64;
-        assert!(len >= logged, "loss {loss}: {logged} entries were acknowledged, {len} survived");
+        assert!(
+            len >= logged,
+            "loss {loss}: {logged} entries were acknowledged, {len} survived"
+        );
         assert_eq!(kept, (0..len).map(entry).collect::<Vec<_>>());
         let term = store.vote().map_or(0, |vote| vote.leadership.term);
-        assert!(term >= voted, "loss {loss}: a vote in term {voted} was acknowledged, found {term}");
+        assert!(
+            term >= voted,
+            "loss {loss}: a vote in term {voted} was acknowledged, found {term}"
+        );
         next = len;
     }
     println!("{torn} losses within a write, {next} entries");
-    assert!(torn > LOSSES / 4, "only {torn} power losses interrupted a write");
+    assert!(
+        torn > LOSSES / 4,
+        "only {torn} power losses interrupted a write"
+    );
 }

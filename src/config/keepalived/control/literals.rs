@@ -7,18 +7,29 @@ use std::sync::LazyLock;
 
 /// The first words of the names of functions whose arguments are messages.
 const MESSAGE_FUNCTIONS: [&str; 14] = [
-    "print", "printf", "say", "warn", "warning", "die", "raise", "write", "log", "logger", "logging", "syslog",
-    "debug", "help",
+    "print", "printf", "say", "warn", "warning", "die", "raise", "write", "log", "logger",
+    "logging", "syslog", "debug", "help",
 ];
 
 /// Functions that run a command, even within the arguments of a message.
-const COMMAND_FUNCTIONS: [&str; 8] =
-    ["system", "run", "call", "check_call", "check_output", "getoutput", "popen", "Popen"];
+const COMMAND_FUNCTIONS: [&str; 8] = [
+    "system",
+    "run",
+    "call",
+    "check_call",
+    "check_output",
+    "getoutput",
+    "popen",
+    "Popen",
+];
 
 static TOKEN: LazyLock<Regex> = LazyLock::new(|| {
     let documentation = r#"(?s:""".*?"""|'''.*?'''|\n=[a-z].*?\n=cut)|#.*"#;
     let string = r#""((?:\\.|[^"\\\n])*)"|'((?:\\.|[^'\\\n])*)'|`([^`\n]*)`|q[qx]?\(([^)\n]*)\)|q[qx]?\{([^}\n]*)\}"#;
-    Regex::new(&format!(r"{documentation}|{string}|[A-Za-z0-9_]+|[()\[\]=;\n]")).expect("the pattern is valid")
+    Regex::new(&format!(
+        r"{documentation}|{string}|[A-Za-z0-9_]+|[()\[\]=;\n]"
+    ))
+    .expect("the pattern is valid")
 });
 
 /// A string literal, or a variable that was assigned one.
@@ -42,7 +53,11 @@ pub(super) fn parse(script: &str) -> (Vec<Vec<Literal>>, BTreeMap<String, String
         match (token.as_str(), captures.iter().skip(1).flatten().next()) {
             (_, Some(_)) if is_message => {}
             (_, Some(contents)) => {
-                literals.push(Literal { text: contents.as_str().to_owned(), range, contents: Some(contents.range()) });
+                literals.push(Literal {
+                    text: contents.as_str().to_owned(),
+                    range,
+                    contents: Some(contents.range()),
+                });
             }
             ("(" | "[", _) => depth += 1,
             (")" | "]", _) => depth = depth.saturating_sub(1),
@@ -58,12 +73,22 @@ pub(super) fn parse(script: &str) -> (Vec<Vec<Literal>>, BTreeMap<String, String
             (word, _) => {
                 name = word;
                 // The name of a variable that receives a result, such as `log`, does not make a message.
-                let is_target = script[range.end..].trim_start_matches(' ').starts_with('=') && depth == 0;
-                let stem = word.to_lowercase().split('_').next().unwrap_or_default().to_owned();
+                let is_target =
+                    script[range.end..].trim_start_matches(' ').starts_with('=') && depth == 0;
+                let stem = word
+                    .to_lowercase()
+                    .split('_')
+                    .next()
+                    .unwrap_or_default()
+                    .to_owned();
                 is_message |= !is_target && MESSAGE_FUNCTIONS.contains(&stem.as_str());
                 is_message &= !COMMAND_FUNCTIONS.contains(&word);
                 let value = variables.get(word).filter(|_| !is_message && !is_target);
-                literals.extend(value.map(|text| Literal { text: text.clone(), range, contents: None }));
+                literals.extend(value.map(|text| Literal {
+                    text: text.clone(),
+                    range,
+                    contents: None,
+                }));
             }
         }
     }

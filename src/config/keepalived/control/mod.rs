@@ -29,48 +29,77 @@ const FAULT_FILE: &str = "/run/vrrp-fault";
 const IGNORE_MARK: &str = "hamesh: ignore";
 
 /// Warns about the `scripts` that control keepalived. Each is a line of the configuration with its arguments.
-pub(super) fn report(mut scripts: Vec<(Statement, Vec<String>)>, config: &RawConfig, cx: &ParseContext) {
+pub(super) fn report(
+    mut scripts: Vec<(Statement, Vec<String>)>,
+    config: &RawConfig,
+    cx: &ParseContext,
+) {
     scripts.retain(|(line, argv)| line.keyword() != "script" || is_tracked(argv, config));
     // A script file is scanned only once, and that must not be on behalf of a line that may stop keepalived.
     scripts.sort_by_key(|(line, _)| runs_at_shutdown(line));
     let mut scanner = Scanner::new(cx);
     let (mut found, mut fault_file_user) = (Vec::new(), None);
     for (line, argv) in &scripts {
-        let command_line = Arc::new(SourceFile { path: "/".into(), text: join(argv) });
+        let command_line = Arc::new(SourceFile {
+            path: "/".into(),
+            text: join(argv),
+        });
         let mut calls = scanner.scan(&command_line);
         calls.retain(|call| !(runs_at_shutdown(line) && call.operation == Operation::Stop));
-        if scanner.files.drain(..).chain([command_line.clone()]).any(|file| file.text.contains(FAULT_FILE)) {
+        if scanner
+            .files
+            .drain(..)
+            .chain([command_line.clone()])
+            .any(|file| file.text.contains(FAULT_FILE))
+        {
             fault_file_user.get_or_insert(line);
         }
         found.push((line, command_line, calls));
     }
 
     let changes_state = |call: &Call| {
-        matches!(call.operation, Operation::Stop | Operation::Start | Operation::Restart | Operation::Computed)
+        matches!(
+            call.operation,
+            Operation::Stop | Operation::Start | Operation::Restart | Operation::Computed
+        )
     };
     let advisor = Advisor {
-        uses_fault_file: fault_file_user.is_some() || found.iter().flat_map(|(.., calls)| calls).any(changes_state),
+        uses_fault_file: fault_file_user.is_some()
+            || found
+                .iter()
+                .flat_map(|(.., calls)| calls)
+                .any(changes_state),
         is_fault_file_tracked: untracking_instance(config).is_none(),
     };
     for (line, command_line, calls) in &found {
-        for warning in calls.iter().filter_map(|call| advisor.warning(call, calls, line, command_line)) {
+        for warning in calls
+            .iter()
+            .filter_map(|call| advisor.warning(call, calls, line, command_line))
+        {
             cx.report(warning.blocking_migration());
         }
     }
     if let Some((line, name)) = fault_file_user.zip(untracking_instance(config)) {
-        let message =
-            format!("the script uses {FAULT_FILE}, but `vrrp_instance {name}` does not track it with weight 0");
-        cx.report(Diagnostic::warning(line.span(), message).help(tracking_instructions()).blocking_migration());
+        let message = format!(
+            "the script uses {FAULT_FILE}, but `vrrp_instance {name}` does not track it with weight 0"
+        );
+        cx.report(
+            Diagnostic::warning(line.span(), message)
+                .help(tracking_instructions())
+                .blocking_migration(),
+        );
     }
 }
 
 /// keepalived never runs a `vrrp_script` that nothing tracks.
 fn is_tracked(argv: &[String], config: &RawConfig) -> bool {
     let instances = config.instances.iter().flat_map(|instance| &instance.track);
-    instances.chain(config.sync_groups.iter().flat_map(|group| &group.track)).any(|track| {
-        matches!(&track.target, TrackTarget::Script(name)
+    instances
+        .chain(config.sync_groups.iter().flat_map(|group| &group.track))
+        .any(|track| {
+            matches!(&track.target, TrackTarget::Script(name)
             if config.scripts.get(name).is_some_and(|script| script.command.argv == argv))
-    })
+        })
 }
 
 fn runs_at_shutdown(line: &Statement) -> bool {
@@ -79,13 +108,25 @@ fn runs_at_shutdown(line: &Statement) -> bool {
 
 /// Returns an instance that [`FAULT_FILE`] does not put into FAULT.
 fn untracking_instance(config: &RawConfig) -> Option<&str> {
-    let required = Track { target: TrackTarget::File(FAULT_FILE.into()), weight: 0, reverse: false };
+    let required = Track {
+        target: TrackTarget::File(FAULT_FILE.into()),
+        weight: 0,
+        reverse: false,
+    };
     let is_covered_by_group = |name: &str| {
-        let mut groups = config.sync_groups.iter().filter(|group| group.track.contains(&required));
+        let mut groups = config
+            .sync_groups
+            .iter()
+            .filter(|group| group.track.contains(&required));
         groups.any(|group| group.instances.iter().any(|member| member.value == name))
     };
-    let untracking = config.instances.iter().filter(|instance| !instance.track.contains(&required));
-    untracking.map(|instance| instance.name.value.as_str()).find(|name| !is_covered_by_group(name))
+    let untracking = config
+        .instances
+        .iter()
+        .filter(|instance| !instance.track.contains(&required));
+    untracking
+        .map(|instance| instance.name.value.as_str())
+        .find(|name| !is_covered_by_group(name))
 }
 
 fn tracking_instructions() -> String {
@@ -121,27 +162,49 @@ impl Advisor {
     ) -> Option<Diagnostic> {
         let is_inline = Arc::ptr_eq(&call.file, command_line);
         let origin = &line.arguments.first()?.span;
-        let span = if is_inline { origin.clone() } else { Span::at(&call.file, call.range.clone()) };
-        if span.file.text[whole_lines(&span.file.text, span.range.as_ref()?)].contains(IGNORE_MARK) {
+        let span = if is_inline {
+            origin.clone()
+        } else {
+            Span::at(&call.file, call.range.clone())
+        };
+        if span.file.text[whole_lines(&span.file.text, span.range.as_ref()?)].contains(IGNORE_MARK)
+        {
             return None;
         }
         let message = match call.operation {
-            Operation::Stop => "the script stops keepalived, which does not release the VIPs under hamesh",
-            Operation::Restart => "the script restarts keepalived, which would then compete with hamesh",
-            Operation::Start => "the script starts keepalived, which would then compete with hamesh",
+            Operation::Stop => {
+                "the script stops keepalived, which does not release the VIPs under hamesh"
+            }
+            Operation::Restart => {
+                "the script restarts keepalived, which would then compete with hamesh"
+            }
+            Operation::Start => {
+                "the script starts keepalived, which would then compete with hamesh"
+            }
             Operation::Reload => "the script reloads keepalived, which does not reload hamesh",
-            Operation::Dump => "the script requests a state dump from keepalived, which hamesh does not write",
-            Operation::Computed => "the script controls the keepalived service, which does not control hamesh",
-            Operation::Test => "the script tests for a keepalived process, which does not exist under hamesh",
+            Operation::Dump => {
+                "the script requests a state dump from keepalived, which hamesh does not write"
+            }
+            Operation::Computed => {
+                "the script controls the keepalived service, which does not control hamesh"
+            }
+            Operation::Test => {
+                "the script tests for a keepalived process, which does not exist under hamesh"
+            }
         };
         let command = self.replacement(call.operation);
         let mut help = match (&command, call.operation, call.position) {
-            (None, ..) => "record the state in a notify script, or read it from `hamesh status --json`".to_owned(),
+            (None, ..) => {
+                "record the state in a notify script, or read it from `hamesh status --json`"
+                    .to_owned()
+            }
             (Some(command), Operation::Computed, _) => {
                 format!("where the script stops keepalived, run instead:\n    {command}")
             }
             (Some(command), Operation::Test, Position::Embedded) => {
-                format!("remove the code that depends on the process. To test that VRRP is active, use:\n    {command}")
+                format!(
+                    "remove the code that depends on the process. To test that VRRP is active, use:\n    {command}"
+                )
             }
             (Some(command), _, Position::Embedded) => {
                 format!("in place of the part that acts on keepalived, run:\n    {command}")
@@ -150,7 +213,11 @@ impl Advisor {
                 let text = self.rewrite(call, calls);
                 format!(
                     "replace the line with:\n    {}",
-                    if is_inline { configuration_line(line, &text) } else { text }
+                    if is_inline {
+                        configuration_line(line, &text)
+                    } else {
+                        text
+                    }
                 )
             }
         };
@@ -158,13 +225,19 @@ impl Advisor {
             if !self.is_fault_file_tracked {
                 help += &format!("\nThen {}", tracking_instructions());
             }
-            help += &format!("\nThis works under keepalived too. `echo 0 > {FAULT_FILE}` returns the node to service.");
+            help += &format!(
+                "\nThis works under keepalived too. `echo 0 > {FAULT_FILE}` returns the node to service."
+            );
             if help.contains("sudo ") {
                 help += "\nThe sudo rules must permit the new command.";
             }
         }
         let warning = Diagnostic::warning(&span, message).help(help);
-        Some(if is_inline { warning } else { warning.related(origin, "run from here") })
+        Some(if is_inline {
+            warning
+        } else {
+            warning.related(origin, "run from here")
+        })
     }
 
     /// A shell command with the effect of `operation` under both daemons. It contains no quotes.
@@ -173,10 +246,14 @@ impl Advisor {
             Operation::Stop | Operation::Computed => format!("echo 1 > {FAULT_FILE}"),
             Operation::Start => format!("echo 0 > {FAULT_FILE}"),
             // The pause lets another node take over. It runs in the background to outlast the script's timeout.
-            Operation::Restart => format!("(echo 1 > {FAULT_FILE}; (sleep 5; echo 0 > {FAULT_FILE}) &)"),
+            Operation::Restart => {
+                format!("(echo 1 > {FAULT_FILE}; (sleep 5; echo 0 > {FAULT_FILE}) &)")
+            }
             Operation::Reload => "systemctl try-reload-or-restart keepalived hamesh".to_owned(),
             // keepalived creates the file with mode 0600, and a script that cannot read it must not report a failure.
-            Operation::Test if self.uses_fault_file => format!("test x$(cat {FAULT_FILE} 2>/dev/null) != x1"),
+            Operation::Test if self.uses_fault_file => {
+                format!("test x$(cat {FAULT_FILE} 2>/dev/null) != x1")
+            }
             // The daemon that runs the script is running.
             Operation::Test => "true".to_owned(),
             Operation::Dump => return None,
@@ -188,14 +265,24 @@ impl Advisor {
         let text = &call.file.text;
         let lines = whole_lines(text, &call.range);
         let (mut output, mut offset) = (String::new(), lines.start);
-        for other in calls.iter().filter(|other| Arc::ptr_eq(&other.file, &call.file)) {
+        for other in calls
+            .iter()
+            .filter(|other| Arc::ptr_eq(&other.file, &call.file))
+        {
             let is_within = other.range.start >= offset && other.range.end <= lines.end;
-            let Some(command) = self.replacement(other.operation).filter(|_| is_within) else { continue };
-            let is_in_single_quotes = !text[lines.start..other.range.start].matches('\'').count().is_multiple_of(2);
+            let Some(command) = self.replacement(other.operation).filter(|_| is_within) else {
+                continue;
+            };
+            let is_in_single_quotes = !text[lines.start..other.range.start]
+                .matches('\'')
+                .count()
+                .is_multiple_of(2);
             let quote = if is_in_single_quotes { '"' } else { '\'' };
             let command = match other.position {
                 Position::Embedded => continue,
-                Position::Program if command.contains('>') => format!("/bin/sh -c {quote}{command}{quote}"),
+                Position::Program if command.contains('>') => {
+                    format!("/bin/sh -c {quote}{command}{quote}")
+                }
                 Position::Program | Position::Shell => command,
                 Position::ArgumentList => format!(r#""/bin/sh", "-c", "{command}""#),
             };
@@ -208,8 +295,13 @@ impl Advisor {
 
 /// Extends `range` to the start of its first line and the end of its last.
 fn whole_lines(text: &str, range: &Range<usize>) -> Range<usize> {
-    let start = text[..range.start].rfind('\n').map_or(0, |newline| newline + 1);
-    start..text[range.end..].find('\n').map_or(text.len(), |newline| range.end + newline)
+    let start = text[..range.start]
+        .rfind('\n')
+        .map_or(0, |newline| newline + 1);
+    start
+        ..text[range.end..]
+            .find('\n')
+            .map_or(text.len(), |newline| range.end + newline)
 }
 
 /// Quotes `argv` in a way that both keepalived and a shell split into the same words.
@@ -227,6 +319,15 @@ fn join(argv: &[String]) -> String {
 
 /// Returns `line` with `command` as its first argument.
 fn configuration_line(line: &Statement, command: &str) -> String {
-    let user: String = line.arguments.iter().skip(1).map(|word| format!(" {}", word.value)).collect();
-    format!("{} \"{}\"{user}", line.keyword(), command.replace('\\', r"\\").replace('"', "\\\""))
+    let user: String = line
+        .arguments
+        .iter()
+        .skip(1)
+        .map(|word| format!(" {}", word.value))
+        .collect();
+    format!(
+        "{} \"{}\"{user}",
+        line.keyword(),
+        command.replace('\\', r"\\").replace('"', "\\\"")
+    )
 }

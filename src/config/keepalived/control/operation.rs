@@ -17,7 +17,12 @@ const SERVICE_MANAGERS: [&str; 12] = [
     "docker-compose",
     "podman",
 ];
-const PID_FILES: [&str; 4] = ["keepalived.pid", "vrrp.pid", "keepalived_vrrp.pid", "keepalived-vrrp.pid"];
+const PID_FILES: [&str; 4] = [
+    "keepalived.pid",
+    "vrrp.pid",
+    "keepalived_vrrp.pid",
+    "keepalived-vrrp.pid",
+];
 
 /// The effect of a command on keepalived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,74 +50,137 @@ pub(super) struct Match {
 /// Classifies a command. `has_pids` is true if its arguments or its input contain keepalived's process IDs.
 pub(super) fn classify(program: &str, arguments: &[&str], has_pids: bool) -> Option<Match> {
     let operands: Vec<_> = operands(arguments).collect();
-    let count = |predicate: fn(&str) -> bool| operands.iter().filter(|operand| predicate(operand)).count();
-    let found = |operation, is_replaceable| Some(Match { operation, is_replaceable });
+    let count =
+        |predicate: fn(&str) -> bool| operands.iter().filter(|operand| predicate(operand)).count();
+    let found = |operation, is_replaceable| {
+        Some(Match {
+            operation,
+            is_replaceable,
+        })
+    };
     let has_pid_file = arguments.iter().any(|argument| is_pid_file(argument));
     match file_name(program) {
         // The author has already adapted the command.
-        _ if operands.iter().any(|operand| matches!(*operand, "hamesh" | "hamesh.service")) => None,
+        _ if operands
+            .iter()
+            .any(|operand| matches!(*operand, "hamesh" | "hamesh.service")) =>
+        {
+            None
+        }
         name if SERVICE_MANAGERS.contains(&name) => {
             let is_container = name.starts_with("docker") || name == "podman";
-            let verbs =
-                operands.iter().enumerate().filter_map(|(index, verb)| Some((index, parse_verb(verb, arguments)?)));
-            let (verb, operation) = verbs.min_by_key(|(_, operation)| *operation == Operation::Computed)?;
-            let is_target = |operand: &&str| is_daemon(operand) || is_container && operand.contains("keepalived");
-            let runs_inside = is_container && operands[..verb].iter().any(|operand| matches!(*operand, "exec" | "run"));
+            let verbs = operands
+                .iter()
+                .enumerate()
+                .filter_map(|(index, verb)| Some((index, parse_verb(verb, arguments)?)));
+            let (verb, operation) =
+                verbs.min_by_key(|(_, operation)| *operation == Operation::Computed)?;
+            let is_target = |operand: &&str| {
+                is_daemon(operand) || is_container && operand.contains("keepalived")
+            };
+            let runs_inside = is_container
+                && operands[..verb]
+                    .iter()
+                    .any(|operand| matches!(*operand, "exec" | "run"));
             let is_local = !runs_inside && !arguments.contains(&"-H");
             operands.iter().any(is_target).then_some(())?;
             found(operation, operands.len() == 2 && is_local)
         }
-        "keepalived" if is_service_manager(program) => found(parse_verb(operands.first()?, arguments)?, true),
+        "keepalived" if is_service_manager(program) => {
+            found(parse_verb(operands.first()?, arguments)?, true)
+        }
         "keepalived" if program == "keepalived" || program.ends_with("bin/keepalived") => {
             let is_query = |argument: &&str| {
-                ["-v", "-h", "-t", "-T", "--version", "--help", "--config-test", "--signum", "--genhash"]
-                    .iter()
-                    .any(|option| argument.starts_with(option))
+                [
+                    "-v",
+                    "-h",
+                    "-t",
+                    "-T",
+                    "--version",
+                    "--help",
+                    "--config-test",
+                    "--signum",
+                    "--genhash",
+                ]
+                .iter()
+                .any(|option| argument.starts_with(option))
             };
-            let is_sentence = arguments.first().is_some_and(|argument| !argument.starts_with('-'));
-            found(Operation::Start, true).filter(|_| !is_sentence && !arguments.iter().any(is_query))
+            let is_sentence = arguments
+                .first()
+                .is_some_and(|argument| !argument.starts_with('-'));
+            found(Operation::Start, true)
+                .filter(|_| !is_sentence && !arguments.iter().any(is_query))
         }
         "kill" if has_pids => found(parse_signal(arguments), true),
         "killall" | "pkill" | "killproc" if has_pid_file || count(matches_daemon) > 0 => {
             found(parse_signal(arguments), operands.len() <= 1)
         }
-        "start-stop-daemon" if has_pid_file || arguments.iter().any(|argument| is_daemon(argument)) => {
-            let starts = arguments.iter().any(|argument| matches!(*argument, "--start" | "-S"));
-            found(if starts { Operation::Start } else { parse_signal(arguments) }, true)
+        "start-stop-daemon"
+            if has_pid_file || arguments.iter().any(|argument| is_daemon(argument)) =>
+        {
+            let starts = arguments
+                .iter()
+                .any(|argument| matches!(*argument, "--start" | "-S"));
+            found(
+                if starts {
+                    Operation::Start
+                } else {
+                    parse_signal(arguments)
+                },
+                true,
+            )
         }
-        "pidof" | "pgrep" | "ps" if count(matches_daemon) > 0 => found(Operation::Test, operands.len() == 1),
+        "pidof" | "pgrep" | "ps" if count(matches_daemon) > 0 => {
+            found(Operation::Test, operands.len() == 1)
+        }
         "ps" if has_pids => found(Operation::Test, true),
-        "cat" | "head" | "pgrep" | "test" | "[" | "[[" if has_pid_file => found(Operation::Test, false),
+        "cat" | "head" | "pgrep" | "test" | "[" | "[[" if has_pid_file => {
+            found(Operation::Test, false)
+        }
         _ => None,
     }
 }
 
 /// Guesses the effect of a shell function from its name and arguments, as in `stop_service keepalived`.
 pub(super) fn classify_function(name: &str, arguments: &[&str]) -> Option<Operation> {
-    arguments.iter().any(|argument| is_daemon(argument)).then_some(())?;
+    arguments
+        .iter()
+        .any(|argument| is_daemon(argument))
+        .then_some(())?;
     let words = name.split(['_', '-']).chain(arguments.iter().copied());
-    words.filter_map(|word| parse_verb(word, arguments)).find(|operation| *operation != Operation::Computed)
+    words
+        .filter_map(|word| parse_verb(word, arguments))
+        .find(|operation| *operation != Operation::Computed)
 }
 
 /// Whether `program` belongs to the init system. Its source is not the operator's to change.
 pub(super) fn is_service_manager(program: &str) -> bool {
-    SERVICE_MANAGERS.contains(&file_name(program)) || program.contains("init.d/") || program.contains("rc.d/")
+    SERVICE_MANAGERS.contains(&file_name(program))
+        || program.contains("init.d/")
+        || program.contains("rc.d/")
 }
 
 /// Whether a command selects keepalived from a list of processes, as in `ps ax | grep keepalived`.
 pub(super) fn selects_daemon(program: &str, arguments: &[&str]) -> bool {
     match file_name(program) {
         "grep" | "egrep" | "fgrep" => {
-            let is_inverted = arguments.iter().any(|argument| argument.starts_with('-') && argument.contains('v'));
+            let is_inverted = arguments
+                .iter()
+                .any(|argument| argument.starts_with('-') && argument.contains('v'));
             !is_inverted && arguments.iter().any(|argument| matches_daemon(argument))
         }
-        "awk" => arguments.iter().any(|argument| argument.split('/').skip(1).any(matches_daemon)),
+        "awk" => arguments
+            .iter()
+            .any(|argument| argument.split('/').skip(1).any(matches_daemon)),
         _ => false,
     }
 }
 
 pub(super) fn file_name(path: &str) -> &str {
-    Path::new(path).file_name().and_then(|name| name.to_str()).unwrap_or(path)
+    Path::new(path)
+        .file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or(path)
 }
 
 pub(super) fn is_pid_file(path: &str) -> bool {
@@ -121,14 +189,20 @@ pub(super) fn is_pid_file(path: &str) -> bool {
 
 /// Whether `name` is keepalived's program or service.
 pub(super) fn is_daemon(name: &str) -> bool {
-    let mut parts = file_name(name).trim_start_matches("snap.").trim_end_matches('*').split(['.', '@']);
-    parts.next() == Some("keepalived") && matches!(parts.next_back(), None | Some("service" | "daemon"))
+    let mut parts = file_name(name)
+        .trim_start_matches("snap.")
+        .trim_end_matches('*')
+        .split(['.', '@']);
+    parts.next() == Some("keepalived")
+        && matches!(parts.next_back(), None | Some("service" | "daemon"))
 }
 
 /// Whether a pattern of `pkill` or `grep`, such as `[k]eepalived` or `keepalived -D`, selects the daemon.
 fn matches_daemon(pattern: &str) -> bool {
     let plain = pattern.replace(['[', ']', '^', '$', '*', '\\'], "");
-    let mut names = plain.split('|').filter_map(|alternative| alternative.split_whitespace().next());
+    let mut names = plain
+        .split('|')
+        .filter_map(|alternative| alternative.split_whitespace().next());
     names.any(|name| is_daemon(name) || name.starts_with("keep") && "keepalived".starts_with(name))
 }
 
@@ -143,7 +217,8 @@ fn operands<'a>(arguments: &[&'a str]) -> impl Iterator<Item = &'a str> {
 }
 
 fn is_signal_name(word: &str) -> bool {
-    word.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit())
+    word.chars()
+        .all(|c| c.is_ascii_uppercase() || c.is_ascii_digit())
 }
 
 fn parse_verb(verb: &str, arguments: &[&str]) -> Option<Operation> {
@@ -155,7 +230,9 @@ fn parse_verb(verb: &str, arguments: &[&str]) -> Option<Operation> {
         "start" | "up" => Operation::Start,
         "enable" if now => Operation::Start,
         "restart" | "try-restart" | "condrestart" => Operation::Restart,
-        "reload" | "force-reload" | "reload-or-restart" | "try-reload-or-restart" => Operation::Reload,
+        "reload" | "force-reload" | "reload-or-restart" | "try-reload-or-restart" => {
+            Operation::Reload
+        }
         "status" | "is-active" | "show" | "pid" => Operation::Test,
         _ if verb.starts_with('$') => Operation::Computed,
         _ => return None,
@@ -165,13 +242,18 @@ fn parse_verb(verb: &str, arguments: &[&str]) -> Option<Operation> {
 /// The effect of the signal in the arguments of `kill` or a similar program. The default is SIGTERM.
 fn parse_signal(arguments: &[&str]) -> Operation {
     let parse = |argument: &&str| {
-        let name = argument.trim_start_matches("--signal=").trim_start_matches('-').to_uppercase();
+        let name = argument
+            .trim_start_matches("--signal=")
+            .trim_start_matches('-')
+            .to_uppercase();
         match name.trim_start_matches("SIG") {
             "0" => Some(Operation::Test),
             "1" | "HUP" => Some(Operation::Reload),
             "10" | "12" | "USR1" | "USR2" => Some(Operation::Dump),
             _ if name.contains("SIGNUM=RELOAD") => Some(Operation::Reload),
-            _ if name.contains("SIGNUM=") && !name.contains("STOP") || name.contains("RTMIN") => Some(Operation::Dump),
+            _ if name.contains("SIGNUM=") && !name.contains("STOP") || name.contains("RTMIN") => {
+                Some(Operation::Dump)
+            }
             _ => None,
         }
     };
@@ -179,7 +261,9 @@ fn parse_signal(arguments: &[&str]) -> Operation {
     let previous = std::iter::once(&"").chain(arguments);
     let candidates = arguments.iter().zip(previous);
     candidates
-        .filter(|(argument, previous)| argument.starts_with('-') || matches!(**previous, "-s" | "-n" | "--signal"))
+        .filter(|(argument, previous)| {
+            argument.starts_with('-') || matches!(**previous, "-s" | "-n" | "--signal")
+        })
         .find_map(|(argument, _)| parse(argument))
         .unwrap_or(Operation::Stop)
 }

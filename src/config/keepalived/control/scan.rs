@@ -1,7 +1,9 @@
 //! Follows a command line through the scripts that it runs, and collects the commands that act on keepalived.
 
 use super::literals::{self, Literal};
-use super::operation::{Match, Operation, classify_function, file_name, is_daemon, is_pid_file, is_service_manager};
+use super::operation::{
+    Match, Operation, classify_function, file_name, is_daemon, is_pid_file, is_service_manager,
+};
 use super::shell::{self, Pipeline, Word};
 use super::variables::{Invocation, Variables};
 use crate::config::diagnostic::ParseContext;
@@ -62,27 +64,48 @@ pub(super) struct Scanner<'a> {
 
 impl<'a> Scanner<'a> {
     pub fn new(cx: &'a ParseContext) -> Self {
-        Self { cx, visited: BTreeMap::new(), variables: Variables::default(), calls: Vec::new(), files: Vec::new() }
+        Self {
+            cx,
+            visited: BTreeMap::new(),
+            variables: Variables::default(),
+            calls: Vec::new(),
+            files: Vec::new(),
+        }
     }
 
     /// Returns the calls in `command_line`, a program with quoted arguments, and in the scripts not yet scanned.
     pub fn scan(&mut self, command_line: &Arc<SourceFile>) -> Vec<Call> {
         self.variables = Variables::default();
-        let scope = Scope { file: command_line, position: Position::Program, is_captured: false, depth: 0 };
+        let scope = Scope {
+            file: command_line,
+            position: Position::Program,
+            is_captured: false,
+            depth: 0,
+        };
         self.scan_shell(0..command_line.text.len(), scope);
         std::mem::take(&mut self.calls)
     }
 
     fn scan_shell(&mut self, range: Range<usize>, scope: Scope<'_>) {
         if scope.depth <= MAX_DEPTH {
-            shell::parse(&scope.file.text, range).iter().for_each(|pipeline| self.scan_pipeline(pipeline, scope));
+            shell::parse(&scope.file.text, range)
+                .iter()
+                .for_each(|pipeline| self.scan_pipeline(pipeline, scope));
         }
     }
 
     fn scan_pipeline(&mut self, pipeline: &Pipeline, scope: Scope<'_>) {
-        let invocations: Vec<_> = pipeline.iter().map(|command| self.variables.expand_command(command)).collect();
-        if let Some((index, Match { operation, is_replaceable })) =
-            self.variables.classify_pipeline(pipeline, &invocations)
+        let invocations: Vec<_> = pipeline
+            .iter()
+            .map(|command| self.variables.expand_command(command))
+            .collect();
+        if let Some((
+            index,
+            Match {
+                operation,
+                is_replaceable,
+            },
+        )) = self.variables.classify_pipeline(pipeline, &invocations)
         {
             if operation == Operation::Test {
                 self.variables.assign_pids(&invocations);
@@ -91,31 +114,66 @@ impl<'a> Scanner<'a> {
             // In `ps | grep | sudo xargs kill`, a replacement from `ps` onwards would lose the privileges.
             let is_replaceable = is_replaceable
                 && operation != Operation::Computed
-                && !invocations[index + 1..].iter().any(|later| later.wrappers.contains(&"sudo"));
+                && !invocations[index + 1..]
+                    .iter()
+                    .any(|later| later.wrappers.contains(&"sudo"));
             // The output of a test matters to whatever reads it.
             let is_read = scope.is_captured && operation == Operation::Test;
             let position = match (scope.position, invocation.wrappers.as_slice()) {
-                (_, wrappers) if !is_replaceable || is_read || wrappers.contains(&"ssh") => Position::Embedded,
+                (_, wrappers) if !is_replaceable || is_read || wrappers.contains(&"ssh") => {
+                    Position::Embedded
+                }
                 (Position::Shell, [_, ..]) => Position::Program,
                 (position, _) => position,
             };
-            let first = invocation.argv.first().map(|(_, word)| *word).or(pipeline[index].inputs.first());
+            let first = invocation
+                .argv
+                .first()
+                .map(|(_, word)| *word)
+                .or(pipeline[index].inputs.first());
             let start = first.map_or(pipeline[index].end, |word| word.range.start);
-            let range = start..pipeline.iter().map(|command| command.end).fold(start, usize::max);
-            return self.calls.push(Call { file: scope.file.clone(), range, operation, position });
+            let range = start
+                ..pipeline
+                    .iter()
+                    .map(|command| command.end)
+                    .fold(start, usize::max);
+            return self.calls.push(Call {
+                file: scope.file.clone(),
+                range,
+                operation,
+                position,
+            });
         }
         for (command, invocation) in pipeline.iter().zip(&invocations) {
             let inline = inline_script(invocation);
-            for word in command.words.iter().filter(|word| inline.is_none_or(|inline| inline.range != word.range)) {
-                let captured = Scope { is_captured: true, ..scope };
-                word.substitutions.iter().for_each(|pipeline| self.scan_pipeline(pipeline, captured));
+            for word in command
+                .words
+                .iter()
+                .filter(|word| inline.is_none_or(|inline| inline.range != word.range))
+            {
+                let captured = Scope {
+                    is_captured: true,
+                    ..scope
+                };
+                word.substitutions
+                    .iter()
+                    .for_each(|pipeline| self.scan_pipeline(pipeline, captured));
             }
             self.variables.assign(command, invocation);
-            if let Some(operation) = classify_function(invocation.program(), &invocation.arguments())
+            if let Some(operation) =
+                classify_function(invocation.program(), &invocation.arguments())
                 && defines_function(&scope.file.text, invocation.program())
             {
-                let (range, position) = (invocation.argv[0].1.range.start..command.end, Position::Embedded);
-                self.calls.push(Call { file: scope.file.clone(), range, operation, position });
+                let (range, position) = (
+                    invocation.argv[0].1.range.start..command.end,
+                    Position::Embedded,
+                );
+                self.calls.push(Call {
+                    file: scope.file.clone(),
+                    range,
+                    operation,
+                    position,
+                });
             }
             match inline {
                 Some(word) => self.scan_inline(word, invocation.wrappers.contains(&"ssh"), scope),
@@ -127,25 +185,50 @@ impl<'a> Scanner<'a> {
     /// Scans the argument of `sh -c` where it stands, so that the offsets refer to the file.
     fn scan_inline(&mut self, word: &Word, is_remote: bool, scope: Scope<'_>) {
         let text = &scope.file.text[word.range.clone()];
-        let is_quoted =
-            text.len() > 1 && ['"', '\''].iter().any(|quote| text.starts_with(*quote) && text.ends_with(*quote));
+        let is_quoted = text.len() > 1
+            && ['"', '\'']
+                .iter()
+                .any(|quote| text.starts_with(*quote) && text.ends_with(*quote));
         let margin = usize::from(is_quoted);
-        let position = if is_remote { Position::Embedded } else { Position::Shell };
+        let position = if is_remote {
+            Position::Embedded
+        } else {
+            Position::Shell
+        };
         let range = word.range.start + margin..word.range.end - margin;
-        self.scan_shell(range, Scope { position, depth: scope.depth + 1, ..scope });
+        self.scan_shell(
+            range,
+            Scope {
+                position,
+                depth: scope.depth + 1,
+                ..scope
+            },
+        );
     }
 
     fn scan_called_script(&mut self, invocation: &Invocation<'_>, scope: Scope<'_>) {
         let name = file_name(invocation.program());
         let is_sourced = matches!(invocation.program(), "." | "source");
         let has_interpreter = is_sourced || SHELLS.contains(&name) || is_python_or_perl(name);
-        let mut argv = invocation.argv.iter().map(|(value, _)| value.text.as_str()).skip(has_interpreter.into());
-        let Some(script) = argv.find(|argument| !argument.starts_with('-')) else { return };
+        let mut argv = invocation
+            .argv
+            .iter()
+            .map(|(value, _)| value.text.as_str())
+            .skip(has_interpreter.into());
+        let Some(script) = argv.find(|argument| !argument.starts_with('-')) else {
+            return;
+        };
         if is_service_manager(script) {
             return;
         }
-        let Some(path) = self.find_script(script, has_interpreter, scope.file) else { return };
-        let positions: Vec<_> = (1..).zip(argv).filter(|(_, argument)| is_daemon(argument)).map(|(n, _)| n).collect();
+        let Some(path) = self.find_script(script, has_interpreter, scope.file) else {
+            return;
+        };
+        let positions: Vec<_> = (1..)
+            .zip(argv)
+            .filter(|(_, argument)| is_daemon(argument))
+            .map(|(n, _)| n)
+            .collect();
         let key = (self.cx.files.canonical(&path), positions.clone());
         if let Some(defined) = self.visited.get(&key) {
             if is_sourced {
@@ -154,13 +237,28 @@ impl<'a> Scanner<'a> {
             return;
         }
         self.visited.insert(key.clone(), Variables::default());
-        let Some(file) = self.cx.read_script(&path, MAX_SCRIPT_LEN) else { return };
+        let Some(file) = self.cx.read_script(&path, MAX_SCRIPT_LEN) else {
+            return;
+        };
         self.files.push(file.clone());
 
         let caller_variables = self.variables.clone();
-        positions.iter().for_each(|position| self.variables.set(position.to_string(), "keepalived".to_owned()));
-        let first_line = file.text.lines().next().filter(|line| line.starts_with("#!")).unwrap_or_default();
-        let scope = Scope { file: &file, position: Position::Shell, is_captured: false, depth: scope.depth + 1 };
+        positions.iter().for_each(|position| {
+            self.variables
+                .set(position.to_string(), "keepalived".to_owned())
+        });
+        let first_line = file
+            .text
+            .lines()
+            .next()
+            .filter(|line| line.starts_with("#!"))
+            .unwrap_or_default();
+        let scope = Scope {
+            file: &file,
+            position: Position::Shell,
+            is_captured: false,
+            depth: scope.depth + 1,
+        };
         if is_python_or_perl(if has_interpreter { name } else { first_line }) {
             self.scan_literals(scope);
         } else {
@@ -173,45 +271,99 @@ impl<'a> Scanner<'a> {
     }
 
     /// A relative or computed path, such as `$(dirname $0)/lib.sh`, is assumed to be beside the calling script.
-    fn find_script(&self, name: &str, has_interpreter: bool, caller: &SourceFile) -> Option<PathBuf> {
+    fn find_script(
+        &self,
+        name: &str,
+        has_interpreter: bool,
+        caller: &SourceFile,
+    ) -> Option<PathBuf> {
         let find_program = |name: &str| self.cx.files.find_program(name, None, false).ok();
         if !has_interpreter && !name.contains('/') {
             return find_program(name);
         }
         let is_relative = !name.starts_with('/') || name.contains('$');
-        let tails = name.match_indices('/').filter(|_| is_relative).map(|(index, _)| &name[index + 1..]);
-        let mut candidates =
-            std::iter::once(name).chain(tails).map(|tail| caller.resolve(tail.trim_start_matches("./")));
+        let tails = name
+            .match_indices('/')
+            .filter(|_| is_relative)
+            .map(|(index, _)| &name[index + 1..]);
+        let mut candidates = std::iter::once(name)
+            .chain(tails)
+            .map(|tail| caller.resolve(tail.trim_start_matches("./")));
         let path = candidates.find(|path| self.cx.files.kind(path).is_some())?;
-        if has_interpreter { Some(path) } else { find_program(&path.to_string_lossy()) }
+        if has_interpreter {
+            Some(path)
+        } else {
+            find_program(&path.to_string_lossy())
+        }
     }
 
     /// Scans each string of a Python or Perl script as a command, and then the strings of each statement together.
     fn scan_literals(&mut self, scope: Scope<'_>) {
         let (statements, variables) = literals::parse(&scope.file.text);
-        variables.into_iter().for_each(|(name, text)| self.variables.set(name, text));
+        variables
+            .into_iter()
+            .for_each(|(name, text)| self.variables.set(name, text));
         for statement in statements {
             let known_calls = self.calls.len();
             for Literal { text, contents, .. } in &statement {
-                let Some(range) = contents.clone() else { continue };
+                let Some(range) = contents.clone() else {
+                    continue;
+                };
                 if is_pid_file(text) && !text.contains(' ') {
                     let (operation, position) = (Operation::Test, Position::Embedded);
-                    self.calls.push(Call { file: scope.file.clone(), range, operation, position });
+                    self.calls.push(Call {
+                        file: scope.file.clone(),
+                        range,
+                        operation,
+                        position,
+                    });
                 } else if !is_daemon(text) || text.contains(' ') {
-                    self.scan_shell(range, Scope { position: Position::Program, is_captured: true, ..scope });
+                    self.scan_shell(
+                        range,
+                        Scope {
+                            position: Position::Program,
+                            is_captured: true,
+                            ..scope
+                        },
+                    );
                 }
             }
             if let [first, .., last] = statement.as_slice()
                 && self.calls.len() == known_calls
             {
-                let text = Vec::from_iter(statement.iter().map(|literal| literal.text.replace("%s", ""))).join(" ");
-                let joined = Arc::new(SourceFile { path: scope.file.path.clone(), text });
-                self.scan_shell(0..joined.text.len(), Scope { file: &joined, is_captured: true, ..scope });
-                let is_list = scope.file.text[first.range.end..].starts_with(',') && !first.text.contains(' ');
-                for call in self.calls[known_calls..].iter_mut().filter(|call| Arc::ptr_eq(&call.file, &joined)) {
-                    let is_whole = is_list && call.position == Position::Shell && call.range.start == 0;
-                    call.position = if is_whole { Position::ArgumentList } else { Position::Embedded };
-                    (call.file, call.range) = (scope.file.clone(), first.range.start..last.range.end);
+                let text = Vec::from_iter(
+                    statement
+                        .iter()
+                        .map(|literal| literal.text.replace("%s", "")),
+                )
+                .join(" ");
+                let joined = Arc::new(SourceFile {
+                    path: scope.file.path.clone(),
+                    text,
+                });
+                self.scan_shell(
+                    0..joined.text.len(),
+                    Scope {
+                        file: &joined,
+                        is_captured: true,
+                        ..scope
+                    },
+                );
+                let is_list = scope.file.text[first.range.end..].starts_with(',')
+                    && !first.text.contains(' ');
+                for call in self.calls[known_calls..]
+                    .iter_mut()
+                    .filter(|call| Arc::ptr_eq(&call.file, &joined))
+                {
+                    let is_whole =
+                        is_list && call.position == Position::Shell && call.range.start == 0;
+                    call.position = if is_whole {
+                        Position::ArgumentList
+                    } else {
+                        Position::Embedded
+                    };
+                    (call.file, call.range) =
+                        (scope.file.clone(), first.range.start..last.range.end);
                 }
             }
         }
@@ -222,20 +374,29 @@ impl<'a> Scanner<'a> {
 fn inline_script<'a>(invocation: &Invocation<'a>) -> Option<&'a Word> {
     let mut words = invocation.argv.iter().map(|(_, word)| *word);
     if SHELLS.contains(&file_name(invocation.program())) {
-        words.find(|word| word.text.starts_with('-') && !word.text.starts_with("--") && word.text.ends_with('c'))?;
+        words.find(|word| {
+            word.text.starts_with('-') && !word.text.starts_with("--") && word.text.ends_with('c')
+        })?;
         return words.next();
     }
     if invocation.program() == "trap" {
         return words.nth(1);
     }
-    words.next().filter(|word| matches!(invocation.wrappers.last(), Some(&"eval" | &"ssh")) && word.text.contains(' '))
+    words.next().filter(|word| {
+        matches!(invocation.wrappers.last(), Some(&"eval" | &"ssh")) && word.text.contains(' ')
+    })
 }
 
 fn defines_function(script: &str, name: &str) -> bool {
-    script.lines().map(str::trim_start).any(|line| match line.strip_prefix("function ") {
-        Some(rest) => rest.split([' ', '(', '{']).next() == Some(name),
-        None => line.strip_prefix(name).is_some_and(|rest| rest.trim_start().starts_with("()")),
-    })
+    script
+        .lines()
+        .map(str::trim_start)
+        .any(|line| match line.strip_prefix("function ") {
+            Some(rest) => rest.split([' ', '(', '{']).next() == Some(name),
+            None => line
+                .strip_prefix(name)
+                .is_some_and(|rest| rest.trim_start().starts_with("()")),
+        })
 }
 
 fn is_python_or_perl(interpreter: &str) -> bool {

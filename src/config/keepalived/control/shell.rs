@@ -32,7 +32,13 @@ pub(super) struct Word {
 
 /// Parses `script[range]`. Comments, here-documents and `case` patterns are omitted.
 pub(super) fn parse(script: &str, range: Range<usize>) -> Vec<Pipeline> {
-    Parser { text: &script[..range.end], offset: range.start, depth: 0, here_documents: Vec::new() }.parse_list(None)
+    Parser {
+        text: &script[..range.end],
+        offset: range.start,
+        depth: 0,
+        here_documents: Vec::new(),
+    }
+    .parse_list(None)
 }
 
 struct Parser<'a> {
@@ -71,11 +77,15 @@ impl<'a> Parser<'a> {
 
     /// Parses up to and including `terminator`, or to the end of the text.
     fn parse_list(&mut self, terminator: Option<char>) -> Vec<Pipeline> {
-        let (mut list, mut pipeline, mut command) = (Vec::new(), Pipeline::new(), Command::default());
+        let (mut list, mut pipeline, mut command) =
+            (Vec::new(), Pipeline::new(), Command::default());
         let mut subshells = 0_usize;
         while let Some(c) = self.peek() {
             let is_empty = command.words.is_empty() && command.inputs.is_empty();
-            let operator = self.rest().strip_prefix(|c: char| c.is_ascii_digit() || c == '&').unwrap_or(self.rest());
+            let operator = self
+                .rest()
+                .strip_prefix(|c: char| c.is_ascii_digit() || c == '&')
+                .unwrap_or(self.rest());
             if self.accept("\\\n") || matches!(c, ' ' | '\t' | '\r') && self.advance().is_some() {
                 // Separates words.
             } else if c == '#' {
@@ -117,7 +127,11 @@ impl<'a> Parser<'a> {
         self.take_while(|c| c.is_ascii_digit());
         let operator = self.take_while(|c| matches!(c, '<' | '>' | '&' | '-'));
         self.take_while(|c| matches!(c, ' ' | '\t') && operator != ">&-");
-        let target = if operator == ">&-" { Word::default() } else { self.parse_word(terminator) };
+        let target = if operator == ">&-" {
+            Word::default()
+        } else {
+            self.parse_word(terminator)
+        };
         command.end = self.offset;
         match operator {
             "<<" | "<<-" => self.here_documents.push(target.text),
@@ -163,13 +177,20 @@ impl<'a> Parser<'a> {
                 }
                 '$' | '`' if self.depth < MAX_DEPTH && (c == '`' || self.accept("(")) => {
                     self.depth += 1;
-                    word.substitutions.extend(self.parse_list(Some(if c == '`' { c } else { ')' })));
+                    word.substitutions.extend(self.parse_list(Some(if c == '`' {
+                        c
+                    } else {
+                        ')'
+                    })));
                     self.depth -= 1;
                     word.text += &self.text[from..self.offset];
                 }
                 _ => word.text.push(c),
             }
         }
-        Word { range: start..self.offset, ..word }
+        Word {
+            range: start..self.offset,
+            ..word
+        }
     }
 }

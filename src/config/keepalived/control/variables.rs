@@ -10,7 +10,9 @@ use std::sync::LazyLock;
 const MAX_VALUE_LEN: usize = 4096;
 
 /// Words that can precede the program of a command.
-const RESERVED_WORDS: [&str; 10] = ["if", "then", "elif", "else", "while", "until", "do", "!", "{", "time"];
+const RESERVED_WORDS: [&str; 10] = [
+    "if", "then", "elif", "else", "while", "until", "do", "!", "{", "time",
+];
 /// Programs that run another one: the name, the options that take a value, and the number of leading operands.
 const WRAPPERS: [(&str, &[&str], usize); 14] = [
     ("sudo", &["-u", "-g"], 0),
@@ -31,7 +33,8 @@ const WRAPPERS: [(&str, &[&str], usize); 14] = [
 
 /// `$NAME`, `${NAME}`, `${NAME:-DEFAULT}`, and `{NAME}` in a Python f-string.
 static VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(r"\$([A-Za-z0-9_]+)|\$?\{([A-Za-z0-9_]+)(?::?[-=]([^}]*))?\}").expect("the pattern is valid")
+    Regex::new(r"\$([A-Za-z0-9_]+)|\$?\{([A-Za-z0-9_]+)(?::?[-=]([^}]*))?\}")
+        .expect("the pattern is valid")
 });
 
 /// An argument after the expansion of known variables.
@@ -55,7 +58,11 @@ impl Invocation<'_> {
     }
 
     pub fn arguments(&self) -> Vec<&str> {
-        self.argv.iter().skip(1).map(|(value, _)| value.text.as_str()).collect()
+        self.argv
+            .iter()
+            .skip(1)
+            .map(|(value, _)| value.text.as_str())
+            .collect()
     }
 }
 
@@ -65,7 +72,13 @@ pub(super) struct Variables(BTreeMap<String, Value>);
 
 impl Variables {
     pub fn set(&mut self, name: String, text: String) {
-        self.0.insert(name, Value { text, has_pids: false });
+        self.0.insert(
+            name,
+            Value {
+                text,
+                has_pids: false,
+            },
+        );
     }
 
     pub fn extend(&mut self, other: &Self) {
@@ -74,17 +87,33 @@ impl Variables {
 
     /// Records `NAME=VALUE` and `for NAME in VALUE ...`.
     pub fn assign(&mut self, command: &Command, invocation: &Invocation<'_>) {
-        if let ("for", [_, (name, _), _, values @ ..]) = (invocation.program(), invocation.argv.as_slice()) {
-            let text = Vec::from_iter(values.iter().map(|(value, _)| value.text.as_str())).join(" ");
+        if let ("for", [_, (name, _), _, values @ ..]) =
+            (invocation.program(), invocation.argv.as_slice())
+        {
+            let text =
+                Vec::from_iter(values.iter().map(|(value, _)| value.text.as_str())).join(" ");
             let has_pids = values.iter().any(|(value, _)| value.has_pids);
             self.0.insert(name.text.clone(), Value { text, has_pids });
-        } else if matches!(invocation.program(), "" | "export" | "local" | "readonly" | "declare") {
-            for word in command.words.iter().filter(|word| is_assignment(&word.text)) {
+        } else if matches!(
+            invocation.program(),
+            "" | "export" | "local" | "readonly" | "declare"
+        ) {
+            for word in command
+                .words
+                .iter()
+                .filter(|word| is_assignment(&word.text))
+            {
                 let Value { text, has_pids } = self.expand(word);
-                let Some((name, text)) = text.split_once('=') else { continue };
+                let Some((name, text)) = text.split_once('=') else {
+                    continue;
+                };
                 // `$(which systemctl)` stands for the program.
-                let program = text.strip_prefix("$(which ").or_else(|| text.strip_prefix("`which "));
-                let text = program.map_or(text, |program| program.trim_end_matches([')', '`'])).to_owned();
+                let program = text
+                    .strip_prefix("$(which ")
+                    .or_else(|| text.strip_prefix("`which "));
+                let text = program
+                    .map_or(text, |program| program.trim_end_matches([')', '`']))
+                    .to_owned();
                 self.0.insert(name.to_owned(), Value { text, has_pids });
             }
         }
@@ -92,15 +121,28 @@ impl Variables {
 
     /// Records the variables of each `read` in a pipeline that yields keepalived's process IDs.
     pub fn assign_pids(&mut self, invocations: &[Invocation<'_>]) {
-        let reads = invocations.iter().filter(|invocation| invocation.program() == "read");
-        for name in reads.flat_map(Invocation::arguments).filter(|argument| !argument.starts_with('-')) {
-            self.0.insert(name.to_owned(), Value { text: format!("${name}"), has_pids: true });
+        let reads = invocations
+            .iter()
+            .filter(|invocation| invocation.program() == "read");
+        for name in reads
+            .flat_map(Invocation::arguments)
+            .filter(|argument| !argument.starts_with('-'))
+        {
+            self.0.insert(
+                name.to_owned(),
+                Value {
+                    text: format!("${name}"),
+                    has_pids: true,
+                },
+            );
         }
     }
 
     /// Expands the words of `command`, and removes those that precede the program.
     pub fn expand_command<'c>(&self, command: &'c Command) -> Invocation<'c> {
-        let is_prefix = |word: &&Word| RESERVED_WORDS.contains(&word.text.as_str()) || is_assignment(&word.text);
+        let is_prefix = |word: &&Word| {
+            RESERVED_WORDS.contains(&word.text.as_str()) || is_assignment(&word.text)
+        };
         let mut words = command.words.as_slice();
         if let [first, _, rest @ ..] = words
             && first.text == "function"
@@ -112,22 +154,38 @@ impl Variables {
             let value = self.expand(word);
             if word.text.starts_with('$') && !value.text.contains(['$', '`']) && !value.has_pids {
                 let fields = value.text.split_whitespace();
-                argv.extend(fields.map(|field| (Value { text: field.to_owned(), has_pids: false }, word)));
+                argv.extend(fields.map(|field| {
+                    (
+                        Value {
+                            text: field.to_owned(),
+                            has_pids: false,
+                        },
+                        word,
+                    )
+                }));
             } else {
                 argv.push((value, word));
             }
         }
-        let mut invocation = Invocation { argv, wrappers: Vec::new() };
-        while let Some((name, options, operands)) =
-            WRAPPERS.iter().find(|(name, ..)| *name == file_name(invocation.program()))
+        let mut invocation = Invocation {
+            argv,
+            wrappers: Vec::new(),
+        };
+        while let Some((name, options, operands)) = WRAPPERS
+            .iter()
+            .find(|(name, ..)| *name == file_name(invocation.program()))
         {
             let arguments = invocation.arguments();
             let mut skipped = 0;
-            while let Some(option) = arguments.get(skipped).filter(|word| word.starts_with('-') || is_assignment(word))
+            while let Some(option) = arguments
+                .get(skipped)
+                .filter(|word| word.starts_with('-') || is_assignment(word))
             {
                 skipped += 1 + usize::from(options.contains(option));
             }
-            invocation.argv.drain(..invocation.argv.len().min(1 + skipped + operands));
+            invocation
+                .argv
+                .drain(..invocation.argv.len().min(1 + skipped + operands));
             invocation.wrappers.push(name);
         }
         invocation
@@ -135,37 +193,69 @@ impl Variables {
 
     fn expand(&self, word: &Word) -> Value {
         let mut has_pids = word.substitutions.iter().any(|pipeline| {
-            let invocations: Vec<_> = pipeline.iter().map(|command| self.expand_command(command)).collect();
+            let invocations: Vec<_> = pipeline
+                .iter()
+                .map(|command| self.expand_command(command))
+                .collect();
             self.classify_pipeline(pipeline, &invocations)
                 .is_some_and(|(_, effect)| effect.operation == Operation::Test)
         });
         let text = VARIABLE.replace_all(&word.text, |captures: &Captures<'_>| {
-            let name = captures.get(1).or(captures.get(2)).map_or("", |name| name.as_str());
-            let value = self.0.get(name).filter(|value| value.text.len() <= MAX_VALUE_LEN);
+            let name = captures
+                .get(1)
+                .or(captures.get(2))
+                .map_or("", |name| name.as_str());
+            let value = self
+                .0
+                .get(name)
+                .filter(|value| value.text.len() <= MAX_VALUE_LEN);
             has_pids |= value.is_some_and(|value| value.has_pids);
-            let default = captures.get(3).map_or(&captures[0], |default| default.as_str());
+            let default = captures
+                .get(3)
+                .map_or(&captures[0], |default| default.as_str());
             value.map_or(default, |value| &value.text).to_owned()
         });
-        Value { text: text.into_owned(), has_pids }
+        Value {
+            text: text.into_owned(),
+            has_pids,
+        }
     }
 
     /// Returns the index of the first command that involves keepalived, and the effect of the pipeline from there on.
-    pub fn classify_pipeline(&self, pipeline: &Pipeline, invocations: &[Invocation<'_>]) -> Option<(usize, Match)> {
+    pub fn classify_pipeline(
+        &self,
+        pipeline: &Pipeline,
+        invocations: &[Invocation<'_>],
+    ) -> Option<(usize, Match)> {
         let mut found: Option<(usize, Match)> = None;
         for (index, (command, invocation)) in pipeline.iter().zip(invocations).enumerate() {
             let (program, arguments) = (invocation.program(), invocation.arguments());
-            let reads_pid_file = command.inputs.iter().any(|input| is_pid_file(&self.expand(input).text));
-            let is_piped = (found.is_some() || reads_pid_file) && invocation.wrappers.contains(&"xargs");
+            let reads_pid_file = command
+                .inputs
+                .iter()
+                .any(|input| is_pid_file(&self.expand(input).text));
+            let is_piped =
+                (found.is_some() || reads_pid_file) && invocation.wrappers.contains(&"xargs");
             let has_pids = is_piped || invocation.argv.iter().any(|(value, _)| value.has_pids);
-            let lists_processes = matches!(file_name(invocations[0].program()), "ps" | "systemctl" | "docker");
-            let test = |is_replaceable| Match { operation: Operation::Test, is_replaceable };
+            let lists_processes = matches!(
+                file_name(invocations[0].program()),
+                "ps" | "systemctl" | "docker"
+            );
+            let test = |is_replaceable| Match {
+                operation: Operation::Test,
+                is_replaceable,
+            };
             found = match (found, classify(program, &arguments, has_pids)) {
                 (Some((first, _)), Some(effect)) => Some((first, effect)),
                 (None, Some(effect)) => Some((index, effect)),
                 (None, None) if reads_pid_file => Some((index, test(false))),
-                (None, None) if lists_processes && selects_daemon(program, &arguments) => Some((0, test(true))),
+                (None, None) if lists_processes && selects_daemon(program, &arguments) => {
+                    Some((0, test(true)))
+                }
                 // `grep -v grep` only corrects the list. Any other filter changes the meaning of the exit status.
-                (Some((first, effect)), None) if effect.operation == Operation::Test && arguments != ["-v", "grep"] => {
+                (Some((first, effect)), None)
+                    if effect.operation == Operation::Test && arguments != ["-v", "grep"] =>
+                {
                     Some((first, test(false)))
                 }
                 (found, None) => found,
@@ -176,6 +266,8 @@ impl Variables {
 }
 
 fn is_assignment(word: &str) -> bool {
-    let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let is_name = |name: &str| {
+        !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+    };
     word.split_once('=').is_some_and(|(name, _)| is_name(name))
 }

@@ -8,7 +8,8 @@ use crate::config::raw::RawInstance;
 use crate::config::schema::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
 use std::time::Duration;
 
-pub(super) const KEYWORDS: KeywordSet = KeywordSet("lvs_sync_daemon lvs_timeouts lvs_flush lvs_flush_on_stop");
+pub(super) const KEYWORDS: KeywordSet =
+    KeywordSet("lvs_sync_daemon lvs_timeouts lvs_flush lvs_flush_on_stop");
 
 #[derive(Default)]
 pub struct IpvsOptions {
@@ -24,8 +25,13 @@ impl IpvsOptions {
     pub(super) fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
         match line.keyword() {
             "lvs_flush" => self.config.flush = value::flag(line, cx),
-            "lvs_timeouts" => self.config.timeouts = cx.recover("the option is ignored", || parse_timeouts(line, cx)),
-            "lvs_sync_daemon" if self.config.sync.is_some() => value::warn_duplicate(line, line.keyword(), cx),
+            "lvs_timeouts" => {
+                self.config.timeouts =
+                    cx.recover("the option is ignored", || parse_timeouts(line, cx))
+            }
+            "lvs_sync_daemon" if self.config.sync.is_some() => {
+                value::warn_duplicate(line, line.keyword(), cx)
+            }
             "lvs_sync_daemon" => self.parse_sync_daemon(line, cx),
             // `lvs_flush_on_stop`: hamesh always removes its own services when it stops, and never any others.
             _ => {}
@@ -35,9 +41,15 @@ impl IpvsOptions {
     /// Applies the deprecated `lvs_sync_daemon_interface` of an instance, unless a sync daemon is already configured.
     pub(super) fn parse_instance(&mut self, instance: &Statement, cx: &ParseContext) {
         for line in with_keyword(instance.children(), "lvs_sync_daemon_interface") {
-            if let (Some(interface), Some(name)) = (value::string(line, cx), instance.arguments.first()) {
+            if let (Some(interface), Some(name)) =
+                (value::string(line, cx), instance.arguments.first())
+            {
                 let vip = Some(name.value.clone());
-                self.config.sync.get_or_insert(IpvsSyncConfig { interface, vip, ..IpvsSyncConfig::default() });
+                self.config.sync.get_or_insert(IpvsSyncConfig {
+                    interface,
+                    vip,
+                    ..IpvsSyncConfig::default()
+                });
             }
         }
     }
@@ -45,14 +57,25 @@ impl IpvsOptions {
     /// The sync ID defaults to the VRID of the sync daemon's instance.
     pub fn build(&self, instances: &[RawInstance], cx: &ParseContext) -> IpvsConfig {
         let sync = self.config.sync.clone().and_then(|sync| {
-            let instance = instances.iter().find(|instance| sync.vip.as_ref() == Some(&instance.name.value));
+            let instance = instances
+                .iter()
+                .find(|instance| sync.vip.as_ref() == Some(&instance.name.value));
             if let (Some(name), None) = (&sync.vip, instance) {
-                return cx.fail(self.sync_span.as_ref()?, format!("`vrrp_instance {name}` is not defined"));
+                return cx.fail(
+                    self.sync_span.as_ref()?,
+                    format!("`vrrp_instance {name}` is not defined"),
+                );
             }
-            let id = self.sync_id.or_else(|| Some(instance?.vrid.as_ref()?.value)).unwrap_or(0);
+            let id = self
+                .sync_id
+                .or_else(|| Some(instance?.vrid.as_ref()?.value))
+                .unwrap_or(0);
             Some(IpvsSyncConfig { id, ..sync })
         });
-        IpvsConfig { sync, ..self.config.clone() }
+        IpvsConfig {
+            sync,
+            ..self.config.clone()
+        }
     }
 
     /// Parses `INTERFACE [[inst] INSTANCE] [[id] N] [maxlen N] [port N] [ttl N] [group IP]`.
@@ -61,7 +84,10 @@ impl IpvsOptions {
         let Some(interface) = words.next().map(|word| word.value.clone()) else {
             return cx.error(line.span(), "`lvs_sync_daemon` needs an interface");
         };
-        let sync = self.config.sync.insert(IpvsSyncConfig { interface, ..IpvsSyncConfig::default() });
+        let sync = self.config.sync.insert(IpvsSyncConfig {
+            interface,
+            ..IpvsSyncConfig::default()
+        });
         self.sync_span = Some(line.span().clone());
         while let Some(word) = words.next() {
             let (option, value) = match word.value.as_str() {
@@ -77,13 +103,19 @@ impl IpvsOptions {
                     sync.vip.is_some()
                 }
                 "id" => value.parse().map(|id| self.sync_id = Some(id)).is_ok(),
-                "maxlen" => value.parse().map(|maxlen| sync.maxlen = Some(maxlen)).is_ok(),
+                "maxlen" => value
+                    .parse()
+                    .map(|maxlen| sync.maxlen = Some(maxlen))
+                    .is_ok(),
                 "port" => value.parse().map(|port| sync.port = Some(port)).is_ok(),
                 "ttl" => value.parse().map(|ttl| sync.ttl = Some(ttl)).is_ok(),
                 _ => value.parse().map(|group| sync.group = Some(group)).is_ok(),
             };
             if !valid {
-                cx.warn(&word.span, format!("missing or invalid value for `{option}`; the option is ignored"));
+                cx.warn(
+                    &word.span,
+                    format!("missing or invalid value for `{option}`; the option is ignored"),
+                );
             }
         }
     }
@@ -93,12 +125,18 @@ impl IpvsOptions {
 fn parse_timeouts(line: &Statement, cx: &ParseContext) -> IpvsTimeouts {
     let mut timeouts = IpvsTimeouts::default();
     for pair in line.arguments.chunks(2) {
-        let timeout = pair.get(1).and_then(|word| word.value.parse().ok()).map(Duration::from_secs);
+        let timeout = pair
+            .get(1)
+            .and_then(|word| word.value.parse().ok())
+            .map(Duration::from_secs);
         match (pair[0].value.as_str(), timeout) {
             ("tcp", Some(timeout)) => timeouts.tcp = timeout,
             ("tcpfin", Some(timeout)) => timeouts.tcp_fin = timeout,
             ("udp", Some(timeout)) => timeouts.udp = timeout,
-            _ => cx.error(&pair[0].span, "expected `tcp`, `tcpfin` or `udp`, followed by whole seconds"),
+            _ => cx.error(
+                &pair[0].span,
+                "expected `tcp`, `tcpfin` or `udp`, followed by whole seconds",
+            ),
         }
     }
     timeouts

@@ -40,7 +40,10 @@ pub(super) struct Globals {
 
 impl Globals {
     pub fn parse(statements: &[Statement], cx: &ParseContext) -> Self {
-        let mut globals = Self { scripts: Scripts::new(statements, cx), ..Self::default() };
+        let mut globals = Self {
+            scripts: Scripts::new(statements, cx),
+            ..Self::default()
+        };
         for line in with_keyword(statements, "global_defs").flat_map(|block| block.children()) {
             globals.parse_line(line, cx);
         }
@@ -67,21 +70,34 @@ impl Globals {
             // hamesh always behaves as if these were set.
             "vrrp_skip_check_adv_addr" | "dynamic_interfaces" => {}
             keyword if ipvs::KEYWORDS.contains(keyword) => self.ipvs.parse_line(line, cx),
-            keyword if timing::GLOBAL_KEYWORDS.contains(keyword) => self.timing.parse_line(line, cx),
+            keyword if timing::GLOBAL_KEYWORDS.contains(keyword) => {
+                self.timing.parse_line(line, cx)
+            }
             keyword if notify::KEYWORDS.contains(keyword) => {
                 self.notify.parse_line(line, &self.scripts, cx);
             }
             _ => {
-                let expected = [KEYWORDS, timing::GLOBAL_KEYWORDS, ipvs::KEYWORDS, notify::KEYWORDS];
+                let expected = [
+                    KEYWORDS,
+                    timing::GLOBAL_KEYWORDS,
+                    ipvs::KEYWORDS,
+                    notify::KEYWORDS,
+                ];
                 report_unexpected(&line.head, &expected, cx);
             }
         }
     }
 
     fn parse_mcast_group(&mut self, line: &Statement, family: Family, cx: &ParseContext) {
-        let Some(group) = value::multicast_group(line, cx) else { return };
+        let Some(group) = value::multicast_group(line, cx) else {
+            return;
+        };
         if Family::of(group.value) != family {
-            let message = format!("`{}` has the wrong address family for `{}`", group.value, line.keyword());
+            let message = format!(
+                "`{}` has the wrong address family for `{}`",
+                group.value,
+                line.keyword()
+            );
             return cx.error(&group.span, message);
         }
         self.mcast_groups.insert(family, group);

@@ -6,8 +6,8 @@ use crate::config::keepalived::keywords::KeywordSet;
 use crate::config::keepalived::lexer::{Statement, Word};
 use crate::config::keepalived::value;
 use crate::config::schema::{
-    FifoConfig, FifoTopic, InstanceNotify, LIFECYCLE_SCRIPT_TIMEOUT, LifecycleScript, MailConfig, NotifyConfig,
-    ScriptCommand,
+    FifoConfig, FifoTopic, InstanceNotify, LIFECYCLE_SCRIPT_TIMEOUT, LifecycleScript, MailConfig,
+    NotifyConfig, ScriptCommand,
 };
 use crate::config::syntax::{is_smtp_word, smtp_server_address};
 use std::path::PathBuf;
@@ -49,14 +49,25 @@ impl NotifyOptions {
         match line.keyword() {
             "router_id" => self.router_id = first.map(|word| word.value.clone()),
             "notify_fifo" | "notify_fifo_script" => self.fifo.parse_line(line, scripts, cx),
-            "vrrp_notify_fifo" | "vrrp_notify_fifo_script" => self.vrrp_fifo.parse_line(line, scripts, cx),
-            "lvs_notify_fifo" | "lvs_notify_fifo_script" => self.lvs_fifo.parse_line(line, scripts, cx),
-            "startup_script" | "startup_script_timeout" => self.startup.parse_line(line, scripts, cx),
-            "shutdown_script" | "shutdown_script_timeout" => self.shutdown.parse_line(line, scripts, cx),
+            "vrrp_notify_fifo" | "vrrp_notify_fifo_script" => {
+                self.vrrp_fifo.parse_line(line, scripts, cx)
+            }
+            "lvs_notify_fifo" | "lvs_notify_fifo_script" => {
+                self.lvs_fifo.parse_line(line, scripts, cx)
+            }
+            "startup_script" | "startup_script_timeout" => {
+                self.startup.parse_line(line, scripts, cx)
+            }
+            "shutdown_script" | "shutdown_script_timeout" => {
+                self.shutdown.parse_line(line, scripts, cx)
+            }
             "fifo_write_vrrp_states_on_reload" => self.fifo_on_reload = value::flag(line, cx),
             "vrrp_notify_priority_changes" => self.priority_changes = value::flag(line, cx),
             "notification_email" => {
-                let to: Vec<_> = value::names(line).iter().filter_map(|to| smtp_word(to, cx)).collect();
+                let to: Vec<_> = value::names(line)
+                    .iter()
+                    .filter_map(|to| smtp_word(to, cx))
+                    .collect();
                 self.recipients = (!to.is_empty()).then(|| line.spanned(to));
             }
             "notification_email_from" => self.sender = first.and_then(|from| smtp_word(from, cx)),
@@ -75,7 +86,11 @@ impl NotifyOptions {
     /// The default notification settings of instances and sync groups.
     pub fn instance_defaults(&self) -> InstanceNotify {
         let mail = self.sends_mail(self.smtp_alert_vrrp, false);
-        InstanceNotify { priority_changes: self.priority_changes, mail, ..InstanceNotify::default() }
+        InstanceNotify {
+            priority_changes: self.priority_changes,
+            mail,
+            ..InstanceNotify::default()
+        }
     }
 
     /// The default of `smtp_alert` in a `virtual_server`.
@@ -89,25 +104,33 @@ impl NotifyOptions {
     }
 
     fn sends_mail(&self, specific: Option<bool>, default: bool) -> bool {
-        self.recipients.is_some() && self.smtp_server.is_some() && specific.or(self.smtp_alert).unwrap_or(default)
+        self.recipients.is_some()
+            && self.smtp_server.is_some()
+            && specific.or(self.smtp_alert).unwrap_or(default)
     }
 
     pub fn build(self, cx: &ParseContext) -> NotifyConfig {
         if let (Some(recipients), None) = (&self.recipients, &self.smtp_server) {
-            cx.warn(&recipients.span, "no mail is sent without `smtp_server`, as in keepalived");
+            cx.warn(
+                &recipients.span,
+                "no mail is sent without `smtp_server`, as in keepalived",
+            );
         }
-        let mail = self.recipients.zip(self.smtp_server).map(|(recipients, server)| {
-            let defaults = MailConfig::new(recipients.value);
-            MailConfig {
-                server,
-                name: self.router_id,
-                helo: self.smtp_helo_name,
-                from: self.sender,
-                timeout: self.smtp_timeout.unwrap_or(defaults.timeout),
-                faults: !self.no_email_faults,
-                ..defaults
-            }
-        });
+        let mail = self
+            .recipients
+            .zip(self.smtp_server)
+            .map(|(recipients, server)| {
+                let defaults = MailConfig::new(recipients.value);
+                MailConfig {
+                    server,
+                    name: self.router_id,
+                    helo: self.smtp_helo_name,
+                    from: self.sender,
+                    timeout: self.smtp_timeout.unwrap_or(defaults.timeout),
+                    faults: !self.no_email_faults,
+                    ..defaults
+                }
+            });
         let fifos = [
             self.fifo.build(None, cx),
             self.vrrp_fifo.build(Some(FifoTopic::Vips), cx),
@@ -135,7 +158,9 @@ struct FifoOptions {
 impl FifoOptions {
     fn parse_line(&mut self, line: &Statement, scripts: &Scripts, cx: &ParseContext) {
         if line.keyword().ends_with("_script") {
-            self.script = scripts.parse_notify(line, cx).map(|script| line.spanned(script));
+            self.script = scripts
+                .parse_notify(line, cx)
+                .map(|script| line.spanned(script));
         } else if let [path, owner @ ..] = line.arguments.as_slice() {
             self.path = Some(PathBuf::from(&path.value));
             self.owner = command::user_spec(owner).or_else(|| scripts.default_user(line));
@@ -148,7 +173,12 @@ impl FifoOptions {
         if let (None, Some(script)) = (&self.path, &self.script) {
             cx.error(&script.span, "no FIFO is configured for this script");
         }
-        Some(FifoConfig { path: self.path?, user: self.owner, topic, script: self.script.map(|script| script.value) })
+        Some(FifoConfig {
+            path: self.path?,
+            user: self.owner,
+            topic,
+            script: self.script.map(|script| script.value),
+        })
     }
 }
 
@@ -162,7 +192,8 @@ struct LifecycleOptions {
 impl LifecycleOptions {
     fn parse_line(&mut self, line: &Statement, scripts: &Scripts, cx: &ParseContext) {
         if line.keyword().ends_with("_timeout") {
-            self.timeout = value::number(line, 1..=1000, cx).map(|seconds| line.spanned(Duration::from_secs(seconds)));
+            self.timeout = value::number(line, 1..=1000, cx)
+                .map(|seconds| line.spanned(Duration::from_secs(seconds)));
         } else {
             self.command = scripts.parse_notify(line, cx);
         }
@@ -170,24 +201,40 @@ impl LifecycleOptions {
 
     fn build(self, keyword: &str, cx: &ParseContext) -> Option<LifecycleScript> {
         if let (None, Some(timeout)) = (&self.command, &self.timeout) {
-            cx.error(&timeout.span, format!("`{keyword}_timeout` needs `{keyword}`"));
+            cx.error(
+                &timeout.span,
+                format!("`{keyword}_timeout` needs `{keyword}`"),
+            );
         }
-        let timeout = self.timeout.map_or(LIFECYCLE_SCRIPT_TIMEOUT, |timeout| timeout.value);
-        Some(LifecycleScript { command: self.command?, timeout })
+        let timeout = self
+            .timeout
+            .map_or(LIFECYCLE_SCRIPT_TIMEOUT, |timeout| timeout.value);
+        Some(LifecycleScript {
+            command: self.command?,
+            timeout,
+        })
     }
 }
 
 /// Parses `HOST [PORT]`.
 fn parse_smtp_server(line: &Statement, cx: &ParseContext) -> Option<String> {
-    let Some(host) = line.arguments.first() else { return value::string(line, cx) };
-    let port = line.arguments.get(1).map_or(Some(None), |port| value::port(port, cx).map(Some))?;
+    let Some(host) = line.arguments.first() else {
+        return value::string(line, cx);
+    };
+    let port = line
+        .arguments
+        .get(1)
+        .map_or(Some(None), |port| value::port(port, cx).map(Some))?;
     value::ignore_surplus(line, 2, cx);
     Some(smtp_server_address(&smtp_word(host, cx)?, port))
 }
 
 fn smtp_word(word: &Word, cx: &ParseContext) -> Option<String> {
     if !is_smtp_word(&word.value) {
-        return cx.fail(&word.span, format!("`{}` is not a valid mail address or host name", word.value));
+        return cx.fail(
+            &word.span,
+            format!("`{}` is not a valid mail address or host name", word.value),
+        );
     }
     Some(word.value.clone())
 }

@@ -15,7 +15,11 @@ pub(super) fn expand_braces(pattern: &str) -> Vec<String> {
     let mut done = Vec::new();
     let mut pending = vec![pattern.to_owned()];
     while let Some(text) = pending.pop() {
-        let parts = if pending.len() + done.len() < MAX_MATCHES { expand_first_braces(&text) } else { None };
+        let parts = if pending.len() + done.len() < MAX_MATCHES {
+            expand_first_braces(&text)
+        } else {
+            None
+        };
         match parts {
             Some(parts) => pending.extend(parts.into_iter().rev()),
             None => done.push(text),
@@ -33,8 +37,14 @@ fn expand_first_braces(text: &str) -> Option<Vec<String>> {
             ',' if depth == 1 => separators.push(at),
             '}' if depth == 1 => {
                 separators.push(at);
-                let part =
-                    |cut: &[usize]| format!("{}{}{}", &text[..begin], &text[cut[0] + 1..cut[1]], &text[at + 1..]);
+                let part = |cut: &[usize]| {
+                    format!(
+                        "{}{}{}",
+                        &text[..begin],
+                        &text[cut[0] + 1..cut[1]],
+                        &text[at + 1..]
+                    )
+                };
                 return Some(separators.windows(2).map(part).collect());
             }
             '}' => depth -= 1,
@@ -56,11 +66,17 @@ pub(super) fn find_paths(pattern: &Path, files: &dyn FileSource) -> Vec<PathBuf>
         let name: Vec<char> = name.chars().collect();
         let mut next = Vec::new();
         for directory in found {
-            let listed = if directory.as_os_str().is_empty() { Path::new(".") } else { &directory };
+            let listed = if directory.as_os_str().is_empty() {
+                Path::new(".")
+            } else {
+                &directory
+            };
             for file in files.list(listed).into_iter().take(MAX_MATCHES) {
                 let text: Vec<char> = file.to_string_lossy().chars().collect();
                 // As in the shell, a wildcard does not match a leading dot.
-                if matches(&name, &text) && (text.first() != Some(&'.') || name.first() == Some(&'.')) {
+                if matches(&name, &text)
+                    && (text.first() != Some(&'.') || name.first() == Some(&'.'))
+                {
                     next.push(directory.join(file));
                 }
             }
@@ -112,7 +128,10 @@ fn match_bracket(pattern: &[char], c: char) -> Option<usize> {
             [']', ..] if at > begin => return (found != negated).then_some(at + 1),
             ['[', ':', named @ ..] => {
                 let end = named.windows(2).position(|end| end == [':', ']'])?;
-                (in_named_class(&named[..end].iter().collect::<String>(), c)?, end + 4)
+                (
+                    in_named_class(&named[..end].iter().collect::<String>(), c)?,
+                    end + 4,
+                )
             }
             [first, '-', last, ..] if *last != ']' => ((*first..=*last).contains(&c), 3),
             [literal, ..] => (*literal == c, 1),

@@ -24,11 +24,15 @@ pub(super) enum Process {
 pub(super) fn top_level_block(keyword: &str) -> Option<(Process, Block)> {
     Some(match keyword {
         "global_defs" => (Process::Parent, Block::Statements),
-        "vrrp_instance" | "vrrp_sync_group" | "vrrp_script" | "vrrp_track_process" | "track_file"
-        | "vrrp_track_file" | "bfd_instance" | "track_group" | "garp_group" => (Process::Vrrp, Block::Statements),
-        "static_ipaddress" | "static_routes" | "static_rules" | "linkbeat_interfaces" | "interface_up_down_delays" => {
-            (Process::Vrrp, Block::List)
+        "vrrp_instance" | "vrrp_sync_group" | "vrrp_script" | "vrrp_track_process"
+        | "track_file" | "vrrp_track_file" | "bfd_instance" | "track_group" | "garp_group" => {
+            (Process::Vrrp, Block::Statements)
         }
+        "static_ipaddress"
+        | "static_routes"
+        | "static_rules"
+        | "linkbeat_interfaces"
+        | "interface_up_down_delays" => (Process::Vrrp, Block::List),
         "virtual_server" | "SSL" => (Process::Checker, Block::Statements),
         "virtual_server_group" => (Process::Checker, Block::List),
         _ => return None,
@@ -48,7 +52,11 @@ pub(super) fn nested_block(parent: &str, keyword: &str) -> Option<Block> {
         | ("garp_group", "interfaces")
         | (
             "vrrp_instance",
-            "virtual_ipaddress" | "virtual_ipaddress_excluded" | "virtual_routes" | "virtual_rules" | "unicast_peer",
+            "virtual_ipaddress"
+            | "virtual_ipaddress_excluded"
+            | "virtual_routes"
+            | "virtual_rules"
+            | "unicast_peer",
         )
         | (
             "vrrp_instance" | "vrrp_sync_group",
@@ -58,8 +66,8 @@ pub(super) fn nested_block(parent: &str, keyword: &str) -> Option<Block> {
         | ("virtual_server", "real_server")
         | (
             "real_server",
-            "TCP_CHECK" | "HTTP_GET" | "SSL_GET" | "SMTP_CHECK" | "DNS_CHECK" | "MISC_CHECK" | "UDP_CHECK"
-            | "PING_CHECK" | "FILE_CHECK" | "BFD_CHECK",
+            "TCP_CHECK" | "HTTP_GET" | "SSL_GET" | "SMTP_CHECK" | "DNS_CHECK" | "MISC_CHECK"
+            | "UDP_CHECK" | "PING_CHECK" | "FILE_CHECK" | "BFD_CHECK",
         )
         | ("HTTP_GET" | "SSL_GET", "url")
         | ("SMTP_CHECK", "host") => Some(Block::Statements),

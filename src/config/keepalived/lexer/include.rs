@@ -20,16 +20,37 @@ pub(super) struct IncludeChecks {
 }
 
 impl IncludeChecks {
-    const ALL: Self = Self { readable: true, exists: true, wildcard_match: true, brace_match: true };
+    const ALL: Self = Self {
+        readable: true,
+        exists: true,
+        wildcard_match: true,
+        brace_match: true,
+    };
 
     /// Adds the checks that `keyword` implies. Returns `None` if it is not an include directive.
     pub fn for_directive(self, keyword: &str) -> Option<Self> {
         match keyword {
             "include" => Some(self),
-            "includer" => Some(Self { readable: true, ..self }),
-            "includem" => Some(Self { readable: true, exists: true, ..self }),
-            "includew" => Some(Self { readable: true, exists: true, wildcard_match: true, ..self }),
-            "includeb" => Some(Self { readable: true, brace_match: true, ..self }),
+            "includer" => Some(Self {
+                readable: true,
+                ..self
+            }),
+            "includem" => Some(Self {
+                readable: true,
+                exists: true,
+                ..self
+            }),
+            "includew" => Some(Self {
+                readable: true,
+                exists: true,
+                wildcard_match: true,
+                ..self
+            }),
+            "includeb" => Some(Self {
+                readable: true,
+                brace_match: true,
+                ..self
+            }),
             "includea" => Some(Self::ALL),
             _ => None,
         }
@@ -52,7 +73,8 @@ impl IncludeChecks {
                 "brace_match" => self.brace_match = enabled,
                 _ => {
                     let help = "use readable, match, wildcard_match or brace_match, optionally after + or -";
-                    let message = format!("unknown `include_check` option `{option}`; it is ignored");
+                    let message =
+                        format!("unknown `include_check` option `{option}`; it is ignored");
                     cx.report(Diagnostic::warning(span, message).help(help));
                 }
             }
@@ -81,7 +103,12 @@ pub(super) fn read_matching(
     files
 }
 
-fn find_matching(pattern: &str, checks: IncludeChecks, span: &Span, cx: &ParseContext) -> Vec<PathBuf> {
+fn find_matching(
+    pattern: &str,
+    checks: IncludeChecks,
+    span: &Span,
+    cx: &ParseContext,
+) -> Vec<PathBuf> {
     let is_kind = |path: &Path, kind| cx.files.kind(path) == Some(kind);
     let is_searchable = |directory: &Path| {
         let name = directory.to_string_lossy();
@@ -93,13 +120,27 @@ fn find_matching(pattern: &str, checks: IncludeChecks, span: &Span, cx: &ParseCo
         let resolved = span.file.resolve(alternative);
         let matches = find_paths(&resolved, cx.files.as_ref());
         // A wildcard without matches in an existing directory does not count as missing.
-        let missing = matches.is_empty() && !(has_wildcard(alternative) && resolved.parent().is_none_or(is_searchable));
+        let missing = matches.is_empty()
+            && !(has_wildcard(alternative) && resolved.parent().is_none_or(is_searchable));
         any_missing |= missing;
-        let (regular, skipped): (Vec<_>, Vec<_>) = matches.into_iter().partition(|path| is_kind(path, FileKind::File));
+        let (regular, skipped): (Vec<_>, Vec<_>) = matches
+            .into_iter()
+            .partition(|path| is_kind(path, FileKind::File));
         for path in skipped {
-            let reason = if is_kind(&path, FileKind::Executable) { "executable" } else { "not a regular file" };
-            let diagnostic = if checks.readable { Diagnostic::error } else { Diagnostic::warning };
-            let message = format!("{} is skipped because it is {reason}, as in keepalived", path.display());
+            let reason = if is_kind(&path, FileKind::Executable) {
+                "executable"
+            } else {
+                "not a regular file"
+            };
+            let diagnostic = if checks.readable {
+                Diagnostic::error
+            } else {
+                Diagnostic::warning
+            };
+            let message = format!(
+                "{} is skipped because it is {reason}, as in keepalived",
+                path.display()
+            );
             cx.report(diagnostic(span, message));
             // Lets a reload detect that a previously included file is now skipped.
             cx.record_include(&path, false);
@@ -119,7 +160,10 @@ fn find_matching(pattern: &str, checks: IncludeChecks, span: &Span, cx: &ParseCo
         if required {
             cx.error(span, format!("no file matches `{pattern}`"));
         } else if any_missing {
-            cx.warn(span, format!("no file matches `{pattern}`; the include is skipped, as in keepalived"));
+            cx.warn(
+                span,
+                format!("no file matches `{pattern}`; the include is skipped, as in keepalived"),
+            );
         }
     }
     paths

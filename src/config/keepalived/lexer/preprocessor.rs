@@ -78,7 +78,11 @@ pub(super) struct Preprocessor<'a> {
 
 impl<'a> Preprocessor<'a> {
     pub fn new(file: &Arc<SourceFile>, config_id: &'a str, cx: &'a ParseContext) -> Self {
-        let inputs = vec![Input::File { file: file.clone(), offset: 0, depth: 0 }];
+        let inputs = vec![Input::File {
+            file: file.clone(),
+            offset: 0,
+            depth: 0,
+        }];
         Self {
             config_id,
             cx,
@@ -95,7 +99,10 @@ impl<'a> Preprocessor<'a> {
     fn count_line(&mut self, span: &Span) -> bool {
         self.generated_lines += 1;
         if self.generated_lines > MAX_GENERATED_LINES {
-            self.cx.error(span, format!("the configuration expands to more than {MAX_GENERATED_LINES} lines"));
+            self.cx.error(
+                span,
+                format!("the configuration expands to more than {MAX_GENERATED_LINES} lines"),
+            );
             self.inputs.clear();
         }
         self.generated_lines <= MAX_GENERATED_LINES
@@ -121,7 +128,11 @@ impl<'a> Preprocessor<'a> {
 
     /// Strips a leading `@id` or `@^id`. Returns `None` if the condition excludes this node.
     fn apply_condition(&self, line: &mut Line) -> Option<()> {
-        let end = line.text.iter().position(|ch| is_space(ch.c)).unwrap_or(line.text.len());
+        let end = line
+            .text
+            .iter()
+            .position(|ch| is_space(ch.c))
+            .unwrap_or(line.text.len());
         let word: String = line.text.drain(..end).skip(1).map(|ch| ch.c).collect();
         let matches = match word.strip_prefix('^') {
             Some(excluded) => excluded != self.config_id,
@@ -149,21 +160,36 @@ impl<'a> Preprocessor<'a> {
             if ["_HASH", "_BANG"].contains(&name.as_str()) {
                 offset += value.chars().count();
             }
-            line.text.splice(range, value.chars().map(|c| SourceChar { c, from, to }));
-            if replaced > MAX_SUBSTITUTIONS || line.text.len() > MAX_LINE_CHARS || line.depth > MAX_NESTING {
-                self.cx.error(&span, format!("the expansion of `{name}` is recursive or too large"));
+            line.text
+                .splice(range, value.chars().map(|c| SourceChar { c, from, to }));
+            if replaced > MAX_SUBSTITUTIONS
+                || line.text.len() > MAX_LINE_CHARS
+                || line.depth > MAX_NESTING
+            {
+                self.cx.error(
+                    &span,
+                    format!("the expansion of `{name}` is recursive or too large"),
+                );
                 // Avoid repeating the costly expansion in every iteration of a sequence.
                 self.definitions.insert(name, String::new());
                 return None;
             }
             if is_multiline {
-                let parts: Vec<_> = line.text.split(|ch| ch.c == '\n').map(<[SourceChar]>::to_vec).collect();
+                let parts: Vec<_> = line
+                    .text
+                    .split(|ch| ch.c == '\n')
+                    .map(<[SourceChar]>::to_vec)
+                    .collect();
                 let depth = line.depth + 1;
                 for text in parts.into_iter().rev().filter(|text| !text.is_empty()) {
                     if !self.count_line(&span) {
                         break;
                     }
-                    self.inputs.push(Input::Line(Line { text, file: line.file.clone(), depth }));
+                    self.inputs.push(Input::Line(Line {
+                        text,
+                        file: line.file.clone(),
+                        depth,
+                    }));
                 }
                 return None;
             }
@@ -178,7 +204,12 @@ impl<'a> Preprocessor<'a> {
         let value = match (head, argument) {
             ("_PWD", None) => {
                 let directory = file.path.parent().unwrap_or(Path::new(""));
-                Some(std::path::absolute(directory).unwrap_or(directory.into()).to_string_lossy().into_owned())
+                Some(
+                    std::path::absolute(directory)
+                        .unwrap_or(directory.into())
+                        .to_string_lossy()
+                        .into_owned(),
+                )
             }
             ("_INSTANCE", None) => Some(self.config_id.to_owned()),
             ("_HASH", None) => Some("#".to_owned()),
@@ -186,15 +217,21 @@ impl<'a> Preprocessor<'a> {
             ("_ENV", Some(variable)) => self.cx.files.env_var(variable),
             ("_RANDOM", minimum) => {
                 let value = minimum.unwrap_or("0");
-                let message = format!("`_RANDOM` would change on every reload; its minimum, {value}, is used");
-                self.cx.report(Diagnostic::warning(span, message).help("use a fixed value"));
+                let message = format!(
+                    "`_RANDOM` would change on every reload; its minimum, {value}, is used"
+                );
+                self.cx
+                    .report(Diagnostic::warning(span, message).help("use a fixed value"));
                 Some(value.to_owned())
             }
             (name, None) => self.definitions.get(name).cloned(),
             (_, Some(_)) => None,
         };
         if value.is_none() && self.reported_names.insert(name.to_owned()) {
-            self.cx.warn(span, format!("undefined parameter `{name}` is left unexpanded, as in keepalived"));
+            self.cx.warn(
+                span,
+                format!("undefined parameter `{name}` is left unexpanded, as in keepalived"),
+            );
         }
         value
     }
@@ -203,20 +240,31 @@ impl<'a> Preprocessor<'a> {
     fn push_repetition(&mut self, mut line: Line) {
         let span = line.span(&line.text);
         let Some(close) = find_closing_parenthesis(&line.text) else {
-            return self.cx.warn(&span, "unclosed parenthesis; the line is ignored");
+            return self
+                .cx
+                .warn(&span, "unclosed parenthesis; the line is ignored");
         };
-        let rest = Line { text: line.text.split_off(close + 1), ..line.clone() };
+        let rest = Line {
+            text: line.text.split_off(close + 1),
+            ..line.clone()
+        };
         line.text.pop();
         let span = line.span(&line.text);
         if self.substitute(&mut line).is_none() {
-            return self.cx.error(&span, "the arguments of a sequence or list must expand to a single line");
+            return self.cx.error(
+                &span,
+                "the arguments of a sequence or list must expand to a single line",
+            );
         }
         let text: String = line.text.iter().map(|ch| ch.c).collect();
         let help = "use ~SEQ(NAME, START, STEP, END), ~LST(NAME, VALUE, ...) or ~LST({NAME, ...}, {VALUE, ...}, ...)";
         match parse_repetition(&text) {
             Some(repetition) => self.inputs.push(Input::Repeat { repetition, rest }),
             None => {
-                self.cx.report(Diagnostic::warning(&span, "invalid sequence or list; the line is ignored").help(help));
+                self.cx.report(
+                    Diagnostic::warning(&span, "invalid sequence or list; the line is ignored")
+                        .help(help),
+                );
             }
         }
     }
@@ -235,23 +283,36 @@ impl<'a> Preprocessor<'a> {
         let text: String = line.text.iter().map(|ch| ch.c).collect();
         let (keyword, argument) = text.split_once(is_space).unwrap_or((&text, ""));
         if keyword == "include_check" {
-            self.include_checks.update(argument, &line.span(&line.text), self.cx);
+            self.include_checks
+                .update(argument, &line.span(&line.text), self.cx);
             return true;
         }
-        let Some(checks) = self.include_checks.for_directive(keyword) else { return false };
+        let Some(checks) = self.include_checks.for_directive(keyword) else {
+            return false;
+        };
         let (pattern, span) = (argument.trim(), line.span(&line.text));
         if pattern.starts_with(['"', '\'']) {
-            let message =
-                format!("the quotes are part of the path {pattern}; the include is skipped, as in keepalived");
-            self.cx.report(Diagnostic::warning(&span, message).help("remove the quotes"));
+            let message = format!(
+                "the quotes are part of the path {pattern}; the include is skipped, as in keepalived"
+            );
+            self.cx
+                .report(Diagnostic::warning(&span, message).help("remove the quotes"));
             // Lets a reload detect that a previously included file is now skipped.
-            self.cx.record_include(&span.file.resolve(pattern.trim_matches(['"', '\''])), false);
+            self.cx
+                .record_include(&span.file.resolve(pattern.trim_matches(['"', '\''])), false);
         } else if pattern.is_empty() {
-            self.cx.warn(&span, format!("`{keyword}` needs a path; the line is ignored"));
+            self.cx.warn(
+                &span,
+                format!("`{keyword}` needs a path; the line is ignored"),
+            );
         } else if line.depth >= MAX_NESTING {
             self.cx.error(&span, "includes are nested too deeply");
         } else {
-            self.push_files(include::read_matching(pattern, checks, &span, self.cx), line.depth + 1, &span);
+            self.push_files(
+                include::read_matching(pattern, checks, &span, self.cx),
+                line.depth + 1,
+                &span,
+            );
         }
         true
     }
@@ -259,16 +320,26 @@ impl<'a> Preprocessor<'a> {
     fn push_files(&mut self, files: Vec<Arc<SourceFile>>, depth: usize, span: &Span) {
         for file in files.into_iter().rev() {
             if self.is_open(&file.path) {
-                self.cx.error(span, format!("{} is included recursively", file.path.display()));
+                self.cx.error(
+                    span,
+                    format!("{} is included recursively", file.path.display()),
+                );
                 continue;
             }
             self.included_files += 1;
             if self.included_files > MAX_INCLUDED_FILES {
-                self.cx.error(span, format!("the configuration includes more than {MAX_INCLUDED_FILES} files"));
+                self.cx.error(
+                    span,
+                    format!("the configuration includes more than {MAX_INCLUDED_FILES} files"),
+                );
                 self.inputs.clear();
                 break;
             }
-            self.inputs.push(Input::File { file, offset: 0, depth });
+            self.inputs.push(Input::File {
+                file,
+                offset: 0,
+                depth,
+            });
         }
     }
 }
@@ -280,9 +351,19 @@ impl Iterator for Preprocessor<'_> {
         loop {
             let line = match self.inputs.pop()? {
                 Input::Line(line) => line,
-                Input::File { file, mut offset, depth } => {
-                    let Some(text) = read_logical_line(&file, &mut offset) else { continue };
-                    self.inputs.push(Input::File { file: file.clone(), offset, depth });
+                Input::File {
+                    file,
+                    mut offset,
+                    depth,
+                } => {
+                    let Some(text) = read_logical_line(&file, &mut offset) else {
+                        continue;
+                    };
+                    self.inputs.push(Input::File {
+                        file: file.clone(),
+                        offset,
+                        depth,
+                    });
                     let line = Line { text, file, depth };
                     // Included lines count, because a file can be included many times.
                     if depth > 0 && !self.count_line(&line.span(&line.text)) {
@@ -290,13 +371,21 @@ impl Iterator for Preprocessor<'_> {
                     }
                     line
                 }
-                Input::Repeat { mut repetition, rest } => {
-                    let Some(values) = repetition.next() else { continue };
+                Input::Repeat {
+                    mut repetition,
+                    rest,
+                } => {
+                    let Some(values) = repetition.next() else {
+                        continue;
+                    };
                     self.definitions.extend(values);
                     if !self.count_line(&rest.span(&rest.text)) {
                         continue;
                     }
-                    self.inputs.push(Input::Repeat { repetition, rest: rest.clone() });
+                    self.inputs.push(Input::Repeat {
+                        repetition,
+                        rest: rest.clone(),
+                    });
                     rest
                 }
             };
@@ -319,7 +408,10 @@ fn read_logical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Source
     };
     let mut body = text.clone();
     while starts_with(&body, "@") {
-        let end = body.iter().position(|ch| is_space(ch.c)).unwrap_or(body.len());
+        let end = body
+            .iter()
+            .position(|ch| is_space(ch.c))
+            .unwrap_or(body.len());
         body.drain(..end);
         trim(&mut body);
     }
@@ -328,17 +420,26 @@ fn read_logical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Source
     }
     loop {
         let begin = *offset;
-        let Some(mut more) = read_physical_line(file, offset) else { return Some(text) };
+        let Some(mut more) = read_physical_line(file, offset) else {
+            return Some(text);
+        };
         if more.is_empty() {
             // An empty line ends the definition, but a comment line does not.
-            if file.text[begin..*offset].trim_end_matches(['\r', '\n']).is_empty() {
+            if file.text[begin..*offset]
+                .trim_end_matches(['\r', '\n'])
+                .is_empty()
+            {
                 return Some(text);
             }
             continue;
         }
         let continues = strip_continuation(&mut more);
         let end = more.first().map_or(0, |ch| ch.from);
-        text.push(SourceChar { c: '\n', from: end, to: end });
+        text.push(SourceChar {
+            c: '\n',
+            from: end,
+            to: end,
+        });
         text.extend(more);
         if !continues {
             return Some(text);
@@ -363,7 +464,8 @@ fn read_physical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Sourc
         escaped = c == '\\' && !escaped;
         let from = begin + index;
         // `FileSource` limits files to far less than 4 GiB.
-        let [from, to] = [from, from + c.len_utf8()].map(|offset| u32::try_from(offset).unwrap_or(u32::MAX));
+        let [from, to] =
+            [from, from + c.len_utf8()].map(|offset| u32::try_from(offset).unwrap_or(u32::MAX));
         text.push(SourceChar { c, from, to });
     }
     trim(&mut text);
@@ -377,7 +479,10 @@ pub(super) fn is_space(c: char) -> bool {
 
 fn trim(text: &mut Vec<SourceChar>) {
     while text.pop_if(|ch| is_space(ch.c)).is_some() {}
-    let begin = text.iter().position(|ch| !is_space(ch.c)).unwrap_or(text.len());
+    let begin = text
+        .iter()
+        .position(|ch| !is_space(ch.c))
+        .unwrap_or(text.len());
     text.drain(..begin);
 }
 
@@ -403,7 +508,11 @@ fn find_reference(text: &[SourceChar], from: usize) -> Option<(std::ops::Range<u
         let braced = text.get(offset + 1)?.c == '{';
         let begin = offset + if braced { 2 } else { 1 };
         let ends = |ch: &SourceChar| {
-            if braced { ch.c == '}' } else { is_space(ch.c) || [',', ')'].contains(&ch.c) }
+            if braced {
+                ch.c == '}'
+            } else {
+                is_space(ch.c) || [',', ')'].contains(&ch.c)
+            }
         };
         let end = match text[begin..].iter().position(ends) {
             Some(length) => begin + length,
@@ -411,9 +520,12 @@ fn find_reference(text: &[SourceChar], from: usize) -> Option<(std::ops::Range<u
             None => text.len(),
         };
         let name: String = text[begin..end].iter().map(|ch| ch.c).collect();
-        is_parameter_name(name.split_whitespace().next()?).then_some((offset..end + usize::from(braced), name))
+        is_parameter_name(name.split_whitespace().next()?)
+            .then_some((offset..end + usize::from(braced), name))
     };
-    (from..text.len()).filter(|offset| text[*offset].c == '$').find_map(find)
+    (from..text.len())
+        .filter(|offset| text[*offset].c == '$')
+        .find_map(find)
 }
 
 /// Returns the index of the parenthesis that closes the first opening one.

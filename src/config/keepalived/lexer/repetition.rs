@@ -17,10 +17,18 @@ pub(super) fn parse_repetition(text: &str) -> Option<Repetition> {
 /// Parses `NAME, [START, [STEP,]] END`. As in strtol(3), the prefix `0x` means hexadecimal and `0` means octal.
 fn parse_sequence(arguments: &str, format: fn(i64) -> String) -> Option<Repetition> {
     let mut parts = arguments.split(',').map(str::trim);
-    let name = parts.next().filter(|name| is_parameter_name(name))?.to_owned();
+    let name = parts
+        .next()
+        .filter(|name| is_parameter_name(name))?
+        .to_owned();
     let number = |text: &str| {
-        let (sign, digits) = text.strip_prefix('-').map_or((1, text), |digits| (-1, digits));
-        let value = match digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
+        let (sign, digits) = text
+            .strip_prefix('-')
+            .map_or((1, text), |digits| (-1, digits));
+        let value = match digits
+            .strip_prefix("0x")
+            .or_else(|| digits.strip_prefix("0X"))
+        {
             Some(digits) => i64::from_str_radix(digits, 16),
             None => i64::from_str_radix(digits, if digits.starts_with('0') { 8 } else { 10 }),
         };
@@ -34,9 +42,17 @@ fn parse_sequence(arguments: &str, format: fn(i64) -> String) -> Option<Repetiti
         [start, step, end] => (*start, *step, *end),
         _ => return None,
     };
-    let in_range = move |value: &i64| if step > 0 { *value <= end } else { *value >= end };
-    let values = std::iter::successors(Some(start), move |value: &i64| value.checked_add(step)).take_while(in_range);
-    let repetition: Repetition = Box::new(values.map(move |value| vec![(name.clone(), format(value))]));
+    let in_range = move |value: &i64| {
+        if step > 0 {
+            *value <= end
+        } else {
+            *value >= end
+        }
+    };
+    let values = std::iter::successors(Some(start), move |value: &i64| value.checked_add(step))
+        .take_while(in_range);
+    let repetition: Repetition =
+        Box::new(values.map(move |value| vec![(name.clone(), format(value))]));
     (step != 0 && in_range(&start)).then_some(repetition)
 }
 
@@ -49,8 +65,15 @@ fn parse_list(arguments: &str) -> Option<Repetition> {
             Some(open) => {
                 let (part, after) = open.split_once('}')?;
                 let after = after.trim_start();
-                let after = if after.is_empty() { after } else { after.strip_prefix(',')? };
-                (part.split(',').map(|word| word.trim().to_owned()).collect(), after)
+                let after = if after.is_empty() {
+                    after
+                } else {
+                    after.strip_prefix(',')?
+                };
+                (
+                    part.split(',').map(|word| word.trim().to_owned()).collect(),
+                    after,
+                )
             }
             None => {
                 let (part, after) = rest.split_once(',').unwrap_or((rest, ""));
@@ -61,10 +84,15 @@ fn parse_list(arguments: &str) -> Option<Repetition> {
         rest = after.trim_start();
     }
     let rows = parts.split_off(1.min(parts.len()));
-    let names = parts.pop().filter(|names| names.iter().all(|name| is_parameter_name(name)))?;
+    let names = parts
+        .pop()
+        .filter(|names| names.iter().all(|name| is_parameter_name(name)))?;
     let valid = !rows.is_empty() && rows.iter().all(|values| values.len() <= names.len());
-    let padded = rows.into_iter().map(|values| values.into_iter().chain(std::iter::repeat(String::new())));
-    let repetition: Repetition = Box::new(padded.map(move |values| Vec::from_iter(names.iter().cloned().zip(values))));
+    let padded = rows
+        .into_iter()
+        .map(|values| values.into_iter().chain(std::iter::repeat(String::new())));
+    let repetition: Repetition =
+        Box::new(padded.map(move |values| Vec::from_iter(names.iter().cloned().zip(values))));
     valid.then_some(repetition)
 }
 

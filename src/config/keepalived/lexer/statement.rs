@@ -30,12 +30,18 @@ impl Statement {
 
     /// Attaches the position of the first word to `value`.
     pub fn spanned<T>(&self, value: T) -> Spanned<T> {
-        Spanned { value, span: self.span().clone() }
+        Spanned {
+            value,
+            span: self.span().clone(),
+        }
     }
 
     /// The first word and the arguments.
     pub fn words(&self) -> Vec<Word> {
-        std::iter::once(&self.head).chain(&self.arguments).cloned().collect()
+        std::iter::once(&self.head)
+            .chain(&self.arguments)
+            .cloned()
+            .collect()
     }
 
     /// The statements in the block, if there is one.
@@ -45,8 +51,13 @@ impl Statement {
 }
 
 /// Selects the statements that start with `keyword`.
-pub fn with_keyword<'a>(statements: &'a [Statement], keyword: &'static str) -> impl Iterator<Item = &'a Statement> {
-    statements.iter().filter(move |statement| statement.keyword() == keyword)
+pub fn with_keyword<'a>(
+    statements: &'a [Statement],
+    keyword: &'static str,
+) -> impl Iterator<Item = &'a Statement> {
+    statements
+        .iter()
+        .filter(move |statement| statement.keyword() == keyword)
 }
 
 /// Returns the top-level statements of `file`, including lines that belong to no block.
@@ -54,9 +65,19 @@ pub fn parse(file: &Arc<SourceFile>, config_id: &str, cx: &ParseContext) -> Vec<
     let mut open_braces = Vec::new();
     let tokens = Preprocessor::new(file, config_id, cx).flat_map(|line| tokenize(&line, cx));
     let tokens = tokens.inspect(|token| track_braces(token, &mut open_braces, cx));
-    let statements = Parser { tokens, window: VecDeque::new(), window_start: 0, position: 0, cx }.parse_file();
+    let statements = Parser {
+        tokens,
+        window: VecDeque::new(),
+        window_start: 0,
+        position: 0,
+        cx,
+    }
+    .parse_file();
     if let Some(span) = open_braces.first() {
-        let warning = Diagnostic::warning(span, "unclosed block; it includes the rest of the file, as in keepalived");
+        let warning = Diagnostic::warning(
+            span,
+            "unclosed block; it includes the rest of the file, as in keepalived",
+        );
         cx.report(warning.help("add the missing `}`").unclosed_block());
     }
     statements
@@ -66,7 +87,10 @@ fn track_braces(token: &Token, open_braces: &mut Vec<Span>, cx: &ParseContext) {
     match token {
         Token::Open(span) => open_braces.push(span.clone()),
         Token::Close(span) if open_braces.pop().is_none() => {
-            cx.warn(span, "unmatched `}`; it is ignored outside a block, as in keepalived");
+            cx.warn(
+                span,
+                "unmatched `}`; it is ignored outside a block, as in keepalived",
+            );
         }
         Token::Close(_) | Token::Words(..) => {}
     }
@@ -89,14 +113,17 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
     /// The process that is furthest behind reads next. Statements are therefore found in file order, and only the
     /// tokens of about one block are in memory.
     fn parse_file(mut self) -> Vec<Statement> {
-        let mut readers = [Process::Parent, Process::Vrrp, Process::Checker].map(|process| (process, 0));
+        let mut readers =
+            [Process::Parent, Process::Vrrp, Process::Checker].map(|process| (process, 0));
         // Each token before `parsed_end` has been parsed or skipped.
         let (mut statements, mut parsed_end) = (Vec::new(), 0);
         loop {
             readers.sort_by_key(|(_, position)| *position);
             let (process, start) = readers[0];
             self.restart_at(start);
-            let Some(token) = self.next_token() else { return statements };
+            let Some(token) = self.next_token() else {
+                return statements;
+            };
             if let Token::Words(head, arguments) = token.clone() {
                 let statement = match top_level_block(&head.value) {
                     Some((owner, block)) if owner == process => {
@@ -106,7 +133,9 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
                         self.skip_block();
                         None
                     }
-                    None => (start >= parsed_end).then(|| self.parse_statement(head, arguments, None)),
+                    None => {
+                        (start >= parsed_end).then(|| self.parse_statement(head, arguments, None))
+                    }
                 };
                 if let Some(statement) = statement {
                     statements.push(statement);
@@ -154,28 +183,55 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
         }
     }
 
-    fn parse_statement(&mut self, head: Word, arguments: Vec<Word>, block: Option<Block>) -> Statement {
+    fn parse_statement(
+        &mut self,
+        head: Word,
+        arguments: Vec<Word>,
+        block: Option<Block>,
+    ) -> Statement {
         let block = block.map(|block| self.parse_block(&head, block));
-        Statement { head, arguments, block }
+        Statement {
+            head,
+            arguments,
+            block,
+        }
     }
 
     /// Parses the block of `keyword`, up to its `}` or the end of the input.
-    fn parse_block(&mut self, Word { value: keyword, span }: &Word, block: Block) -> Vec<Statement> {
+    fn parse_block(
+        &mut self,
+        Word {
+            value: keyword,
+            span,
+        }: &Word,
+        block: Block,
+    ) -> Vec<Statement> {
         if !self.skip_opening_brace() {
-            let message = format!("`{keyword}` has no `{{`; its block extends to the next `}}`, as in keepalived");
+            let message = format!(
+                "`{keyword}` has no `{{`; its block extends to the next `}}`, as in keepalived"
+            );
             let warning = Diagnostic::warning(span, message).help("put the contents in braces");
-            self.cx.report(if self.peek_token().is_none() { warning.unclosed_block() } else { warning });
+            self.cx.report(if self.peek_token().is_none() {
+                warning.unclosed_block()
+            } else {
+                warning
+            });
         }
         let mut statements = Vec::new();
         loop {
             match self.next_token().cloned() {
                 Some(Token::Words(head, arguments)) => {
-                    let nested = nested_block(keyword, &head.value).filter(|_| block == Block::Statements);
+                    let nested =
+                        nested_block(keyword, &head.value).filter(|_| block == Block::Statements);
                     statements.push(self.parse_statement(head, arguments, nested));
                 }
                 Some(Token::Open(brace)) => {
-                    let message = format!("unexpected `{{`; the next `}}` ends `{keyword}`, as in keepalived");
-                    self.cx.report(Diagnostic::warning(&brace, message).related(span, "in this block"));
+                    let message = format!(
+                        "unexpected `{{`; the next `}}` ends `{keyword}`, as in keepalived"
+                    );
+                    self.cx.report(
+                        Diagnostic::warning(&brace, message).related(span, "in this block"),
+                    );
                 }
                 Some(Token::Close(_)) | None => break,
             }

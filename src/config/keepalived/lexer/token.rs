@@ -46,25 +46,42 @@ pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
             index += 1;
         } else if matches!(c, '{' | '}') {
             let span = line.span(&line.text[index..=index]);
-            tokens.push(if c == '{' { Token::Open(span) } else { Token::Close(span) });
+            tokens.push(if c == '{' {
+                Token::Open(span)
+            } else {
+                Token::Close(span)
+            });
             index += 1;
         } else if let Some(Token::Words(head, arguments)) = tokens.last_mut() {
-            arguments.extend(scan_word(line, &mut index, SHELL_QUOTED_KEYWORDS.contains(&head.value.as_str()), cx));
+            arguments.extend(scan_word(
+                line,
+                &mut index,
+                SHELL_QUOTED_KEYWORDS.contains(&head.value.as_str()),
+                cx,
+            ));
         } else {
-            tokens.extend(scan_word(line, &mut index, false, cx).map(|head| Token::Words(head, Vec::new())));
+            tokens.extend(
+                scan_word(line, &mut index, false, cx).map(|head| Token::Words(head, Vec::new())),
+            );
         }
     }
     tokens
 }
 
 /// Reads the word at `index`, and advances `index` past it. Returns `None` if a quote is not closed.
-fn scan_word(line: &Line, index: &mut usize, shell_quoting: bool, cx: &ParseContext) -> Option<Word> {
+fn scan_word(
+    line: &Line,
+    index: &mut usize,
+    shell_quoting: bool,
+    cx: &ParseContext,
+) -> Option<Word> {
     let (text, start) = (&line.text, *index);
     let (mut word, mut terminator) = (String::new(), None);
     while let Some(c) = text.get(*index).map(|ch| ch.c) {
         match terminator {
             None | Some('"' | '\'') if shell_quoting && c == '\\' => {
-                let (decoded, length) = decode_escape(|offset| Some(text.get(*index + 1 + offset)?.c));
+                let (decoded, length) =
+                    decode_escape(|offset| Some(text.get(*index + 1 + offset)?.c));
                 word.extend(decoded);
                 *index += length;
             }
@@ -84,7 +101,10 @@ fn scan_word(line: &Line, index: &mut usize, shell_quoting: bool, cx: &ParseCont
     }
     let span = line.span(&text[start..text.len().min(*index)]);
     if terminator.is_some() {
-        cx.warn(&span, "unclosed quote; the rest of the line is ignored, as in keepalived");
+        cx.warn(
+            &span,
+            "unclosed quote; the rest of the line is ignored, as in keepalived",
+        );
         return None;
     }
     Some(Word { value: word, span })
@@ -94,11 +114,18 @@ fn scan_word(line: &Line, index: &mut usize, shell_quoting: bool, cx: &ParseCont
 /// and the number of characters consumed after the backslash.
 pub fn decode_escape(peek: impl Fn(usize) -> Option<char>) -> (Option<char>, usize) {
     let numeric = |skip: usize, max_digits: usize, radix: u32| {
-        let digits: Vec<u32> = (skip..skip + max_digits).map_while(|offset| peek(offset)?.to_digit(radix)).collect();
+        let digits: Vec<u32> = (skip..skip + max_digits)
+            .map_while(|offset| peek(offset)?.to_digit(radix))
+            .collect();
         let value = digits.iter().fold(0, |value, digit| value * radix + digit);
-        (char::from_u32(value & 0xff).filter(|_| !digits.is_empty()), skip + digits.len())
+        (
+            char::from_u32(value & 0xff).filter(|_| !digits.is_empty()),
+            skip + digits.len(),
+        )
     };
-    let Some(c) = peek(0) else { return (Some('\\'), 0) };
+    let Some(c) = peek(0) else {
+        return (Some('\\'), 0);
+    };
     let single = |c| (Some(c), 1);
     match c {
         'a' => single('\x07'),
@@ -111,7 +138,9 @@ pub fn decode_escape(peek: impl Fn(usize) -> Option<char>) -> (Option<char>, usi
         'v' => single('\x0b'),
         'x' => numeric(1, 2, 16),
         '0'..='7' => numeric(0, 3, 8),
-        'c' => peek(1).map_or(single('c'), |control| (char::from_u32(u32::from(control) & 0x1f), 2)),
+        'c' => peek(1).map_or(single('c'), |control| {
+            (char::from_u32(u32::from(control) & 0x1f), 2)
+        }),
         c => single(c),
     }
 }

@@ -23,20 +23,33 @@ pub(super) struct ServiceAddresses {
 
 impl ServiceAddresses {
     /// Parses the arguments of `virtual_server`: `IP [PORT]`, `fwmark N` or `group NAME`.
-    pub fn parse(block: &Statement, groups: &BTreeMap<String, Self>, cx: &ParseContext) -> Option<Self> {
+    pub fn parse(
+        block: &Statement,
+        groups: &BTreeMap<String, Self>,
+        cx: &ParseContext,
+    ) -> Option<Self> {
         Some(match block.arguments.as_slice() {
-            [kind, name, ..] if kind.value == "group" => {
-                Self { name: name.clone(), ..value::lookup("virtual_server_group", name, groups, cx)?.clone() }
-            }
+            [kind, name, ..] if kind.value == "group" => Self {
+                name: name.clone(),
+                ..value::lookup("virtual_server_group", name, groups, cx)?.clone()
+            },
             [kind, number, ..] if kind.value == "fwmark" => {
                 let mark = parse_mark(number, None, cx)?;
                 let name = mark.clone().map(|(number, _)| format!("fwmark {number}"));
-                Self { name, listen: Vec::new(), marks: vec![mark] }
+                Self {
+                    name,
+                    listen: Vec::new(),
+                    marks: vec![mark],
+                }
             }
             _ => {
                 let address = value::endpoint(block, cx)?;
                 let name = address.clone().map(|address| address.to_string());
-                Self { name, listen: vec![address], marks: Vec::new() }
+                Self {
+                    name,
+                    listen: vec![address],
+                    marks: Vec::new(),
+                }
             }
         })
     }
@@ -44,13 +57,18 @@ impl ServiceAddresses {
     /// Returns the instance of a service that matches only firewall marks. A mark identifies no instance, so there is
     /// one only if all instances fail over together. Otherwise the service is standalone.
     pub fn instance_for_marks(&self, config: &RawConfig) -> Option<Word> {
-        let is_member =
-            |members: &[Word], instance: &RawInstance| members.iter().any(|member| member.value == instance.name.value);
-        let fail_over_together = config.instances.len() == 1
-            || config
-                .sync_groups
+        let is_member = |members: &[Word], instance: &RawInstance| {
+            members
                 .iter()
-                .any(|group| config.instances.iter().all(|one| is_member(&group.instances, one)));
+                .any(|member| member.value == instance.name.value)
+        };
+        let fail_over_together = config.instances.len() == 1
+            || config.sync_groups.iter().any(|group| {
+                config
+                    .instances
+                    .iter()
+                    .all(|one| is_member(&group.instances, one))
+            });
         config
             .instances
             .first()
@@ -61,18 +79,28 @@ impl ServiceAddresses {
 
 fn parse_mark(word: &Word, family: Option<Family>, cx: &ParseContext) -> Option<Spanned<Mark>> {
     let number = value::parse_word(word, "a non-zero firewall mark", cx)?;
-    Some(Spanned { value: (number, family), span: word.span.clone() })
+    Some(Spanned {
+        value: (number, family),
+        span: word.span.clone(),
+    })
 }
 
 /// Returns all `virtual_server_group` blocks by name.
-pub(super) fn parse_groups(statements: &[Statement], cx: &ParseContext) -> BTreeMap<String, ServiceAddresses> {
+pub(super) fn parse_groups(
+    statements: &[Statement],
+    cx: &ParseContext,
+) -> BTreeMap<String, ServiceAddresses> {
     let mut groups = BTreeMap::new();
-    for group in with_keyword(statements, "virtual_server_group").filter_map(|block| parse_group(block, cx)) {
+    for group in
+        with_keyword(statements, "virtual_server_group").filter_map(|block| parse_group(block, cx))
+    {
         match groups.entry(group.name.value.clone()) {
             Entry::Vacant(entry) => drop(entry.insert(group)),
             Entry::Occupied(first) => {
-                let message =
-                    format!("duplicate `virtual_server_group {}`; the first is used, as in keepalived", first.key());
+                let message = format!(
+                    "duplicate `virtual_server_group {}`; the first is used, as in keepalived",
+                    first.key()
+                );
                 cx.warn(&group.name.span, message);
             }
         }
@@ -87,21 +115,35 @@ fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses>
         match (line.keyword(), line.arguments.as_slice()) {
             ("fwmark", []) => cx.error(line.span(), "expected `fwmark N [inet|inet6]`"),
             ("fwmark", [number]) => marks.extend(parse_mark(number, None, cx)),
-            ("fwmark", [number, word, ..]) => match FAMILIES.iter().find(|(name, _)| *name == word.value) {
-                Some((_, family)) => marks.extend(parse_mark(number, Some(*family), cx)),
-                None => cx.error(&word.span, "the family must be inet or inet6"),
-            },
+            ("fwmark", [number, word, ..]) => {
+                match FAMILIES.iter().find(|(name, _)| *name == word.value) {
+                    Some((_, family)) => marks.extend(parse_mark(number, Some(*family), cx)),
+                    None => cx.error(&word.span, "the family must be inet or inet6"),
+                }
+            }
             (range, arguments) => match expand_range(range) {
                 Some(ips) if ips.len() > MAX_RANGE_SIZE => {
                     let message = format!("`{range}` has more than {MAX_RANGE_SIZE} addresses");
-                    return cx.refuse(Diagnostic::error(line.span(), message).help("match the range with a `fwmark`"));
+                    return cx.refuse(
+                        Diagnostic::error(line.span(), message)
+                            .help("match the range with a `fwmark`"),
+                    );
                 }
                 Some(ips) => {
-                    let Some(port) = arguments.first().map_or(Some(0), |port| value::port(port, cx)) else { continue };
-                    listen.extend(ips.into_iter().map(|ip| line.spanned(SocketAddr::new(ip, port))));
+                    let Some(port) = arguments
+                        .first()
+                        .map_or(Some(0), |port| value::port(port, cx))
+                    else {
+                        continue;
+                    };
+                    listen.extend(
+                        ips.into_iter()
+                            .map(|ip| line.spanned(SocketAddr::new(ip, port))),
+                    );
                 }
                 None => {
-                    let error = Diagnostic::error(line.span(), format!("invalid address range `{range}`"));
+                    let error =
+                        Diagnostic::error(line.span(), format!("invalid address range `{range}`"));
                     cx.report(error.help("use the form 10.0.0.3-10 or 10.0.0.8/29"));
                 }
             },
@@ -111,7 +153,11 @@ fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses>
         let message = format!("`virtual_server_group {}` is empty", name.value);
         return cx.recover(value::BLOCK_IGNORED, || cx.fail(&name.span, message));
     }
-    Some(ServiceAddresses { name, listen, marks })
+    Some(ServiceAddresses {
+        name,
+        listen,
+        marks,
+    })
 }
 
 /// Lists the addresses of `10.0.0.3`, `10.0.0.3-10`, `10.0.0.3-10.0.1.5` or `10.0.0.8/29`. As in keepalived, a prefix
@@ -120,7 +166,12 @@ fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses>
 fn expand_range(text: &str) -> Option<Vec<IpAddr>> {
     let bounds = if let Some((first, last)) = text.split_once('-') {
         let first = first.parse().ok()?;
-        (first, last.parse().ok().or_else(|| replace_last_segment(first, last))?)
+        (
+            first,
+            last.parse()
+                .ok()
+                .or_else(|| replace_last_segment(first, last))?,
+        )
     } else {
         let prefix = parse_prefix(text).filter(|prefix| prefix.addr() == prefix.network())?;
         (prefix.network(), prefix.broadcast())
@@ -157,20 +208,53 @@ mod tests {
     fn ranges_and_prefixes_are_expanded() {
         let summary = |range: &str| {
             let found = expand_range(range)?;
-            Some((found.first()?.to_string(), found.last()?.to_string(), found.len()))
+            Some((
+                found.first()?.to_string(),
+                found.last()?.to_string(),
+                found.len(),
+            ))
         };
-        let expected = |first: &str, last: &str, count| Some((first.to_owned(), last.to_owned(), count));
+        let expected =
+            |first: &str, last: &str, count| Some((first.to_owned(), last.to_owned(), count));
         assert_eq!(summary("10.0.0.3"), expected("10.0.0.3", "10.0.0.3", 1));
         assert_eq!(summary("10.0.0.3-10"), expected("10.0.0.3", "10.0.0.10", 8));
-        assert_eq!(summary("10.0.0.250-10.0.1.5"), expected("10.0.0.250", "10.0.1.5", 12));
-        assert_eq!(summary("192.168.202.8/29"), expected("192.168.202.8", "192.168.202.15", 8));
+        assert_eq!(
+            summary("10.0.0.250-10.0.1.5"),
+            expected("10.0.0.250", "10.0.1.5", 12)
+        );
+        assert_eq!(
+            summary("192.168.202.8/29"),
+            expected("192.168.202.8", "192.168.202.15", 8)
+        );
         assert_eq!(summary("10.0.0.7/32"), expected("10.0.0.7", "10.0.0.7", 1));
-        assert_eq!(summary("10.0.0.0/20"), expected("10.0.0.0", "10.0.15.255", 4096));
-        assert_eq!(summary("2001:db8::2-9"), expected("2001:db8::2", "2001:db8::9", 8));
-        assert_eq!(summary("2001:db8::10/124"), expected("2001:db8::10", "2001:db8::1f", 16));
-        assert_eq!(summary("2001:db8::1/128"), expected("2001:db8::1", "2001:db8::1", 1));
-        assert_eq!(summary("::/0"), expected("::", "::1000", MAX_RANGE_SIZE + 1));
-        for invalid in ["10.0.0.9-3", "10.0.0.9/29", "10.0.0.0/33", "::/129", "10.0.0.1-::2", "/24"] {
+        assert_eq!(
+            summary("10.0.0.0/20"),
+            expected("10.0.0.0", "10.0.15.255", 4096)
+        );
+        assert_eq!(
+            summary("2001:db8::2-9"),
+            expected("2001:db8::2", "2001:db8::9", 8)
+        );
+        assert_eq!(
+            summary("2001:db8::10/124"),
+            expected("2001:db8::10", "2001:db8::1f", 16)
+        );
+        assert_eq!(
+            summary("2001:db8::1/128"),
+            expected("2001:db8::1", "2001:db8::1", 1)
+        );
+        assert_eq!(
+            summary("::/0"),
+            expected("::", "::1000", MAX_RANGE_SIZE + 1)
+        );
+        for invalid in [
+            "10.0.0.9-3",
+            "10.0.0.9/29",
+            "10.0.0.0/33",
+            "::/129",
+            "10.0.0.1-::2",
+            "/24",
+        ] {
             assert_eq!(summary(invalid), None, "{invalid}");
         }
     }

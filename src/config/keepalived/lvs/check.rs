@@ -9,11 +9,14 @@ use crate::config::keepalived::lexer::{Statement, Word};
 use crate::config::keepalived::trackers::{BfdUsers, Trackers, Weight};
 use crate::config::keepalived::value;
 use crate::config::schema::{Check, DnsRecordType, MAX_REPLY_LENGTH, Probe, TlsFiles, UdpReply};
-use crate::config::syntax::{DNS_RECORD_TYPES, parse_domain, parse_helo_name, parse_payload, parse_reply_pattern};
+use crate::config::syntax::{
+    DNS_RECORD_TYPES, parse_domain, parse_helo_name, parse_payload, parse_reply_pattern,
+};
 use std::time::Duration;
 
-pub(super) const KEYWORDS: KeywordSet =
-    KeywordSet("TCP_CHECK HTTP_GET SSL_GET SMTP_CHECK DNS_CHECK MISC_CHECK UDP_CHECK PING_CHECK FILE_CHECK BFD_CHECK");
+pub(super) const KEYWORDS: KeywordSet = KeywordSet(
+    "TCP_CHECK HTTP_GET SSL_GET SMTP_CHECK DNS_CHECK MISC_CHECK UDP_CHECK PING_CHECK FILE_CHECK BFD_CHECK",
+);
 
 /// The top-level blocks that servers and checkers refer to.
 pub(super) struct Definitions<'a> {
@@ -45,8 +48,16 @@ pub(super) fn parse(
 }
 
 /// Parses a block that has only the shared options.
-fn parse_basic(block: &Statement, mut options: CheckOptions, probe: Probe, cx: &ParseContext) -> Check {
-    block.children().iter().for_each(|line| options.parse_line(line, KeywordSet(""), cx));
+fn parse_basic(
+    block: &Statement,
+    mut options: CheckOptions,
+    probe: Probe,
+    cx: &ParseContext,
+) -> Check {
+    block
+        .children()
+        .iter()
+        .for_each(|line| options.parse_line(line, KeywordSet(""), cx));
     options.build(probe)
 }
 
@@ -56,7 +67,11 @@ fn parse_smtp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -
     let mut hosts = Vec::new();
     for line in block.children() {
         match line.keyword() {
-            "helo_name" => helo = value::argument(line, cx).and_then(|name| parse_helo_name(name, cx)).unwrap_or(helo),
+            "helo_name" => {
+                helo = value::argument(line, cx)
+                    .and_then(|name| parse_helo_name(name, cx))
+                    .unwrap_or(helo)
+            }
             "host" => hosts.push(line),
             _ => options.parse_line(line, KeywordSet("helo_name host"), cx),
         }
@@ -65,12 +80,15 @@ fn parse_smtp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -
     if hosts.is_empty() {
         return vec![options.build(probe)];
     }
-    let message =
-        "only the `host` blocks are checked, with the enclosing options; keepalived 2.2.7 gives them no timeout";
+    let message = "only the `host` blocks are checked, with the enclosing options; keepalived 2.2.7 gives them no timeout";
     cx.report(
-        Diagnostic::warning(hosts[0].span(), message).help("`host` is deprecated; use one `SMTP_CHECK` for each"),
+        Diagnostic::warning(hosts[0].span(), message)
+            .help("`host` is deprecated; use one `SMTP_CHECK` for each"),
     );
-    hosts.into_iter().map(|host| parse_basic(host, options.clone(), probe.clone(), cx)).collect()
+    hosts
+        .into_iter()
+        .map(|host| parse_basic(host, options.clone(), probe.clone(), cx))
+        .collect()
 }
 
 fn parse_dns(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Check {
@@ -78,7 +96,11 @@ fn parse_dns(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
     for line in block.children() {
         match line.keyword() {
             "type" => record = value::choice(line, &DNS_RECORD_TYPES, cx).unwrap_or(record),
-            "name" => name = value::argument(line, cx).and_then(|name| parse_domain(name, cx)).unwrap_or(name),
+            "name" => {
+                name = value::argument(line, cx)
+                    .and_then(|name| parse_domain(name, cx))
+                    .unwrap_or(name)
+            }
             _ => options.parse_line(line, KeywordSet("type name"), cx),
         }
     }
@@ -94,15 +116,29 @@ fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
         match line.keyword() {
             "payload" => payload = join_hex(line, cx).and_then(|hex| parse_payload(&hex, cx)),
             "require_reply" if line.arguments.is_empty() => prefix = Some(String::new()),
-            "require_reply" => prefix = join_hex(line, cx).and_then(|hex| parse_reply_pattern(&hex, cx)),
-            "min_reply_length" => min_length = value::number(line, 0..=MAX_REPLY_LENGTH, cx).unwrap_or(min_length),
-            "max_reply_length" => max_length = value::number(line, 0..=MAX_REPLY_LENGTH, cx).unwrap_or(max_length),
-            _ => options.parse_line(line, KeywordSet("payload require_reply min_reply_length max_reply_length"), cx),
+            "require_reply" => {
+                prefix = join_hex(line, cx).and_then(|hex| parse_reply_pattern(&hex, cx))
+            }
+            "min_reply_length" => {
+                min_length = value::number(line, 0..=MAX_REPLY_LENGTH, cx).unwrap_or(min_length)
+            }
+            "max_reply_length" => {
+                max_length = value::number(line, 0..=MAX_REPLY_LENGTH, cx).unwrap_or(max_length)
+            }
+            _ => options.parse_line(
+                line,
+                KeywordSet("payload require_reply min_reply_length max_reply_length"),
+                cx,
+            ),
         }
     }
     let reply = prefix.map(|prefix| {
         // Contrary to its manual, keepalived checks the length only if `require_reply` has a pattern.
-        let length = if prefix.is_empty() { 0..=MAX_REPLY_LENGTH } else { min_length..=max_length };
+        let length = if prefix.is_empty() {
+            0..=MAX_REPLY_LENGTH
+        } else {
+            min_length..=max_length
+        };
         UdpReply { length, prefix }
     });
     options.build(Probe::Udp { payload, reply })
@@ -110,34 +146,63 @@ fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
 
 /// Joins groups of hexadecimal digits. A group's last byte may have a single digit: `123 4` becomes `120304`.
 fn join_hex(line: &Statement, cx: &ParseContext) -> Option<Word> {
-    let Some(first) = line.arguments.first() else { return value::optional_argument(line, cx) };
-    let groups = line.arguments.iter().flat_map(|word| word.value.split_whitespace());
+    let Some(first) = line.arguments.first() else {
+        return value::optional_argument(line, cx);
+    };
+    let groups = line
+        .arguments
+        .iter()
+        .flat_map(|word| word.value.split_whitespace());
     let pad = |group: &str| match group.char_indices().next_back() {
-        Some((last, digit)) if !group.len().is_multiple_of(2) => format!("{}0{digit}", &group[..last]),
+        Some((last, digit)) if !group.len().is_multiple_of(2) => {
+            format!("{}0{digit}", &group[..last])
+        }
         Some(_) | None => group.to_owned(),
     };
-    Some(Word { value: groups.map(pad).collect(), span: first.span.clone() })
+    Some(Word {
+        value: groups.map(pad).collect(),
+        span: first.span.clone(),
+    })
 }
 
-fn parse_misc(block: &Statement, mut options: CheckOptions, globals: &Globals, cx: &ParseContext) -> Option<Check> {
+fn parse_misc(
+    block: &Statement,
+    mut options: CheckOptions,
+    globals: &Globals,
+    cx: &ParseContext,
+) -> Option<Check> {
     let (mut timeout, mut dynamic) = (None, false);
     for line in block.children() {
         match line.keyword() {
             "misc_path" | "user" => {}
-            "misc_timeout" => timeout = value::number(line, 0..=value::MAX_TIMEOUT.as_secs(), cx).or(timeout),
+            "misc_timeout" => {
+                timeout = value::number(line, 0..=value::MAX_TIMEOUT.as_secs(), cx).or(timeout)
+            }
             "misc_dynamic" => dynamic = value::switch(line, cx),
-            _ => options.parse_line(line, KeywordSet("misc_path misc_timeout misc_dynamic user"), cx),
+            _ => options.parse_line(
+                line,
+                KeywordSet("misc_path misc_timeout misc_dynamic user"),
+                cx,
+            ),
         }
     }
     let command = globals.scripts.parse_check(block, "misc_path", cx)?;
     options.retry.get_or_insert(0);
-    options.connect_timeout =
-        Some(timeout.filter(|seconds| *seconds > 0).map_or(options.interval(), Duration::from_secs));
+    options.connect_timeout = Some(
+        timeout
+            .filter(|seconds| *seconds > 0)
+            .map_or(options.interval(), Duration::from_secs),
+    );
     Some(options.build(Probe::Script { command, dynamic }))
 }
 
 /// keepalived watches the file for changes. hamesh reads it once per `delay_loop`.
-fn parse_file(block: &Statement, mut options: CheckOptions, trackers: &Trackers, cx: &ParseContext) -> Option<Check> {
+fn parse_file(
+    block: &Statement,
+    mut options: CheckOptions,
+    trackers: &Trackers,
+    cx: &ParseContext,
+) -> Option<Check> {
     let (mut name, mut weight) = (None, None);
     for line in block.children() {
         match line.keyword() {
@@ -148,13 +213,24 @@ fn parse_file(block: &Statement, mut options: CheckOptions, trackers: &Trackers,
         }
     }
     let name = value::require(name, "track_file", block, cx)?;
-    let file = cx.recover(value::BLOCK_IGNORED, || value::lookup("track_file", &name, &trackers.files, cx))?;
+    let file = cx.recover(value::BLOCK_IGNORED, || {
+        value::lookup("track_file", &name, &trackers.files, cx)
+    })?;
     let weight = weight.unwrap_or(file.weight);
     options.retry.get_or_insert(0);
-    Some(options.build(Probe::file(file.object.clone(), weight.value, weight.reverse)))
+    Some(options.build(Probe::file(
+        file.object.clone(),
+        weight.value,
+        weight.reverse,
+    )))
 }
 
-fn parse_bfd(block: &Statement, mut options: CheckOptions, trackers: &Trackers, cx: &ParseContext) -> Option<Check> {
+fn parse_bfd(
+    block: &Statement,
+    mut options: CheckOptions,
+    trackers: &Trackers,
+    cx: &ParseContext,
+) -> Option<Check> {
     const KEYWORDS: KeywordSet = KeywordSet("name alpha");
     let mut name = None;
     for line in block.children() {
@@ -165,10 +241,17 @@ fn parse_bfd(block: &Statement, mut options: CheckOptions, trackers: &Trackers, 
         }
     }
     let name = value::require(name, "name", block, cx)?;
-    let session = cx.recover(value::BLOCK_IGNORED, || value::lookup("bfd_instance", &name, &trackers.bfd, cx))?;
+    let session = cx.recover(value::BLOCK_IGNORED, || {
+        value::lookup("bfd_instance", &name, &trackers.bfd, cx)
+    })?;
     if session.object == BfdUsers::Vrrp {
-        let error = Diagnostic::error(&name.span, format!("`bfd_instance {}` is for VRRP only", name.value));
-        return cx.recover(value::BLOCK_IGNORED, || cx.reject(error.help("add `checker` to it, or remove `vrrp`")));
+        let error = Diagnostic::error(
+            &name.span,
+            format!("`bfd_instance {}` is for VRRP only", name.value),
+        );
+        return cx.recover(value::BLOCK_IGNORED, || {
+            cx.reject(error.help("add `checker` to it, or remove `vrrp`"))
+        });
     }
     // BFD has its own detection time, so retries would only delay the result.
     options.retry = Some(0);

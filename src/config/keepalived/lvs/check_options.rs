@@ -18,7 +18,8 @@ const IMMEDIATE_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRIES: u8 = 99;
 
 /// Valid in a virtual server, a real server and a checker.
-pub(super) const TIMING_KEYWORDS: KeywordSet = KeywordSet("delay_loop retry delay_before_retry connect_timeout warmup");
+pub(super) const TIMING_KEYWORDS: KeywordSet =
+    KeywordSet("delay_loop retry delay_before_retry connect_timeout warmup");
 /// Valid only in a checker.
 const CHECKER_KEYWORDS: KeywordSet =
     KeywordSet("alpha connect_ip connect_port bindto bind_if bind_port fwmark log_all_failures");
@@ -45,10 +46,15 @@ impl CheckOptions {
                     .map(|count| limit_retries(count, line, cx))
                     .or(self.retry);
             }
-            "delay_before_retry" => self.delay_before_retry = value::seconds(line, cx).or(self.delay_before_retry),
+            "delay_before_retry" => {
+                self.delay_before_retry = value::seconds(line, cx).or(self.delay_before_retry)
+            }
             "connect_timeout" => match value::positive_seconds(line, cx) {
                 Some(timeout) if timeout > value::MAX_TIMEOUT => {
-                    cx.error(line.span(), format!("`connect_timeout` must be at most {:?}", value::MAX_TIMEOUT));
+                    cx.error(
+                        line.span(),
+                        format!("`connect_timeout` must be at most {:?}", value::MAX_TIMEOUT),
+                    );
                 }
                 timeout => self.connect_timeout = timeout.or(self.connect_timeout),
             },
@@ -61,23 +67,37 @@ impl CheckOptions {
     /// Parses a line of a checker that has none of the checker's `specific` keywords.
     pub fn parse_line(&mut self, line: &Statement, specific: KeywordSet, cx: &ParseContext) {
         match line.keyword() {
-            "connect_ip" => self.connect.address = value::ip_address(line, cx).map(|address| address.value),
-            "connect_port" => self.connect.port = value::number(line, 1..=u16::MAX, cx).or(self.connect.port),
-            "bindto" => self.connect.source = value::ip_address(line, cx).map(|address| address.value),
-            "bind_port" => self.connect.source_port = value::number(line, 0..=u16::MAX, cx).unwrap_or(0),
+            "connect_ip" => {
+                self.connect.address = value::ip_address(line, cx).map(|address| address.value)
+            }
+            "connect_port" => {
+                self.connect.port = value::number(line, 1..=u16::MAX, cx).or(self.connect.port)
+            }
+            "bindto" => {
+                self.connect.source = value::ip_address(line, cx).map(|address| address.value)
+            }
+            "bind_port" => {
+                self.connect.source_port = value::number(line, 0..=u16::MAX, cx).unwrap_or(0)
+            }
             "bind_if" => self.connect.interface = value::string(line, cx),
             "fwmark" => self.connect.mark = value::parse(line, "a non-zero firewall mark", cx),
             "retry" => self.parse_retries(line, cx),
             // `hamesh service show` always has the last failure, and `real_server` parses `alpha`.
             "log_all_failures" | "alpha" => {}
             _ if self.parse_timing(line, cx) => {}
-            _ => report_unexpected(&line.head, &[specific, TIMING_KEYWORDS, CHECKER_KEYWORDS], cx),
+            _ => report_unexpected(
+                &line.head,
+                &[specific, TIMING_KEYWORDS, CHECKER_KEYWORDS],
+                cx,
+            ),
         }
     }
 
     /// Parses `retry` or `nb_get_retry` in a checker. Only there may the count be 0.
     pub fn parse_retries(&mut self, line: &Statement, cx: &ParseContext) {
-        self.retry = value::number(line, 0..=u32::MAX, cx).map(|count| limit_retries(count, line, cx)).or(self.retry);
+        self.retry = value::number(line, 0..=u32::MAX, cx)
+            .map(|count| limit_retries(count, line, cx))
+            .or(self.retry);
     }
 
     pub fn interval(&self) -> Duration {
@@ -102,7 +122,11 @@ impl CheckOptions {
                 ..self.connect.clone()
             },
             interval,
-            retry_interval: interval.min(if retry_delay.is_zero() { IMMEDIATE_RETRY_DELAY } else { retry_delay }),
+            retry_interval: interval.min(if retry_delay.is_zero() {
+                IMMEDIATE_RETRY_DELAY
+            } else {
+                retry_delay
+            }),
             timeout: step_timeout * (1 + steps_after_connect),
             warmup: self.warmup.unwrap_or(interval),
             fall: self.retry.unwrap_or(1) + 1,
@@ -114,8 +138,17 @@ impl CheckOptions {
 }
 
 fn limit_retries(count: u32, line: &Statement, cx: &ParseContext) -> u8 {
-    u8::try_from(count).ok().filter(|count| *count <= MAX_RETRIES).unwrap_or_else(|| {
-        cx.warn(line.span(), format!("`{}` is reduced to the maximum of {MAX_RETRIES}", line.keyword()));
-        MAX_RETRIES
-    })
+    u8::try_from(count)
+        .ok()
+        .filter(|count| *count <= MAX_RETRIES)
+        .unwrap_or_else(|| {
+            cx.warn(
+                line.span(),
+                format!(
+                    "`{}` is reduced to the maximum of {MAX_RETRIES}",
+                    line.keyword()
+                ),
+            );
+            MAX_RETRIES
+        })
 }

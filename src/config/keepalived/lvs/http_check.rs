@@ -5,8 +5,12 @@ use crate::config::diagnostic::{Diagnostic, ParseContext};
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::config::keepalived::lexer::{Statement, Word, with_keyword};
 use crate::config::keepalived::value;
-use crate::config::schema::{BodyPattern, Check, HttpProbe, HttpVersion, Probe, TlsConfig, TlsFiles};
-use crate::config::syntax::{HTTP_VERSIONS, check_http_path, parse_body_pattern, parse_digest, parse_status_range};
+use crate::config::schema::{
+    BodyPattern, Check, HttpProbe, HttpVersion, Probe, TlsConfig, TlsFiles,
+};
+use crate::config::syntax::{
+    HTTP_VERSIONS, check_http_path, parse_body_pattern, parse_digest, parse_status_range,
+};
 use hyper::http::uri::PathAndQuery;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -27,7 +31,10 @@ pub(super) fn parse(
     for line in block.children() {
         match line.keyword() {
             "url" if with_keyword(line.children(), "path").next().is_some() => urls.push(line),
-            "url" => cx.warn(line.span(), "a `url` without `path` is ignored, as in keepalived"),
+            "url" => cx.warn(
+                line.span(),
+                "a `url` without `path` is ignored, as in keepalived",
+            ),
             "nb_get_retry" => options.parse_retries(line, cx),
             "http_protocol" => version = value::choice(line, &HTTP_VERSIONS, cx).unwrap_or(version),
             "virtualhost" => options.virtualhost = value::string(line, cx),
@@ -39,13 +46,25 @@ pub(super) fn parse(
         }
     }
     if urls.is_empty() {
-        cx.warn(block.span(), format!("`{}` without a `url` is ignored, as in keepalived", block.keyword()));
+        cx.warn(
+            block.span(),
+            format!(
+                "`{}` without a `url` is ignored, as in keepalived",
+                block.keyword()
+            ),
+        );
     }
-    options.delay_before_retry.get_or_insert(DEFAULT_RETRY_DELAY);
+    options
+        .delay_before_retry
+        .get_or_insert(DEFAULT_RETRY_DELAY);
     let build_check = |url: &Statement| {
         let mut http = parse_url(url, options.virtualhost.clone(), version, cx)?;
         if block.keyword() == "SSL_GET" {
-            let host = http.host.as_ref().filter(|_| enable_sni).and_then(|host| host.split(':').next());
+            let host = http
+                .host
+                .as_ref()
+                .filter(|_| enable_sni)
+                .and_then(|host| host.split(':').next());
             let server_name = sni_name.as_deref().or(host).map(str::to_owned);
             match TlsConfig::load(server_name, tls_files.clone(), cx.files.as_ref()) {
                 Ok(tls) => http.tls = Some(tls),
@@ -74,12 +93,23 @@ fn parse_url(
             "path" => path = value::argument(line, cx),
             "virtualhost" => host = value::string(line, cx),
             "digest" => digest = value::argument(line, cx).and_then(|word| parse_digest(&word, cx)),
-            "status_code" if line.arguments.is_empty() => cx.error(line.span(), "`status_code` needs a value"),
-            "status_code" => status.extend(line.arguments.iter().filter_map(|word| parse_status(word, cx))),
+            "status_code" if line.arguments.is_empty() => {
+                cx.error(line.span(), "`status_code` needs a value")
+            }
+            "status_code" => status.extend(
+                line.arguments
+                    .iter()
+                    .filter_map(|word| parse_status(word, cx)),
+            ),
             "regex" => regex = value::argument(line, cx),
             "regex_no_match" => no_match = value::flag(line, cx),
-            "regex_options" => line.arguments.iter().for_each(|word| regex_options.parse_option(word, cx)),
-            "regex_min_offset" => regex_options.min_offset = value::number(line, 0..=u16::MAX, cx).unwrap_or(0),
+            "regex_options" => line
+                .arguments
+                .iter()
+                .for_each(|word| regex_options.parse_option(word, cx)),
+            "regex_min_offset" => {
+                regex_options.min_offset = value::number(line, 0..=u16::MAX, cx).unwrap_or(0)
+            }
             "regex_max_offset" => regex_options.max_offset = value::number(line, 0..=u16::MAX, cx),
             // The `regex` crate has no stack to configure.
             "regex_stack" => {}
@@ -93,8 +123,21 @@ fn parse_url(
     // Without its path or pattern, the check would pass for servers that keepalived considers down.
     cx.without_recovery(|| check_http_path(&path, cx));
     let pattern = regex.and_then(|regex| cx.without_recovery(|| regex_options.compile(regex, cx)));
-    let (regex, no_regex) = if no_match { (None, pattern) } else { (pattern, None) };
-    Some(HttpProbe { path: path.value, host, version, status, digest, regex, no_regex, tls: None })
+    let (regex, no_regex) = if no_match {
+        (None, pattern)
+    } else {
+        (pattern, None)
+    };
+    Some(HttpProbe {
+        path: path.value,
+        host,
+        version,
+        status,
+        digest,
+        regex,
+        no_regex,
+        tls: None,
+    })
 }
 
 /// Converts a `path` to the form `/PATH?QUERY` (RFC 9112 section 3.2.1). keepalived sends any text unchanged.
@@ -102,7 +145,10 @@ fn origin_form(path: Word, cx: &ParseContext) -> Word {
     if path.value.starts_with('/') && path.value.parse::<PathAndQuery>().is_ok() {
         return path;
     }
-    let relative = match ["http://", "https://"].iter().find_map(|scheme| path.value.strip_prefix(scheme)) {
+    let relative = match ["http://", "https://"]
+        .iter()
+        .find_map(|scheme| path.value.strip_prefix(scheme))
+    {
         Some(url) => url.split_once('/').map_or("", |(_, relative)| relative),
         None => path.value.strip_prefix('/').unwrap_or(&path.value),
     };
@@ -111,12 +157,23 @@ fn origin_form(path: Word, cx: &ParseContext) -> Word {
         _ => format!("%{byte:02X}"),
     };
     let converted = format!("/{}", relative.bytes().map(encode).collect::<String>());
-    cx.warn(&path.span, format!("`{}` is not a valid HTTP path; `{converted}` is used", path.value));
+    cx.warn(
+        &path.span,
+        format!(
+            "`{}` is not a valid HTTP path; `{converted}` is used",
+            path.value
+        ),
+    );
     path.map(|_| converted)
 }
 
 fn parse_status(word: &Word, cx: &ParseContext) -> Option<RangeInclusive<u16>> {
-    let error = || Diagnostic::error(&word.span, format!("`{}` is not an HTTP status code or range", word.value));
+    let error = || {
+        Diagnostic::error(
+            &word.span,
+            format!("`{}` is not an HTTP status code or range", word.value),
+        )
+    };
     let reject = || cx.reject(error().help("for example 200 or 200-299"));
     parse_status_range(&word.value).or_else(|| cx.recover("the word is ignored", reject))
 }
@@ -132,7 +189,8 @@ struct RegexOptions {
 
 impl RegexOptions {
     fn parse_option(&mut self, option: &Word, cx: &ParseContext) {
-        const TRANSLATED: KeywordSet = KeywordSet("caseless multiline dotall extended ungreedy utf ucp");
+        const TRANSLATED: KeywordSet =
+            KeywordSet("caseless multiline dotall extended ungreedy utf ucp");
         /// These options only tune PCRE2, or select behaviour that the `regex` crate always has.
         const IGNORED: KeywordSet = KeywordSet(
             "never_ucp never_utf no_auto_possess no_dotstar_anchor no_start_optimize alt_circumflex alt_verbnames
@@ -146,13 +204,19 @@ impl RegexOptions {
             "ungreedy" => self.flags.push('U'),
             "utf" | "ucp" => self.unicode = true,
             other if IGNORED.contains(other) => {}
-            _ => cx.recover("the word is ignored", || report_unexpected(option, &[TRANSLATED, IGNORED], cx)),
+            _ => cx.recover("the word is ignored", || {
+                report_unexpected(option, &[TRANSLATED, IGNORED], cx)
+            }),
         }
     }
 
     fn compile(&self, regex: Word, cx: &ParseContext) -> Option<BodyPattern> {
         let flags = self.flags.clone() + if self.unicode { "" } else { "-u" };
-        let flags = if flags.is_empty() { flags } else { format!("(?{flags})") };
+        let flags = if flags.is_empty() {
+            flags
+        } else {
+            format!("(?{flags})")
+        };
         let translated = regex.map(|regex| match (self.min_offset, self.max_offset) {
             (0, None) => format!("{flags}{regex}"),
             (min, max) => {
@@ -168,14 +232,18 @@ impl RegexOptions {
 
 /// Returns the client certificate and key from the last `SSL` block that has both.
 pub(super) fn parse_ssl(statements: &[Statement], cx: &ParseContext) -> TlsFiles {
-    let mut files = TlsFiles { ca: None, client: None };
+    let mut files = TlsFiles {
+        ca: None,
+        client: None,
+    };
     for block in with_keyword(statements, "SSL") {
         let (mut certificate, mut key) = (None, None);
         for line in block.children() {
             match line.keyword() {
                 "ca" => {
                     let message = "`ca` does not enable certificate verification, as in keepalived";
-                    let help = "to verify the server, define the check in cluster.toml and set `ca` there";
+                    let help =
+                        "to verify the server, define the check in cluster.toml and set `ca` there";
                     cx.report(Diagnostic::warning(line.span(), message).help(help));
                 }
                 "certificate" => certificate = value::string(line, cx),
@@ -186,7 +254,10 @@ pub(super) fn parse_ssl(statements: &[Statement], cx: &ParseContext) -> TlsFiles
         match (certificate, key) {
             (Some(certificate), Some(key)) => files.client = Some((certificate.into(), key.into())),
             (None, None) => {}
-            _ => cx.warn(block.span(), "a client certificate is used only if both `certificate` and `key` are set"),
+            _ => cx.warn(
+                block.span(),
+                "a client certificate is used only if both `certificate` and `key` are set",
+            ),
         }
     }
     files

@@ -22,11 +22,25 @@ pub(super) fn parse(
     config: &RawConfig,
     cx: &ParseContext,
 ) -> Vec<RawService> {
-    let definitions = check::Definitions { globals, trackers, tls_files: http_check::parse_ssl(statements, cx) };
+    let definitions = check::Definitions {
+        globals,
+        trackers,
+        tls_files: http_check::parse_ssl(statements, cx),
+    };
     let groups = addresses::parse_groups(statements, cx);
     let parse_service = |block| {
-        let addresses = cx.recover(BLOCK_IGNORED, || addresses::ServiceAddresses::parse(block, &groups, cx))?;
-        Some(virtual_server::parse(block, addresses, &definitions, config, cx))
+        let addresses = cx.recover(BLOCK_IGNORED, || {
+            addresses::ServiceAddresses::parse(block, &groups, cx)
+        })?;
+        Some(virtual_server::parse(
+            block,
+            addresses,
+            &definitions,
+            config,
+            cx,
+        ))
     };
-    with_keyword(statements, "virtual_server").filter_map(parse_service).collect()
+    with_keyword(statements, "virtual_server")
+        .filter_map(parse_service)
+        .collect()
 }

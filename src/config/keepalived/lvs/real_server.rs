@@ -45,7 +45,9 @@ impl ServerDefaults {
             Forwarding::Direct => "DR",
             Forwarding::Tunnel(_) => "TUN",
         };
-        let method = cx.recover(format!("{previous} is used, as in keepalived"), || parse_forwarding(line, cx));
+        let method = cx.recover(format!("{previous} is used, as in keepalived"), || {
+            parse_forwarding(line, cx)
+        });
         self.server.forwarding = method.unwrap_or(self.server.forwarding);
     }
 }
@@ -65,23 +67,38 @@ pub(super) fn parse(
     for line in block.children() {
         let server = &mut settings.server;
         match line.keyword() {
-            "weight" => server.weight = value::number(line, 0..=MAX_WEIGHT, cx).unwrap_or(server.weight),
+            "weight" => {
+                server.weight = value::number(line, 0..=MAX_WEIGHT, cx).unwrap_or(server.weight)
+            }
             "inhibit_on_failure" => {
-                server.inhibit_on_failure = value::boolean(line, cx).unwrap_or(server.inhibit_on_failure);
+                server.inhibit_on_failure =
+                    value::boolean(line, cx).unwrap_or(server.inhibit_on_failure);
             }
             "notify_up" => server.notify_up = globals.scripts.parse_notify(line, cx).map(Arc::new),
-            "notify_down" => server.notify_down = globals.scripts.parse_notify(line, cx).map(Arc::new),
+            "notify_down" => {
+                server.notify_down = globals.scripts.parse_notify(line, cx).map(Arc::new)
+            }
             "smtp_alert" => server.mail = value::boolean(line, cx).unwrap_or(server.mail),
-            "uthreshold" => server.upper_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
-            "lthreshold" => server.lower_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
+            "uthreshold" => {
+                server.upper_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0)
+            }
+            "lthreshold" => {
+                server.lower_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0)
+            }
             keyword if check::KEYWORDS.contains(keyword) => checkers.push(line),
             _ if settings.parse_line(line, cx) => {}
-            _ => report_unexpected(&line.head, &[KEYWORDS, TIMING_KEYWORDS, check::KEYWORDS], cx),
+            _ => report_unexpected(
+                &line.head,
+                &[KEYWORDS, TIMING_KEYWORDS, check::KEYWORDS],
+                cx,
+            ),
         }
     }
     // Each checker may override `alpha`. The server starts as down if any checker has it.
     let alpha = checkers.iter().any(|checker| {
-        with_keyword(checker.children(), "alpha").last().map_or(settings.server.alpha, |line| value::flag(line, cx))
+        with_keyword(checker.children(), "alpha")
+            .last()
+            .map_or(settings.server.alpha, |line| value::flag(line, cx))
     });
     let parse_checker = |checker| check::parse(checker, settings.check.clone(), definitions, cx);
     let mut checks: Vec<_> = checkers.into_iter().flat_map(parse_checker).collect();
@@ -95,9 +112,22 @@ pub(super) fn parse(
         }
     }
     let alpha = alpha && !checks.is_empty();
-    let checks = if checks.is_empty() { Arc::default() } else { checks.into() };
-    let lower_threshold = settings.server.lower_threshold.min(settings.server.upper_threshold);
-    Some(address.map(|address| RealServerConfig { address, lower_threshold, alpha, checks, ..settings.server }))
+    let checks = if checks.is_empty() {
+        Arc::default()
+    } else {
+        checks.into()
+    };
+    let lower_threshold = settings
+        .server
+        .lower_threshold
+        .min(settings.server.upper_threshold);
+    Some(address.map(|address| RealServerConfig {
+        address,
+        lower_threshold,
+        alpha,
+        checks,
+        ..settings.server
+    }))
 }
 
 /// Substitutes the service's port if the server has none, or if the forwarding method cannot translate ports.
@@ -110,9 +140,14 @@ pub(super) fn resolve_port(
     let configured = server.value.port();
     if let Some(port) = service_port.filter(|_| configured == 0 || forwarding != Forwarding::Nat) {
         if configured != 0 && configured != port {
-            let message =
-                format!("only NAT can translate ports, so `{}` uses port {port}, as in keepalived", server.value);
-            cx.report(Diagnostic::warning(&server.span, message).help("use `connect_port` to check another port"));
+            let message = format!(
+                "only NAT can translate ports, so `{}` uses port {port}, as in keepalived",
+                server.value
+            );
+            cx.report(
+                Diagnostic::warning(&server.span, message)
+                    .help("use `connect_port` to check another port"),
+            );
         }
         server.value.set_port(port);
     }
@@ -128,11 +163,19 @@ pub(super) fn parse_forwarding(line: &Statement, cx: &ParseContext) -> Option<Fo
         "TUN" => {
             let syntax = "expected `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`";
             let tunnel = parse_tunnel(&line.arguments[1..]);
-            let tunnel =
-                tunnel.or_else(|| cx.recover("ipip is used, as in keepalived", || cx.fail(&method.span, syntax)));
+            let tunnel = tunnel.or_else(|| {
+                cx.recover("ipip is used, as in keepalived", || {
+                    cx.fail(&method.span, syntax)
+                })
+            });
             return Some(Forwarding::Tunnel(tunnel.unwrap_or(Tunnel::Ipip)));
         }
-        _ => return cx.fail(&method.span, format!("`{}` must be NAT, DR or TUN", line.keyword())),
+        _ => {
+            return cx.fail(
+                &method.span,
+                format!("`{}` must be NAT, DR or TUN", line.keyword()),
+            );
+        }
     };
     value::ignore_surplus(line, 1, cx);
     Some(forwarding)
@@ -144,7 +187,12 @@ fn parse_tunnel(options: &[Word]) -> Option<Tunnel> {
     while let Some(word) = words.next() {
         match word {
             "type" => kind = words.next()?,
-            "port" => port = words.next().and_then(|port| port.parse().ok()).filter(|port| *port > 0),
+            "port" => {
+                port = words
+                    .next()
+                    .and_then(|port| port.parse().ok())
+                    .filter(|port| *port > 0)
+            }
             "nocsum" => checksum = Checksum::None,
             "csum" => checksum = Checksum::Full,
             "remcsum" => checksum = Checksum::Remote,

@@ -22,7 +22,11 @@ const DEFAULT_SCHEDULER: &str = "wlc";
 /// 31 days.
 const MAX_PERSISTENCE_SECS: u64 = 2_678_400;
 const MAX_QUORUM: u32 = 1_000_000_000;
-const PROTOCOLS: [(&str, Protocol); 3] = [("TCP", Protocol::Tcp), ("UDP", Protocol::Udp), ("SCTP", Protocol::Sctp)];
+const PROTOCOLS: [(&str, Protocol); 3] = [
+    ("TCP", Protocol::Tcp),
+    ("UDP", Protocol::Udp),
+    ("SCTP", Protocol::Sctp),
+];
 
 const KEYWORDS: KeywordSet = KeywordSet(
     "protocol ip_family lvs_sched lb_algo lvs_method lb_kind ops persistence_timeout persistence_granularity
@@ -40,32 +44,74 @@ pub(super) fn parse(
 ) -> RawService {
     let mut options = ServiceOptions::default();
     options.config.mail = definitions.globals.notify.virtual_server_alert();
-    for line in block.children().iter().filter(|line| line.keyword() != "real_server") {
+    for line in block
+        .children()
+        .iter()
+        .filter(|line| line.keyword() != "real_server")
+    {
         options.parse_line(line, definitions.globals, cx);
     }
     let marks_only = addresses.listen.is_empty();
     let protocol = options.resolve_protocol(block, marks_only, cx);
     if marks_only && options.ip_family.is_some() {
-        addresses.marks.iter_mut().for_each(|mark| mark.value.1 = options.ip_family);
+        addresses
+            .marks
+            .iter_mut()
+            .for_each(|mark| mark.value.1 = options.ip_family);
     }
-    let mut family = addresses.listen.first().map(|first| Family::of(first.value.ip())).or(options.ip_family);
-    options.config.granularity = options.granularity.as_ref().and_then(|word| granularity(word, family, cx));
+    let mut family = addresses
+        .listen
+        .first()
+        .map(|first| Family::of(first.value.ip()))
+        .or(options.ip_family);
+    options.config.granularity = options
+        .granularity
+        .as_ref()
+        .and_then(|word| granularity(word, family, cx));
     // A granularity implies persistence, and IPVS requires persistence for port 0.
-    if options.config.granularity.is_some() || addresses.listen.iter().any(|address| address.value.port() == 0) {
-        options.config.persistence.get_or_insert(DEFAULT_PERSISTENCE);
+    if options.config.granularity.is_some()
+        || addresses
+            .listen
+            .iter()
+            .any(|address| address.value.port() == 0)
+    {
+        options
+            .config
+            .persistence
+            .get_or_insert(DEFAULT_PERSISTENCE);
     }
 
     let port = single_port(&addresses.listen, &addresses.marks);
     let servers = with_keyword(block.children(), "real_server")
-        .filter_map(|server| real_server::parse(server, options.defaults.clone(), port, definitions, cx))
-        .filter(|server| is_reachable(server.value.address, server.value.forwarding, &server.span, &mut family, cx));
-    let duplicate =
-        |span: &Span, message: String| Diagnostic::warning(span, message + "; the first is used, as in keepalived");
+        .filter_map(|server| {
+            real_server::parse(server, options.defaults.clone(), port, definitions, cx)
+        })
+        .filter(|server| {
+            is_reachable(
+                server.value.address,
+                server.value.forwarding,
+                &server.span,
+                &mut family,
+                cx,
+            )
+        });
+    let duplicate = |span: &Span, message: String| {
+        Diagnostic::warning(span, message + "; the first is used, as in keepalived")
+    };
     let servers = dedup_servers(servers, duplicate, cx);
-    let quorum = options.quorum.map_or(1, |quorum| limit_quorum(&quorum, &servers, cx));
-    let hysteresis = options.hysteresis.map_or(0, |hysteresis| limit_hysteresis(&hysteresis, quorum, cx));
-    let (scheduler, one_packet) = (options.scheduler.unwrap_or(DEFAULT_SCHEDULER), options.ops.is_some());
-    let sorry_method = options.sorry_server_method.unwrap_or(options.defaults.server.forwarding);
+    let quorum = options
+        .quorum
+        .map_or(1, |quorum| limit_quorum(&quorum, &servers, cx));
+    let hysteresis = options
+        .hysteresis
+        .map_or(0, |hysteresis| limit_hysteresis(&hysteresis, quorum, cx));
+    let (scheduler, one_packet) = (
+        options.scheduler.unwrap_or(DEFAULT_SCHEDULER),
+        options.ops.is_some(),
+    );
+    let sorry_method = options
+        .sorry_server_method
+        .unwrap_or(options.defaults.server.forwarding);
     let sorry_server = options
         .sorry_server
         .filter(|address| is_reachable(address.value, sorry_method, &address.span, &mut family, cx))
@@ -85,7 +131,14 @@ pub(super) fn parse(
         mark: addresses.marks,
         servers,
         sorry_server: sorry_server.map(|server| server.map(|address| (address, sorry_method))),
-        config: ServiceConfig { protocol, scheduler, one_packet, quorum, hysteresis, ..options.config },
+        config: ServiceConfig {
+            protocol,
+            scheduler,
+            one_packet,
+            quorum,
+            hysteresis,
+            ..options.config
+        },
     }
 }
 
@@ -114,27 +167,37 @@ impl ServiceOptions {
             "protocol" => self.protocol = value::choice(line, &PROTOCOLS, cx).or(self.protocol),
             "ip_family" => self.ip_family = value::choice(line, &FAMILIES, cx),
             "lvs_sched" | "lb_algo" => {
-                let fallback = format!("{} is used, as in keepalived", self.scheduler.unwrap_or(DEFAULT_SCHEDULER));
+                let fallback = format!(
+                    "{} is used, as in keepalived",
+                    self.scheduler.unwrap_or(DEFAULT_SCHEDULER)
+                );
                 let parse = || value::exact_choice(line, &SCHEDULERS.map(|name| (name, name)), cx);
                 self.scheduler = cx.recover(fallback, parse).or(self.scheduler);
             }
             "lb_kind" => self.defaults.parse_method(line, cx),
             "alpha" => server.alpha = value::switch(line, cx),
             "ops" => self.ops = Some(line.span().clone()),
-            "persistence_timeout" => config.persistence = parse_persistence(line, cx).or(config.persistence),
+            "persistence_timeout" => {
+                config.persistence = parse_persistence(line, cx).or(config.persistence)
+            }
             "persistence_granularity" => self.granularity = value::argument(line, cx),
             "persistence_engine" => config.engine = value::choice(line, &PERSISTENCE_ENGINES, cx),
             "quorum" => self.quorum = value::spanned_number(line, 0..=MAX_QUORUM, cx),
             "hysteresis" => self.hysteresis = value::spanned_number(line, 0..=MAX_QUORUM, cx),
             "quorum_up" => config.quorum_up = globals.scripts.parse_notify(line, cx),
             "quorum_down" => config.quorum_down = globals.scripts.parse_notify(line, cx),
-            "sorry_server" => self.sorry_server = value::endpoint(line, cx).or(self.sorry_server.take()),
+            "sorry_server" => {
+                self.sorry_server = value::endpoint(line, cx).or(self.sorry_server.take())
+            }
             "sorry_server_lvs_method" => self.sorry_server_method = parse_forwarding(line, cx),
             "sorry_server_inhibit" => config.sorry_server_inhibit = true,
             "omega" => config.omega = value::switch(line, cx),
             "ha_suspend" => config.ha_suspend = true,
             "smtp_alert" => config.mail = value::flag(line, cx),
-            "weight" => server.weight = value::number_ignoring_zero(line, MAX_WEIGHT, cx).unwrap_or(server.weight),
+            "weight" => {
+                server.weight =
+                    value::number_ignoring_zero(line, MAX_WEIGHT, cx).unwrap_or(server.weight)
+            }
             "inhibit_on_failure" => server.inhibit_on_failure = true,
             _ if self.defaults.parse_line(line, cx) => {}
             keyword => match SCHEDULER_FLAGS.iter().find(|(name, _)| *name == keyword) {
@@ -145,19 +208,30 @@ impl ServiceOptions {
     }
 
     /// Returns the protocol, and discards `ops` unless the protocol is UDP.
-    fn resolve_protocol(&mut self, block: &Statement, marks_only: bool, cx: &ParseContext) -> Protocol {
+    fn resolve_protocol(
+        &mut self,
+        block: &Statement,
+        marks_only: bool,
+        cx: &ParseContext,
+    ) -> Protocol {
         let protocol = match self.protocol {
             // A mark matches every protocol, so the choice matters only for `ops`.
             _ if marks_only && self.ops.is_some() => Protocol::Udp,
             Some(protocol) => protocol,
             None if marks_only => Protocol::Tcp,
             None => {
-                cx.warn(block.span(), "without `protocol` this is a UDP service, as in keepalived");
+                cx.warn(
+                    block.span(),
+                    "without `protocol` this is a UDP service, as in keepalived",
+                );
                 Protocol::Udp
             }
         };
         if let Some(span) = self.ops.take_if(|_| protocol != Protocol::Udp) {
-            cx.warn(&span, "`ops` has no effect unless the protocol is UDP, as in keepalived");
+            cx.warn(
+                &span,
+                "`ops` has no effect unless the protocol is UDP, as in keepalived",
+            );
         }
         protocol
     }
@@ -172,15 +246,18 @@ fn parse_persistence(line: &Statement, cx: &ParseContext) -> Option<Duration> {
         cx.report(warning.help("it does not enable persistence, as in keepalived"));
         return None;
     }
-    value::exact_number(line, 1..=MAX_PERSISTENCE_SECS, cx).map(|seconds| Duration::from_secs(seconds.value))
+    value::exact_number(line, 1..=MAX_PERSISTENCE_SECS, cx)
+        .map(|seconds| Duration::from_secs(seconds.value))
 }
 
 /// Parses a netmask for an IPv4 service, or a prefix length for an IPv6 service.
 fn granularity(word: &Word, family: Option<Family>, cx: &ParseContext) -> Option<Granularity> {
     match (parse_granularity(word, cx)?, family) {
-        (Granularity::Netmask(_), Some(Family::V6)) | (Granularity::Prefix(_), Some(Family::V4)) => {
-            cx.fail(&word.span, "`persistence_granularity` must be a netmask for IPv4 and a prefix length for IPv6")
-        }
+        (Granularity::Netmask(_), Some(Family::V6))
+        | (Granularity::Prefix(_), Some(Family::V4)) => cx.fail(
+            &word.span,
+            "`persistence_granularity` must be a netmask for IPv4 and a prefix length for IPv6",
+        ),
         (granularity, _) => Some(granularity),
     }
 }
@@ -197,7 +274,9 @@ fn is_reachable(
     let ip = server.ip();
     let problem = if ip.is_unspecified() || ip.is_multicast() {
         "is not a valid server address"
-    } else if !matches!(method, Forwarding::Tunnel(_)) && *family.get_or_insert(Family::of(ip)) != Family::of(ip) {
+    } else if !matches!(method, Forwarding::Tunnel(_))
+        && *family.get_or_insert(Family::of(ip)) != Family::of(ip)
+    {
         "has a different address family than the service and needs a tunnel"
     } else {
         return true;
@@ -207,12 +286,24 @@ fn is_reachable(
 }
 
 /// Limits the quorum to the total weight of the servers, so that it can be reached.
-fn limit_quorum(quorum: &Spanned<u32>, servers: &[Spanned<RealServerConfig>], cx: &ParseContext) -> u32 {
-    let total = servers.iter().map(|server| server.value.weight).fold(0, u32::saturating_add);
+fn limit_quorum(
+    quorum: &Spanned<u32>,
+    servers: &[Spanned<RealServerConfig>],
+    cx: &ParseContext,
+) -> u32 {
+    let total = servers
+        .iter()
+        .map(|server| server.value.weight)
+        .fold(0, u32::saturating_add);
     let limited = quorum.value.clamp(1, total.max(1));
     if limited != quorum.value {
-        let message = format!("`quorum` is changed from {} to {limited}, as in keepalived", quorum.value);
-        let help = format!("it must be between 1 and the total weight of the real servers, which is {total}");
+        let message = format!(
+            "`quorum` is changed from {} to {limited}, as in keepalived",
+            quorum.value
+        );
+        let help = format!(
+            "it must be between 1 and the total weight of the real servers, which is {total}"
+        );
         cx.report(Diagnostic::warning(&quorum.span, message).help(help));
     }
     limited
@@ -222,7 +313,10 @@ fn limit_quorum(quorum: &Spanned<u32>, servers: &[Spanned<RealServerConfig>], cx
 fn limit_hysteresis(hysteresis: &Spanned<u32>, quorum: u32, cx: &ParseContext) -> u32 {
     let limited = hysteresis.value.min(quorum - 1);
     if limited != hysteresis.value {
-        let message = format!("`hysteresis` is reduced from {} to {limited}, as in keepalived", hysteresis.value);
+        let message = format!(
+            "`hysteresis` is reduced from {} to {limited}, as in keepalived",
+            hysteresis.value
+        );
         let help = format!("it must be less than the quorum of {quorum}");
         cx.report(Diagnostic::warning(&hysteresis.span, message).help(help));
     }

@@ -18,7 +18,8 @@ use std::net::{IpAddr, Ipv4Addr};
 const MAX_IPV6_ADDRESSES: usize = 89;
 
 const VALUE_OPTIONS: KeywordSet = KeywordSet("dev peer scope label brd broadcast preferred_lft");
-const FLAG_OPTIONS: KeywordSet = KeywordSet("use_vmac no_track home mngtmpaddr noprefixroute autojoin");
+const FLAG_OPTIONS: KeywordSet =
+    KeywordSet("use_vmac no_track home mngtmpaddr noprefixroute autojoin");
 
 /// Reduces the words of a virtual or static address to those that keepalived uses. Returns `None` if it skips the line.
 pub(super) fn address_words(words: &[Word], cx: &ParseContext) -> Option<Vec<Word>> {
@@ -29,17 +30,25 @@ pub(super) fn address_words(words: &[Word], cx: &ParseContext) -> Option<Vec<Wor
     while let Some(option) = options.next() {
         let name = option.value.as_str();
         if VALUE_OPTIONS.contains(name) {
-            let value = options.next().or_else(|| cx.fail(&option.span, format!("`{name}` needs a value")))?;
+            let value = options
+                .next()
+                .or_else(|| cx.fail(&option.span, format!("`{name}` needs a value")))?;
             let text = value.value.as_str();
-            let is_broadcast =
-                address.addr().is_ipv4() && (matches!(text, "+" | "-") || text.parse::<Ipv4Addr>().is_ok());
+            let is_broadcast = address.addr().is_ipv4()
+                && (matches!(text, "+" | "-") || text.parse::<Ipv4Addr>().is_ok());
             match name {
                 "dev" => cx.without_recovery(|| check_interface_name(text, &value.span, cx)),
                 "brd" | "broadcast" if !is_broadcast => {
-                    return cx.fail(&value.span, format!("`{text}` is not a valid broadcast address for `{address}`"));
+                    return cx.fail(
+                        &value.span,
+                        format!("`{text}` is not a valid broadcast address for `{address}`"),
+                    );
                 }
                 "label" if Label::new(text).is_none() => {
-                    return cx.fail(&value.span, format!("label `{text}` is longer than 15 bytes"));
+                    return cx.fail(
+                        &value.span,
+                        format!("label `{text}` is longer than 15 bytes"),
+                    );
                 }
                 _ => {}
             }
@@ -47,7 +56,9 @@ pub(super) fn address_words(words: &[Word], cx: &ParseContext) -> Option<Vec<Wor
         } else if FLAG_OPTIONS.contains(name) {
             used.push(option.clone());
         } else {
-            cx.recover("the word is ignored", || report_unexpected(option, &[VALUE_OPTIONS, FLAG_OPTIONS], cx));
+            cx.recover("the word is ignored", || {
+                report_unexpected(option, &[VALUE_OPTIONS, FLAG_OPTIONS], cx)
+            });
         }
     }
     Some(used)
@@ -55,13 +66,23 @@ pub(super) fn address_words(words: &[Word], cx: &ParseContext) -> Option<Vec<Wor
 
 /// Parses `IP[/LENGTH]`. An invalid length gives a host prefix.
 fn parse_prefix(word: &Word, cx: &ParseContext) -> Option<IpNet> {
-    let (ip, length) =
-        word.value.split_once('/').map_or((word.value.as_str(), None), |(ip, length)| (ip, Some(length)));
-    let host = IpNet::from(value::parse_word::<IpAddr>(&word.clone().map(|_| ip.to_owned()), "an IP address", cx)?);
+    let (ip, length) = word
+        .value
+        .split_once('/')
+        .map_or((word.value.as_str(), None), |(ip, length)| {
+            (ip, Some(length))
+        });
+    let host = IpNet::from(value::parse_word::<IpAddr>(
+        &word.clone().map(|_| ip.to_owned()),
+        "an IP address",
+        cx,
+    )?);
     let max = host.max_prefix_len();
     let length = length.and_then(|length| {
         let length = word.clone().map(|_| length.to_owned());
-        cx.recover(format!("{max} is used"), || value::leading_number(&length, "the prefix length", 1..=max, cx))
+        cx.recover(format!("{max} is used"), || {
+            value::leading_number(&length, "the prefix length", 1..=max, cx)
+        })
     });
     IpNet::new(host.addr(), length.unwrap_or(max)).ok()
 }
@@ -81,8 +102,12 @@ impl VirtualAddresses {
     pub fn parse_list(&mut self, list: &Statement, family: &mut InstanceFamily, cx: &ParseContext) {
         let is_advertised = list.keyword() == "virtual_ipaddress";
         for line in list.children() {
-            let Some(words) = address_words(&line.words(), cx) else { continue };
-            let Ok(ip) = words[0].value.parse().map(|address: IpNet| address.addr()) else { continue };
+            let Some(words) = address_words(&line.words(), cx) else {
+                continue;
+            };
+            let Ok(ip) = words[0].value.parse().map(|address: IpNet| address.addr()) else {
+                continue;
+            };
             if is_advertised && !family.admit(ip, line.span(), cx) {
                 continue;
             }
@@ -96,19 +121,34 @@ impl VirtualAddresses {
     }
 
     /// Parses the result of [`address_words`]. Returns `None` if the address is a duplicate or cannot be assigned.
-    fn parse_new_address(&mut self, ip: IpAddr, words: &[Word], cx: &ParseContext) -> Option<Spanned<IpNet>> {
+    fn parse_new_address(
+        &mut self,
+        ip: IpAddr,
+        words: &[Word],
+        cx: &ParseContext,
+    ) -> Option<Spanned<IpNet>> {
         let span = &words[0].span;
         if ip.is_multicast() && words.iter().any(|word| word.value == "autojoin") {
-            return cx.refuse(Diagnostic::error(span, format!("the multicast group `{ip}` cannot be a VIP")));
+            return cx.refuse(Diagnostic::error(
+                span,
+                format!("the multicast group `{ip}` cannot be a VIP"),
+            ));
         }
         let is_vmac = |word: &Word| word.value == "use_vmac";
-        let (address, mut options) = cx.recover("it is ignored", || parse_address(words, is_vmac, cx))?;
+        let (address, mut options) =
+            cx.recover("it is ignored", || parse_address(words, is_vmac, cx))?;
         if let Some(first) = self.options.get(&ip) {
             let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
-            if first.device.as_ref().zip(options.device.as_ref()).is_some_and(|(first, second)| first != second) {
+            if first
+                .device
+                .as_ref()
+                .zip(options.device.as_ref())
+                .is_some_and(|(first, second)| first != second)
+            {
                 return cx.refuse(error.help("hamesh cannot add one address to two interfaces"));
             }
-            let help = "remove the duplicate on every router, because routers compare their address lists";
+            let help =
+                "remove the duplicate on every router, because routers compare their address lists";
             return cx.recover("the first is used", || cx.reject(error.help(help)));
         }
         // keepalived deprecates only /128 addresses, so others may be chosen as source addresses.
@@ -119,7 +159,10 @@ impl VirtualAddresses {
             if options.device.is_some() {
                 self.use_vmac.insert(address.value.addr());
             } else {
-                cx.warn(&option.span, "`use_vmac` has no effect on an address without `dev`, as in keepalived");
+                cx.warn(
+                    &option.span,
+                    "`use_vmac` has no effect on an address without `dev`, as in keepalived",
+                );
             }
         }
         self.options.insert(address.value.addr(), options);
@@ -139,18 +182,30 @@ impl VirtualAddresses {
     /// Whether any address is on an interface other than `primary`, or has its own virtual MAC interface.
     pub fn uses_other_interface(&self, primary: &str) -> bool {
         let mut options = self.options.values();
-        options.any(|options| options.parent.is_some() || options.device.as_ref().is_some_and(|dev| dev != primary))
+        options.any(|options| {
+            options.parent.is_some() || options.device.as_ref().is_some_and(|dev| dev != primary)
+        })
     }
 
     /// Sets `parent` for each address that needs a separate virtual MAC interface. The interfaces are named later.
     ///
     /// `use_vmac_addr` selects all addresses whose interface or family differs from that of the instance.
-    pub fn assign_vmacs(&mut self, primary: &str, family: Family, instance_has_vmac: bool, use_vmac_addr: bool) {
+    pub fn assign_vmacs(
+        &mut self,
+        primary: &str,
+        family: Family,
+        instance_has_vmac: bool,
+        use_vmac_addr: bool,
+    ) {
         for (address, options) in &mut self.options {
             let interface = options.device.as_deref().unwrap_or(primary);
             let requested = self.use_vmac.contains(address);
             let matches_instance = interface == primary && Family::of(*address) == family;
-            let separate = if matches_instance { requested && !instance_has_vmac } else { requested || use_vmac_addr };
+            let separate = if matches_instance {
+                requested && !instance_has_vmac
+            } else {
+                requested || use_vmac_addr
+            };
             if separate {
                 options.parent = Some(interface.to_owned());
                 options.device = None;
@@ -161,9 +216,16 @@ impl VirtualAddresses {
     /// Excludes the addresses that do not fit in an advertisement. The limit must equal that of keepalived peers,
     /// because they compare the address count.
     pub fn limit_advertised(&mut self, family: Family, cx: &ParseContext) {
-        let max = if family == Family::V6 { MAX_IPV6_ADDRESSES } else { MAX_ADDRESSES };
+        let max = if family == Family::V6 {
+            MAX_IPV6_ADDRESSES
+        } else {
+            MAX_ADDRESSES
+        };
         if let Some(surplus) = self.advertised.get(max) {
-            cx.warn(&surplus.span, format!("only the first {max} addresses are advertised, as in keepalived"));
+            cx.warn(
+                &surplus.span,
+                format!("only the first {max} addresses are advertised, as in keepalived"),
+            );
             self.excluded.extend(self.advertised.split_off(max));
         }
     }

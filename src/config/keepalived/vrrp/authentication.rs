@@ -20,21 +20,33 @@ pub(super) fn parse(instance: &Statement, cx: &ParseContext) -> Option<Spanned<A
     for line in blocks().flat_map(Statement::children) {
         match line.keyword() {
             "auth_type" => is_ah = value::exact_choice(line, &TYPES, cx).or(is_ah),
-            "auth_pass" => password = value::argument(line, cx).filter(|password| !password.value.is_empty()),
+            "auth_pass" => {
+                password = value::argument(line, cx).filter(|password| !password.value.is_empty())
+            }
             _ => report_unexpected(&line.head, &[KeywordSet("auth_type auth_pass")], cx),
         }
     }
     let block = blocks().last()?;
     let (Some(is_ah), Some(password)) = (is_ah, password) else {
         let message = "`authentication` needs `auth_type` and `auth_pass`";
-        return cx.recover("advertisements are not authenticated, as in keepalived", || cx.fail(block.span(), message));
+        return cx.recover(
+            "advertisements are not authenticated, as in keepalived",
+            || cx.fail(block.span(), message),
+        );
     };
     if password.value.len() > Password::MAX_LEN {
-        let message = format!("only the first {} bytes of `auth_pass` are used, as in keepalived", Password::MAX_LEN);
+        let message = format!(
+            "only the first {} bytes of `auth_pass` are used, as in keepalived",
+            Password::MAX_LEN
+        );
         cx.warn(&password.span, message);
     }
     let password = Password::truncated(&password.value);
-    Some(block.spanned(if is_ah { Auth::Ah(password) } else { Auth::Pass(password) }))
+    Some(block.spanned(if is_ah {
+        Auth::Ah(password)
+    } else {
+        Auth::Pass(password)
+    }))
 }
 
 /// The contents of `auth_hmac { ... }`, before defaults are applied.
@@ -58,26 +70,50 @@ impl HmacOptions {
             match line.keyword() {
                 "key" => parse_key(line, &mut keys, cx),
                 "active_key" => active_key = value::spanned_number(line, 1..=255, cx),
-                "anti_replay" => monotonic = value::exact_choice(line, &ANTI_REPLAY, cx).unwrap_or(monotonic),
-                "time_window" => time_window = value::number(line, HMAC_WINDOW_SECS, cx).map(Duration::from_secs),
+                "anti_replay" => {
+                    monotonic = value::exact_choice(line, &ANTI_REPLAY, cx).unwrap_or(monotonic)
+                }
+                "time_window" => {
+                    time_window = value::number(line, HMAC_WINDOW_SECS, cx).map(Duration::from_secs)
+                }
                 "mode" => mode = value::exact_choice(line, &HMAC_MODES, cx).unwrap_or(mode),
                 _ => report_unexpected(&line.head, &[KEYWORDS], cx),
             }
         }
-        Self { span: block.span().clone(), keys, active_key, mode, time_window, monotonic }
+        Self {
+            span: block.span().clone(),
+            keys,
+            active_key,
+            mode,
+            time_window,
+            monotonic,
+        }
     }
 
     /// Strict mode never accepts unsigned advertisements.
     pub fn enforce_strict(&mut self, cx: &ParseContext) {
         if std::mem::replace(&mut self.mode, Mode::Enforce) != Mode::Enforce {
-            cx.warn(&self.span, "strict mode always uses `mode enforce`, as in keepalived");
+            cx.warn(
+                &self.span,
+                "strict mode always uses `mode enforce`, as in keepalived",
+            );
         }
     }
 
     pub fn build(self, advert_interval: Duration, cx: &ParseContext) -> Option<Settings> {
-        let active_key = self.active_key.or_else(|| cx.fail(&self.span, "`auth_hmac` needs `active_key`"))?;
-        let window = self.time_window.unwrap_or_else(|| default_hmac_window(advert_interval));
-        hmac_settings(self.keys, active_key, self.mode, (!self.monotonic).then_some(window), cx)
+        let active_key = self
+            .active_key
+            .or_else(|| cx.fail(&self.span, "`auth_hmac` needs `active_key`"))?;
+        let window = self
+            .time_window
+            .unwrap_or_else(|| default_hmac_window(advert_interval));
+        hmac_settings(
+            self.keys,
+            active_key,
+            self.mode,
+            (!self.monotonic).then_some(window),
+            cx,
+        )
     }
 }
 

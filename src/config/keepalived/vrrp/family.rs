@@ -11,9 +11,15 @@ pub(super) struct InstanceFamily(Option<Spanned<Family>>);
 impl InstanceFamily {
     /// Returns true if `ip` has the instance's family or is the first address. Otherwise reports it.
     pub fn admit(&mut self, ip: IpAddr, span: &Span, cx: &ParseContext) -> bool {
-        let first = self.0.get_or_insert_with(|| Spanned { value: Family::of(ip), span: span.clone() });
+        let first = self.0.get_or_insert_with(|| Spanned {
+            value: Family::of(ip),
+            span: span.clone(),
+        });
         if first.value != Family::of(ip) {
-            let error = Diagnostic::error(span, format!("`{ip}` has a different address family than the instance"));
+            let error = Diagnostic::error(
+                span,
+                format!("`{ip}` has a different address family than the instance"),
+            );
             let help = "a VIP of the other family belongs in `virtual_ipaddress_excluded`";
             cx.report(error.related(&first.span, "sets the family").help(help));
         }

@@ -21,7 +21,9 @@ struct GarpGroup {
 
 /// Parses the `garp_group` blocks. For instances on their interfaces, their intervals replace those of `global_defs`.
 pub(super) fn apply(statements: &[Statement], instances: &mut [RawInstance], cx: &ParseContext) {
-    let mut groups: Vec<_> = with_keyword(statements, "garp_group").filter_map(|block| parse(block, cx)).collect();
+    let mut groups: Vec<_> = with_keyword(statements, "garp_group")
+        .filter_map(|block| parse(block, cx))
+        .collect();
     let mut seen = BTreeSet::new();
     for group in &mut groups {
         group.interfaces.retain(|Word { value: name, span }| {
@@ -35,9 +37,20 @@ pub(super) fn apply(statements: &[Statement], instances: &mut [RawInstance], cx:
         });
     }
     for group in &groups {
-        let names: Vec<_> = group.interfaces.iter().map(|interface| interface.value.as_str()).collect();
-        for instance in instances.iter_mut().filter(|instance| names.iter().any(|name| runs_on(instance, name))) {
-            let interval = if instance.family() == Family::V6 { group.gna_interval } else { group.garp_interval };
+        let names: Vec<_> = group
+            .interfaces
+            .iter()
+            .map(|interface| interface.value.as_str())
+            .collect();
+        for instance in instances
+            .iter_mut()
+            .filter(|instance| names.iter().any(|name| runs_on(instance, name)))
+        {
+            let interval = if instance.family() == Family::V6 {
+                group.gna_interval
+            } else {
+                group.garp_interval
+            };
             let interval = interval.unwrap_or_default();
             instance.timing.garp.interval = interval;
             instance.garp_group = (!interval.is_zero() && names.len() > 1).then(|| names.join("+"));
@@ -65,5 +78,8 @@ fn parse(block: &Statement, cx: &ParseContext) -> Option<GarpGroup> {
 }
 
 fn runs_on(instance: &RawInstance, name: &str) -> bool {
-    instance.interface.as_ref().is_some_and(|interface| interface.value == name)
+    instance
+        .interface
+        .as_ref()
+        .is_some_and(|interface| interface.value == name)
 }

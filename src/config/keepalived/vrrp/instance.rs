@@ -15,7 +15,9 @@ use crate::config::keepalived::trackers::Trackers;
 use crate::config::keepalived::value;
 use crate::config::raw::{NodeOverrides, RawInstance};
 use crate::config::schema::VipMode;
-use crate::config::schema::{DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, InstanceNotify, Track, TrackTarget};
+use crate::config::schema::{
+    DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, InstanceNotify, Track, TrackTarget,
+};
 use crate::model::route::Routing;
 use crate::vrrp::checksum::ChecksumMode;
 use crate::vrrp::{Auth, LegacyPeers, OWNER_PRIORITY, Version};
@@ -25,7 +27,8 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-const ADVERT_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(255);
+const ADVERT_INTERVALS: RangeInclusive<Duration> =
+    Duration::from_millis(10)..=Duration::from_secs(255);
 
 /// Keywords without a block.
 const SIMPLE_KEYWORDS: KeywordSet = KeywordSet(
@@ -34,8 +37,9 @@ const SIMPLE_KEYWORDS: KeywordSet = KeywordSet(
      v3_checksum_as_v2 skip_check_adv_addr lvs_sync_daemon_interface",
 );
 /// Keywords whose repetitions are combined instead of overriding each other.
-const CUMULATIVE_KEYWORDS: KeywordSet =
-    KeywordSet("state unicast_peer virtual_ipaddress virtual_ipaddress_excluded virtual_routes virtual_rules");
+const CUMULATIVE_KEYWORDS: KeywordSet = KeywordSet(
+    "state unicast_peer virtual_ipaddress virtual_ipaddress_excluded virtual_routes virtual_rules",
+);
 const ALL_KEYWORDS: &[KeywordSet] = &[
     SIMPLE_KEYWORDS,
     CUMULATIVE_KEYWORDS,
@@ -56,36 +60,61 @@ pub(super) fn parse(
     cx: &ParseContext,
 ) -> RawInstance {
     let (notify, timing) = (globals.notify.instance_defaults(), globals.timing.clone());
-    let mut options =
-        InstanceOptions { notify, timing, auth: authentication::parse(block, cx), ..InstanceOptions::default() };
+    let mut options = InstanceOptions {
+        notify,
+        timing,
+        auth: authentication::parse(block, cx),
+        ..InstanceOptions::default()
+    };
     let mut seen: BTreeMap<&str, &Span> = BTreeMap::new();
     for line in block.children() {
         let keyword = line.keyword();
         if let Some(previous) = seen.insert(keyword, line.span())
             && keyword != "version"
             && ALL_KEYWORDS.iter().any(|set| set.contains(keyword))
-            && ![CUMULATIVE_KEYWORDS, track::KEYWORDS, notify::KEYWORDS].iter().any(|set| set.contains(keyword))
+            && ![CUMULATIVE_KEYWORDS, track::KEYWORDS, notify::KEYWORDS]
+                .iter()
+                .any(|set| set.contains(keyword))
         {
-            let warning = Diagnostic::warning(line.span(), format!("duplicate `{keyword}`; the last is used"));
+            let warning = Diagnostic::warning(
+                line.span(),
+                format!("duplicate `{keyword}`; the last is used"),
+            );
             cx.report(warning.related(previous, "previously set here"));
         }
         match keyword {
-            "virtual_routes" | "virtual_rules" => routing::parse_virtual(line, rules, &mut options.routing, cx),
-            _ if track::KEYWORDS.contains(keyword) => track::parse_list(line, trackers, &mut options.track, cx),
-            _ if notify::KEYWORDS.contains(keyword) => notify::parse_line(line, globals, &mut options.notify, cx),
+            "virtual_routes" | "virtual_rules" => {
+                routing::parse_virtual(line, rules, &mut options.routing, cx)
+            }
+            _ if track::KEYWORDS.contains(keyword) => {
+                track::parse_list(line, trackers, &mut options.track, cx)
+            }
+            _ if notify::KEYWORDS.contains(keyword) => {
+                notify::parse_line(line, globals, &mut options.notify, cx)
+            }
             _ => options.parse_line(line, cx),
         }
     }
-    for (keyword, is_set) in [("interface", options.interface.is_some()), ("virtual_router_id", options.vrid.is_some())]
-    {
+    for (keyword, is_set) in [
+        ("interface", options.interface.is_some()),
+        ("virtual_router_id", options.vrid.is_some()),
+    ] {
         if !is_set {
             let error = value::missing(keyword, block);
-            let invalid = seen.get(keyword).map(|span| error.clone().related(span, "this line is invalid"));
+            let invalid = seen
+                .get(keyword)
+                .map(|span| error.clone().related(span, "this line is invalid"));
             cx.refuse::<()>(invalid.unwrap_or(error));
         }
     }
     if options.addresses.is_omitted() && !options.no_virtual_ipaddress {
-        cx.warn(&name.span, format!("`vrrp_instance {}` has no `virtual_ipaddress` to advertise", name.value));
+        cx.warn(
+            &name.span,
+            format!(
+                "`vrrp_instance {}` has no `virtual_ipaddress` to advertise",
+                name.value
+            ),
+        );
     }
     options.build(name, globals, cx)
 }
@@ -126,7 +155,9 @@ impl InstanceOptions {
         match line.keyword() {
             "state" => self.parse_state(line, cx),
             "interface" => self.interface = value::argument(line, cx),
-            "virtual_router_id" => self.vrid = value::exact_number(line, 1..=255, cx).or(self.vrid.take()),
+            "virtual_router_id" => {
+                self.vrid = value::exact_number(line, 1..=255, cx).or(self.vrid.take())
+            }
             "priority" => {
                 let fallback = format!("{DEFAULT_PRIORITY} is used, as in keepalived");
                 let priority = cx.recover(fallback, || value::exact_number(line, 1..=255, cx));
@@ -136,14 +167,18 @@ impl InstanceOptions {
             "version" => self.parse_version(line, cx),
             // Any fallback would accept forged advertisements.
             "auth_hmac" => self.hmac = Some(cx.without_recovery(|| HmacOptions::parse(line, cx))),
-            "virtual_ipaddress" | "virtual_ipaddress_excluded" => self.addresses.parse_list(line, &mut self.family, cx),
+            "virtual_ipaddress" | "virtual_ipaddress_excluded" => {
+                self.addresses.parse_list(line, &mut self.family, cx)
+            }
             "no_virtual_ipaddress" => self.no_virtual_ipaddress = true,
             "nopreempt" => self.nopreempt = Some(line.span().clone()),
             "preempt" => self.nopreempt = None,
             "strict_mode" => self.strict_mode = value::boolean(line, cx),
             "accept" => self.accept = Some(true),
             "no_accept" => self.accept = Some(false),
-            "owner_ignore_adverts" => self.owner_ignore_adverts = Some(line.spanned(value::flag(line, cx))),
+            "owner_ignore_adverts" => {
+                self.owner_ignore_adverts = Some(line.spanned(value::flag(line, cx)))
+            }
             "v3_checksum_as_v2" => self.v3_checksum_as_v2 = value::boolean(line, cx),
             "vmac_xmit_base" => self.vmac_xmit_base = Some(line.span().clone()),
             "dont_track_primary" => self.dont_track_primary = true,
@@ -151,36 +186,56 @@ impl InstanceOptions {
             "use_vmac_addr" => self.use_vmac_addr = true,
             // The first is always in effect. The others are parsed separately.
             "skip_check_adv_addr" | "lvs_sync_daemon_interface" | "authentication" => {}
-            keyword if transport::KEYWORDS.contains(keyword) => self.transport.parse_line(line, &mut self.family, cx),
-            keyword if timing::INSTANCE_KEYWORDS.contains(keyword) => self.timing.parse_line(line, cx),
+            keyword if transport::KEYWORDS.contains(keyword) => {
+                self.transport.parse_line(line, &mut self.family, cx)
+            }
+            keyword if timing::INSTANCE_KEYWORDS.contains(keyword) => {
+                self.timing.parse_line(line, cx)
+            }
             _ => report_unexpected(&line.head, ALL_KEYWORDS, cx),
         }
     }
 
     fn parse_interval(&mut self, line: &Statement, cx: &ParseContext) {
-        let previous = self.advert_int.as_ref().map_or(DEFAULT_ADVERT_INTERVAL, |interval| interval.value);
-        let convert = |text: &str| value::decimal_seconds(text).filter(|interval| ADVERT_INTERVALS.contains(interval));
+        let previous = self
+            .advert_int
+            .as_ref()
+            .map_or(DEFAULT_ADVERT_INTERVAL, |interval| interval.value);
+        let convert = |text: &str| {
+            value::decimal_seconds(text).filter(|interval| ADVERT_INTERVALS.contains(interval))
+        };
         let parse = || value::parse_with(line, "between 0.01 and 255 seconds", cx, convert);
-        self.advert_int =
-            cx.recover(format!("{previous:?} is used, as in keepalived"), parse).or(self.advert_int.take());
+        self.advert_int = cx
+            .recover(format!("{previous:?} is used, as in keepalived"), parse)
+            .or(self.advert_int.take());
     }
 
     fn parse_version(&mut self, line: &Statement, cx: &ParseContext) {
         match value::vrrp_version(line, cx) {
             Some(_) if self.version.is_some() => value::warn_duplicate(line, "version", cx),
-            Some(Version::V2) if self.family.get() == Family::V6 => cx.error(line.span(), "IPv6 needs version 3"),
+            Some(Version::V2) if self.family.get() == Family::V6 => {
+                cx.error(line.span(), "IPv6 needs version 3")
+            }
             version => self.version = version.or(self.version),
         }
     }
 
     fn parse_state(&mut self, line: &Statement, cx: &ParseContext) {
-        let Some(Word { value: state, span }) = value::argument(line, cx) else { return };
+        let Some(Word { value: state, span }) = value::argument(line, cx) else {
+            return;
+        };
         match state.as_str() {
             "BACKUP" if self.state_master == Some(true) => {
-                return cx.warn(&span, "`state BACKUP` is ignored after `state MASTER`, as in keepalived");
+                return cx.warn(
+                    &span,
+                    "`state BACKUP` is ignored after `state MASTER`, as in keepalived",
+                );
             }
             "MASTER" | "BACKUP" => {}
-            _ => cx.warn(&span, format!("unknown state `{state}` is treated as BACKUP, as in keepalived")),
+            _ => cx.warn(
+                &span,
+                format!("unknown state `{state}` is treated as BACKUP, as in keepalived"),
+            ),
         }
         self.state_master = Some(state == "MASTER");
     }
@@ -188,11 +243,19 @@ impl InstanceOptions {
     fn build(mut self, name: Word, globals: &Globals, cx: &ParseContext) -> RawInstance {
         let family = self.family.get();
         let ipv4 = family == Family::V4;
-        let default_priority = if self.state_master == Some(true) { OWNER_PRIORITY } else { DEFAULT_PRIORITY };
+        let default_priority = if self.state_master == Some(true) {
+            OWNER_PRIORITY
+        } else {
+            DEFAULT_PRIORITY
+        };
         let priority = self.priority.unwrap_or(default_priority);
         let is_owner = priority == OWNER_PRIORITY;
         // The global version applies only to IPv4.
-        let default_version = if ipv4 { globals.vrrp_version.unwrap_or(Version::V2) } else { Version::V3 };
+        let default_version = if ipv4 {
+            globals.vrrp_version.unwrap_or(Version::V2)
+        } else {
+            Version::V3
+        };
         let mut version = self.version.unwrap_or(default_version);
         if self.use_vmac.is_some() && self.transport.is_unicast() && self.vmac_xmit_base.is_none() {
             cx.warn(&name.span, "`use_vmac` with `unicast_peer` needs `vmac_xmit_base`; it is set, as in keepalived");
@@ -203,7 +266,8 @@ impl InstanceOptions {
             self.enforce_strict(&name, &mut version, family, is_owner, cx);
         }
 
-        let ignores_adverts = self.ignores_adverts(is_owner, strict || globals.owner_ignore_adverts, cx);
+        let ignores_adverts =
+            self.ignores_adverts(is_owner, strict || globals.owner_ignore_adverts, cx);
         let auth = self.take_auth(version, cx);
         // With AH, keepalived discards `state MASTER` so that it first learns its peers' sequence numbers.
         if matches!(auth, Auth::Ah(_)) && ipv4 && !is_owner {
@@ -212,14 +276,29 @@ impl InstanceOptions {
         self.resolve_preemption(is_owner, cx);
         self.drop_ineffective_tracks(&name, is_owner, cx);
 
-        let interface = self.interface.as_ref().map_or("", |interface| &interface.value);
-        self.addresses.assign_vmacs(interface, family, self.use_vmac.is_some(), self.use_vmac_addr);
+        let interface = self
+            .interface
+            .as_ref()
+            .map_or("", |interface| &interface.value);
+        self.addresses.assign_vmacs(
+            interface,
+            family,
+            self.use_vmac.is_some(),
+            self.use_vmac_addr,
+        );
         self.addresses.limit_advertised(family, cx);
-        let timing = self.timing.build(&globals.timing, family, self.addresses.uses_other_interface(interface));
-        let interval = self.advert_int.unwrap_or_else(|| name.clone().map(|_| DEFAULT_ADVERT_INTERVAL));
+        let timing = self.timing.build(
+            &globals.timing,
+            family,
+            self.addresses.uses_other_interface(interface),
+        );
+        let interval = self
+            .advert_int
+            .unwrap_or_else(|| name.clone().map(|_| DEFAULT_ADVERT_INTERVAL));
         // Only VRRPv3 over IPv4 has two checksum variants.
-        let plain_checksum =
-            version == Version::V3 && ipv4 && self.v3_checksum_as_v2.unwrap_or(globals.v3_checksum_as_v2);
+        let plain_checksum = version == Version::V3
+            && ipv4
+            && self.v3_checksum_as_v2.unwrap_or(globals.v3_checksum_as_v2);
         RawInstance {
             name,
             mode: VipMode::Vrrp,
@@ -232,7 +311,9 @@ impl InstanceOptions {
             track_primary: !self.dont_track_primary,
             version,
             auth,
-            hmac: self.hmac.and_then(|hmac| cx.without_recovery(|| hmac.build(interval.value, cx))),
+            hmac: self
+                .hmac
+                .and_then(|hmac| cx.without_recovery(|| hmac.build(interval.value, cx))),
             interval: round_interval(interval, version, cx),
             addresses: self.addresses.advertised,
             excluded: self.addresses.excluded,
@@ -241,8 +322,16 @@ impl InstanceOptions {
             priority: (!self.transport.lacks_required_peer(cx)).then_some(priority),
             accept: self.accept.unwrap_or(!strict) || is_owner,
             nopreempt: self.nopreempt.is_some(),
-            checksum: if plain_checksum { ChecksumMode::Plain } else { ChecksumMode::Pseudo },
-            legacy_peers: if ignores_adverts { LegacyPeers::Only(Vec::new()) } else { LegacyPeers::Any },
+            checksum: if plain_checksum {
+                ChecksumMode::Plain
+            } else {
+                ChecksumMode::Pseudo
+            },
+            legacy_peers: if ignores_adverts {
+                LegacyPeers::Only(Vec::new())
+            } else {
+                LegacyPeers::Any
+            },
             localnode: false,
             source: self.transport.source.clone(),
             track_src_ip: self.transport.tracks_source(),
@@ -268,13 +357,22 @@ impl InstanceOptions {
         is_owner: bool,
         cx: &ParseContext,
     ) {
-        let message = |effect: &str| format!("`{}` is in strict mode: {effect}, as in keepalived", name.value);
+        let message = |effect: &str| {
+            format!(
+                "`{}` is in strict mode: {effect}, as in keepalived",
+                name.value
+            )
+        };
         let warn = |effect| cx.warn(&name.span, message(effect));
         if family == Family::V6 && *version == Version::V2 {
             warn("version 3 is used for IPv6");
             *version = Version::V3;
         }
-        if self.state_master.replace(is_owner).is_some_and(|master| master != is_owner) {
+        if self
+            .state_master
+            .replace(is_owner)
+            .is_some_and(|master| master != is_owner)
+        {
             warn("`state` is derived from the priority");
         }
         if self.auth.take().is_some() {
@@ -284,14 +382,21 @@ impl InstanceOptions {
             hmac.enforce_strict(cx);
         }
         if self.transport.is_unicast() {
-            let warning = Diagnostic::warning(&name.span, message("`unicast_peer` is used nevertheless"));
-            cx.report(warning.help("other versions of keepalived reject this; set `strict_mode off`"));
+            let warning =
+                Diagnostic::warning(&name.span, message("`unicast_peer` is used nevertheless"));
+            cx.report(
+                warning.help("other versions of keepalived reject this; set `strict_mode off`"),
+            );
         }
-        if matches!(self.addresses.first(), Some(IpAddr::V6(first)) if !first.is_unicast_link_local()) {
+        if matches!(self.addresses.first(), Some(IpAddr::V6(first)) if !first.is_unicast_link_local())
+        {
             warn("the first address should be link-local");
         }
         if self.addresses.is_omitted() {
-            cx.refuse::<()>(Diagnostic::error(&name.span, message("`virtual_ipaddress` is required")));
+            cx.refuse::<()>(Diagnostic::error(
+                &name.span,
+                message("`virtual_ipaddress` is required"),
+            ));
         }
         if self.vmac_xmit_base.take().is_some() {
             warn("`vmac_xmit_base` is ignored");
@@ -306,20 +411,28 @@ impl InstanceOptions {
     /// Whether the instance ignores other routers' advertisements. Only the address owner may do so.
     fn ignores_adverts(&self, is_owner: bool, default: bool, cx: &ParseContext) -> bool {
         if let Some(option) = self.owner_ignore_adverts.as_ref().filter(|_| !is_owner) {
-            cx.warn(&option.span, "`owner_ignore_adverts` has no effect below priority 255, as in keepalived");
+            cx.warn(
+                &option.span,
+                "`owner_ignore_adverts` has no effect below priority 255, as in keepalived",
+            );
         }
         // keepalived enables the option even if its argument is false.
         is_owner && (self.owner_ignore_adverts.is_some() || default)
     }
 
     fn take_auth(&mut self, version: Version, cx: &ParseContext) -> Auth {
-        let Some(auth) = self.auth.take() else { return Auth::None };
+        let Some(auth) = self.auth.take() else {
+            return Auth::None;
+        };
         let conflict = match version {
             _ if self.hmac.is_some() => "`auth_hmac`",
             Version::V3 => "VRRP version 3",
             Version::V2 => return auth.value,
         };
-        cx.warn(&auth.span, format!("`authentication` has no effect with {conflict}, as in keepalived"));
+        cx.warn(
+            &auth.span,
+            format!("`authentication` has no effect with {conflict}, as in keepalived"),
+        );
         Auth::None
     }
 
@@ -327,9 +440,16 @@ impl InstanceOptions {
     fn resolve_preemption(&mut self, is_owner: bool, cx: &ParseContext) {
         let master = self.state_master == Some(true);
         if master || is_owner {
-            let reason = if master { "with `state MASTER`" } else { "with priority 255" };
+            let reason = if master {
+                "with `state MASTER`"
+            } else {
+                "with priority 255"
+            };
             if let Some(span) = self.nopreempt.take() {
-                cx.warn(&span, format!("`nopreempt` has no effect {reason}, as in keepalived"));
+                cx.warn(
+                    &span,
+                    format!("`nopreempt` has no effect {reason}, as in keepalived"),
+                );
             }
             self.timing.ignore_preempt_delay(reason, cx);
         } else if self.nopreempt.is_some() {
@@ -339,22 +459,43 @@ impl InstanceOptions {
 
     fn drop_ineffective_tracks(&mut self, name: &Word, is_owner: bool, cx: &ParseContext) {
         if is_owner {
-            let unweighted: Vec<_> = self.track.iter().filter_map(|track| track.clone().unweighted(true)).collect();
+            let unweighted: Vec<_> = self
+                .track
+                .iter()
+                .filter_map(|track| track.clone().unweighted(true))
+                .collect();
             if unweighted != self.track {
-                cx.warn(&name.span, "tracking weights have no effect with priority 255, as in keepalived");
+                cx.warn(
+                    &name.span,
+                    "tracking weights have no effect with priority 255, as in keepalived",
+                );
             }
             self.track = unweighted;
         }
-        let primary = self.interface.as_ref().map(|interface| TrackTarget::Interface(interface.value.clone()));
-        if let Some(index) = self.track.iter().position(|track| Some(&track.target) == primary.as_ref()) {
+        let primary = self
+            .interface
+            .as_ref()
+            .map(|interface| TrackTarget::Interface(interface.value.clone()));
+        if let Some(index) = self
+            .track
+            .iter()
+            .position(|track| Some(&track.target) == primary.as_ref())
+        {
             self.track.remove(index);
-            cx.warn(&name.span, "the instance's own interface is ignored in `track_interface`, as in keepalived");
+            cx.warn(
+                &name.span,
+                "the instance's own interface is ignored in `track_interface`, as in keepalived",
+            );
         }
     }
 }
 
 /// Rounds to the nearest interval that an advertisement of `version` can encode.
-fn round_interval(interval: Spanned<Duration>, version: Version, cx: &ParseContext) -> Spanned<Duration> {
+fn round_interval(
+    interval: Spanned<Duration>,
+    version: Version,
+    cx: &ParseContext,
+) -> Spanned<Duration> {
     let (unit, max_units) = match version {
         Version::V2 => (Duration::from_secs(1), 255),
         Version::V3 => (Duration::from_millis(10), 4095),
@@ -362,7 +503,10 @@ fn round_interval(interval: Spanned<Duration>, version: Version, cx: &ParseConte
     let units = (interval.value + unit / 2).as_nanos() / unit.as_nanos();
     let rounded = unit * u32::try_from(units).map_or(max_units, |units| units.clamp(1, max_units));
     if rounded != interval.value {
-        let message = format!("`advert_int` is rounded from {:?} to {rounded:?}, as in keepalived", interval.value);
+        let message = format!(
+            "`advert_int` is rounded from {:?} to {rounded:?}, as in keepalived",
+            interval.value
+        );
         cx.warn(&interval.span, message);
     }
     interval.map(|_| rounded)

@@ -40,18 +40,30 @@ pub(super) fn parse(
         match block.keyword() {
             "vrrp_instance" => {
                 let name = value::new_name(block, &mut instance_names, cx);
-                config
-                    .instances
-                    .extend(name.map(|name| instance::parse(name, block, globals, trackers, &mut rules, cx)));
+                config.instances.extend(
+                    name.map(|name| {
+                        instance::parse(name, block, globals, trackers, &mut rules, cx)
+                    }),
+                );
             }
             "vrrp_sync_group" => {
                 let name = value::new_name(block, &mut group_names, cx);
-                config.sync_groups.extend(name.map(|name| sync_group::parse(name, block, globals, trackers, cx)));
+                config
+                    .sync_groups
+                    .extend(name.map(|name| sync_group::parse(name, block, globals, trackers, cx)));
             }
             "static_ipaddress" | "static_routes" | "static_rules" => {
-                tracked_entries.extend(routing::parse_static(block, globals, &mut rules, &mut config.statics, cx));
+                tracked_entries.extend(routing::parse_static(
+                    block,
+                    globals,
+                    &mut rules,
+                    &mut config.statics,
+                    cx,
+                ));
             }
-            "interface_up_down_delays" => config.interface_delays.extend(track::parse_interface_delays(block, cx)),
+            "interface_up_down_delays" => config
+                .interface_delays
+                .extend(track::parse_interface_delays(block, cx)),
             _ => {}
         }
     }

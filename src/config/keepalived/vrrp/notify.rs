@@ -14,9 +14,16 @@ pub(super) const KEYWORDS: KeywordSet = KeywordSet(
 );
 
 /// Parses a line with one of [`KEYWORDS`].
-pub(super) fn parse_line(line: &Statement, globals: &Globals, notify: &mut InstanceNotify, cx: &ParseContext) {
+pub(super) fn parse_line(
+    line: &Statement,
+    globals: &Globals,
+    notify: &mut InstanceNotify,
+    cx: &ParseContext,
+) {
     let mut add_script = |trigger| {
-        let Some(script) = globals.scripts.parse_notify(line, cx) else { return };
+        let Some(script) = globals.scripts.parse_notify(line, cx) else {
+            return;
+        };
         match notify.scripts.entry(trigger) {
             Entry::Vacant(entry) => drop(entry.insert(script)),
             Entry::Occupied(_) => value::warn_duplicate(line, line.keyword(), cx),
@@ -26,7 +33,10 @@ pub(super) fn parse_line(line: &Statement, globals: &Globals, notify: &mut Insta
         "notify_priority_changes" => notify.priority_changes = value::flag(line, cx),
         "smtp_alert" => notify.mail = value::flag(line, cx),
         "notify_deleted" if line.arguments.is_empty() => {
-            let warning = Diagnostic::warning(line.span(), "`notify_deleted` has no effect without a script");
+            let warning = Diagnostic::warning(
+                line.span(),
+                "`notify_deleted` has no effect without a script",
+            );
             cx.report(warning.help("an instance that a reload removes is reported as FAULT"));
         }
         "notify_deleted" => add_script(NotifyTrigger::Deleted),

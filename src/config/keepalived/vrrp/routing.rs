@@ -7,7 +7,8 @@ use crate::config::keepalived::globals::Globals;
 use crate::config::keepalived::lexer::{Statement, Word};
 use crate::config::schema::StaticConfig;
 use crate::config::syntax::{
-    UNSUPPORTED_ROUTE_OPTIONS, is_ipv6_rule, parse_route, parse_rule, parse_static_address, warn_static_no_track,
+    UNSUPPORTED_ROUTE_OPTIONS, is_ipv6_rule, parse_route, parse_rule, parse_static_address,
+    warn_static_no_track,
 };
 use crate::model::route::{Route, Routing, Rule};
 
@@ -22,14 +23,22 @@ pub(super) struct RuleParser {
 
 impl RuleParser {
     fn parse(&mut self, words: &[Word], cx: &ParseContext) -> Option<Rule> {
-        if words.iter().any(|word| matches!(word.value.as_str(), "priority" | "preference" | "order")) {
+        if words
+            .iter()
+            .any(|word| matches!(word.value.as_str(), "priority" | "preference" | "order"))
+        {
             return parse_rule(words, None, cx);
         }
-        let assigned = if is_ipv6_rule(words) { &mut self.assigned_ipv6 } else { &mut self.assigned_ipv4 };
+        let assigned = if is_ipv6_rule(words) {
+            &mut self.assigned_ipv6
+        } else {
+            &mut self.assigned_ipv4
+        };
         let priority = FIRST_DEFAULT_PRIORITY.saturating_sub(*assigned);
         let rule = parse_rule(words, Some(priority), cx)?;
         *assigned += 1;
-        let message = format!("this rule has no `priority` and is assigned {priority}, as in keepalived");
+        let message =
+            format!("this rule has no `priority` and is assigned {priority}, as in keepalived");
         let help = "set a priority, so that adding other rules does not change it";
         cx.report(Diagnostic::warning(&words.first()?.span, message).help(help));
         Some(rule)
@@ -39,23 +48,38 @@ impl RuleParser {
 /// Parses a route. An option that hamesh lacks is an error if it determines which packets take the route, or how.
 fn route(mut words: Vec<Word>, cx: &ParseContext) -> Option<Route> {
     for (option, help) in UNSUPPORTED_ROUTE_OPTIONS {
-        let Some(index) = words.iter().position(|word| word.value == option) else { continue };
+        let Some(index) = words.iter().position(|word| word.value == option) else {
+            continue;
+        };
         let span = &words[index].span;
         let length = match option {
             "add" | "append" => 1,
             "expires" | "ttl-propagate" => 2,
             // keepalived skips such a route as well.
             "from" if !is_ipv6_rule(&words) => continue,
-            _ => return cx.refuse(Diagnostic::error(span, format!("unsupported route option `{option}`")).help(help)),
+            _ => {
+                return cx.refuse(
+                    Diagnostic::error(span, format!("unsupported route option `{option}`"))
+                        .help(help),
+                );
+            }
         };
-        cx.report(Diagnostic::warning(span, format!("the route option `{option}` has no effect")).help(help));
+        cx.report(
+            Diagnostic::warning(span, format!("the route option `{option}` has no effect"))
+                .help(help),
+        );
         words.drain(index..words.len().min(index + length));
     }
     parse_route(&words, cx)
 }
 
 /// Parses `virtual_routes` or `virtual_rules`.
-pub(super) fn parse_virtual(block: &Statement, rules: &mut RuleParser, routing: &mut Routing, cx: &ParseContext) {
+pub(super) fn parse_virtual(
+    block: &Statement,
+    rules: &mut RuleParser,
+    routing: &mut Routing,
+    cx: &ParseContext,
+) {
     for line in block.children() {
         match block.keyword() {
             "virtual_routes" => routing.routes.extend(route(line.words(), cx)),
@@ -78,23 +102,36 @@ pub(super) fn parse_static(
         let mut words = line.words();
         let no_track = warn_static_no_track(&words, cx);
         let group = track_group::take_option(&mut words, cx).filter(|_| !no_track);
-        let mut track = |interface| tracked.extend(group.clone().map(|group| TrackedEntry { group, interface }));
+        let mut track = |interface| {
+            tracked.extend(group.clone().map(|group| TrackedEntry { group, interface }))
+        };
         match block.keyword() {
             "static_ipaddress" => {
-                let Some(words) = address_words(&words, cx) else { continue };
-                let words: Vec<_> = words.into_iter().filter(|word| word.value != "use_vmac").collect();
+                let Some(words) = address_words(&words, cx) else {
+                    continue;
+                };
+                let words: Vec<_> = words
+                    .into_iter()
+                    .filter(|word| word.value != "use_vmac")
+                    .collect();
                 let parse = || parse_static_address(&words, Some(default_interface), cx);
-                let Some((interface, vip)) = cx.recover("it is ignored", parse) else { continue };
+                let Some((interface, vip)) = cx.recover("it is ignored", parse) else {
+                    continue;
+                };
                 track(Some(interface.clone()));
                 statics.addresses.entry(interface).or_default().push(vip);
             }
             "static_routes" => {
-                let Some(route) = route(words, cx) else { continue };
+                let Some(route) = route(words, cx) else {
+                    continue;
+                };
                 track(route.device.clone());
                 statics.routing.routes.push(route);
             }
             _ => {
-                let Some(rule) = rules.parse(&words, cx) else { continue };
+                let Some(rule) = rules.parse(&words, cx) else {
+                    continue;
+                };
                 track(rule.iif.clone());
                 statics.routing.rules.push(rule);
             }

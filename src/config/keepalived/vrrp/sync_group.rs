@@ -34,11 +34,22 @@ pub(super) fn parse(
                 group.keep_instance_weights = value::flag(line, cx);
             }
             keyword @ "notify_master_rx_lower_pri" => {
-                cx.error(line.span(), format!("`{keyword}` is valid only in `vrrp_instance`"));
+                cx.error(
+                    line.span(),
+                    format!("`{keyword}` is valid only in `vrrp_instance`"),
+                );
             }
-            keyword if track::KEYWORDS.contains(keyword) => track::parse_list(line, trackers, &mut group.track, cx),
-            keyword if notify::KEYWORDS.contains(keyword) => notify::parse_line(line, globals, &mut group.notify, cx),
-            _ => report_unexpected(&line.head, &[KEYWORDS, track::KEYWORDS, notify::KEYWORDS], cx),
+            keyword if track::KEYWORDS.contains(keyword) => {
+                track::parse_list(line, trackers, &mut group.track, cx)
+            }
+            keyword if notify::KEYWORDS.contains(keyword) => {
+                notify::parse_line(line, globals, &mut group.notify, cx)
+            }
+            _ => report_unexpected(
+                &line.head,
+                &[KEYWORDS, track::KEYWORDS, notify::KEYWORDS],
+                cx,
+            ),
         }
     }
     group

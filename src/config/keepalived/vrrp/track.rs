@@ -8,18 +8,32 @@ use crate::config::keepalived::value;
 use crate::config::schema::{MAX_INTERFACE_DELAY, Track, TrackTarget, UpDownDelays};
 use std::collections::BTreeMap;
 
-pub(super) const KEYWORDS: KeywordSet = KeywordSet("track_interface track_script track_file track_process track_bfd");
+pub(super) const KEYWORDS: KeywordSet =
+    KeywordSet("track_interface track_script track_file track_process track_bfd");
 
 /// Parses a block with one of [`KEYWORDS`]. Its lines have the form `NAME [weight N [reverse|noreverse]]`.
-pub(super) fn parse_list(list: &Statement, trackers: &Trackers, tracks: &mut Vec<Track>, cx: &ParseContext) {
+pub(super) fn parse_list(
+    list: &Statement,
+    trackers: &Trackers,
+    tracks: &mut Vec<Track>,
+    cx: &ParseContext,
+) {
     for line in list.children() {
-        let Some((target, inherited)) = resolve(list.keyword(), &line.head, trackers, cx) else { continue };
+        let Some((target, inherited)) = resolve(list.keyword(), &line.head, trackers, cx) else {
+            continue;
+        };
         let weight = match line.arguments.as_slice() {
             [] => Some(inherited),
             [word] if word.value == "weight" => cx.fail(&word.span, "`weight` needs a value"),
             [word, rest @ ..] if word.value == "weight" => {
                 let parse = || inherited.overridden(word, rest, MAX_PRIORITY_WEIGHT, cx);
-                Some(cx.recover(format!("{} is used, as in keepalived", inherited.value), parse).unwrap_or(inherited))
+                Some(
+                    cx.recover(
+                        format!("{} is used, as in keepalived", inherited.value),
+                        parse,
+                    )
+                    .unwrap_or(inherited),
+                )
             }
             [word, ..] => {
                 report_unexpected(word, &[KeywordSet("weight")], cx);
@@ -30,17 +44,33 @@ pub(super) fn parse_list(list: &Statement, trackers: &Trackers, tracks: &mut Vec
             value::warn_duplicate(line, line.keyword(), cx);
         } else if let Some(Weight { value, reverse }) = weight {
             // 253 already spans all priorities. Only for a file does 254 differ, because it can cause FAULT.
-            let max = if matches!(target, TrackTarget::File(_)) { MAX_PRIORITY_WEIGHT } else { 253 };
+            let max = if matches!(target, TrackTarget::File(_)) {
+                MAX_PRIORITY_WEIGHT
+            } else {
+                253
+            };
             let weight = i16::try_from(value.clamp(-max, max)).expect("the weight was clamped");
-            tracks.push(Track { target, weight, reverse });
+            tracks.push(Track {
+                target,
+                weight,
+                reverse,
+            });
         }
     }
 }
 
 /// Returns the object that `name` refers to in the block `list`, and its default weight.
-fn resolve(list: &str, name: &Word, trackers: &Trackers, cx: &ParseContext) -> Option<(TrackTarget, Weight)> {
+fn resolve(
+    list: &str,
+    name: &Word,
+    trackers: &Trackers,
+    cx: &ParseContext,
+) -> Option<(TrackTarget, Weight)> {
     Some(match list {
-        "track_interface" => (TrackTarget::Interface(name.value.clone()), Weight::default()),
+        "track_interface" => (
+            TrackTarget::Interface(name.value.clone()),
+            Weight::default(),
+        ),
         "track_script" => {
             // The definition of an ignored script has its own warning.
             let script = value::lookup("vrrp_script", name, &trackers.scripts, cx)?.as_ref()?;
@@ -54,14 +84,20 @@ fn resolve(list: &str, name: &Word, trackers: &Trackers, cx: &ParseContext) -> O
             let session = value::lookup("bfd_instance", name, &trackers.bfd, cx)?;
             if session.object == BfdUsers::Checker {
                 let message = format!("`bfd_instance {}` is for checkers only", name.value);
-                return cx.reject(Diagnostic::error(&name.span, message).help("add `vrrp` to it, or remove `checker`"));
+                return cx.reject(
+                    Diagnostic::error(&name.span, message)
+                        .help("add `vrrp` to it, or remove `checker`"),
+                );
             }
             (TrackTarget::Bfd(name.value.clone()), session.weight)
         }
         _ => {
             let file = value::lookup("track_file", name, &trackers.files, cx)?;
             if file.weight.value.abs() > MAX_PRIORITY_WEIGHT {
-                let message = format!("the `weight` of `track_file {}` must be between -254 and 254", name.value);
+                let message = format!(
+                    "the `weight` of `track_file {}` must be between -254 and 254",
+                    name.value
+                );
                 return cx.fail(&name.span, message);
             }
             (TrackTarget::File(file.object.clone()), file.weight)
@@ -80,19 +116,40 @@ pub fn remove_forward_references(statements: &mut [Statement], cx: &ParseContext
             "track_file" | "vrrp_track_file" => "track_file",
             _ => continue,
         };
-        let Some(name) = block.arguments.first() else { continue };
-        definitions.entry((list.to_owned(), name.value.clone())).or_insert((index, block.span().clone()));
+        let Some(name) = block.arguments.first() else {
+            continue;
+        };
+        definitions
+            .entry((list.to_owned(), name.value.clone()))
+            .or_insert((index, block.span().clone()));
     }
-    let is_tracking = |block: &Statement| matches!(block.keyword(), "vrrp_instance" | "vrrp_sync_group");
-    for (index, block) in statements.iter_mut().enumerate().filter(|(_, block)| is_tracking(block)) {
-        for Statement { head: list, block: references, .. } in block.block.iter_mut().flatten() {
-            let Some(references) = references else { continue };
+    let is_tracking =
+        |block: &Statement| matches!(block.keyword(), "vrrp_instance" | "vrrp_sync_group");
+    for (index, block) in statements
+        .iter_mut()
+        .enumerate()
+        .filter(|(_, block)| is_tracking(block))
+    {
+        for Statement {
+            head: list,
+            block: references,
+            ..
+        } in block.block.iter_mut().flatten()
+        {
+            let Some(references) = references else {
+                continue;
+            };
             references.retain(|reference| {
                 let name = reference.keyword();
                 let definition = definitions.get(&(list.value.clone(), name.to_owned()));
-                let Some((_, span)) = definition.filter(|(position, _)| *position > index) else { return true };
-                let message = format!("`{name}` is defined after its use and is not tracked, as in keepalived");
-                let warning = Diagnostic::warning(reference.span(), message).related(span, "defined here");
+                let Some((_, span)) = definition.filter(|(position, _)| *position > index) else {
+                    return true;
+                };
+                let message = format!(
+                    "`{name}` is defined after its use and is not tracked, as in keepalived"
+                );
+                let warning =
+                    Diagnostic::warning(reference.span(), message).related(span, "defined here");
                 cx.report(warning.help("to track it, move the definition above this block"));
                 false
             });
@@ -101,10 +158,19 @@ pub fn remove_forward_references(statements: &mut [Statement], cx: &ParseContext
 }
 
 /// Parses `interface_up_down_delays { INTERFACE DOWN [UP] ... }`. `UP` defaults to `DOWN`.
-pub(super) fn parse_interface_delays(block: &Statement, cx: &ParseContext) -> Vec<(String, UpDownDelays)> {
+pub(super) fn parse_interface_delays(
+    block: &Statement,
+    cx: &ParseContext,
+) -> Vec<(String, UpDownDelays)> {
     let parse_delay = |word: &Word| {
-        let delay = value::decimal_seconds(&word.value).filter(|delay| *delay <= MAX_INTERFACE_DELAY);
-        delay.or_else(|| cx.fail(&word.span, "an interface delay must be between 0 and 255 seconds"))
+        let delay =
+            value::decimal_seconds(&word.value).filter(|delay| *delay <= MAX_INTERFACE_DELAY);
+        delay.or_else(|| {
+            cx.fail(
+                &word.span,
+                "an interface delay must be between 0 and 255 seconds",
+            )
+        })
     };
     let parse_line = |line: &Statement| {
         value::ignore_surplus(line, 2, cx);

@@ -18,7 +18,9 @@ pub(super) fn take_option(words: &mut Vec<Word>, cx: &ParseContext) -> Option<Wo
     let index = words.iter().position(|word| word.value == "track_group")?;
     let keyword = words.remove(index);
     if index == words.len() {
-        return cx.recover("the option is ignored", || cx.fail(&keyword.span, "`track_group` needs a value"));
+        return cx.recover("the option is ignored", || {
+            cx.fail(&keyword.span, "`track_group` needs a value")
+        });
     }
     Some(words.remove(index))
 }
@@ -31,23 +33,37 @@ pub(super) fn apply(
     instances: &mut [RawInstance],
     cx: &ParseContext,
 ) {
-    let indices: BTreeMap<_, usize> = instances.iter().map(|instance| instance.name.value.clone()).zip(0..).collect();
+    let indices: BTreeMap<_, usize> = instances
+        .iter()
+        .map(|instance| instance.name.value.clone())
+        .zip(0..)
+        .collect();
     let mut groups: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     let mut names = BTreeSet::new();
     for block in with_keyword(statements, "track_group") {
-        let Some(name) = value::new_name(block, &mut names, cx) else { continue };
+        let Some(name) = value::new_name(block, &mut names, cx) else {
+            continue;
+        };
         let members = parse_members(&name, block, cx);
-        let members = members.iter().filter_map(|member| value::lookup("vrrp_instance", member, &indices, cx));
+        let members = members
+            .iter()
+            .filter_map(|member| value::lookup("vrrp_instance", member, &indices, cx));
         groups.insert(name.value, members.copied().collect());
     }
     for TrackedEntry { group, interface } in entries {
-        let members = cx.recover("the option is ignored", || value::lookup("track_group", &group, &groups, cx));
+        let members = cx.recover("the option is ignored", || {
+            value::lookup("track_group", &group, &groups, cx)
+        });
         let Some(members) = members else { continue };
         if let Some(interface) = interface {
-            members.iter().for_each(|&index| instances[index].require_interface(&interface));
+            members
+                .iter()
+                .for_each(|&index| instances[index].require_interface(&interface));
         } else {
             let warning = Diagnostic::warning(&group.span, "this entry has no interface to track");
-            cx.report(warning.help("hamesh restores the entry if it is removed, without a failover"));
+            cx.report(
+                warning.help("hamesh restores the entry if it is removed, without a failover"),
+            );
         }
     }
 }
@@ -62,7 +78,13 @@ fn parse_members(name: &Word, block: &Statement, cx: &ParseContext) -> Vec<Word>
         }
     }
     if members.is_empty() {
-        cx.warn(&name.span, format!("`track_group {}` has no instances and no effect", name.value));
+        cx.warn(
+            &name.span,
+            format!(
+                "`track_group {}` has no instances and no effect",
+                name.value
+            ),
+        );
     }
     members
 }

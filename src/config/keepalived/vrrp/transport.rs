@@ -51,7 +51,9 @@ impl TransportOptions {
             }
             "mcast_dst_ip" => self.mcast_dst_ip = value::multicast_group(line, cx).filter(admit),
             "mcast_src_ip" => self.source = value::ip_address(line, cx).filter(admit),
-            "unicast_ttl" => self.unicast_ttl = value::exact_number(line, 1..=255, cx).map(|ttl| ttl.value),
+            "unicast_ttl" => {
+                self.unicast_ttl = value::exact_number(line, 1..=255, cx).map(|ttl| ttl.value)
+            }
             "unicast_fault_no_peer" => self.unicast_fault_no_peer = Some(line.span().clone()),
             "check_unicast_src" => self.check_unicast_src = value::boolean(line, cx),
             _ => self.track_src_ip = true,
@@ -62,7 +64,10 @@ impl TransportOptions {
     fn add_peer(&mut self, address: IpAddr, line: &Statement, cx: &ParseContext) {
         let mut peer = Peer::from(address);
         for pair in line.arguments.chunks(2) {
-            match (pair[0].value.as_str(), pair.get(1).and_then(|word| word.value.parse().ok())) {
+            match (
+                pair[0].value.as_str(),
+                pair.get(1).and_then(|word| word.value.parse().ok()),
+            ) {
                 ("min_ttl", Some(ttl)) => peer.min_ttl = ttl,
                 ("max_ttl", Some(ttl)) => peer.max_ttl = ttl,
                 _ => {
@@ -78,8 +83,17 @@ impl TransportOptions {
 
     /// Warns and returns true if `unicast_fault_no_peer` keeps the instance from running.
     pub fn lacks_required_peer(&self, cx: &ParseContext) -> bool {
-        let Some(span) = self.unicast_fault_no_peer.as_ref().filter(|_| !self.is_unicast()) else { return false };
-        cx.warn(span, "there is no `unicast_peer`; this node never becomes MASTER, as in keepalived");
+        let Some(span) = self
+            .unicast_fault_no_peer
+            .as_ref()
+            .filter(|_| !self.is_unicast())
+        else {
+            return false;
+        };
+        cx.warn(
+            span,
+            "there is no `unicast_peer`; this node never becomes MASTER, as in keepalived",
+        );
         true
     }
 
@@ -94,20 +108,38 @@ impl TransportOptions {
 
     /// The multicast group, unless it is the standard one. Unicast instances do not inherit the global setting.
     pub fn multicast_group(&self, globals: &Globals, family: Family) -> Option<Spanned<IpAddr>> {
-        let inherited = globals.mcast_groups.get(&family).filter(|_| !self.is_unicast());
-        self.mcast_dst_ip.as_ref().or(inherited).filter(|group| group.value != multicast_group(family)).cloned()
+        let inherited = globals
+            .mcast_groups
+            .get(&family)
+            .filter(|_| !self.is_unicast());
+        self.mcast_dst_ip
+            .as_ref()
+            .or(inherited)
+            .filter(|group| group.value != multicast_group(family))
+            .cloned()
     }
 
     /// The unicast settings, or `None` if there are no peers.
     pub fn into_unicast(self, globals: &Globals, cx: &ParseContext) -> Option<Spanned<Unicast>> {
         if !self.is_unicast() {
-            if let Some(span) = self.unicast_src_ip.filter(|_| self.unicast_fault_no_peer.is_none()) {
+            if let Some(span) = self
+                .unicast_src_ip
+                .filter(|_| self.unicast_fault_no_peer.is_none())
+            {
                 cx.warn(&span, "without `unicast_peer`, advertisements are sent by multicast, as in keepalived");
             }
             return None;
         }
-        let check_source = self.has_ttl_bounds || self.check_unicast_src.unwrap_or(globals.check_unicast_src);
-        let unicast = Unicast { peers: self.peers, check_source, ttl: self.unicast_ttl.unwrap_or(TTL) };
-        Some(Spanned { value: unicast, span: self.unicast_peer? })
+        let check_source =
+            self.has_ttl_bounds || self.check_unicast_src.unwrap_or(globals.check_unicast_src);
+        let unicast = Unicast {
+            peers: self.peers,
+            check_source,
+            ttl: self.unicast_ttl.unwrap_or(TTL),
+        };
+        Some(Spanned {
+            value: unicast,
+            span: self.unicast_peer?,
+        })
     }
 }

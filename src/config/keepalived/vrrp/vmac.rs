@@ -16,12 +16,21 @@ pub(super) fn parse(line: &Statement, cx: &ParseContext) -> Word {
     while let Some(word) = words.next() {
         match word.value.as_str() {
             "netlink_notify_msg" => cx.warn(&word.span, "`netlink_notify_msg` has no effect"),
-            "group" if words.next().is_some() => cx.warn(&word.span, "the interface `group` has no effect"),
-            text if text.contains(':') => {
-                let message = "a custom virtual MAC address is not supported; the standard one is used";
-                cx.report(Diagnostic::warning(&word.span, message).help("remove it on every router with this VRID"));
+            "group" if words.next().is_some() => {
+                cx.warn(&word.span, "the interface `group` has no effect")
             }
-            _ if name.is_some() => cx.warn(&word.span, "`use_vmac` takes one interface name; the first is used"),
+            text if text.contains(':') => {
+                let message =
+                    "a custom virtual MAC address is not supported; the standard one is used";
+                cx.report(
+                    Diagnostic::warning(&word.span, message)
+                        .help("remove it on every router with this VRID"),
+                );
+            }
+            _ if name.is_some() => cx.warn(
+                &word.span,
+                "`use_vmac` takes one interface name; the first is used",
+            ),
             "name" => name = words.next().or(Some(word)),
             _ => name = Some(word),
         }
@@ -34,7 +43,10 @@ pub(super) fn assign_names(instances: &mut [RawInstance], globals: &Globals, cx:
     let prefix = globals.vmac_prefix.as_deref().unwrap_or("vrrp");
     let address_prefix = globals.vmac_addr_prefix.as_deref().unwrap_or(prefix);
     let mut used = BTreeSet::new();
-    for Word { value: name, span } in instances.iter_mut().filter_map(|instance| instance.virtual_mac.as_mut()) {
+    for Word { value: name, span } in instances
+        .iter_mut()
+        .filter_map(|instance| instance.virtual_mac.as_mut())
+    {
         if !(name.is_empty() || is_interface_name(name) && used.insert(name.clone())) {
             cx.warn(
                 span,
@@ -45,18 +57,36 @@ pub(super) fn assign_names(instances: &mut [RawInstance], globals: &Globals, cx:
     }
     for instance in instances {
         let family = instance.family();
-        let Some(vrid) = instance.vrid.as_ref().map(|vrid| vrid.value) else { continue };
-        if let Some(name) = instance.virtual_mac.as_mut().filter(|name| name.value.is_empty()) {
+        let Some(vrid) = instance.vrid.as_ref().map(|vrid| vrid.value) else {
+            continue;
+        };
+        if let Some(name) = instance
+            .virtual_mac
+            .as_mut()
+            .filter(|name| name.value.is_empty())
+        {
             name.value = allocate_name(prefix, vrid, family, &mut used);
         }
         // Addresses with the same parent interface and family share an interface.
         let mut names = BTreeMap::new();
-        for address in instance.addresses.iter().chain(&instance.excluded).map(|address| address.value.addr()) {
-            let Some(options) = instance.address_options.get_mut(&address) else { continue };
+        for address in instance
+            .addresses
+            .iter()
+            .chain(&instance.excluded)
+            .map(|address| address.value.addr())
+        {
+            let Some(options) = instance.address_options.get_mut(&address) else {
+                continue;
+            };
             if let (None, Some(parent)) = (&options.device, &options.parent) {
                 let family = Family::of(address);
                 let allocate = || allocate_name(address_prefix, vrid, family, &mut used);
-                options.device = Some(names.entry((parent.clone(), family)).or_insert_with(allocate).clone());
+                options.device = Some(
+                    names
+                        .entry((parent.clone(), family))
+                        .or_insert_with(allocate)
+                        .clone(),
+                );
             }
         }
     }
@@ -64,8 +94,13 @@ pub(super) fn assign_names(instances: &mut [RawInstance], globals: &Globals, cx:
 
 /// Takes the first unused name of `vrrp.VRID`, `vrrp6.VRID` (IPv6 only), `vrrp1.VRID`, `vrrp2.VRID` and so on.
 fn allocate_name(prefix: &str, vrid: u8, family: Family, used: &mut BTreeSet<String>) -> String {
-    let numbers = (family == Family::V6).then_some(6).into_iter().chain((1..=u8::MAX).filter(|number| *number != 6));
+    let numbers = (family == Family::V6)
+        .then_some(6)
+        .into_iter()
+        .chain((1..=u8::MAX).filter(|number| *number != 6));
     let numbered = numbers.map(|number| format!("{prefix}{number}.{vrid}"));
     let mut candidates = std::iter::once(format!("{prefix}.{vrid}")).chain(numbered);
-    candidates.find(|name| used.insert(name.clone())).unwrap_or_default()
+    candidates
+        .find(|name| used.insert(name.clone()))
+        .unwrap_or_default()
 }

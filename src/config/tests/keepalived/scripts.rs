@@ -39,21 +39,40 @@ virtual_server 10.0.0.100 80 {
 
 /// Loads [`ALL_USES`] after the `global_defs` in `settings`. Returns the commands that remain, and the warnings.
 fn load_uses(settings: &str, command: &str) -> (Vec<ScriptCommand>, String) {
-    let config = load_conf(&format!("global_defs {{\n{settings}\n}}\n{}", ALL_USES.replace("COMMAND", command)));
-    let (instance, service) = (&config.instances["VI_1"], config.services.values().next().unwrap());
+    let config = load_conf(&format!(
+        "global_defs {{\n{settings}\n}}\n{}",
+        ALL_USES.replace("COMMAND", command)
+    ));
+    let (instance, service) = (
+        &config.instances["VI_1"],
+        config.services.values().next().unwrap(),
+    );
     assert_eq!(instance.track.len(), config.scripts.len());
     let mut commands = Vec::from_iter(config.scripts.values().map(|script| script.command.clone()));
     commands.extend(config.notify.startup.clone().map(|script| script.command));
-    commands.extend(instance.notify.scripts.values().cloned().chain(service.quorum_up.clone()));
+    commands.extend(
+        instance
+            .notify
+            .scripts
+            .values()
+            .cloned()
+            .chain(service.quorum_up.clone()),
+    );
     for check in service.servers[0].checks.iter() {
-        let Probe::Script { command, .. } = &check.probe else { panic!("{check:?}") };
+        let Probe::Script { command, .. } = &check.probe else {
+            panic!("{check:?}")
+        };
         commands.push(command.clone());
     }
     (commands, warnings(&config))
 }
 
 fn warnings(config: &Config) -> String {
-    config.warnings.iter().map(|warning| format!("{}: {}\n", warning.span.line_column().0, warning.message)).collect()
+    config
+        .warnings
+        .iter()
+        .map(|warning| format!("{}: {}\n", warning.span.line_column().0, warning.message))
+        .collect()
 }
 
 fn tracking(before: &str, after: &str) -> String {
@@ -72,10 +91,22 @@ fn write_script(text: &str, mode: u32) -> (TempDir, String) {
 fn shell_operators_are_arguments_with_a_warning() {
     for operator in [">", "|", "&&", "2>&1"] {
         let (commands, warnings) = load_uses("", &format!("\"/bin/true {operator} /dev/null\""));
-        assert_eq!(Vec::from_iter(commands.iter().map(|c| &c.argv)), [&["/bin/true", operator, "/dev/null"]; 5]);
-        assert_eq!(warnings.matches(&format!("`{operator}` is passed as an argument")).count(), 5, "{warnings}");
+        assert_eq!(
+            Vec::from_iter(commands.iter().map(|c| &c.argv)),
+            [&["/bin/true", operator, "/dev/null"]; 5]
+        );
+        assert_eq!(
+            warnings
+                .matches(&format!("`{operator}` is passed as an argument"))
+                .count(),
+            5,
+            "{warnings}"
+        );
     }
-    for quiet in [r#""/bin/sh -c 'true | true > /dev/null'""#, r#""/bin/echo http://x/?a&b '>'""#] {
+    for quiet in [
+        r#""/bin/sh -c 'true | true > /dev/null'""#,
+        r#""/bin/echo http://x/?a&b '>'""#,
+    ] {
         assert_eq!(load_uses("script_user root", quiet).1, "");
     }
 }
@@ -84,9 +115,15 @@ fn shell_operators_are_arguments_with_a_warning() {
 async fn dev_tcp_check_passes_while_the_port_is_open() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let config =
-        load_conf(&tracking(&format!("vrrp_script alive {{\nscript \"</dev/tcp/127.0.0.1/{port}\"\n}}\n"), ""));
-    let mut script = Job::new(config.scripts["alive"].command.clone(), TIMEOUT, Output::Capture);
+    let config = load_conf(&tracking(
+        &format!("vrrp_script alive {{\nscript \"</dev/tcp/127.0.0.1/{port}\"\n}}\n"),
+        "",
+    ));
+    let mut script = Job::new(
+        config.scripts["alive"].command.clone(),
+        TIMEOUT,
+        Output::Capture,
+    );
     process::run(&script).await.into_result().unwrap();
     // Nothing can listen on port 0, whereas another test could reuse a closed port.
     script.command.argv[2] = script.command.argv[2].replace(&format!("/{port}"), "/0");
@@ -104,14 +141,25 @@ fn script_that_cannot_be_run_is_ignored_with_a_warning() {
         ("", "/etc", "Permission denied"),
         ("", &not_executable, "Permission denied"),
         ("script_user nobody", &private, "Permission denied"),
-        ("script_user no-such-user", "/bin/false", "unknown user no-such-user"),
-        ("script_user nobody no-such-group", "/bin/false", "unknown group no-such-group"),
+        (
+            "script_user no-such-user",
+            "/bin/false",
+            "unknown user no-such-user",
+        ),
+        (
+            "script_user nobody no-such-group",
+            "/bin/false",
+            "unknown group no-such-group",
+        ),
         ("", "\"/bin/false 'unclosed\"", "has no complete command"),
     ] {
         let (commands, warnings) = load_uses(settings, command);
         assert_eq!(commands, [], "{command}");
         assert_eq!(
-            warnings.lines().filter(|line| line.contains(cause) && line.contains("ignored")).count(),
+            warnings
+                .lines()
+                .filter(|line| line.contains(cause) && line.contains("ignored"))
+                .count(),
             5,
             "{warnings}"
         );
@@ -127,15 +175,25 @@ fn relative_path_starts_at_the_root_directory() {
 fn script_with_missing_interpreter_counts_as_successful() {
     let (_dir, path) = write_script("#!/bin/sh\r\nexit 1\r\n", 0o755);
     let (commands, warnings) = load_uses("", &path);
-    assert_eq!(Vec::from_iter(commands.iter().map(|command| &command.argv)), [&["/bin/true"]; 5]);
-    assert!(warnings.contains(r#"its interpreter "/bin/sh\r" does not exist"#), "{warnings}");
+    assert_eq!(
+        Vec::from_iter(commands.iter().map(|command| &command.argv)),
+        [&["/bin/true"]; 5]
+    );
+    assert!(
+        warnings.contains(r#"its interpreter "/bin/sh\r" does not exist"#),
+        "{warnings}"
+    );
 }
 
 #[test]
 fn script_without_interpreter_line_is_kept_with_a_warning() {
     let (_dir, path) = write_script("exit 1\n", 0o755);
     let (commands, warnings) = load_uses("", &path);
-    assert_eq!((commands.len(), warnings.matches("has no `#!` line").count()), (5, 5), "{warnings}");
+    assert_eq!(
+        (commands.len(), warnings.matches("has no `#!` line").count()),
+        (5, 5),
+        "{warnings}"
+    );
 }
 
 #[test]
@@ -143,37 +201,78 @@ fn script_without_interpreter_line_is_kept_with_a_warning() {
 fn insecure_script_runs_only_without_script_security_as_root() {
     let (_dir, path) = write_script("#!/bin/sh\n", 0o777);
     let (commands, warnings) = load_uses("script_user root", &path);
-    assert_eq!((commands.len(), warnings.matches("although other users can change").count()), (5, 5), "{warnings}");
-    commands.iter().for_each(|command| process::check_runnable(command).unwrap());
+    assert_eq!(
+        (
+            commands.len(),
+            warnings.matches("although other users can change").count()
+        ),
+        (5, 5),
+        "{warnings}"
+    );
+    commands
+        .iter()
+        .for_each(|command| process::check_runnable(command).unwrap());
 
     let (commands, warnings) = load_uses("script_user root\nenable_script_security", &path);
-    assert_eq!((commands.len(), warnings.matches("can be changed by other users").count()), (0, 5), "{warnings}");
+    assert_eq!(
+        (
+            commands.len(),
+            warnings.matches("can be changed by other users").count()
+        ),
+        (0, 5),
+        "{warnings}"
+    );
 
     let conf = ALL_USES.replace("COMMAND", &path);
-    let (text, _) = in_temp_dir(&[("k.conf", &conf)], |dir| convert(&dir.join("k.conf"), None, None).unwrap());
-    assert!(text.contains("cluster.toml refuses to run this script as root"), "{text}");
+    let (text, _) = in_temp_dir(&[("k.conf", &conf)], |dir| {
+        convert(&dir.join("k.conf"), None, None).unwrap()
+    });
+    assert!(
+        text.contains("cluster.toml refuses to run this script as root"),
+        "{text}"
+    );
 }
 
 #[test]
 fn script_security_never_falls_back_to_root() {
     let (commands, warnings) = load_uses("enable_script_security", "/bin/false");
     if Disk.user_exists("keepalived_script") {
-        assert_eq!(Vec::from_iter(commands.iter().map(|c| c.user.as_deref())), [Some("keepalived_script"); 5]);
+        assert_eq!(
+            Vec::from_iter(commands.iter().map(|c| c.user.as_deref())),
+            [Some("keepalived_script"); 5]
+        );
     } else {
-        assert_eq!((commands.len(), warnings.matches("unknown user keepalived_script").count()), (0, 5), "{warnings}");
+        assert_eq!(
+            (
+                commands.len(),
+                warnings.matches("unknown user keepalived_script").count()
+            ),
+            (0, 5),
+            "{warnings}"
+        );
     }
     let (commands, _) = load_uses("enable_script_security\nscript_user root", "/bin/false");
-    assert_eq!(Vec::from_iter(commands.iter().map(|command| command.user.as_deref())), [Some("root"); 5]);
+    assert_eq!(
+        Vec::from_iter(commands.iter().map(|command| command.user.as_deref())),
+        [Some("root"); 5]
+    );
 }
 
 #[test]
 fn script_user_applies_only_to_later_scripts() {
     let script = |name| format!("vrrp_script {name} {{\nscript /bin/true\n}}\n");
     let config = load_conf(&tracking(
-        &format!("{}global_defs {{\nscript_user nobody\n}}\n{}", script("alive"), script("b")),
+        &format!(
+            "{}global_defs {{\nscript_user nobody\n}}\n{}",
+            script("alive"),
+            script("b")
+        ),
         "",
     ));
-    assert_ne!(config.scripts["alive"].command.user.as_deref(), Some("nobody"));
+    assert_ne!(
+        config.scripts["alive"].command.user.as_deref(),
+        Some("nobody")
+    );
     assert_eq!(config.scripts["b"].command.user.as_deref(), Some("nobody"));
 }
 
@@ -182,21 +281,50 @@ fn missing_empty_and_late_definitions_are_not_tracked() {
     let late = "vrrp_script alive {\nscript /bin/false\nuser root\n}\n";
     for (text, expected) in [
         (tracking("", ""), "8: `vrrp_script alive` is not defined"),
-        (tracking("vrrp_script alive {\ninterval 2\n}\n", ""), "1: `vrrp_script` has no `script` and is ignored"),
-        (tracking("", late), "8: `alive` is defined after its use and is not tracked"),
+        (
+            tracking("vrrp_script alive {\ninterval 2\n}\n", ""),
+            "1: `vrrp_script` has no `script` and is ignored",
+        ),
+        (
+            tracking("", late),
+            "8: `alive` is defined after its use and is not tracked",
+        ),
     ] {
         let config = load_conf(&text);
-        assert_eq!((&config.instances["VI_1"].track[..], config.warnings.len()), (&[][..], 1), "{text}");
-        assert!(warnings(&config).starts_with(expected), "{}", warnings(&config));
+        assert_eq!(
+            (&config.instances["VI_1"].track[..], config.warnings.len()),
+            (&[][..], 1),
+            "{text}"
+        );
+        assert!(
+            warnings(&config).starts_with(expected),
+            "{}",
+            warnings(&config)
+        );
     }
-    assert_eq!(load_conf(&tracking(late, "")).instances["VI_1"].track.len(), 1);
+    assert_eq!(
+        load_conf(&tracking(late, "")).instances["VI_1"].track.len(),
+        1
+    );
 }
 
 #[test]
 fn conversion_keeps_a_missing_script_and_states_the_differences() {
     let conf = ALL_USES.replace("COMMAND", "/etc/keepalived/absent.sh");
-    let (text, _) = in_temp_dir(&[("k.conf", &conf)], |dir| convert(&dir.join("k.conf"), None, None).unwrap());
-    assert_eq!(text.matches(r#"command = ["/etc/keepalived/absent.sh"]"#).count(), 5, "{text}");
-    assert_eq!(text.matches("keepalived ignores this script here, but in cluster.toml it fails").count(), 5, "{text}");
+    let (text, _) = in_temp_dir(&[("k.conf", &conf)], |dir| {
+        convert(&dir.join("k.conf"), None, None).unwrap()
+    });
+    assert_eq!(
+        text.matches(r#"command = ["/etc/keepalived/absent.sh"]"#)
+            .count(),
+        5,
+        "{text}"
+    );
+    assert_eq!(
+        text.matches("keepalived ignores this script here, but in cluster.toml it fails")
+            .count(),
+        5,
+        "{text}"
+    );
     assert!(text.contains("run one after another"), "{text}");
 }

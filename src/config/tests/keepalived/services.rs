@@ -39,14 +39,35 @@ const VIRTUAL_SERVER: &str = "virtual_server 10.0.0.100 443 {
 fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
     use crate::model::ipvs::{Checksum, Forwarding, Protocol, Tunnel};
     let config = load_conf(&format!("{VIRTUAL_SERVER}{INSTANCE}}}\n"));
-    assert_eq!(config.services.keys().collect::<Vec<_>>(), ["10.0.0.100:443/tcp"]);
+    assert_eq!(
+        config.services.keys().collect::<Vec<_>>(),
+        ["10.0.0.100:443/tcp"]
+    );
     let service = &config.services["10.0.0.100:443/tcp"];
-    assert_eq!((service.vip.as_deref(), service.protocol, service.scheduler), (Some("VI_1"), Protocol::Tcp, "wrr"));
-    assert_eq!((service.quorum, service.hysteresis, service.persistence), (2, 1, Some(Duration::from_secs(50))));
-    assert_eq!(service.sorry_server, Some((([10, 0, 5, 9], 443).into(), Forwarding::Direct)));
+    assert_eq!(
+        (service.vip.as_deref(), service.protocol, service.scheduler),
+        (Some("VI_1"), Protocol::Tcp, "wrr")
+    );
+    assert_eq!(
+        (service.quorum, service.hysteresis, service.persistence),
+        (2, 1, Some(Duration::from_secs(50)))
+    );
+    assert_eq!(
+        service.sorry_server,
+        Some((([10, 0, 5, 9], 443).into(), Forwarding::Direct))
+    );
     assert!(service.sorry_server_inhibit && service.omega && service.ha_suspend);
-    let [first, second, third] = service.servers.as_slice() else { panic!("{service:?}") };
-    assert_eq!((first.weight, first.inhibit_on_failure, first.upper_threshold), (3, true, 1000));
+    let [first, second, third] = service.servers.as_slice() else {
+        panic!("{service:?}")
+    };
+    assert_eq!(
+        (
+            first.weight,
+            first.inhibit_on_failure,
+            first.upper_threshold
+        ),
+        (3, true, 1000)
+    );
     assert_eq!(first.forwarding, Forwarding::Direct);
     let probe = Probe::Http(HttpProbe {
         path: "/healthz".to_owned(),
@@ -59,9 +80,16 @@ fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
         tls: None,
     });
     // The connection and the response have 3 s each.
-    let (interval, retry_interval, timeout) = (Duration::from_secs(6), Duration::from_secs(3), Duration::from_secs(6));
+    let (interval, retry_interval, timeout) = (
+        Duration::from_secs(6),
+        Duration::from_secs(3),
+        Duration::from_secs(6),
+    );
     let (connect, warmup) = (ConnectOptions::default(), interval);
-    let with_timeout = ConnectOptions { timeout: Some(Duration::from_secs(3)), ..ConnectOptions::default() };
+    let with_timeout = ConnectOptions {
+        timeout: Some(Duration::from_secs(3)),
+        ..ConnectOptions::default()
+    };
     let check = Check {
         probe,
         connect: with_timeout,
@@ -75,7 +103,10 @@ fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
         loss: None,
     };
     assert_eq!(*first.checks, [check]);
-    let tunnel = Forwarding::Tunnel(Tunnel::Gue { port: 5555, checksum: Checksum::Full });
+    let tunnel = Forwarding::Tunnel(Tunnel::Gue {
+        port: 5555,
+        checksum: Checksum::Full,
+    });
     assert_eq!((second.weight, second.forwarding), (1, tunnel));
     let (retry_interval, timeout) = (Duration::from_millis(500), Duration::from_secs(1));
     let check = Check {
@@ -91,7 +122,11 @@ fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
         loss: None,
     };
     assert_eq!(*second.checks, [check]);
-    assert_eq!((third.weight, third.checks.len()), (0, 0), "not checked, as in keepalived");
+    assert_eq!(
+        (third.weight, third.checks.len()),
+        (0, 0),
+        "not checked, as in keepalived"
+    );
     assert_eq!(config.warnings, []);
 }
 
@@ -111,9 +146,16 @@ fn check_timeout_may_exceed_the_interval() {
     let servers = &config.services["10.0.0.100:80/tcp"].servers;
     let times = servers.iter().map(|server| {
         let check = &server.checks[0];
-        (check.interval.as_secs(), check.timeout.as_secs(), check.connect.timeout.map(|connect| connect.as_secs()))
+        (
+            check.interval.as_secs(),
+            check.timeout.as_secs(),
+            check.connect.timeout.map(|connect| connect.as_secs()),
+        )
     });
-    assert_eq!(times.collect::<Vec<_>>(), [(2, 9, None), (2, 30, None), (2, 2, None), (2, 15, Some(5))]);
+    assert_eq!(
+        times.collect::<Vec<_>>(),
+        [(2, 9, None), (2, 30, None), (2, 2, None), (2, 15, Some(5))]
+    );
 }
 
 #[test]
@@ -130,7 +172,10 @@ fn dns_and_smtp_checks_have_keepalived_defaults() {
     let config = load_conf(&format!("{servers}{INSTANCE}}}\n"));
     let servers = &config.services["10.0.0.100:53/udp"].servers;
     let interval = Duration::from_secs(6);
-    let dns = Probe::Dns { name: "example.org".to_owned(), record: DnsRecordType::A };
+    let dns = Probe::Dns {
+        name: "example.org".to_owned(),
+        record: DnsRecordType::A,
+    };
     let timeout = Duration::from_secs(5);
     let (connect, warmup) = (ConnectOptions::default(), interval);
     let check = Check {
@@ -146,10 +191,15 @@ fn dns_and_smtp_checks_have_keepalived_defaults() {
         loss: None,
     };
     assert_eq!(*servers[0].checks, [check]);
-    let smtp = Probe::Smtp { helo: "lb.example.org".to_owned() };
+    let smtp = Probe::Smtp {
+        helo: "lb.example.org".to_owned(),
+    };
     // The connection, the greeting and two replies have 2 s each.
     let (retry_interval, timeout) = (Duration::from_secs(1), Duration::from_secs(8));
-    let connect = ConnectOptions { timeout: Some(Duration::from_secs(2)), ..connect };
+    let connect = ConnectOptions {
+        timeout: Some(Duration::from_secs(2)),
+        ..connect
+    };
     assert_eq!(
         *servers[1].checks,
         [Check {
@@ -176,10 +226,13 @@ fn virtual_server_is_standalone_unless_one_instance_has_all_its_traffic() {
         config.services.into_values().next().unwrap().vip
     };
     let one = format!("{INSTANCE}}}\n");
-    let other = INSTANCE.replace("VI_1", "VI_2").replace("virtual_router_id 51", "virtual_router_id 52");
+    let other = INSTANCE
+        .replace("VI_1", "VI_2")
+        .replace("virtual_router_id 51", "virtual_router_id 52");
     let two = format!("{one}{}}}\n", other.replace("10.0.0.100", "10.0.0.110"));
     let synced = format!("{two}vrrp_sync_group all {{\n group {{\n VI_1\n VI_2\n }}\n}}\n");
-    let spanning = format!("{two}virtual_server_group both {{\n 10.0.0.100 80\n 10.0.0.110 80\n}}\n");
+    let spanning =
+        format!("{two}virtual_server_group both {{\n 10.0.0.100 80\n 10.0.0.110 80\n}}\n");
     for (before, target, expected) in [
         ("", "10.0.0.101 80", None),
         ("", "fwmark 7", None),
@@ -190,7 +243,11 @@ fn virtual_server_is_standalone_unless_one_instance_has_all_its_traffic() {
         (&synced, "fwmark 7", Some("VI_1")),
         (&spanning, "group both", None),
     ] {
-        assert_eq!(vip_of(before, target).as_deref(), expected, "{before}{target}");
+        assert_eq!(
+            vip_of(before, target).as_deref(),
+            expected,
+            "{before}{target}"
+        );
     }
 }
 
@@ -243,9 +300,19 @@ fn virtual_server_has_keepalived_defaults() {
         "{INSTANCE}}}\nvirtual_server 10.0.0.100 53 {{\n persistence_timeout\n real_server 10.1.0.1 {{ }}\n}}\n"
     ));
     let service = &config.services["10.0.0.100:53/udp"];
-    assert_eq!((service.scheduler, service.persistence), ("wlc", Some(Duration::from_secs(360))));
-    let warnings: Vec<&str> = config.warnings.iter().map(|warning| warning.message.as_str()).collect();
-    assert_eq!(warnings, ["without `protocol` this is a UDP service, as in keepalived"]);
+    assert_eq!(
+        (service.scheduler, service.persistence),
+        ("wlc", Some(Duration::from_secs(360)))
+    );
+    let warnings: Vec<&str> = config
+        .warnings
+        .iter()
+        .map(|warning| warning.message.as_str())
+        .collect();
+    assert_eq!(
+        warnings,
+        ["without `protocol` this is a UDP service, as in keepalived"]
+    );
 }
 
 #[test]
@@ -259,10 +326,18 @@ fn zero_is_ignored_in_virtual_server_and_checker_options_override() {
     let servers = &config.services["10.0.0.100:80/tcp"].servers;
     assert_eq!([servers[0].weight, servers[1].weight], [1, 1]);
     assert_eq!([servers[0].alpha, servers[1].alpha], [false, true]);
-    assert_eq!([servers[0].checks[0].fall, servers[1].checks[0].fall], [2, 1]);
-    let Probe::Http(http) = &servers[1].checks[0].probe else { panic!() };
+    assert_eq!(
+        [servers[0].checks[0].fall, servers[1].checks[0].fall],
+        [2, 1]
+    );
+    let Probe::Http(http) = &servers[1].checks[0].probe else {
+        panic!()
+    };
     assert!(format!("{http:?}").contains("(?:a|b)"), "{http:?}");
-    let ignored_zeros =
-        config.warnings.iter().filter(|warning| warning.message.contains("0` is ignored in this block")).count();
+    let ignored_zeros = config
+        .warnings
+        .iter()
+        .filter(|warning| warning.message.contains("0` is ignored in this block"))
+        .count();
     assert_eq!(ignored_zeros, 2);
 }

@@ -25,9 +25,13 @@ fn tracked_scripts_and_interfaces_have_keepalived_defaults() {
     let script = TrackScript {
         command: ScriptCommand {
             input: String::new(),
-            argv: ["/usr/bin/test", "-e", "/run/a b"].map(str::to_owned).to_vec(),
+            argv: ["/usr/bin/test", "-e", "/run/a b"]
+                .map(str::to_owned)
+                .to_vec(),
             user: Some("nobody".to_owned()),
-            rules: ScriptRules::Keepalived { script_security: true },
+            rules: ScriptRules::Keepalived {
+                script_security: true,
+            },
         },
         interval: Duration::from_secs(2),
         timeout: Duration::from_secs(2),
@@ -36,7 +40,11 @@ fn tracked_scripts_and_interfaces_have_keepalived_defaults() {
         init_fail: false,
     };
     assert_eq!(config.scripts, BTreeMap::from([("chk".to_owned(), script)]));
-    let track = |target, weight, reverse| Track { target, weight, reverse };
+    let track = |target, weight, reverse| Track {
+        target,
+        weight,
+        reverse,
+    };
     let expected = [
         track(TrackTarget::Script("chk".to_owned()), -20, false),
         track(TrackTarget::Interface("eth1".to_owned()), 0, false),
@@ -53,17 +61,28 @@ fn invalid_tracking_is_reported() {
             "track_script {\nchek\n}",
             "`vrrp_script chek` is not defined; the line is ignored / did you mean `chk`?",
         ),
-        (SCRIPT, "track_script {\nchk weight 300\n}", "`weight` must be between -254 and 254"),
+        (
+            SCRIPT,
+            "track_script {\nchk weight 300\n}",
+            "`weight` must be between -254 and 254",
+        ),
         (
             SCRIPT,
             "track_script {\nchk wieght 3\n}",
             "unknown keyword `wieght`; the line is ignored / did you mean `weight`?",
         ),
-        ("vrrp_script x {\nscript \"/x\"\ninterval 0.001\n}\n", "", "`interval` must be at least 10ms"),
+        (
+            "vrrp_script x {\nscript \"/x\"\ninterval 0.001\n}\n",
+            "",
+            "`interval` must be at least 10ms",
+        ),
     ];
     for (script, instance, expected) in cases {
         let report = diagnostics(&[("k.conf", &config_text(script, instance))]);
-        assert!(report.contains(expected), "{instance} with {script}: {report}");
+        assert!(
+            report.contains(expected),
+            "{instance} with {script}: {report}"
+        );
     }
 }
 
@@ -74,17 +93,27 @@ fn command_is_unescaped_twice() {
 "#,
         "",
     ));
-    assert_eq!(config.scripts["s"].command.argv, ["/bin/sh", "-c", "echo \"a b\""]);
+    assert_eq!(
+        config.scripts["s"].command.argv,
+        ["/bin/sh", "-c", "echo \"a b\""]
+    );
 }
 
 #[test]
 fn overriding_a_weight_keeps_reverse() {
     let script = "vrrp_script s {\nscript /bin/true\nuser root\nweight 20 reverse\n}\n";
-    for (line, weight, reverse) in
-        [("s", 20, true), ("s weight 30", 30, true), ("s weight 30 noreverse", 30, false), ("s weight 0", 0, true)]
-    {
-        let config = load_conf(&format!("{script}{INSTANCE}track_script {{\n{line}\n}}\n}}\n"));
-        let [track] = &config.instances["VI_1"].track[..] else { panic!("{line}") };
+    for (line, weight, reverse) in [
+        ("s", 20, true),
+        ("s weight 30", 30, true),
+        ("s weight 30 noreverse", 30, false),
+        ("s weight 0", 0, true),
+    ] {
+        let config = load_conf(&format!(
+            "{script}{INSTANCE}track_script {{\n{line}\n}}\n}}\n"
+        ));
+        let [track] = &config.instances["VI_1"].track[..] else {
+            panic!("{line}")
+        };
         assert_eq!((track.weight, track.reverse), (weight, reverse), "{line}");
     }
 }
@@ -94,13 +123,15 @@ fn address_owner_keeps_only_unweighted_tracks() {
     let files = "track_file f {\nfile /f\n}\ntrack_file g {\nfile /g\nweight 2\n}\n";
     let lists = "priority 255\ntrack_interface {\neth1\neth2 weight 5\n}\ntrack_file {\nf\ng\n}\n";
     let config = load_conf(&format!("{files}{INSTANCE}{lists}}}\n"));
-    let tracks: Vec<_> =
-        config.instances["VI_1"].track.iter().map(|track| format!("{:?} {}", track.target, track.weight)).collect();
+    let tracks: Vec<_> = config.instances["VI_1"]
+        .track
+        .iter()
+        .map(|track| format!("{:?} {}", track.target, track.weight))
+        .collect();
     assert_eq!(tracks, ["Interface(\"eth1\") 0", "File(\"/f\") 0"]);
-    assert!(
-        config
-            .warnings
-            .iter()
-            .any(|warning| warning.message.starts_with("tracking weights have no effect with priority 255"))
-    );
+    assert!(config.warnings.iter().any(|warning| {
+        warning
+            .message
+            .starts_with("tracking weights have no effect with priority 255")
+    }));
 }

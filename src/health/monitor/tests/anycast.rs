@@ -6,7 +6,10 @@ fn anycast_services() -> BTreeMap<String, ServiceConfig> {
     let mut services = services(4, 0);
     let service = services.get_mut("web").unwrap();
     service.anycast = true;
-    service.servers.iter_mut().for_each(|server| (server.weight, server.inhibit_on_failure) = (10, true));
+    service
+        .servers
+        .iter_mut()
+        .for_each(|server| (server.weight, server.inhibit_on_failure) = (10, true));
     services
 }
 
@@ -18,13 +21,29 @@ impl Cluster {
         cluster
     }
 
-    fn set_announcers(&mut self, node: u64, announcers: &[u64], responds: impl Fn(NodeId, u8) -> bool) {
-        let instances = [("web".to_owned(), announcers.iter().copied().map(NodeId).collect())];
-        self.event(NodeId(node), Event::AnycastInstances(instances.into()), &responds);
+    fn set_announcers(
+        &mut self,
+        node: u64,
+        announcers: &[u64],
+        responds: impl Fn(NodeId, u8) -> bool,
+    ) {
+        let instances = [(
+            "web".to_owned(),
+            announcers.iter().copied().map(NodeId).collect(),
+        )];
+        self.event(
+            NodeId(node),
+            Event::AnycastInstances(instances.into()),
+            &responds,
+        );
     }
 
     fn start_director(&mut self, node: u64) {
-        let monitor = HealthMonitor::new(self.now, NodeId(node), fixtures::config(&anycast_services()));
+        let monitor = HealthMonitor::new(
+            self.now,
+            NodeId(node),
+            fixtures::config(&anycast_services()),
+        );
         self.monitors.insert(NodeId(node), monitor);
     }
 
@@ -44,19 +63,31 @@ fn majority_decides_on_every_director() {
     cluster.run_for(8 * SECOND, |node, server| node.0 > server.into());
     assert_eq!(cluster.common_weights(), [10, 10, 0, 0]);
     let explanation = |node, server| cluster.server_status(node, server).explanation;
-    assert_eq!(explanation(5, 3), "down on 3 of 5 directors; the majority decides");
-    assert_eq!(explanation(5, 2), "up on 3 of 5 directors; the majority decides");
-    assert_eq!(explanation(1, 2), "down here, but up on 3 of 5 directors: check the network path");
+    assert_eq!(
+        explanation(5, 3),
+        "down on 3 of 5 directors; the majority decides"
+    );
+    assert_eq!(
+        explanation(5, 2),
+        "up on 3 of 5 directors; the majority decides"
+    );
+    assert_eq!(
+        explanation(1, 2),
+        "down here, but up on 3 of 5 directors: check the network path"
+    );
     assert_eq!(cluster.server_status(1, 2).state, ServerState::Up);
 }
 
 #[test]
 fn weight_is_the_median_on_every_director() {
     let mut cluster = Cluster::anycast(3);
-    cluster.adjustment = |node, _| WeightAdjustment::Absolute([2, 7, 30][usize::try_from(node.0).unwrap() - 1]);
+    cluster.adjustment =
+        |node, _| WeightAdjustment::Absolute([2, 7, 30][usize::try_from(node.0).unwrap() - 1]);
     cluster.run_for(3 * SECOND, |_, _| true);
     assert_eq!(cluster.common_weights(), [7; 4]);
-    cluster.run_for(6 * SECOND, |node, server| server != 4 && (node, server) != (NodeId(2), 1));
+    cluster.run_for(6 * SECOND, |node, server| {
+        server != 4 && (node, server) != (NodeId(2), 1)
+    });
     assert_eq!(cluster.common_weights(), [30, 7, 7, 0]);
 }
 
@@ -81,13 +112,20 @@ fn table_is_stable_while_directors_join_and_die() {
 
     cluster.start_director(4);
     cluster.set_announcers(4, &[1, 2, 3], responds);
-    assert_ne!(cluster.desired[&NodeId(4)], table, "a new director assumes that all servers are up");
+    assert_ne!(
+        cluster.desired[&NodeId(4)],
+        table,
+        "a new director assumes that all servers are up"
+    );
     for step in 0..200 {
         if step == 100 {
             cluster.monitors.remove(&NodeId(3));
             cluster.facts.remove(&NodeId(3));
         }
-        cluster.ready.iter().for_each(|node| assert_eq!(cluster.desired[node], table, "{node} at step {step}"));
+        cluster
+            .ready
+            .iter()
+            .for_each(|node| assert_eq!(cluster.desired[node], table, "{node} at step {step}"));
         cluster.run_for(STEP, responds);
     }
     assert!(cluster.ready.contains(&NodeId(4)));
@@ -120,6 +158,10 @@ fn waiting_director_is_ready_when_a_reload_removes_the_services() {
     cluster.set_announcers(1, &[2], |_, _| true);
     cluster.run_for(SECOND, |_, _| true);
     assert_eq!(cluster.ready, BTreeSet::new());
-    cluster.event(NodeId(1), Event::Configure(fixtures::config(&BTreeMap::new())), &|_, _| true);
+    cluster.event(
+        NodeId(1),
+        Event::Configure(fixtures::config(&BTreeMap::new())),
+        &|_, _| true,
+    );
     assert_eq!(cluster.ready, [NodeId(1)].into());
 }

@@ -11,8 +11,17 @@ const INSTANCES: [&str; 3] = ["web", "mail", "dns"];
 /// Five services whose servers overlap. `variant` selects the services and servers that are left out.
 fn mixed_config(variant: u8) -> Arc<Config> {
     let service = |n: u8| {
-        let script = Probe::Script { command: ScriptCommand::new(["/check"]), dynamic: true };
-        let probes = |server| if server == 3 { vec![Probe::Tcp, script.clone()] } else { vec![Probe::Tcp] };
+        let script = Probe::Script {
+            command: ScriptCommand::new(["/check"]),
+            dynamic: true,
+        };
+        let probes = |server| {
+            if server == 3 {
+                vec![Probe::Tcp, script.clone()]
+            } else {
+                vec![Probe::Tcp]
+            }
+        };
         let server = |server: u8| RealServerConfig {
             address: ([10, 0, 5, server], 80).into(),
             weight: 10,
@@ -21,10 +30,17 @@ fn mixed_config(variant: u8) -> Arc<Config> {
             ..RealServerConfig::default()
         };
         let service = ServiceConfig {
-            vip: [Some("web"), Some("web"), Some("mail"), Some("dns"), None][usize::from(n)].map(str::to_owned),
+            vip: [Some("web"), Some("web"), Some("mail"), Some("dns"), None][usize::from(n)]
+                .map(str::to_owned),
             anycast: n == 3,
-            listen: vec![ServiceKey::Address(Protocol::Tcp, SocketAddr::from(([203, 0, 113, n], 80)).into())],
-            servers: (2 * n..2 * n + 4).filter(|server| server % 7 != variant).map(server).collect(),
+            listen: vec![ServiceKey::Address(
+                Protocol::Tcp,
+                SocketAddr::from(([203, 0, 113, n], 80)).into(),
+            )],
+            servers: (2 * n..2 * n + 4)
+                .filter(|server| server % 7 != variant)
+                .map(server)
+                .collect(),
             drain: Some(2 * SECOND),
             quorum: 20,
             ..fixtures::service(0)
@@ -45,18 +61,37 @@ struct Inputs {
 impl Inputs {
     fn next_event(&mut self, targets: Vec<TargetId>) -> Event {
         let random = &mut self.random;
-        let adjustment = random.choice([WeightAdjustment::Configured, WeightAdjustment::Relative(-4)]).unwrap();
+        let adjustment = random
+            .choice([WeightAdjustment::Configured, WeightAdjustment::Relative(-4)])
+            .unwrap();
         let peer = NodeId(random.u64(2..7));
         match random.u8(..100) {
             0 => Event::Configure(mixed_config(random.u8(..7))),
-            1 => Event::HeldInstances(INSTANCES.into_iter().filter(|_| random.bool()).map(str::to_owned).collect()),
-            2 => {
-                Event::AnycastInstances(random.bool().then(|| ("dns".to_owned(), [peer].into())).into_iter().collect())
-            }
+            1 => Event::HeldInstances(
+                INSTANCES
+                    .into_iter()
+                    .filter(|_| random.bool())
+                    .map(str::to_owned)
+                    .collect(),
+            ),
+            2 => Event::AnycastInstances(
+                random
+                    .bool()
+                    .then(|| ("dns".to_owned(), [peer].into()))
+                    .into_iter()
+                    .collect(),
+            ),
             3 => {
                 let n = random.u8(..5);
-                let server = (format!("s{n}"), ([10, 0, 5, 2 * n + random.u8(..4)], 80).into());
-                let kinds = [RealServerOverride::Drain, RealServerOverride::Disable, RealServerOverride::Weight(3)];
+                let server = (
+                    format!("s{n}"),
+                    ([10, 0, 5, 2 * n + random.u8(..4)], 80).into(),
+                );
+                let kinds = [
+                    RealServerOverride::Drain,
+                    RealServerOverride::Disable,
+                    RealServerOverride::Weight(3),
+                ];
                 Event::Overrides([(server, random.choice(kinds).unwrap())].into())
             }
             4 => {
@@ -64,10 +99,21 @@ impl Inputs {
                 Event::Gossip(self.facts.clone())
             }
             5..25 => {
-                let (observations, target) =
-                    (self.observations.entry(peer).or_default(), random.choice(targets).unwrap());
-                let up = Observation { state: TargetState::Up, weight: ObservedWeight { adjustment, percent: 100 } };
-                match random.choice([None, Some(up), Some(up), Some(TargetState::Down.into())]).unwrap() {
+                let (observations, target) = (
+                    self.observations.entry(peer).or_default(),
+                    random.choice(targets).unwrap(),
+                );
+                let up = Observation {
+                    state: TargetState::Up,
+                    weight: ObservedWeight {
+                        adjustment,
+                        percent: 100,
+                    },
+                };
+                match random
+                    .choice([None, Some(up), Some(up), Some(TargetState::Down.into())])
+                    .unwrap()
+                {
                     Some(observation) => observations.insert(target, observation),
                     None => observations.remove(&target),
                 };
@@ -85,7 +131,13 @@ impl Inputs {
                     _ => CheckResult::Up(adjustment),
                 };
                 let target = self.running.swap_remove(random.usize(..self.running.len()));
-                Event::CheckCompleted(target, CheckReport { result, elapsed: Duration::ZERO })
+                Event::CheckCompleted(
+                    target,
+                    CheckReport {
+                        result,
+                        elapsed: Duration::ZERO,
+                    },
+                )
             }
             _ => Event::Tick,
         }
@@ -121,16 +173,33 @@ proptest! {
 fn failed_server_updates_only_its_services() {
     let mut now = LeaseInstant::default();
     let mut monitor = HealthMonitor::new(now, NodeId(1), mixed_config(7));
-    monitor.handle(now, Event::HeldInstances(INSTANCES.map(str::to_owned).into()));
+    monitor.handle(
+        now,
+        Event::HeldInstances(INSTANCES.map(str::to_owned).into()),
+    );
     let is_failing = |target: &Target| target.address == SocketAddr::from(([10, 0, 5, 5], 80));
-    let id = monitor.catalog.targets().iter().find(|entry| is_failing(&entry.target)).unwrap().id;
+    let id = monitor
+        .catalog
+        .targets()
+        .iter()
+        .find(|entry| is_failing(&entry.target))
+        .unwrap()
+        .id;
     let mut updated = Vec::new();
     for _ in 0..3 {
         now = now + SECOND;
-        let report = CheckReport { result: CheckResult::Down("refused".to_owned()), elapsed: Duration::ZERO };
+        let report = CheckReport {
+            result: CheckResult::Down("refused".to_owned()),
+            elapsed: Duration::ZERO,
+        };
         for action in monitor.handle(now, Event::CheckCompleted(id, report)) {
             if let Action::UpdateServices(services) = action {
-                updated.extend(services.values().flat_map(Table::keys).map(ToString::to_string));
+                updated.extend(
+                    services
+                        .values()
+                        .flat_map(Table::keys)
+                        .map(ToString::to_string),
+                );
             }
         }
     }
@@ -145,7 +214,11 @@ fn slow_start_completes_without_other_changes() {
     let mut cluster = Cluster::with_services(1, &services);
     cluster.run_for(5 * SECOND, |_, server| server != 2);
     cluster.run_for(7 * SECOND, |_, _| true);
-    assert!(matches!(cluster.weight(1, 2), Some(30..70)), "{:?}", cluster.weight(1, 2));
+    assert!(
+        matches!(cluster.weight(1, 2), Some(30..70)),
+        "{:?}",
+        cluster.weight(1, 2)
+    );
     cluster.run_for(7 * SECOND, |_, _| true);
     assert_eq!(cluster.weight(1, 2), Some(100));
 }

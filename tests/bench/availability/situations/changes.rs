@@ -11,27 +11,72 @@ const REACTION_TIME: Duration = Duration::from_secs(6);
 
 pub const SITUATIONS: &[Situation] = &[
     Situation::new("apply-second-address", "a change adds an address", |site| {
-        site.force_apply(Config { addresses: &[ADDRESS, "10.77.0.101/24"], ..Config::DEFAULT })
+        site.force_apply(Config {
+            addresses: &[ADDRESS, "10.77.0.101/24"],
+            ..Config::DEFAULT
+        })
     }),
-    Situation::new("apply-renamed-group", "a change gives the VIP another group name and VRID", |site| {
-        site.force_apply(Config { group: "main", vrid: 100, ..Config::DEFAULT })
-    }),
-    Situation::new("apply-wrong-interface", "a change misspells the interface", |site| {
-        apply_mistake(site, Config { interface: "eht0", ..Config::DEFAULT })
-    }),
-    Situation::new("apply-wrong-check", "a change tracks a port on which nothing listens", |site| {
-        apply_mistake(site, WITH_WRONG_CHECK)
-    }),
-    Situation::new("apply-foreign-address", "a change adds the address of a client", |site| {
-        apply_mistake(site, Config { addresses: &[ADDRESS, "10.77.0.31/24"], ..Config::DEFAULT })
-    }),
-    Situation::new("apply-own-address", "a change adds the holder's own address; later the standby stops", |site| {
-        apply_mistake(site, Config { addresses: &[ADDRESS, "10.77.0.11/24"], ..Config::DEFAULT })?;
-        site.stop(LB2)
-    }),
-    Situation::new("apply-taken-device", "a change names the mesh interface as a virtual MAC device", |site| {
-        apply_mistake(site, WITH_TAKEN_DEVICE_NAME)
-    }),
+    Situation::new(
+        "apply-renamed-group",
+        "a change gives the VIP another group name and VRID",
+        |site| {
+            site.force_apply(Config {
+                group: "main",
+                vrid: 100,
+                ..Config::DEFAULT
+            })
+        },
+    ),
+    Situation::new(
+        "apply-wrong-interface",
+        "a change misspells the interface",
+        |site| {
+            apply_mistake(
+                site,
+                Config {
+                    interface: "eht0",
+                    ..Config::DEFAULT
+                },
+            )
+        },
+    ),
+    Situation::new(
+        "apply-wrong-check",
+        "a change tracks a port on which nothing listens",
+        |site| apply_mistake(site, WITH_WRONG_CHECK),
+    ),
+    Situation::new(
+        "apply-foreign-address",
+        "a change adds the address of a client",
+        |site| {
+            apply_mistake(
+                site,
+                Config {
+                    addresses: &[ADDRESS, "10.77.0.31/24"],
+                    ..Config::DEFAULT
+                },
+            )
+        },
+    ),
+    Situation::new(
+        "apply-own-address",
+        "a change adds the holder's own address; later the standby stops",
+        |site| {
+            apply_mistake(
+                site,
+                Config {
+                    addresses: &[ADDRESS, "10.77.0.11/24"],
+                    ..Config::DEFAULT
+                },
+            )?;
+            site.stop(LB2)
+        },
+    ),
+    Situation::new(
+        "apply-taken-device",
+        "a change names the mesh interface as a virtual MAC device",
+        |site| apply_mistake(site, WITH_TAKEN_DEVICE_NAME),
+    ),
     Situation::new(
         "recover-unplugged",
         "`recover` on an unplugged standby, which is then reconnected",

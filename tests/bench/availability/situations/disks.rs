@@ -9,7 +9,10 @@ use hamesh_lab::disk::{Flush, Snapshot, affected_flushes, set_flush};
 use std::fs;
 use std::time::{Duration, Instant};
 
-const FAULTY_DISKS: Config = Config { faulty_disks: true, ..Config::DEFAULT };
+const FAULTY_DISKS: Config = Config {
+    faulty_disks: true,
+    ..Config::DEFAULT
+};
 const SLOW: Flush = Flush::Delayed(Duration::from_millis(100));
 const VERY_SLOW: Flush = Flush::Delayed(Duration::from_secs(1));
 
@@ -83,13 +86,18 @@ fn with_flushes(site: &mut Site, nodes: &[usize], flush: Flush, steps: Play) -> 
     steps(site)?;
     site.wait(FAULT_DURATION)?;
 
-    let is_effective = site.cluster().is_none() || nodes.iter().any(|&node| affected_flushes(site.host(node)) > 0);
+    let is_effective = site.cluster().is_none()
+        || nodes
+            .iter()
+            .any(|&node| affected_flushes(site.host(node)) > 0);
     ensure!(is_effective, "the disk fault affected no flush");
     Ok(())
 }
 
 fn repair_disks(site: &Site) -> Result<()> {
-    NODES.into_iter().try_for_each(|node| set_flush(site.host(node), Flush::Normal))
+    NODES
+        .into_iter()
+        .try_for_each(|node| set_flush(site.host(node), Flush::Normal))
 }
 
 fn interrupt_disks(site: &mut Site, nodes: &[usize], flush: Flush) -> Result<()> {
@@ -117,7 +125,9 @@ fn fill_disks(site: &mut Site) -> Result<()> {
 }
 
 fn take_snapshot(site: &Site, node: usize) -> Result<Option<Snapshot>> {
-    site.cluster().map(|cluster| Snapshot::take(&cluster.data_dir(node))).transpose()
+    site.cluster()
+        .map(|cluster| Snapshot::take(&cluster.data_dir(node)))
+        .transpose()
 }
 
 /// The node must be powered off.
@@ -142,7 +152,10 @@ fn revert_standby(site: &mut Site) -> Result<()> {
 
 /// Each daemon is restarted after its snapshot, as when its machine is patched.
 fn take_outdated_snapshots(site: &mut Site) -> Result<[(usize, Option<Snapshot>); 2]> {
-    let snapshots = [(LB2, take_snapshot(site, LB2)?), (LB1, take_snapshot(site, LB1)?)];
+    let snapshots = [
+        (LB2, take_snapshot(site, LB2)?),
+        (LB1, take_snapshot(site, LB1)?),
+    ];
     for node in [LB2, LB1] {
         site.restart(node)?;
         site.wait(FAULT_DURATION)?;
@@ -174,7 +187,11 @@ fn revert_together(site: &mut Site) -> Result<()> {
 }
 
 /// Restarts the standby with a changed file in its data directory.
-fn corrupt_standby(site: &mut Site, name: &str, corrupt: fn(&mut [u8]) -> Result<()>) -> Result<()> {
+fn corrupt_standby(
+    site: &mut Site,
+    name: &str,
+    corrupt: fn(&mut [u8]) -> Result<()>,
+) -> Result<()> {
     site.stop(LB2)?;
     if let Some(cluster) = site.cluster() {
         let file = cluster.data_dir(LB2).join(name);
@@ -200,7 +217,9 @@ fn damage_log(site: &mut Site) -> Result<()> {
 fn flip_bit(site: &mut Site) -> Result<()> {
     const KEY: &str = "log_origin = ";
     corrupt_standby(site, "node.toml", |bytes| {
-        let position = str::from_utf8(bytes)?.find(KEY).context("node.toml has no log_origin")?;
+        let position = str::from_utf8(bytes)?
+            .find(KEY)
+            .context("node.toml has no log_origin")?;
         bytes[position + KEY.len()] ^= 1;
         Ok(())
     })?;

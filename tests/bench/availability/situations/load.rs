@@ -51,13 +51,30 @@ pub const SITUATIONS: &[Situation] = &[
 /// which are the same with both programs, would hide the outages.
 fn flood(site: &mut Site) -> Result<()> {
     let topology = &site.topology;
-    let senders = [topology.peer_lan, site.lan_port(LB1), site.lan_port(LB2), site.lan_port(WITNESS)];
-    let throttle = Impairment::Throttle { rate: PORT_RATE, max_delay: PORT_QUEUE };
-    let queues =
-        [LB1, LB2].map(|node| topology.lan.impair(&senders, &[site.lan_port(node)], FrameFilter::BestEffort, throttle));
+    let senders = [
+        topology.peer_lan,
+        site.lan_port(LB1),
+        site.lan_port(LB2),
+        site.lan_port(WITNESS),
+    ];
+    let throttle = Impairment::Throttle {
+        rate: PORT_RATE,
+        max_delay: PORT_QUEUE,
+    };
+    let queues = [LB1, LB2].map(|node| {
+        topology.lan.impair(
+            &senders,
+            &[site.lan_port(node)],
+            FrameFilter::BestEffort,
+            throttle,
+        )
+    });
 
     topology.peer.netns().run(send_flood)?;
-    ensure!(queues.iter().any(|queue| queue.affected_frames() > 0), "the flood did not saturate a port");
+    ensure!(
+        queues.iter().any(|queue| queue.affected_frames() > 0),
+        "the flood did not saturate a port"
+    );
     Ok(())
 }
 
@@ -119,12 +136,15 @@ const WITH_ROUTE: Config = Config {
 fn add_routes(site: &mut Site) -> Result<()> {
     let first = Ipv4Addr::new(20, 0, 0, 0).to_bits();
     let networks = (0..ROUTE_COUNT).map(|number| Ipv4Addr::from_bits(first + (number << 8)));
-    let commands = networks.map(|network| format!("route add {network}/24 via 10.77.0.15 proto bgp\n"));
+    let commands =
+        networks.map(|network| format!("route add {network}/24 via 10.77.0.15 proto bgp\n"));
     fs::write(site.run_file(LB1, "routes"), String::from_iter(commands))?;
 
     // Exit code 124 means that the time was up.
     let seconds = OVERLOAD_DURATION.as_secs();
-    site.host(LB1).bash(&format!("timeout {seconds} ip -batch /run/routes || [ $? = 124 ]"))?;
+    site.host(LB1).bash(&format!(
+        "timeout {seconds} ip -batch /run/routes || [ $? = 124 ]"
+    ))?;
     Ok(())
 }
 
@@ -143,7 +163,11 @@ check = { tcp = {}, interval = "2s", fall = 1, rise = 1 }"#,
 
 fn restart_server(site: &mut Site) -> Result<()> {
     let server = site.topology.peer.clone();
-    let listen = || server.netns().run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, SERVER_PORT))?));
+    let listen = || {
+        server
+            .netns()
+            .run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, SERVER_PORT))?))
+    };
     for _ in 0..2 {
         let listener = listen()?;
         site.wait(SERVER_PHASE)?;

@@ -13,18 +13,66 @@ const MESH_OUTAGE: Duration = Duration::from_secs(2);
 const LOSS_PERMILLE: u16 = 100;
 
 pub const SITUATIONS: &[Situation] = &[
-    Situation::new("holder-lan-carrier", "the holder's LAN link loses its carrier", lose_lan_carrier),
-    Situation::new("holder-lan-silent", "the holder's LAN port stops forwarding", block_lan_port),
-    Situation::new("holder-unplugged", "both links of the holder lose their carrier", |site| unplug(site, LB1)),
-    Situation::new("standby-unplugged", "both links of the standby lose their carrier", |site| unplug(site, LB2)),
-    Situation::new("holder-mesh-cut", "the holder is cut off from the mesh", |site| cut_mesh(site, LB1)),
-    Situation::new("standby-mesh-cut", "the standby is cut off from the mesh", |site| cut_mesh(site, LB2)),
-    Situation::new("witness-mesh-cut", "the witness is cut off from the mesh", |site| cut_mesh(site, WITNESS)),
-    Situation::new("mesh-outage", "the whole mesh network fails for 2 s", fail_mesh).majority_unreachable(MESH_OUTAGE),
-    Situation::new("lan-split", "the LAN splits, with a director and a client on each side", split_lan),
-    Situation::new("vrrp-blocked", "a filter drops VRRP between the directors", block_vrrp),
-    Situation::new("packet-loss", "10 % loss on a LAN that also carries the mesh", lose_packets)
-        .config(Config { mesh_on_lan: true, ..Config::DEFAULT }),
+    Situation::new(
+        "holder-lan-carrier",
+        "the holder's LAN link loses its carrier",
+        lose_lan_carrier,
+    ),
+    Situation::new(
+        "holder-lan-silent",
+        "the holder's LAN port stops forwarding",
+        block_lan_port,
+    ),
+    Situation::new(
+        "holder-unplugged",
+        "both links of the holder lose their carrier",
+        |site| unplug(site, LB1),
+    ),
+    Situation::new(
+        "standby-unplugged",
+        "both links of the standby lose their carrier",
+        |site| unplug(site, LB2),
+    ),
+    Situation::new(
+        "holder-mesh-cut",
+        "the holder is cut off from the mesh",
+        |site| cut_mesh(site, LB1),
+    ),
+    Situation::new(
+        "standby-mesh-cut",
+        "the standby is cut off from the mesh",
+        |site| cut_mesh(site, LB2),
+    ),
+    Situation::new(
+        "witness-mesh-cut",
+        "the witness is cut off from the mesh",
+        |site| cut_mesh(site, WITNESS),
+    ),
+    Situation::new(
+        "mesh-outage",
+        "the whole mesh network fails for 2 s",
+        fail_mesh,
+    )
+    .majority_unreachable(MESH_OUTAGE),
+    Situation::new(
+        "lan-split",
+        "the LAN splits, with a director and a client on each side",
+        split_lan,
+    ),
+    Situation::new(
+        "vrrp-blocked",
+        "a filter drops VRRP between the directors",
+        block_vrrp,
+    ),
+    Situation::new(
+        "packet-loss",
+        "10 % loss on a LAN that also carries the mesh",
+        lose_packets,
+    )
+    .config(Config {
+        mesh_on_lan: true,
+        ..Config::DEFAULT
+    }),
     Situation::new("vip-deleted", "another program deletes the VIP", delete_vip),
 ];
 
@@ -52,7 +100,11 @@ pub fn unplug(site: &mut Site, node: usize) -> Result<()> {
 }
 
 pub fn cut_mesh(site: &mut Site, node: usize) -> Result<()> {
-    let fault = site.topology.mesh.cut(&[site.mesh_port(node)], &site.topology.mesh_ports(), FrameFilter::Any);
+    let fault = site.topology.mesh.cut(
+        &[site.mesh_port(node)],
+        &site.topology.mesh_ports(),
+        FrameFilter::Any,
+    );
     keep_fault(site, fault)
 }
 
@@ -66,12 +118,19 @@ pub fn split_lan(site: &mut Site) -> Result<()> {
     let client = site.topology.clients[0].1;
     let mut far_side = site.topology.lan_ports_except(LB1, &[client]);
     far_side.push(site.lan_port(WITNESS));
-    let fault = site.topology.lan.cut(&[site.lan_port(LB1), client], &far_side, FrameFilter::Any);
+    let fault = site
+        .topology
+        .lan
+        .cut(&[site.lan_port(LB1), client], &far_side, FrameFilter::Any);
     keep_fault(site, fault)
 }
 
 pub fn block_vrrp(site: &mut Site) -> Result<()> {
-    let fault = site.topology.lan.cut(&[site.lan_port(LB1)], &[site.lan_port(LB2)], FrameFilter::Vrrp);
+    let fault = site.topology.lan.cut(
+        &[site.lan_port(LB1)],
+        &[site.lan_port(LB2)],
+        FrameFilter::Vrrp,
+    );
     keep_fault(site, fault)
 }
 

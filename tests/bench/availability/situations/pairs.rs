@@ -31,9 +31,15 @@ pub const SITUATIONS: &[Situation] = &[
 ];
 
 const fn tie_breaker(name: &'static str, description: &'static str, play: Play) -> Situation {
-    Situation::new(name, description, play).config(Config { arbiter: Arbiter::TieBreaker, ..Config::DEFAULT })
+    Situation::new(name, description, play).config(Config {
+        arbiter: Arbiter::TieBreaker,
+        ..Config::DEFAULT
+    })
 }
 
 const fn power_fencing(name: &'static str, description: &'static str, play: Play) -> Situation {
-    Situation::new(name, description, play).config(Config { arbiter: Arbiter::PowerFencing, ..Config::DEFAULT })
+    Situation::new(name, description, play).config(Config {
+        arbiter: Arbiter::PowerFencing,
+        ..Config::DEFAULT
+    })
 }

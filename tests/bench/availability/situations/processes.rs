@@ -9,23 +9,65 @@ use std::time::Duration;
 const RESTART_SPACING: Duration = Duration::from_secs(4);
 
 pub const SITUATIONS: &[Situation] = &[
-    Situation::new("holder-stop", "the holder is stopped", |site| stop(site, LB1)),
-    Situation::new("holder-restart", "the holder is restarted", |site| site.restart(LB1)),
-    Situation::new("holder-upgrade", "`hamesh upgrade`, or a restart of keepalived", |site| site.upgrade(LB1)),
-    Situation::new("holder-crash", "the holder loses power", |site| crash(site, &[LB1])),
-    Situation::new("holder-kill", "all processes of the holder are killed", kill_holder),
-    Situation::new("holder-child-kill", "the holder's child process is killed", |site| site.kill_child(LB1)),
-    Situation::new("holder-freeze", "the holder's processes freeze", |site| freeze(site, LB1)),
-    Situation::new("standby-stop", "the standby is stopped", |site| stop(site, LB2)),
-    Situation::new("standby-crash", "the standby loses power", |site| crash(site, &[LB2])),
-    Situation::new("standby-freeze", "the standby's processes freeze", |site| freeze(site, LB2)),
-    Situation::new("witness-crash", "the witness loses power", |site| crash(site, &[WITNESS])),
-    Situation::new("witness-freeze", "the witness's processes freeze", |site| freeze(site, WITNESS)),
-    Situation::new("rolling-restart", "all nodes are restarted in turn", restart_in_turn),
+    Situation::new("holder-stop", "the holder is stopped", |site| {
+        stop(site, LB1)
+    }),
+    Situation::new("holder-restart", "the holder is restarted", |site| {
+        site.restart(LB1)
+    }),
+    Situation::new(
+        "holder-upgrade",
+        "`hamesh upgrade`, or a restart of keepalived",
+        |site| site.upgrade(LB1),
+    ),
+    Situation::new("holder-crash", "the holder loses power", |site| {
+        crash(site, &[LB1])
+    }),
+    Situation::new(
+        "holder-kill",
+        "all processes of the holder are killed",
+        kill_holder,
+    ),
+    Situation::new(
+        "holder-child-kill",
+        "the holder's child process is killed",
+        |site| site.kill_child(LB1),
+    ),
+    Situation::new("holder-freeze", "the holder's processes freeze", |site| {
+        freeze(site, LB1)
+    }),
+    Situation::new("standby-stop", "the standby is stopped", |site| {
+        stop(site, LB2)
+    }),
+    Situation::new("standby-crash", "the standby loses power", |site| {
+        crash(site, &[LB2])
+    }),
+    Situation::new("standby-freeze", "the standby's processes freeze", |site| {
+        freeze(site, LB2)
+    }),
+    Situation::new("witness-crash", "the witness loses power", |site| {
+        crash(site, &[WITNESS])
+    }),
+    Situation::new("witness-freeze", "the witness's processes freeze", |site| {
+        freeze(site, WITNESS)
+    }),
+    Situation::new(
+        "rolling-restart",
+        "all nodes are restarted in turn",
+        restart_in_turn,
+    ),
     Situation::new("power-cut", "all nodes lose power", power_cut),
-    Situation::new("two-crashes", "the holder and the witness lose power", |site| crash(site, &[LB1, WITNESS]))
-        .majority_unreachable(FAULT_DURATION),
-    Situation::new("stop-without-witness", "the standby is stopped while the witness is off", stop_without_witness),
+    Situation::new(
+        "two-crashes",
+        "the holder and the witness lose power",
+        |site| crash(site, &[LB1, WITNESS]),
+    )
+    .majority_unreachable(FAULT_DURATION),
+    Situation::new(
+        "stop-without-witness",
+        "the standby is stopped while the witness is off",
+        stop_without_witness,
+    ),
 ];
 
 pub fn stop(site: &mut Site, node: usize) -> Result<()> {

@@ -29,15 +29,21 @@ pub fn command<S: AsRef<str>>(argv: &[S]) -> String {
     let mut words = argv.iter().map(AsRef::as_ref);
     let program = words.next().unwrap_or_default();
     let resolved = find_program(program).and_then(|path| path.canonicalize().ok());
-    format!("{} {:?}", resolved.unwrap_or_else(|| PathBuf::from(program)).display(), Vec::from_iter(words))
+    format!(
+        "{} {:?}",
+        resolved.unwrap_or_else(|| PathBuf::from(program)).display(),
+        Vec::from_iter(words)
+    )
 }
 
 /// Formats HTTP status codes as ranges, for example `200-299 304`.
 pub fn status_codes(codes: &BTreeSet<u16>) -> String {
     let codes = Vec::from_iter(codes.iter().copied());
-    let ranges = codes.chunk_by(|left, right| left + 1 == *right).map(|range| match range {
-        [first, .., last] => format!("{first}-{last}"),
-        _ => range[0].to_string(),
-    });
+    let ranges = codes
+        .chunk_by(|left, right| left + 1 == *right)
+        .map(|range| match range {
+            [first, .., last] => format!("{first}-{last}"),
+            _ => range[0].to_string(),
+        });
     Vec::from_iter(ranges).join(" ")
 }

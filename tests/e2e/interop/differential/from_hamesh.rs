@@ -2,7 +2,8 @@
 
 use super::effect::{Effect, command, status_codes};
 use hamesh::config::{
-    Check, Config, InstanceConfig, InstanceNotify, NotifyTrigger, Probe, RealServerConfig, ServiceConfig, TrackTarget,
+    Check, Config, InstanceConfig, InstanceNotify, NotifyTrigger, Probe, RealServerConfig,
+    ServiceConfig, TrackTarget,
 };
 use hamesh::model::ipvs::{Forwarding, ServiceKey};
 use hamesh::vrrp::Auth;
@@ -21,10 +22,15 @@ pub fn effect(config: &Config) -> Effect {
         add_notify(&mut effect, &format!("sync group {name}"), &group.notify);
     }
     for (interface, addresses) in &config.statics.addresses {
-        addresses.iter().for_each(|address| effect.add("static", "address", format!("{address} on {interface}")));
+        addresses.iter().for_each(|address| {
+            effect.add("static", "address", format!("{address} on {interface}"))
+        });
     }
     for service in config.services.values() {
-        service.listen.iter().for_each(|key| add_service(&mut effect, *key, service));
+        service
+            .listen
+            .iter()
+            .for_each(|key| add_service(&mut effect, *key, service));
     }
     effect
 }
@@ -40,16 +46,27 @@ fn add_instance(effect: &mut Effect, subject: &str, instance: &InstanceConfig) {
     effect.add(subject, "garp delay", instance.timing.garp.delay.as_secs());
     effect.add(subject, "garp repeat", instance.timing.garp.repeat);
     if !instance.nopreempt {
-        effect.add(subject, "preempt delay", format!("{:.3}", instance.timing.preempt_delay.as_secs_f64()));
+        effect.add(
+            subject,
+            "preempt delay",
+            format!("{:.3}", instance.timing.preempt_delay.as_secs_f64()),
+        );
     }
     match instance.auth {
         Auth::None => {}
         Auth::Ah(_) => effect.add(subject, "authentication", "AH"),
         Auth::Pass(password) => {
-            effect.add(subject, "password", String::from_utf8_lossy(password.bytes()).trim_end_matches('\0'));
+            effect.add(
+                subject,
+                "password",
+                String::from_utf8_lossy(password.bytes()).trim_end_matches('\0'),
+            );
         }
     }
-    for (property, addresses) in [("address", &instance.addresses), ("excluded address", &instance.excluded)] {
+    for (property, addresses) in [
+        ("address", &instance.addresses),
+        ("excluded address", &instance.excluded),
+    ] {
         for address in addresses {
             let options = instance.address_options.get(&address.addr());
             let parent = options.and_then(|options| options.parent.as_deref());
@@ -61,13 +78,29 @@ fn add_instance(effect: &mut Effect, subject: &str, instance: &InstanceConfig) {
         }
     }
     match &instance.unicast {
-        Some(unicast) => unicast.peers.iter().for_each(|peer| effect.add(subject, "peer", peer.address)),
+        Some(unicast) => unicast
+            .peers
+            .iter()
+            .for_each(|peer| effect.add(subject, "peer", peer.address)),
         None => effect.add(subject, "multicast", instance.multicast_group()),
     }
-    instance.source.iter().for_each(|source| effect.add(subject, "source", source));
-    instance.virtual_mac.iter().for_each(|device| effect.add(subject, "virtual MAC", device));
-    instance.sync_group.iter().for_each(|group| effect.add(subject, "sync group", group));
-    instance.routing.routes.iter().for_each(|route| effect.add(subject, "route", route.to));
+    instance
+        .source
+        .iter()
+        .for_each(|source| effect.add(subject, "source", source));
+    instance
+        .virtual_mac
+        .iter()
+        .for_each(|device| effect.add(subject, "virtual MAC", device));
+    instance
+        .sync_group
+        .iter()
+        .for_each(|group| effect.add(subject, "sync group", group));
+    instance
+        .routing
+        .routes
+        .iter()
+        .for_each(|route| effect.add(subject, "route", route.to));
     add_notify(effect, subject, &instance.notify);
 }
 
@@ -89,8 +122,14 @@ fn add_notify(effect: &mut Effect, subject: &str, notify: &InstanceNotify) {
 fn add_tracks(effect: &mut Effect, subject: &str, instance: &InstanceConfig, config: &Config) {
     let mut required = instance.secondary_interfaces();
     required.retain(|interface| !instance.is_untracked_interface(interface));
-    required.extend(instance.track_primary.then_some(instance.interface.as_str()));
-    required.iter().for_each(|name| effect.add(subject, "track", format!("interface {name} weight 0")));
+    required.extend(
+        instance
+            .track_primary
+            .then_some(instance.interface.as_str()),
+    );
+    required
+        .iter()
+        .for_each(|name| effect.add(subject, "track", format!("interface {name} weight 0")));
     for track in &instance.track {
         let target = match &track.target {
             TrackTarget::Interface(name) => format!("interface {name}"),
@@ -99,23 +138,43 @@ fn add_tracks(effect: &mut Effect, subject: &str, instance: &InstanceConfig, con
             TrackTarget::Bfd(_) | TrackTarget::Check(_) => continue,
             TrackTarget::Script(name) => {
                 let script = &config.scripts[name];
-                let (interval, timeout) = (script.interval.as_secs_f64(), script.timeout.as_secs_f64());
-                let (command, rise, fall) = (command(&script.command.argv), script.rise, script.fall);
-                format!("script {command} interval {interval} timeout {timeout} rise {rise} fall {fall}")
+                let (interval, timeout) =
+                    (script.interval.as_secs_f64(), script.timeout.as_secs_f64());
+                let (command, rise, fall) =
+                    (command(&script.command.argv), script.rise, script.fall);
+                format!(
+                    "script {command} interval {interval} timeout {timeout} rise {rise} fall {fall}"
+                )
             }
         };
         let reverse = if track.reverse { " reverse" } else { "" };
-        effect.add(subject, "track", format!("{target} weight {}{reverse}", track.weight));
+        effect.add(
+            subject,
+            "track",
+            format!("{target} weight {}{reverse}", track.weight),
+        );
     }
 }
 
 fn add_service(effect: &mut Effect, key: ServiceKey, service: &ServiceConfig) {
     let subject = format!("service {key}");
     effect.add(&subject, "scheduler", service.scheduler);
-    effect.add(&subject, "persistence", service.persistence.unwrap_or_default().as_secs());
-    effect.add(&subject, "quorum", format!("{}, hysteresis = {}", service.quorum, service.hysteresis));
+    effect.add(
+        &subject,
+        "persistence",
+        service.persistence.unwrap_or_default().as_secs(),
+    );
+    effect.add(
+        &subject,
+        "quorum",
+        format!("{}, hysteresis = {}", service.quorum, service.hysteresis),
+    );
     if let Some((address, forwarding)) = service.sorry_server {
-        effect.add(&subject, "sorry server", format!("{} {}", address.ip(), forwarding_name(forwarding)));
+        effect.add(
+            &subject,
+            "sorry server",
+            format!("{} {}", address.ip(), forwarding_name(forwarding)),
+        );
     }
     for server in &service.servers {
         add_server(effect, &subject, server);
@@ -124,13 +183,22 @@ fn add_service(effect: &mut Effect, key: ServiceKey, service: &ServiceConfig) {
 
 fn add_server(effect: &mut Effect, service: &str, server: &RealServerConfig) {
     // Only NAT uses the server's port.
-    let port = if server.forwarding == Forwarding::Nat { server.address.port() } else { 0 };
-    let subject = format!("{service}, server {}", SocketAddr::new(server.address.ip(), port));
+    let port = if server.forwarding == Forwarding::Nat {
+        server.address.port()
+    } else {
+        0
+    };
+    let subject = format!(
+        "{service}, server {}",
+        SocketAddr::new(server.address.ip(), port)
+    );
     effect.add(&subject, "forwarding", forwarding_name(server.forwarding));
     effect.add(&subject, "weight", server.weight);
     effect.add(&subject, "inhibit", server.inhibit_on_failure);
     for check in server.checks.iter() {
-        describe_check(check, server.address).iter().for_each(|check| effect.add(&subject, "check", check));
+        describe_check(check, server.address)
+            .iter()
+            .for_each(|check| effect.add(&subject, "check", check));
     }
 }
 
@@ -152,15 +220,37 @@ fn describe_check(check: &Check, server: SocketAddr) -> Option<String> {
         Probe::Dns { .. } => format!("DNS_CHECK {target}"),
         Probe::Smtp { .. } => format!("SMTP_CHECK {target}"),
         Probe::Ping => format!("PING_CHECK {ip}"),
-        Probe::Script { command: script, .. } => format!("MISC_CHECK {}", command(&script.argv)),
+        Probe::Script {
+            command: script, ..
+        } => format!("MISC_CHECK {}", command(&script.argv)),
         Probe::Http(http) => {
-            let kind = if http.tls.is_some() { "SSL_GET" } else { "HTTP_GET" };
+            let kind = if http.tls.is_some() {
+                "SSL_GET"
+            } else {
+                "HTTP_GET"
+            };
             let codes: BTreeSet<u16> = http.status.iter().cloned().flatten().collect();
-            let digest = String::from_iter(http.digest.iter().flatten().map(|byte| format!("{byte:02x}")));
-            format!("{kind} {target} {} status {} digest {digest}", http.path, status_codes(&codes))
+            let digest = String::from_iter(
+                http.digest
+                    .iter()
+                    .flatten()
+                    .map(|byte| format!("{byte:02x}")),
+            );
+            format!(
+                "{kind} {target} {} status {} digest {digest}",
+                http.path,
+                status_codes(&codes)
+            )
         }
         Probe::File { .. } | Probe::Process(_) | Probe::Bfd(_) => return None,
     };
-    let (interval, timeout) = (check.interval.as_secs_f64(), check.connect.timeout.unwrap_or(check.timeout));
-    Some(format!("{probe} interval {interval} timeout {} retry {}", timeout.as_secs_f64(), check.fall - 1))
+    let (interval, timeout) = (
+        check.interval.as_secs_f64(),
+        check.connect.timeout.unwrap_or(check.timeout),
+    );
+    Some(format!(
+        "{probe} interval {interval} timeout {} retry {}",
+        timeout.as_secs_f64(),
+        check.fall - 1
+    ))
 }

@@ -43,14 +43,24 @@ const DOCUMENTED_DIFFERENCES: &[(&str, &str)] = &[
 
 pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
-        TestCase::new("interop::mutated_files_match_keepalived", |dir| compare_mutations(dir, 0..100)),
-        TestCase::new("interop::more_mutated_files_match_keepalived", |dir| compare_mutations(dir, 100..1000)).full(),
+        TestCase::new("interop::mutated_files_match_keepalived", |dir| {
+            compare_mutations(dir, 0..100)
+        }),
+        TestCase::new("interop::more_mutated_files_match_keepalived", |dir| {
+            compare_mutations(dir, 100..1000)
+        })
+        .full(),
     ];
     if let Some(corpus) = env::var_os("HAMESH_TEST_CORPUS") {
-        cases
-            .push(TestCase::new("interop::corpus_matches_keepalived", move |dir| compare_corpus(dir, corpus.as_ref())));
+        cases.push(TestCase::new(
+            "interop::corpus_matches_keepalived",
+            move |dir| compare_corpus(dir, corpus.as_ref()),
+        ));
     }
-    cases.into_iter().map(|case| case.needs(&["keepalived", "ip", "cc"])).collect()
+    cases
+        .into_iter()
+        .map(|case| case.needs(&["keepalived", "ip", "cc"]))
+        .collect()
 }
 
 /// The first numbers select the valid files themselves.
@@ -60,11 +70,20 @@ fn compare_mutations(dir: &Path, numbers: Range<usize>) -> Result<()> {
         let valid = VALID_FILES[number % VALID_FILES.len()];
         let is_mutated = number >= VALID_FILES.len();
         let mut rng = fastrand::Rng::with_seed(seed()? << 32 | number as u64);
-        let (text, changes) = if is_mutated { mutate::mutate(valid, &mut rng) } else { (valid.into(), "valid".into()) };
+        let (text, changes) = if is_mutated {
+            mutate::mutate(valid, &mut rng)
+        } else {
+            (valid.into(), "valid".into())
+        };
         let file = dir.join(format!("{number}.conf"));
         fs::write(&file, text)?;
         let run = oracle.run(&file, &INTERFACES.map(String::from))?;
-        ensure!(is_mutated || run.dump.is_some(), "keepalived does not run {}:\n{}", file.display(), run.log);
+        ensure!(
+            is_mutated || run.dump.is_some(),
+            "keepalived does not run {}:\n{}",
+            file.display(),
+            run.log
+        );
         tally.compare(dir, &file, &changes, &run)?;
     }
     tally.finish()
@@ -73,14 +92,21 @@ fn compare_mutations(dir: &Path, numbers: Range<usize>) -> Result<()> {
 fn compare_corpus(dir: &Path, corpus: &Path) -> Result<()> {
     let (oracle, mut tally) = (Oracle::new(dir)?, Tally::default());
     let entries = fs::read_dir(corpus).with_context(|| format!("reading {}", corpus.display()))?;
-    let mut files: Vec<PathBuf> = entries.map(|entry| entry?.path().canonicalize()).collect::<Result<_, _>>()?;
-    files.retain(|file| file.file_name().is_some_and(|name| name.to_string_lossy().contains(".conf")));
+    let mut files: Vec<PathBuf> = entries
+        .map(|entry| entry?.path().canonicalize())
+        .collect::<Result<_, _>>()?;
+    files.retain(|file| {
+        file.file_name()
+            .is_some_and(|name| name.to_string_lossy().contains(".conf"))
+    });
     files.sort();
     for file in files {
         let mut interfaces = INTERFACES.map(String::from).to_vec();
         let mut run = oracle.run(&file, &interfaces)?;
         if run.missing_interfaces().next().is_some() {
-            interfaces.extend(BTreeSet::from_iter(run.missing_interfaces().map(str::to_owned)));
+            interfaces.extend(BTreeSet::from_iter(
+                run.missing_interfaces().map(str::to_owned),
+            ));
             run = oracle.run(&file, &interfaces)?;
         }
         tally.compare(dir, &file, "unchanged", &run)?;
@@ -103,20 +129,38 @@ impl Tally {
     fn compare(&mut self, dir: &Path, file: &Path, changes: &str, run: &Run) -> Result<()> {
         self.files += 1;
         let Some(dump) = &run.dump else { return Ok(()) };
-        let expected = from_keepalived::effect(dump).with_context(|| format!("the dump of {}", file.display()))?;
+        let expected = from_keepalived::effect(dump)
+            .with_context(|| format!("the dump of {}", file.display()))?;
         if expected.is_empty() {
             return Ok(());
         }
         self.run_by_keepalived += 1;
-        let report =
-            |text: &str| println!("=== {} ({changes})\n{text}\nkeepalived's log:\n{}", file.display(), run.log);
+        let report = |text: &str| {
+            println!(
+                "=== {} ({changes})\n{text}\nkeepalived's log:\n{}",
+                file.display(),
+                run.log
+            )
+        };
         let node = dir.join("hamesh.toml");
-        fs::write(&node, format!("[node]\nname = 'lb1'\nlisten = '198.19.0.1:7112'\nkeepalived_config = {file:?}\n"))?;
-        let Ok(config) = config::load(&node).inspect_err(|errors| report(&errors.to_string())) else { return Ok(()) };
+        fs::write(
+            &node,
+            format!(
+                "[node]\nname = 'lb1'\nlisten = '198.19.0.1:7112'\nkeepalived_config = {file:?}\n"
+            ),
+        )?;
+        let Ok(config) = config::load(&node).inspect_err(|errors| report(&errors.to_string()))
+        else {
+            return Ok(());
+        };
         self.accepted += 1;
         let actual = from_hamesh::effect(&config);
-        let missing = expected.without(&actual).map(|line| format!("only keepalived: {line}"));
-        let extra = actual.without(&expected).map(|line| format!("only hamesh:     {line}"));
+        let missing = expected
+            .without(&actual)
+            .map(|line| format!("only keepalived: {line}"));
+        let extra = actual
+            .without(&expected)
+            .map(|line| format!("only hamesh:     {line}"));
         let differences = Vec::from_iter(missing.chain(extra));
         if differences.is_empty() {
             self.same_effect += 1;
@@ -129,19 +173,35 @@ impl Tally {
     }
 
     fn finish(self) -> Result<()> {
-        let Self { files, run_by_keepalived, accepted, same_effect, documented_difference } = self;
+        let Self {
+            files,
+            run_by_keepalived,
+            accepted,
+            same_effect,
+            documented_difference,
+        } = self;
         println!(
             "keepalived runs {run_by_keepalived} of {files} files; hamesh accepts {accepted} of these: {same_effect} \
              with the same effect, {documented_difference} with a documented difference and its warning"
         );
         ensure!(run_by_keepalived > 0, "keepalived runs none of the files");
         let failures = run_by_keepalived - same_effect - documented_difference;
-        ensure!(failures == 0, "{failures} files are rejected or have another effect");
+        ensure!(
+            failures == 0,
+            "{failures} files are rejected or have another effect"
+        );
         Ok(())
     }
 }
 
 fn is_documented(difference: &str, config: &Config) -> bool {
-    let has_warning = |text: &str| config.warnings.iter().any(|warning| warning.message.contains(text));
-    DOCUMENTED_DIFFERENCES.iter().any(|(warning, line)| difference.contains(line) && has_warning(warning))
+    let has_warning = |text: &str| {
+        config
+            .warnings
+            .iter()
+            .any(|warning| warning.message.contains(text))
+    };
+    DOCUMENTED_DIFFERENCES
+        .iter()
+        .any(|(warning, line)| difference.contains(line) && has_warning(warning))
 }

@@ -14,7 +14,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The child processes, as named in the log, and their dumps.
-const CHILDREN: [(&str, &str); 2] = [("VRRP", "keepalived.data"), ("Healthcheck", "keepalived_check.data")];
+const CHILDREN: [(&str, &str); 2] = [
+    ("VRRP", "keepalived.data"),
+    ("Healthcheck", "keepalived_check.data"),
+];
 
 /// Arguments: keepalived, the preloaded library, the file, and the interfaces to create. The root file system is
 /// read-only, because a configuration can name files to create.
@@ -41,7 +44,10 @@ pub struct Run {
 impl Run {
     /// The interfaces that keepalived did not find.
     pub fn missing_interfaces(&self) -> impl Iterator<Item = &str> {
-        let complaints = self.log.lines().filter(|line| line.ends_with(" doesn't exist"));
+        let complaints = self
+            .log
+            .lines()
+            .filter(|line| line.ends_with(" doesn't exist"));
         complaints.filter_map(|line| line.split_once(" interface ")?.1.split(' ').next())
     }
 }
@@ -56,17 +62,31 @@ impl Oracle {
     pub fn new(dir: &Path) -> Result<Self> {
         let (source, library) = (dir.join("preload.c"), dir.join("preload.so"));
         fs::write(&source, include_str!("preload.c"))?;
-        let arguments = [OsStr::new("-shared"), "-fPIC".as_ref(), "-o".as_ref(), library.as_ref(), source.as_ref()];
+        let arguments = [
+            OsStr::new("-shared"),
+            "-fPIC".as_ref(),
+            "-o".as_ref(),
+            library.as_ref(),
+            source.as_ref(),
+        ];
         let (status, _, errors) = local_output(Path::new("cc"), &arguments, TIMEOUT)?;
         ensure!(status.success(), "compiling preload.c: {errors}");
-        Ok(Self { dir: dir.to_owned(), library })
+        Ok(Self {
+            dir: dir.to_owned(),
+            library,
+        })
     }
 
     /// Runs keepalived on a new host that has `interfaces`.
     pub fn run(&self, file: &Path, interfaces: &[String]) -> Result<Run> {
         let dir = tempfile::tempdir_in(&self.dir)?;
         let host = Host::new("host", dir.path())?;
-        let mut arguments = vec!["-ec".into(), START_SCRIPT.into(), "bash".into(), keepalived::program()?.into()];
+        let mut arguments = vec![
+            "-ec".into(),
+            START_SCRIPT.into(),
+            "bash".into(),
+            keepalived::program()?.into(),
+        ];
         arguments.extend([self.library.as_os_str(), file.as_os_str()].map(OsStr::to_owned));
         arguments.extend(interfaces.iter().map(Into::into));
         let mut process = host.start("keepalived", Path::new("/bin/bash"), &arguments, &[])?;
@@ -74,17 +94,36 @@ impl Oracle {
         wait_for("keepalived to write its dumps or to exit", || {
             let exited = process.wait(Duration::ZERO)?.is_some();
             let log = read_lossy(&host.dir().join("keepalived.log"))?;
-            ensure!(log.contains("Starting Keepalived"), "keepalived has not started: {log}");
-            if exited || ["no configuration to run", " exited ", " died: "].iter().any(|text| log.contains(text)) {
+            ensure!(
+                log.contains("Starting Keepalived"),
+                "keepalived has not started: {log}"
+            );
+            if exited
+                || ["no configuration to run", " exited ", " died: "]
+                    .iter()
+                    .any(|text| log.contains(text))
+            {
                 return Ok(Run { log, dump: None });
             }
-            ensure!(log.contains("Startup complete"), "keepalived is still starting: {log}");
-            let children = CHILDREN.iter().filter_map(|(name, dump)| Some((child_pid(&log, name)?, *dump)));
+            ensure!(
+                log.contains("Startup complete"),
+                "keepalived is still starting: {log}"
+            );
+            let children = CHILDREN
+                .iter()
+                .filter_map(|(name, dump)| Some((child_pid(&log, name)?, *dump)));
             if !std::mem::replace(&mut dumps_requested, true) {
-                children.clone().try_for_each(|(pid, _)| kill(pid, Signal::SIGUSR1))?;
+                children
+                    .clone()
+                    .try_for_each(|(pid, _)| kill(pid, Signal::SIGUSR1))?;
             }
-            let dump = children.map(|(pid, dump)| read_dump(&host, pid, dump)).collect::<Result<_>>()?;
-            Ok(Run { log, dump: Some(dump) })
+            let dump = children
+                .map(|(pid, dump)| read_dump(&host, pid, dump))
+                .collect::<Result<_>>()?;
+            Ok(Run {
+                log,
+                dump: Some(dump),
+            })
         })
         .with_context(|| file.display().to_string())
     }
@@ -99,8 +138,13 @@ fn child_pid(log: &str, name: &str) -> Option<Pid> {
 fn read_dump(host: &Host, pid: Pid, name: &str) -> Result<String> {
     let path = host.dir().join("run").join(name);
     ensure!(path.exists(), "{name} does not exist");
-    let mut open_files = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten().flat_map(|fd| fs::read_link(fd.path()));
-    ensure!(!open_files.any(|file| file.ends_with(name)), "{name} is still open");
+    let mut open_files = fs::read_dir(format!("/proc/{pid}/fd"))?
+        .flatten()
+        .flat_map(|fd| fs::read_link(fd.path()));
+    ensure!(
+        !open_files.any(|file| file.ends_with(name)),
+        "{name} is still open"
+    );
     read_lossy(&path)
 }
 

@@ -1,6 +1,8 @@
 //! Who may read and who may send commands, and what they see.
 
-use super::client::{TOKEN, edit_node_file, enable_token, expect, expect_command, receive, send, single_node};
+use super::client::{
+    TOKEN, edit_node_file, enable_token, expect, expect_command, receive, send, single_node,
+};
 use crate::harness::hamesh;
 use crate::testbed::{LB1, ensure_contains};
 use anyhow::{Context, Result, ensure};
@@ -17,7 +19,13 @@ const PIN: &str = r#"{"move_vip": {"vip": "web", "to": "lb1"}}"#;
 pub fn group_access(dir: &Path) -> Result<()> {
     // The mount exists only in the test's namespace.
     fs::write(dir.join("group"), "root:x:0:\nhamesh:x:4711:\n")?;
-    mount(Some(&dir.join("group")), "/etc/group", None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+    mount(
+        Some(&dir.join("group")),
+        "/etc/group",
+        None::<&str>,
+        MsFlags::MS_BIND,
+        None::<&str>,
+    )?;
     let bed = single_node(dir, "")?;
     let run_as_user = |groups: &str, arguments: &str| {
         bed.host(LB1).bash(&format!(
@@ -31,13 +39,19 @@ pub fn group_access(dir: &Path) -> Result<()> {
     };
     for arguments in ["status", "events --vip web"] {
         let output = run_as_user("4711", arguments)?;
-        ensure!(output.contains("lb1") && !output.contains("exit "), "{arguments}: {output}");
+        ensure!(
+            output.contains("lb1") && !output.contains("exit "),
+            "{arguments}: {output}"
+        );
     }
     for arguments in ["token", "reload", "vip move web --to lb1", "config show"] {
         ensure_contains(&run_as_user("4711", arguments)?, &["read-only", "exit 5"])?;
     }
     ensure_contains(&run_as_user("4712", "status")?, &["group hamesh", "exit 5"])?;
-    ensure!(bed.status_json(LB1)?["vips"][0]["pinned"].is_null(), "a reader has pinned the VIP");
+    ensure!(
+        bed.status_json(LB1)?["vips"][0]["pinned"].is_null(),
+        "a reader has pinned the VIP"
+    );
     Ok(())
 }
 
@@ -45,31 +59,70 @@ pub fn token(dir: &Path) -> Result<()> {
     let bed = single_node(dir, "")?;
     let host = bed.host(LB1);
     ensure_contains(&expect_command(host, TOKEN, PIN, 403)?, &["read-only"])?;
-    ensure_contains(&expect(host, "GET /v1/access", 200)?, &[r#""write":false,"token_accepted":false"#])?;
+    ensure_contains(
+        &expect(host, "GET /v1/access", 200)?,
+        &[r#""write":false,"token_accepted":false"#],
+    )?;
 
     enable_token(&bed)?;
-    ensure_contains(&expect(host, "GET /v1/access", 200)?, &[r#""write":false,"token_accepted":true"#])?;
+    ensure_contains(
+        &expect(host, "GET /v1/access", 200)?,
+        &[r#""write":false,"token_accepted":true"#],
+    )?;
     expect(host, "POST /v1/commands", 401)?;
     expect_command(host, &TOKEN[1..], PIN, 401)?;
     ensure_contains(&expect(host, "GET /v1/status", 200)?, &[r#""pinned":null"#])?;
     ensure_contains(&expect_command(host, TOKEN, PIN, 200)?, &["web is on lb1"])?;
-    ensure_contains(&expect(host, "GET /v1/status?servers=false", 200)?, &[r#""pinned":"lb1""#])?;
+    ensure_contains(
+        &expect(host, "GET /v1/status?servers=false", 200)?,
+        &[r#""pinned":"lb1""#],
+    )?;
     expect_command(host, TOKEN, r#"{"drain_node": {"node": "lb9"}}"#, 404)?;
-    expect_command(host, TOKEN, r#"{"create_token": {"role": "witness", "ttl": {"secs": 60, "nanos": 0}}}"#, 403)?;
-    for command in
-        [r#"{"revoke_token": {"id": "0"}}"#, r#""rotate_certificate""#, r#""rotate_ca""#, r#""finalize_upgrade""#]
-    {
+    expect_command(
+        host,
+        TOKEN,
+        r#"{"create_token": {"role": "witness", "ttl": {"secs": 60, "nanos": 0}}}"#,
+        403,
+    )?;
+    for command in [
+        r#"{"revoke_token": {"id": "0"}}"#,
+        r#""rotate_certificate""#,
+        r#""rotate_ca""#,
+        r#""finalize_upgrade""#,
+    ] {
         expect_command(host, TOKEN, command, 403)?;
     }
     expect(host, "GET /v1/tokens", 403)?;
-    for request in ["GET /v1/config", "POST /v1/config", "GET /v1/config/revisions", "POST /v1/config/decision"] {
-        let (status, body) = receive(send(host, request, &format!("authorization: Bearer {TOKEN}\r\n"), "")?)?;
+    for request in [
+        "GET /v1/config",
+        "POST /v1/config",
+        "GET /v1/config/revisions",
+        "POST /v1/config/decision",
+    ] {
+        let (status, body) = receive(send(
+            host,
+            request,
+            &format!("authorization: Bearer {TOKEN}\r\n"),
+            "",
+        )?)?;
         ensure!(status == 403, "{request} returned {status}: {body}");
     }
-    ensure!(receive(send(host, "GET /v1/status", "host: rebound.example\r\n", "")?)?.0 == 403, "DNS rebinding works");
+    ensure!(
+        receive(send(
+            host,
+            "GET /v1/status",
+            "host: rebound.example\r\n",
+            ""
+        )?)?
+        .0 == 403,
+        "DNS rebinding works"
+    );
 
     fs::write(host.dir().join("api.key"), TOKEN.to_uppercase())?;
-    ensure_contains(&bed.cluster.command(LB1, &["reload"])?, &["[admin] changed"])?;
+    ensure_contains(
+        &bed.cluster.command(LB1, &["reload"])?,
+        &["[admin] changed"],
+    )?;
     expect_command(host, TOKEN, PIN, 401)?;
     ensure_contains(
         &bed.cluster.command(LB1, &["events"])?,
@@ -83,10 +136,17 @@ pub fn token(dir: &Path) -> Result<()> {
 
 pub fn tls(dir: &Path) -> Result<()> {
     let mut bed = single_node(dir, "")?;
-    let (address, files) = (bed.topology.mesh_address(LB1), bed.host(LB1).dir().to_owned());
+    let (address, files) = (
+        bed.topology.mesh_address(LB1),
+        bed.host(LB1).dir().to_owned(),
+    );
     enable_token(&bed)?;
     edit_node_file(&bed, &METRICS_ADDRESS.to_string(), "0.0.0.0:9746")?;
-    let error = bed.cluster.command(LB1, &["status"]).err().context("a token without TLS was accepted")?;
+    let error = bed
+        .cluster
+        .command(LB1, &["status"])
+        .err()
+        .context("a token without TLS was accepted")?;
     ensure_contains(&format!("{error:#}"), &["needs `admin.tls`"])?;
 
     let issue_certificate = || {
@@ -95,7 +155,11 @@ pub fn tls(dir: &Path) -> Result<()> {
         anyhow::Ok(fs::write(files.join("chain.pem"), tls.cert.pem())?)
     };
     issue_certificate()?;
-    edit_node_file(&bed, "[admin]", "[admin]\ntls = { certificate = 'chain.pem', key = 'key.pem' }")?;
+    edit_node_file(
+        &bed,
+        "[admin]",
+        "[admin]\ntls = { certificate = 'chain.pem', key = 'key.pem' }",
+    )?;
     bed.cluster.restart(LB1)?;
     let post = |scheme: &str, token: &str| {
         bed.topology.witness.bash(&format!(
@@ -104,12 +168,18 @@ pub fn tls(dir: &Path) -> Result<()> {
             files.display()
         ))
     };
-    ensure!(post("http", TOKEN).is_err(), "the listener also serves plain HTTP");
+    ensure!(
+        post("http", TOKEN).is_err(),
+        "the listener also serves plain HTTP"
+    );
     ensure_contains(&post("https", "wrong")?, &["does not match"])?;
     ensure_contains(&post("https", TOKEN)?, &["web is on lb1"])?;
 
     issue_certificate()?;
-    ensure!(post("https", TOKEN).is_err(), "curl does not verify the certificate");
+    ensure!(
+        post("https", TOKEN).is_err(),
+        "curl does not verify the certificate"
+    );
     bed.cluster.command(LB1, &["reload"])?;
     ensure_contains(&post("https", TOKEN)?, &["web is on lb1"])
 }
@@ -148,23 +218,43 @@ pub fn secrets(dir: &Path) -> Result<()> {
     let bed = single_node(dir, "")?;
     let (host, file) = (bed.host(LB1), bed.host(LB1).dir().join("keepalived.conf"));
     fs::write(&file, KEEPALIVED)?;
-    edit_node_file(&bed, "[node]", "[node]\nkeepalived_config = 'keepalived.conf'")?;
+    edit_node_file(
+        &bed,
+        "[node]",
+        "[node]\nkeepalived_config = 'keepalived.conf'",
+    )?;
     enable_token(&bed)?;
     let join_token = bed.cluster.command(LB1, &["token"])?;
     fs::write(&file, [KEEPALIVED, INVALID_KEEPALIVED].concat())?;
     let mut seen = expect_command(host, TOKEN, r#""reload""#, 422)?;
     bed.cluster.process(LB1)?.signal(Signal::SIGUSR2)?;
-    wait_for("the rejection", || ensure_contains(&expect(host, "GET /v1/events", 200)?, &["restart_rejected"]))?;
+    wait_for("the rejection", || {
+        ensure_contains(&expect(host, "GET /v1/events", 200)?, &["restart_rejected"])
+    })?;
 
-    for path in ["/v1/status", "/v1/events", "/v1/vips/legacy", "/v1/access", "/v1/openapi.json", "/metrics"] {
+    for path in [
+        "/v1/status",
+        "/v1/events",
+        "/v1/vips/legacy",
+        "/v1/access",
+        "/v1/openapi.json",
+        "/metrics",
+    ] {
         seen += &expect(host, &format!("GET {path}"), 200)?;
     }
     ensure_contains(
         &seen,
-        &["keepalived.conf:10:19: only the first 8 bytes", "the key has 16 bytes", "command `token"],
+        &[
+            "keepalived.conf:10:19: only the first 8 bytes",
+            "the key has 16 bytes",
+            "command `token",
+        ],
     )?;
     for secret in ["hunter2", TOKEN, join_token.trim()] {
-        ensure!(!seen.contains(secret), "a response contains {secret}:\n{seen}");
+        ensure!(
+            !seen.contains(secret),
+            "a response contains {secret}:\n{seen}"
+        );
     }
     Ok(())
 }
@@ -172,9 +262,15 @@ pub fn secrets(dir: &Path) -> Result<()> {
 pub fn busy_port(dir: &Path) -> Result<()> {
     let mut bed = single_node(dir, "")?;
     bed.cluster.stop(LB1)?;
-    let _other_program = bed.host(LB1).netns().run(|| Ok(TcpListener::bind(METRICS_ADDRESS)?))?;
+    let _other_program = bed
+        .host(LB1)
+        .netns()
+        .run(|| Ok(TcpListener::bind(METRICS_ADDRESS)?))?;
     bed.cluster.start(LB1, &[])?;
     bed.wait_state(LB1, "MASTER", &[])?;
     bed.cluster.restart(LB1)?;
-    ensure_contains(&fs::read_to_string(bed.cluster.log(LB1))?, &["free the port or set admin.metrics"])
+    ensure_contains(
+        &fs::read_to_string(bed.cluster.log(LB1))?,
+        &["free the port or set admin.metrics"],
+    )
 }

@@ -18,7 +18,9 @@ pub const TOKEN: &str = "c2VjcmV0LWFwaS10b2tlbg";
 /// Starts only lb1, which holds the VIP. `extra` is appended to `cluster.toml`.
 pub fn single_node(dir: &Path, extra: &str) -> Result<Testbed> {
     let config = base_config(VrrpVariant::V3) + extra;
-    Testbed::new(network(dir)?, "lb1", |topology| Cluster::bootstrap(topology, hamesh(), &config, &mut |_| {}))
+    Testbed::new(network(dir)?, "lb1", |topology| {
+        Cluster::bootstrap(topology, hamesh(), &config, &mut |_| {})
+    })
 }
 
 /// Replaces text in the `hamesh.toml` of lb1.
@@ -38,10 +40,17 @@ pub fn enable_token(bed: &Testbed) -> Result<()> {
 
 /// Sends a request such as `GET /healthz`. Each of `headers` ends in CRLF.
 pub fn send(host: &Host, request: &str, headers: &str, body: &str) -> Result<TcpStream> {
-    let mut stream = host.netns().run(|| Ok(TcpStream::connect(METRICS_ADDRESS)?))?;
+    let mut stream = host
+        .netns()
+        .run(|| Ok(TcpStream::connect(METRICS_ADDRESS)?))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
-    stream
-        .write_all(format!("{request} HTTP/1.0\r\n{headers}content-length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
+    stream.write_all(
+        format!(
+            "{request} HTTP/1.0\r\n{headers}content-length: {}\r\n\r\n{body}",
+            body.len()
+        )
+        .as_bytes(),
+    )?;
     Ok(stream)
 }
 
@@ -49,14 +58,23 @@ pub fn send(host: &Host, request: &str, headers: &str, body: &str) -> Result<Tcp
 pub fn receive(mut stream: TcpStream) -> Result<(u16, String)> {
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
-    let (head, body) = response.split_once("\r\n\r\n").context("incomplete response")?;
-    Ok((head.split(' ').nth(1).context("no status")?.parse()?, body.to_owned()))
+    let (head, body) = response
+        .split_once("\r\n\r\n")
+        .context("incomplete response")?;
+    Ok((
+        head.split(' ').nth(1).context("no status")?.parse()?,
+        body.to_owned(),
+    ))
 }
 
 /// Checks the status of a request without a body, and returns the body of the response.
 pub fn expect(host: &Host, request: &str, expected: u16) -> Result<String> {
     let (status, body) = receive(send(host, request, "", "")?)?;
-    ensure!(status == expected, "{request} on {} returned {status} instead of {expected}: {body}", host.name());
+    ensure!(
+        status == expected,
+        "{request} on {} returned {status} instead of {expected}: {body}",
+        host.name()
+    );
     Ok(body)
 }
 
@@ -64,6 +82,9 @@ pub fn expect(host: &Host, request: &str, expected: u16) -> Result<String> {
 pub fn expect_command(host: &Host, token: &str, command: &str, expected: u16) -> Result<String> {
     let headers = format!("authorization: Bearer {token}\r\ncontent-type: application/json\r\n");
     let (status, body) = receive(send(host, "POST /v1/commands", &headers, command)?)?;
-    ensure!(status == expected, "{command} returned {status} instead of {expected}: {body}");
+    ensure!(
+        status == expected,
+        "{command} returned {status} instead of {expected}: {body}"
+    );
     Ok(body)
 }

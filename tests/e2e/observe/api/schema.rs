@@ -23,13 +23,18 @@ const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_co
 /// lb1 has a quorum and holds the VIP, so the documented 503 would be a failure like any other 5xx.
 pub fn schemathesis(dir: &Path) -> Result<()> {
     let config = base_config(VrrpVariant::V3) + SERVICE;
-    let bed = Testbed::new(network(dir)?, "lb1", |topology| Cluster::form_without_ipvs(topology, hamesh(), &config))?;
+    let bed = Testbed::new(network(dir)?, "lb1", |topology| {
+        Cluster::form_without_ipvs(topology, hamesh(), &config)
+    })?;
     let host = bed.host(LB1);
     enable_token(&bed)?;
     wait_for("readiness", || expect(host, "GET /readyz", 200))?;
     // A stream never ends, and takes the same parameters as /v1/events. Commands come last and get no names from earlier
     // responses, because a valid one could move the VIP.
-    for selection in ["--exclude-path-regex '/stream|/commands'", "--include-path /v1/commands"] {
+    for selection in [
+        "--exclude-path-regex '/stream|/commands'",
+        "--include-path /v1/commands",
+    ] {
         let command = format!(
             "cd {}; NO_PROXY=127.0.0.1 schemathesis run http://{METRICS_ADDRESS}/v1/openapi.json {selection} \
              --header 'Authorization: Bearer {TOKEN}' --checks {CHECKS} --phases examples,coverage,fuzzing \

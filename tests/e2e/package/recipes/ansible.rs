@@ -29,8 +29,14 @@ pub fn role(lab: &Fixture) -> Result<()> {
     }
     let playbook = Playbook::prepare(lab, &nodes)?;
 
-    let error = playbook.run("--limit lb2").err().context("a partial run created a cluster")?;
-    ensure!(format!("{error:#}").contains("No member is in this run"), "{error:#}");
+    let error = playbook
+        .run("--limit lb2")
+        .err()
+        .context("a partial run created a cluster")?;
+    ensure!(
+        format!("{error:#}").contains("No member is in this run"),
+        "{error:#}"
+    );
 
     let output = playbook.run("-vvv")?;
     wait_three_voters(lb1)?;
@@ -45,27 +51,44 @@ pub fn role(lab: &Fixture) -> Result<()> {
         .context("no token was printed")?;
     ensure!(!output.contains(prefix), "Ansible printed a join token");
     for node in &nodes {
-        ensure!(!node.bash("journalctl --all")?.contains(prefix), "the journal of {} has a join token", node.name());
+        ensure!(
+            !node.bash("journalctl --all")?.contains(prefix),
+            "the journal of {} has a join token",
+            node.name()
+        );
     }
 
     let output = playbook.run("")?;
-    ensure!(output.matches(" changed=0 ").count() == nodes.len(), "the second run changed a node:\n{output}");
+    ensure!(
+        output.matches(" changed=0 ").count() == nodes.len(),
+        "the second run changed a node:\n{output}"
+    );
 
     let incarnation = lb1.status()?.incarnation("lb1")?;
     playbook.edit_configuration("10.0.0.100/24\"", "10.0.0.100/24\", \"10.0.0.101/24\"")?;
     playbook.run("")?;
     wait_address(lb1, "10.0.0.101/24")?;
-    ensure!(lb1.status()?.incarnation("lb1")? == incarnation, "the change restarted hamesh");
+    ensure!(
+        lb1.status()?.incarnation("lb1")? == incarnation,
+        "the change restarted hamesh"
+    );
 
     playbook.edit_configuration("vrid", "vird")?;
-    ensure!(playbook.run("--limit lb2").is_err(), "an invalid configuration was accepted");
-    ensure!(!lb2.read("/etc/hamesh/cluster.toml")?.contains("vird"), "an invalid configuration was installed");
+    ensure!(
+        playbook.run("--limit lb2").is_err(),
+        "an invalid configuration was accepted"
+    );
+    ensure!(
+        !lb2.read("/etc/hamesh/cluster.toml")?.contains("vird"),
+        "an invalid configuration was installed"
+    );
     Ok(())
 }
 
 fn wait_address(node: &Container, address: &str) -> Result<()> {
     wait_for(&format!("{address} on {}", node.name()), || {
-        node.bash(&format!("ip address | grep -F {address}")).map(drop)
+        node.bash(&format!("ip address | grep -F {address}"))
+            .map(drop)
     })
 }
 
@@ -77,24 +100,36 @@ struct Playbook {
 impl Playbook {
     fn prepare(lab: &Fixture, nodes: &[Container]) -> Result<Self> {
         let dir = lab.deb().with_file_name("ansible");
-        run(Command::new("cp").arg("-r").arg(recipe::source_dir("ansible")).arg(&dir))?;
+        run(Command::new("cp")
+            .arg("-r")
+            .arg(recipe::source_dir("ansible"))
+            .arg(&dir))?;
         fs::copy(lab.deb(), dir.join("hamesh.deb"))?;
         fs::write(dir.join("transport"), TRANSPORT)?;
         fs::set_permissions(dir.join("transport"), Permissions::from_mode(0o755))?;
         for node in nodes {
-            fs::write(dir.join(format!("{}.pid", node.name())), node.pid()?.to_string())?;
+            fs::write(
+                dir.join(format!("{}.pid", node.name())),
+                node.pid()?.to_string(),
+            )?;
         }
         Ok(Self { dir })
     }
 
     fn edit_configuration(&self, from: &str, to: &str) -> Result<()> {
         let path = self.dir.join("cluster.toml");
-        Ok(fs::write(&path, fs::read_to_string(&path)?.replace(from, to))?)
+        Ok(fs::write(
+            &path,
+            fs::read_to_string(&path)?.replace(from, to),
+        )?)
     }
 
     /// Runs the page's command with further `options`, and returns its output.
     fn run(&self, options: &str) -> Result<String> {
-        let script = format!("{} {options} 2>&1", recipe::commands("ansible", "Run")?.trim());
+        let script = format!(
+            "{} {options} 2>&1",
+            recipe::commands("ansible", "Run")?.trim()
+        );
         run(Command::new("bash")
             .args(["-c", &script])
             .current_dir(&self.dir)

@@ -15,10 +15,22 @@ use std::net::Ipv4Addr;
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        case("recipe_haproxy_vip_follows_a_working_proxy", proxies::haproxy).needs(&["haproxy", "nginx", "curl"]),
-        case("recipe_haproxy_pair_survives_its_holder", proxies::haproxy_pair).needs(&["haproxy", "nginx", "curl"]),
+        case(
+            "recipe_haproxy_vip_follows_a_working_proxy",
+            proxies::haproxy,
+        )
+        .needs(&["haproxy", "nginx", "curl"]),
+        case(
+            "recipe_haproxy_pair_survives_its_holder",
+            proxies::haproxy_pair,
+        )
+        .needs(&["haproxy", "nginx", "curl"]),
         case("recipe_nginx_vips_move_independently", proxies::nginx).needs(&["nginx", "curl"]),
-        case("recipe_mariadb_rejects_a_late_former_holder", mariadb::primary_switch).needs(&["mariadbd"]),
+        case(
+            "recipe_mariadb_rejects_a_late_former_holder",
+            mariadb::primary_switch,
+        )
+        .needs(&["mariadbd"]),
         case("recipe_ansible_second_run_changes_nothing", ansible::role)
             .needs(&["ansible-playbook", ansible::PYTHON_APT]),
     ]
@@ -27,15 +39,21 @@ pub fn cases() -> Vec<TestCase> {
 /// Moves the client and `nodes` to the subnet of the recipes. The nodes get 10.0.0.11 and the following addresses.
 fn renumber(lab: &Fixture, nodes: &[Container]) -> Result<()> {
     for (node, number) in nodes.iter().zip(11..) {
-        node.bash(&format!("ip -4 address flush dev eth0; ip address add 10.0.0.{number}/24 dev eth0"))?;
+        node.bash(&format!(
+            "ip -4 address flush dev eth0; ip address add 10.0.0.{number}/24 dev eth0"
+        ))?;
     }
-    lab.client().add_address("eth0", Ipv4Addr::new(10, 0, 0, 250), 24)
+    lab.client()
+        .add_address("eth0", Ipv4Addr::new(10, 0, 0, 250), 24)
 }
 
 /// Runs the commands under `heading` in the installed recipe's directory, after the shell assignments `variables`.
 fn run_section(node: &Container, recipe: &str, heading: &str, variables: &str) -> Result<()> {
     let commands = recipe::commands(recipe, heading)?;
-    node.bash(&format!("cd /usr/share/doc/hamesh/examples/{recipe}\n{variables}\n{commands}")).map(drop)
+    node.bash(&format!(
+        "cd /usr/share/doc/hamesh/examples/{recipe}\n{variables}\n{commands}"
+    ))
+    .map(drop)
 }
 
 /// Creates the cluster as the index page describes. `last_role` is the role of the third node.
@@ -43,7 +61,13 @@ fn create_cluster([first, second, third]: &[Container; 3], last_role: &str) -> R
     first.bash("hamesh init")?;
     for (node, role) in [(second, "director"), (third, last_role)] {
         let output = first.bash(&format!("hamesh token --role {role}"))?;
-        node.bash(&format!("hamesh join {}", output.split_whitespace().last().context("no token was printed")?))?;
+        node.bash(&format!(
+            "hamesh join {}",
+            output
+                .split_whitespace()
+                .last()
+                .context("no token was printed")?
+        ))?;
     }
     wait_three_voters(first)
 }
@@ -51,7 +75,10 @@ fn create_cluster([first, second, third]: &[Container; 3], last_role: &str) -> R
 fn wait_three_voters(node: &Container) -> Result<()> {
     wait_for("three voters", || {
         let nodes = node.status()?.nodes;
-        ensure!(nodes.iter().filter(|node| node.voter).count() == 3, "the nodes are {nodes:?}");
+        ensure!(
+            nodes.iter().filter(|node| node.voter).count() == 3,
+            "the nodes are {nodes:?}"
+        );
         Ok(())
     })
 }

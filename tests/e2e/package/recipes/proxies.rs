@@ -43,9 +43,15 @@ pub fn haproxy_pair(lab: &Fixture) -> Result<()> {
     }
 
     let join = next_command(lb1, "hamesh init")?;
-    ensure_contains(&lb2.bash(&format!("{join} --pair tie-breaker"))?, &["10.0.0.1 is the tie-breaker"])?;
+    ensure_contains(
+        &lb2.bash(&format!("{join} --pair tie-breaker"))?,
+        &["10.0.0.1 is the tie-breaker"],
+    )?;
     let status = lb1.bash("hamesh status --wait=30s --check >/dev/null; hamesh status")?;
-    ensure_contains(&status, &["guarantee: tie-breaker 10.0.0.1", "192.168.99.12:7112"])?;
+    ensure_contains(
+        &status,
+        &["guarantee: tie-breaker 10.0.0.1", "192.168.99.12:7112"],
+    )?;
     wait_served_by(lab, VIP, "lb1")?;
 
     lb1.bash("systemctl stop haproxy")?;
@@ -61,8 +67,9 @@ pub fn haproxy_pair(lab: &Fixture) -> Result<()> {
 pub fn nginx(lab: &Fixture) -> Result<()> {
     let (nodes, _web) = install(lab, "nginx")?;
     let [lb1, _, lb3] = &nodes;
-    let wait_holders =
-        |first, second| wait_served_by(lab, VIP, first).and_then(|()| wait_served_by(lab, SECOND_VIP, second));
+    let wait_holders = |first, second| {
+        wait_served_by(lab, VIP, first).and_then(|()| wait_served_by(lab, SECOND_VIP, second))
+    };
     wait_holders("lb1", "lb2")?;
 
     lb1.bash("systemctl stop nginx")?;
@@ -88,7 +95,10 @@ fn install_on(lab: &Fixture, nodes: &[Container], recipe: &str) -> Result<Contai
     for address in WEB_SERVERS {
         web.bash(&format!("ip address add {address}/24 dev eth0"))?;
     }
-    web.write("/etc/nginx/sites-enabled/default", "server { listen 80; return 200 $server_addr; }")?;
+    web.write(
+        "/etc/nginx/sites-enabled/default",
+        "server { listen 80; return 200 $server_addr; }",
+    )?;
     web.bash("systemctl start nginx")?;
     for node in nodes {
         run_section(node, recipe, "Install", "")?;
@@ -99,9 +109,12 @@ fn install_on(lab: &Fixture, nodes: &[Container], recipe: &str) -> Result<Contai
 /// Waits until `node` proxies requests for `vip` to both web servers.
 fn wait_served_by(lab: &Fixture, vip: Ipv4Addr, node: &str) -> Result<()> {
     // Requests on one connection reach the same nginx worker, which alternates between the servers.
-    let curl =
-        format!("curl -fsS --noproxy '*' -m 2 -w ' %header{{x-served-by}}\\n' http://{vip}/ http://{vip}/ | sort");
-    let expected = WEB_SERVERS.map(|server| format!("{server} {node}\n")).concat();
+    let curl = format!(
+        "curl -fsS --noproxy '*' -m 2 -w ' %header{{x-served-by}}\\n' http://{vip}/ http://{vip}/ | sort"
+    );
+    let expected = WEB_SERVERS
+        .map(|server| format!("{server} {node}\n"))
+        .concat();
     wait_for(&format!("{node} to serve {vip}"), || {
         let replies = lab.client().bash(&curl)?;
         ensure!(replies == expected, "the replies are {replies:?}");

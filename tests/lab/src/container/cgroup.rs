@@ -6,7 +6,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The hierarchies that systemd manages: the first with cgroup v2, the second with v1, the last two in hybrid mode.
-const HIERARCHIES: [&str; 3] = ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified"];
+const HIERARCHIES: [&str; 3] = [
+    "/sys/fs/cgroup",
+    "/sys/fs/cgroup/systemd",
+    "/sys/fs/cgroup/unified",
+];
 const NAME_PREFIX: &str = "hamesh-container-";
 
 /// A group in each hierarchy. Its directories stay locked, which distinguishes them from those of a killed test.
@@ -19,7 +23,11 @@ impl Cgroup {
         // systemd-nspawn assumes the same path in all hierarchies.
         let name = format!("{NAME_PREFIX}{:x}", fastrand::u64(..));
         let mut cgroup = Self(Vec::new());
-        for hierarchy in HIERARCHIES.map(Path::new).into_iter().filter(|root| root.join("cgroup.procs").exists()) {
+        for hierarchy in HIERARCHIES
+            .map(Path::new)
+            .into_iter()
+            .filter(|root| root.join("cgroup.procs").exists())
+        {
             // Keeps other tests from removing the new group before it is locked.
             let _creating = lock(hierarchy)?;
             remove_abandoned(hierarchy)?;
@@ -48,7 +56,9 @@ impl Drop for Cgroup {
 }
 
 fn lock(dir: &Path) -> Result<File> {
-    File::open(dir).and_then(|file| file.lock().map(|()| file)).with_context(|| format!("locking {}", dir.display()))
+    File::open(dir)
+        .and_then(|file| file.lock().map(|()| file))
+        .with_context(|| format!("locking {}", dir.display()))
 }
 
 fn remove_abandoned(hierarchy: &Path) -> io::Result<()> {

@@ -31,18 +31,48 @@ impl Disk {
     /// Mounts the file system below the new directory `dir`.
     pub fn new(dir: &Path, host_name: &str) -> Result<Self> {
         fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
-        mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::empty(), Some("mode=755")).context("mounting a tmpfs")?;
+        mount(
+            Some("tmpfs"),
+            dir,
+            Some("tmpfs"),
+            MsFlags::empty(),
+            Some("mode=755"),
+        )
+        .context("mounting a tmpfs")?;
         let disk = Self(dir.to_owned());
         for name in ["upper", "work", "root"] {
             fs::create_dir(dir.join(name))?;
         }
-        let layers = format!("lowerdir=/,upperdir={0}/upper,workdir={0}/work", dir.display());
-        mount(Some("overlay"), &disk.root(), Some("overlay"), MsFlags::empty(), Some(layers.as_str()))
-            .context("mounting an overlay of /")?;
-        let (root, machine_id) = (disk.root().display().to_string(), format!("{:032x}", fastrand::u128(1..)));
-        let args = [&root, "sh", "-ec", RESET_SCRIPT, "sh", host_name, &machine_id];
+        let layers = format!(
+            "lowerdir=/,upperdir={0}/upper,workdir={0}/work",
+            dir.display()
+        );
+        mount(
+            Some("overlay"),
+            &disk.root(),
+            Some("overlay"),
+            MsFlags::empty(),
+            Some(layers.as_str()),
+        )
+        .context("mounting an overlay of /")?;
+        let (root, machine_id) = (
+            disk.root().display().to_string(),
+            format!("{:032x}", fastrand::u128(1..)),
+        );
+        let args = [
+            &root,
+            "sh",
+            "-ec",
+            RESET_SCRIPT,
+            "sh",
+            host_name,
+            &machine_id,
+        ];
         let (status, _, stderr) = local_output(Path::new("/usr/sbin/chroot"), &args, TIMEOUT)?;
-        ensure!(status.success(), "preparing the file system of {host_name}: {stderr}");
+        ensure!(
+            status.success(),
+            "preparing the file system of {host_name}: {stderr}"
+        );
         Ok(disk)
     }
 

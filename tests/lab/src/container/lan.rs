@@ -39,7 +39,13 @@ impl Lan {
         let (observer, tap) = observer(VIP.into(), PROBE_INTERVAL);
         let switch = Arc::new(Switch::new("lan", 0, Some(tap)).context("creating the LAN")?);
         let (client, _) = connect(&switch, "client", CLIENT, dir)?;
-        Ok(Self { dir: dir.to_owned(), switch, observer, client, next_number: FIRST_CONTAINER.into() })
+        Ok(Self {
+            dir: dir.to_owned(),
+            switch,
+            observer,
+            client,
+            next_number: FIRST_CONTAINER.into(),
+        })
     }
 
     /// Creates a container that is powered off. Addresses are assigned in order, from 10.77.0.11.
@@ -47,7 +53,12 @@ impl Lan {
     /// # Errors
     /// Its file system cannot be mounted.
     pub fn add(&self, name: &str) -> Result<Container> {
-        Container::new(name, self.next_number.fetch_add(1, Ordering::Relaxed), &self.dir, Arc::clone(&self.switch))
+        Container::new(
+            name,
+            self.next_number.fetch_add(1, Ordering::Relaxed),
+            &self.dir,
+            Arc::clone(&self.switch),
+        )
     }
 
     /// A host without systemd, at 10.77.0.250.
@@ -69,7 +80,11 @@ impl Lan {
     pub fn wait_owner(&self, name: &str) -> Result<()> {
         wait_for(&format!("{name} to own the VIP"), || {
             let owner = self.observer.stable_owner(STABLE_WINDOW);
-            ensure!(owner.as_deref() == Some(name), "answering now: {:?}", self.observer.owners());
+            ensure!(
+                owner.as_deref() == Some(name),
+                "answering now: {:?}",
+                self.observer.owners()
+            );
             Ok(())
         })
     }

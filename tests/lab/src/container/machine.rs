@@ -16,8 +16,11 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-const ENVIRONMENT: [&str; 3] =
-    ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "LANG=C.UTF-8"];
+const ENVIRONMENT: [&str; 3] = [
+    "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+    "HOME=/root",
+    "LANG=C.UTF-8",
+];
 
 /// The result of a script that ran to its end.
 #[derive(Clone, Debug)]
@@ -56,7 +59,14 @@ impl Container {
     /// Creates a container that is powered off.
     pub(super) fn new(name: &str, number: u8, lab_dir: &Path, switch: Arc<Switch>) -> Result<Self> {
         let disk = Disk::new(&lab_dir.join(name).join("disk"), name)?;
-        Ok(Self { name: name.to_owned(), number, lab_dir: lab_dir.to_owned(), switch, system: None, disk })
+        Ok(Self {
+            name: name.to_owned(),
+            number,
+            lab_dir: lab_dir.to_owned(),
+            switch,
+            system: None,
+            disk,
+        })
     }
 
     /// The host name.
@@ -76,7 +86,11 @@ impl Container {
     /// # Errors
     /// The container is powered off.
     pub fn pid(&self) -> Result<Pid> {
-        Ok(self.system.as_ref().with_context(|| format!("{} is powered off", self.name))?.init)
+        Ok(self
+            .system
+            .as_ref()
+            .with_context(|| format!("{} is powered off", self.name))?
+            .init)
     }
 
     /// Boots in a new network namespace, and waits until systemd has started all units.
@@ -88,12 +102,23 @@ impl Container {
         let (host, port) = connect(&self.switch, &self.name, self.number, &self.lab_dir)?;
         let cgroup = Cgroup::new()?;
         let nspawn = self.start_nspawn(&host, &cgroup)?;
-        let init = wait_for(&format!("systemd to start on {}", self.name), || find_init(&nspawn))?;
-        self.system = Some(System { nspawn, init, port, cgroup });
+        let init = wait_for(&format!("systemd to start on {}", self.name), || {
+            find_init(&nspawn)
+        })?;
+        self.system = Some(System {
+            nspawn,
+            init,
+            port,
+            cgroup,
+        });
         wait_for(&format!("{} to boot", self.name), || {
             // Units for hardware can fail in a container, which leaves the system "degraded".
-            let Output { stdout, stderr, .. } = self.try_bash("systemctl is-system-running --wait")?;
-            ensure!(matches!(stdout.trim(), "running" | "degraded"), "{stdout}{stderr}");
+            let Output { stdout, stderr, .. } =
+                self.try_bash("systemctl is-system-running --wait")?;
+            ensure!(
+                matches!(stdout.trim(), "running" | "degraded"),
+                "{stdout}{stderr}"
+            );
             Ok(())
         })
     }
@@ -110,7 +135,12 @@ impl Container {
         );
         let mut args = Vec::from(["-ec", &script, "sh"].map(OsString::from));
         args.extend(cgroup.process_lists().map(OsString::from));
-        host.start("nspawn", Path::new("/bin/sh"), &args, &[("SYSTEMD_NSPAWN_API_VFS_WRITABLE", "network".into())])
+        host.start(
+            "nspawn",
+            Path::new("/bin/sh"),
+            &args,
+            &[("SYSTEMD_NSPAWN_API_VFS_WRITABLE", "network".into())],
+        )
     }
 
     /// Disconnects the container and kills all its processes. Its files are kept for [`Container::power_on`].
@@ -119,10 +149,15 @@ impl Container {
     /// The processes do not exit within [`TIMEOUT`].
     pub fn power_off(&mut self) -> Result<()> {
         self.set_plugged(false);
-        let Some(mut system) = self.system.take() else { return Ok(()) };
+        let Some(mut system) = self.system.take() else {
+            return Ok(());
+        };
         // The kernel kills the rest of the PID namespace. The container may have shut itself down already.
         kill(system.init, Signal::SIGKILL).ok();
-        system.nspawn.wait(TIMEOUT)?.with_context(|| format!("{} is still running after SIGKILL", self.name))?;
+        system
+            .nspawn
+            .wait(TIMEOUT)?
+            .with_context(|| format!("{} is still running after SIGKILL", self.name))?;
         Ok(())
     }
 
@@ -140,10 +175,19 @@ impl Container {
     pub fn try_bash(&self, script: &str) -> Result<Output> {
         let init = self.pid()?.to_string();
         let enter = ["--all", "--target", &init, "env", "--ignore-environment"];
-        let args = [&enter[..], &ENVIRONMENT, &["bash", "-o", "pipefail", "-ec", script]].concat();
-        let (status, stdout, stderr) =
-            local_output(Path::new("nsenter"), &args, TIMEOUT).with_context(|| format!("{}: {script}", self.name))?;
-        Ok(Output { code: status.code(), stdout, stderr })
+        let args = [
+            &enter[..],
+            &ENVIRONMENT,
+            &["bash", "-o", "pipefail", "-ec", script],
+        ]
+        .concat();
+        let (status, stdout, stderr) = local_output(Path::new("nsenter"), &args, TIMEOUT)
+            .with_context(|| format!("{}: {script}", self.name))?;
+        Ok(Output {
+            code: status.code(),
+            stdout,
+            stderr,
+        })
     }
 
     /// Like [`Container::try_bash`], but requires success and returns standard output.
@@ -151,8 +195,16 @@ impl Container {
     /// # Errors
     /// The script fails. The error includes its output.
     pub fn bash(&self, script: &str) -> Result<String> {
-        let Output { code, stdout, stderr } = self.try_bash(script)?;
-        ensure!(code == Some(0), "{}: {script}: exit code {code:?}\n{stdout}{stderr}", self.name);
+        let Output {
+            code,
+            stdout,
+            stderr,
+        } = self.try_bash(script)?;
+        ensure!(
+            code == Some(0),
+            "{}: {script}: exit code {code:?}\n{stdout}{stderr}",
+            self.name
+        );
         Ok(stdout)
     }
 
@@ -161,7 +213,8 @@ impl Container {
     /// # Errors
     /// The container is powered off, or the file cannot be written.
     pub fn write(&self, path: &str, contents: impl AsRef<[u8]>) -> Result<()> {
-        fs::write(self.create_parent(path)?, contents).with_context(|| format!("writing {path} on {}", self.name))
+        fs::write(self.create_parent(path)?, contents)
+            .with_context(|| format!("writing {path} on {}", self.name))
     }
 
     /// Reads a text file.
@@ -178,16 +231,28 @@ impl Container {
     /// The container is powered off, or the copy fails.
     pub fn copy(&self, source: &Path, target: &str) -> Result<()> {
         let target = self.create_parent(target)?;
-        let args = [Path::new("-RT"), Path::new("--preserve=mode"), source, &target];
+        let args = [
+            Path::new("-RT"),
+            Path::new("--preserve=mode"),
+            source,
+            &target,
+        ];
         let (status, _, stderr) = local_output(Path::new("cp"), &args, TIMEOUT)?;
-        ensure!(status.success(), "copying {} to {}: {stderr}", source.display(), self.name);
+        ensure!(
+            status.success(),
+            "copying {} to {}: {stderr}",
+            source.display(),
+            self.name
+        );
         Ok(())
     }
 
     /// Returns a path through which this process reaches `path`, also if it is on a mount of the container.
     fn create_parent(&self, path: &str) -> Result<PathBuf> {
         // The container resolves the links. Here, an absolute link such as /var/run would lead to the machine's files.
-        let resolved = self.bash(&format!("p=$(realpath -m '{path}'); mkdir -p \"${{p%/*}}/\"; echo -n \"$p\""))?;
+        let resolved = self.bash(&format!(
+            "p=$(realpath -m '{path}'); mkdir -p \"${{p%/*}}/\"; echo -n \"$p\""
+        ))?;
         Ok(format!("/proc/{}/root{resolved}", self.pid()?).into())
     }
 
@@ -196,7 +261,9 @@ impl Container {
     /// # Errors
     /// The container is powered off.
     pub fn journal(&self, unit: &str) -> Result<String> {
-        self.bash(&format!("journalctl --sync; journalctl --quiet --output=cat --unit='{unit}'"))
+        self.bash(&format!(
+            "journalctl --sync; journalctl --quiet --output=cat --unit='{unit}'"
+        ))
     }
 
     /// The output of `hamesh status --json`, with or without a quorum.
@@ -205,13 +272,21 @@ impl Container {
     /// The daemon does not respond.
     pub fn status(&self) -> Result<Status> {
         let Output { stdout, stderr, .. } = self.try_bash("hamesh status --json")?;
-        serde_json::from_str(&stdout).with_context(|| format!("hamesh status on {}: {stderr}", self.name))
+        serde_json::from_str(&stdout)
+            .with_context(|| format!("hamesh status on {}: {stderr}", self.name))
     }
 
     fn save_journal(&self) -> Result<()> {
         let directory = format!("--directory={}", self.disk.journal().display());
-        let (_, journal, _) = local_output(Path::new("journalctl"), &[&directory, "--output=short-precise"], TIMEOUT)?;
-        Ok(fs::write(self.lab_dir.join(&self.name).join("journal.log"), journal)?)
+        let (_, journal, _) = local_output(
+            Path::new("journalctl"),
+            &[&directory, "--output=short-precise"],
+            TIMEOUT,
+        )?;
+        Ok(fs::write(
+            self.lab_dir.join(&self.name).join("journal.log"),
+            journal,
+        )?)
     }
 }
 
@@ -226,8 +301,13 @@ impl Drop for Container {
 /// Finds the child of systemd-nspawn that has executed systemd.
 fn find_init(nspawn: &Process) -> Result<Pid> {
     let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", nspawn.id()))?;
-    let is_systemd = |pid: &&str| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "systemd\n");
-    let init = children.split_whitespace().find(is_systemd).context("systemd-nspawn has not started it")?;
+    let is_systemd = |pid: &&str| {
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "systemd\n")
+    };
+    let init = children
+        .split_whitespace()
+        .find(is_systemd)
+        .context("systemd-nspawn has not started it")?;
     Ok(Pid::from_raw(init.parse()?))
 }
 

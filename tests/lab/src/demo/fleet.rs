@@ -14,8 +14,15 @@ use std::time::Duration;
 const PEER_PRIORITY: u8 = 50;
 
 pub(super) enum Fleet {
-    Hamesh { cluster: Cluster, keepalived: Option<PathBuf>, peer: Option<Process> },
-    Keepalived { program: PathBuf, members: Vec<Member> },
+    Hamesh {
+        cluster: Cluster,
+        keepalived: Option<PathBuf>,
+        peer: Option<Process>,
+    },
+    Keepalived {
+        program: PathBuf,
+        members: Vec<Member>,
+    },
 }
 
 /// A director that runs keepalived.
@@ -27,14 +34,23 @@ pub(super) struct Member {
 
 impl Fleet {
     pub(super) fn hamesh(cluster: Cluster, keepalived: Option<PathBuf>) -> Self {
-        Self::Hamesh { cluster, keepalived, peer: None }
+        Self::Hamesh {
+            cluster,
+            keepalived,
+            peer: None,
+        }
     }
 
     pub(super) fn keepalived(topology: &Topology, program: PathBuf) -> Result<Self> {
         let mut members = Vec::new();
         for director in &topology.directors {
-            let process = keepalived::start(&director.host, &program, VrrpVariant::V3, director.priority)?;
-            members.push(Member { host: director.host.clone(), priority: director.priority, process: Some(process) });
+            let process =
+                keepalived::start(&director.host, &program, VrrpVariant::V3, director.priority)?;
+            members.push(Member {
+                host: director.host.clone(),
+                priority: director.priority,
+                process: Some(process),
+            });
         }
         Ok(Self::Keepalived { program, members })
     }
@@ -49,10 +65,22 @@ impl Fleet {
 
     /// Starts or stops the keepalived peer, if there is one. Returns whether it is now running.
     pub(super) fn set_peer_running(&mut self, topology: &Topology, running: bool) -> Result<bool> {
-        let Self::Hamesh { keepalived: Some(program), peer, .. } = self else { return Ok(false) };
+        let Self::Hamesh {
+            keepalived: Some(program),
+            peer,
+            ..
+        } = self
+        else {
+            return Ok(false);
+        };
         match (running, peer.is_some()) {
             (true, false) => {
-                *peer = Some(keepalived::start(&topology.peer, program, VrrpVariant::V3, PEER_PRIORITY)?);
+                *peer = Some(keepalived::start(
+                    &topology.peer,
+                    program,
+                    VrrpVariant::V3,
+                    PEER_PRIORITY,
+                )?);
             }
             (false, true) => terminate(peer)?,
             (true, true) | (false, false) => {}
@@ -71,8 +99,17 @@ impl Fleet {
         match self {
             Self::Hamesh { cluster, .. } => cluster.start(node, &[]),
             Self::Keepalived { program, members } => {
-                let Member { host, priority, process } = &mut members[node];
-                *process = Some(keepalived::start(host, program, VrrpVariant::V3, *priority)?);
+                let Member {
+                    host,
+                    priority,
+                    process,
+                } = &mut members[node];
+                *process = Some(keepalived::start(
+                    host,
+                    program,
+                    VrrpVariant::V3,
+                    *priority,
+                )?);
                 Ok(())
             }
         }
@@ -83,7 +120,10 @@ impl Fleet {
             Self::Hamesh { cluster, .. } => cluster.kill(node),
             Self::Keepalived { members, .. } => {
                 let process = &mut members[node].process;
-                process.as_mut().context("keepalived is not running")?.kill()?;
+                process
+                    .as_mut()
+                    .context("keepalived is not running")?
+                    .kill()?;
                 *process = None;
                 Ok(())
             }
@@ -106,7 +146,10 @@ impl Fleet {
 }
 
 fn signal(process: &Option<Process>, signal: Signal) -> Result<()> {
-    process.as_ref().context("keepalived is not running")?.signal_all(signal)
+    process
+        .as_ref()
+        .context("keepalived is not running")?
+        .signal_all(signal)
 }
 
 fn terminate(process: &mut Option<Process>) -> Result<()> {

@@ -105,12 +105,28 @@ pub(super) fn run(
     println!();
     let mut forwards = Vec::new();
     for (director, listener) in topology.directors.iter().zip(listeners) {
-        println!("Dashboard of {}: http://{}/", director.host.name(), listener.local_addr()?);
-        forwards.push(PortForward::start(listener, &director.host, METRICS_ADDRESS)?);
+        println!(
+            "Dashboard of {}: http://{}/",
+            director.host.name(),
+            listener.local_addr()?
+        );
+        forwards.push(PortForward::start(
+            listener,
+            &director.host,
+            METRICS_ADDRESS,
+        )?);
     }
     println!("API token, to move and drain in the dashboard: {token}");
     let (frozen, partitions) = Default::default();
-    let mut session = Session { console, topology, cluster, service, frozen, partitions, follower: None };
+    let mut session = Session {
+        console,
+        topology,
+        cluster,
+        service,
+        frozen,
+        partitions,
+        follower: None,
+    };
     session.follow_events(None)?;
     println!("\nOpen the dashboard of lb3, then type `kill lb1`. `help` lists the commands.\n");
     thread::scope(|scope| {
@@ -197,7 +213,9 @@ impl Session<'_> {
             }
             Command::Partition { node, network } => self.partition(&node, network),
             Command::Heal { node: name } => {
-                self.partitions.remove(&self.node(&name)?).with_context(|| format!("{name} is not partitioned"))?;
+                self.partitions
+                    .remove(&self.node(&name)?)
+                    .with_context(|| format!("{name} is not partitioned"))?;
                 self.console.print(&format!("{name} is connected again"));
                 Ok(())
             }
@@ -205,15 +223,24 @@ impl Session<'_> {
             Command::Events { node } => self.query(node, &["events"]),
             Command::Explain { node } => self.query(node, &["explain", GROUP]),
             Command::Servers { node } => self.query(node, &["service", "show", SERVICE]),
-            Command::Requests => self.service.send_requests(self.topology).map(|line| self.console.print(&line)),
+            Command::Requests => self
+                .service
+                .send_requests(self.topology)
+                .map(|line| self.console.print(&line)),
             Command::Quit => Ok(()),
         }
     }
 
     fn stop(&mut self, name: &str) -> Result<()> {
-        if let Some(server) = self.service.servers.iter_mut().find(|server| server.name() == name) {
+        if let Some(server) = self
+            .service
+            .servers
+            .iter_mut()
+            .find(|server| server.name() == name)
+        {
             server.stop()?;
-            self.console.print(&format!("{name} ({}) is stopped", server.address));
+            self.console
+                .print(&format!("{name} ({}) is stopped", server.address));
             return Ok(());
         }
         let node = self.responsive_node(name)?;
@@ -222,23 +249,37 @@ impl Session<'_> {
     }
 
     fn start(&mut self, name: &str) -> Result<()> {
-        if let Some(server) = self.service.servers.iter_mut().find(|server| server.name() == name) {
+        if let Some(server) = self
+            .service
+            .servers
+            .iter_mut()
+            .find(|server| server.name() == name)
+        {
             server.start()?;
-            self.console.print(&format!("{name} ({}) is started", server.address));
+            self.console
+                .print(&format!("{name} ({}) is started", server.address));
             return Ok(());
         }
         let node = self.node(name)?;
         ensure!(!self.cluster.is_running(node), "{name} is already running");
         self.console.print(&format!("{name} is started"));
         self.cluster.start(node, &[])?;
-        self.cluster.wait(node, "the admin socket", |_| true).map(drop)
+        self.cluster
+            .wait(node, "the admin socket", |_| true)
+            .map(drop)
     }
 
     fn partition(&mut self, name: &str, network: Option<Network>) -> Result<()> {
         let (node, topology) = (self.node(name)?, self.topology);
-        ensure!(!self.partitions.contains_key(&node), "{name} is already partitioned; type `heal {name}` first");
+        ensure!(
+            !self.partitions.contains_key(&node),
+            "{name} is already partitioned; type `heal {name}` first"
+        );
         let director = topology.directors.get(node);
-        ensure!(director.is_some() || network != Some(Network::Lan), "{name} is only on the mesh network");
+        ensure!(
+            director.is_some() || network != Some(Network::Lan),
+            "{name} is only on the mesh network"
+        );
         let lost = match network {
             Some(Network::Lan) => "the LAN",
             None if director.is_some() => "the LAN and the mesh network",
@@ -247,7 +288,11 @@ impl Session<'_> {
         self.announce_fault(node, &format!("loses {lost}"))?;
         let mut cuts = Vec::new();
         if network != Some(Network::Lan) {
-            cuts.push(topology.mesh.cut(&[topology.mesh_port(node)], &topology.mesh_ports(), FrameFilter::Any));
+            cuts.push(topology.mesh.cut(
+                &[topology.mesh_port(node)],
+                &topology.mesh_ports(),
+                FrameFilter::Any,
+            ));
         }
         if let Some(director) = director.filter(|_| network != Some(Network::Mesh)) {
             let mut others = topology.lan_ports_except(node, &[]);
@@ -267,49 +312,72 @@ impl Session<'_> {
         };
         println!("{}$ hamesh {}", self.cluster.name(node), words.join(" "));
         // The command reports its own errors.
-        self.cluster.client_command(node, words).status().context("starting hamesh").map(drop)
+        self.cluster
+            .client_command(node, words)
+            .status()
+            .context("starting hamesh")
+            .map(drop)
     }
 
     /// Prints a fault that is about to be injected. The events that it causes must come from another node.
     fn announce_fault(&mut self, node: usize, fault: &str) -> Result<()> {
         self.follow_events(Some(node))?;
-        self.console.print(&format!("{} {fault}", self.cluster.name(node)));
+        self.console
+            .print(&format!("{} {fault}", self.cluster.name(node)));
         Ok(())
     }
 
     /// Shows the events of a responsive node other than `excluded`, if possible of a node that is not partitioned.
     fn follow_events(&mut self, excluded: Option<usize>) -> Result<()> {
         let current = self.follower.as_ref().map(|follower| follower.node);
-        let candidates = QUERY_ORDER
-            .into_iter()
-            .filter(|node| Some(*node) != excluded && self.cluster.is_running(*node) && !self.frozen.contains(node));
+        let candidates = QUERY_ORDER.into_iter().filter(|node| {
+            Some(*node) != excluded && self.cluster.is_running(*node) && !self.frozen.contains(node)
+        });
         // The witness has no services to show.
-        let best = candidates
-            .min_by_key(|node| (self.partitions.contains_key(node), *node == WITNESS, Some(*node) != current));
+        let best = candidates.min_by_key(|node| {
+            (
+                self.partitions.contains_key(node),
+                *node == WITNESS,
+                Some(*node) != current,
+            )
+        });
         if best != current {
             self.follower = None;
             if let Some(node) = best {
                 let now = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
-                let mut command = self.cluster.client_command(node, &["events", "--follow", "--since", &now]);
-                self.follower = Some(EventFollower { node, process: command.spawn().context("starting hamesh")? });
+                let mut command = self
+                    .cluster
+                    .client_command(node, &["events", "--follow", "--since", &now]);
+                self.follower = Some(EventFollower {
+                    node,
+                    process: command.spawn().context("starting hamesh")?,
+                });
             }
         }
         Ok(())
     }
 
     fn node(&self, name: &str) -> Result<usize> {
-        self.cluster.index_of(name).with_context(|| format!("{name} is not a node; `help` lists the names"))
+        self.cluster
+            .index_of(name)
+            .with_context(|| format!("{name} is not a node; `help` lists the names"))
     }
 
     fn running_node(&self, name: &str) -> Result<usize> {
         let node = self.node(name)?;
-        ensure!(self.cluster.is_running(node), "{name} is not running; type `start {name}` first");
+        ensure!(
+            self.cluster.is_running(node),
+            "{name} is not running; type `start {name}` first"
+        );
         Ok(node)
     }
 
     fn responsive_node(&self, name: &str) -> Result<usize> {
         let node = self.running_node(name)?;
-        ensure!(!self.frozen.contains(&node), "{name} is frozen; type `thaw {name}` first");
+        ensure!(
+            !self.frozen.contains(&node),
+            "{name} is frozen; type `thaw {name}` first"
+        );
         Ok(node)
     }
 }

@@ -67,14 +67,25 @@ pub type IpvsProbe = fn() -> Result<(), io::ErrorKind>;
 /// # Errors
 /// The test network cannot be created, or the cluster cannot be formed.
 pub fn run(options: &Options, probe_ipvs: IpvsProbe) -> Result<ExitCode> {
-    let dashboards = if options.interactive { PRIORITIES.len() } else { 0 };
+    let dashboards = if options.interactive {
+        PRIORITIES.len()
+    } else {
+        0
+    };
     let listeners = match sandbox::enter_with_listeners(dashboards)? {
         Side::Outside(code) => return Ok(code),
         Side::Inside(listeners) => listeners,
     };
-    let dir = if options.keep { fresh_dir("demo")? } else { memory_dir()? };
+    let dir = if options.keep {
+        fresh_dir("demo")?
+    } else {
+        memory_dir()?
+    };
     if options.keep {
-        println!("Configurations, data and logs are kept in {}", dir.display());
+        println!(
+            "Configurations, data and logs are kept in {}",
+            dir.display()
+        );
     }
     let console = Console::new();
     console.print("a LAN 10.77.0.0/24, a mesh network 10.78.0.0/24, hosts lb1 lb2 lb3 witness client1 client2");
@@ -89,7 +100,11 @@ pub fn run(options: &Options, probe_ipvs: IpvsProbe) -> Result<ExitCode> {
             Err(error) => eprintln!("cannot keep the logs: {error:#}"),
         }
     }
-    Ok(if passed? { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if passed? {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn run_scripted(console: &Console, dir: &Path, probe_ipvs: IpvsProbe) -> Result<bool> {
@@ -108,7 +123,10 @@ fn run_scripted(console: &Console, dir: &Path, probe_ipvs: IpvsProbe) -> Result<
 fn run_keepalived(console: &Console, dir: &Path) -> Result<bool> {
     let program = keepalived::program()?;
     let topology = Topology::new(dir, 1)?;
-    console.print(&format!("{} on lb1, lb2 and lb3, priorities {PRIORITIES:?}", program.display()));
+    console.print(&format!(
+        "{} on lb1, lb2 and lb3, priorities {PRIORITIES:?}",
+        program.display()
+    ));
     let mut fleet = Fleet::keepalived(&topology, program)?;
     wait_vip(console, &topology)?;
     let report = steps::run(console, &topology, &mut fleet, None);
@@ -116,7 +134,12 @@ fn run_keepalived(console: &Console, dir: &Path) -> Result<bool> {
     Ok(report.passed)
 }
 
-fn run_interactive(console: &Console, dir: &Path, probe_ipvs: IpvsProbe, listeners: Vec<TcpListener>) -> Result<bool> {
+fn run_interactive(
+    console: &Console,
+    dir: &Path,
+    probe_ipvs: IpvsProbe,
+    listeners: Vec<TcpListener>,
+) -> Result<bool> {
     let start = Instant::now();
     let topology = Topology::with_vip(dir, 1, VIP.into(), INTERACTIVE_PROBE_INTERVAL)?;
     let service = WebService::start(&topology, probe_ipvs())?;
@@ -134,23 +157,38 @@ fn configure_cluster(topology: &Topology, service: &WebService) -> Result<Cluste
     let program = std::env::current_exe().context("locating the current executable")?;
     let toml = cluster_toml(VrrpVariant::V3, &PRIORITIES) + &service.toml();
     let cluster = Cluster::configure(topology, &program, &toml)?;
-    Ok(if service.has_ipvs() { cluster } else { cluster.without_ipvs() })
+    Ok(if service.has_ipvs() {
+        cluster
+    } else {
+        cluster.without_ipvs()
+    })
 }
 
-fn form_cluster(console: &Console, topology: &Topology, cluster: &mut Cluster, service: &WebService) -> Result<()> {
+fn form_cluster(
+    console: &Console,
+    topology: &Topology,
+    cluster: &mut Cluster,
+    service: &WebService,
+) -> Result<()> {
     console.print(&service.describe_servers());
-    cluster.init_and_join(&mut |command| console.print(command)).context("forming the cluster")?;
+    cluster
+        .init_and_join(&mut |command| console.print(command))
+        .context("forming the cluster")?;
     wait_vip(console, topology)
 }
 
 fn wait_vip(console: &Console, topology: &Topology) -> Result<()> {
     console.print(&format!("waiting for the VIP {VIP} to become reachable"));
-    topology.wait_stable_service(Duration::from_millis(700), TIMEOUT).map(drop)
+    topology
+        .wait_stable_service(Duration::from_millis(700), TIMEOUT)
+        .map(drop)
 }
 
 fn generate_token() -> Result<String> {
     let mut bytes = [0; 16];
-    File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes)).context("reading /dev/urandom")?;
+    File::open("/dev/urandom")
+        .and_then(|mut file| file.read_exact(&mut bytes))
+        .context("reading /dev/urandom")?;
     Ok(format!("{:032x}", u128::from_ne_bytes(bytes)))
 }
 
@@ -158,7 +196,10 @@ fn generate_token() -> Result<String> {
 fn print_events(cluster: &Cluster) -> Result<()> {
     let words = ["events", "--vip", GROUP];
     println!("{}$ hamesh {}", cluster.name(0), words.join(" "));
-    let status = cluster.client_command(0, &words).status().context("starting hamesh")?;
+    let status = cluster
+        .client_command(0, &words)
+        .status()
+        .context("starting hamesh")?;
     println!();
     ensure!(status.success(), "`hamesh events` failed: {status}");
     Ok(())

@@ -25,7 +25,10 @@ pub(super) fn report_outages(console: &Console, client: &Client, stop: &Receiver
         }
         let outage = client.longest_outage(previous_reply, reply);
         if !outage.is_zero() {
-            console.print(&format!("{name}: {server} replies after an outage of {}", milliseconds(outage)));
+            console.print(&format!(
+                "{name}: {server} replies after an outage of {}",
+                milliseconds(outage)
+            ));
         } else if server != previous_server {
             console.print(&format!("{name}: {server} replies, without an outage"));
         }

@@ -17,9 +17,18 @@ pub(super) struct PortForward(#[expect(dead_code, reason = "held for its drop")]
 
 impl PortForward {
     /// Connects each client of `listener` to `target` on `host`. If that fails, the client's connection is closed.
-    pub(super) fn start(listener: std::net::TcpListener, host: &Host, target: SocketAddr) -> Result<Self> {
+    pub(super) fn start(
+        listener: std::net::TcpListener,
+        host: &Host,
+        target: SocketAddr,
+    ) -> Result<Self> {
         // The worker thread inherits the network namespace of its creator.
-        let runtime = host.netns().run(|| Ok(Builder::new_multi_thread().worker_threads(1).enable_all().build()?))?;
+        let runtime = host.netns().run(|| {
+            Ok(Builder::new_multi_thread()
+                .worker_threads(1)
+                .enable_all()
+                .build()?)
+        })?;
         listener.set_nonblocking(true)?;
         let listener = runtime.block_on(async { TcpListener::from_std(listener) })?;
         runtime.spawn(async move {

@@ -31,9 +31,21 @@ pub(super) struct Report {
 }
 
 /// Injects all faults. `service` is the HTTP service of a hamesh fleet.
-pub(super) fn run(console: &Console, topology: &Topology, fleet: &mut Fleet, service: Option<WebService>) -> Report {
-    let mut demo =
-        Demo { console, topology, fleet, service, rows: Vec::new(), fault: "", unrecovered: BTreeSet::new() };
+pub(super) fn run(
+    console: &Console,
+    topology: &Topology,
+    fleet: &mut Fleet,
+    service: Option<WebService>,
+) -> Report {
+    let mut demo = Demo {
+        console,
+        topology,
+        fleet,
+        service,
+        rows: Vec::new(),
+        fault: "",
+        unrecovered: BTreeSet::new(),
+    };
     let start = Instant::now();
     // The results up to an error are still reported.
     let error = demo.run().err();
@@ -45,7 +57,10 @@ pub(super) fn describe_overlap(overlap: Duration, program: &str) -> String {
     if overlap.is_zero() {
         format!("At no time did two {program} nodes answer for the VIP.")
     } else {
-        format!("Two {program} nodes answered for the VIP for {} in total.", milliseconds(overlap))
+        format!(
+            "Two {program} nodes answered for the VIP for {} in total.",
+            milliseconds(overlap)
+        )
     }
 }
 
@@ -78,29 +93,37 @@ impl Demo<'_> {
     }
 
     fn server_failure(&mut self) -> Result<()> {
-        let (Some(service), Some(cluster)) = (&mut self.service, self.fleet.cluster()) else { return Ok(()) };
+        let (Some(service), Some(cluster)) = (&mut self.service, self.fleet.cluster()) else {
+            return Ok(());
+        };
         let directors = self.topology.directors.len();
         let wait_agreement = |service: &WebService, state| -> Result<Vec<String>> {
-            let wait = |director| service.wait_agreement(cluster, director, directors, FAILING_SERVER, state);
+            let wait = |director| {
+                service.wait_agreement(cluster, director, directors, FAILING_SERVER, state)
+            };
             (0..directors).map(wait).collect()
         };
         wait_agreement(service, "up")?;
         self.console.print(&service.send_requests(self.topology)?);
 
         let server = &mut service.servers[FAILING_SERVER];
-        self.console.print(&format!("server failure: {} is stopped", server.name()));
+        self.console
+            .print(&format!("server failure: {} is stopped", server.name()));
         server.stop()?;
         for results in wait_agreement(service, "down")? {
             self.console.print(&format!("    {results}"));
         }
         if service.has_ipvs() {
-            self.console.print(&format!("    {}", service.send_requests(self.topology)?));
+            self.console
+                .print(&format!("    {}", service.send_requests(self.topology)?));
         }
 
         service.servers[FAILING_SERVER].start()?;
         wait_agreement(service, "up")?;
         let name = service.servers[FAILING_SERVER].name();
-        self.console.print(&format!("    {name} is started again, and is back in the pool of every director"));
+        self.console.print(&format!(
+            "    {name} is started again, and is back in the pool of every director"
+        ));
         Ok(())
     }
 
@@ -136,7 +159,8 @@ impl Demo<'_> {
             let note = demo.takeover(at, holder);
             sleep(Duration::from_secs(2));
             if let Some(service) = demo.service.as_ref().filter(|service| service.has_ipvs()) {
-                demo.console.print(&format!("    {}", service.send_requests(demo.topology)?));
+                demo.console
+                    .print(&format!("    {}", service.send_requests(demo.topology)?));
             }
             demo.fleet.start(holder)?;
             Ok(note)
@@ -146,7 +170,10 @@ impl Demo<'_> {
     fn freeze(&mut self) -> Result<()> {
         self.fleet.set_peer_running(self.topology, false)?;
         let holder = self.holder()?;
-        let line = format!("{}, the MASTER, is frozen for 7 s (SIGSTOP)", self.name(holder));
+        let line = format!(
+            "{}, the MASTER, is frozen for 7 s (SIGSTOP)",
+            self.name(holder)
+        );
         self.step("frozen 7 s", &line, false, |demo| {
             let at = Instant::now();
             demo.fleet.freeze(holder)?;
@@ -159,8 +186,14 @@ impl Demo<'_> {
 
     fn lan_partition(&mut self) -> Result<()> {
         let holder = self.holder()?;
-        let near = [self.topology.directors[holder].lan, self.topology.clients[0].1];
-        let line = format!("the LAN splits for 6 s: {} and client1 on one side", self.name(holder));
+        let near = [
+            self.topology.directors[holder].lan,
+            self.topology.clients[0].1,
+        ];
+        let line = format!(
+            "the LAN splits for 6 s: {} and client1 on one side",
+            self.name(holder)
+        );
         self.step("LAN partition", &line, false, |demo| {
             let mut far = demo.topology.lan_ports_except(holder, &near);
             far.extend(demo.service.iter().flat_map(WebService::lan_ports));
@@ -171,10 +204,17 @@ impl Demo<'_> {
 
     fn mesh_partition(&mut self) -> Result<()> {
         let holder = self.holder()?;
-        let line = format!("{}, the holder, loses the mesh network for 6 s", self.name(holder));
+        let line = format!(
+            "{}, the holder, loses the mesh network for 6 s",
+            self.name(holder)
+        );
         self.step("mesh partition", &line, false, |demo| {
             let others: Vec<Port> = demo.topology.mesh_ports_except(holder);
-            let cut = demo.topology.mesh.cut(&[demo.topology.mesh_port(holder)], &others, FrameFilter::Any);
+            let cut = demo.topology.mesh.cut(
+                &[demo.topology.mesh_port(holder)],
+                &others,
+                FrameFilter::Any,
+            );
             demo.hold_partition(cut, holder)
         })
     }
@@ -182,29 +222,50 @@ impl Demo<'_> {
     /// Keeps a partition up for 6 s, in which the VIP must come back to the side of client2 and stay there.
     fn hold_partition(&mut self, cut: Fault, holder: usize) -> Result<String> {
         let at = Instant::now();
-        let note = self.successor(at, holder, Duration::from_secs(5)).unwrap_or_else(|error| error.to_string());
+        let note = self
+            .successor(at, holder, Duration::from_secs(5))
+            .unwrap_or_else(|error| error.to_string());
         sleep(Duration::from_secs(6).saturating_sub(at.elapsed()));
         ensure!(cut.affected_frames() > 0, "the partition dropped no frame");
         let end = Instant::now();
         let late = at + Duration::from_secs(4);
-        let unserved: Duration =
-            self.topology.clients[1].0.outages(late, end).iter().map(|(from, to)| *to - *from).sum();
+        let unserved: Duration = self.topology.clients[1]
+            .0
+            .outages(late, end)
+            .iter()
+            .map(|(from, to)| *to - *from)
+            .sum();
         if unserved <= Duration::from_millis(200) {
             return Ok(note);
         }
         self.unrecovered.insert(self.fault);
-        Ok(format!("{note}; client2 had no service for {} of the last 2 s", milliseconds(unserved)))
+        Ok(format!(
+            "{note}; client2 had no service for {} of the last 2 s",
+            milliseconds(unserved)
+        ))
     }
 
     fn leader_loss(&mut self) -> Result<()> {
-        let Some(cluster) = self.fleet.cluster() else { return Ok(()) };
+        let Some(cluster) = self.fleet.cluster() else {
+            return Ok(());
+        };
         let leader = cluster.leader().context("no node reports a Raft leader")?;
-        let also = if leader == self.holder()? { ", also the holder" } else { "" };
-        let line = format!("{}, the Raft leader{also}, is killed (kill -9)", cluster.name(leader));
+        let also = if leader == self.holder()? {
+            ", also the holder"
+        } else {
+            ""
+        };
+        let line = format!(
+            "{}, the Raft leader{also}, is killed (kill -9)",
+            cluster.name(leader)
+        );
         self.step("Raft leader lost", &line, false, |demo| {
             demo.fleet.kill(leader)?;
             sleep(Duration::from_secs(3));
-            let new = demo.fleet.cluster().and_then(|cluster| Some(cluster.name(cluster.leader()?).to_owned()));
+            let new = demo
+                .fleet
+                .cluster()
+                .and_then(|cluster| Some(cluster.name(cluster.leader()?).to_owned()));
             demo.fleet.start(leader)?;
             Ok(new.map_or_else(
                 || demo.record_failure("no new leader within 3 s".to_owned()),
@@ -219,7 +280,11 @@ impl Demo<'_> {
         let others: Vec<usize> = (0..=WITNESS).filter(|node| *node != holder).collect();
         sleep(Duration::from_secs(1)); // the peer must receive an advertisement first
         let line = format!("all nodes but {} are killed: no quorum", self.name(holder));
-        let peer_note = if with_peer { "; keepalived takes over" } else { "" };
+        let peer_note = if with_peer {
+            "; keepalived takes over"
+        } else {
+            ""
+        };
         self.start_step("quorum lost", &line);
         let at = Instant::now();
         for node in &others {
@@ -228,10 +293,16 @@ impl Demo<'_> {
         sleep(Duration::from_secs(7));
         let lost = Instant::now();
         let owners = self.topology.observer.owners();
-        let silent = owners.iter().all(|owner| self.topology.director_index(owner).is_none());
+        let silent = owners
+            .iter()
+            .all(|owner| self.topology.director_index(owner).is_none());
         let note = format!(
             "{}{}",
-            if silent { "hamesh stops serving" } else { "hamesh is still serving" },
+            if silent {
+                "hamesh stops serving"
+            } else {
+                "hamesh is still serving"
+            },
             if owners.is_empty() { "" } else { peer_note }
         );
         if !silent {
@@ -244,7 +315,10 @@ impl Demo<'_> {
             self.fleet.start(*node)?;
         }
         let settled = self.wait_failback();
-        let first_reply = self.topology.observer.first_reply(lost, |name| self.topology.director_index(name).is_some());
+        let first_reply = self
+            .topology
+            .observer
+            .first_reply(lost, |name| self.topology.director_index(name).is_some());
         let note = match (&settled, first_reply) {
             (Ok(_), Some(at)) => format!("hamesh serves again after {}", milliseconds(at - lost)),
             (Ok(_) | Err(_), _) => self.record_no_recovery(),
@@ -265,7 +339,11 @@ impl Demo<'_> {
         let from = Instant::now();
         let mut note = inject(self).with_context(|| fault.to_owned())?;
         if self.wait_failback().is_err() {
-            note = format!("{note}{}{}", if note.is_empty() { "" } else { "; " }, self.record_no_recovery());
+            note = format!(
+                "{note}{}{}",
+                if note.is_empty() { "" } else { "; " },
+                self.record_no_recovery()
+            );
         }
         self.finish_step(fault, from, Instant::now(), with_peer, note);
         Ok(())
@@ -276,7 +354,14 @@ impl Demo<'_> {
         self.console.print(&format!("{fault}: {line}"));
     }
 
-    fn finish_step(&mut self, fault: &'static str, from: Instant, to: Instant, with_peer: bool, mut note: String) {
+    fn finish_step(
+        &mut self,
+        fault: &'static str,
+        from: Instant,
+        to: Instant,
+        with_peer: bool,
+        mut note: String,
+    ) {
         let topology = self.topology;
         let is_director = |name: &str| topology.director_index(name).is_some();
         let overlap = topology.observer.overlap(from, to, is_director);
@@ -299,14 +384,24 @@ impl Demo<'_> {
             milliseconds(overlap)
         ));
         let peer_overlap = with_peer.then(|| all.saturating_sub(overlap));
-        self.rows.push(Row { fault, outage, overlap, peer_overlap, note });
+        self.rows.push(Row {
+            fault,
+            outage,
+            overlap,
+            peer_overlap,
+            note,
+        });
     }
 
     fn into_report(self, start: Instant, error: Option<anyhow::Error>) -> Report {
         let is_director = |name: &str| self.topology.director_index(name).is_some();
-        let overlap = self.topology.observer.overlap(start, Instant::now(), is_director);
+        let overlap = self
+            .topology
+            .observer
+            .overlap(start, Instant::now(), is_director);
         let hamesh = self.fleet.cluster().is_some();
-        let passed = error.is_none() && (!hamesh || (overlap.is_zero() && self.unrecovered.is_empty()));
+        let passed =
+            error.is_none() && (!hamesh || (overlap.is_zero() && self.unrecovered.is_empty()));
         let mut verdict = describe_overlap(overlap, if hamesh { "hamesh" } else { "keepalived" });
         if !self.unrecovered.is_empty() {
             let faults: Vec<&str> = self.unrecovered.into_iter().collect();
@@ -318,7 +413,11 @@ impl Demo<'_> {
         if !passed {
             verdict = format!("FAILED: {verdict}");
         }
-        Report { rows: self.rows, passed, verdict }
+        Report {
+            rows: self.rows,
+            passed,
+            verdict,
+        }
     }
 
     /// Records that the current fault had no recovery, and returns `note`.
@@ -329,8 +428,11 @@ impl Demo<'_> {
 
     fn record_no_recovery(&mut self) -> String {
         self.unrecovered.insert(self.fault);
-        let unserved =
-            self.topology.clients.iter().filter(|(client, _)| client.last_reply().0.elapsed() > TAKEOVER_TIMEOUT / 20);
+        let unserved = self
+            .topology
+            .clients
+            .iter()
+            .filter(|(client, _)| client.last_reply().0.elapsed() > TAKEOVER_TIMEOUT / 20);
         let unserved: Vec<&str> = unserved.map(|(client, _)| client.name()).collect();
         let owners = self.topology.observer.owners();
         match (owners.as_slice(), unserved.is_empty()) {
@@ -338,12 +440,17 @@ impl Demo<'_> {
                 "{} still without service {RECOVERY_TIMEOUT:?} after the heal (stale ARP)",
                 unserved.join(" and ")
             ),
-            _ => format!("no recovery within {RECOVERY_TIMEOUT:?}, answering: [{}]", owners.join(", ")),
+            _ => format!(
+                "no recovery within {RECOVERY_TIMEOUT:?}, answering: [{}]",
+                owners.join(", ")
+            ),
         }
     }
 
     fn holder(&self) -> Result<usize> {
-        let owner = self.topology.wait_stable_service(STABLE_WINDOW, TAKEOVER_TIMEOUT)?;
+        let owner = self
+            .topology
+            .wait_stable_service(STABLE_WINDOW, TAKEOVER_TIMEOUT)?;
         self.topology
             .director_index(&owner)
             .with_context(|| format!("{owner} answers for the VIP, but is not a director"))
@@ -355,15 +462,29 @@ impl Demo<'_> {
 
     /// Waits for a host other than `holder` to answer, and describes the takeover.
     fn takeover(&mut self, since: Instant, holder: usize) -> String {
-        self.successor(since, holder, TAKEOVER_TIMEOUT).unwrap_or_else(|error| self.record_failure(error.to_string()))
+        self.successor(since, holder, TAKEOVER_TIMEOUT)
+            .unwrap_or_else(|error| self.record_failure(error.to_string()))
     }
 
     fn successor(&self, since: Instant, holder: usize, timeout: Duration) -> Result<String> {
         let holder = self.name(holder);
         while since.elapsed() < timeout {
-            if let Some(at) = self.topology.observer.first_reply(since, |name| name != holder) {
-                let by = self.topology.observer.owners().into_iter().find(|name| name != holder).unwrap_or_default();
-                return Ok(format!("{by} takes over after {}", milliseconds(at.saturating_duration_since(since))));
+            if let Some(at) = self
+                .topology
+                .observer
+                .first_reply(since, |name| name != holder)
+            {
+                let by = self
+                    .topology
+                    .observer
+                    .owners()
+                    .into_iter()
+                    .find(|name| name != holder)
+                    .unwrap_or_default();
+                return Ok(format!(
+                    "{by} takes over after {}",
+                    milliseconds(at.saturating_duration_since(since))
+                ));
             }
             sleep(Duration::from_millis(2));
         }
@@ -374,9 +495,14 @@ impl Demo<'_> {
     fn wait_failback(&self) -> Result<()> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
-            let owner =
-                self.topology.wait_stable_service(STABLE_WINDOW, deadline.saturating_duration_since(Instant::now()))?;
-            ensure!(Instant::now() < deadline, "{owner} answers, not the director with the best priority");
+            let owner = self.topology.wait_stable_service(
+                STABLE_WINDOW,
+                deadline.saturating_duration_since(Instant::now()),
+            )?;
+            ensure!(
+                Instant::now() < deadline,
+                "{owner} answers, not the director with the best priority"
+            );
             if owner == self.name(0) {
                 return Ok(());
             }

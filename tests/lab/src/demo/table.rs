@@ -22,8 +22,16 @@ pub(super) fn render(rows: &[Row]) -> String {
     let cells: Vec<[String; 5]> = rows
         .iter()
         .map(|row| {
-            let peer_overlap = row.peer_overlap.map_or_else(|| "-".to_owned(), milliseconds);
-            [row.fault.to_owned(), milliseconds(row.outage), milliseconds(row.overlap), peer_overlap, row.note.clone()]
+            let peer_overlap = row
+                .peer_overlap
+                .map_or_else(|| "-".to_owned(), milliseconds);
+            [
+                row.fault.to_owned(),
+                milliseconds(row.outage),
+                milliseconds(row.overlap),
+                peer_overlap,
+                row.note.clone(),
+            ]
         })
         .collect();
     let width = |column: usize| {
@@ -61,7 +69,10 @@ mod tests {
             peer_overlap,
             note: String::new(),
         };
-        let text = render(&[row("steady", 0, Some(Duration::ZERO)), row("frozen for 6 s", 1032, None)]);
+        let text = render(&[
+            row("steady", 0, Some(Duration::ZERO)),
+            row("frozen for 6 s", 1032, None),
+        ]);
         let ends: Vec<Option<usize>> = text.lines().skip(2).map(|line| line.find(" ms")).collect();
         assert_eq!(ends[0], ends[1]);
         assert!(text.lines().nth(3).is_some_and(|line| line.ends_with('-')));

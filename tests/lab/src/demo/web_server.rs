@@ -31,7 +31,9 @@ impl WebServer {
         let host = Host::new(&format!("web{number}"), &topology.dir)?;
         let host_number = HOST_NUMBER_OFFSET + number;
         let ip = Ipv4Addr::new(10, 77, 0, host_number);
-        let lan = topology.lan.attach(&host, LAN_NIC, [2, 0, 10, 77, 0, host_number])?;
+        let lan = topology
+            .lan
+            .attach(&host, LAN_NIC, [2, 0, 10, 77, 0, host_number])?;
         host.add_address(LAN_NIC, ip, PREFIX)?;
         // The server must accept packets for the VIP without announcing it in ARP.
         host.netns().run(|| {
@@ -39,7 +41,12 @@ impl WebServer {
             fs::write("/proc/sys/net/ipv4/conf/all/arp_announce", "2").context("arp_announce")
         })?;
         host.add_address("lo", VIP, 32)?;
-        let mut server = Self { host, address: (ip, HTTP_PORT).into(), lan, runtime: None };
+        let mut server = Self {
+            host,
+            address: (ip, HTTP_PORT).into(),
+            lan,
+            runtime: None,
+        };
         server.start()?;
         Ok(server)
     }
@@ -50,9 +57,16 @@ impl WebServer {
 
     pub(super) fn start(&mut self) -> Result<()> {
         ensure!(self.runtime.is_none(), "{} is already running", self.name());
-        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name(self.name()).enable_all().build()?;
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name(self.name())
+            .enable_all()
+            .build()?;
         let bind = TcpListener::bind((Ipv4Addr::UNSPECIFIED, HTTP_PORT));
-        let listener = self.host.netns().run(|| runtime.block_on(bind).context("binding the HTTP port"))?;
+        let listener = self
+            .host
+            .netns()
+            .run(|| runtime.block_on(bind).context("binding the HTTP port"))?;
         let router = Router::new().route("/", get(self.name().to_owned()));
         runtime.spawn(axum::serve(listener, router).into_future());
         self.runtime = Some(runtime);
@@ -60,6 +74,9 @@ impl WebServer {
     }
 
     pub(super) fn stop(&mut self) -> Result<()> {
-        self.runtime.take().map(drop).with_context(|| format!("{} is not running", self.name()))
+        self.runtime
+            .take()
+            .map(drop)
+            .with_context(|| format!("{} is not running", self.name()))
     }
 }

@@ -30,7 +30,9 @@ pub(super) struct WebService {
 impl WebService {
     /// Starts the servers. `ipvs` is the result of a request to the kernel's IPVS.
     pub(super) fn start(topology: &Topology, ipvs: Result<(), io::ErrorKind>) -> Result<Self> {
-        let servers = (1..=SERVERS).map(|number| WebServer::new(topology, number)).collect::<Result<_>>()?;
+        let servers = (1..=SERVERS)
+            .map(|number| WebServer::new(topology, number))
+            .collect::<Result<_>>()?;
         let ipvs_note = ipvs.err().map(|kind| {
             let cause = if kind == io::ErrorKind::NotFound {
                 "this kernel has no IPVS".to_owned()
@@ -39,7 +41,9 @@ impl WebService {
             } else {
                 format!("IPVS is not available ({kind})")
             };
-            format!("{cause}, so the directors check the web servers but do not forward HTTP requests")
+            format!(
+                "{cause}, so the directors check the web servers but do not forward HTTP requests"
+            )
         });
         Ok(Self { servers, ipvs_note })
     }
@@ -54,8 +58,11 @@ impl WebService {
 
     /// The `[service]` section of `cluster.toml`.
     pub(super) fn toml(&self) -> String {
-        let servers =
-            Vec::from_iter(self.servers.iter().map(|server| format!("{{ address = \"{}\" }}", server.address)));
+        let servers = Vec::from_iter(
+            self.servers
+                .iter()
+                .map(|server| format!("{{ address = \"{}\" }}", server.address)),
+        );
         format!(
             "
 [service.{SERVICE}]
@@ -72,8 +79,14 @@ check = {{ http = {{ path = \"/\" }}, interval = \"500ms\", fall = 2, rise = 1 }
 
     /// Lists the servers with their addresses, which the output of hamesh uses.
     pub(super) fn describe_servers(&self) -> String {
-        let servers = self.servers.iter().map(|server| format!("{} ({})", server.name(), server.address));
-        format!("HTTP servers behind {VIP}:{HTTP_PORT}: {}", Vec::from_iter(servers).join(", "))
+        let servers = self
+            .servers
+            .iter()
+            .map(|server| format!("{} ({})", server.name(), server.address));
+        format!(
+            "HTTP servers behind {VIP}:{HTTP_PORT}: {}",
+            Vec::from_iter(servers).join(", ")
+        )
     }
 
     /// Sends requests from client2 to the VIP, and describes which servers replied. Without IPVS, explains that.
@@ -82,16 +95,29 @@ check = {{ http = {{ path = \"/\" }}, interval = \"500ms\", fall = 2, rise = 1 }
             return Ok(note.clone());
         }
         let client = &topology.clients[1].0;
-        let mut counts: BTreeMap<String, u32> = self.servers.iter().map(|server| (server.name().into(), 0)).collect();
+        let mut counts: BTreeMap<String, u32> = self
+            .servers
+            .iter()
+            .map(|server| (server.name().into(), 0))
+            .collect();
         client.host().netns().run(|| {
             for number in 1..=REQUESTS {
-                let body = fetch_page().with_context(|| format!("request {number} to http://{VIP}/ failed"))?;
+                let body = fetch_page()
+                    .with_context(|| format!("request {number} to http://{VIP}/ failed"))?;
                 *counts.entry(body).or_default() += 1;
             }
             Ok(())
         })?;
-        let counts = Vec::from_iter(counts.iter().map(|(server, count)| format!("{server} {count}"))).join(", ");
-        Ok(format!("IPVS balances {REQUESTS} requests from {} to http://{VIP}/: {counts}", client.name()))
+        let counts = Vec::from_iter(
+            counts
+                .iter()
+                .map(|(server, count)| format!("{server} {count}")),
+        )
+        .join(", ");
+        Ok(format!(
+            "IPVS balances {REQUESTS} requests from {} to http://{VIP}/: {counts}",
+            client.name()
+        ))
     }
 
     /// Waits until `director` has a result in `state` for a server from all `directors`, and describes the results.
@@ -104,16 +130,29 @@ check = {{ http = {{ path = \"/\" }}, interval = \"500ms\", fall = 2, rise = 1 }
         state: &str,
     ) -> Result<String> {
         let (name, server) = (cluster.name(director), &self.servers[server]);
-        wait_for(&format!("all results on {name} to show {} as {state}", server.name()), || {
-            let json = cluster.command(director, &["service", "show", SERVICE, "--json"])?;
-            let service: ServiceStatus = serde_json::from_str(&json)?;
-            let status = service.servers.into_iter().find(|status| status.address == server.address);
-            let status = status.context("the server is not in the service")?;
-            let agreeing = status.observations.iter().filter(|result| result.state == state).count();
-            let is_applied = status.effective_weight.is_some() == (state == "up");
-            ensure!(agreeing == directors && is_applied, "last status: {status:?}");
-            Ok(status.describe(name))
-        })
+        wait_for(
+            &format!("all results on {name} to show {} as {state}", server.name()),
+            || {
+                let json = cluster.command(director, &["service", "show", SERVICE, "--json"])?;
+                let service: ServiceStatus = serde_json::from_str(&json)?;
+                let status = service
+                    .servers
+                    .into_iter()
+                    .find(|status| status.address == server.address);
+                let status = status.context("the server is not in the service")?;
+                let agreeing = status
+                    .observations
+                    .iter()
+                    .filter(|result| result.state == state)
+                    .count();
+                let is_applied = status.effective_weight.is_some() == (state == "up");
+                ensure!(
+                    agreeing == directors && is_applied,
+                    "last status: {status:?}"
+                );
+                Ok(status.describe(name))
+            },
+        )
     }
 }
 
@@ -147,14 +186,28 @@ impl ServerStatus {
     /// Describes the status that `director` reported.
     fn describe(&self, director: &str) -> String {
         let (mut own, mut received) = (String::new(), Vec::new());
-        for CheckResult { director: source, state, reason } in &self.observations {
+        for CheckResult {
+            director: source,
+            state,
+            reason,
+        } in &self.observations
+        {
             if source == director {
-                own = reason.as_ref().map_or_else(|| state.clone(), |reason| format!("{state} ({reason})"));
+                own = reason
+                    .as_ref()
+                    .map_or_else(|| state.clone(), |reason| format!("{state} ({reason})"));
             } else {
                 received.push(format!("{source} {state}"));
             }
         }
-        let pool = if self.effective_weight.is_some() { "in the pool" } else { "out of the pool" };
-        format!("{director}: own check {own}; by gossip {}; {pool}", received.join(", "))
+        let pool = if self.effective_weight.is_some() {
+            "in the pool"
+        } else {
+            "out of the pool"
+        };
+        format!(
+            "{director}: own check {own}; by gossip {}; {pool}",
+            received.join(", ")
+        )
     }
 }

@@ -48,12 +48,29 @@ impl Network {
         let (spine, client) = (Host::new("spine", dir)?, Host::new("client", dir)?);
         recipe.apply_sysctls(&spine, "60-router.conf")?;
         connect(&spine, &client)?;
-        spine.bash(&add_addresses("client", "198.51.100.1/24", "2001:db8:c::1/64"))?;
-        client.bash(&add_addresses("eth0", "198.51.100.2/24", "2001:db8:c::2/64"))?;
+        spine.bash(&add_addresses(
+            "client",
+            "198.51.100.1/24",
+            "2001:db8:c::1/64",
+        ))?;
+        client.bash(&add_addresses(
+            "eth0",
+            "198.51.100.2/24",
+            "2001:db8:c::2/64",
+        ))?;
         client.bash(&add_default_routes("198.51.100.1", "2001:db8:c::1"))?;
-        let racks = (1..=3).map(|number| Rack::new(dir, recipe, &spine, number)).collect::<Result<_>>()?;
+        let racks = (1..=3)
+            .map(|number| Rack::new(dir, recipe, &spine, number))
+            .collect::<Result<_>>()?;
         let spine_daemons = recipe.start_spine(&spine)?;
-        let mut network = Self { racks, spine, client, recipe: recipe.clone(), daemon, spine_daemons };
+        let mut network = Self {
+            racks,
+            spine,
+            client,
+            recipe: recipe.clone(),
+            daemon,
+            spine_daemons,
+        };
         (0..network.racks.len()).try_for_each(|rack| network.start_routing_daemon(rack))?;
         network.wait_converged()?;
         Ok(network)
@@ -66,14 +83,28 @@ impl Network {
     pub fn wait_converged(&self) -> Result<()> {
         let subnets = "198.51.100.2 2001:db8:c::2 10.0.{1,2,3}.11 2001:db8:{1,2,3}::11";
         self.racks.iter().try_for_each(|rack| {
-            wait_for(&format!("the sessions and routes of {}", rack.router.name()), || {
-                rack.router.bash(&format!("for address in {subnets}; do ip route get $address; done"))?;
-                self.recipe.check_sessions(&rack.director)?;
-                // The director and the spine, in both families.
-                let peers = rack.router.bash("vtysh -d bfdd -c 'show bfd peers brief'")?;
-                ensure!(peers.split_whitespace().filter(|word| *word == "up").count() == 4, "{peers}");
-                Ok(())
-            })
+            wait_for(
+                &format!("the sessions and routes of {}", rack.router.name()),
+                || {
+                    rack.router.bash(&format!(
+                        "for address in {subnets}; do ip route get $address; done"
+                    ))?;
+                    self.recipe.check_sessions(&rack.director)?;
+                    // The director and the spine, in both families.
+                    let peers = rack
+                        .router
+                        .bash("vtysh -d bfdd -c 'show bfd peers brief'")?;
+                    ensure!(
+                        peers
+                            .split_whitespace()
+                            .filter(|word| *word == "up")
+                            .count()
+                            == 4,
+                        "{peers}"
+                    );
+                    Ok(())
+                },
+            )
         })
     }
 
@@ -83,14 +114,20 @@ impl Network {
     /// It cannot be started.
     pub fn start_routing_daemon(&mut self, rack: usize) -> Result<()> {
         let rack = &mut self.racks[rack];
-        rack.director_daemons = self.recipe.start_director(&rack.director, rack.number, self.daemon)?;
+        rack.director_daemons =
+            self.recipe
+                .start_director(&rack.director, rack.number, self.daemon)?;
         Ok(())
     }
 
     /// Kills FRR or BIRD on a director with SIGKILL.
     pub fn kill_routing_daemon(&mut self, rack: usize) {
         // bgpd is last in the list, and must not have time to react to the loss of the others.
-        self.racks[rack].director_daemons.drain(..).rev().for_each(drop);
+        self.racks[rack]
+            .director_daemons
+            .drain(..)
+            .rev()
+            .for_each(drop);
     }
 
     /// Connects a director to its rack's bridge, or disconnects it. No interface loses its carrier.
@@ -98,9 +135,13 @@ impl Network {
     /// # Errors
     /// The bridge cannot be changed.
     pub fn set_director_connected(&self, rack: usize, connected: bool) -> Result<()> {
-        let Rack { router, director, .. } = &self.racks[rack];
+        let Rack {
+            router, director, ..
+        } = &self.racks[rack];
         let master = if connected { "master lan" } else { "nomaster" };
-        router.bash(&format!("ip link set dev {} {master}", director.name())).map(drop)
+        router
+            .bash(&format!("ip link set dev {} {master}", director.name()))
+            .map(drop)
     }
 
     /// Silently drops all packets between a rack and the spine, until [`Network::heal`].
@@ -144,7 +185,10 @@ impl Network {
     /// The routes cannot be listed.
     pub fn is_announced(&self, rack: usize, vip: IpAddr) -> Result<bool> {
         let family = if vip.is_ipv6() { "-6" } else { "-4" };
-        Ok(self.racks[rack].router.bash(&format!("ip {family} route show {vip}"))?.contains("dev lan"))
+        Ok(self.racks[rack]
+            .router
+            .bash(&format!("ip {family} route show {vip}"))?
+            .contains("dev lan"))
     }
 }
 
@@ -157,15 +201,24 @@ impl Rack {
 
         connect(spine, &router)?;
         for (host, interface, id) in [(spine, router.name(), 1), (&router, "eth0", 2)] {
-            let (ipv4, ipv6) = (format!("10.255.{number}.{id}/30"), format!("2001:db8:ff:{number}::{id}/64"));
+            let (ipv4, ipv6) = (
+                format!("10.255.{number}.{id}/30"),
+                format!("2001:db8:ff:{number}::{id}/64"),
+            );
             host.bash(&add_addresses(interface, &ipv4, &ipv6))?;
         }
 
         let on_lan = |interface: &str, id: u8| {
-            add_addresses(interface, &format!("10.0.{number}.{id}/24"), &format!("2001:db8:{number}::{id}/64"))
+            add_addresses(
+                interface,
+                &format!("10.0.{number}.{id}/24"),
+                &format!("2001:db8:{number}::{id}/64"),
+            )
         };
         // Without its own MAC address, a bridge changes it when a port is removed.
-        router.bash(&format!("ip link add lan address 02:00:00:00:{number:02}:01 type bridge mcast_snooping 0"))?;
+        router.bash(&format!(
+            "ip link add lan address 02:00:00:00:{number:02}:01 type bridge mcast_snooping 0"
+        ))?;
         router.bash(&on_lan("lan", 1))?;
         for (host, id, gateway) in [(&director, 11, 1), (&neighbour, 21, 11)] {
             connect(&router, host)?;
@@ -179,7 +232,14 @@ impl Rack {
         // A new namespace inherits IPv4 forwarding. A director must not pass its neighbour's requests to another rack.
         director.bash("sysctl net.ipv4.ip_forward=0")?;
         let router_daemons = recipe.start_rack_router(&router, number)?;
-        Ok(Self { director, neighbour, router, number, director_daemons: Vec::new(), router_daemons })
+        Ok(Self {
+            director,
+            neighbour,
+            router,
+            number,
+            director_daemons: Vec::new(),
+            router_daemons,
+        })
     }
 
     /// The director's own IPv4 address.

@@ -38,9 +38,18 @@ pub struct Probe {
 }
 
 impl Probe {
-    pub(super) fn start(host: &Host, vip: IpAddr, flows: usize, interval: Duration) -> Result<Self> {
-        let sockets: Vec<UdpSocket> = (0..flows).map(|_| bind_udp(host, vip, 0)).collect::<Result<_>>()?;
-        sockets.iter().try_for_each(|socket| socket.set_nonblocking(true))?;
+    pub(super) fn start(
+        host: &Host,
+        vip: IpAddr,
+        flows: usize,
+        interval: Duration,
+    ) -> Result<Self> {
+        let sockets: Vec<UdpSocket> = (0..flows)
+            .map(|_| bind_udp(host, vip, 0))
+            .collect::<Result<_>>()?;
+        sockets
+            .iter()
+            .try_for_each(|socket| socket.set_nonblocking(true))?;
         let requests = Arc::new(Mutex::new(Vec::new()));
         let (shared, mut sequence) = (Arc::clone(&requests), 0_usize);
         let worker = Worker::repeat(host, move || {
@@ -51,14 +60,22 @@ impl Probe {
             sequence += 1;
             receive_replies(&sockets, sent + interval, &shared);
         })?;
-        Ok(Self { requests, flows, interval, worker })
+        Ok(Self {
+            requests,
+            flows,
+            interval,
+            worker,
+        })
     }
 
     /// The hosts that replied to requests sent from `since` on.
     #[must_use]
     pub fn servers(&self, since: Instant) -> BTreeSet<String> {
         let requests = lock(&self.requests);
-        sent_since(&requests, since).iter().filter_map(|request| Some(request.reply.as_ref()?.server.clone())).collect()
+        sent_since(&requests, since)
+            .iter()
+            .filter_map(|request| Some(request.reply.as_ref()?.server.clone()))
+            .collect()
     }
 
     /// The hosts that replied to the latest request of each flow. Returns `None` if one of these requests was lost or
@@ -69,23 +86,34 @@ impl Probe {
         // The last request may be in flight.
         let (_, completed) = sent_since(&requests, since).split_last()?;
         let round = &completed[completed.len().checked_sub(self.flows)?..];
-        round.iter().map(|request| Some(request.reply.as_ref()?.server.clone())).collect()
+        round
+            .iter()
+            .map(|request| Some(request.reply.as_ref()?.server.clone()))
+            .collect()
     }
 
     /// The time from the first to the last lost request in `period`, or zero. Requests in flight count as lost.
     #[must_use]
     pub fn outage(&self, period: &Range<Instant>) -> Duration {
         let requests = lock(&self.requests);
-        let mut lost = requests.iter().filter(|request| period.contains(&request.sent) && request.reply.is_none());
-        lost.next().map_or(Duration::ZERO, |first| lost.next_back().unwrap_or(first).sent - first.sent + self.interval)
+        let mut lost = requests
+            .iter()
+            .filter(|request| period.contains(&request.sent) && request.reply.is_none());
+        lost.next().map_or(Duration::ZERO, |first| {
+            lost.next_back().unwrap_or(first).sent - first.sent + self.interval
+        })
     }
 
     /// The time from the start of `period` to the end of its [outage](Self::outage), or zero if there is none.
     #[must_use]
     pub fn recovery_time(&self, period: &Range<Instant>) -> Duration {
         let requests = lock(&self.requests);
-        let last_lost = requests.iter().rfind(|request| period.contains(&request.sent) && request.reply.is_none());
-        last_lost.map_or(Duration::ZERO, |last| last.sent - period.start + self.interval)
+        let last_lost = requests
+            .iter()
+            .rfind(|request| period.contains(&request.sent) && request.reply.is_none());
+        last_lost.map_or(Duration::ZERO, |last| {
+            last.sent - period.start + self.interval
+        })
     }
 
     /// The periods in which every request was answered. Each lasts from the first reply to the last request, so that
@@ -93,7 +121,8 @@ impl Probe {
     #[must_use]
     pub fn served_periods(&self) -> Vec<Range<Instant>> {
         let requests = lock(&self.requests);
-        let runs = requests.chunk_by(|a, b| a.reply.is_some() && b.reply.is_some() && b.sent - a.sent < MAX_STALL);
+        let runs = requests
+            .chunk_by(|a, b| a.reply.is_some() && b.reply.is_some() && b.sent - a.sent < MAX_STALL);
         runs.filter_map(|run| Some(run.first()?.reply.as_ref()?.received..run.last()?.sent))
             .filter(|period| !period.is_empty())
             .collect()
@@ -105,7 +134,10 @@ fn sent_since(requests: &[Request], since: Instant) -> &[Request] {
 }
 
 fn receive_replies(sockets: &[UdpSocket], until: Instant, requests: &Mutex<Vec<Request>>) {
-    let mut descriptors: Vec<PollFd<'_>> = sockets.iter().map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
+    let mut descriptors: Vec<PollFd<'_>> = sockets
+        .iter()
+        .map(|socket| PollFd::new(socket, PollFlags::IN))
+        .collect();
     let mut payload = [0; 64];
     while let Some(left) = until.checked_duration_since(Instant::now())
         && let Ok(timeout) = Timespec::try_from(left)
@@ -118,7 +150,10 @@ fn receive_replies(sockets: &[UdpSocket], until: Instant, requests: &Mutex<Vec<R
                 && let Some(request) = lock(requests).get_mut(usize::from_ne_bytes(*sequence))
             {
                 let server = String::from_utf8_lossy(name).into_owned();
-                request.reply = Some(Reply { received: Instant::now(), server });
+                request.reply = Some(Reply {
+                    received: Instant::now(),
+                    server,
+                });
             }
         }
     }

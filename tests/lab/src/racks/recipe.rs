@@ -9,11 +9,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 /// The addresses of the recipe's routed VIP group `db`.
-pub const ROUTED_VIPS: [IpAddr; 2] =
-    [IpAddr::V4(Ipv4Addr::new(203, 0, 113, 10)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xf, 0, 0, 0, 0, 0x10))];
+pub const ROUTED_VIPS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(203, 0, 113, 10)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xf, 0, 0, 0, 0, 0x10)),
+];
 /// The addresses of the recipe's anycast VIP group `web`.
-pub const ANYCAST_VIPS: [IpAddr; 2] =
-    [IpAddr::V4(Ipv4Addr::new(203, 0, 113, 20)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xf, 0, 0, 0, 0, 0x20))];
+pub const ANYCAST_VIPS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(203, 0, 113, 20)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xf, 0, 0, 0, 0, 0x20)),
+];
 
 const TRACK_SCRIPT: &str = "bgp-established";
 /// The routing daemons and the tracking script share their CPUs with all other tests, and would time out behind them.
@@ -47,24 +51,40 @@ impl Recipe {
     /// `repository` is the root of the source tree.
     #[must_use]
     pub fn new(repository: &Path) -> Self {
-        Self { dir: repository.join("deploy/examples/bgp") }
+        Self {
+            dir: repository.join("deploy/examples/bgp"),
+        }
     }
 
     /// Installs the tracking script in `dir`, and returns a `cluster.toml` that runs it from there.
     pub(super) fn install_cluster_toml(&self, dir: &Path) -> Result<String> {
         let script = dir.join(TRACK_SCRIPT);
         fs::copy(self.dir.join(TRACK_SCRIPT), &script).context("installing the tracking script")?;
-        let command = format!(r#""/usr/bin/nice", "-n", "{ROUTING_NICENESS}", "{}""#, script.display());
-        Ok(self.read("cluster.toml")?.replace(&format!(r#""/usr/local/sbin/{TRACK_SCRIPT}""#), &command))
+        let command = format!(
+            r#""/usr/bin/nice", "-n", "{ROUTING_NICENESS}", "{}""#,
+            script.display()
+        );
+        Ok(self
+            .read("cluster.toml")?
+            .replace(&format!(r#""/usr/local/sbin/{TRACK_SCRIPT}""#), &command))
     }
 
     /// Runs the tracking script, which fails unless the director has a BGP session for both families.
     pub(super) fn check_sessions(&self, director: &Host) -> Result<()> {
-        director.bash(&format!("sh '{}' ipv4 ipv6", self.dir.join(TRACK_SCRIPT).display())).map(drop)
+        director
+            .bash(&format!(
+                "sh '{}' ipv4 ipv6",
+                self.dir.join(TRACK_SCRIPT).display()
+            ))
+            .map(drop)
     }
 
     pub(super) fn apply_sysctls(&self, host: &Host, file: &str) -> Result<()> {
-        host.bash(&format!("sysctl --load='{}'", self.dir.join(file).display())).map(drop)
+        host.bash(&format!(
+            "sysctl --load='{}'",
+            self.dir.join(file).display()
+        ))
+        .map(drop)
     }
 
     pub(super) fn start_spine(&self, host: &Host) -> Result<Vec<Process>> {
@@ -75,10 +95,18 @@ impl Recipe {
         prioritise(|| frr::start_bgp(host, &self.read_for_rack("rack-router.conf", rack)?))
     }
 
-    pub(super) fn start_director(&self, host: &Host, rack: u8, daemon: RoutingDaemon) -> Result<Vec<Process>> {
+    pub(super) fn start_director(
+        &self,
+        host: &Host,
+        rack: u8,
+        daemon: RoutingDaemon,
+    ) -> Result<Vec<Process>> {
         prioritise(|| match daemon {
             RoutingDaemon::Frr => frr::start_bgp(host, &self.read_for_rack("frr.conf", rack)?),
-            RoutingDaemon::Bird => Ok(vec![start_bird(host, &self.read_for_rack("bird.conf", rack)?)?]),
+            RoutingDaemon::Bird => Ok(vec![start_bird(
+                host,
+                &self.read_for_rack("bird.conf", rack)?,
+            )?]),
         })
     }
 
@@ -89,9 +117,18 @@ impl Recipe {
 
     /// Replaces the subnets and the AS number of rack 1.
     fn read_for_rack(&self, file: &str, rack: u8) -> Result<String> {
-        let patterns = ["10.0.N.", "10.255.N.", "2001:db8:N:", "2001:db8:ff:N:", "6510N"];
+        let patterns = [
+            "10.0.N.",
+            "10.255.N.",
+            "2001:db8:N:",
+            "2001:db8:ff:N:",
+            "6510N",
+        ];
         Ok(patterns.iter().fold(self.read(file)?, |text, pattern| {
-            text.replace(&pattern.replace('N', "1"), &pattern.replace('N', &rack.to_string()))
+            text.replace(
+                &pattern.replace('N', "1"),
+                &pattern.replace('N', &rack.to_string()),
+            )
         }))
     }
 }
@@ -101,7 +138,12 @@ fn start_bird(host: &Host, configuration: &str) -> Result<Process> {
     let file = host.dir().join("bird.conf");
     fs::create_dir_all(host.dir().join("run/bird"))?;
     fs::write(&file, format!("{configuration}log stderr all;\n"))?;
-    host.start("bird", &program, &["-f".into(), "-c".into(), file.into()], &[])
+    host.start(
+        "bird",
+        &program,
+        &["-f".into(), "-c".into(), file.into()],
+        &[],
+    )
 }
 
 /// Runs `start` on a thread whose niceness all new processes inherit.

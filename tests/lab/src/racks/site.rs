@@ -80,19 +80,43 @@ pub struct Vip {
 
 impl Vip {
     fn start(network: &Network, address: IpAddr) -> Result<Self> {
-        let interval = if ANYCAST_VIPS.contains(&address) { ANYCAST_NEIGHBOUR_INTERVAL } else { PROBE_INTERVAL };
-        let neighbours = network.racks.iter().map(|rack| Probe::start(&rack.neighbour, address, 1, interval));
+        let interval = if ANYCAST_VIPS.contains(&address) {
+            ANYCAST_NEIGHBOUR_INTERVAL
+        } else {
+            PROBE_INTERVAL
+        };
+        let neighbours = network
+            .racks
+            .iter()
+            .map(|rack| Probe::start(&rack.neighbour, address, 1, interval));
         let neighbours = neighbours.collect::<Result<_>>()?;
-        Ok(Self { address, client: Probe::start(&network.client, address, CLIENT_FLOWS, PROBE_INTERVAL)?, neighbours })
+        Ok(Self {
+            address,
+            client: Probe::start(&network.client, address, CLIENT_FLOWS, PROBE_INTERVAL)?,
+            neighbours,
+        })
     }
 
     /// The total time for which two directors both served the address.
     #[must_use]
     pub fn overlap(&self) -> Duration {
         // The periods of one director are disjoint, so any intersection involves two directors.
-        let periods: Vec<_> = self.neighbours.iter().flat_map(Probe::served_periods).collect();
-        let pairs = periods.iter().enumerate().flat_map(|(index, a)| periods[..index].iter().map(move |b| (a, b)));
-        pairs.map(|(a, b)| a.end.min(b.end).saturating_duration_since(a.start.max(b.start))).sum()
+        let periods: Vec<_> = self
+            .neighbours
+            .iter()
+            .flat_map(Probe::served_periods)
+            .collect();
+        let pairs = periods
+            .iter()
+            .enumerate()
+            .flat_map(|(index, a)| periods[..index].iter().map(move |b| (a, b)));
+        pairs
+            .map(|(a, b)| {
+                a.end
+                    .min(b.end)
+                    .saturating_duration_since(a.start.max(b.start))
+            })
+            .sum()
     }
 
     /// Waits until every flow of the client is answered, and exactly `directors` answer them.
@@ -101,7 +125,10 @@ impl Vip {
         wait_for(&format!("{directors:?} to serve {}", self.address), || {
             let servers = self.client.current_servers(since);
             ensure!(servers.is_some(), "requests are lost");
-            ensure!(servers.as_ref() == Some(&expected), "the servers are {servers:?}");
+            ensure!(
+                servers.as_ref() == Some(&expected),
+                "the servers are {servers:?}"
+            );
             Ok(())
         })
     }
@@ -130,17 +157,42 @@ impl Site {
     ///
     /// # Errors
     /// As [`Network::new`], or a file or socket cannot be created.
-    pub fn new(dir: &Path, recipe: &Recipe, daemon: RoutingDaemon, program: &Path, profile: &str) -> Result<Self> {
+    pub fn new(
+        dir: &Path,
+        recipe: &Recipe,
+        daemon: RoutingDaemon,
+        program: &Path,
+        profile: &str,
+    ) -> Result<Self> {
         let network = Network::new(dir, recipe, daemon)?;
         let lease = format!("\n[lease]\nprofile = \"{profile}\"\ndamping = \"0s\"\n");
-        let hosts: Vec<(Host, _)> =
-            network.racks.iter().map(|rack| (rack.director.clone(), rack.director_address())).collect();
-        let cluster = Cluster::configure_hosts(&hosts, program, &(recipe.install_cluster_toml(dir)? + &lease))?;
+        let hosts: Vec<(Host, _)> = network
+            .racks
+            .iter()
+            .map(|rack| (rack.director.clone(), rack.director_address()))
+            .collect();
+        let cluster = Cluster::configure_hosts(
+            &hosts,
+            program,
+            &(recipe.install_cluster_toml(dir)? + &lease),
+        )?;
         // A server listens on all addresses of a family, which includes the anycast VIP.
-        let servers = hosts.iter().flat_map(|(host, _)| ROUTED_VIPS.map(|vip| EchoServer::start(host, vip)));
+        let servers = hosts
+            .iter()
+            .flat_map(|(host, _)| ROUTED_VIPS.map(|vip| EchoServer::start(host, vip)));
         let servers = servers.collect::<Result<_>>()?;
-        let start = |vips: [IpAddr; 2]| vips.into_iter().map(|vip| Vip::start(&network, vip)).collect::<Result<_>>();
-        Ok(Self { routed: start(ROUTED_VIPS)?, anycast: start(ANYCAST_VIPS)?, cluster, network, servers })
+        let start = |vips: [IpAddr; 2]| {
+            vips.into_iter()
+                .map(|vip| Vip::start(&network, vip))
+                .collect::<Result<_>>()
+        };
+        Ok(Self {
+            routed: start(ROUTED_VIPS)?,
+            anycast: start(ANYCAST_VIPS)?,
+            cluster,
+            network,
+            servers,
+        })
     }
 
     /// Forms the cluster, and waits until lb1 serves the routed VIP and all directors serve the anycast VIP.
@@ -158,8 +210,12 @@ impl Site {
     /// That does not happen within [`crate::wait::TIMEOUT`].
     pub fn wait_served_by(&self, routed: &str, anycast: &[&str]) -> Result<()> {
         let since = Instant::now();
-        self.routed.iter().try_for_each(|vip| vip.wait_served_by(&[routed], since))?;
-        self.anycast.iter().try_for_each(|vip| vip.wait_served_by(anycast, since))
+        self.routed
+            .iter()
+            .try_for_each(|vip| vip.wait_served_by(&[routed], since))?;
+        self.anycast
+            .iter()
+            .try_for_each(|vip| vip.wait_served_by(anycast, since))
     }
 
     /// Causes the event, and waits until the client reaches its [expected servers](Event::expected_servers).
@@ -218,7 +274,11 @@ impl Site {
     pub fn ensure_exclusive(&self) -> Result<()> {
         self.routed.iter().try_for_each(|vip| {
             let overlap = vip.overlap();
-            ensure!(overlap.is_zero(), "two directors served {} for {overlap:?}", vip.address);
+            ensure!(
+                overlap.is_zero(),
+                "two directors served {} for {overlap:?}",
+                vip.address
+            );
             Ok(())
         })
     }

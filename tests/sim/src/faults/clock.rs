@@ -13,7 +13,10 @@ use std::time::Duration;
 pub fn pause(world: &mut World, victim: NodeId) {
     let (node, env) = world.node_and_env(victim);
     env.record(victim, "process: paused");
-    node.host.paused_until = node.host.paused_until.max(env.now + env.lease_percent(1..350));
+    node.host.paused_until = node
+        .host
+        .paused_until
+        .max(env.now + env.lease_percent(1..350));
 }
 
 pub fn suspend(world: &mut World, victim: NodeId) {
@@ -29,7 +32,10 @@ pub fn suspend_in_isolation(world: &mut World, victim: NodeId) {
 fn suspend_for(world: &mut World, victim: NodeId, lease_percent: Range<u64>) {
     let (node, env) = world.node_and_env(victim);
     let host = &mut node.host;
-    if host.gates().any(|gate| gate.is_wall_limit_late(&host.clocks)) {
+    if host
+        .gates()
+        .any(|gate| gate.is_wall_limit_late(&host.clocks))
+    {
         return;
     }
     env.record(victim, "clock: host suspended");
@@ -55,14 +61,24 @@ pub fn set_wall_clock(world: &mut World, victim: NodeId) {
     let (node, env) = world.node_and_env(victim);
     let timeout_may_be_late = node.executor().is_some_and(|executor| executor.is_arming())
         || node.host.clocks.is_suspended()
-        || node.host.gates().any(|gate| gate.is_timeout_late(&node.host.clocks, env.now));
+        || node
+            .host
+            .gates()
+            .any(|gate| gate.is_timeout_late(&node.host.clocks, env.now));
     let forward = timeout_may_be_late || env.rng.bool();
     step_wall_clock(world, victim, forward, step);
 }
 
 pub fn step_wall_clock(world: &mut World, victim: NodeId, forward: bool, step: Duration) {
     let (node, env) = world.node_and_env(victim);
-    env.record(victim, if forward { "clock: stepped forward" } else { "clock: stepped back" });
+    env.record(
+        victim,
+        if forward {
+            "clock: stepped forward"
+        } else {
+            "clock: stepped back"
+        },
+    );
     if env.now < node.host.paused_until {
         env.count("clock: stepped while paused");
     }

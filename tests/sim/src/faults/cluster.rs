@@ -10,24 +10,36 @@ use std::time::Duration;
 
 /// Pins a group to a node, or unpins it.
 pub fn pin(world: &mut World, _: NodeId) {
-    let (group, node) = (world.random_group(), (!world.env.one_in(4)).then(|| world.random_node()));
+    let (group, node) = (
+        world.random_group(),
+        (!world.env.one_in(4)).then(|| world.random_node()),
+    );
     world.submit(Command::Pin { group, node });
 }
 
 /// Drains or undrains the victim.
 pub fn drain(world: &mut World, victim: NodeId) {
     let drained = !world.env.one_in(3);
-    world.submit(Command::Drain { node: victim, drained });
+    world.submit(Command::Drain {
+        node: victim,
+        drained,
+    });
 }
 
 /// Names a random candidate as a group's successor, based on a state that may be stale.
 pub fn transfer(world: &mut World, _: NodeId) {
     let name = world.random_group();
-    if let Some(group) = world.nodes.iter().find_map(|node| node.raft()?.state.groups.get(&name).cloned())
+    if let Some(group) = world
+        .nodes
+        .iter()
+        .find_map(|node| node.raft()?.state.groups.get(&name).cloned())
         && let Some(holder) = &group.holder
         && let Some(successor) = world.env.rng.choice(group.candidates.keys())
     {
-        world.submit(Command::PrepareTransfer { sid: holder.sid, successors: vec![(name, *successor)] });
+        world.submit(Command::PrepareTransfer {
+            sid: holder.sid,
+            successors: vec![(name, *successor)],
+        });
     }
 }
 
@@ -42,7 +54,12 @@ pub fn force_election(world: &mut World, _: NodeId) {
 
 /// Safety must not depend on the reason for a fence.
 pub fn fence_healthy_holder(world: &mut World, _: NodeId) {
-    let grants = world.checks.committed.groups.values().filter_map(|group| group.holder.as_ref());
+    let grants = world
+        .checks
+        .committed
+        .groups
+        .values()
+        .filter_map(|group| group.holder.as_ref());
     let sessions: Vec<_> = grants.map(|grant| grant.sid).collect();
     if let (Some(leader), Some(sid)) = (world.leader(), world.env.rng.choice(sessions)) {
         world.env.count("lease: healthy holder fenced");
@@ -52,7 +69,9 @@ pub fn fence_healthy_holder(world: &mut World, _: NodeId) {
 
 /// Fences a holder that is cut off from the leader, while voters lose their promises and unflushed entries.
 pub fn fence_and_kill_voters(world: &mut World, _: NodeId) {
-    let (Some(leader), Some(holder)) = (world.leader(), world.holders().first().copied()) else { return };
+    let (Some(leader), Some(holder)) = (world.leader(), world.holders().first().copied()) else {
+        return;
+    };
     world.env.count("lease: voters killed after a fence");
     cut(world, [(leader, holder)].into());
     fence_healthy_holder(world, holder);
@@ -95,21 +114,49 @@ struct VoterSwap {
 
 fn plan_swap(world: &mut World) -> Option<VoterSwap> {
     let leader = world.leader()?;
-    let before = world.membership().filter(|membership| membership.voter_sets.len() == 1)?.voters();
+    let before = world
+        .membership()
+        .filter(|membership| membership.voter_sets.len() == 1)?
+        .voters();
     let holder = world.holders().into_iter().find(|id| *id != leader)?;
-    let others = world.peers_of(leader).into_iter().filter(|id| *id != holder);
+    let others = world
+        .peers_of(leader)
+        .into_iter()
+        .filter(|id| *id != holder);
     let (voters, learners): (Vec<_>, Vec<_>) = others.partition(|id| before.contains(id));
-    let (outgoing, incoming) = (world.env.rng.choice(voters)?, world.env.rng.choice(learners)?);
-    let after = before.iter().map(|id| if *id == outgoing { incoming } else { *id }).collect();
-    Some(VoterSwap { leader, holder, outgoing, incoming, before, after })
+    let (outgoing, incoming) = (
+        world.env.rng.choice(voters)?,
+        world.env.rng.choice(learners)?,
+    );
+    let after = before
+        .iter()
+        .map(|id| if *id == outgoing { incoming } else { *id })
+        .collect();
+    Some(VoterSwap {
+        leader,
+        holder,
+        outgoing,
+        incoming,
+        before,
+        after,
+    })
 }
 
 /// Attacks the rule "voter change wait". An isolated voter is replaced and restored, so it seems to have voted all
 /// along. It has seen no renewal for a whole lease, although the holder kept renewing through the interim voters.
 pub fn replace_and_restore_voter(world: &mut World, victim: NodeId) {
     // The isolated voter must still count as reachable when it is restored.
-    let swap = plan_swap(world).filter(|swap| world.node(swap.holder).ttl() * 2 <= REACHABLE_WINDOW);
-    let Some(VoterSwap { leader, holder, outgoing, before, after, .. }) = swap else {
+    let swap =
+        plan_swap(world).filter(|swap| world.node(swap.holder).ttl() * 2 <= REACHABLE_WINDOW);
+    let Some(VoterSwap {
+        leader,
+        holder,
+        outgoing,
+        before,
+        after,
+        ..
+    }) = swap
+    else {
         return force_voters(world, victim);
     };
     world.env.count("membership: voter replaced and restored");
@@ -123,19 +170,33 @@ pub fn replace_and_restore_voter(world: &mut World, victim: NodeId) {
     world.scripted_until = world.env.now + reconnect + ttl;
     (world.env.forced_voters, world.env.delay_rate) = (Some(after), NORMAL_DELAY_RATE);
     world.set_election_timer(outgoing, restore * 4);
-    world.env.cut_mesh(links_between(outgoing, world.peers_of(outgoing)), reconnect);
-    world.defer(cut_off_holder, move |world| cut(world, links_between(holder, [leader, outgoing])));
+    world
+        .env
+        .cut_mesh(links_between(outgoing, world.peers_of(outgoing)), reconnect);
+    world.defer(cut_off_holder, move |world| {
+        cut(world, links_between(holder, [leader, outgoing]))
+    });
     world.defer(restore, |world| world.env.forced_voters = Some(before));
     world.defer(isolate_holder, move |world| isolate(world, holder));
     if world.env.rng.bool() {
-        world.defer(election, move |world| world.set_election_timer(outgoing, Duration::ZERO));
+        world.defer(election, move |world| {
+            world.set_election_timer(outgoing, Duration::ZERO)
+        });
     }
 }
 
 /// Attacks the rule "membership in acks". The holder reaches one voter with the old membership and one with the new,
 /// but no quorum of either.
 pub fn partition_during_voter_change(world: &mut World, victim: NodeId) {
-    let Some(VoterSwap { leader, holder, outgoing, incoming, after, .. }) = plan_swap(world) else {
+    let Some(VoterSwap {
+        leader,
+        holder,
+        outgoing,
+        incoming,
+        after,
+        ..
+    }) = plan_swap(world)
+    else {
         return force_voters(world, victim);
     };
     world.env.count("membership: partition during a change");
@@ -143,9 +204,14 @@ pub fn partition_during_voter_change(world: &mut World, victim: NodeId) {
     world.env.forced_voters = Some(after);
     let duration = world.env.lease_percent(200..500);
     world.set_election_timer(outgoing, duration);
-    world.env.cut_mesh(links_between(leader, [outgoing]), duration);
+    world
+        .env
+        .cut_mesh(links_between(leader, [outgoing]), duration);
     let holder_side = world.ids_where(|node| ![leader, incoming].contains(&node.id()));
-    let links = holder_side.into_iter().flat_map(|id| links_between(id, [leader, incoming])).collect();
+    let links = holder_side
+        .into_iter()
+        .flat_map(|id| links_between(id, [leader, incoming]))
+        .collect();
     let delay = world.env.lease_percent(10..50);
     world.defer(delay, |world| cut(world, links));
 }

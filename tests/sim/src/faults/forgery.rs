@@ -21,10 +21,26 @@ const UNKNOWN_ROUTER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 66));
 fn advertisement(world: &mut World, source: IpAddr, priorities: &[u8]) -> Packet {
     let instance = INSTANCES[world.random_instance()];
     let config = &world.env.baseline.to_config().instances[instance];
-    let header = IpHeader { source, destination: config.multicast_group(), ttl: TTL };
-    let payload = config.advert_format().encode(world.env.pick(priorities), source, header.destination);
-    let vrrp = VrrpPacket { interface: config.interface.as_str().into(), header, ah_ip_header: None, payload };
-    Packet { instance, vrrp, must_be_ignored: true }
+    let header = IpHeader {
+        source,
+        destination: config.multicast_group(),
+        ttl: TTL,
+    };
+    let payload =
+        config
+            .advert_format()
+            .encode(world.env.pick(priorities), source, header.destination);
+    let vrrp = VrrpPacket {
+        interface: config.interface.as_str().into(),
+        header,
+        ah_ip_header: None,
+        payload,
+    };
+    Packet {
+        instance,
+        vrrp,
+        must_be_ignored: true,
+    }
 }
 
 pub fn advertise_as_legacy_peer(world: &mut World, _: NodeId) {
@@ -38,10 +54,19 @@ pub fn advertise_as_legacy_peer(world: &mut World, _: NodeId) {
 pub fn forge_packet(world: &mut World, _: NodeId) {
     let is_damaged = world.env.rng.bool();
     let member = world.env.pick(&world.env.directors.clone());
-    let source = if is_damaged { lan::address_of(member).into() } else { UNKNOWN_ROUTER };
+    let source = if is_damaged {
+        lan::address_of(member).into()
+    } else {
+        UNKNOWN_ROUTER
+    };
     let mut packet = advertisement(world, source, &[0, 100, 255]);
     if is_damaged {
-        let (VrrpPacket { header, payload, .. }, rng) = (&mut packet.vrrp, &mut world.env.rng);
+        let (
+            VrrpPacket {
+                header, payload, ..
+            },
+            rng,
+        ) = (&mut packet.vrrp, &mut world.env.rng);
         let offset = rng.usize(..payload.len());
         match rng.u8(0..4) {
             0 => header.ttl = rng.u8(..TTL),
@@ -55,28 +80,61 @@ pub fn forge_packet(world: &mut World, _: NodeId) {
 
 /// Sends acks for another process, renewals for another node's session, and `TransferReady` from non-holders.
 pub fn forge_lease_messages(World { env, nodes, .. }: &mut World, _: NodeId) {
-    let Some(raft) = nodes.iter().find_map(|node| node.raft()) else { return };
-    let membership = Membership { learners: Default::default(), ..Membership::clone(&raft.effective()) };
+    let Some(raft) = nodes.iter().find_map(|node| node.raft()) else {
+        return;
+    };
+    let membership = Membership {
+        learners: Default::default(),
+        ..Membership::clone(&raft.effective())
+    };
     for (&sid, session) in &raft.state.sessions {
         let (seq, process) = (env.rng.u64(1..200), env.rng.u64(..));
         for voter in membership.voters() {
-            let ack = Ack { sid, seq, process, membership: membership.clone() };
+            let ack = Ack {
+                sid,
+                seq,
+                process,
+                membership: membership.clone(),
+            };
             env.send(voter, session.node, Message::Forged(LeaseMessage::Ack(ack)));
             if voter != session.node {
                 env.send(
                     voter,
                     voter,
-                    Message::Forged(LeaseMessage::Renew(Renew { sid, seq, process, acted_index: 0 })),
+                    Message::Forged(LeaseMessage::Renew(Renew {
+                        sid,
+                        seq,
+                        process,
+                        acted_index: 0,
+                    })),
                 );
             }
         }
     }
-    let node_of = |grant: &Grant| raft.state.sessions.get(&grant.sid).map(|session| session.node);
+    let node_of = |grant: &Grant| {
+        raft.state
+            .sessions
+            .get(&grant.sid)
+            .map(|session| session.node)
+    };
     for group in raft.state.groups.values() {
-        let (Some(holder), Some(successor)) = (&group.holder, &group.successor) else { continue };
-        let Some(to) = node_of(successor) else { continue };
-        for from in env.directors.clone().into_iter().filter(|from| Some(*from) != node_of(holder)) {
-            env.send(from, to, Message::Forged(LeaseMessage::TransferReady(successor.token)));
+        let (Some(holder), Some(successor)) = (&group.holder, &group.successor) else {
+            continue;
+        };
+        let Some(to) = node_of(successor) else {
+            continue;
+        };
+        for from in env
+            .directors
+            .clone()
+            .into_iter()
+            .filter(|from| Some(*from) != node_of(holder))
+        {
+            env.send(
+                from,
+                to,
+                Message::Forged(LeaseMessage::TransferReady(successor.token)),
+            );
         }
     }
 }

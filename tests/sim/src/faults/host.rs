@@ -33,8 +33,17 @@ pub fn slow_kernel(world: &mut World, victim: NodeId) {
 
 /// Causes a failover in which the victim's release or the successor's claim fails.
 pub fn fail_call(world: &mut World, victim: NodeId) {
-    let call = world.env.pick(&[Call::WriteRecord, Call::CloseGroup, Call::AddAddresses, Call::OpenGroup]);
-    let affected = if matches!(call, Call::AddAddresses | Call::OpenGroup) { world.ids() } else { vec![victim] };
+    let call = world.env.pick(&[
+        Call::WriteRecord,
+        Call::CloseGroup,
+        Call::AddAddresses,
+        Call::OpenGroup,
+    ]);
+    let affected = if matches!(call, Call::AddAddresses | Call::OpenGroup) {
+        world.ids()
+    } else {
+        vec![victim]
+    };
     for id in affected {
         world.host(id).faults.failing_calls = vec![call];
     }
@@ -45,13 +54,25 @@ pub fn fail_call(world: &mut World, victim: NodeId) {
 pub fn disable_instance(world: &mut World, victim: NodeId) {
     let instance = world.random_instance();
     // A short flap ends before the release that it causes.
-    let duration = if world.env.one_in(6) { world.env.micros(100..2_000) } else { world.env.lease_percent(1..300) };
+    let duration = if world.env.one_in(6) {
+        world.env.micros(100..2_000)
+    } else {
+        world.env.lease_percent(1..300)
+    };
     if world.host(victim).settings().instances[instance].has_tracker {
         world.env.record(victim, "link: tracker failed");
-        world.host(victim).faults.failed_trackers.insert(INSTANCES[instance]);
+        world
+            .host(victim)
+            .faults
+            .failed_trackers
+            .insert(INSTANCES[instance]);
         world.env.notify(victim, ExecutorEvent::TrackersChanged);
         world.defer(duration, move |world| {
-            world.host(victim).faults.failed_trackers.remove(INSTANCES[instance]);
+            world
+                .host(victim)
+                .faults
+                .failed_trackers
+                .remove(INSTANCES[instance]);
             world.env.notify(victim, ExecutorEvent::TrackersChanged);
         });
     } else {
@@ -68,7 +89,12 @@ pub fn disable_instance(world: &mut World, victim: NodeId) {
 /// Deletes a virtual MAC device, or deletes an interface and creates it again with a new index.
 pub fn recreate_link(world: &mut World, victim: NodeId) {
     world.host(victim).externally_changed = true;
-    let device = world.host(victim).kernel.virtual_mac_devices().next().cloned();
+    let device = world
+        .host(victim)
+        .kernel
+        .virtual_mac_devices()
+        .next()
+        .cloned();
     if let Some(device) = device.filter(|_| world.env.rng.bool()) {
         world.env.record(victim, "link: virtual MAC device deleted");
         return world.change_links(victim, |kernel| kernel.delete_device(&device));
@@ -78,7 +104,11 @@ pub fn recreate_link(world: &mut World, victim: NodeId) {
     world.env.record(victim, "link: deleted");
     world.change_links(victim, |kernel| kernel.delete_device(interface));
     // After a short delay, the link monitor sees only the new index.
-    let delay = if world.env.rng.bool() { world.env.micros(0..500) } else { world.env.lease_percent(1..200) };
+    let delay = if world.env.rng.bool() {
+        world.env.micros(0..500)
+    } else {
+        world.env.lease_percent(1..200)
+    };
     world.defer(delay, move |world| {
         world.env.record(victim, "link: re-created");
         world.change_links(victim, |kernel| kernel.create_device(interface, None));

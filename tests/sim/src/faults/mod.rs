@@ -147,7 +147,10 @@ fn inject_next(world: &mut World, theme: Mix, max_gap: u64) {
     let gap = world.env.lease_percent(1..max_gap);
     world.defer(gap, repeat);
     let mix = if world.env.one_in(5) { ALL } else { theme };
-    let faults: Vec<Fault> = mix.iter().flat_map(|(fault, weight)| std::iter::repeat_n(*fault, *weight)).collect();
+    let faults: Vec<Fault> = mix
+        .iter()
+        .flat_map(|(fault, weight)| std::iter::repeat_n(*fault, *weight))
+        .collect();
     let victim = choose_victim(world);
     world.env.pick(&faults)(world, victim);
 }
@@ -158,5 +161,9 @@ fn choose_victim(world: &mut World) -> NodeId {
         2 => world.ids_where(|node| node.raft().is_some_and(|raft| raft.is_leader())),
         _ => Vec::new(),
     };
-    world.env.rng.choice(preferred).unwrap_or_else(|| world.random_node())
+    world
+        .env
+        .rng
+        .choice(preferred)
+        .unwrap_or_else(|| world.random_node())
 }

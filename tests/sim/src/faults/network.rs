@@ -14,10 +14,19 @@ pub fn cut(world: &mut World, links: Links) {
 
 /// Assigns each node to a random side, and returns the links between the sides.
 fn random_partition(world: &mut World, sides: u8) -> Links {
-    let nodes: Vec<_> = world.ids().into_iter().map(|id| (id, world.env.rng.u8(..sides))).collect();
+    let nodes: Vec<_> = world
+        .ids()
+        .into_iter()
+        .map(|id| (id, world.env.rng.u8(..sides)))
+        .collect();
     let mut links = Links::new();
     for (from, side) in &nodes {
-        links.extend(nodes.iter().filter(|(_, other)| other != side).map(|(to, _)| (*from, *to)));
+        links.extend(
+            nodes
+                .iter()
+                .filter(|(_, other)| other != side)
+                .map(|(to, _)| (*from, *to)),
+        );
     }
     links
 }
@@ -31,8 +40,15 @@ pub fn partition(world: &mut World, _: NodeId) {
 /// Disables one network, often for the victim only. A second loss soon afterwards may cut some pairs of nodes off.
 pub fn lose_link(world: &mut World, victim: NodeId) {
     let env = &mut world.env;
-    env.count(if env.networks.losses.is_empty() { "network: link lost" } else { "network: second link lost" });
-    let loss = LinkLoss { network: env.rng.usize(..NETWORK_COUNT), node: env.rng.bool().then_some(victim) };
+    env.count(if env.networks.losses.is_empty() {
+        "network: link lost"
+    } else {
+        "network: second link lost"
+    });
+    let loss = LinkLoss {
+        network: env.rng.usize(..NETWORK_COUNT),
+        node: env.rng.bool().then_some(victim),
+    };
     let duration = env.lease_percent(5..500);
     env.lose_link(loss, duration);
     if env.one_in(3) {
@@ -50,8 +66,19 @@ pub fn partition_lan(world: &mut World, _: NodeId) {
 pub fn cut_one_way(world: &mut World, victim: NodeId) {
     world.env.count("network: one-way cut");
     let (outbound, all_peers) = (world.env.rng.bool(), world.env.rng.bool());
-    let peers = world.peers_of(victim).into_iter().filter(|_| all_peers || world.env.rng.bool());
-    let links = peers.map(|peer| if outbound { (victim, peer) } else { (peer, victim) }).collect();
+    let peers = world
+        .peers_of(victim)
+        .into_iter()
+        .filter(|_| all_peers || world.env.rng.bool());
+    let links = peers
+        .map(|peer| {
+            if outbound {
+                (victim, peer)
+            } else {
+                (peer, victim)
+            }
+        })
+        .collect();
     cut(world, links);
 }
 
@@ -82,11 +109,18 @@ pub fn change_link_quality(World { env, .. }: &mut World, _: NodeId) {
 
 pub fn distort_lan_reports(world: &mut World, _: NodeId) {
     world.env.count("lan: false reachability reports");
-    let (group, report) = (world.random_group(), world.env.pick(&[Holder, Holder, Majority, Isolated]));
+    let (group, report) = (
+        world.random_group(),
+        world.env.pick(&[Holder, Holder, Majority, Isolated]),
+    );
     force_lan_reports(world, group, report);
 }
 
 pub fn force_lan_reports(world: &mut World, group: GroupName, report: LanReachability) {
     let reports = world.ids().into_iter().map(|id| (id, report)).collect();
-    world.env.forced_lan_reports.get_or_insert_default().insert(group, reports);
+    world
+        .env
+        .forced_lan_reports
+        .get_or_insert_default()
+        .insert(group, reports);
 }

@@ -12,7 +12,11 @@ use std::time::Duration;
 
 /// Half of the restarts are fast enough to resume the session.
 fn random_downtime(World { env, .. }: &mut World) -> Duration {
-    if env.rng.bool() { env.lease_percent(1..10) } else { env.lease_percent(10..400) }
+    if env.rng.bool() {
+        env.lease_percent(1..10)
+    } else {
+        env.lease_percent(10..400)
+    }
 }
 
 pub fn kill(world: &mut World, victim: NodeId) {
@@ -66,7 +70,11 @@ pub fn switch_version(world: &mut World, victim: NodeId) {
     let downtime = world.env.lease_percent(1..100);
     world.kill(victim, downtime);
     let (node, env) = world.node_and_env(victim);
-    let other = if node.host.version == Version::Older { Version::Newer } else { Version::Older };
+    let other = if node.host.version == Version::Older {
+        Version::Newer
+    } else {
+        Version::Older
+    };
     let has_other_format = env.one_in(4);
     if has_other_format || !other.can_decode_entries(&node.host.disk.log) {
         return env.count("upgrade: build cannot read the disk");

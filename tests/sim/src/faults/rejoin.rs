@@ -17,20 +17,35 @@ pub fn revert_disk(world: &mut World, victim: NodeId) {
         world.env.record(victim, "rejoin: disk reverted");
         let downtime = world.env.lease_percent(1..50);
         world.cut_power(victim, downtime);
-        world.host(victim).disk = Disk { status: LogStatus::Unusable(LogFault::Reverted), ..snapshot };
+        world.host(victim).disk = Disk {
+            status: LogStatus::Unusable(LogFault::Reverted),
+            ..snapshot
+        };
     });
 }
 
 /// Whether the victim can be demoted, whichever membership prevails. Otherwise only a forced recovery would help.
 fn others_have_quorum(world: &World, victim: NodeId) -> bool {
-    let intact = BTreeSet::from_iter(world.ids_where(|node| node.id() != victim && node.host.disk.may_vote()));
-    world.nodes.iter().all(|node| node.host.disk.memberships().all(|membership| membership.is_quorum(&intact)))
-        && world.nodes.iter().filter_map(|node| node.raft()).all(|raft| raft.effective().is_quorum(&intact))
+    let intact = BTreeSet::from_iter(
+        world.ids_where(|node| node.id() != victim && node.host.disk.may_vote()),
+    );
+    world.nodes.iter().all(|node| {
+        node.host
+            .disk
+            .memberships()
+            .all(|membership| membership.is_quorum(&intact))
+    }) && world
+        .nodes
+        .iter()
+        .filter_map(|node| node.raft())
+        .all(|raft| raft.effective().is_quorum(&intact))
 }
 
 /// Raises the tokens, as a majority does when it meets a node that was recovered by mistake.
 pub fn overrule_recovery(world: &mut World, _: NodeId) {
-    let Some(cluster) = &world.checks.committed.cluster else { return };
+    let Some(cluster) = &world.checks.committed.cluster else {
+        return;
+    };
     // The recovery has just happened, on a node that knows no later epoch than the first.
     let foreign = ClusterEpoch::FIRST.next(0, world.env.now);
     if !foreign.supersedes(cluster.epoch) {
@@ -40,5 +55,8 @@ pub fn overrule_recovery(world: &mut World, _: NodeId) {
     let foreign_token = FencingToken(foreign.first_token);
     let epoch = foreign.next(foreign_token.0, world.env.now);
     world.env.count("rejoin: recovery overruled");
-    world.submit(Command::AdvanceEpoch { epoch, foreign_token });
+    world.submit(Command::AdvanceEpoch {
+        epoch,
+        foreign_token,
+    });
 }

@@ -17,11 +17,16 @@ pub fn change_priority(world: &mut World, victim: NodeId) {
 /// Moves addresses between two instances, usually at the holder, and often again before the first change is committed.
 pub fn move_addresses(world: &mut World, victim: NodeId) {
     let instance = world.random_instance();
-    let holder = world.checks.committed.holder_node(world.env.baseline.group_of(instance));
+    let holder = world
+        .checks
+        .committed
+        .holder_node(world.env.baseline.group_of(instance));
     let victim = holder.filter(|_| !world.env.one_in(4)).unwrap_or(victim);
     let edit = move |world: &mut World| {
         let count = world.env.rng.u8(0..3);
-        roll_out(world, victim, move |settings| settings.instances[instance].moved_addresses = count);
+        roll_out(world, victim, move |settings| {
+            settings.instances[instance].moved_addresses = count
+        });
     };
     edit(world);
     for _ in 0..world.env.rng.u8(0..3) {
@@ -44,10 +49,16 @@ pub fn restructure(world: &mut World, victim: NodeId) {
     ];
     let (option, instance) = (world.env.pick(&options), world.random_instance());
     let value = !*option(&mut world.host(victim).settings().clone(), instance);
-    roll_out(world, victim, move |settings| *option(settings, instance) = value);
+    roll_out(world, victim, move |settings| {
+        *option(settings, instance) = value
+    });
     if world.env.one_in(3) {
         let delay = world.env.lease_percent(0..60);
-        world.defer(delay, move |world| roll_out(world, victim, move |settings| *option(settings, instance) = !value));
+        world.defer(delay, move |world| {
+            roll_out(world, victim, move |settings| {
+                *option(settings, instance) = !value
+            })
+        });
     }
 }
 
@@ -56,7 +67,9 @@ pub const MODES: [VipMode; 3] = [VipMode::Vrrp, VipMode::Routed, VipMode::Anycas
 pub fn change_mode(world: &mut World, victim: NodeId) {
     world.env.count("reload: mode changed");
     let (instance, mode) = (world.random_instance(), world.env.pick(&MODES));
-    roll_out(world, victim, move |settings| settings.instances[instance].mode = mode);
+    roll_out(world, victim, move |settings| {
+        settings.instances[instance].mode = mode
+    });
 }
 
 /// Reloads `first` now, and in half of the cases the other nodes soon afterwards.

@@ -17,7 +17,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub fn run(world: &mut World) {
     let survivor = world.env.pick(&world.env.directors.clone());
-    world.env.record(survivor, "recovery: forced while a lease was live");
+    world
+        .env
+        .record(survivor, "recovery: forced while a lease was live");
     // Every gate stays armed until its lease ends. The survivor's log may lack any number of entries.
     for id in world.ids() {
         let (node, env) = world.node_and_env(id);
@@ -26,19 +28,29 @@ pub fn run(world: &mut World) {
     }
     end_faults(world);
     let known = &world.node(survivor).host.disk.snapshot.state;
-    world.run_for(longest_promise(known, world.env.longest_ttl(), false, world.env.close_delay));
+    world.run_for(longest_promise(
+        known,
+        world.env.longest_ttl(),
+        false,
+        world.env.close_delay,
+    ));
     world.run_until(world.node(survivor).host.paused_until);
 
     let now = world.env.now;
     begin_epoch(&mut world.host(survivor).disk, survivor, now);
     world.env.persistent_faults = PersistentFaults::default();
-    world.peers_of(survivor).into_iter().for_each(|id| world.env.persistent_faults.add(Killed, id, now));
+    world
+        .peers_of(survivor)
+        .into_iter()
+        .for_each(|id| world.env.persistent_faults.add(Killed, id, now));
     let (node, env) = world.node_and_env(survivor);
     node.start(env);
 
     while !world.has_failed() && owners(world).iter().any(|owner| *owner != Some(survivor)) {
         if world.env.now > now + RECOVERY_TIMEOUT {
-            return world.env.fail(format!("bounded failover: {survivor} does not serve after a forced recovery"));
+            return world.env.fail(format!(
+                "bounded failover: {survivor} does not serve after a forced recovery"
+            ));
         }
         world.run_for(POLL_INTERVAL);
     }
@@ -47,13 +59,49 @@ pub fn run(world: &mut World) {
 /// Replaces the log as the real store does.
 fn begin_epoch(disk: &mut Disk, survivor: NodeId, now: Duration) {
     let entries = (disk.snapshot.index + 1..).zip(&disk.log);
-    let state = disk.snapshot.state.replayed(entries.filter_map(|(index, entry)| {
-        if let Payload::Command(command) = &entry.payload { Some((index, entry.leadership, command)) } else { None }
-    }));
+    let state = disk
+        .snapshot
+        .state
+        .replayed(entries.filter_map(|(index, entry)| {
+            if let Payload::Command(command) = &entry.payload {
+                Some((index, entry.leadership, command))
+            } else {
+                None
+            }
+        }));
     let epoch = state.cluster.as_ref().expect("the cluster exists").epoch;
-    let epoch = epoch.next(state.token_at(disk.snapshot.index + disk.log.len() as u64).0, now);
-    let state = Arc::new(state.recovered(survivor, &BTreeSet::new(), epoch).expect("no node leaves the cluster"));
-    let (index, leadership) = (epoch.first_token, Leadership { term: disk.vote.term + 1, node: survivor });
-    let membership = Membership { leadership, index, voter_sets: vec![[survivor].into()], learners: BTreeSet::new() };
-    *disk = Disk { vote: leadership, snapshot: Snapshot { index, leadership, state, membership }, ..Disk::default() };
+    let epoch = epoch.next(
+        state
+            .token_at(disk.snapshot.index + disk.log.len() as u64)
+            .0,
+        now,
+    );
+    let state = Arc::new(
+        state
+            .recovered(survivor, &BTreeSet::new(), epoch)
+            .expect("no node leaves the cluster"),
+    );
+    let (index, leadership) = (
+        epoch.first_token,
+        Leadership {
+            term: disk.vote.term + 1,
+            node: survivor,
+        },
+    );
+    let membership = Membership {
+        leadership,
+        index,
+        voter_sets: vec![[survivor].into()],
+        learners: BTreeSet::new(),
+    };
+    *disk = Disk {
+        vote: leadership,
+        snapshot: Snapshot {
+            index,
+            leadership,
+            state,
+            membership,
+        },
+        ..Disk::default()
+    };
 }

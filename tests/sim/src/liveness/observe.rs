@@ -27,26 +27,50 @@ pub fn extra_close_delay(world: &World) -> Duration {
 }
 
 pub fn longest_ttl(world: &World) -> Duration {
-    let sessions = world.checks.committed.sessions.values().map(|session| session.ttl);
-    sessions.chain(world.nodes.iter().map(Node::ttl)).max().unwrap_or_default()
+    let sessions = world
+        .checks
+        .committed
+        .sessions
+        .values()
+        .map(|session| session.ttl);
+    sessions
+        .chain(world.nodes.iter().map(Node::ttl))
+        .max()
+        .unwrap_or_default()
 }
 
 /// The lease duration of `node`. While its lease is being shortened, the voters still wait for the longer one.
 pub fn ttl_of(world: &World, node: NodeId) -> Duration {
-    let sessions = world.checks.committed.sessions.values().filter(|session| session.node == node);
-    sessions.map(|session| session.ttl).fold(world.node(node).ttl(), Duration::max)
+    let sessions = world
+        .checks
+        .committed
+        .sessions
+        .values()
+        .filter(|session| session.node == node);
+    sessions
+        .map(|session| session.ttl)
+        .fold(world.node(node).ttl(), Duration::max)
 }
 
 pub fn two_elections(world: &World) -> Duration {
-    world.nodes.iter().map(|node| node.host.settings().profile.raft.election_max * 2).max().unwrap_or_default()
+    world
+        .nodes
+        .iter()
+        .map(|node| node.host.settings().profile.raft.election_max * 2)
+        .max()
+        .unwrap_or_default()
 }
 
 pub fn is_voter(world: &World, node: NodeId) -> bool {
-    world.membership().is_some_and(|membership| membership.is_voter(node))
+    world
+        .membership()
+        .is_some_and(|membership| membership.is_voter(node))
 }
 
 pub fn tolerates_voter_loss(world: &World) -> bool {
-    world.membership().is_some_and(|membership| membership.voters().len() >= 3)
+    world
+        .membership()
+        .is_some_and(|membership| membership.voters().len() >= 3)
 }
 
 pub fn has_quorum_without(world: &World, node: NodeId) -> bool {
@@ -55,29 +79,59 @@ pub fn has_quorum_without(world: &World, node: NodeId) -> bool {
 
 /// The node that serves the group.
 pub fn owner(world: &World, group: &str) -> Option<NodeId> {
-    world.nodes.iter().find(|node| node.host.serves(world.env.now, group)).map(Node::id)
+    world
+        .nodes
+        .iter()
+        .find(|node| node.host.serves(world.env.now, group))
+        .map(Node::id)
 }
 
 /// The owner of each of `world.groups`.
 pub fn owners(world: &World) -> Vec<Option<NodeId>> {
-    world.groups.iter().map(|group| owner(world, group)).collect()
+    world
+        .groups
+        .iter()
+        .map(|group| owner(world, group))
+        .collect()
 }
 
 /// The nodes that could take the group from `holder` immediately.
 pub fn standbys(world: &World, group: &str, holder: NodeId) -> Vec<NodeId> {
     let state = &world.checks.committed;
-    let candidates = state.groups.get(group).into_iter().flat_map(|group| group.candidates.keys());
+    let candidates = state
+        .groups
+        .get(group)
+        .into_iter()
+        .flat_map(|group| group.candidates.keys());
     let eligible = candidates.filter(|sid| state.ineligible_reason(group, **sid).is_none());
-    let nodes = eligible.filter_map(|sid| state.sessions.get(sid)).map(|session| session.node);
-    nodes.filter(|id| *id != holder && requests_lease(world, world.node(*id), group)).collect()
+    let nodes = eligible
+        .filter_map(|sid| state.sessions.get(sid))
+        .map(|session| session.node);
+    nodes
+        .filter(|id| *id != holder && requests_lease(world, world.node(*id), group))
+        .collect()
 }
 
 /// False while one of the group's routers is in FAULT or waits for a legacy MASTER.
 pub fn requests_lease(world: &World, node: &Node, group: &str) -> bool {
-    let Some(executor) = node.executor() else { return false };
-    let instances = executor.director().status(node.host.clocks.read(world.env.now)).instances;
-    let is_candidate = |index: usize| instances.get(INSTANCES[index]).is_some_and(|status| status.vrrp.candidate);
-    world.env.baseline.instances_of(group).into_iter().all(is_candidate)
+    let Some(executor) = node.executor() else {
+        return false;
+    };
+    let instances = executor
+        .director()
+        .status(node.host.clocks.read(world.env.now))
+        .instances;
+    let is_candidate = |index: usize| {
+        instances
+            .get(INSTANCES[index])
+            .is_some_and(|status| status.vrrp.candidate)
+    };
+    world
+        .env
+        .baseline
+        .instances_of(group)
+        .into_iter()
+        .all(is_candidate)
 }
 
 /// A group that can fail over.
@@ -94,7 +148,12 @@ pub fn random_target(world: &mut World) -> Option<Target> {
     let holder = owner(world, &group)?;
     let standby = world.env.rng.choice(standbys(world, &group, holder))?;
     let instance = world.env.pick(&world.env.baseline.instances_of(&group));
-    Some(Target { group, holder, standby, interface: world.env.baseline.interface_of(instance) })
+    Some(Target {
+        group,
+        holder,
+        standby,
+        interface: world.env.baseline.interface_of(instance),
+    })
 }
 
 #[derive(Debug, Default)]
@@ -105,14 +164,27 @@ pub struct Disruptions {
 }
 
 /// Runs for `duration` or until `is_done`, and examines every group after each event.
-pub fn watch(world: &mut World, duration: Duration, is_done: impl Fn(&World) -> bool) -> Disruptions {
+pub fn watch(
+    world: &mut World,
+    duration: Duration,
+    is_done: impl Fn(&World) -> bool,
+) -> Disruptions {
     let (end, initial_owners) = (world.env.now + duration, owners(world));
     let mut disruptions = Disruptions::default();
     let mut down_since = vec![None; initial_owners.len()];
     while !is_done(world) && world.step(end) {
-        for ((group, initial), down_since) in world.groups.iter().zip(&initial_owners).zip(&mut down_since) {
+        for ((group, initial), down_since) in world
+            .groups
+            .iter()
+            .zip(&initial_owners)
+            .zip(&mut down_since)
+        {
             let (owner, now) = (owner(world, group), world.env.now);
-            let since = if owner.is_some() { down_since.take() } else { Some(*down_since.get_or_insert(now)) };
+            let since = if owner.is_some() {
+                down_since.take()
+            } else {
+                Some(*down_since.get_or_insert(now))
+            };
             if let Some(since) = since {
                 let longest = disruptions.outages.entry(group.clone()).or_default();
                 *longest = (now - since).max(*longest);
@@ -126,11 +198,18 @@ pub fn watch(world: &mut World, duration: Duration, is_done: impl Fn(&World) -> 
 }
 
 /// Runs until `condition` holds, and reports a violation if that takes longer than `bound`.
-pub fn expect_within(world: &mut World, bound: Duration, goal: &str, condition: impl Fn(&World) -> bool) {
+pub fn expect_within(
+    world: &mut World,
+    bound: Duration,
+    goal: &str,
+    condition: impl Fn(&World) -> bool,
+) {
     let end = world.env.now + bound;
     while !condition(world) {
         if !world.step(end) {
-            return world.env.fail(format!("bounded failover: waited {bound:?} for {goal}"));
+            return world
+                .env
+                .fail(format!("bounded failover: waited {bound:?} for {goal}"));
         }
     }
 }

@@ -40,14 +40,25 @@ fn stall_each_new_holder(world: &mut World) {
     let stall = world.env.longest_ttl() * 3 / 2;
     for _ in 0..world.env.directors.len() * MAX_TAKEOVERS_PER_DIRECTOR {
         let goal = format!("{group} to be served after a stall");
-        expect_within(world, RECOVERY_TIMEOUT, &goal, |world| owner(world, &group).is_some());
-        let Some(holder) = owner(world, &group) else { return };
+        expect_within(world, RECOVERY_TIMEOUT, &goal, |world| {
+            owner(world, &group).is_some()
+        });
+        let Some(holder) = owner(world, &group) else {
+            return;
+        };
         // A script needs a moment to start.
         world.run_for(Duration::from_millis(5));
         world.env.record(holder, "trial: stall after each takeover");
-        world.env.cut_mesh(links_between(holder, world.peers_of(holder)), stall);
+        world
+            .env
+            .cut_mesh(links_between(holder, world.peers_of(holder)), stall);
 
-        let has_lost = |world: &World| world.node(holder).lease_status(world.env.now).is_none_or(|it| it.sid.is_none());
+        let has_lost = |world: &World| {
+            world
+                .node(holder)
+                .lease_status(world.env.now)
+                .is_none_or(|it| it.sid.is_none())
+        };
         let disruptions = watch(world, stall * 2, has_lost);
         // The gate closes slightly before the lease ends. That pause is no takeover, and starts no script.
         if !has_lost(world) && !disruptions.moved.contains(&group) {
@@ -56,9 +67,16 @@ fn stall_each_new_holder(world: &mut World) {
 
         // The gate closes a moment after the loss. Until then, the same takeover would be counted again.
         let has_closed = |world: &World| !has_lost(world) || owner(world, &group) != Some(holder);
-        expect_within(world, RECOVERY_TIMEOUT, &format!("{holder} to close its gate"), has_closed);
+        expect_within(
+            world,
+            RECOVERY_TIMEOUT,
+            &format!("{holder} to close its gate"),
+            has_closed,
+        );
     }
-    world.env.fail(format!("settling: {group} still moves after each stall of {stall:?}"));
+    world.env.fail(format!(
+        "settling: {group} still moves after each stall of {stall:?}"
+    ));
 }
 
 fn expect_smooth_return(world: &mut World, damping: Duration) {
@@ -69,12 +87,27 @@ fn expect_smooth_return(world: &mut World, damping: Duration) {
         world.submit(Command::Pin { group, node });
     }
 
-    let is_normal = |world: &World| world.checks.committed.sessions.values().all(|session| !session.lengthened);
+    let is_normal = |world: &World| {
+        world
+            .checks
+            .committed
+            .sessions
+            .values()
+            .all(|session| !session.lengthened)
+    };
     let timeout = damping + MAX_LENGTHENED_TTL * 2;
     let disruptions = watch(world, timeout, is_normal);
     if !is_normal(world) {
-        world.env.fail(format!("settling: a lease is still lengthened after {timeout:?}"));
-    } else if disruptions.outages.keys().any(|group| !disruptions.moved.contains(group)) {
-        world.env.fail(format!("no needless failover: shortening the lease caused {disruptions:?}"));
+        world.env.fail(format!(
+            "settling: a lease is still lengthened after {timeout:?}"
+        ));
+    } else if disruptions
+        .outages
+        .keys()
+        .any(|group| !disruptions.moved.contains(group))
+    {
+        world.env.fail(format!(
+            "no needless failover: shortening the lease caused {disruptions:?}"
+        ));
     }
 }

@@ -33,22 +33,45 @@ pub fn run(world: &mut World) {
     end_faults(world);
     for node in world.env.directors.clone() {
         world.reload(node, |settings| {
-            settings.instances.iter_mut().for_each(|instance| (instance.priority, instance.preempt) = (PRIORITY, true));
+            settings
+                .instances
+                .iter_mut()
+                .for_each(|instance| (instance.priority, instance.preempt) = (PRIORITY, true));
         });
     }
     wait_until_stable(world, RECOVERY_TIMEOUT + world.env.baseline.legacy_wait());
     let warm_up = WARM_UP.max(longest_ttl(world)) + world.env.millis(0..1000);
     world.run_for(warm_up);
-    let Some(target) = random_target(world) else { return };
-    if new_standby { check_new_standby(world, &target) } else { check_fault_pair(world, &target) }
+    let Some(target) = random_target(world) else {
+        return;
+    };
+    if new_standby {
+        check_new_standby(world, &target)
+    } else {
+        check_fault_pair(world, &target)
+    }
 }
 
 fn check_fault_pair(world: &mut World, target @ Target { group, holder, .. }: &Target) {
-    let all = [&LOG_FAULTS[..], &NODE_FAULTS, &HANDOVER_REASONS, &[Restarted]].concat();
-    let first = if world.env.rng.bool() { &LOG_FAULTS[..] } else { &all };
+    let all = [
+        &LOG_FAULTS[..],
+        &NODE_FAULTS,
+        &HANDOVER_REASONS,
+        &[Restarted],
+    ]
+    .concat();
+    let first = if world.env.rng.bool() {
+        &LOG_FAULTS[..]
+    } else {
+        &all
+    };
     inject_one_of(world, first, target);
     if !world.env.one_in(8) {
-        let gap = if world.env.rng.bool() { world.env.millis(0..50) } else { world.env.lease_percent(0..300) };
+        let gap = if world.env.rng.bool() {
+            world.env.millis(0..50)
+        } else {
+            world.env.lease_percent(0..300)
+        };
         advance(world, gap, target);
         inject_one_of(world, &all, target);
     }
@@ -65,27 +88,46 @@ fn check_fault_pair(world: &mut World, target @ Target { group, holder, .. }: &T
         bound = bound.max(WARM_UP + TAKEOVER_TIME * 2);
     }
     advance(world, bound, target);
-    let is_served = |world: &World| owner(world, group).is_some_and(|owner| faults.may_serve(owner));
+    let is_served =
+        |world: &World| owner(world, group).is_some_and(|owner| faults.may_serve(owner));
     // A planned move may be in progress at this instant.
     watch(world, transfer_bound(world), is_served);
     let owner = owner(world, group);
     if !is_served(world) {
-        return world.env.fail(format!("bounded failover: {group} is on {owner:?} {bound:?} after {faults:?}"));
+        return world.env.fail(format!(
+            "bounded failover: {group} is on {owner:?} {bound:?} after {faults:?}"
+        ));
     }
     let must_stay = faults.may_serve(*holder) && !faults.includes(&[Restarted]);
     if must_stay && owner != Some(*holder) {
-        return world.env.fail(format!("no needless failover: {group} left {holder} after {faults:?}"));
+        return world.env.fail(format!(
+            "no needless failover: {group} left {holder} after {faults:?}"
+        ));
     }
-    world.env.count(if faults.count() == 2 { "persistent: pair of faults" } else { "persistent: single fault" });
+    world.env.count(if faults.count() == 2 {
+        "persistent: pair of faults"
+    } else {
+        "persistent: single fault"
+    });
     if faults.has(*holder, &LOG_FAULTS) && owner == Some(*holder) {
         world.env.count("persistent: holder without the log stays");
     } else if faults.has(*holder, &LOG_FAULTS) {
-        world.env.count("persistent: holder without the log is replaced");
+        world
+            .env
+            .count("persistent: holder without the log is replaced");
     }
 }
 
 /// The holder crashes just after the only standby has restarted or left FAULT.
-fn check_new_standby(world: &mut World, target @ Target { group, holder, standby, interface }: &Target) {
+fn check_new_standby(
+    world: &mut World,
+    target @ Target {
+        group,
+        holder,
+        standby,
+        interface,
+    }: &Target,
+) {
     if !has_quorum_without(world, *holder) {
         return;
     }
@@ -102,22 +144,41 @@ fn check_new_standby(world: &mut World, target @ Target { group, holder, standby
     let gap = world.env.millis(0..300);
     advance(world, gap, target);
     inject(world, Killed, *holder, target);
-    let (ttl, elections) = (longest_ttl(world) + extra_close_delay(world), two_elections(world));
+    let (ttl, elections) = (
+        longest_ttl(world) + extra_close_delay(world),
+        two_elections(world),
+    );
     // A restarted voter counts the lease from when it has replayed its log, which may need a leader.
-    let bound = TAKEOVER_TIME + if restarts { ttl + elections } else { ttl.max(elections) };
+    let bound = TAKEOVER_TIME
+        + if restarts {
+            ttl + elections
+        } else {
+            ttl.max(elections)
+        };
     let goal = format!("the new standby {standby} to take {group}");
-    expect_within(world, bound, &goal, |world| owner(world, group) == Some(*standby));
+    expect_within(world, bound, &goal, |world| {
+        owner(world, group) == Some(*standby)
+    });
     world.env.count("persistent: crash with a new standby");
 }
 
 /// Injects a random fault that leaves a quorum and the standby. Most faults hit the holder.
 fn inject_one_of(world: &mut World, faults: &[PersistentFault], target: &Target) {
-    let Some(membership) = world.node(target.standby).raft().map(|raft| raft.effective()) else { return };
+    let Some(membership) = world
+        .node(target.standby)
+        .raft()
+        .map(|raft| raft.effective())
+    else {
+        return;
+    };
     let current = &world.env.persistent_faults;
     let mut choices = Vec::new();
     for node in world.peers_of(target.standby) {
-        let others =
-            membership.voters().into_iter().filter(|voter| *voter != node && current.can_vote(*voter)).collect();
+        let others = membership
+            .voters()
+            .into_iter()
+            .filter(|voter| *voter != node && current.can_vote(*voter))
+            .collect();
         let is_possible = |fault: &&PersistentFault| {
             if HANDOVER_REASONS.contains(fault) {
                 return node == target.holder;
@@ -125,8 +186,17 @@ fn inject_one_of(world: &mut World, faults: &[PersistentFault], target: &Target)
             let cannot_start = **fault == Restarted && current.has(node, &[DiskFails, DiskHangs]);
             membership.is_quorum(&others) && !cannot_start
         };
-        let weight = if node == target.holder { world.nodes.len() } else { 1 };
-        choices.extend(faults.iter().filter(is_possible).flat_map(|fault| vec![(*fault, node); weight]));
+        let weight = if node == target.holder {
+            world.nodes.len()
+        } else {
+            1
+        };
+        choices.extend(
+            faults
+                .iter()
+                .filter(is_possible)
+                .flat_map(|fault| vec![(*fault, node); weight]),
+        );
     }
     if let Some((fault, node)) = world.env.rng.choice(choices) {
         inject(world, fault, node, target);
@@ -134,8 +204,13 @@ fn inject_one_of(world: &mut World, faults: &[PersistentFault], target: &Target)
 }
 
 fn inject(world: &mut World, fault: PersistentFault, victim: NodeId, target: &Target) {
-    world.env.trace(victim, || format!("persistent fault {fault:?}"));
-    world.env.persistent_faults.add(fault, victim, world.env.now);
+    world
+        .env
+        .trace(victim, || format!("persistent fault {fault:?}"));
+    world
+        .env
+        .persistent_faults
+        .add(fault, victim, world.env.now);
     match fault {
         Killed => world.kill(victim, FOREVER),
         Restarted => world.kill(victim, Duration::ZERO),
@@ -160,7 +235,10 @@ fn inject(world: &mut World, fault: PersistentFault, victim: NodeId, target: &Ta
 
 fn set_priority(world: &mut World, node: NodeId, group: &str, priority: u8) {
     world.reload(node, |settings| {
-        settings.instances_of(group).into_iter().for_each(|index| settings.instances[index].priority = priority);
+        settings
+            .instances_of(group)
+            .into_iter()
+            .for_each(|index| settings.instances[index].priority = priority);
     });
 }
 
@@ -177,17 +255,54 @@ fn advance(world: &mut World, duration: Duration, target: &Target) {
 fn report_lan(World { env, checks, .. }: &mut World, group: &GroupName) {
     let is_cut = |node| env.persistent_faults.has(node, &[LanDropsFrames]);
     let holder_is_cut = checks.committed.holder_node(group).is_some_and(is_cut);
-    let others = if holder_is_cut { LanReachability::Majority } else { LanReachability::Holder };
-    let reports = env.directors.iter().map(|id| (*id, if is_cut(*id) { LanReachability::Isolated } else { others }));
+    let others = if holder_is_cut {
+        LanReachability::Majority
+    } else {
+        LanReachability::Holder
+    };
+    let reports = env.directors.iter().map(|id| {
+        (
+            *id,
+            if is_cut(*id) {
+                LanReachability::Isolated
+            } else {
+                others
+            },
+        )
+    });
     env.forced_lan_reports = Some([(group.clone(), reports.collect())].into());
 }
 
 /// The admin API retries a command until it is applied.
-fn repeat_commands(world: &mut World, Target { group, holder, standby, .. }: &Target) {
-    if world.env.persistent_faults.includes(&[Moved]) && !world.checks.committed.is_pinned(group, *standby) {
-        world.submit_at(*standby, Command::Pin { group: group.clone(), node: Some(*standby) });
+fn repeat_commands(
+    world: &mut World,
+    Target {
+        group,
+        holder,
+        standby,
+        ..
+    }: &Target,
+) {
+    if world.env.persistent_faults.includes(&[Moved])
+        && !world.checks.committed.is_pinned(group, *standby)
+    {
+        world.submit_at(
+            *standby,
+            Command::Pin {
+                group: group.clone(),
+                node: Some(*standby),
+            },
+        );
     }
-    if world.env.persistent_faults.includes(&[Drained]) && !world.checks.committed.members[holder].drained {
-        world.submit_at(*standby, Command::Drain { node: *holder, drained: true });
+    if world.env.persistent_faults.includes(&[Drained])
+        && !world.checks.committed.members[holder].drained
+    {
+        world.submit_at(
+            *standby,
+            Command::Drain {
+                node: *holder,
+                drained: true,
+            },
+        );
     }
 }

@@ -31,8 +31,11 @@ pub fn end_faults(world: &mut World) {
         });
         let (node, env) = world.node_and_env(id);
         node.host.faults = HostFaults::default();
-        node.host
-            .edit_settings(|settings| *settings = env.baseline.for_node(&mut env.rng, settings.node, settings.profile));
+        node.host.edit_settings(|settings| {
+            *settings = env
+                .baseline
+                .for_node(&mut env.rng, settings.node, settings.profile)
+        });
         if std::mem::replace(&mut node.host.version, Version::Newer) == Version::Older {
             node.kill(env, "process: killed");
         }
@@ -45,16 +48,25 @@ pub fn end_faults(world: &mut World) {
 pub fn wait_until_stable(world: &mut World, timeout: Duration) {
     let required = STABLE_TIME + world.nodes.iter().map(Node::ttl).max().unwrap_or_default() / 5;
     // A lengthened lease may have to expire first.
-    let lengthened = world.checks.committed.sessions.values().filter(|session| session.lengthened);
-    let timeout = timeout + lengthened.map(|session| session.ttl).max().unwrap_or_default();
+    let lengthened = world
+        .checks
+        .committed
+        .sessions
+        .values()
+        .filter(|session| session.lengthened);
+    let timeout = timeout
+        + lengthened
+            .map(|session| session.ttl)
+            .max()
+            .unwrap_or_default();
     let start = world.env.now;
     let (mut stable_since, mut retry_at, mut last_owners) = (start, start, Vec::new());
     let mut last_problem = "";
     while !world.has_failed() && world.env.now <= stable_since + required {
         if world.env.now >= start + timeout {
-            return world
-                .env
-                .fail(format!("bounded failover: the cluster is unstable after {timeout:?}: {last_problem}"));
+            return world.env.fail(format!(
+                "bounded failover: the cluster is unstable after {timeout:?}: {last_problem}"
+            ));
         }
         if world.env.now >= retry_at {
             retry_at = world.env.now + OPERATOR_RETRY_INTERVAL;
@@ -70,10 +82,13 @@ pub fn wait_until_stable(world: &mut World, timeout: Duration) {
 
 /// Acts as the operator: unpins, undrains, and repeats rejected reloads.
 fn restore_baseline(world: &mut World) {
-    undo_commands(world).into_iter().for_each(|command| world.submit(command));
+    undo_commands(world)
+        .into_iter()
+        .for_each(|command| world.submit(command));
     for node in &world.nodes {
-        if node.executor().is_some_and(|executor| !executor.is_reloading() && !executor.has_loaded(node.host.config()))
-        {
+        if node.executor().is_some_and(|executor| {
+            !executor.is_reloading() && !executor.has_loaded(node.host.config())
+        }) {
             world.env.notify(node.id(), ExecutorEvent::Reload);
         }
     }
@@ -81,30 +96,52 @@ fn restore_baseline(world: &mut World) {
 
 fn undo_commands(world: &World) -> Vec<Command> {
     let state = &world.checks.committed;
-    let pinned = state.groups.iter().filter(|(_, group)| group.pinned.is_some());
+    let pinned = state
+        .groups
+        .iter()
+        .filter(|(_, group)| group.pinned.is_some());
     let drained = state.members.iter().filter(|(_, member)| member.drained);
-    let unpin = pinned.map(|(name, _)| Command::Pin { group: name.clone(), node: None });
-    unpin.chain(drained.map(|(node, _)| Command::Drain { node: *node, drained: false })).collect()
+    let unpin = pinned.map(|(name, _)| Command::Pin {
+        group: name.clone(),
+        node: None,
+    });
+    unpin
+        .chain(drained.map(|(node, _)| Command::Drain {
+            node: *node,
+            drained: false,
+        }))
+        .collect()
 }
 
 fn find_problem(world: &World) -> Option<&'static str> {
     let state = &world.checks.committed;
     let is_ready = |node: &Node| {
-        node.process
-            .as_ref()
-            .is_some_and(|process| !process.replica.raft.has_unflushed() && !process.replica.is_stopping())
-            && node.executor().is_none_or(|executor| {
-                !executor.is_stopping() && executor.is_settled() && executor.has_loaded(node.host.config())
-            })
+        node.process.as_ref().is_some_and(|process| {
+            !process.replica.raft.has_unflushed() && !process.replica.is_stopping()
+        }) && node.executor().is_none_or(|executor| {
+            !executor.is_stopping()
+                && executor.is_settled()
+                && executor.has_loaded(node.host.config())
+        })
     };
-    let is_served = |group: &String| owner(world, group).is_some_and(|owner| Some(owner) == state.holder_node(group));
-    if world.membership().is_none_or(|membership| membership.voter_sets.len() > 1) {
+    let is_served = |group: &String| {
+        owner(world, group).is_some_and(|owner| Some(owner) == state.holder_node(group))
+    };
+    if world
+        .membership()
+        .is_none_or(|membership| membership.voter_sets.len() > 1)
+    {
         Some("there is no leader, or the voters are changing")
     } else if !world.nodes.iter().all(is_ready) {
         Some("a node is stopped, busy or has not reloaded")
     } else if !world.nodes.iter().all(|node| node.host.disk.may_vote()) {
         Some("a node has not rejoined")
-    } else if state.groups.values().flat_map(|group| &group.holder).any(|grant| state.is_superseded(grant.token)) {
+    } else if state
+        .groups
+        .values()
+        .flat_map(|group| &group.holder)
+        .any(|grant| state.is_superseded(grant.token))
+    {
         Some("a holder has a token of an earlier epoch")
     } else if !undo_commands(world).is_empty() {
         Some("a pin or drain remains")
@@ -112,7 +149,11 @@ fn find_problem(world: &World) -> Option<&'static str> {
         Some("a session is not being renewed")
     } else if !world.groups.iter().all(is_served) {
         Some("a group is not served by its holder")
-    } else if !world.groups.iter().all(|group| has_configured_addresses(world, group)) {
+    } else if !world
+        .groups
+        .iter()
+        .all(|group| has_configured_addresses(world, group))
+    {
         Some("a group is served with outdated addresses")
     } else if world.env.selects_voters() && !has_vote_followed_groups(world) {
         Some("the only vote is not on the director that holds most groups")
@@ -123,9 +164,17 @@ fn find_problem(world: &World) -> Option<&'static str> {
 
 fn has_vote_followed_groups(world: &World) -> bool {
     let state = &world.checks.committed;
-    let Some(voters) = world.membership().map(|membership| Vec::from_iter(membership.voters())) else { return false };
+    let Some(voters) = world
+        .membership()
+        .map(|membership| Vec::from_iter(membership.voters()))
+    else {
+        return false;
+    };
     match voters[..] {
-        [voter] => state.members.keys().all(|node| state.count_held_groups(*node) <= state.count_held_groups(voter)),
+        [voter] => state
+            .members
+            .keys()
+            .all(|node| state.count_held_groups(*node) <= state.count_held_groups(voter)),
         [_, _] => false,
         _ => true,
     }
@@ -133,12 +182,27 @@ fn has_vote_followed_groups(world: &World) -> bool {
 
 fn is_renewed(world: &World, sid: SessionId) -> bool {
     let session = &world.checks.committed.sessions[&sid];
-    let status = world.node(session.node).lease_status(world.env.now).filter(|status| status.sid == Some(sid));
-    session.fenced.is_none() && status.and_then(|status| status.remaining) >= Some(session.ttl * 3 / 4)
+    let status = world
+        .node(session.node)
+        .lease_status(world.env.now)
+        .filter(|status| status.sid == Some(sid));
+    session.fenced.is_none()
+        && status.and_then(|status| status.remaining) >= Some(session.ttl * 3 / 4)
 }
 
 fn has_configured_addresses(world: &World, group: &str) -> bool {
-    let Some(host) = owner(world, group).map(|id| &world.node(id).host) else { return false };
-    let mut configured = host.config().instances.iter().filter(|(name, _)| host.config().group_of(name) == group);
-    configured.all(|(_, instance)| host.gate.held().iter().any(|held| held.definition == instance.definition()))
+    let Some(host) = owner(world, group).map(|id| &world.node(id).host) else {
+        return false;
+    };
+    let mut configured = host
+        .config()
+        .instances
+        .iter()
+        .filter(|(name, _)| host.config().group_of(name) == group);
+    configured.all(|(_, instance)| {
+        host.gate
+            .held()
+            .iter()
+            .any(|held| held.definition == instance.definition())
+    })
 }

@@ -23,7 +23,11 @@ pub fn run(world: &mut World) {
     end_faults(world);
     wait_until_stable(world, RECOVERY_TIMEOUT + world.env.baseline.legacy_wait());
     let is_everywhere = world.env.one_in(4);
-    let victims = if is_everywhere { world.ids() } else { vec![world.random_node(), world.random_node()] };
+    let victims = if is_everywhere {
+        world.ids()
+    } else {
+        vec![world.random_node(), world.random_node()]
+    };
     for victim in victims {
         inject(world, victim);
     }
@@ -40,7 +44,9 @@ pub fn run(world: &mut World) {
     world.run_for(DETECTION_TIME);
 
     match find_problem(world) {
-        Some(problem) if is_repaired => world.env.fail(format!("honest status: {problem} after the repair")),
+        Some(problem) if is_repaired => world
+            .env
+            .fail(format!("honest status: {problem} after the repair")),
         Some(_) => world.env.count("status: fault reported"),
         None => drop(crash_holder(world)),
     }
@@ -49,19 +55,34 @@ pub fn run(world: &mut World) {
 fn inject(world: &mut World, victim: NodeId) {
     if world.env.one_in(10) {
         let fault = world.env.pick(&[RaftPortBlocked, RaftPortCannotSend]);
-        return world.env.persistent_faults.add(fault, victim, world.env.now);
+        return world
+            .env
+            .persistent_faults
+            .add(fault, victim, world.env.now);
     }
     // The first duration is too short to be reported.
     let write_times = [world.env.millis(5..190), world.env.millis(190..3_000)];
     let [unnoticed, slow] = write_times.map(DiskFault::Slow);
-    let fault = world.env.pick(&[unnoticed, unnoticed, slow, DiskFault::Full, DiskFault::Fails, DiskFault::Hangs]);
+    let fault = world.env.pick(&[
+        unnoticed,
+        unnoticed,
+        slow,
+        DiskFault::Full,
+        DiskFault::Fails,
+        DiskFault::Hangs,
+    ]);
     world.env.trace(victim, || format!("disk fault {fault:?}"));
     world.host(victim).faults.disk = Some(fault);
 }
 
 fn find_problem(world: &World) -> Option<&'static str> {
     let now = world.env.now;
-    let replicas = || world.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.replica));
+    let replicas = || {
+        world
+            .nodes
+            .iter()
+            .filter_map(|node| Some(&node.process.as_ref()?.replica))
+    };
     let disks = || replicas().map(|replica| replica.disk_health(now));
     if disks().any(|disk| disk.fault.is_some()) {
         Some("a disk has failed")
@@ -80,17 +101,22 @@ fn find_problem(world: &World) -> Option<&'static str> {
 
 /// Does nothing in a cluster that reports too few voters or no standby.
 fn crash_holder(world: &mut World) -> Option<()> {
-    let Target { group, holder, .. } = random_target(world).filter(|_| tolerates_voter_loss(world))?;
+    let Target { group, holder, .. } =
+        random_target(world).filter(|_| tolerates_voter_loss(world))?;
     let write_times = world.nodes.iter().map(|node| match node.host.faults.disk {
         Some(DiskFault::Slow(duration)) => duration,
         Some(DiskFault::Full | DiskFault::Fails | DiskFault::Hangs) | None => Duration::ZERO,
     });
     let disk_delay = write_times.max()? * WRITES_PER_FAILOVER;
-    let bound = failover_bound(longest_ttl(world) + extra_close_delay(world)) + two_elections(world) + disk_delay;
+    let bound = failover_bound(longest_ttl(world) + extra_close_delay(world))
+        + two_elections(world)
+        + disk_delay;
 
     world.env.record(holder, "status: holder crashed while OK");
     world.cut_power(holder, bound * 2);
     let goal = format!("{group} to fail over from {holder}, although the status was OK");
-    expect_within(world, bound, &goal, |world| owner(world, &group).is_some_and(|owner| owner != holder));
+    expect_within(world, bound, &goal, |world| {
+        owner(world, &group).is_some_and(|owner| owner != holder)
+    });
     Some(())
 }

@@ -24,7 +24,14 @@ const LOCAL_REPAIR_TIME: Duration = Duration::from_millis(5);
 
 pub fn run(world: &mut World) {
     end_faults(world);
-    world.run_until(world.nodes.iter().map(|node| node.host.paused_until).max().unwrap_or_default());
+    world.run_until(
+        world
+            .nodes
+            .iter()
+            .map(|node| node.host.paused_until)
+            .max()
+            .unwrap_or_default(),
+    );
     world.checks.healed_at = Some(world.env.now);
     wait_until_stable(world, RECOVERY_TIMEOUT + world.env.baseline.legacy_wait());
     let mut trials: [Trial; _] = [
@@ -59,25 +66,45 @@ pub fn run(world: &mut World) {
 fn expect_no_disruption(world: &mut World, duration: Duration, cause: &str) {
     let disruptions = watch(world, duration, |_| false);
     if !disruptions.outages.is_empty() || !disruptions.moved.is_empty() {
-        world.env.fail(format!("no needless failover: {cause} caused {disruptions:?}"));
+        world.env.fail(format!(
+            "no needless failover: {cause} caused {disruptions:?}"
+        ));
     }
 }
 
 fn expect_local_repair(world: &mut World, cause: &str) {
     let disruptions = watch(world, Duration::from_secs(1), |_| false);
-    if disruptions.outages.values().any(|outage| *outage > LOCAL_REPAIR_TIME) || !disruptions.moved.is_empty() {
-        world.env.fail(format!("no needless failover: {cause} caused {disruptions:?}"));
+    if disruptions
+        .outages
+        .values()
+        .any(|outage| *outage > LOCAL_REPAIR_TIME)
+        || !disruptions.moved.is_empty()
+    {
+        world.env.fail(format!(
+            "no needless failover: {cause} caused {disruptions:?}"
+        ));
     }
 }
 
 fn expect_failover(world: &mut World, group: &str, from: NodeId, bound: Duration) {
-    expect_within(world, bound, &format!("{group} to fail over from {from}"), |world| {
-        world.nodes.iter().any(|node| node.id() != from && node.host.serves(world.env.now, group))
-    });
+    expect_within(
+        world,
+        bound,
+        &format!("{group} to fail over from {from}"),
+        |world| {
+            world
+                .nodes
+                .iter()
+                .any(|node| node.id() != from && node.host.serves(world.env.now, group))
+        },
+    );
 }
 
 fn pin(group: &str, node: NodeId) -> Command {
-    Command::Pin { group: group.to_owned(), node: Some(node) }
+    Command::Pin {
+        group: group.to_owned(),
+        node: Some(node),
+    }
 }
 
 fn lose_leader(world: &mut World) -> Option<()> {
@@ -99,7 +126,9 @@ fn lose_leader(world: &mut World) -> Option<()> {
 
 fn lose_standby(world: &mut World) -> Option<()> {
     let standbys = world.ids_where(|node| {
-        !node.is_leader() && !node.host.has_open_gate(world.env.now) && has_quorum_without(world, node.id())
+        !node.is_leader()
+            && !node.host.has_open_gate(world.env.now)
+            && has_quorum_without(world, node.id())
     });
     let standby = world.env.rng.choice(standbys)?;
     world.env.record(standby, "trial: standby lost");
@@ -114,7 +143,13 @@ fn lose_each_network(world: &mut World) -> Option<()> {
     world.env.record(NO_NODE, "trial: each network lost");
     let duration = longest_ttl(world) * 5 / 4;
     for network in 0..NETWORK_COUNT {
-        world.env.lose_link(LinkLoss { network, node: None }, duration);
+        world.env.lose_link(
+            LinkLoss {
+                network,
+                node: None,
+            },
+            duration,
+        );
         expect_no_disruption(world, duration, "losing a network");
         world.env.networks.losses.clear();
     }
@@ -123,23 +158,35 @@ fn lose_each_network(world: &mut World) -> Option<()> {
 
 /// Checks the rule "previous holder first". A single voter would keep its lease.
 fn lose_quorum(world: &mut World) -> Option<()> {
-    let Target { group, holder, .. } = random_target(world).filter(|_| tolerates_voter_loss(world))?;
+    let Target { group, holder, .. } =
+        random_target(world).filter(|_| tolerates_voter_loss(world))?;
     // A director that is still reconnecting after an earlier trial may not know the holder.
-    let has_lease = |id: &NodeId| world.node(*id).lease_status(world.env.now).is_some_and(|it| it.remaining.is_some());
+    let has_lease = |id: &NodeId| {
+        world
+            .node(*id)
+            .lease_status(world.env.now)
+            .is_some_and(|it| it.remaining.is_some())
+    };
     if !world.env.directors.iter().all(has_lease) {
         return None;
     }
     world.env.record(holder, "trial: quorum lost");
     let duration = longest_ttl(world) + world.env.millis(50..3000);
     for node in world.ids() {
-        world.env.cut_mesh(links_between(node, world.peers_of(node)), duration);
+        world
+            .env
+            .cut_mesh(links_between(node, world.peers_of(node)), duration);
     }
     world.run_for(duration);
 
     let goal = format!("{group} to be served after a loss of the quorum");
-    expect_within(world, RECOVERY_TIMEOUT, &goal, |world| owner(world, &group).is_some());
+    expect_within(world, RECOVERY_TIMEOUT, &goal, |world| {
+        owner(world, &group).is_some()
+    });
     if let Some(other) = owner(world, &group).filter(|owner| *owner != holder) {
-        world.env.fail(format!("no needless failover: {group} went from {holder} to {other} when the quorum returned"));
+        world.env.fail(format!(
+            "no needless failover: {group} went from {holder} to {other} when the quorum returned"
+        ));
     }
     Some(())
 }
@@ -149,8 +196,10 @@ fn lose_quorum(world: &mut World) -> Option<()> {
 fn restart_holder(world: &mut World) -> Option<()> {
     let leader = world.leader()?;
     let heartbeat = world.node(leader).host.settings().profile.raft.heartbeat;
-    let holder =
-        owners(world).into_iter().flatten().find(|id| *id != leader && heartbeat * 4 <= world.node(*id).ttl())?;
+    let holder = owners(world)
+        .into_iter()
+        .flatten()
+        .find(|id| *id != leader && heartbeat * 4 <= world.node(*id).ttl())?;
     world.env.record(holder, "trial: holder restarted");
     let ttl = world.node(holder).ttl();
     // The gate was armed with its usual margin, up to a renewal interval ago, on a timer that may run 8 % fast.
@@ -175,7 +224,10 @@ fn disrupt_holder(world: &mut World) -> Option<()> {
         }
         1 => {
             world.env.record(holder, "trial: holder cannot send");
-            world.env.cut_mesh(peers.into_iter().map(|peer| (holder, peer)).collect(), bound);
+            world.env.cut_mesh(
+                peers.into_iter().map(|peer| (holder, peer)).collect(),
+                bound,
+            );
         }
         _ => {
             world.env.record(holder, "trial: holder paused");
@@ -189,32 +241,64 @@ fn disrupt_holder(world: &mut World) -> Option<()> {
 
 /// Checks the rule "final deadline". A voter is excluded, because without pre-vote it would keep forcing elections.
 fn block_holder_input(world: &mut World) -> Option<()> {
-    let Target { group, holder, .. } = random_target(world).filter(|target| !is_voter(world, target.holder))?;
+    let Target { group, holder, .. } =
+        random_target(world).filter(|target| !is_voter(world, target.holder))?;
     world.env.record(holder, "trial: holder cannot receive");
     let bound = failover_bound(ttl_of(world, holder));
-    world.env.cut_mesh(world.peers_of(holder).into_iter().map(|peer| (peer, holder)).collect(), bound);
+    world.env.cut_mesh(
+        world
+            .peers_of(holder)
+            .into_iter()
+            .map(|peer| (peer, holder))
+            .collect(),
+        bound,
+    );
     expect_failover(world, &group, holder, bound);
     Some(())
 }
 
 /// A planned move takes milliseconds, and both nodes announce it for every instance of the group.
 fn move_group(world: &mut World) -> Option<()> {
-    let Target { group, holder, standby, .. } = random_target(world)?;
+    let Target {
+        group,
+        holder,
+        standby,
+        ..
+    } = random_target(world)?;
     let instances = world.env.baseline.instances_of(&group);
-    world.env.record(standby, if instances.len() > 1 { "trial: sync group moved" } else { "trial: group moved" });
-    let (start, has_moved) = (world.env.now, |world: &World| owner(world, &group) == Some(standby));
+    world.env.record(
+        standby,
+        if instances.len() > 1 {
+            "trial: sync group moved"
+        } else {
+            "trial: group moved"
+        },
+    );
+    let (start, has_moved) = (world.env.now, |world: &World| {
+        owner(world, &group) == Some(standby)
+    });
     world.submit(pin(&group, standby));
-    let mut outage = watch(world, Duration::from_secs(3), has_moved).outages.remove(&group);
+    let mut outage = watch(world, Duration::from_secs(3), has_moved)
+        .outages
+        .remove(&group);
     // A change of leader can discard the command. The daemon's proposer then repeats it too.
     if !world.checks.committed.is_pinned(&group, standby) && !has_moved(world) {
         world.submit(pin(&group, standby));
-        outage = outage.max(watch(world, Duration::from_secs(3), has_moved).outages.remove(&group));
+        outage = outage.max(
+            watch(world, Duration::from_secs(3), has_moved)
+                .outages
+                .remove(&group),
+        );
     }
     if !has_moved(world) {
-        world.env.fail(format!("fast transfer: {group} did not move to {standby}"));
+        world
+            .env
+            .fail(format!("fast transfer: {group} did not move to {standby}"));
     }
     if let Some(outage) = outage.filter(|outage| *outage > transfer_bound(world)) {
-        world.env.fail(format!("fast transfer: moving {group} caused an outage of {outage:?}"));
+        world.env.fail(format!(
+            "fast transfer: moving {group} caused an outage of {outage:?}"
+        ));
     }
     for instance in instances {
         let last = world.env.observed.lan[instance];
@@ -224,7 +308,9 @@ fn move_group(world: &mut World) -> Option<()> {
             (standby, "gratuitous ARP", last.gratuitous_arp),
         ] {
             if packet.is_none_or(|(node, sent_at)| node != sender || sent_at < start) {
-                world.env.fail(format!("fast transfer: {sender} sent no {kind} when {group} moved"));
+                world.env.fail(format!(
+                    "fast transfer: {sender} sent no {kind} when {group} moved"
+                ));
             }
         }
     }
@@ -245,7 +331,8 @@ fn move_to_broken_node(world: &mut World) -> Option<()> {
 
 /// Checks the rule "responsive grantee".
 fn move_to_cut_off_node(world: &mut World) -> Option<()> {
-    let Target { group, standby, .. } = random_target(world).filter(|target| !is_voter(world, target.standby))?;
+    let Target { group, standby, .. } =
+        random_target(world).filter(|target| !is_voter(world, target.standby))?;
     let leader = world.leader()?;
     world.env.record(standby, "trial: grantee cut off");
     let bound = failover_bound(ttl_of(world, standby));
@@ -254,7 +341,9 @@ fn move_to_cut_off_node(world: &mut World) -> Option<()> {
     let handover = handover_time(world);
     world.run_for(handover);
     let goal = format!("{group} to be served after its grantee was cut off");
-    expect_within(world, bound - handover, &goal, |world| owner(world, &group).is_some());
+    expect_within(world, bound - handover, &goal, |world| {
+        owner(world, &group).is_some()
+    });
     Some(())
 }
 
@@ -265,7 +354,12 @@ fn handover_time(world: &World) -> Duration {
 
 /// A node whose link fails during a claim gives the group up without waiting for its kernel.
 fn cancel_stalled_claim(world: &mut World) -> Option<()> {
-    let Target { group, standby, interface, .. } = random_target(world)?;
+    let Target {
+        group,
+        standby,
+        interface,
+        ..
+    } = random_target(world)?;
     world.env.record(standby, "trial: stalled claim cancelled");
     let stalled_until = world.env.now + handover_time(world) + TAKEOVER_TIME;
     world.host(standby).faults.slow_kernel_until = stalled_until;
@@ -307,14 +401,24 @@ fn reload_holder(world: &mut World) -> Option<()> {
 
 /// The group fails over when one of its interfaces disappears, and the node is a standby again once it is back.
 fn recreate_holder_link(world: &mut World) -> Option<()> {
-    let Target { group, holder, interface, .. } = random_target(world)?;
+    let Target {
+        group,
+        holder,
+        interface,
+        ..
+    } = random_target(world)?;
     world.env.record(holder, "trial: link re-created");
     world.host(holder).externally_changed = true;
     world.change_links(holder, |kernel| kernel.delete_device(interface));
     expect_failover(world, &group, holder, TAKEOVER_TIME);
     world.change_links(holder, |kernel| kernel.create_device(interface, None));
-    let (bound, goal) = (TAKEOVER_TIME + world.env.baseline.legacy_wait(), format!("{holder} to leave FAULT"));
-    expect_within(world, bound, &goal, |world| requests_lease(world, world.node(holder), &group));
+    let (bound, goal) = (
+        TAKEOVER_TIME + world.env.baseline.legacy_wait(),
+        format!("{holder} to leave FAULT"),
+    );
+    expect_within(world, bound, &goal, |world| {
+        requests_lease(world, world.node(holder), &group)
+    });
     Some(())
 }
 
@@ -323,40 +427,73 @@ fn stop_all_but_one(world: &mut World) -> Option<()> {
     if !world.env.selects_voters() || world.env.rng.bool() {
         return None;
     }
-    let Target { group, standby: survivor, .. } = random_target(world)?;
-    world.env.record(survivor, "trial: all nodes but one stopped");
+    let Target {
+        group,
+        standby: survivor,
+        ..
+    } = random_target(world)?;
+    world
+        .env
+        .record(survivor, "trial: all nodes but one stopped");
     let mut victims = world.peers_of(survivor);
     world.env.rng.shuffle(&mut victims);
 
     for victim in victims {
-        world.env.persistent_faults.add(PersistentFault::Stopped, victim, world.env.now);
+        world
+            .env
+            .persistent_faults
+            .add(PersistentFault::Stopped, victim, world.env.now);
         world.env.notify(victim, ExecutorEvent::Stop);
         let pause = world.env.millis(0..1000);
         world.run_for(pause);
     }
-    expect_within(world, RECOVERY_TIMEOUT, "the stops to finish", |world| world.env.running.len() == 1);
+    expect_within(world, RECOVERY_TIMEOUT, "the stops to finish", |world| {
+        world.env.running.len() == 1
+    });
 
     // A lease that nobody renews ends during this time.
     let settling_time = failover_bound(longest_ttl(world));
     world.run_for(settling_time);
     if owner(world, &group) != Some(survivor) {
-        world.env.fail(format!("dynamic quorum: {survivor} does not serve {group} after the others have stopped"));
+        world.env.fail(format!(
+            "dynamic quorum: {survivor} does not serve {group} after the others have stopped"
+        ));
     }
     Some(())
 }
 
 fn crash_holder(world: &mut World) -> Option<()> {
     // A leader expires no session within one promise of its own start or of a voter change.
-    let starts = world.nodes.iter().filter_map(|node| Some(node.process.as_ref()?.started_at));
+    let starts = world
+        .nodes
+        .iter()
+        .filter_map(|node| Some(node.process.as_ref()?.started_at));
     let last_change = starts.fold(world.env.observed.voters_changed_at, Duration::max);
-    world.run_until(last_change + world.checks.committed.sessions.values().map(|session| session.promise).max()?);
-    let holder = world.env.pick(&owners(world)).filter(|_| tolerates_voter_loss(world))?;
+    world.run_until(
+        last_change
+            + world
+                .checks
+                .committed
+                .sessions
+                .values()
+                .map(|session| session.promise)
+                .max()?,
+    );
+    let holder = world
+        .env
+        .pick(&owners(world))
+        .filter(|_| tolerates_voter_loss(world))?;
     let mut groups = world.groups.clone();
-    groups.retain(|group| owner(world, group) == Some(holder) && !standbys(world, group, holder).is_empty());
+    groups.retain(|group| {
+        owner(world, group) == Some(holder) && !standbys(world, group, holder).is_empty()
+    });
     world.env.record(holder, "trial: holder crashed");
     world.cut_power(holder, RECOVERY_TIMEOUT);
-    let bound = (ttl_of(world, holder) + extra_close_delay(world)).max(two_elections(world)) + TAKEOVER_TIME;
+    let bound = (ttl_of(world, holder) + extra_close_delay(world)).max(two_elections(world))
+        + TAKEOVER_TIME;
     let goal = format!("{groups:?} to fail over after the crash of {holder}");
-    expect_within(world, bound, &goal, |world| groups.iter().all(|group| owner(world, group).is_some()));
+    expect_within(world, bound, &goal, |world| {
+        groups.iter().all(|group| owner(world, group).is_some())
+    });
     Some(())
 }

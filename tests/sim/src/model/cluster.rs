@@ -15,7 +15,8 @@ use hamesh_fencing::message::{Ack, Message, Renew, SessionQuery};
 use hamesh_fencing::voter;
 use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::{
-    ClusterEpoch, ClusterId, Command, FencingToken, InvitationId, Leadership, NewMember, NodeId, Role, SessionId,
+    ClusterEpoch, ClusterId, Command, FencingToken, InvitationId, Leadership, NewMember, NodeId,
+    Role, SessionId,
 };
 use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,17 +61,50 @@ impl Cluster {
         let members = self.members.iter_mut().map(Shared::digest);
         let grantors = self.grantors.iter_mut().map(Shared::digest);
         let directors = self.directors.iter_mut().map(Shared::digest);
-        for (slot, part) in parts.iter_mut().zip(members.chain(grantors).chain(directors)) {
+        for (slot, part) in parts
+            .iter_mut()
+            .zip(members.chain(grantors).chain(directors))
+        {
             *slot = part;
         }
-        let Self { tick, faults, leader, leadership, committed, delayed, transfers_ready, newest_token, .. } = self;
-        digest(&(parts, tick, faults, leader, leadership, committed, delayed, transfers_ready, newest_token))
+        let Self {
+            tick,
+            faults,
+            leader,
+            leadership,
+            committed,
+            delayed,
+            transfers_ready,
+            newest_token,
+            ..
+        } = self;
+        digest(&(
+            parts,
+            tick,
+            faults,
+            leader,
+            leadership,
+            committed,
+            delayed,
+            transfers_ready,
+            newest_token,
+        ))
     }
 
     /// The possible next steps. Time stops at the tick `until`.
     pub fn steps(&mut self, until: u32) -> Vec<Step> {
-        let FaultBudget { delays, crashes, elections, installs, fences, catch_ups, kills, moves, failures, .. } =
-            self.faults;
+        let FaultBudget {
+            delays,
+            crashes,
+            elections,
+            installs,
+            fences,
+            catch_ups,
+            kills,
+            moves,
+            failures,
+            ..
+        } = self.faults;
         let mut steps = Vec::new();
         if self.is_final() {
             return steps;
@@ -109,7 +143,11 @@ impl Cluster {
                 steps.push(Step::Elect(at));
             }
         }
-        steps.extend(self.delayed.keys().map(|(voter, seq, ack)| Step::Arrive(*voter, *seq, *ack)));
+        steps.extend(
+            self.delayed
+                .keys()
+                .map(|(voter, seq, ack)| Step::Arrive(*voter, *seq, *ack)),
+        );
         let director = &self.directors[0];
         if fences > 0 && self.leader_is_ready() && self.fenceable().is_some() {
             steps.push(Step::Fence);
@@ -129,14 +167,26 @@ impl Cluster {
         if moves > 0 && self.leader_is_ready() && self.transfer_command().is_some() {
             steps.push(Step::PrepareTransfer);
         }
-        steps.extend(self.transfers_ready.iter().copied().map(Step::TransferReady));
+        steps.extend(
+            self.transfers_ready
+                .iter()
+                .copied()
+                .map(Step::TransferReady),
+        );
         steps
     }
 
     /// Whether the VIP can no longer move: lb1 has no session, and either cannot get one or lb2 already serves.
     fn is_final(&self) -> bool {
-        let FaultBudget { catch_ups, kills, .. } = self.faults;
-        let lost = self.directors[0].holder.status(instant(self.tick)).sid.is_none() && kills == 0;
+        let FaultBudget {
+            catch_ups, kills, ..
+        } = self.faults;
+        let lost = self.directors[0]
+            .holder
+            .status(instant(self.tick))
+            .sid
+            .is_none()
+            && kills == 0;
         lost && (catch_ups == 0 || self.is_open(1))
     }
 
@@ -146,13 +196,19 @@ impl Cluster {
         let deliveries: &[Delivery] = match (renews.is_empty(), delays) {
             (true, _) => &[Delivery::Lost],
             (false, 0) => &[Delivery::Immediate, Delivery::Lost],
-            (false, _) => &[Delivery::Immediate, Delivery::Lost, Delivery::RenewDelayed, Delivery::AckDelayed],
+            (false, _) => &[
+                Delivery::Immediate,
+                Delivery::Lost,
+                Delivery::RenewDelayed,
+                Delivery::AckDelayed,
+            ],
         };
         for a in deliveries {
             for b in deliveries {
                 for c in deliveries {
-                    let is_delayed =
-                        |delivery: &&&Delivery| matches!(delivery, Delivery::RenewDelayed | Delivery::AckDelayed);
+                    let is_delayed = |delivery: &&&Delivery| {
+                        matches!(delivery, Delivery::RenewDelayed | Delivery::AckDelayed)
+                    };
                     if [a, b, c].iter().filter(is_delayed).count() <= delays {
                         steps.push(Step::Run([*a, *b, *c]));
                     }
@@ -163,7 +219,11 @@ impl Cluster {
     }
 
     fn prepare_run(&self) -> (Self, Vec<Renew>) {
-        let mut next = Self { prepared_run: None, coverage: Vec::new(), ..self.clone() };
+        let mut next = Self {
+            prepared_run: None,
+            coverage: Vec::new(),
+            ..self.clone()
+        };
         next.advance_time();
         let renews = next.tick_lb1();
         (next, renews)
@@ -174,7 +234,14 @@ impl Cluster {
         let (mut next, renews) = match (step, &self.prepared_run) {
             (Step::Run(_), Some(prepared_run)) => (**prepared_run).clone(),
             (Step::Run(_), None) => self.prepare_run(),
-            (_, _) => (Self { prepared_run: None, coverage: Vec::new(), ..self.clone() }, Vec::new()),
+            (_, _) => (
+                Self {
+                    prepared_run: None,
+                    coverage: Vec::new(),
+                    ..self.clone()
+                },
+                Vec::new(),
+            ),
         };
         match step {
             Step::Freeze => next.advance_time(),
@@ -226,14 +293,34 @@ impl Cluster {
 
     fn record_coverage(&mut self, step: Step, before: &Self, was_open: bool) {
         use CoveragePoint::*;
-        let mut points = if was_open { std::mem::take(&mut self.coverage) } else { Vec::new() };
+        let mut points = if was_open {
+            std::mem::take(&mut self.coverage)
+        } else {
+            Vec::new()
+        };
         let mut cover = |point, occurred: bool| points.extend(occurred.then_some(point));
         if was_open {
             let armed = self.directors[0].armed;
-            let delivered = |all: [Delivery; VOTERS]| all.iter().filter(|one| **one == Delivery::Immediate).count();
-            let fenced = |state: &State| state.sessions.values().filter(|session| session.fenced.is_some()).count();
-            cover(Renewed, armed.is_some() && armed != before.directors[0].armed);
-            cover(NoQuorum, matches!(step, Step::Run(deliveries) if delivered(deliveries) < 2));
+            let delivered = |all: [Delivery; VOTERS]| {
+                all.iter()
+                    .filter(|one| **one == Delivery::Immediate)
+                    .count()
+            };
+            let fenced = |state: &State| {
+                state
+                    .sessions
+                    .values()
+                    .filter(|session| session.fenced.is_some())
+                    .count()
+            };
+            cover(
+                Renewed,
+                armed.is_some() && armed != before.directors[0].armed,
+            );
+            cover(
+                NoQuorum,
+                matches!(step, Step::Run(deliveries) if delivered(deliveries) < 2),
+            );
             cover(RenewDelayed, matches!(step, Step::Arrive(_, _, false)));
             cover(AckDelayed, matches!(step, Step::Arrive(_, _, true)));
             cover(Frozen, step == Step::Freeze);
@@ -243,14 +330,32 @@ impl Cluster {
             cover(Elected, matches!(step, Step::Elect(_)));
             cover(
                 FencingFailed,
-                before.directors[0].next_failure.is_some() && self.directors[0].next_failure.is_none(),
+                before.directors[0].next_failure.is_some()
+                    && self.directors[0].next_failure.is_none(),
             );
             cover(Killed, step == Step::Kill);
             cover(TransferPrepared, step == Step::PrepareTransfer);
-            cover(if step == Step::Freeze { ClosedByTimeout } else { ClosedByHolder }, !self.is_open(0));
-            cover(Fenced, fenced(self.committed_state()) > fenced(before.committed_state()));
+            cover(
+                if step == Step::Freeze {
+                    ClosedByTimeout
+                } else {
+                    ClosedByHolder
+                },
+                !self.is_open(0),
+            );
+            cover(
+                Fenced,
+                fenced(self.committed_state()) > fenced(before.committed_state()),
+            );
         }
-        let newest_session = |cluster: &Self| cluster.committed_state().sessions.keys().next_back().copied();
+        let newest_session = |cluster: &Self| {
+            cluster
+                .committed_state()
+                .sessions
+                .keys()
+                .next_back()
+                .copied()
+        };
         cover(TransferReady, matches!(step, Step::TransferReady(_)));
         cover(TakenOver, self.is_open(1) && !before.is_open(1));
         cover(NewSession, newest_session(self) > newest_session(before));
@@ -274,7 +379,10 @@ impl Cluster {
     /// A session of lb1 that is not fenced yet.
     fn fenceable(&self) -> Option<SessionId> {
         let sessions = &self.committed_state().sessions;
-        sessions.iter().find(|(_, s)| s.node == NodeId(1) && s.fenced.is_none()).map(|(sid, _)| *sid)
+        sessions
+            .iter()
+            .find(|(_, s)| s.node == NodeId(1) && s.fenced.is_none())
+            .map(|(sid, _)| *sid)
     }
 
     /// The latest committed state, which the leader applies immediately.
@@ -289,16 +397,31 @@ impl Cluster {
     pub fn is_open(&self, at: usize) -> bool {
         let Director { armed, open, .. } = &*self.directors[at];
         open.is_some()
-            && armed.is_some_and(|deadline| deadline == instant(self.tick) || !instant(self.tick).reached(deadline))
+            && armed.is_some_and(|deadline| {
+                deadline == instant(self.tick) || !instant(self.tick).reached(deadline)
+            })
     }
 
     /// Ticks lb1 and returns its renewals.
     fn tick_lb1(&mut self) -> Vec<Renew> {
-        let Director { applied, incarnation, .. } = *self.directors[0];
+        let Director {
+            applied,
+            incarnation,
+            ..
+        } = *self.directors[0];
         let state = self.states[applied].clone();
-        if let Some(member) = state.members.get(&NodeId(1)).filter(|m| m.incarnation != incarnation) {
+        if let Some(member) = state
+            .members
+            .get(&NodeId(1))
+            .filter(|m| m.incarnation != incarnation)
+        {
             let (rack, address) = (member.rack.clone(), member.address.clone());
-            self.send_proposal(Command::Register { node: NodeId(1), incarnation, rack, address });
+            self.send_proposal(Command::Register {
+                node: NodeId(1),
+                incarnation,
+                rack,
+                address,
+            });
         }
         self.run_holder(0, holder::Event::Tick)
     }
@@ -313,13 +436,17 @@ impl Cluster {
                     Delivery::Immediate => self.arrive(director, voter, &renewal),
                     Delivery::RenewDelayed => {
                         self.faults.delays -= 1;
-                        self.delayed.insert((voter, renew.seq, false), (self.tick, renewal));
+                        self.delayed
+                            .insert((voter, renew.seq, false), (self.tick, renewal));
                     }
                     Delivery::AckDelayed => {
                         self.faults.delays -= 1;
                         let event = voter::Event::Received(node, &renewal);
-                        for voter::Action::Reply(ack) in self.members[voter].voter.handle(instant(self.tick), event) {
-                            self.delayed.insert((voter, renew.seq, true), (self.tick, ack));
+                        for voter::Action::Reply(ack) in
+                            self.members[voter].voter.handle(instant(self.tick), event)
+                        {
+                            self.delayed
+                                .insert((voter, renew.seq, true), (self.tick, ack));
                         }
                     }
                 }
@@ -332,9 +459,13 @@ impl Cluster {
         let node = NodeId(director as u64 + 1);
         let acks = match message {
             Message::Renew(_) => {
-                let replies =
-                    self.members[voter].voter.handle(instant(self.tick), voter::Event::Received(node, message));
-                replies.into_iter().map(|voter::Action::Reply(reply)| reply).collect()
+                let replies = self.members[voter]
+                    .voter
+                    .handle(instant(self.tick), voter::Event::Received(node, message));
+                replies
+                    .into_iter()
+                    .map(|voter::Action::Reply(reply)| reply)
+                    .collect()
             }
             Message::Ack(_)
             | Message::SessionQuery(_)
@@ -421,7 +552,10 @@ impl Cluster {
         if offset >= self.directors[at].applied {
             let state = self.states[offset].clone();
             self.directors[at].applied = offset;
-            self.run_holder(at, holder::Event::Applied(self.index(offset), state, membership()));
+            self.run_holder(
+                at,
+                holder::Event::Applied(self.index(offset), state, membership()),
+            );
         }
     }
 
@@ -430,9 +564,14 @@ impl Cluster {
         self.faults.kills -= 1;
         let now = instant(self.tick);
         let director = &mut *self.directors[0];
-        (director.process, director.incarnation) = (director.process + 10, director.incarnation + 1);
+        (director.process, director.incarnation) =
+            (director.process + 10, director.incarnation + 1);
         let me = identity(0, director.incarnation, director.process);
-        director.holder = match director.record.clone().filter(|record| record.gate == gate_id(0)) {
+        director.holder = match director
+            .record
+            .clone()
+            .filter(|record| record.gate == gate_id(0))
+        {
             Some(record) => {
                 self.coverage.push(CoveragePoint::Resumed);
                 Holder::resume(now, me, lease_timing(), damping(self.faults), record)
@@ -451,9 +590,17 @@ impl Cluster {
     /// The command that starts a transfer from lb1 to lb2, if one is possible.
     fn transfer_command(&self) -> Option<Command> {
         let state = self.committed_state();
-        let sid = state.holder(GROUP).filter(|_| state.successor(GROUP).is_none())?.sid;
-        let to = state.candidate_on(GROUP, NodeId(2)).filter(|_| state.holder_node(GROUP) == Some(NodeId(1)))?;
-        Some(Command::PrepareTransfer { sid, successors: vec![(GROUP.to_owned(), to)] })
+        let sid = state
+            .holder(GROUP)
+            .filter(|_| state.successor(GROUP).is_none())?
+            .sid;
+        let to = state
+            .candidate_on(GROUP, NodeId(2))
+            .filter(|_| state.holder_node(GROUP) == Some(NodeId(1)))?;
+        Some(Command::PrepareTransfer {
+            sid,
+            successors: vec![(GROUP.to_owned(), to)],
+        })
     }
 }
 
@@ -465,7 +612,12 @@ impl Cluster {
                 grantor::Action::Propose(_, command) => self.append_on_leader(command),
                 grantor::Action::SendQuery(_, SessionQuery { sid, round }) => {
                     // `Step::Fence` covers every reason for a fence, so the queries that precede one are omitted.
-                    if self.committed_state().sessions.get(&sid).is_some_and(|session| session.fenced.is_some()) {
+                    if self
+                        .committed_state()
+                        .sessions
+                        .get(&sid)
+                        .is_some_and(|session| session.fenced.is_some())
+                    {
                         for member in &mut self.members {
                             member.pending_queries.insert(sid, round);
                         }
@@ -505,12 +657,13 @@ impl Cluster {
         }
         for (sid, round) in std::mem::take(&mut self.members[at].pending_queries) {
             let query = Message::SessionQuery(SessionQuery { sid, round });
-            for voter::Action::Reply(reply) in
-                self.members[at].voter.handle(now, voter::Event::Received(leader_id, &query))
+            for voter::Action::Reply(reply) in self.members[at]
+                .voter
+                .handle(now, voter::Event::Received(leader_id, &query))
             {
                 if let Message::SessionReport(report) = reply {
-                    let actions =
-                        self.grantors[leader].handle(now, grantor::Event::ReportReceived(voter_id(at), report));
+                    let actions = self.grantors[leader]
+                        .handle(now, grantor::Event::ReportReceived(voter_id(at), report));
                     self.perform_grantor_actions(actions);
                 }
             }
@@ -528,7 +681,11 @@ impl Cluster {
             None => self.record_new_state(state),
             Some(known) if *known == state => {}
             Some(_) => {
-                self.violation = Some(format!("increasing tokens: w{} diverges after {:?}", at + 1, entry.command));
+                self.violation = Some(format!(
+                    "increasing tokens: w{} diverges after {:?}",
+                    at + 1,
+                    entry.command
+                ));
             }
         }
         self.applied(at, offset);
@@ -543,11 +700,17 @@ impl Cluster {
     fn record_new_state(&mut self, state: Arc<State>) {
         let token = |state: &State| state.holder(GROUP).map(|holder| holder.token);
         if token(&state).is_some() && token(&state) < self.newest_token {
-            self.violation = Some(format!("increasing tokens: the token decreased to {:?}", token(&state)));
+            self.violation = Some(format!(
+                "increasing tokens: the token decreased to {:?}",
+                token(&state)
+            ));
         }
         self.newest_token = self.newest_token.max(token(&state));
         let is_long = |state: &State| state.sessions.values().any(|session| session.lengthened);
-        if self.states.last().is_some_and(|previous| is_long(previous) && token(previous) == token(&state))
+        if self
+            .states
+            .last()
+            .is_some_and(|previous| is_long(previous) && token(previous) == token(&state))
             && !is_long(&state)
         {
             self.coverage.push(CoveragePoint::Shortened);
@@ -556,9 +719,15 @@ impl Cluster {
     }
 
     fn applied(&mut self, at: usize, offset: usize) {
-        let (now, index, state) = (instant(self.tick), self.index(offset), self.states[offset].clone());
+        let (now, index, state) = (
+            instant(self.tick),
+            self.index(offset),
+            self.states[offset].clone(),
+        );
         let member = &mut *self.members[at];
-        member.voter.handle(now, voter::Event::Applied(index, &state, &membership()));
+        member
+            .voter
+            .handle(now, voter::Event::Applied(index, &state, &membership()));
         member.applied = offset;
         let actions = self.grantors[at].handle(now, grantor::Event::Applied(state, membership()));
         self.perform_grantor_actions(actions);
@@ -568,7 +737,10 @@ impl Cluster {
         let now = instant(self.tick);
         let all: BTreeSet<NodeId> = (1..=5).map(NodeId).collect();
         self.grantors[self.leader].handle(now, grantor::Event::ReachableNodes(all));
-        let actions = self.grantors[self.leader].handle(now, grantor::Event::LeadershipChanged(Some(self.leadership)));
+        let actions = self.grantors[self.leader].handle(
+            now,
+            grantor::Event::LeadershipChanged(Some(self.leadership)),
+        );
         self.perform_grantor_actions(actions);
     }
 
@@ -577,7 +749,10 @@ impl Cluster {
         self.faults.installs -= 1;
         let leader = &self.members[self.leader];
         let (offset, log) = (leader.applied, leader.log[..leader.applied].to_vec());
-        let same = self.members[at].log.get(offset - 1).map(|entry| entry.leadership)
+        let same = self.members[at]
+            .log
+            .get(offset - 1)
+            .map(|entry| entry.leadership)
             == log.last().map(|entry| entry.leadership);
         if !same && !self.members[at].log.is_empty() {
             self.truncate(at, 0);
@@ -590,7 +765,9 @@ impl Cluster {
         member.snapshot = offset;
         let index = self.index(offset);
         self.applied(at, offset);
-        self.members[at].voter.handle(instant(self.tick), voter::Event::Flushed(index));
+        self.members[at]
+            .voter
+            .handle(instant(self.tick), voter::Event::Flushed(index));
         self.commit();
     }
 
@@ -612,10 +789,15 @@ impl Cluster {
         member.voter = start_voter(at, now, base + offset as u64, &state);
         for (before, entry) in member.log.iter().enumerate().skip(offset) {
             if let Some(command) = &entry.command {
-                member.voter.handle(now, voter::Event::Appended(base + before as u64 + 1, command));
+                member.voter.handle(
+                    now,
+                    voter::Event::Appended(base + before as u64 + 1, command),
+                );
             }
         }
-        member.voter.handle(now, voter::Event::Flushed(base + member.flushed as u64));
+        member
+            .voter
+            .handle(now, voter::Event::Flushed(base + member.flushed as u64));
         member.pending_queries.clear();
         member.applied = offset;
         self.grantors[at] = Shared::new(Grantor::new(now, LEASE));
@@ -636,12 +818,17 @@ impl Cluster {
         let leader = &self.members[self.leader];
         leader.log[..leader.applied]
             .last()
-            .map_or(self.leadership.term == 1, |entry| entry.leadership == self.leadership)
+            .map_or(self.leadership.term == 1, |entry| {
+                entry.leadership == self.leadership
+            })
     }
 
     fn append_on_leader(&mut self, command: Command) {
         let leader = &self.members[self.leader];
-        let entry = Arc::new(Entry { leadership: self.leadership, command: Some(command) });
+        let entry = Arc::new(Entry {
+            leadership: self.leadership,
+            command: Some(command),
+        });
         // A duplicate of a pending entry would only enlarge the state space.
         if !leader.log[leader.applied..].contains(&entry) {
             self.push(self.leader, entry);
@@ -652,7 +839,9 @@ impl Cluster {
         let index = self.index(self.members[at].log.len() + 1);
         let member = &mut self.members[at];
         if let Some(command) = &entry.command {
-            member.voter.handle(instant(self.tick), voter::Event::Appended(index, command));
+            member
+                .voter
+                .handle(instant(self.tick), voter::Event::Appended(index, command));
         }
         member.log.push(entry);
         // Only a crash can reveal that an entry was not flushed.
@@ -664,12 +853,18 @@ impl Cluster {
     /// The offset of the first of the leader's entries that a voter lacks.
     fn first_missing(&self, at: usize) -> Option<usize> {
         let (leader_log, follower_log) = (&self.members[self.leader].log, &self.members[at].log);
-        let common = leader_log.iter().zip(follower_log).take_while(|(a, b)| a.leadership == b.leadership).count();
+        let common = leader_log
+            .iter()
+            .zip(follower_log)
+            .take_while(|(a, b)| a.leadership == b.leadership)
+            .count();
         (common < leader_log.len()).then_some(common)
     }
 
     fn append(&mut self, at: usize) {
-        let Some(common) = self.first_missing(at) else { return };
+        let Some(common) = self.first_missing(at) else {
+            return;
+        };
         let entry = self.members[self.leader].log[common].clone();
         if self.members[at].log.len() > common {
             self.truncate(at, common);
@@ -682,7 +877,9 @@ impl Cluster {
         let member = &mut self.members[at];
         member.log.truncate(common);
         member.flushed = member.flushed.min(common);
-        member.voter.handle(instant(self.tick), voter::Event::Truncated(from));
+        member
+            .voter
+            .handle(instant(self.tick), voter::Event::Truncated(from));
         self.coverage.push(CoveragePoint::Truncated);
     }
 
@@ -690,7 +887,9 @@ impl Cluster {
         let index = self.index(self.members[at].log.len());
         let member = &mut self.members[at];
         member.flushed = member.log.len();
-        member.voter.handle(instant(self.tick), voter::Event::Flushed(index));
+        member
+            .voter
+            .handle(instant(self.tick), voter::Event::Flushed(index));
         self.commit();
     }
 
@@ -698,37 +897,63 @@ impl Cluster {
     fn commit(&mut self) {
         let log = &self.members[self.leader].log;
         let flushed_by = |offset: usize| {
-            let flushed_by =
-                |m: &&Shared<Member>| m.flushed >= offset && m.log[offset - 1].leadership == log[offset - 1].leadership;
+            let flushed_by = |m: &&Shared<Member>| {
+                m.flushed >= offset && m.log[offset - 1].leadership == log[offset - 1].leadership
+            };
             self.members.iter().filter(flushed_by).count()
         };
         let mut offsets = (self.committed + 1..=log.len()).rev();
-        let committed =
-            offsets.find(|offset| log[offset - 1].leadership == self.leadership && flushed_by(*offset) * 2 > VOTERS);
+        let committed = offsets.find(|offset| {
+            log[offset - 1].leadership == self.leadership && flushed_by(*offset) * 2 > VOTERS
+        });
         self.committed = committed.unwrap_or(self.committed);
     }
 
     fn can_apply(&self, at: usize) -> bool {
         let next = self.members[at].applied;
         let leadership = |member: &Member| member.log.get(next).map(|entry| entry.leadership);
-        next < self.committed && leadership(&self.members[at]) == leadership(&self.members[self.leader])
+        next < self.committed
+            && leadership(&self.members[at]) == leadership(&self.members[self.leader])
     }
 
     /// Whether the voter's log is at least as recent as those of a majority.
     fn may_win(&self, at: usize) -> bool {
-        let last = |member: &Member| (member.log.last().map(|entry| entry.leadership), member.log.len());
+        let last = |member: &Member| {
+            (
+                member.log.last().map(|entry| entry.leadership),
+                member.log.len(),
+            )
+        };
         let mine = last(&self.members[at]);
-        self.members.iter().filter(|member| last(member) <= mine).count() * 2 > VOTERS
+        self.members
+            .iter()
+            .filter(|member| last(member) <= mine)
+            .count()
+            * 2
+            > VOTERS
     }
 
     fn elect(&mut self, at: usize) {
         self.faults.elections -= 1;
-        self.grantors[self.leader].handle(instant(self.tick), grantor::Event::LeadershipChanged(None));
-        (self.leader, self.leadership) = (at, Leadership { term: self.leadership.term + 1, node: voter_id(at) });
+        self.grantors[self.leader]
+            .handle(instant(self.tick), grantor::Event::LeadershipChanged(None));
+        (self.leader, self.leadership) = (
+            at,
+            Leadership {
+                term: self.leadership.term + 1,
+                node: voter_id(at),
+            },
+        );
         for member in &mut self.members {
             member.pending_queries.clear();
         }
-        self.push(at, Arc::new(Entry { leadership: self.leadership, command: None }));
+        self.push(
+            at,
+            Arc::new(Entry {
+                leadership: self.leadership,
+                command: None,
+            }),
+        );
     }
 }
 
@@ -741,12 +966,22 @@ impl Cluster {
         if open == [true, true] {
             violation = Some("single owner: both gates are open".to_owned());
         }
-        for (at, director) in self.directors.iter().enumerate().filter(|(at, _)| open[*at]) {
+        for (at, director) in self
+            .directors
+            .iter()
+            .enumerate()
+            .filter(|(at, _)| open[*at])
+        {
             // A successor may open its gate before the log makes it the holder.
             let state = self.committed_state();
-            let grants = state.holder(GROUP).into_iter().chain(state.successor(GROUP));
+            let grants = state
+                .holder(GROUP)
+                .into_iter()
+                .chain(state.successor(GROUP));
             let node = |sid| state.sessions.get(&sid).map(|session| session.node);
-            let mut own = grants.clone().filter(|holder| node(holder.sid) == Some(NodeId(at as u64 + 1)));
+            let mut own = grants
+                .clone()
+                .filter(|holder| node(holder.sid) == Some(NodeId(at as u64 + 1)));
             if !own.any(|holder| Some(holder.token) == director.open) {
                 let grants: Vec<_> = grants.map(|holder| holder.token).collect();
                 violation.get_or_insert(format!(
@@ -755,10 +990,19 @@ impl Cluster {
                     director.open
                 ));
             }
-            let session = state.sessions.values().find(|session| session.gate == gate_id(at));
+            let session = state
+                .sessions
+                .values()
+                .find(|session| session.gate == gate_id(at));
             let ttl = session.map_or(LEASE, |session| session.ttl);
-            if director.armed.is_some_and(|until| !(instant(self.tick) + ttl).reached(until)) {
-                violation.get_or_insert(format!("kernel expiry: lb{} is armed for more than a lease", at + 1));
+            if director
+                .armed
+                .is_some_and(|until| !(instant(self.tick) + ttl).reached(until))
+            {
+                violation.get_or_insert(format!(
+                    "kernel expiry: lb{} is armed for more than a lease",
+                    at + 1
+                ));
             }
         }
         self.violation = self.violation.take().or(violation);
@@ -769,11 +1013,20 @@ impl Cluster {
         let now = instant(self.tick);
         let mut changed = false;
         let director = &self.directors[0];
-        let Some(sid) = director.holder.status(now).sid else { return };
+        let Some(sid) = director.holder.status(now).sid else {
+            return;
+        };
         for member in &self.members {
             let mut voter = member.voter.clone();
-            let renew = Message::Renew(Renew { sid, seq: 1, process: 9, acted_index: u64::MAX });
-            changed |= !voter.handle(now, voter::Event::Received(NodeId(2), &renew)).is_empty();
+            let renew = Message::Renew(Renew {
+                sid,
+                seq: 1,
+                process: 9,
+                acted_index: u64::MAX,
+            });
+            changed |= !voter
+                .handle(now, voter::Event::Received(NodeId(2), &renew))
+                .is_empty();
             changed |= voter.activity(now, sid) != member.voter.activity(now, sid);
         }
         let outcome = |event: Option<holder::Event>| {
@@ -781,15 +1034,24 @@ impl Cluster {
             let actions = holder.handle_all(now, event);
             (actions, holder.status(now))
         };
-        for (process, seq) in [(director.process + 9, director.sent), (director.process, director.sent + 9)] {
+        for (process, seq) in [
+            (director.process + 9, director.sent),
+            (director.process, director.sent + 9),
+        ] {
             // Under this membership a single ack would be a quorum.
             let mut membership = membership();
             membership.voter_sets = vec![[voter_id(0)].into()];
-            let ack = Ack { sid, seq, process, membership };
+            let ack = Ack {
+                sid,
+                seq,
+                process,
+                membership,
+            };
             changed |= outcome(Some(holder::Event::AckReceived(voter_id(0), ack))) != outcome(None);
         }
         if changed {
-            self.violation.get_or_insert("input validation: a forged message had an effect".to_owned());
+            self.violation
+                .get_or_insert("input validation: a forged message had an effect".to_owned());
         }
     }
 }
@@ -798,14 +1060,20 @@ impl Cluster {
 impl Cluster {
     /// A stable cluster in which lb1 holds the VIP. `None` if the protocol fails to reach that state.
     pub fn initial(faults: FaultBudget) -> Option<Self> {
-        let leadership = Leadership { term: 1, node: voter_id(0) };
+        let leadership = Leadership {
+            term: 1,
+            node: voter_id(0),
+        };
         let mut state = State::default();
         let mut index = 0;
         for command in registrations(faults.long_lease) {
             index += 1;
             state.apply(index, leadership, &command);
         }
-        let mut directors = [Director::new(0, damping(faults)), Director::new(1, Duration::ZERO)];
+        let mut directors = [
+            Director::new(0, damping(faults)),
+            Director::new(1, Duration::ZERO),
+        ];
         // Both directors open a session and become candidates.
         for _ in 0..3 {
             for director in &mut directors {
@@ -823,7 +1091,13 @@ impl Cluster {
         }
         let sid = *state.sessions.keys().next()?;
         index += 1;
-        state.apply(index, leadership, &Command::Grant { grants: vec![(GROUP.to_owned(), sid)] });
+        state.apply(
+            index,
+            leadership,
+            &Command::Grant {
+                grants: vec![(GROUP.to_owned(), sid)],
+            },
+        );
         state.invitations.clear();
         let newest_token = state.holder(GROUP).map(|holder| holder.token);
         let state = Arc::new(state);
@@ -833,7 +1107,10 @@ impl Cluster {
             members: std::array::from_fn(|at| Shared::new(Member::new(at, index, &state))),
             grantors: std::array::from_fn(|_| {
                 let mut grantor = Grantor::new(instant(0), LEASE);
-                grantor.handle(instant(0), grantor::Event::Applied(state.clone(), membership()));
+                grantor.handle(
+                    instant(0),
+                    grantor::Event::Applied(state.clone(), membership()),
+                );
                 Shared::new(grantor)
             }),
             directors: directors.map(Shared::new),
@@ -864,11 +1141,22 @@ impl Cluster {
 
 /// With a long lease, lb1 starts to shorten it in the last tick before the search. Otherwise its lease is fixed.
 fn damping(faults: FaultBudget) -> Duration {
-    if faults.long_lease { TICK * WARM_UP_TICKS } else { Duration::ZERO }
+    if faults.long_lease {
+        TICK * WARM_UP_TICKS
+    } else {
+        Duration::ZERO
+    }
 }
 
 fn lengthen_lease_of_lb1(command: &mut Command) {
-    if let Command::OpenSession { node: NodeId(1), ttl, promise, lengthened, .. } = command {
+    if let Command::OpenSession {
+        node: NodeId(1),
+        ttl,
+        promise,
+        lengthened,
+        ..
+    } = command
+    {
         *ttl = LONG_LEASE;
         *promise = promise_duration(LONG_LEASE, MAX_CLOSE_DELAY);
         *lengthened = true;
@@ -900,8 +1188,18 @@ fn registrations(long_lease: bool) -> Vec<Command> {
     }];
     for node in 2..=2 + u64::from(long_lease) {
         let id = InvitationId(node);
-        commands.push(Command::Invite { id, secret_hash: [0; 32], role: Role::Director, expires_at: LEASE, count: 1 });
-        commands.push(Command::Join { invitation: id, member: new_member(node), at: Duration::ZERO });
+        commands.push(Command::Invite {
+            id,
+            secret_hash: [0; 32],
+            role: Role::Director,
+            expires_at: LEASE,
+            count: 1,
+        });
+        commands.push(Command::Join {
+            invitation: id,
+            member: new_member(node),
+            at: Duration::ZERO,
+        });
     }
     commands.extend([register(1), register(2)]);
     commands

@@ -4,7 +4,9 @@ use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::holder::{self, Holder, Identity, LeaseTiming};
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_fencing::voter::{self, Voter};
-use hamesh_raft::command::{Command, Family, FencingToken, GateId, GroupDefinition, Leadership, NodeId, SessionId};
+use hamesh_raft::command::{
+    Command, Family, FencingToken, GateId, GroupDefinition, Leadership, NodeId, SessionId,
+};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::{Candidate, State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +34,10 @@ pub fn voter_id(voter: usize) -> NodeId {
 
 /// The membership never changes.
 pub fn membership() -> Membership {
-    let leadership = Leadership { term: 1, node: voter_id(0) };
+    let leadership = Leadership {
+        term: 1,
+        node: voter_id(0),
+    };
     Membership {
         leadership,
         index: 1,
@@ -99,16 +104,30 @@ impl Director {
 
     pub fn campaign(&mut self, at: usize, now: LeaseInstant) {
         let addresses = vec![Ipv4Addr::new(203, 0, 113, 1).into()];
-        let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses };
+        let definition = GroupDefinition {
+            family: Family::V4,
+            vrid: 1,
+            addresses,
+        };
         let priority = if at == 0 { 200 } else { 100 };
-        let candidate = Candidate { definition, priority, preempt: false };
+        let candidate = Candidate {
+            definition,
+            priority,
+            preempt: false,
+        };
         // A new holder has no acks yet, so there are no actions to perform.
-        self.holder.handle(now, holder::Event::Campaign(GROUP.to_owned(), candidate));
+        self.holder
+            .handle(now, holder::Event::Campaign(GROUP.to_owned(), candidate));
     }
 }
 
 pub fn identity(at: usize, incarnation: u64, process: u64) -> Identity {
-    Identity { node: NodeId(at as u64 + 1), incarnation, process, gate: gate_id(at) }
+    Identity {
+        node: NodeId(at as u64 + 1),
+        incarnation,
+        process,
+        gate: gate_id(at),
+    }
 }
 
 pub fn gate_id(at: usize) -> GateId {
@@ -117,7 +136,11 @@ pub fn gate_id(at: usize) -> GateId {
 
 /// The promise is slightly longer than the lease, so it ends one tick later.
 pub fn lease_timing() -> LeaseTiming {
-    LeaseTiming { ttl: LEASE, promise: promise_duration(LEASE, MAX_CLOSE_DELAY), renew_interval: TICK }
+    LeaseTiming {
+        ttl: LEASE,
+        promise: promise_duration(LEASE, MAX_CLOSE_DELAY),
+        renew_interval: TICK,
+    }
 }
 
 /// A voter and its disk. All positions are log offsets.
@@ -137,7 +160,14 @@ impl Member {
     /// A voter with a snapshot at the index `base` and an empty log.
     pub fn new(at: usize, base: u64, state: &State) -> Self {
         let voter = start_voter(at, instant(0), base, state);
-        Self { log: Vec::new(), flushed: 0, applied: 0, voter, snapshot: 0, pending_queries: BTreeMap::new() }
+        Self {
+            log: Vec::new(),
+            flushed: 0,
+            applied: 0,
+            voter,
+            snapshot: 0,
+            pending_queries: BTreeMap::new(),
+        }
     }
 }
 

@@ -41,7 +41,12 @@ pub fn search(start: &Cluster, until: u32, max_states: usize, stop: &AtomicBool)
             *result.coverage.entry(*point).or_default() += 1;
         }
         if next.violation.is_some() {
-            let steps = path.iter().skip(1).map(|(_, _, step)| *step).chain([step]).collect();
+            let steps = path
+                .iter()
+                .skip(1)
+                .map(|(_, _, step)| *step)
+                .chain([step])
+                .collect();
             result.path = Some(shorten(start, until, steps));
             break;
         }

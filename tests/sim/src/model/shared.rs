@@ -14,7 +14,10 @@ pub struct Shared<T> {
 
 impl<T: Hash> Shared<T> {
     pub fn new(value: T) -> Self {
-        Self { value: Arc::new(value), digest: None }
+        Self {
+            value: Arc::new(value),
+            digest: None,
+        }
     }
 
     pub fn digest(&mut self) -> u128 {
@@ -52,14 +55,18 @@ struct WideHasher(u64, u64);
 impl Hasher for WideHasher {
     fn write(&mut self, bytes: &[u8]) {
         for word in bytes.chunks(8) {
-            self.write_u64(word.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)));
+            self.write_u64(
+                word.iter()
+                    .fold(0, |word, byte| word << 8 | u64::from(*byte)),
+            );
         }
     }
 
     fn write_u64(&mut self, word: u64) {
         self.0 = (self.0.rotate_left(23) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        self.1 =
-            (self.1 ^ word.wrapping_mul(0xd6e8_feb8_6659_fd93)).rotate_left(29).wrapping_mul(0xff51_afd7_ed55_8ccd);
+        self.1 = (self.1 ^ word.wrapping_mul(0xd6e8_feb8_6659_fd93))
+            .rotate_left(29)
+            .wrapping_mul(0xff51_afd7_ed55_8ccd);
     }
 
     fn write_u8(&mut self, byte: u8) {

@@ -22,30 +22,163 @@ fn spaces(long: bool) -> Vec<Space> {
     if long {
         return vec![
             (4, FaultBudget { kills: 1, ..fenced }),
-            (3, FaultBudget { kills: 1, catch_ups: 2, moves: 1, ..none }),
-            (3, FaultBudget { kills: 1, catch_ups: 1, ..fenced }),
-            (3, FaultBudget { crashes: 1, elections: 1, ..fenced }),
-            (3, FaultBudget { crashes: 1, delays: 1, ..fenced }),
-            (4, FaultBudget { crashes: 1, ..fenced }),
-            (4, FaultBudget { elections: 1, ..fenced }),
-            (4, FaultBudget { catch_ups: 1, ..fenced }),
-            (3, FaultBudget { catch_ups: 2, ..fenced }),
-            (4, FaultBudget { catch_ups: 1, moves: 1, ..none }),
-            (4, FaultBudget { delays: 2, ..fenced }),
-            (4, FaultBudget { installs: 1, delays: 1, ..fenced }),
-            (5, FaultBudget { delays: 1, ..fenced }),
+            (
+                3,
+                FaultBudget {
+                    kills: 1,
+                    catch_ups: 2,
+                    moves: 1,
+                    ..none
+                },
+            ),
+            (
+                3,
+                FaultBudget {
+                    kills: 1,
+                    catch_ups: 1,
+                    ..fenced
+                },
+            ),
+            (
+                3,
+                FaultBudget {
+                    crashes: 1,
+                    elections: 1,
+                    ..fenced
+                },
+            ),
+            (
+                3,
+                FaultBudget {
+                    crashes: 1,
+                    delays: 1,
+                    ..fenced
+                },
+            ),
+            (
+                4,
+                FaultBudget {
+                    crashes: 1,
+                    ..fenced
+                },
+            ),
+            (
+                4,
+                FaultBudget {
+                    elections: 1,
+                    ..fenced
+                },
+            ),
+            (
+                4,
+                FaultBudget {
+                    catch_ups: 1,
+                    ..fenced
+                },
+            ),
+            (
+                3,
+                FaultBudget {
+                    catch_ups: 2,
+                    ..fenced
+                },
+            ),
+            (
+                4,
+                FaultBudget {
+                    catch_ups: 1,
+                    moves: 1,
+                    ..none
+                },
+            ),
+            (
+                4,
+                FaultBudget {
+                    delays: 2,
+                    ..fenced
+                },
+            ),
+            (
+                4,
+                FaultBudget {
+                    installs: 1,
+                    delays: 1,
+                    ..fenced
+                },
+            ),
+            (
+                5,
+                FaultBudget {
+                    delays: 1,
+                    ..fenced
+                },
+            ),
         ];
     }
     vec![
         (3, FaultBudget { kills: 1, ..fenced }),
-        (2, FaultBudget { kills: 1, catch_ups: 1, moves: 1, ..none }),
-        (3, FaultBudget { elections: 1, ..fenced }),
-        (3, FaultBudget { crashes: 1, ..fenced }),
-        (4, FaultBudget { delays: 1, ..fenced }),
-        (3, FaultBudget { catch_ups: 1, ..fenced }),
-        (3, FaultBudget { installs: 1, delays: 1, ..fenced }),
-        (3, FaultBudget { catch_ups: 1, moves: 1, failures: 1, ..none }),
-        (3, FaultBudget { long_lease: true, kills: 1, ..none }),
+        (
+            2,
+            FaultBudget {
+                kills: 1,
+                catch_ups: 1,
+                moves: 1,
+                ..none
+            },
+        ),
+        (
+            3,
+            FaultBudget {
+                elections: 1,
+                ..fenced
+            },
+        ),
+        (
+            3,
+            FaultBudget {
+                crashes: 1,
+                ..fenced
+            },
+        ),
+        (
+            4,
+            FaultBudget {
+                delays: 1,
+                ..fenced
+            },
+        ),
+        (
+            3,
+            FaultBudget {
+                catch_ups: 1,
+                ..fenced
+            },
+        ),
+        (
+            3,
+            FaultBudget {
+                installs: 1,
+                delays: 1,
+                ..fenced
+            },
+        ),
+        (
+            3,
+            FaultBudget {
+                catch_ups: 1,
+                moves: 1,
+                failures: 1,
+                ..none
+            },
+        ),
+        (
+            3,
+            FaultBudget {
+                long_lease: true,
+                kills: 1,
+                ..none
+            },
+        ),
     ]
 }
 
@@ -63,7 +196,10 @@ pub fn check(long: bool, max_states: usize) -> Result<(), String> {
         while let Some(space) = spaces.get(next.fetch_add(1, Ordering::Relaxed)) {
             let result = explore(space, max_states, &stop);
             stop.fetch_or(result.path.is_some(), Ordering::Relaxed);
-            results.lock().unwrap_or_else(PoisonError::into_inner).push(result);
+            results
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .push(result);
         }
     });
     summarise(&results.into_inner().unwrap_or_else(PoisonError::into_inner))
@@ -73,11 +209,21 @@ pub fn check(long: bool, max_states: usize) -> Result<(), String> {
 fn explore((ticks, faults): &Space, max_states: usize, stop: &AtomicBool) -> SearchResult {
     let Some(start) = Cluster::initial(*faults) else {
         println!("{faults:?}: lb1 did not acquire the VIP");
-        return SearchResult { incomplete: Some("no initial state".to_owned()), ..SearchResult::default() };
+        return SearchResult {
+            incomplete: Some("no initial state".to_owned()),
+            ..SearchResult::default()
+        };
     };
     let started_at = Instant::now();
     let result = search(&start, start.tick + ticks, max_states, stop);
-    let SearchResult { states, transitions, depth, path, incomplete, .. } = &result;
+    let SearchResult {
+        states,
+        transitions,
+        depth,
+        path,
+        incomplete,
+        ..
+    } = &result;
     let mut summary = format!(
         "{ticks} ticks, {faults:?}: {states} states, {transitions} transitions, {depth} steps deep, {:.1} s",
         started_at.elapsed().as_secs_f64()
@@ -96,18 +242,28 @@ fn summarise(results: &[SearchResult]) -> Result<(), String> {
     println!("events while lb1's lease was live:");
     let mut missing = Vec::new();
     for (event, name) in CoveragePoint::ALL {
-        let count: u64 = results.iter().filter_map(|result| result.coverage.get(&event)).sum();
+        let count: u64 = results
+            .iter()
+            .filter_map(|result| result.coverage.get(&event))
+            .sum();
         println!("  {count:>12}  {name}");
         if count == 0 {
             missing.push(name);
         }
     }
-    let violations = results.iter().filter(|result| result.path.is_some()).count();
+    let violations = results
+        .iter()
+        .filter(|result| result.path.is_some())
+        .count();
     println!(
         "{} states, {} transitions, at most {} steps deep, {violations} violations",
         results.iter().map(|result| result.states).sum::<usize>(),
         results.iter().map(|result| result.transitions).sum::<u64>(),
-        results.iter().map(|result| result.depth).max().unwrap_or_default(),
+        results
+            .iter()
+            .map(|result| result.depth)
+            .max()
+            .unwrap_or_default(),
     );
     if violations > 0 {
         Err("a safety property was violated".to_owned())

@@ -74,7 +74,18 @@ pub struct FaultBudget {
 
 impl fmt::Debug for FaultBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { delays, crashes, elections, installs, fences, catch_ups, kills, moves, failures, long_lease } = self;
+        let Self {
+            delays,
+            crashes,
+            elections,
+            installs,
+            fences,
+            catch_ups,
+            kills,
+            moves,
+            failures,
+            long_lease,
+        } = self;
         let all = [
             (delays, "delayed messages"),
             (crashes, "crashes"),
@@ -87,8 +98,11 @@ impl fmt::Debug for FaultBudget {
             (failures, "failed operations"),
             (&u8::from(*long_lease), "long lease"),
         ];
-        let parts: Vec<_> =
-            all.iter().filter(|(count, _)| **count > 0).map(|(count, name)| format!("{count} {name}")).collect();
+        let parts: Vec<_> = all
+            .iter()
+            .filter(|(count, _)| **count > 0)
+            .map(|(count, name)| format!("{count} {name}"))
+            .collect();
         f.write_str(&parts.join(", "))
     }
 }
@@ -129,7 +143,10 @@ impl CoveragePoint {
         (Self::AckDelayed, "ack delayed"),
         (Self::Frozen, "holder paused for a tick"),
         (Self::Fenced, "fence committed"),
-        (Self::QueriedBeforeFlush, "voter queried between apply and flush"),
+        (
+            Self::QueriedBeforeFlush,
+            "voter queried between apply and flush",
+        ),
         (Self::Crashed, "voter rebooted"),
         (Self::TailLost, "unflushed entries lost"),
         (Self::FreshSnapshot, "voter started from a recent snapshot"),

@@ -14,8 +14,20 @@ pub fn format_path(start: &Cluster, path: &[Step]) -> String {
         let before = cluster.clone();
         cluster = cluster.after(*step);
         cluster.check_forged_messages();
-        let at = |tick: u32| format!("{:>4} ms", (instant(tick).since(instant(start.tick))).as_millis());
-        writeln!(text, "  {} {:<34} {}", at(cluster.tick), describe(*step), changes(&before, &cluster)).ok();
+        let at = |tick: u32| {
+            format!(
+                "{:>4} ms",
+                (instant(tick).since(instant(start.tick))).as_millis()
+            )
+        };
+        writeln!(
+            text,
+            "  {} {:<34} {}",
+            at(cluster.tick),
+            describe(*step),
+            changes(&before, &cluster)
+        )
+        .ok();
     }
     if let Some(violation) = &cluster.violation {
         writeln!(text, "  {violation}").ok();
@@ -54,11 +66,18 @@ fn changes(before: &Cluster, after: &Cluster) -> String {
     let facts = |cluster: &Cluster| -> BTreeSet<String> {
         let leader = &cluster.members[cluster.leader];
         let entries = leader.log.iter().zip(1..).map(|(entry, offset)| {
-            let committed = if offset <= cluster.committed { ", committed" } else { "" };
+            let committed = if offset <= cluster.committed {
+                ", committed"
+            } else {
+                ""
+            };
             match &entry.command {
                 Some(command) => {
                     let name = format!("{command:?}");
-                    format!("{}{committed}", name.split([' ', '{']).next().unwrap_or_default())
+                    format!(
+                        "{}{committed}",
+                        name.split([' ', '{']).next().unwrap_or_default()
+                    )
                 }
                 None => format!("term {}{committed}", entry.leadership.term),
             }
@@ -67,13 +86,25 @@ fn changes(before: &Cluster, after: &Cluster) -> String {
             true => format!("lb{} open", at + 1),
             false => format!("lb{} closed", at + 1),
         });
-        let holder = cluster.committed_state().holder(GROUP).map(|holder| holder.token);
-        entries.chain(open).chain([format!("the lease is {holder:?}")]).collect()
+        let holder = cluster
+            .committed_state()
+            .holder(GROUP)
+            .map(|holder| holder.token);
+        entries
+            .chain(open)
+            .chain([format!("the lease is {holder:?}")])
+            .collect()
     };
     let (old, new) = (facts(before), facts(after));
     changes.extend(new.difference(&old).cloned());
-    if let Some(until) = after.directors[0].armed.filter(|until| before.directors[0].armed != Some(*until)) {
-        changes.push(format!("lb1 armed for {} ms", instant(after.tick).until(until).as_millis()));
+    if let Some(until) = after.directors[0]
+        .armed
+        .filter(|until| before.directors[0].armed != Some(*until))
+    {
+        changes.push(format!(
+            "lb1 armed for {} ms",
+            instant(after.tick).until(until).as_millis()
+        ));
     }
     changes.join(", ")
 }

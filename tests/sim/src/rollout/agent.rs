@@ -10,7 +10,8 @@ use crate::world::World;
 use hamesh::director::KnownRevision;
 use hamesh::model::digest::digest_of;
 use hamesh::rollout::{
-    Condition, Job, NodeReport, NodeState, Operation, Progress, Purpose, Reconciler, Reports, Task, TrialTimer, Verdict,
+    Condition, Job, NodeReport, NodeState, Operation, Progress, Purpose, Reconciler, Reports, Task,
+    TrialTimer, Verdict,
 };
 use hamesh_raft::command::{Command, NodeId};
 use hamesh_raft::state::Revision;
@@ -58,22 +59,37 @@ impl Agent {
     /// Returns `None` on a witness.
     pub fn report(&self, world: &World) -> Option<NodeReport> {
         let node = world.node(self.id);
-        let status = node.executor()?.director().status(node.host.clocks.read(world.env.now));
+        let status = node
+            .executor()?
+            .director()
+            .status(node.host.clocks.read(world.env.now));
         Some(NodeReport::new(self.reconciler.attempt(), &status))
     }
 
     /// Returns the revision whose text the node needs, if any.
-    pub fn start_task(&mut self, world: &mut World, store: &Store, reachable: &[NodeId]) -> Option<Revision> {
+    pub fn start_task(
+        &mut self,
+        world: &mut World,
+        store: &Store,
+        reachable: &[NodeId],
+    ) -> Option<Revision> {
         let (node, env) = world.node_and_env(self.id);
         let (raft, progress, running) = (node.raft()?, store.progress, self.running.text());
-        let replaced = progress.undo.and_then(|undo| store.texts.iter().find(|text| digest_of(text) == undo.replaced));
+        let replaced = progress.undo.and_then(|undo| {
+            store
+                .texts
+                .iter()
+                .find(|text| digest_of(text) == undo.replaced)
+        });
         let state = NodeState {
             revisions: &raft.state.revisions,
             progress,
             running: &running,
             replaced: replaced.map(String::as_str),
             is_registered: raft.state.members[&self.id].incarnation == self.incarnation,
-            has_quorum: raft.effective().is_quorum(&reachable.iter().copied().collect()),
+            has_quorum: raft
+                .effective()
+                .is_quorum(&reachable.iter().copied().collect()),
         };
         let task = self.reconciler.next_task(env.now, &state);
         let known = self.reconciler.known_revision();
@@ -103,14 +119,23 @@ impl Agent {
         if self.is_reloading && !self.finish_reload(world) {
             return;
         }
-        let Some(mut job) = self.job.take() else { return };
+        let Some(mut job) = self.job.take() else {
+            return;
+        };
         let Some(operation) = job.next_operation() else {
             let result = self.reconciler.finish(job);
-            return world.env.trace(self.id, || format!("ends its job: {result:?}"));
+            return world
+                .env
+                .trace(self.id, || format!("ends its job: {result:?}"));
         };
         let (node, env) = world.node_and_env(self.id);
         env.trace(self.id, || format!("performs {operation:?}"));
-        let find = |text: String| *files.iter().find(|file| file.text() == text).expect("the operator wrote the text");
+        let find = |text: String| {
+            *files
+                .iter()
+                .find(|file| file.text() == text)
+                .expect("the operator wrote the text")
+        };
         match operation {
             _ if env.fault_occurs(15) => {
                 env.record(self.id, "rollout: operation failed");
@@ -142,7 +167,10 @@ impl Agent {
         if node.executor().is_some_and(Executor::is_reloading) {
             return false;
         }
-        if node.executor().is_none_or(|executor| executor.has_loaded(node.host.config())) {
+        if node
+            .executor()
+            .is_none_or(|executor| executor.has_loaded(node.host.config()))
+        {
             self.running = node.host.loaded_file();
         } else if let Some(job) = &mut self.job {
             job.fail("the director rejected the reload".to_owned());
@@ -157,17 +185,29 @@ impl Agent {
     /// Ends a trial on the leader. `reports` is `None` on other nodes.
     pub fn supervise(&mut self, world: &mut World, reports: Option<&Reports>) {
         let (node, env) = world.node_and_env(self.id);
-        let Some((revision, trial)) = node.raft().and_then(|raft| raft.state.revisions.pending()) else { return };
+        let Some((revision, trial)) = node.raft().and_then(|raft| raft.state.revisions.pending())
+        else {
+            return;
+        };
         let known = self.trial.filter(|(number, _)| *number == revision.number);
         if known.is_none() {
             self.timer = TrialTimer::default();
         }
-        let (revision, start) = *self.trial.insert(known.unwrap_or((revision.number, env.now)));
-        let Some(condition) = reports.map(|reports| Condition::assess(revision, trial, reports)) else {
+        let (revision, start) = *self
+            .trial
+            .insert(known.unwrap_or((revision.number, env.now)));
+        let Some(condition) = reports.map(|reports| Condition::assess(revision, trial, reports))
+        else {
             return self.timer.interrupt();
         };
-        let Some(verdict) = self.timer.observe(trial, env.now - start, condition) else { return };
-        let failure = if let Verdict::RollBack(reason) = verdict { Some(reason) } else { None };
+        let Some(verdict) = self.timer.observe(trial, env.now - start, condition) else {
+            return;
+        };
+        let failure = if let Verdict::RollBack(reason) = verdict {
+            Some(reason)
+        } else {
+            None
+        };
         node.propose(env, Command::EndTrial { revision, failure });
     }
 }

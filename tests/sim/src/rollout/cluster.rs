@@ -28,7 +28,11 @@ impl Rollouts {
         Self {
             files: vec![ClusterFile::default()],
             agents: BTreeMap::new(),
-            stores: world.ids().into_iter().map(|id| (id, Store::default())).collect(),
+            stores: world
+                .ids()
+                .into_iter()
+                .map(|id| (id, Store::default()))
+                .collect(),
             undone: BTreeSet::new(),
             // Shorter than the default, because a schedule lasts only seconds.
             isolation_timeout: world.env.lease_percent(50..200),
@@ -42,8 +46,13 @@ impl Rollouts {
             let node = world.node(id);
             if node.process.is_none() {
                 self.agents.remove(&id);
-            } else if self.agents.get(&id).is_none_or(|agent| agent.incarnation != node.host.incarnation) {
-                self.agents.insert(id, Agent::new(world, id, self.isolation_timeout));
+            } else if self
+                .agents
+                .get(&id)
+                .is_none_or(|agent| agent.incarnation != node.host.incarnation)
+            {
+                self.agents
+                    .insert(id, Agent::new(world, id, self.isolation_timeout));
             }
         }
         for id in world.ids() {
@@ -53,27 +62,54 @@ impl Rollouts {
             }
         }
         if let Some((number, _)) = self.confirmed(world).filter(|(_, file)| file.is_bad()) {
-            world.env.fail(format!("rollback: revision {number} is confirmed, although it leaves a VIP unserved"));
+            world.env.fail(format!(
+                "rollback: revision {number} is confirmed, although it leaves a VIP unserved"
+            ));
         }
     }
 
     /// Acts as `hamesh config apply` on a random director, and returns the number that the revision would get.
     pub fn apply(&mut self, world: &mut World, change: Change, trial: Trial) -> Option<u64> {
         let author = world.env.pick(&world.env.directors.clone());
-        let revisions = world.node(author).raft().filter(|_| responds(world, author))?.state.revisions.clone();
+        let revisions = world
+            .node(author)
+            .raft()
+            .filter(|_| responds(world, author))?
+            .state
+            .revisions
+            .clone();
         if revisions.pending().is_some() {
             return None;
         }
-        let file = ClusterFile { serial: self.files.len(), instance: world.random_instance(), change };
+        let file = ClusterFile {
+            serial: self.files.len(),
+            instance: world.random_instance(),
+            change,
+        };
         world.env.trace(author, || format!("applies {file:?}"));
         self.files.push(file);
         let directors = reachable_directors(world, author);
-        for (_, agent) in self.agents.iter_mut().filter(|(id, _)| directors.contains(id)) {
+        for (_, agent) in self
+            .agents
+            .iter_mut()
+            .filter(|(id, _)| directors.contains(id))
+        {
             agent.reconciler.stage(file.text());
         }
-        let (previous, digest, time) = (revisions.last_number(), digest_of(&file.text()), world.env.now);
+        let (previous, digest, time) = (
+            revisions.last_number(),
+            digest_of(&file.text()),
+            world.env.now,
+        );
         let trial = Trial { directors, ..trial };
-        let new = NewRevision { previous, local: None, digest, author: String::new(), time, trial };
+        let new = NewRevision {
+            previous,
+            local: None,
+            digest,
+            author: String::new(),
+            time,
+            trial,
+        };
         world.submit_at(author, Command::StartTrial(Box::new(new)));
         Some(previous + 1)
     }
@@ -103,37 +139,68 @@ impl Rollouts {
     pub fn has_lost_confirmed_text(&self, world: &World) -> bool {
         self.confirmed(world).is_some_and(|(number, file)| {
             self.undone.contains(&number)
-                && world.env.directors.iter().all(|id| world.node(*id).host.loaded_file() != file)
+                && world
+                    .env
+                    .directors
+                    .iter()
+                    .all(|id| world.node(*id).host.loaded_file() != file)
         })
     }
 
     /// The number and the file of the last confirmed revision.
     fn confirmed(&self, world: &World) -> Option<(u64, ClusterFile)> {
         let revisions = &world.checks.committed.revisions;
-        let revision = revisions.iter().rfind(|revision| revision.status == RevisionStatus::Confirmed)?;
-        let file = self.files.iter().rfind(|file| digest_of(&file.text()) == revision.digest)?;
+        let revision = revisions
+            .iter()
+            .rfind(|revision| revision.status == RevisionStatus::Confirmed)?;
+        let file = self
+            .files
+            .iter()
+            .rfind(|file| digest_of(&file.text()) == revision.digest)?;
         Some((revision.number, *file))
     }
 
     fn supervise(&mut self, world: &mut World, id: NodeId) {
-        let leader = world.node(id).raft().filter(|raft| raft.leading().is_some());
-        let reports = leader.and_then(|raft| raft.state.revisions.pending()).map(|(_, trial)| {
-            let report = |director| self.agents.get(&director).filter(|_| connects(world, id, director))?.report(world);
-            Reports::from_iter(trial.directors.iter().map(|director| (director.to_string(), report(*director))))
-        });
+        let leader = world
+            .node(id)
+            .raft()
+            .filter(|raft| raft.leading().is_some());
+        let reports = leader
+            .and_then(|raft| raft.state.revisions.pending())
+            .map(|(_, trial)| {
+                let report = |director| {
+                    self.agents
+                        .get(&director)
+                        .filter(|_| connects(world, id, director))?
+                        .report(world)
+                };
+                Reports::from_iter(
+                    trial
+                        .directors
+                        .iter()
+                        .map(|director| (director.to_string(), report(*director))),
+                )
+            });
         if let Some(agent) = self.agents.get_mut(&id) {
             agent.supervise(world, reports.as_ref());
         }
     }
 
     fn install(&mut self, world: &mut World, id: NodeId) {
-        let (Some(agent), Some(store)) = (self.agents.get_mut(&id), self.stores.get_mut(&id)) else { return };
+        let (Some(agent), Some(store)) = (self.agents.get_mut(&id), self.stores.get_mut(&id))
+        else {
+            return;
+        };
         if agent.job.is_some() {
             return agent.continue_job(world, store, &self.files);
         }
         let reachable = world.ids_where(|node| connects(world, id, node.id()));
         let missing = agent.start_task(world, store, &reachable);
-        if let Some(job) = agent.job.as_ref().filter(|job| matches!(job.purpose, Purpose::Restore(_))) {
+        if let Some(job) = agent
+            .job
+            .as_ref()
+            .filter(|job| matches!(job.purpose, Purpose::Restore(_)))
+        {
             self.undone.insert(job.revision);
         }
         if let Some(revision) = missing {
@@ -142,12 +209,20 @@ impl Rollouts {
     }
 
     fn fetch(&mut self, world: &mut World, id: NodeId, revision: &Revision) {
-        let replies = reachable_directors(world, id).into_iter().filter_map(|director| {
-            let running = self.agents.get(&director)?.running.text();
-            Some(RunningText::new(self.stores[&director].progress, &running, revision.digest))
-        });
+        let replies = reachable_directors(world, id)
+            .into_iter()
+            .filter_map(|director| {
+                let running = self.agents.get(&director)?.running.text();
+                Some(RunningText::new(
+                    self.stores[&director].progress,
+                    &running,
+                    revision.digest,
+                ))
+            });
         let replies = replies.collect();
-        let Some(agent) = self.agents.get_mut(&id) else { return };
+        let Some(agent) = self.agents.get_mut(&id) else {
+            return;
+        };
         match agent.reconciler.receive(revision, replies) {
             Ok(()) => world.env.record(id, "rollout: text fetched"),
             Err(_) => agent.reconciler.give_up_waiting(revision.number),
@@ -161,9 +236,18 @@ fn responds(world: &World, id: NodeId) -> bool {
 }
 
 fn connects(world: &World, from: NodeId, to: NodeId) -> bool {
-    from == to || (responds(world, to) && !world.env.is_mesh_cut(from, to) && !world.env.is_mesh_cut(to, from))
+    from == to
+        || (responds(world, to)
+            && !world.env.is_mesh_cut(from, to)
+            && !world.env.is_mesh_cut(to, from))
 }
 
 fn reachable_directors(world: &World, from: NodeId) -> Vec<NodeId> {
-    world.env.directors.iter().copied().filter(|director| connects(world, from, *director)).collect()
+    world
+        .env
+        .directors
+        .iter()
+        .copied()
+        .filter(|director| connects(world, from, *director))
+        .collect()
 }

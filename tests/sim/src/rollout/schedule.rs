@@ -12,7 +12,12 @@ use std::time::Duration;
 
 /// Shorter than the default, because a schedule lasts only seconds.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
-const CHANGES: [Change; 4] = [Change::None, Change::MovedAddress, Change::Renumbered, Change::MistypedInterface];
+const CHANGES: [Change; 4] = [
+    Change::None,
+    Change::MovedAddress,
+    Change::Renumbered,
+    Change::MistypedInterface,
+];
 
 pub fn run(world: &mut World) {
     let mut rollouts = Rollouts::new(world);
@@ -22,12 +27,19 @@ pub fn run(world: &mut World) {
         if world.env.observed.any_gate_open && world.env.one_in(4) {
             let (change, tolerance) = (world.env.pick(&CHANGES), world.env.lease_percent(50..200));
             let confirm_within = world.env.one_in(8).then_some(tolerance);
-            let trial = Trial { confirm_within, ..trial(world, tolerance) };
+            let trial = Trial {
+                confirm_within,
+                ..trial(world, tolerance)
+            };
             rollouts.apply(world, change, trial);
         }
     }
     end_faults(world);
-    let resumed = world.nodes.iter().map(|node| node.host.paused_until).fold(world.env.now, Duration::max);
+    let resumed = world
+        .nodes
+        .iter()
+        .map(|node| node.host.paused_until)
+        .fold(world.env.now, Duration::max);
     while world.env.now < resumed && !world.has_failed() {
         rollouts.step(world);
     }
@@ -40,8 +52,17 @@ pub fn run(world: &mut World) {
 }
 
 fn trial(world: &World, tolerance: Duration) -> Trial {
-    let vips = INSTANCES[..world.env.baseline.instances.len()].iter().map(|name| (*name).to_owned()).collect();
-    Trial { directors: Vec::new(), vips, tolerance, settle_time: SETTLE_TIME, confirm_within: None }
+    let vips = INSTANCES[..world.env.baseline.instances.len()]
+        .iter()
+        .map(|name| (*name).to_owned())
+        .collect();
+    Trial {
+        directors: Vec::new(),
+        vips,
+        tolerance,
+        settle_time: SETTLE_TIME,
+        confirm_within: None,
+    }
 }
 
 /// All nodes end on the last confirmed revision. Returns false if the schedule cannot continue.
@@ -53,8 +74,15 @@ fn converge(world: &mut World, rollouts: &mut Rollouts) -> bool {
     // A proposal may still be in flight, or in a log that has not been committed yet.
     while !world.has_failed() && world.env.now < converged_since + SETTLE_TIME {
         rollouts.step(world);
-        let no_leader = || world.leader().is_none().then(|| "there is no leader".to_owned());
-        let Some(problem) = rollouts.find_problem(world).or_else(no_leader) else { continue };
+        let no_leader = || {
+            world
+                .leader()
+                .is_none()
+                .then(|| "there is no leader".to_owned())
+        };
+        let Some(problem) = rollouts.find_problem(world).or_else(no_leader) else {
+            continue;
+        };
         converged_since = world.env.now;
         if world.env.now >= deadline {
             if !rollouts.has_lost_confirmed_text(world) {
@@ -70,17 +98,40 @@ fn converge(world: &mut World, rollouts: &mut Rollouts) -> bool {
 fn apply_without_faults(world: &mut World, rollouts: &mut Rollouts) {
     let change = world.env.pick(&CHANGES);
     let is_bad = change == Change::MistypedInterface;
-    let tolerance = if is_bad { world.env.longest_ttl() } else { RECOVERY_TIMEOUT };
-    let Some(number) = rollouts.apply(world, change, trial(world, tolerance)) else { return };
-    world.env.count(if is_bad { "trial: bad revision applied" } else { "trial: good revision applied" });
+    let tolerance = if is_bad {
+        world.env.longest_ttl()
+    } else {
+        RECOVERY_TIMEOUT
+    };
+    let Some(number) = rollouts.apply(world, change, trial(world, tolerance)) else {
+        return;
+    };
+    world.env.count(if is_bad {
+        "trial: bad revision applied"
+    } else {
+        "trial: good revision applied"
+    });
     let deadline = world.env.now + RECOVERY_TIMEOUT;
-    while world.checks.committed.revisions.get(number).is_none() && world.env.now < deadline && !world.has_failed() {
+    while world.checks.committed.revisions.get(number).is_none()
+        && world.env.now < deadline
+        && !world.has_failed()
+    {
         rollouts.step(world);
     }
     if converge(world, rollouts) {
-        let status = world.checks.committed.revisions.get(number).map(|revision| revision.status.clone());
-        if status.as_ref().is_none_or(|status| matches!(status, RevisionStatus::RolledBack(_)) != is_bad) {
-            world.env.fail(format!("rollback: {change:?} ended as {status:?}"));
+        let status = world
+            .checks
+            .committed
+            .revisions
+            .get(number)
+            .map(|revision| revision.status.clone());
+        if status
+            .as_ref()
+            .is_none_or(|status| matches!(status, RevisionStatus::RolledBack(_)) != is_bad)
+        {
+            world
+                .env
+                .fail(format!("rollback: {change:?} ended as {status:?}"));
         }
         wait_until_stable(world, RECOVERY_TIMEOUT + world.env.baseline.legacy_wait());
     }
