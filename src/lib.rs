@@ -1,6 +1,7 @@
 //! Failover for virtual IPs and load balancers: VRRP on the LAN, fenced by quorum leases.
 //!
-//! `src/README.md` describes the architecture. The library exists for the binary and its tests, and has no stable API.
+//! `src/README.md` describes the architecture. The library exists for the binary and its tests, and
+//! has no stable API.
 
 mod api;
 pub mod bfd;

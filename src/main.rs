@@ -4,8 +4,9 @@ use std::panic;
 use std::process::{ExitCode, abort, exit};
 
 fn main() -> ExitCode {
-    // A panic on any thread aborts, so that a partly failed daemon cannot keep a VIP. `panic = "abort"` is not used,
-    // because tests unwind and would need a second build of every dependency.
+    // A panic on any thread aborts, so that a partly failed daemon cannot keep a VIP.
+    // `panic = "abort"` is not used, because tests unwind and would need a second build of every
+    // dependency.
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         // Exits quietly if the output is piped into a program such as `head`.

@@ -1,15 +1,18 @@
-//! Validates the configuration examples and relative links in `README.md`, `deploy/docs/` and `deploy/examples/`.
+//! Validates the configuration examples and relative links in `README.md`, `deploy/docs/` and
+//! `deploy/examples/`.
 //!
 //! Every fenced `toml` and `keepalived` block must load without errors:
 //!
-//! - A `toml` block whose first line is `# hamesh.toml` or `# cluster.toml` is a complete file. The name may include a
-//!   directory.
-//! - Any other `toml` block is a fragment, merged into the last complete `toml` block above it on the same page. Tables
-//!   merge recursively and other values are replaced. Fragments do not affect each other.
+//! - A `toml` block whose first line is `# hamesh.toml` or `# cluster.toml` is a complete file. The
+//!   name may include a directory.
+//! - Any other `toml` block is a fragment, merged into the last complete `toml` block above it on
+//!   the same page. Tables merge recursively and other values are replaced. Fragments do not affect
+//!   each other.
 //! - A `keepalived` block is a complete `keepalived.conf`.
 //!
-//! In `toml` blocks, paths ending in `.toml`, `.conf`, `.pass` (VRRP password), `.key` (HMAC key) or `.pem` (TLS
-//! certificate or key) are redirected to fixtures, so the result does not depend on the files of the host.
+//! In `toml` blocks, paths ending in `.toml`, `.conf`, `.pass` (VRRP password), `.key` (HMAC key)
+//! or `.pem` (TLS certificate or key) are redirected to fixtures, so the result does not depend on
+//! the files of the host.
 
 use anyhow::{Context, Result, bail, ensure};
 use regex::Regex;
@@ -97,7 +100,8 @@ fn recipes_are_valid_and_match_their_pages() -> Result<()> {
     Ok(())
 }
 
-/// Checks that `cluster.toml` loads, that the page shows it unchanged if at all, and that the page links to every file.
+/// Checks that `cluster.toml` loads, that the page shows it unchanged if at all, and that the page
+/// links to every file.
 fn check_recipe(loader: &ExampleLoader, directory: &Path) -> Result<()> {
     let page = Page::read(&directory.join("README.md"))?;
     let cluster = fs::read_to_string(directory.join("cluster.toml"))?;
@@ -251,7 +255,8 @@ impl Page {
             .any(|(_, line)| line.contains(&format!("]({target})")))
     }
 
-    /// The anchors that GitHub generates for the headings. Repeated headings get the suffixes `-1`, `-2` and so on.
+    /// The anchors that GitHub generates for the headings. Repeated headings get the suffixes `-1`,
+    /// `-2` and so on.
     fn anchors(&self) -> BTreeSet<String> {
         let mut anchors = BTreeSet::new();
         for (_, line) in &self.prose {

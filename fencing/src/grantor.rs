@@ -1,8 +1,9 @@
 //! The Raft leader's side of the lease protocol.
 //!
-//! The [`Grantor`] fences sessions that have stopped renewing, expires them once the voters' promises have elapsed,
-//! grants free VIP groups, and transfers held ones. It only ends a session on the reports of enough voters to intersect
-//! every quorum. Each proposal is valid only under the [`Leadership`] that made it.
+//! The [`Grantor`] fences sessions that have stopped renewing, expires them once the voters'
+//! promises have elapsed, grants free VIP groups, and transfers held ones. It only ends a session
+//! on the reports of enough voters to intersect every quorum. Each proposal is valid only under the
+//! [`Leadership`] that made it.
 
 mod candidates;
 mod losses;
@@ -40,10 +41,12 @@ const PREEMPT_DELAY: Duration = Duration::from_secs(1);
 const LAN_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The minimum time between two transfers of a group that are caused by LAN reports.
 const LAN_TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
-/// The size of a batch of transfers. The groups of a batch are down together, so a large batch lengthens their outage.
-/// Every node makes several passes over all groups for each batch, so small batches prolong a large failback.
+/// The size of a batch of transfers. The groups of a batch are down together, so a large batch
+/// lengthens their outage. Every node makes several passes over all groups for each batch, so small
+/// batches prolong a large failback.
 const MAX_CONCURRENT_TRANSFERS: usize = 128;
-/// How long a session has to act on a grant, if its lease is shorter. A thousand grants may arrive together.
+/// How long a session has to act on a grant, if its lease is shorter. A thousand grants may arrive
+/// together.
 const MIN_ACT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An input to [`Grantor::handle`].
@@ -51,7 +54,8 @@ const MIN_ACT_TIMEOUT: Duration = Duration::from_millis(500);
 pub enum Event {
     /// The applied state and the last applied membership.
     Applied(Arc<State>, Membership),
-    /// This node's leadership, once the first entry of its term is applied. `None` if it is not the leader.
+    /// This node's leadership, once the first entry of its term is applied. `None` if it is not the
+    /// leader.
     LeadershipChanged(Option<Leadership>),
     /// The leader and the followers that respond to its heartbeats.
     ReachableNodes(BTreeSet<NodeId>),
@@ -63,8 +67,8 @@ pub enum Event {
     ReportReceived(NodeId, SessionReport),
     /// Each director's reachability on the LAN of each group.
     LanReports(BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>>),
-    /// [`Grantor::next_deadline`] was reached. Carries the local voter's current [`crate::voter::Voter::activities`].
-    /// Additional ticks are harmless.
+    /// [`Grantor::next_deadline`] was reached. Carries the local voter's current
+    /// [`crate::voter::Voter::activities`]. Additional ticks are harmless.
     Tick(BTreeMap<SessionId, SessionActivity>),
 }
 
@@ -77,7 +81,8 @@ pub enum Action {
     SendQuery(BTreeSet<NodeId>, SessionQuery),
 }
 
-/// The state machine that grants and revokes leases. It runs on every node, but only acts on the leader.
+/// The state machine that grants and revokes leases. It runs on every node, but only acts on the
+/// leader.
 #[derive(Clone, Debug, Hash)]
 pub struct Grantor {
     started_at: LeaseInstant,
@@ -96,14 +101,16 @@ pub struct Grantor {
     groups: BTreeMap<GroupName, GroupTimers>,
     /// The groups whose transfer waits for [`MAX_CONCURRENT_TRANSFERS`].
     queued_transfers: BTreeSet<GroupName>,
-    /// Sessions that hold groups, with the index of the latest entry that granted one or named its successor.
+    /// Sessions that hold groups, with the index of the latest entry that granted one or named its
+    /// successor.
     latest_grants: BTreeMap<SessionId, u64>,
     losses: LossHistory,
     round: u64,
     schedule: Schedule,
 }
 
-/// The groups to examine after an event. With many groups, examining all of them each time would be too slow.
+/// The groups to examine after an event. With many groups, examining all of them each time would be
+/// too slow.
 #[derive(Debug, PartialEq, Eq)]
 enum Scope {
     /// Groups without a holder.
@@ -125,7 +132,8 @@ struct Suspect {
     reports: BTreeMap<NodeId, (LeaseInstant, SessionActivity)>,
 }
 
-/// Exponential backoff for a proposal. Every retry adds a log entry, which would further delay a slow link.
+/// Exponential backoff for a proposal. Every retry adds a log entry, which would further delay a
+/// slow link.
 #[derive(Clone, Copy, Debug, Default, Hash)]
 struct Retry {
     proposed_at: Option<LeaseInstant>,
@@ -153,7 +161,8 @@ struct GroupTimers {
     retry: Retry,
     grantee: Option<SessionId>,
     transfer_proposed_at: Option<LeaseInstant>,
-    /// The index of the entry that granted or last amended the group, and when this leader first saw it.
+    /// The index of the entry that granted or last amended the group, and when this leader first
+    /// saw it.
     granted: Option<(u64, LeaseInstant)>,
     /// The index of the entry that named the successor, and when this leader first saw it.
     successor_named: Option<(u64, LeaseInstant)>,
@@ -177,8 +186,8 @@ impl GroupTimers {
 }
 
 impl Grantor {
-    /// Creates a grantor. A director that keeps losing a group may not preempt for up to `max_hold_down`. Zero disables
-    /// the hold-down.
+    /// Creates a grantor. A director that keeps losing a group may not preempt for up to
+    /// `max_hold_down`. Zero disables the hold-down.
     pub fn new(started_at: LeaseInstant, max_hold_down: Duration) -> Self {
         Self {
             started_at,
@@ -296,8 +305,9 @@ impl Grantor {
         state: Arc<State>,
         membership: Membership,
     ) -> Scope {
-        // Several changes by another leader may be applied together and cancel out, so each of its entries counts. This
-        // leader's own changes are applied one at a time, so those that only affect learners can be ignored.
+        // Several changes by another leader may be applied together and cancel out, so each of its
+        // entries counts. This leader's own changes are applied one at a time, so those that only
+        // affect learners can be ignored.
         let is_foreign = self.membership.index != membership.index
             && self.leadership != Some(membership.leadership);
         if is_foreign || self.membership.voter_sets != membership.voter_sets {
@@ -332,7 +342,8 @@ impl Grantor {
         self.losses.update(now, &self.state, &changed);
         self.suspects
             .retain(|sid, _| self.state.sessions.contains_key(sid));
-        // An entry can also affect unchanged groups, for example by freeing an address or completing a transfer.
+        // An entry can also affect unchanged groups, for example by freeing an address or
+        // completing a transfer.
         self.schedule.request_scan(now);
         if previous.members == self.state.members {
             Scope::Changed(changed)
@@ -353,8 +364,8 @@ impl Grantor {
         }
     }
 
-    /// The time until the session's last renewal is two renewal intervals old. `None` if it already is, or if the
-    /// session has no quorum yet.
+    /// The time until the session's last renewal is two renewal intervals old. `None` if it already
+    /// is, or if the session has no quorum yet.
     fn time_until_stale(&self, sid: SessionId, session: &Session) -> Option<Duration> {
         let age = self
             .local_activity
@@ -366,7 +377,8 @@ impl Grantor {
             .filter(|remaining| !remaining.is_zero())
     }
 
-    /// Whether the local voter has seen the session act on its latest grant or transfer, and therefore on all of them.
+    /// Whether the local voter has seen the session act on its latest grant or transfer, and
+    /// therefore on all of them.
     fn has_acted(&self, sid: SessionId) -> bool {
         let latest = self.latest_grants.get(&sid).copied().unwrap_or(0);
         self.local_activity
@@ -374,7 +386,8 @@ impl Grantor {
             .is_some_and(|activity| activity.acted_index >= latest)
     }
 
-    /// The earliest time at which a session may become stale, idle, due for a query or ready to expire.
+    /// The earliest time at which a session may become stale, idle, due for a query or ready to
+    /// expire.
     ///
     /// The grantor only learns of renewals through ticks, so it polls while a session is lagging.
     fn next_session_check(&self, now: LeaseInstant) -> Option<LeaseInstant> {
@@ -436,7 +449,8 @@ impl Grantor {
             .collect()
     }
 
-    /// Fills in the next holders of the groups that `command` frees. Call this on the leader before proposing.
+    /// Fills in the next holders of the groups that `command` frees. Call this on the leader before
+    /// proposing.
     pub fn assign_successors(&self, command: Command) -> Command {
         let best_standby =
             |candidates: &Candidates<'_, '_>, holder: &Grant| candidates.standbys(holder).next();
@@ -511,12 +525,14 @@ impl Grantor {
         }
     }
 
-    /// How often each node has recently lost each group to a failure, and the time until it may preempt again.
+    /// How often each node has recently lost each group to a failure, and the time until it may
+    /// preempt again.
     pub fn all_losses(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
         self.losses.all(now)
     }
 
-    /// Queries the voters about suspect sessions, and proposes a Fence or an Expire when their reports justify it.
+    /// Queries the voters about suspect sessions, and proposes a Fence or an Expire when their
+    /// reports justify it.
     fn check_sessions(
         &mut self,
         now: LeaseInstant,
@@ -572,14 +588,16 @@ impl Grantor {
                 };
             let promise = session.promise;
             let verdict = if fenced {
-                // A voter with a durable Fence never acknowledges again, so its idle time grows after the report.
+                // A voter with a durable Fence never acknowledges again, so its idle time grows
+                // after the report.
                 let elapsed = voters_where(&|at, activity| {
                     activity.durably_fenced
                         && now.since(*at).saturating_add(activity.idle_time) >= promise
                 });
                 let voters_are_stable = now.since(self.voters_since) >= promise
                     && now.since(self.started_at) >= promise;
-                // Each voter set is checked separately, because voters may acknowledge under an uncommitted change.
+                // Each voter set is checked separately, because voters may acknowledge under an
+                // uncommitted change.
                 let may_expire =
                     voters_are_stable && self.membership.intersects_every_majority(&elapsed);
                 may_expire.then(|| Command::Expire {
@@ -623,7 +641,8 @@ impl Grantor {
         held.max()
     }
 
-    /// Proposes a change on behalf of `from`, unless it has taken effect or concerns another node's grant.
+    /// Proposes a change on behalf of `from`, unless it has taken effect or concerns another node's
+    /// grant.
     fn propose_relayed(
         &self,
         now: LeaseInstant,
@@ -672,14 +691,16 @@ impl Grantor {
         Some(Action::Propose(leadership, command))
     }
 
-    /// The index of an entry that moves a group to or from `sid`, if the session is to be fenced for not applying it.
+    /// The index of an entry that moves a group to or from `sid`, if the session is to be fenced
+    /// for not applying it.
     fn overdue_transfer(
         &self,
         now: LeaseInstant,
         sid: SessionId,
         session: &Session,
     ) -> Option<u64> {
-        // A Fence costs an outage of one lease, so a long lease leaves a restarting node more time to catch up.
+        // A Fence costs an outage of one lease, so a long lease leaves a restarting node more time
+        // to catch up.
         let index = if self
             .replication
             .is_stalled(now, session.node, session.ttl / 2)
@@ -699,7 +720,8 @@ impl Grantor {
         self.is_worth_fencing(sid).then_some(index)
     }
 
-    /// A Fence ends all grants of a session. A planned move must not take down a VIP that no other node can serve.
+    /// A Fence ends all grants of a session. A planned move must not take down a VIP that no other
+    /// node can serve.
     fn is_worth_fencing(&self, sid: SessionId) -> bool {
         let held_addresses = OnceCell::new();
         let candidates = |group| self.candidates(group, &self.state, &held_addresses);
@@ -775,8 +797,8 @@ impl Grantor {
         }
     }
 
-    /// Names successors for held groups. In order of precedence: on an operator's request, to replace a holder that is
-    /// unreachable on the LAN, or for preemption.
+    /// Names successors for held groups. In order of precedence: on an operator's request, to
+    /// replace a holder that is unreachable on the LAN, or for preemption.
     fn propose_transfers(
         &mut self,
         now: LeaseInstant,
@@ -797,7 +819,8 @@ impl Grantor {
                 .count(),
         );
         let mut successors: BTreeMap<SessionId, Vec<(GroupName, SessionId)>> = BTreeMap::new();
-        // Waiting for the end of the previous batch lets the transfers share a log entry and a gate transaction.
+        // Waiting for the end of the previous batch lets the transfers share a log entry and a gate
+        // transaction.
         let batch = if free_slots == MAX_CONCURRENT_TRANSFERS {
             free_slots
         } else {
@@ -903,8 +926,8 @@ impl Grantor {
     }
 }
 
-/// The idle time after which the holder's own deadline has passed, so that a Fence interrupts nothing. The promises
-/// last slightly longer, which leaves time to commit the Fence.
+/// The idle time after which the holder's own deadline has passed, so that a Fence interrupts
+/// nothing. The promises last slightly longer, which leaves time to commit the Fence.
 fn idle_limit(session: &Session) -> Duration {
     promise_duration(session.ttl, Duration::ZERO)
 }

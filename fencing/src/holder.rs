@@ -1,7 +1,8 @@
 //! The director's side of the lease protocol.
 //!
-//! A [`Holder`] opens a session, renews its lease with a quorum of voters, and claims the VIP groups that the
-//! replicated state grants to the session. If the lease expires, the holder closes the gate and opens a new session.
+//! A [`Holder`] opens a session, renews its lease with a quorum of voters, and claims the VIP
+//! groups that the replicated state grants to the session. If the lease expires, the holder closes
+//! the gate and opens a new session.
 
 mod action;
 mod candidacy;
@@ -35,9 +36,11 @@ pub use renewals::LeaseTiming;
 
 /// The [`SessionQuery::round`] of a standby's queries. The leader numbers its rounds from 1.
 pub const STANDBY_ROUND: u64 = 0;
-/// How long a stop waits for the cluster. After that the holder closes its gate and leaves the session to expire.
+/// How long a stop waits for the cluster. After that the holder closes its gate and leaves the
+/// session to expire.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a resumed session waits for the log, if the lease is shorter. This allows for an election.
+/// How long a resumed session waits for the log, if the lease is shorter. This allows for an
+/// election.
 const MIN_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(750);
 /// Limits the wait for an `OpenSession` that may have been lost.
 const MAX_OPEN_RETRY_INTERVAL: Duration = RETRY_INTERVAL.saturating_mul(8);
@@ -70,10 +73,11 @@ pub enum Event {
     Tick,
     /// Become a candidate for the group, or update the candidacy.
     Campaign(GroupName, Candidate),
-    /// When a planned change moves the group's traffic elsewhere, withdraw its routes this long before it is unclaimed.
-    /// Must follow a [`Self::Campaign`]. The default is zero.
+    /// When a planned change moves the group's traffic elsewhere, withdraw its routes this long
+    /// before it is unclaimed. Must follow a [`Self::Campaign`]. The default is zero.
     SetWithdrawalDelay(GroupName, Duration),
-    /// The work that [`Action::Withdraw`] started is complete, so the rest of the withdrawal delay is skipped.
+    /// The work that [`Action::Withdraw`] started is complete, so the rest of the withdrawal delay
+    /// is skipped.
     Withdrawn(GroupName),
     /// Withdraw the candidacy, and release the group if it is held.
     Resign(GroupName),
@@ -83,14 +87,15 @@ pub enum Event {
     ClaimFailed(GroupName, FencingToken),
     /// [`Action::Unclaim`] succeeded: the kernel has closed the gate for the group.
     Unclaimed(GroupName, FencingToken),
-    /// Closing the gate for a group or writing the lease record failed. The holder stops renewing, so that the gate
-    /// closes when the lease expires.
+    /// Closing the gate for a group or writing the lease record failed. The holder stops renewing,
+    /// so that the gate closes when the lease expires.
     FencingFailed,
     /// [`Action::CloseGate`] succeeded.
     GateClosed,
     /// A node sent [`crate::message::Message::TransferReady`].
     TransferReady(NodeId, FencingToken),
-    /// Write the lease record now, so that the next process can resume the session even if it never claims a group.
+    /// Write the lease record now, so that the next process can resume the session even if it never
+    /// claims a group.
     RecordSession,
     /// Hand over all groups and close the session.
     Stop,
@@ -103,8 +108,9 @@ pub struct ConfirmedHolder {
     pub node: NodeId,
     /// Its VRRP priority, unless it is no longer a candidate.
     pub priority: Option<u8>,
-    /// The time since the midpoint of its last lease; zero while it renews. A standby that has been listening since
-    /// then has at least half a lease to receive another router's advertisement before the group is granted again.
+    /// The time since the midpoint of its last lease; zero while it renews. A standby that has been
+    /// listening since then has at least half a lease to receive another router's advertisement
+    /// before the group is granted again.
     pub age: Duration,
 }
 
@@ -128,7 +134,8 @@ enum Phase {
     /// Waiting for this node's registration and then for its `OpenSession` to be applied.
     Opening {
         proposed_at: Option<LeaseInstant>,
-        /// Doubles with each attempt. Only the latest attempt is used, so slow commits would otherwise never succeed.
+        /// Doubles with each attempt. Only the latest attempt is used, so slow commits would
+        /// otherwise never succeed.
         timeout: Duration,
     },
     /// The session exists and is being renewed.
@@ -147,7 +154,8 @@ enum Phase {
 #[derive(Clone, Debug, Hash)]
 pub struct Holder {
     identity: Identity,
-    /// The durations that deadlines are computed with. The state has longer ones while the lease is being shortened.
+    /// The durations that deadlines are computed with. The state has longer ones while the lease is
+    /// being shortened.
     timing: LeaseTiming,
     backoff: LeaseBackoff,
     shortening: Option<Shortening>,
@@ -178,23 +186,25 @@ struct Shortening {
     proposed_at: Option<LeaseInstant>,
 }
 
-/// When all groups are next compared with the applied state. Skipping that scan keeps the cost of a renewal
-/// independent of the number of groups.
+/// When all groups are next compared with the applied state. Skipping that scan keeps the cost of a
+/// renewal independent of the number of groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Scan {
     /// Now, because an event may have affected a group.
     Due,
     /// At the next tick, because a change is pending and may need a retry.
     OnTick,
-    /// Not until another event makes it due. All groups match the applied state and the candidacies.
+    /// Not until another event makes it due. All groups match the applied state and the
+    /// candidacies.
     Idle,
 }
 
 impl Holder {
     /// Creates a holder without a session. The gate must be closed.
     ///
-    /// The lease becomes longer than `timing` if it is lost twice within twice `damping`, and returns to `timing` once
-    /// that would have been enough for `damping`. Zero keeps the lease fixed.
+    /// The lease becomes longer than `timing` if it is lost twice within twice `damping`, and
+    /// returns to `timing` once that would have been enough for `damping`. Zero keeps the lease
+    /// fixed.
     pub fn new(identity: Identity, timing: LeaseTiming, damping: Duration) -> Self {
         Self {
             identity,
@@ -221,10 +231,12 @@ impl Holder {
         }
     }
 
-    /// Resumes the session of the previous process. The caller must have adopted the gate that `record` names.
+    /// Resumes the session of the previous process. The caller must have adopted the gate that
+    /// `record` names.
     ///
-    /// The holder claims only the recorded grants and those made after its own registration. The previous process may
-    /// have released any other. `configured` and `damping` are as for [`Self::new`].
+    /// The holder claims only the recorded grants and those made after its own registration. The
+    /// previous process may have released any other. `configured` and `damping` are as for
+    /// [`Self::new`].
     pub fn resume(
         now: LeaseInstant,
         identity: Identity,
@@ -283,7 +295,8 @@ impl Holder {
                 if self.is_registered() {
                     self.claims.set_registered(index, &self.state);
                 }
-                // The retries have backed off during the outage, and the peer does not wait for long.
+                // The retries have backed off during the outage, and the peer does not wait for
+                // long.
                 if let Phase::Opening { timeout, .. } = &mut self.phase
                     && self
                         .deferral
@@ -358,7 +371,8 @@ impl Holder {
         }
     }
 
-    /// Each attempt to open a session supersedes the previous one, so retries must not outpace the commits.
+    /// Each attempt to open a session supersedes the previous one, so retries must not outpace the
+    /// commits.
     fn detect_slow_commit(&mut self, next: &State) {
         let Identity {
             node, incarnation, ..
@@ -441,7 +455,8 @@ impl Holder {
         }
     }
 
-    /// The lease duration of the current or last session, which may be longer than the configured one.
+    /// The lease duration of the current or last session, which may be longer than the configured
+    /// one.
     pub fn ttl(&self) -> Duration {
         self.timing.ttl
     }
@@ -455,7 +470,8 @@ impl Holder {
         }
     }
 
-    /// Whether `group` is being claimed, held or being unclaimed. The gate may be open for it in all three cases.
+    /// Whether `group` is being claimed, held or being unclaimed. The gate may be open for it in
+    /// all three cases.
     pub fn has_claim(&self, group: &str) -> bool {
         self.claims.has_claim(group)
     }
@@ -470,10 +486,12 @@ impl Holder {
         matches!(self.phase, Phase::ClosingGate { .. })
     }
 
-    /// One query for each session of another node that holds any of `groups`, with the voters to send it to.
+    /// One query for each session of another node that holds any of `groups`, with the voters to
+    /// send it to.
     ///
-    /// A standby that has just started cannot trust its log to name the holder. Its copy may be old, and even the
-    /// current log names a dead holder while there is no quorum. A router outside the cluster may have taken over.
+    /// A standby that has just started cannot trust its log to name the holder. Its copy may be
+    /// old, and even the current log names a dead holder while there is no quorum. A router outside
+    /// the cluster may have taken over.
     pub fn holder_queries<'a>(
         &self,
         groups: impl Iterator<Item = &'a str>,
@@ -497,10 +515,12 @@ impl Holder {
             .collect()
     }
 
-    /// The holder of `group`, if a voter's reply to one of the [`Self::holder_queries`] confirms it.
+    /// The holder of `group`, if a voter's reply to one of the [`Self::holder_queries`] confirms
+    /// it.
     pub fn confirm_holder(&self, group: &str, report: &SessionReport) -> Option<ConfirmedHolder> {
         let SessionReport { sid, activity, .. } = report;
-        // Zero means that the session has no quorum. A larger index may include a Release that is missing here.
+        // Zero means that the session has no quorum. A larger index may include a Release that is
+        // missing here.
         let is_current = (1..=self.applied).contains(&activity.acted_index);
         if !is_current || self.state.holder(group)?.sid != *sid {
             return None;
@@ -544,7 +564,8 @@ impl Holder {
                 self.backoff
                     .on_renewed(now, self.timing.ttl, now.until(previous));
             }
-            // Arming opens every held group, so groups that the session has lost must be closed first.
+            // Arming opens every held group, so groups that the session has lost must be closed
+            // first.
             if self.scan != Scan::Due {
                 actions.push(Action::Arm(deadline));
             } else if self.claims.may_arm(ack.sid, &self.state) {
@@ -567,7 +588,8 @@ impl Holder {
             Phase::ClosingGate { requested_at } => {
                 if now.since(requested_at) >= RETRY_INTERVAL {
                     self.phase = Phase::ClosingGate { requested_at: now };
-                    // The failed step may have been the removal of the record, which must precede `OpenSession`.
+                    // The failed step may have been the removal of the record, which must precede
+                    // `OpenSession`.
                     actions.extend([Action::WriteRecord(None), Action::CloseGate]);
                 }
             }
@@ -607,8 +629,8 @@ impl Holder {
             actions.push(Action::Stopped);
             return;
         }
-        // Only the latest attempt since the gate was closed counts. The state may still contain the ended session, or
-        // one from an earlier attempt that the latest is about to supersede.
+        // Only the latest attempt since the gate was closed counts. The state may still contain the
+        // ended session, or one from an earlier attempt that the latest is about to supersede.
         let opened = self.state.sessions.iter().find(|(_, session)| {
             proposed_at.is_some()
                 && session.node == self.identity.node
@@ -660,7 +682,8 @@ impl Holder {
     }
 
     fn run_session(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
-        // Until this process's registration is applied, a state without the session may just be outdated.
+        // Until this process's registration is applied, a state without the session may just be
+        // outdated.
         let has_ended = match self.state.sessions.get(&sid) {
             Some(session) => session.fenced.is_some(),
             None => self.is_registered(),
@@ -669,7 +692,8 @@ impl Holder {
             self.note_loss(now);
             return self.end_session(now, actions);
         }
-        // Further renewals would keep the groups from other nodes, although this one cannot serve them.
+        // Further renewals would keep the groups from other nodes, although this one cannot serve
+        // them.
         if self
             .catch_up_deadline
             .take_if(|deadline| now.reached(*deadline))
@@ -694,7 +718,8 @@ impl Holder {
                 &record,
                 actions,
             );
-            // The claim may cause the next stall, during which the leader must not wait for a report of the grant.
+            // The claim may cause the next stall, during which the leader must not wait for a
+            // report of the grant.
             if self.is_lengthened()
                 && actions
                     .iter()
@@ -851,7 +876,8 @@ impl Holder {
         }
     }
 
-    /// Proposes each candidacy that differs from the applied state. Returns true if none is pending or backing off.
+    /// Proposes each candidacy that differs from the applied state. Returns true if none is pending
+    /// or backing off.
     fn reconcile_candidacies(
         &mut self,
         now: LeaseInstant,

@@ -1,7 +1,7 @@
 //! Quorum leases for VIPs, and the nftables gate that enforces them.
 //!
-//! [`holder`], [`voter`], [`grantor`], [`power`] and [`tie_breaker`] are state machines without I/O. Only
-//! [`gate`], [`record::RecordFile`] and [`clock::LeaseInstant::now`] make system calls.
+//! [`holder`], [`voter`], [`grantor`], [`power`] and [`tie_breaker`] are state machines without
+//! I/O. Only [`gate`], [`record::RecordFile`] and [`clock::LeaseInstant::now`] make system calls.
 //!
 #![doc = include_str!("safety.md")]
 

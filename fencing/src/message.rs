@@ -17,11 +17,14 @@ pub enum Message {
     SessionQuery(SessionQuery),
     /// Reply to [`Self::SessionQuery`].
     SessionReport(SessionReport),
-    /// Holder to successor: the sender has closed its gate for all groups that are transferred under this token.
+    /// Holder to successor: the sender has closed its gate for all groups that are transferred
+    /// under this token.
     TransferReady(FencingToken),
-    /// Holder to voters: proposals that have stayed unapplied. The leader proposes them for the holder.
+    /// Holder to voters: proposals that have stayed unapplied. The leader proposes them for the
+    /// holder.
     Relay(Vec<RelayedProposal>),
-    /// Director to its peer, in a pair with a tie-breaker: requests confirmation that the peer is not taking over.
+    /// Director to its peer, in a pair with a tie-breaker: requests confirmation that the peer is
+    /// not taking over.
     Ping(Ping),
     /// Reply to [`Self::Ping`], with the same contents.
     Pong(Ping),
@@ -72,7 +75,8 @@ pub struct Renew {
     pub acted_index: u64,
 }
 
-/// A voter's promise not to support the session's expiry for [`crate::holder::LeaseTiming::promise`].
+/// A voter's promise not to support the session's expiry for
+/// [`crate::holder::LeaseTiming::promise`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ack {
     /// Copied from the [`Renew`].
@@ -108,13 +112,14 @@ pub struct SessionReport {
 /// The renewals of a session, as one voter has seen them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SessionActivity {
-    /// The time since the voter last acknowledged a renewal, started, became a voter or applied the session's
-    /// `OpenSession`, whichever is shortest.
+    /// The time since the voter last acknowledged a renewal, started, became a voter or applied the
+    /// session's `OpenSession`, whichever is shortest.
     pub idle_time: Duration,
     /// The time since the voter last acknowledged a renewal, if it has.
     pub renewal_age: Option<Duration>,
     /// The highest acknowledged [`Renew::acted_index`].
     pub acted_index: u64,
-    /// The voter has applied the session's Fence and flushed it to disk, so it never acknowledges the session again.
+    /// The voter has applied the session's Fence and flushed it to disk, so it never acknowledges
+    /// the session again.
     pub durably_fenced: bool,
 }

@@ -1,12 +1,13 @@
 //! Power fencing: decides when one of two directors may continue without the other.
 //!
-//! A pair has one voter, which does not need its peer. The node without a vote needs the voter, and has a fence agent
-//! power it off when it fails. A node that has just booted only has the agent read the power state. The argument is
-//! under "Power fencing" in the [crate documentation](crate).
+//! A pair has one voter, which does not need its peer. The node without a vote needs the voter, and
+//! has a fence agent power it off when it fails. A node that has just booted only has the agent
+//! read the power state. The argument is under "Power fencing" in the [crate documentation](crate).
 //!
-//! The caller sends one heartbeat at a time, at most one per [`HEARTBEAT_INTERVAL`], and reports each result. After each
-//! call it stores the [`Record`], and starts or kills the agent to match [`PowerFencing::agent_task`]. Time is counted
-//! in heartbeats, so a node that was paused does not blame its peer.
+//! The caller sends one heartbeat at a time, at most one per [`HEARTBEAT_INTERVAL`], and reports
+//! each result. After each call it stores the [`Record`], and starts or kills the agent to match
+//! [`PowerFencing::agent_task`]. Time is counted in heartbeats, so a node that was paused does not
+//! blame its peer.
 
 use hamesh_raft::command::{ClusterEpoch, NodeId, WallTime};
 use hamesh_raft::membership::Membership;
@@ -31,7 +32,8 @@ pub enum Stage {
         /// The log index of the membership under which it decided.
         membership: u64,
     },
-    /// The agent has confirmed that the peer is off. The node must begin a new epoch, and is then `Cleared`.
+    /// The agent has confirmed that the peer is off. The node must begin a new epoch, and is then
+    /// `Cleared`.
     PeerOff,
 }
 
@@ -69,7 +71,8 @@ impl Record {
     }
 }
 
-/// The reply to a heartbeat. With any of them, the sender gives up taking over on the basis of an earlier agent run.
+/// The reply to a heartbeat. With any of them, the sender gives up taking over on the basis of an
+/// earlier agent run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// The sender has stored a [`Record`].
@@ -107,7 +110,8 @@ pub struct PowerFencing {
     agent_task: Option<AgentTask>,
     missed: u32,
     answers_until_test: u32,
-    /// After a test has reported the peer as off: the answers that are still needed to prove the agent wrong.
+    /// After a test has reported the peer as off: the answers that are still needed to prove the
+    /// agent wrong.
     answers_until_refuted: Option<u8>,
 }
 
@@ -135,7 +139,8 @@ impl PowerFencing {
         self.record
     }
 
-    /// The agent run that must be in progress. A run that this no longer names is killed, and its result is discarded.
+    /// The agent run that must be in progress. A run that this no longer names is killed, and its
+    /// result is discarded.
     pub fn agent_task(&self) -> Option<AgentTask> {
         self.agent_task
     }
@@ -145,7 +150,8 @@ impl PowerFencing {
         self.answers_until_test = 0;
     }
 
-    /// Handles a heartbeat from the peer. Returns whether to answer it, which allows the peer to serve.
+    /// Handles a heartbeat from the peer. Returns whether to answer it, which allows the peer to
+    /// serve.
     pub fn on_heartbeat(&mut self) -> bool {
         if self.record.stage == Stage::PeerOff {
             return false;
@@ -158,7 +164,8 @@ impl PowerFencing {
         true
     }
 
-    /// Handles the answer to a heartbeat. `membership` is the index of the effective membership when it was sent.
+    /// Handles the answer to a heartbeat. `membership` is the index of the effective membership
+    /// when it was sent.
     pub fn on_answer(&mut self, answer: Answer, membership: u64) {
         if !self.on_heartbeat() {
             return;
@@ -184,17 +191,19 @@ impl PowerFencing {
         self.answers_until_test -= 1;
     }
 
-    /// Handles a heartbeat without an answer. The peer counts as failed once it has not answered for `failure_timeout`.
+    /// Handles a heartbeat without an answer. The peer counts as failed once it has not answered
+    /// for `failure_timeout`.
     ///
-    /// `membership` is the effective one. Unless a takeover would restore a VIP (`is_useful`), the agent only reads the
-    /// power state.
+    /// `membership` is the effective one. Unless a takeover would restore a VIP (`is_useful`), the
+    /// agent only reads the power state.
     pub fn on_missed(
         &mut self,
         failure_timeout: Duration,
         membership: &Membership,
         is_useful: bool,
     ) {
-        // The peer may really be off, so a test proves nothing. It is repeated once the peer answers.
+        // The peer may really be off, so a test proves nothing. It is repeated once the peer
+        // answers.
         let doubted_result = self.answers_until_refuted.take();
         let running_test = self.agent_task.take_if(|task| *task == AgentTask::Test);
         if doubted_result.is_some() || running_test.is_some() {
@@ -228,7 +237,8 @@ impl PowerFencing {
         }
     }
 
-    /// Handles the end of the [current run](Self::agent_task). `power` is `None` if the agent has failed.
+    /// Handles the end of the [current run](Self::agent_task). `power` is `None` if the agent has
+    /// failed.
     pub fn on_agent_exit(&mut self, power: Option<Power>) {
         match (self.agent_task.take(), power) {
             (Some(AgentTask::Test), Some(Power::On)) => self.record.agent_verified = true,

@@ -1,7 +1,8 @@
 //! The lease record, which lets a restarted process resume the session of the previous one.
 //!
-//! A grant is added before it is claimed, and removed before its Release is sent. The whole record is removed before
-//! `OpenSession` and `CloseSession`. It therefore never lists a grant that a pending proposal gives up.
+//! A grant is added before it is claimed, and removed before its Release is sent. The whole record
+//! is removed before `OpenSession` and `CloseSession`. It therefore never lists a grant that a
+//! pending proposal gives up.
 
 use hamesh_raft::codec::{FormatLevel, LEVELS, RECORD};
 use hamesh_raft::command::{FencingToken, GateId, GroupName, SessionId};
@@ -27,7 +28,8 @@ pub struct LeaseRecord {
     pub gate: GateId,
     /// The grants that may be resumed.
     pub grants: BTreeSet<(GroupName, FencingToken)>,
-    /// The applied log index at the time of writing. An older state may list addresses that were since given up.
+    /// The applied log index at the time of writing. An older state may list addresses that were
+    /// since given up.
     pub applied: u64,
 }
 
@@ -39,7 +41,8 @@ pub struct RecordFile {
 }
 
 impl RecordFile {
-    /// The record file in `directory`. It is written at the oldest supported format level until [`Self::set_level`].
+    /// The record file in `directory`. It is written at the oldest supported format level until
+    /// [`Self::set_level`].
     pub fn in_directory(directory: &Path) -> Self {
         Self {
             path: directory.join("lease-record"),
@@ -52,7 +55,8 @@ impl RecordFile {
         self.level
     }
 
-    /// Follows the cluster's format level. Converts an existing record, because the next build may not read its version.
+    /// Follows the cluster's format level. Converts an existing record, because the next build may
+    /// not read its version.
     pub fn set_level(&mut self, level: FormatLevel) -> io::Result<()> {
         let previous = std::mem::replace(&mut self.level, level);
         if RECORD.version_at(previous) == RECORD.version_at(level) {
@@ -72,7 +76,8 @@ impl RecordFile {
 
     /// Replaces the record atomically, or removes it if `record` is `None`.
     ///
-    /// If writing fails, the old record is removed instead. That is safe, because it only prevents a resume.
+    /// If writing fails, the old record is removed instead. That is safe, because it only prevents
+    /// a resume.
     ///
     /// # Errors
     /// The old record could not be removed.

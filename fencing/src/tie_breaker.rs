@@ -1,10 +1,12 @@
-//! The tie-breaker: decides when one of two directors may continue without the other, by probing a host on their LAN.
+//! The tie-breaker: decides when one of two directors may continue without the other, by probing a
+//! host on their LAN.
 //!
-//! A director's voter makes promises only under a *mandate*, which its peer or the tie-breaker must keep confirming.
-//! Without the peer, each probe of the tie-breaker is also a broadcast [`Beacon`]. A director that has no mandate, or no
-//! vote, takes over once the tie-breaker has answered for longer than the peer's mandate and lease can last, and the
-//! peer has been silent meanwhile. It then begins a new epoch, as with [power fencing](crate::power). The argument is
-//! under "Tie-breaker" in the [crate documentation](crate).
+//! A director's voter makes promises only under a *mandate*, which its peer or the tie-breaker must
+//! keep confirming. Without the peer, each probe of the tie-breaker is also a broadcast [`Beacon`].
+//! A director that has no mandate, or no vote, takes over once the tie-breaker has answered for
+//! longer than the peer's mandate and lease can last, and the peer has been silent meanwhile. It
+//! then begins a new epoch, as with [power fencing](crate::power). The argument is under
+//! "Tie-breaker" in the [crate documentation](crate).
 
 use crate::clock::LeaseInstant;
 use hamesh_raft::command::{ClusterEpoch, ClusterId};
@@ -26,7 +28,8 @@ const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The tie-breaker and the peer are reported as silent after this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(3500);
 
-/// A director's permission to serve. It is valid for [`MANDATE_DURATION`], and for one lease beyond that it can be extended.
+/// A director's permission to serve. It is valid for [`MANDATE_DURATION`], and for one lease beyond
+/// that it can be extended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mandate {
     /// A wait of the peer cannot have begun before this time.
@@ -111,7 +114,8 @@ pub struct Round {
     pub ping: bool,
     /// The probe to send to the tie-breaker.
     pub probe: Option<Probe>,
-    /// Whether to probe a VIP, and report an answer as a [sign of the peer](TieBreaker::on_peer_sign).
+    /// Whether to probe a VIP, and report an answer as a [sign of the
+    /// peer](TieBreaker::on_peer_sign).
     pub probe_vip: bool,
 }
 
@@ -145,7 +149,8 @@ pub struct TieBreaker {
     conditions: Conditions,
     started_at: LeaseInstant,
     mandate: Option<Mandate>,
-    /// The peer has the better claim, so the mandate is not extended. Ends when it lapses, or the peer answers a ping.
+    /// The peer has the better claim, so the mandate is not extended. Ends when it lapses, or the
+    /// peer answers a ping.
     is_yielding: bool,
     /// The send time of the last ping that the peer has answered.
     confirmed_by_peer_at: Option<LeaseInstant>,
@@ -271,12 +276,14 @@ impl TieBreaker {
         }
     }
 
-    /// Handles a ping from the peer. Returns whether to answer it, which confirms the peer's mandate.
+    /// Handles a ping from the peer. Returns whether to answer it, which confirms the peer's
+    /// mandate.
     pub fn on_ping(&mut self, now: LeaseInstant) -> bool {
         self.on_peer_sign(now);
         self.expire(now);
 
-        // The next process may still find the takeover in the stored mandate, so that must lapse first.
+        // The next process may still find the takeover in the stored mandate, so that must lapse
+        // first.
         let is_taking_over = self.is_taking_over();
         self.is_yielding |= is_taking_over;
         !is_taking_over
@@ -302,7 +309,8 @@ impl TieBreaker {
         self.extend_mandate(confirmed_at);
     }
 
-    /// Handles any other message from the peer, its VRRP advertisement, or its answer for a VIP, as of `time`.
+    /// Handles any other message from the peer, its VRRP advertisement, or its answer for a VIP, as
+    /// of `time`.
     pub fn on_peer_sign(&mut self, time: LeaseInstant) {
         self.peer_sign_at = Some(
             self.peer_sign_at
@@ -325,7 +333,8 @@ impl TieBreaker {
         self.is_yielding |= own.has_mandate && !self.is_connected(now);
     }
 
-    /// Handles an answer from the tie-breaker. It may have waited in a queue, but did not arrive before `arrived_after`.
+    /// Handles an answer from the tie-breaker. It may have waited in a queue, but did not arrive
+    /// before `arrived_after`.
     pub fn on_answer(&mut self, now: LeaseInstant, arrived_after: LeaseInstant) {
         self.expire(now);
         let previous = self.answered_at.replace(now);

@@ -1,7 +1,9 @@
-//! The voter's side of the lease protocol: acknowledges renewals and reports how long each session has been idle.
+//! The voter's side of the lease protocol: acknowledges renewals and reports how long each session
+//! has been idle.
 //!
-//! Safety depends on the caller (rule "atomic promise"). It must deliver all events under one lock, read `now` under
-//! that lock after receiving a message, and deliver each log entry before Raft reports it as appended.
+//! Safety depends on the caller (rule "atomic promise"). It must deliver all events under one lock,
+//! read `now` under that lock after receiving a message, and deliver each log entry before Raft
+//! reports it as appended.
 
 use crate::clock::LeaseInstant;
 use crate::message::{Ack, Message, Renew, SessionActivity, SessionQuery, SessionReport};
@@ -23,10 +25,11 @@ pub enum Event<'a> {
     Flushed(u64),
     /// The last applied log index, the resulting state, and the last applied membership.
     Applied(u64, &'a State, &'a Membership),
-    /// Memberships before this log index give the node no vote, because it has lost entries since then.
+    /// Memberships before this log index give the node no vote, because it has lost entries since
+    /// then.
     VotesFrom(u64),
-    /// While the state has an active tie-breaker, renewals are acknowledged only before this time; see
-    /// [`crate::tie_breaker::TieBreaker::promises_until`].
+    /// While the state has an active tie-breaker, renewals are acknowledged only before this time;
+    /// see [`crate::tie_breaker::TieBreaker::promises_until`].
     PromisesUntil(LeaseInstant),
     /// A member sent a message.
     Received(NodeId, &'a Message),
@@ -85,7 +88,8 @@ impl SessionEnd {
 }
 
 impl Voter {
-    /// Creates a voter. Promises are not stored on disk, so it assumes that it last promised at `started_at`.
+    /// Creates a voter. Promises are not stored on disk, so it assumes that it last promised at
+    /// `started_at`.
     pub fn new(node: NodeId, started_at: LeaseInstant) -> Self {
         Self {
             node,

@@ -1,8 +1,8 @@
 //! Assigns health check targets to directors by rendezvous hashing.
 //!
-//! Adding or removing a director reassigns only that director's targets (Thaler and Ravishankar, "Using name-based
-//! mappings to increase hit rates", 1998). While nodes disagree on the set of directors, a target may have more or
-//! fewer observers than requested.
+//! Adding or removing a director reassigns only that director's targets (Thaler and Ravishankar,
+//! "Using name-based mappings to increase hit rates", 1998). While nodes disagree on the set of
+//! directors, a target may have more or fewer observers than requested.
 
 use crate::observation::TargetId;
 use hamesh_raft::command::NodeId;

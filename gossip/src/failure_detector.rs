@@ -1,8 +1,9 @@
-//! Declares a node dead when its heartbeat has not advanced for a fixed number of local gossip rounds.
+//! Declares a node dead when its heartbeat has not advanced for a fixed number of local gossip
+//! rounds.
 //!
-//! chitchat's phi accrual detector adapts to the update rate. In a large cluster it suspects a node after a quarter of
-//! a second, and each suspicion reassigns health checks. Counting rounds also means that a node which was paused does
-//! not suspect all others when it resumes.
+//! chitchat's phi accrual detector adapts to the update rate. In a large cluster it suspects a node
+//! after a quarter of a second, and each suspicion reassigns health checks. Counting rounds also
+//! means that a node which was paused does not suspect all others when it resumes.
 
 use chitchat::Heartbeat;
 
@@ -17,7 +18,8 @@ pub(crate) struct FailureDetector {
 }
 
 impl FailureDetector {
-    /// The node starts out dead, because its first heartbeat may be an old one relayed by another node.
+    /// The node starts out dead, because its first heartbeat may be an old one relayed by another
+    /// node.
     pub(crate) fn new(incarnation: u64, heartbeat: Heartbeat) -> Self {
         Self {
             incarnation,

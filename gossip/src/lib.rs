@@ -1,13 +1,15 @@
 //! Gossip between hamesh nodes, built on chitchat.
 //!
-//! Each node publishes *facts*, which are string keys with string values. They reach the other members within a few
-//! rounds, in no particular order. Facts inform health checks and status; the safety of leases never depends on them.
+//! Each node publishes *facts*, which are string keys with string values. They reach the other
+//! members within a few rounds, in no particular order. Facts inform health checks and status; the
+//! safety of leases never depends on them.
 //!
-//! A node that has published or received a change contacts [`FANOUT`] members at once, but only once per round.
-//! Without changes it contacts them less often, to exchange heartbeats and to make up for lost messages.
+//! A node that has published or received a change contacts [`FANOUT`] members at once, but only
+//! once per round. Without changes it contacts them less often, to exchange heartbeats and to make
+//! up for lost messages.
 //!
-//! chitchat's UDP transport is unauthenticated, so messages use a [`GossipTransport`] instead. This pins chitchat to
-//! 0.11: later versions do not expose message serialisation (chitchat issue 207).
+//! chitchat's UDP transport is unauthenticated, so messages use a [`GossipTransport`] instead. This
+//! pins chitchat to 0.11: later versions do not expose message serialisation (chitchat issue 207).
 
 pub mod assignment;
 pub mod observation;
@@ -34,16 +36,18 @@ use transport::{Incoming, SocketAdapter, TransportAdapter, address_of, node_at};
 pub const INTERVAL: Duration = Duration::from_millis(200);
 /// The time between two exchanges while no fact changes, in rounds.
 const IDLE_ROUNDS: f32 = 2.5;
-/// The number of members that receive a change directly. chitchat uses the same number for its own exchanges.
+/// The number of members that receive a change directly. chitchat uses the same number for its own
+/// exchanges.
 const FANOUT: usize = 3;
 /// Further received messages are dropped. Later rounds repeat their content.
 const INBOX_CAPACITY: usize = 256;
 /// Only affects chitchat's choice of gossip partners. [`FailureDetector`] decides liveness.
 const PHI_THRESHOLD: f64 = 8.0;
-/// How long a deletion is remembered. A node that is absent for longer receives the full state again.
+/// How long a deletion is remembered. A node that is absent for longer receives the full state
+/// again.
 const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(15 * 60);
-/// How long chitchat keeps a dead incarnation. Every digest lists it for half of this time, so a high value would let
-/// a node in a restart loop saturate a slow link.
+/// How long chitchat keeps a dead incarnation. Every digest lists it for half of this time, so a
+/// high value would let a node in a restart loop saturate a slow link.
 const DEAD_NODE_ROUNDS: u32 = 150;
 
 /// The gossip keys and values of one node. Successive versions share their unchanged values.
@@ -111,7 +115,8 @@ pub enum GossipError {
 }
 
 impl Gossip {
-    /// Starts gossiping with `members`, one round per `interval`. `incarnation` must increase with each start.
+    /// Starts gossiping with `members`, one round per `interval`. `incarnation` must increase with
+    /// each start.
     pub async fn start(
         local: NodeId,
         incarnation: u64,
@@ -126,7 +131,8 @@ impl Gossip {
             cluster_id: cluster.to_owned(),
             gossip_interval: interval.mul_f32(IDLE_ROUNDS),
             listen_addr: address_of(local),
-            // chitchat cannot change its seeds at run time, so the driver contacts missing members instead.
+            // chitchat cannot change its seeds at run time, so the driver contacts missing members
+            // instead.
             seed_nodes: Vec::new(),
             failure_detector_config: FailureDetectorConfig {
                 phi_threshold: PHI_THRESHOLD,
@@ -137,7 +143,8 @@ impl Gossip {
             },
             marked_for_deletion_grace_period: TOMBSTONE_LIFETIME,
             catchup_callback: None,
-            // Stops chitchat from cloning all node states into a watch channel that is not used here.
+            // Stops chitchat from cloning all node states into a watch channel that is not used
+            // here.
             extra_liveness_predicate: Some(Box::new(|_| false)),
         };
         let adapter = TransportAdapter(Mutex::new(Some(SocketAdapter {
@@ -244,7 +251,8 @@ struct Driver {
 
 impl Driver {
     async fn run(mut self, round_duration: Duration) {
-        // chitchat reports neither its rounds nor heartbeats, so failure detection needs its own timer.
+        // chitchat reports neither its rounds nor heartbeats, so failure detection needs its own
+        // timer.
         let mut rounds = interval(round_duration);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -330,7 +338,8 @@ impl Driver {
             if node != self.local && !members.contains(&node) {
                 continue;
             }
-            // chitchat removes dead incarnations in any order, so an older one can outlast the latest.
+            // chitchat removes dead incarnations in any order, so an older one can outlast the
+            // latest.
             let superseded = published
                 .get(&node)
                 .is_some_and(|known| id.generation_id < known.incarnation);
@@ -385,8 +394,8 @@ impl Driver {
     }
 }
 
-/// Copies the values that are newer than `known`, and shares the others with it. A director's check results can
-/// amount to hundreds of kilobytes.
+/// Copies the values that are newer than `known`, and shares the others with it. A director's check
+/// results can amount to hundreds of kilobytes.
 fn copy_facts(state: &NodeState, known: Option<&NodeFacts>) -> Facts {
     let present = state
         .key_values_including_deleted()
@@ -576,7 +585,8 @@ mod tests {
     #[ignore = "slow"]
     async fn short_outage_or_local_pause_causes_no_suspicion() {
         let bus = Arc::default();
-        // Messages older than one interval are dropped, so a short interval would turn load into packet loss.
+        // Messages older than one interval are dropped, so a short interval would turn load into
+        // packet loss.
         let start = |id| start_with_interval(&bus, id, 1, INTERVAL);
         let nodes = [start(1).await, start(2).await, start(3).await];
         let all = |facts: &BTreeMap<NodeId, NodeFacts>| {

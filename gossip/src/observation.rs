@@ -1,9 +1,11 @@
 //! Encodes a director's health check results as gossip facts.
 //!
-//! Targets are spread over 64 buckets of one fact each, so a change resends only one bucket. With 1,250 targets a
-//! bucket has about 350 bytes. Weights and failure reasons have separate buckets, because most targets have neither.
+//! Targets are spread over 64 buckets of one fact each, so a change resends only one bucket. With
+//! 1,250 targets a bucket has about 350 bytes. Weights and failure reasons have separate buckets,
+//! because most targets have neither.
 //!
-//! [`Encoder`] and [`Decoder`] are incremental: a changed result causes no other result to be formatted or parsed.
+//! [`Encoder`] and [`Decoder`] are incremental: a changed result causes no other result to be
+//! formatted or parsed.
 
 use crate::Facts;
 use derive_more::Display;
@@ -88,14 +90,17 @@ impl From<TargetState> for Observation {
 }
 
 impl TargetId {
-    /// Hashes `description` with FNV-1a. Nodes compare the result, so it must not change between versions.
+    /// Hashes `description` with FNV-1a. Nodes compare the result, so it must not change between
+    /// versions.
     ///
-    /// Colliding targets would share their observations. Among 10,000 targets the odds are 1 in 370 billion.
+    /// Colliding targets would share their observations. Among 10,000 targets the odds are 1 in 370
+    /// billion.
     pub fn from_description(description: &str) -> Self {
         let step =
             |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01B3);
         let hash = description.bytes().fold(0xCBF2_9CE4_8422_2325, step);
-        // The leading bits select the bucket, and FNV barely changes them for texts that differ only at the end.
+        // The leading bits select the bucket, and FNV barely changes them for texts that differ
+        // only at the end.
         Self((hash ^ (hash >> 29)).wrapping_mul(0xBF58_476D_1CE4_E5B9))
     }
 }
@@ -163,7 +168,8 @@ impl Encoder {
         }
     }
 
-    /// Returns the facts that were changed since the last call. `None` deletes the key of an empty bucket.
+    /// Returns the facts that were changed since the last call. `None` deletes the key of an empty
+    /// bucket.
     pub fn take_changes(&mut self) -> Vec<(String, Option<String>)> {
         let mut facts = Vec::new();
         let mut add =
@@ -227,7 +233,8 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Switches to `facts`. Returns the targets whose observation has changed, each with its previous one.
+    /// Switches to `facts`. Returns the targets whose observation has changed, each with its
+    /// previous one.
     pub fn update(&mut self, facts: Arc<Facts>) -> BTreeMap<TargetId, Option<Observation>> {
         let (mut old_states, mut new_states) = (Vec::new(), Vec::new());
         for (old, new) in changed_buckets(STATE_PREFIX, &self.facts, &facts) {

@@ -30,7 +30,8 @@ pub(crate) struct TransportAdapter(pub(crate) Mutex<Option<SocketAdapter>>);
 pub(crate) struct SocketAdapter {
     pub(crate) transport: Arc<dyn GossipTransport>,
     pub(crate) incoming: mpsc::Receiver<Incoming>,
-    /// Older messages are dropped. Replying to them would resend data, which makes an overload worse.
+    /// Older messages are dropped. Replying to them would resend data, which makes an overload
+    /// worse.
     pub(crate) max_age: Duration,
 }
 
@@ -47,7 +48,8 @@ impl Transport for TransportAdapter {
 #[async_trait]
 impl Socket for SocketAdapter {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        // In an idle cluster, every third message would be an empty acknowledgement, which has no effect.
+        // In an idle cluster, every third message would be an empty acknowledgement, which has no
+        // effect.
         let is_empty = matches!(&message, ChitchatMessage::Ack { delta } if delta.serialized_len() == EMPTY_DELTA_LEN);
         if let Some(node) = node_at(to).filter(|_| !is_empty) {
             self.transport.send(node, message.serialize_to_vec());
@@ -85,7 +87,8 @@ pub(crate) fn decode(mut bytes: &[u8]) -> anyhow::Result<ChitchatMessage> {
 /// A unique local prefix: `fd` followed by "hamesh" in ASCII. No packet is ever sent to it.
 const PREFIX: u64 = 0xfd68_616d_6573_6800;
 
-/// chitchat identifies peers by address. Deriving it from the node ID keeps it stable when the real address changes.
+/// chitchat identifies peers by address. Deriving it from the node ID keeps it stable when the real
+/// address changes.
 pub(crate) fn address_of(node: NodeId) -> SocketAddr {
     SocketAddr::new(
         Ipv6Addr::from((u128::from(PREFIX) << 64) | u128::from(node.0)).into(),

@@ -20,7 +20,8 @@ pub enum AddressError {
     Syntax,
 }
 
-/// The addresses of a node's mesh endpoint, on 1 to [`MAX_LINKS`] links. The lease endpoint uses the next port of each.
+/// The addresses of a node's mesh endpoint, on 1 to [`MAX_LINKS`] links. The lease endpoint uses
+/// the next port of each.
 ///
 /// Two nodes communicate between the addresses that have the same position in their lists.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -83,7 +84,8 @@ impl fmt::Display for MeshAddress {
 /// A node's address on one link.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LinkAddress {
-    /// The address that the node binds. It distinguishes a clone from an original that advertises the same address.
+    /// The address that the node binds. It distinguishes a clone from an original that advertises
+    /// the same address.
     pub listen: SocketAddr,
     /// The address that peers dial.
     pub advertise: DialAddress,
@@ -99,7 +101,8 @@ impl LinkAddress {
     }
 }
 
-/// An IP address or a host name, with a port: `10.0.0.11:7112`, `[fd00::11]:7112` or `lb1.example.com:7112`.
+/// An IP address or a host name, with a port: `10.0.0.11:7112`, `[fd00::11]:7112` or
+/// `lb1.example.com:7112`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum DialAddress {

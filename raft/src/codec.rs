@@ -1,11 +1,13 @@
-//! The encoding of network messages and disk records: a version byte, then bincode with variable-length integers.
+//! The encoding of network messages and disk records: a version byte, then bincode with
+//! variable-length integers.
 //!
-//! Each [`Format`] has its own versions. A version is named after the *format level* that introduced it, so a level
-//! selects one version of every format. Two nodes communicate at the highest level that both support. Files are written
-//! at the level of the cluster, which only [`RaiseFormatLevel`](crate::command::Command::RaiseFormatLevel) changes.
+//! Each [`Format`] has its own versions. A version is named after the *format level* that
+//! introduced it, so a level selects one version of every format. Two nodes communicate at the
+//! highest level that both support. Files are written at the level of the cluster, which only
+//! [`RaiseFormatLevel`](crate::command::Command::RaiseFormatLevel) changes.
 //!
-//! bincode identifies fields and variants by position. Every addition to an encoded type therefore needs a new level
-//! and a [`Since`] attribute. `tests/formats/README.md` has the procedure.
+//! bincode identifies fields and variants by position. Every addition to an encoded type therefore
+//! needs a new level and a [`Since`] attribute. `tests/formats/README.md` has the procedure.
 
 use bincode::{DefaultOptions, ErrorKind, Options};
 use serde::de::{DeserializeOwned, Error as _};
@@ -41,7 +43,8 @@ pub const RECORD: Format = Format {
     name: "lease record",
     versions: &[6],
 };
-/// Messages that precede the choice of a level: the handshake, join tokens and the join protocol. It never changes.
+/// Messages that precede the choice of a level: the handshake, join tokens and the join protocol.
+/// It never changes.
 pub const HANDSHAKE: Format = Format {
     name: "handshake",
     versions: &[FIRST_LEVEL],
@@ -114,7 +117,8 @@ impl Format {
             .unwrap_or(self.versions[0])
     }
 
-    /// Encodes `value` in the version that `level` selects. Fields that this version lacks are left out.
+    /// Encodes `value` in the version that `level` selects. Fields that this version lacks are left
+    /// out.
     ///
     /// # Panics
     /// If the `Serialize` implementation of `T` fails or produces a sequence of unknown length.
@@ -168,11 +172,13 @@ impl Format {
 }
 
 thread_local! {
-    /// The version that is being encoded or decoded. serde cannot pass an argument to the function of a field.
+    /// The version that is being encoded or decoded. serde cannot pass an argument to the function
+    /// of a field.
     static VERSION: Cell<u8> = const { Cell::new(u8::MAX) };
 }
 
-/// Calls `f`, during which [`Since`] applies the layout of `version`. Outside such a call, all fields are present.
+/// Calls `f`, during which [`Since`] applies the layout of `version`. Outside such a call, all
+/// fields are present.
 pub fn with_version<T>(version: u8, f: impl FnOnce() -> T) -> T {
     let outer = VERSION.replace(version);
     let result = f();
@@ -182,9 +188,11 @@ pub fn with_version<T>(version: u8, f: impl FnOnce() -> T) -> T {
 
 /// Marks a part of an encoded type that was added at format level `LEVEL`.
 ///
-/// - A field with `#[serde(with = "Since::<8>")]` is absent from older versions, and is read from them as its default.
-/// - A new variant goes at the end of its enum. With `#[serde(deserialize_with = "Since::<8>::require")]` on its first
-///   field, it is invalid in older versions.
+/// - A field with `#[serde(with = "Since::<8>")]` is absent from older versions, and is read from
+///   them as its default.
+/// - A new variant goes at the end of its enum. With
+///   `#[serde(deserialize_with = "Since::<8>::require")]` on its first field, it is invalid in
+///   older versions.
 #[derive(Debug)]
 pub struct Since<const LEVEL: FormatLevel>;
 

@@ -34,7 +34,8 @@ pub struct NodeId(pub u64);
 #[display("s{_0}")]
 pub struct SessionId(pub u64);
 
-/// The name of a group, the unit of a lease: a sync group, an instance outside any, or an [`anycast_group`].
+/// The name of a group, the unit of a lease: a sync group, an instance outside any, or an
+/// [`anycast_group`].
 pub type GroupName = String;
 
 /// The group under which one director serves the anycast instance `vip`, for example `web@lb1`.
@@ -49,22 +50,25 @@ pub fn split_anycast_group(group: &str) -> Option<(&str, &str)> {
     group.split_once('@')
 }
 
-/// Whether two groups may hold an address at the same time: they are one group, or belong to one anycast instance.
+/// Whether two groups may hold an address at the same time: they are one group, or belong to one
+/// anycast instance.
 ///
-/// This is an equivalence relation, so comparing a group with any one holder of an address is enough.
+/// This is an equivalence relation, so comparing a group with any one holder of an address is
+/// enough.
 pub fn may_share_addresses(group: &str, other: &str) -> bool {
     let vip = |group| split_anycast_group(group).map(|(vip, _)| vip);
     group == other || vip(group).is_some_and(|own| vip(other) == Some(own))
 }
 
-/// Identifies a grant; see [`crate::state::State::token_at`]. The tokens of a group only increase, also across restarts
-/// and forced recovery.
+/// Identifies a grant; see [`crate::state::State::token_at`]. The tokens of a group only increase,
+/// also across restarts and forced recovery.
 #[derive(
     Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct FencingToken(pub u64);
 
-/// A range of fencing tokens. A forced recovery begins a new epoch, and so does a majority that overrules one.
+/// A range of fencing tokens. A forced recovery begins a new epoch, and so does a majority that
+/// overrules one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClusterEpoch {
     /// Starts at 1 and increases with each epoch. Restoring an old backup can repeat a value.
@@ -82,14 +86,16 @@ impl ClusterEpoch {
 
     /// Returns the epoch that follows this one on a node that knows no token above `last_token`.
     ///
-    /// It must begin above every token that the cluster has used, including those that this node never saw. It
-    /// therefore begins at the Unix time in microseconds, because no log grows by a million entries per second, but at
-    /// least 10^6 tokens after `last_token`. If the clock is more than a minute behind `last_token`, it begins 10^9
-    /// tokens after that. Until the year 2255, a token is exact as a JSON number (RFC 8259 section 6).
+    /// It must begin above every token that the cluster has used, including those that this node
+    /// never saw. It therefore begins at the Unix time in microseconds, because no log grows by a
+    /// million entries per second, but at least 10^6 tokens after `last_token`. If the clock is
+    /// more than a minute behind `last_token`, it begins 10^9 tokens after that. Until the year
+    /// 2255, a token is exact as a JSON number (RFC 8259 section 6).
     #[must_use]
     pub fn next(self, last_token: u64, now: WallTime) -> Self {
         const MAX_CLOCK_LAG: u64 = 60_000_000;
-        // An epoch that began far ahead of a correct clock would supersede later ones that do not know it.
+        // An epoch that began far ahead of a correct clock would supersede later ones that do not
+        // know it.
         const MIN_GAP: u64 = 1_000_000;
         const WRONG_CLOCK_GAP: u64 = 1_000_000_000;
 
@@ -125,7 +131,8 @@ impl ClusterEpoch {
     }
 }
 
-/// Identifies a Raft log by its first index. A forced recovery begins a new log. Nodes with different logs do not connect.
+/// Identifies a Raft log by its first index. A forced recovery begins a new log. Nodes with
+/// different logs do not connect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogOrigin(pub u64);
 
@@ -134,12 +141,14 @@ pub struct LogOrigin(pub u64);
 #[display("{_0:032x}")]
 pub struct ClusterId(pub u128);
 
-/// The random identifier of a gate. It is stored in the nftables ruleset, so it has the same lifetime.
+/// The random identifier of a gate. It is stored in the nftables ruleset, so it has the same
+/// lifetime.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[display("{_0:032x}")]
 pub struct GateId(pub u128);
 
-/// One period of Raft leadership. It includes the node because openraft allows successive leaders in one term.
+/// One period of Raft leadership. It includes the node because openraft allows successive leaders
+/// in one term.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -191,7 +200,8 @@ impl Family {
 pub struct GroupDefinition {
     /// The address family of the virtual router.
     pub family: Family,
-    /// The virtual router's id, 1 to 255 (RFC 9568 section 5.2.3). 0 if the addresses are announced as host routes.
+    /// The virtual router's id, 1 to 255 (RFC 9568 section 5.2.3). 0 if the addresses are announced
+    /// as host routes.
     pub vrid: u8,
     /// The VIPs, sorted.
     pub addresses: Vec<IpAddr>,
@@ -262,7 +272,8 @@ pub enum Command {
     },
     /// Deletes an invitation that can still admit a node. Succeeds if it does not exist.
     RevokeInvitation { id: InvitationId },
-    /// Uses an invitation and assigns a node ID. The node replaces a member with the same name and role.
+    /// Uses an invitation and assigns a node ID. The node replaces a member with the same name and
+    /// role.
     Join {
         /// The proposer has already verified the secret of this invitation.
         invitation: InvitationId,
@@ -279,8 +290,8 @@ pub enum Command {
         /// The current addresses of the mesh endpoint.
         address: MeshAddress,
     },
-    /// Records a start of a node whose log is unusable. The leader keeps the node out of the Raft membership until its
-    /// next [`Command::Register`].
+    /// Records a start of a node whose log is unusable. The leader keeps the node out of the Raft
+    /// membership until its next [`Command::Register`].
     Rejoin {
         node: NodeId,
         /// Must not be less than the registered value.
@@ -288,18 +299,20 @@ pub enum Command {
         /// The current addresses of the mesh endpoint.
         address: MeshAddress,
     },
-    /// Records that a process is stopping on request. Until its next [`Command::Register`], the leader does not count on
-    /// the node for a quorum.
+    /// Records that a process is stopping on request. Until its next [`Command::Register`], the
+    /// leader does not count on the node for a quorum.
     AnnounceStop {
         node: NodeId,
         /// Must be the registered value.
         incarnation: u64,
     },
-    /// Continues the log in a later epoch, because another log may have issued higher tokens than this one.
+    /// Continues the log in a later epoch, because another log may have issued higher tokens than
+    /// this one.
     AdvanceEpoch {
         /// Must begin above the tokens of this log.
         epoch: ClusterEpoch,
-        /// A token of the other log. The command is refused if the current epoch already begins above it.
+        /// A token of the other log. The command is refused if the current epoch already begins
+        /// above it.
         foreign_token: FencingToken,
     },
     /// Replaces the registered key of a member. Its previous key is refused from then on.
@@ -313,7 +326,8 @@ pub enum Command {
         node: NodeId,
         /// Must equal the registered incarnation.
         incarnation: u64,
-        /// Increases with each request of the process, so that a delayed request cannot replace a newer session.
+        /// Increases with each request of the process, so that a delayed request cannot replace a
+        /// newer session.
         attempt: u64,
         /// How long the holder may serve after sending a renewal that a quorum acknowledges.
         ttl: Duration,
@@ -323,8 +337,8 @@ pub enum Command {
         lengthened: bool,
         /// The gate that enforces the session's leases.
         gate: GateId,
-        /// A gate that this process has closed. The node's older sessions on that gate end immediately.
-        /// Sessions on other gates remain until they are fenced and expire.
+        /// A gate that this process has closed. The node's older sessions on that gate end
+        /// immediately. Sessions on other gates remain until they are fenced and expire.
         closed_gate: Option<GateId>,
     },
     /// Returns a session to its configured durations. Neither may increase.
@@ -366,19 +380,23 @@ pub enum Command {
     },
     /// Names the successors for a planned move.
     ///
-    /// A successor may serve as soon as the holder reports its gate closed, so the outage includes no Raft commit.
+    /// A successor may serve as soon as the holder reports its gate closed, so the outage includes
+    /// no Raft commit.
     PrepareTransfer {
         /// The current holder.
         sid: SessionId,
-        /// The successor for each group. The leader expands an empty list to all groups of the session.
+        /// The successor for each group. The leader expands an empty list to all groups of the
+        /// session.
         successors: Vec<(GroupName, SessionId)>,
     },
     /// Changes the addresses of a group without moving it.
     ///
-    /// The holder closes the gate for removed addresses before this command, and opens it for new ones afterwards.
+    /// The holder closes the gate for removed addresses before this command, and opens it for new
+    /// ones afterwards.
     Amend {
         group: GroupName,
-        /// Must equal [`crate::state::Grant::since`], so that a delayed or duplicate command has no effect.
+        /// Must equal [`crate::state::Grant::since`], so that a delayed or duplicate command has no
+        /// effect.
         since: u64,
         /// The group with its new addresses.
         definition: GroupDefinition,
@@ -388,20 +406,23 @@ pub enum Command {
     /// Ends a fenced session whose lease has run out.
     Expire {
         sid: SessionId,
-        /// The leadership that verified the expiry. The command is refused if another leadership appends it.
+        /// The leadership that verified the expiry. The command is refused if another leadership
+        /// appends it.
         measured_by: Leadership,
         /// The next holders of the session's groups.
         grants: Vec<(GroupName, SessionId)>,
     },
     /// Grants a batch of groups that have no holder.
     Grant { grants: Vec<(GroupName, SessionId)> },
-    /// Prefers a node for a group regardless of priorities, until the node is drained or its candidacy ends.
+    /// Prefers a node for a group regardless of priorities, until the node is drained or its
+    /// candidacy ends.
     Pin {
         group: GroupName,
         /// The preferred node, or `None` to unpin.
         node: Option<NodeId>,
     },
-    /// Drains or undrains a node. A drained node receives no grants, and the leader moves its groups away.
+    /// Drains or undrains a node. A drained node receives no grants, and the leader moves its
+    /// groups away.
     Drain { node: NodeId, drained: bool },
     /// Removes a member permanently. Its name and address can be reused.
     Remove { node: NodeId },
@@ -423,7 +444,8 @@ pub enum Command {
     },
     /// Sets or clears the tie-breaker; see [`crate::state::State::active_tie_breaker`].
     SetTieBreaker { address: Option<IpAddr> },
-    /// Makes all nodes write their files at this level, which ends the possibility of a downgrade. Never lowers it.
+    /// Makes all nodes write their files at this level, which ends the possibility of a downgrade.
+    /// Never lowers it.
     RaiseFormatLevel(#[serde(deserialize_with = "Since::<7>::require")] FormatLevel),
 }
 
@@ -447,9 +469,11 @@ pub fn to_hex(digest: &[u8; 32]) -> String {
 /// A revision of `cluster.toml` that is being added.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NewRevision {
-    /// Must equal the number of the newest revision, or 0, so that concurrent changes cannot overwrite each other.
+    /// Must equal the number of the newest revision, or 0, so that concurrent changes cannot
+    /// overwrite each other.
     pub previous: u64,
-    /// The text that the proposer runs, unless it is a revision already. It is recorded before the new revision.
+    /// The text that the proposer runs, unless it is a revision already. It is recorded before the
+    /// new revision.
     pub local: Option<ConfigDigest>,
     /// Identifies the new text.
     pub digest: ConfigDigest,

@@ -12,7 +12,8 @@ const RETAINED_ENTRIES: u64 = 500;
 const MAX_REPLICATION_LAG: u64 = 3 * SNAPSHOT_INTERVAL;
 /// The time allowed for sending a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time allowed for a vote request. The voter may have to finish another write before it flushes its vote.
+/// The time allowed for a vote request. The voter may have to finish another write before it
+/// flushes its vote.
 const VOTE_TIMEOUT: Duration = HUNG_WRITE.saturating_mul(2);
 
 /// Raft timeouts, in whole milliseconds. Requires `heartbeat` < `election_min` < `election_max`.
@@ -22,8 +23,8 @@ pub struct Timing {
     pub heartbeat: Duration,
     /// The lower bound of the random election timeout, which starts when the leader lease ends.
     pub election_min: Duration,
-    /// The upper bound of the election timeout. Also the leader lease: a follower grants no votes for this long after
-    /// a message from the leader.
+    /// The upper bound of the election timeout. Also the leader lease: a follower grants no votes
+    /// for this long after a message from the leader.
     pub election_max: Duration,
 }
 

@@ -4,13 +4,15 @@ use std::time::{Duration, Instant};
 
 /// The interval between test writes, which reveal a bad disk before a failover depends on it.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// A failover needs two writes in a row, so writes of this duration delay it by almost half a second.
+/// A failover needs two writes in a row, so writes of this duration delay it by almost half a
+/// second.
 const SLOW_WRITE: Duration = Duration::from_millis(200);
 /// A single write shows a slow disk once it has been pending for this long.
 const STALLED_WRITE: Duration = Duration::from_secs(2);
 /// A write that has been pending for this long counts as a failure.
 pub(crate) const HUNG_WRITE: Duration = Duration::from_secs(10);
-/// A file system is nearly full with less than a twentieth of its size available, and less than this many bytes.
+/// A file system is nearly full with less than a twentieth of its size available, and less than
+/// this many bytes.
 const AMPLE_SPACE: u64 = 256 << 20;
 
 /// Why a node cannot write its store. It takes no part in Raft meanwhile.

@@ -1,11 +1,13 @@
 //! Decides when to start an election, and when a leader counts as alive.
 //!
-//! openraft derives its election timer, the leader lease and the timeout of a vote request from one setting. A vote
-//! that takes longer than the timer to flush could then never be counted. openraft therefore gets a long timeout and
-//! starts no election, and this module runs the short timers and the pre-vote (Ongaro's dissertation, section 9.6).
+//! openraft derives its election timer, the leader lease and the timeout of a vote request from one
+//! setting. A vote that takes longer than the timer to flush could then never be counted. openraft
+//! therefore gets a long timeout and starts no election, and this module runs the short timers and
+//! the pre-vote (Ongaro's dissertation, section 9.6).
 //!
-//! While a node flushes a vote, it neither starts nor supports another election. An election thus lasts as long as the
-//! disks need, and no timeout has to grow. These rules only affect liveness: openraft decides every real vote.
+//! While a node flushes a vote, it neither starts nor supports another election. An election thus
+//! lasts as long as the disks need, and no timeout has to grow. These rules only affect liveness:
+//! openraft decides every real vote.
 
 use crate::adapter::OpenRaft;
 use crate::command::{Leadership, NodeId};
@@ -126,8 +128,9 @@ impl Election {
             .is_some_and(|time| time >= self.timing.election_max)
     }
 
-    /// A leader that can send but not receive would prevent an election. Without a quorum it therefore alternates
-    /// between silence, for long enough that the followers' timers expire, and sending.
+    /// A leader that can send but not receive would prevent an election. Without a quorum it
+    /// therefore alternates between silence, for long enough that the followers' timers expire, and
+    /// sending.
     pub(crate) fn pauses_heartbeats(&self) -> bool {
         let lease = self.timing.election_max;
         let overdue = self
@@ -150,7 +153,8 @@ impl Election {
 
     /// Starts an election whenever one is due, until Raft stops.
     ///
-    /// `request_pre_votes` sends a pre-vote request to the given nodes, and yields those that grant it.
+    /// `request_pre_votes` sends a pre-vote request to the given nodes, and yields those that grant
+    /// it.
     pub(crate) async fn run_timer<S>(
         &self,
         raft: &OpenRaft,
@@ -168,7 +172,8 @@ impl Election {
                 && self.store.can_write()
                 && self.store.may_vote()
             {
-                // No other node can lead. The delay only lets the role change after the previous round.
+                // No other node can lead. The delay only lets the role change after the previous
+                // round.
                 last_round + self.timing.heartbeat / 5
             } else {
                 self.timer_start(last_round) + timeout
@@ -223,7 +228,8 @@ impl Election {
         self.timer_start(started) == started
     }
 
-    /// The election timeout counts from the last round, the last vote, or the end of the leader's lease.
+    /// The election timeout counts from the last round, the last vote, or the end of the leader's
+    /// lease.
     fn timer_start(&self, last_round: Instant) -> Instant {
         let lease_end = self
             .contacts()
@@ -271,7 +277,8 @@ impl Election {
     }
 }
 
-/// Runs openraft's timer only on the leader, which needs it for heartbeats. It wakes five times per heartbeat interval.
+/// Runs openraft's timer only on the leader, which needs it for heartbeats. It wakes five times per
+/// heartbeat interval.
 pub(crate) async fn tick_while_leading(raft: OpenRaft) {
     let mut server = raft.server_metrics();
     loop {

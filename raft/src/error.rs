@@ -36,10 +36,12 @@ pub enum BootstrapError {
     Stopped(#[from] Stopped),
 }
 
-/// A failed proposal. The command may still take effect after `LeadershipLost` and `Stopped`, but not otherwise.
+/// A failed proposal. The command may still take effect after `LeadershipLost` and `Stopped`, but
+/// not otherwise.
 #[derive(Debug, Error)]
 pub enum ProposeError {
-    /// This node is not the leader, or the required leadership has ended. Contains the current leader, if known.
+    /// This node is not the leader, or the required leadership has ended. Contains the current
+    /// leader, if known.
     #[error("the node is not the leader")]
     NotLeader(Option<NodeId>),
     /// This node is the leader, but no quorum has responded recently.
@@ -70,7 +72,8 @@ pub enum MembershipChangeError {
     /// The membership differs from the expected one, or another change is still uncommitted.
     #[error("another membership change is in progress or has just finished")]
     Conflict,
-    /// The change is not allowed, for example because it leaves no voter or promotes a node that is not a learner.
+    /// The change is not allowed, for example because it leaves no voter or promotes a node that is
+    /// not a learner.
     #[error("invalid membership change: {0}")]
     Invalid(&'static str),
 }
@@ -140,7 +143,8 @@ pub(crate) fn change_error(
     }
 }
 
-/// The text of a fatal error, without the log position and the Rust type name that openraft puts before its cause.
+/// The text of a fatal error, without the log position and the Rust type name that openraft puts
+/// before its cause.
 pub(crate) fn fatal_cause(error: &impl ToString) -> String {
     let text = error.to_string();
     text.split_once("::Error: ")

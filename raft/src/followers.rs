@@ -16,9 +16,11 @@ pub struct Followers {
     elected_at: Instant,
     /// The send time of the last request that each follower has accepted.
     accepted: BTreeMap<NodeId, Instant>,
-    /// The send time of the first request since each follower last had all committed entries on its disk.
+    /// The send time of the first request since each follower last had all committed entries on its
+    /// disk.
     unconfirmed_since: BTreeMap<NodeId, Instant>,
-    /// The last entry that each follower has confirmed. Heartbeats carry it, so that an idle follower notices its loss.
+    /// The last entry that each follower has confirmed. Heartbeats carry it, so that an idle
+    /// follower notices its loss.
     acknowledged: BTreeMap<NodeId, LogId>,
 }
 
@@ -44,7 +46,8 @@ impl Followers {
         self.unconfirmed_since.entry(follower).or_insert(now);
     }
 
-    /// Records that `follower` has accepted this leader, in response to a request that was sent at `sent_at`.
+    /// Records that `follower` has accepted this leader, in response to a request that was sent at
+    /// `sent_at`.
     ///
     /// `is_current` means that it has confirmed all entries that were committed at that time.
     pub fn response_received(&mut self, sent_at: Instant, follower: NodeId, is_current: bool) {
@@ -71,7 +74,8 @@ impl Followers {
         self.acknowledged.remove(&follower);
     }
 
-    /// The followers that are persistently behind, whatever the cause. They cannot help to commit a failover.
+    /// The followers that are persistently behind, whatever the cause. They cannot help to commit a
+    /// failover.
     pub fn lagging(&self, now: Instant) -> BTreeSet<NodeId> {
         let overdue = self
             .unconfirmed_since

@@ -1,9 +1,10 @@
 //! The replicated state of a hamesh cluster, and the Raft node that maintains it.
 //!
-//! [`codec`], [`command`], [`disk`], [`followers`], [`membership`], [`state`] and [`voters`] perform no I/O. [`Raft`]
-//! replicates the state with openraft and persists it in a [`Store`].
+//! [`codec`], [`command`], [`disk`], [`followers`], [`membership`], [`state`] and [`voters`]
+//! perform no I/O. [`Raft`] replicates the state with openraft and persists it in a [`Store`].
 //!
-//! openraft's types are never exported, stored or sent, so upgrading openraft cannot change a disk or wire format.
+//! openraft's types are never exported, stored or sent, so upgrading openraft cannot change a disk
+//! or wire format.
 
 mod adapter;
 pub mod address;

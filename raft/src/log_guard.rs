@@ -8,7 +8,8 @@ use crate::store::Store;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Keeps a node with an unusable log out of Raft, and a node that is still catching up out of elections.
+/// Keeps a node with an unusable log out of Raft, and a node that is still catching up out of
+/// elections.
 #[derive(Clone)]
 pub(crate) struct LogGuard {
     store: Store,
@@ -29,7 +30,8 @@ impl LogGuard {
         self.new_fault.subscribe()
     }
 
-    /// Fails if the node must not accept entries. For the arguments, see [`crate::log_status::FollowerLog::find_fault`].
+    /// Fails if the node must not accept entries. For the arguments, see
+    /// [`crate::log_status::FollowerLog::find_fault`].
     pub(crate) fn check_replication(
         &self,
         leader: Vote,

@@ -1,7 +1,8 @@
 //! Whether a node may rely on its log, and how a follower detects that it may not.
 //!
-//! Raft assumes that a node never loses a flushed entry or vote. A node that has lost some takes no part in Raft until
-//! the other voters have removed it from the membership. It then discards its log, and returns as a learner.
+//! Raft assumes that a node never loses a flushed entry or vote. A node that has lost some takes no
+//! part in Raft until the other voters have removed it from the membership. It then discards its
+//! log, and returns as a learner.
 
 use crate::command::Leadership;
 use crate::entry::{LogId, Vote};
@@ -30,14 +31,14 @@ pub enum LogFault {
 pub enum LogStatus {
     /// The node takes part in Raft.
     Usable {
-        /// The node neither votes nor campaigns until its log reaches this index, and acknowledges no renewal under an
-        /// earlier membership. Zero unless the node has discarded a log.
+        /// The node neither votes nor campaigns until its log reaches this index, and acknowledges
+        /// no renewal under an earlier membership. Zero unless the node has discarded a log.
         votes_from: u64,
     },
     /// The node takes no part in Raft, and acknowledges no renewal.
     Unusable(LogFault),
-    /// As `Unusable`, and the other voters have committed an entry that follows the node's removal from the membership.
-    /// The log can be discarded.
+    /// As `Unusable`, and the other voters have committed an entry that follows the node's removal
+    /// from the membership. The log can be discarded.
     Demoted {
         /// The index of that entry.
         index: u64,
@@ -79,9 +80,11 @@ pub(crate) struct FollowerLog {
 }
 
 impl FollowerLog {
-    /// Compares the log with a request of `leader`, and returns a fault if Raft's guarantees rule out the difference.
+    /// Compares the log with a request of `leader`, and returns a fault if Raft's guarantees rule
+    /// out the difference.
     ///
-    /// `acknowledged` is an entry that this node has confirmed to that leader. `leader_entries` are in the leader's log.
+    /// `acknowledged` is an entry that this node has confirmed to that leader. `leader_entries` are
+    /// in the leader's log.
     pub(crate) fn find_fault(
         &self,
         leader: Vote,

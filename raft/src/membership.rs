@@ -34,10 +34,11 @@ impl VoterSummary {
         (self.leadership, self.index)
     }
 
-    /// Whether `node` believes that it is the only voter, although `other` shows that it has given up that role.
+    /// Whether `node` believes that it is the only voter, although `other` shows that it has given
+    /// up that role.
     ///
-    /// `self` is the last membership in the log of `node`. A sole voter flushes the joint membership that ends its role,
-    /// so its log must have lost that entry.
+    /// `self` is the last membership in the log of `node`. A sole voter flushes the joint
+    /// membership that ends its role, so its log must have lost that entry.
     pub fn is_lost_vote(self, node: NodeId, other: Self) -> bool {
         let is_replaced = other.position() > self.position();
         self.sole_voter == Some(node) && other.sole_voter != Some(node) && is_replaced
@@ -91,7 +92,8 @@ impl Membership {
                 .all(|set| set.intersection(nodes).count() * 2 > set.len())
     }
 
-    /// How many of `nodes` can fail while the rest is certain to be a quorum. `None` if `nodes` is no quorum.
+    /// How many of `nodes` can fail while the rest is certain to be a quorum. `None` if `nodes` is
+    /// no quorum.
     pub fn failure_margin(&self, nodes: &BTreeSet<NodeId>) -> Option<usize> {
         let margins = self.voter_sets.iter().map(|set| {
             set.intersection(nodes)
@@ -103,8 +105,8 @@ impl Membership {
 
     /// Whether `nodes` intersects every majority of each voter set.
     ///
-    /// In a joint membership this is stronger than [`Self::intersects_every_quorum`]: it also covers the quorums of
-    /// any change to or from either set.
+    /// In a joint membership this is stronger than [`Self::intersects_every_quorum`]: it also
+    /// covers the quorums of any change to or from either set.
     pub fn intersects_every_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
         !self.voter_sets.is_empty()
             && self

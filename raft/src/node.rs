@@ -59,9 +59,11 @@ pub struct Raft {
     runtime: Handle,
 }
 
-// Futures that involve openraft are boxed. An `async fn` would be compiled again in every crate that awaits it.
+// Futures that involve openraft are boxed. An `async fn` would be compiled again in every crate
+// that awaits it.
 impl Raft {
-    /// Starts the node from the contents of `store`, and reports them to `observer` before returning.
+    /// Starts the node from the contents of `store`, and reports them to `observer` before
+    /// returning.
     ///
     /// With an empty store, the node waits for [`Self::bootstrap`] or for a leader to contact it.
     pub fn start(
@@ -142,12 +144,14 @@ impl Raft {
 
     /// Proposes `command` and waits until it is applied on this node, which must be the leader.
     ///
-    /// Without a quorum this can wait indefinitely, so callers need a timeout. A cancelled proposal may still commit.
+    /// Without a quorum this can wait indefinitely, so callers need a timeout. A cancelled proposal
+    /// may still commit.
     pub async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
         self.write(command, None).await
     }
 
-    /// Like [`Self::propose`], but fails with [`ProposeError::NotLeader`] if `leadership` has ended.
+    /// Like [`Self::propose`], but fails with [`ProposeError::NotLeader`] if `leadership` has
+    /// ended.
     pub async fn propose_under(
         &self,
         leadership: Leadership,
@@ -167,7 +171,8 @@ impl Raft {
             if bytes.len() > MAX_COMMAND {
                 return Err(ProposeError::TooLong(bytes.len()));
             }
-            // This resets the fields that the level lacks, so that older and newer builds apply the same command.
+            // This resets the fields that the level lacks, so that older and newer builds apply the
+            // same command.
             let command = LOG
                 .decode(&bytes, MAX_COMMAND)
                 .map_err(|_| ProposeError::NeedsNewerFormat(level))?;
@@ -213,9 +218,11 @@ impl Raft {
         })
     }
 
-    /// Stops voting, campaigning and accepting entries, and marks the log as unusable. Does not wait for the disk.
+    /// Stops voting, campaigning and accepting entries, and marks the log as unusable. Does not
+    /// wait for the disk.
     ///
-    /// A follower also does this by itself if the leader's requests reveal a fault. The node must then be restarted.
+    /// A follower also does this by itself if the leader's requests reveal a fault. The node must
+    /// then be restarted.
     pub fn abandon_log(&self, fault: LogFault) {
         self.guard.abandon_log(fault);
     }
@@ -244,10 +251,12 @@ impl Raft {
         })
     }
 
-    /// Replaces the voters through joint consensus and waits for the commit. Former voters become learners.
+    /// Replaces the voters through joint consensus and waits for the commit. Former voters become
+    /// learners.
     ///
-    /// The change continues if the future is dropped. If the leader fails midway, the membership remains joint, and
-    /// the next leader completes the change by calling this with the second voter set.
+    /// The change continues if the future is dropped. If the leader fails midway, the membership
+    /// remains joint, and the next leader completes the change by calling this with the second
+    /// voter set.
     ///
     /// # Errors
     /// Fails unless `expected` is the last membership in the log and contains all of `voters`.
@@ -261,7 +270,8 @@ impl Raft {
         self.change(members, true, expected).await
     }
 
-    /// Removes the learner `node`, if `expected` is the last membership in the log. Its ID must not be reused.
+    /// Removes the learner `node`, if `expected` is the last membership in the log. Its ID must not
+    /// be reused.
     pub async fn remove_learner(
         &self,
         node: NodeId,
@@ -311,7 +321,8 @@ impl Raft {
         })
     }
 
-    /// Starts a leadership transfer to the voter `to`. Has no effect unless this node is the leader.
+    /// Starts a leadership transfer to the voter `to`. Has no effect unless this node is the
+    /// leader.
     ///
     /// Proposals fail until the transfer completes or times out. [`Self::status`] shows the result.
     pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), Stopped>> {
@@ -323,7 +334,8 @@ impl Raft {
         &self.inner
     }
 
-    /// Returns the format level of this node's store. It is above the cluster's while a raise is not committed.
+    /// Returns the format level of this node's store. It is above the cluster's while a raise is
+    /// not committed.
     pub fn stored_format_level(&self) -> FormatLevel {
         self.store.format_level()
     }
@@ -343,12 +355,14 @@ impl Raft {
         self.watches.replication.clone()
     }
 
-    /// Whether this node is the leader, and the follower `node` has acknowledged an RPC sent within the last `span`.
+    /// Whether this node is the leader, and the follower `node` has acknowledged an RPC sent within
+    /// the last `span`.
     pub fn responded_within(&self, node: NodeId, span: Duration) -> bool {
         status::responded_within(&self.inner, node, span)
     }
 
-    /// The members that have not confirmed the committed entries for several seconds. Empty unless this node leads.
+    /// The members that have not confirmed the committed entries for several seconds. Empty unless
+    /// this node leads.
     pub fn lagging_followers(&self) -> BTreeSet<NodeId> {
         let is_leader = self.watches.status.borrow().leader == Some(self.me);
         if is_leader {

@@ -24,14 +24,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The maximum encoded size of a command, in bytes. Enough to grant 2,400 groups with names of maximum length.
+/// The maximum encoded size of a command, in bytes. Enough to grant 2,400 groups with names of
+/// maximum length.
 pub const MAX_COMMAND: usize = 192 << 10;
 
-/// The maximum size of a request or response, in bytes. Enough for a snapshot or 300 commands of maximum size.
+/// The maximum size of a request or response, in bytes. Enough for a snapshot or 300 commands of
+/// maximum size.
 pub const MAX_MESSAGE: usize = 64 << 20;
 
-/// The timeout for an append that carries entries, in heartbeat intervals. The follower waits for its disk during one of
-/// them. With four, the next heartbeat still arrives within the leader lease.
+/// The timeout for an append that carries entries, in heartbeat intervals. The follower waits for
+/// its disk during one of them. With four, the next heartbeat still arrives within the leader
+/// lease.
 const APPEND_TIMEOUT_HEARTBEATS: u32 = 4;
 
 /// Carries Raft RPCs to other nodes.
@@ -48,7 +51,8 @@ pub trait RaftTransport: Send + Sync + 'static {
     fn format_level(&self, to: NodeId) -> FormatLevel;
 }
 
-/// The cause of a failed RPC. Raft retries after a backoff, which [`crate::Raft::reset_backoff`] cancels.
+/// The cause of a failed RPC. Raft retries after a backoff, which [`crate::Raft::reset_backoff`]
+/// cancels.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Unreachable(pub String);
@@ -145,7 +149,8 @@ impl Request {
         }
     }
 
-    /// Describes the first violated precondition of openraft, which would otherwise panic or misbehave.
+    /// Describes the first violated precondition of openraft, which would otherwise panic or
+    /// misbehave.
     fn find_violation(&self) -> Option<&'static str> {
         match self {
             Self::Append {
@@ -329,8 +334,9 @@ fn log_ids(previous: Option<LogId>, entries: &[LogEntry]) -> impl Iterator<Item 
         .chain(entries.iter().map(LogEntry::log_id))
 }
 
-/// openraft responds only when all earlier writes are flushed, even to a heartbeat. If that takes too long, this confirms
-/// the part of the request that is already durable. The leader keeps its lease, and sends the rest again.
+/// openraft responds only when all earlier writes are flushed, even to a heartbeat. If that takes
+/// too long, this confirms the part of the request that is already durable. The leader keeps its
+/// lease, and sends the rest again.
 async fn serve_append(
     raft: &OpenRaft,
     election: &Election,
@@ -364,7 +370,8 @@ async fn serve_append(
     })
 }
 
-/// The response to an append whose previous entry and new entries are `ids`. `None` if nothing can be confirmed.
+/// The response to an append whose previous entry and new entries are `ids`. `None` if nothing can
+/// be confirmed.
 fn durable_part(election: &Election, leader: Leadership, ids: &[LogId]) -> Option<AppendResult> {
     let count = election.store.count_durable(leader, ids)?;
     if count == ids.len() {
@@ -442,8 +449,9 @@ pub(crate) struct Client {
     to: NodeId,
     transport: Arc<dyn RaftTransport>,
     election: Arc<Election>,
-    /// The batch size limit. It halves after a failure, doubles after a response within one heartbeat interval, and
-    /// grows slowly otherwise. With a fixed size, a slow link could time out on every retry.
+    /// The batch size limit. It halves after a failure, doubles after a response within one
+    /// heartbeat interval, and grows slowly otherwise. With a fixed size, a slow link could time
+    /// out on every retry.
     max_entries: usize,
 }
 

@@ -1,7 +1,8 @@
 //! The replicated state: members, sessions, and the holder of each VIP group.
 //!
-//! [`State::apply`] is deterministic: it reads no clock, configuration or gossip. The leader chooses each new holder
-//! and names it in the command. `apply` only checks that the choice is still valid.
+//! [`State::apply`] is deterministic: it reads no clock, configuration or gossip. The leader
+//! chooses each new holder and names it in the command. `apply` only checks that the choice is
+//! still valid.
 
 mod error;
 mod revisions;
@@ -65,7 +66,8 @@ pub struct Cluster {
     pub epoch: ClusterEpoch,
     /// The log that this state belongs to.
     pub log_origin: LogOrigin,
-    /// The token of a new grant minus its log index. Zero until the first [`Command::AdvanceEpoch`] of the log.
+    /// The token of a new grant minus its log index. Zero until the first [`Command::AdvanceEpoch`]
+    /// of the log.
     token_offset: u64,
 }
 
@@ -101,7 +103,8 @@ pub struct Member {
     attempt: u64,
     /// Whether an operator has taken the node out of service.
     pub drained: bool,
-    /// Whether the node has reported an unusable log with [`Command::Rejoin`], and has not registered since.
+    /// Whether the node has reported an unusable log with [`Command::Rejoin`], and has not
+    /// registered since.
     pub rejoining: bool,
     /// Whether the node has sent [`Command::AnnounceStop`], and has not registered since.
     pub stopping: bool,
@@ -181,7 +184,8 @@ pub struct Session {
 pub struct Group {
     /// The current grant.
     pub holder: Option<Grant>,
-    /// The grant that takes effect when the holder transfers or releases the group, or its session ends.
+    /// The grant that takes effect when the holder transfers or releases the group, or its session
+    /// ends.
     pub successor: Option<Grant>,
     /// The sessions that can serve the group, normally including the holder.
     pub candidates: BTreeMap<SessionId, Candidate>,
@@ -196,7 +200,8 @@ pub struct Grant {
     pub sid: SessionId,
     /// The fencing token.
     pub token: FencingToken,
-    /// The log index of the last change: the grant itself, the promotion from successor to holder, or an amendment.
+    /// The log index of the last change: the grant itself, the promotion from successor to holder,
+    /// or an amendment.
     pub since: u64,
     /// The virtual router and the addresses that the grant covers.
     pub definition: GroupDefinition,
@@ -385,7 +390,8 @@ impl State {
         )
     }
 
-    /// Whether `token` is from an earlier epoch. Another log may then have issued higher tokens for the same group.
+    /// Whether `token` is from an earlier epoch. Another log may then have issued higher tokens for
+    /// the same group.
     pub fn is_superseded(&self, token: FencingToken) -> bool {
         self.cluster
             .as_ref()
@@ -405,7 +411,8 @@ impl State {
         }
     }
 
-    /// Like [`Self::continued`], after a forced recovery on `survivor`. Returns `None` if that is not a member.
+    /// Like [`Self::continued`], after a forced recovery on `survivor`. Returns `None` if that is
+    /// not a member.
     pub fn recovered(
         &self,
         survivor: NodeId,
@@ -424,10 +431,12 @@ impl State {
         Some(state)
     }
 
-    /// Returns the state with which a new log begins in `epoch`, or `None` if there is no cluster yet.
+    /// Returns the state with which a new log begins in `epoch`, or `None` if there is no cluster
+    /// yet.
     ///
-    /// All sessions end, so the caller must make sure that no other node still serves. Invitations are deleted, because
-    /// this state may not show that they were used or revoked. A pending revision is rolled back.
+    /// All sessions end, so the caller must make sure that no other node still serves. Invitations
+    /// are deleted, because this state may not show that they were used or revoked. A pending
+    /// revision is rolled back.
     pub fn continued(&self, epoch: ClusterEpoch) -> Option<Self> {
         let mut revisions = self.revisions.clone();
         if let Some((pending, _)) = self.revisions.pending() {
@@ -449,9 +458,11 @@ impl State {
         })
     }
 
-    /// The groups that may have been added, changed or removed since `previous`, in the order of their names.
+    /// The groups that may have been added, changed or removed since `previous`, in the order of
+    /// their names.
     ///
-    /// This compares pointers, so it is much faster than a lookup of each group. After a snapshot it returns all groups.
+    /// This compares pointers, so it is much faster than a lookup of each group. After a snapshot
+    /// it returns all groups.
     pub fn changed_groups<'a>(&'a self, previous: &'a Self) -> Vec<&'a GroupName> {
         let (mut changed, mut old) = (Vec::new(), previous.groups.iter().peekable());
         for (name, group) in &self.groups {
@@ -609,8 +620,8 @@ impl State {
         })
     }
 
-    /// Returns the member that a reinstalled machine with `name` and `role` may replace. A member with a session may still
-    /// be serving VIPs.
+    /// Returns the member that a reinstalled machine with `name` and `role` may replace. A member
+    /// with a session may still be serving VIPs.
     pub fn replaceable_member(&self, name: &str, role: Role) -> Option<NodeId> {
         let node = self.member_named(name)?;
         (self.members[&node].role == role && !self.has_session(node)).then_some(node)
@@ -626,7 +637,8 @@ impl State {
         node.0 <= self.last_node && !self.members.contains_key(&node)
     }
 
-    /// Returns the groups of the anycast instance `vip`, one per director. Those with a holder are announced.
+    /// Returns the groups of the anycast instance `vip`, one per director. Those with a holder are
+    /// announced.
     pub fn anycast_groups(
         &self,
         vip: &str,
@@ -638,10 +650,11 @@ impl State {
             .map(|(name, group)| (name, &**group))
     }
 
-    /// Whether `sid` must leave the anycast group `group` to the other directors. False for any other group.
+    /// Whether `sid` must leave the anycast group `group` to the other directors. False for any
+    /// other group.
     ///
-    /// A session is unfit if its node is drained or its priority is 0. Like an unfit holder of an exclusive group, it
-    /// keeps serving until a fit one does.
+    /// A session is unfit if its node is drained or its priority is 0. Like an unfit holder of an
+    /// exclusive group, it keeps serving until a fit one does.
     pub fn must_withdraw(&self, group: &str, sid: SessionId) -> bool {
         let Some((vip, _)) = split_anycast_group(group) else {
             return false;
@@ -669,7 +682,8 @@ impl State {
             })
     }
 
-    /// Maps each held address to its group. For an anycast address, that is any of the groups that hold it.
+    /// Maps each held address to its group. For an anycast address, that is any of the groups that
+    /// hold it.
     pub fn held_addresses(&self) -> BTreeMap<IpAddr, &GroupName> {
         self.holders()
             .flat_map(|(name, holder)| {
@@ -693,7 +707,8 @@ impl State {
         self.ineligible_reason_with(group, sid, |address| self.group_holding(address))
     }
 
-    /// Like [`Self::ineligible_reason`], with a lookup in [`Self::held_addresses`]. Faster for many groups.
+    /// Like [`Self::ineligible_reason`], with a lookup in [`Self::held_addresses`]. Faster for many
+    /// groups.
     pub fn ineligible_reason_with<'a>(
         &'a self,
         group: &str,
@@ -1127,7 +1142,8 @@ impl State {
         let token = self.token_at(index);
         let mut prepared = false;
         for (name, to) in successors {
-            // The successor takes over the holder's addresses, so they cannot conflict with another group.
+            // The successor takes over the holder's addresses, so they cannot conflict with another
+            // group.
             let eligible = *to != sid && self.ineligible_reason_with(name, *to, |_| None).is_none();
             let Some(group) = self
                 .groups
@@ -1193,7 +1209,8 @@ impl State {
         {
             remove_candidate(group, sid, session.node);
         }
-        // If the next holder has become ineligible, the release still succeeds and the group stays free.
+        // If the next holder has become ineligible, the release still succeeds and the group stays
+        // free.
         if let Some(to) = to.filter(|to| self.ineligible_reason(name, *to).is_none()) {
             self.set_holder(name, to, index).ok();
         }
@@ -1267,8 +1284,8 @@ impl State {
         if self.members.len() == 1 {
             return Err(CommandError::LastMember(name));
         }
-        // A director keeps the CA key, from which it can derive the secret of any director's token. It also receives the
-        // secret of any token that lists it.
+        // A director keeps the CA key, from which it can derive the secret of any director's token.
+        // It also receives the secret of any token that lists it.
         if self
             .members
             .remove(&node)

@@ -1,7 +1,7 @@
 //! Leadership and replication status, derived from openraft's metrics.
 //!
-//! The metrics change with every heartbeat. The values published here contain no timestamps, so an idle cluster does
-//! not wake their watchers.
+//! The metrics change with every heartbeat. The values published here contain no timestamps, so an
+//! idle cluster does not wake their watchers.
 
 use crate::adapter::{OpenRaft, TypeConfig, from_openraft};
 use crate::command::{Leadership, NodeId};
@@ -29,8 +29,8 @@ pub struct RaftStatus {
     pub leader: Option<NodeId>,
     /// The highest known term.
     pub term: u64,
-    /// This node's leadership, for [`crate::Raft::propose_under`]. Set once the leader has applied an entry of its
-    /// own, and therefore all earlier commits. Unset while its disk does not work.
+    /// This node's leadership, for [`crate::Raft::propose_under`]. Set once the leader has applied
+    /// an entry of its own, and therefore all earlier commits. Unset while its disk does not work.
     pub leading: Option<Leadership>,
     /// The reason why Raft has stopped on this node. Recovery requires a restart.
     pub fatal: Option<String>,
@@ -67,7 +67,8 @@ impl RaftStatus {
     }
 }
 
-/// The progress of the followers, including learners. Has the default value unless this node is the leader.
+/// The progress of the followers, including learners. Has the default value unless this node is the
+/// leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicationStatus {
     /// The index of the last entry in the leader's log.
@@ -125,7 +126,8 @@ impl StatusWatches {
                 let checks_disk =
                     metrics.state == ServerState::Leader || !election.store.can_write();
                 let next_timeout = next_timeout.or(checks_disk.then_some(DISK_CHECK_INTERVAL));
-                // Replication comes first, so that it is current when a watcher sees a new leadership.
+                // Replication comes first, so that it is current when a watcher sees a new
+                // leadership.
                 send_if_changed(&replication_tx, ReplicationStatus::new(&metrics, timeout));
                 send_if_changed(&status_tx, RaftStatus::new(&metrics, running, &election));
                 if !running {

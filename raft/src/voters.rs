@@ -1,8 +1,9 @@
 //! Voter selection: the largest odd number of running members up to five, spread across racks.
 //!
-//! The quorum is dynamic, as with corosync's `last_man_standing`. The voters shrink when a stop would otherwise end the
-//! quorum, or when a node stays away, and grow when nodes return. An even number of voters needs a larger quorum without
-//! tolerating more failures, so it occurs only during a change.
+//! The quorum is dynamic, as with corosync's `last_man_standing`. The voters shrink when a stop
+//! would otherwise end the quorum, or when a node stays away, and grow when nodes return. An even
+//! number of voters needs a larger quorum without tolerating more failures, so it occurs only
+//! during a change.
 
 use crate::command::{NodeId, Role};
 use crate::state::{Member, State};
@@ -14,15 +15,18 @@ pub const MAX_VOTERS: usize = 5;
 /// The leader's knowledge of the members.
 #[derive(Clone, Debug, Default)]
 pub struct Availability {
-    /// The nodes that have caught up, are reachable on both ports and are not stopping. It can include the leader.
+    /// The nodes that have caught up, are reachable on both ports and are not stopping. It can
+    /// include the leader.
     pub ready: BTreeSet<NodeId>,
     /// The nodes that have been unavailable for long enough to be replaced.
     pub failed: BTreeSet<NodeId>,
-    /// The failed nodes that have been unavailable for long enough to lose their vote without a replacement.
+    /// The failed nodes that have been unavailable for long enough to lose their vote without a
+    /// replacement.
     pub absent: BTreeSet<NodeId>,
 }
 
-/// Returns the voters that should follow `voters`, or `None` if no change is due. They need not include the `leader`.
+/// Returns the voters that should follow `voters`, or `None` if no change is due. They need not
+/// include the `leader`.
 pub fn next(
     state: &State,
     voters: &BTreeSet<NodeId>,
@@ -52,7 +56,8 @@ pub fn next(
     (next != *voters).then_some(next)
 }
 
-/// Returns voters that keep a quorum after the stopping nodes have gone, or `None` if no running director remains.
+/// Returns voters that keep a quorum after the stopping nodes have gone, or `None` if no running
+/// director remains.
 pub fn without_stopping(
     state: &State,
     voters: &BTreeSet<NodeId>,
@@ -73,8 +78,8 @@ pub fn without_stopping(
     }
 }
 
-/// Whether the director `node` may receive the only vote from `previous`. A drained director is about to be stopped, so
-/// it receives the vote only from a witness.
+/// Whether the director `node` may receive the only vote from `previous`. A drained director is
+/// about to be stopped, so it receives the vote only from a witness.
 pub fn may_succeed(state: &State, node: NodeId, previous: NodeId) -> bool {
     let Some(member) = state.members.get(&node) else {
         return false;
@@ -82,7 +87,8 @@ pub fn may_succeed(state: &State, node: NodeId, previous: NodeId) -> bool {
     member.role == Role::Director && (!member.drained || !is_director(state, previous))
 }
 
-/// Adds learners to `voters` until there are `count`. Three or more voters are then reduced to an odd number.
+/// Adds learners to `voters` until there are `count`. Three or more voters are then reduced to an
+/// odd number.
 fn fill(
     state: &State,
     mut voters: BTreeSet<NodeId>,
@@ -104,7 +110,8 @@ fn fill(
     voters
 }
 
-/// Adds two voters, unless a voter is unavailable. That voter would otherwise count towards the larger set.
+/// Adds two voters, unless a voter is unavailable. That voter would otherwise count towards the
+/// larger set.
 fn grow(
     state: &State,
     voters: &BTreeSet<NodeId>,
@@ -165,7 +172,8 @@ fn select_sole_voter(
         return Some([best].into());
     }
 
-    // If both of two voters stop, the leader can at least start again alone. A witness waits for a director.
+    // If both of two voters stop, the leader can at least start again alone. A witness waits for a
+    // director.
     let has_director = state.members.keys().any(|node| is_director(state, *node));
     let keeps_vote = (voters.len() == 2 && is_director(state, leader)) || !has_director;
     keeps_vote.then(|| [leader].into())
@@ -178,8 +186,9 @@ fn is_director(state: &State, node: NodeId) -> bool {
         .is_some_and(|member| member.role == Role::Director)
 }
 
-/// Swaps a voter in the fullest rack for a learner, if that evens out the racks, or replaces a director with a witness
-/// without making them less even. Witnesses are the preferred leaders because they hold no VIPs.
+/// Swaps a voter in the fullest rack for a learner, if that evens out the racks, or replaces a
+/// director with a witness without making them less even. Witnesses are the preferred leaders
+/// because they hold no VIPs.
 fn rebalance(
     state: &State,
     voters: &BTreeSet<NodeId>,
@@ -232,7 +241,8 @@ fn voters_in_rack(state: &State, voters: &BTreeSet<NodeId>, rack: &str) -> usize
         .count()
 }
 
-/// Returns the ready learner whose rack has the fewest voters. Ties go to a witness, then to the lowest ID.
+/// Returns the ready learner whose rack has the fewest voters. Ties go to a witness, then to the
+/// lowest ID.
 fn best_learner(state: &State, voters: &BTreeSet<NodeId>, nodes: &Availability) -> Option<NodeId> {
     let learners = nodes.ready.difference(voters);
     let members = learners.filter_map(|node| Some((*node, state.members.get(node)?)));

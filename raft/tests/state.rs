@@ -1,5 +1,5 @@
-//! Invariants of the replicated state under arbitrary, delayed and duplicate commands: a group has at most one holder,
-//! its tokens only increase, and no address is held in two groups.
+//! Invariants of the replicated state under arbitrary, delayed and duplicate commands: a group has
+//! at most one holder, its tokens only increase, and no address is held in two groups.
 
 use hamesh_raft::address::MeshAddress;
 use hamesh_raft::codec;
@@ -488,7 +488,8 @@ fn holder_keeps_group_when_successor_leaves() {
     );
 }
 
-/// A random command. Each `usize` selects a group, or a session, token or command from the [`History`].
+/// A random command. Each `usize` selects a group, or a session, token or command from the
+/// [`History`].
 #[derive(Clone, Debug)]
 enum Step {
     Register(u64, u64),

@@ -94,8 +94,9 @@ fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-/// Prevents DNS rebinding: a web site could otherwise point its own name at 127.0.0.1, and use the API through a
-/// browser on this host or at the other end of an SSH tunnel. With TLS, the browser's certificate check prevents that.
+/// Prevents DNS rebinding: a web site could otherwise point its own name at 127.0.0.1, and use the
+/// API through a browser on this host or at the other end of an SSH tunnel. With TLS, the browser's
+/// certificate check prevents that.
 pub(super) async fn check_host(
     Extension(peer): Extension<Peer>,
     request: Request,

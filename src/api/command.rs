@@ -9,12 +9,13 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// An operator's command. Those that change the cluster go through the Raft log, so they work on any node and need a
-/// quorum.
+/// An operator's command. Those that change the cluster go through the Raft log, so they work on
+/// any node and need a quorum.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum AdminCommand {
-    /// Creates a join token for `count` nodes, by default one. `ttl` must be more than zero and at most a year. Not permitted over TCP.
+    /// Creates a join token for `count` nodes, by default one. `ttl` must be more than zero and at
+    /// most a year. Not permitted over TCP.
     CreateToken {
         #[schema(value_type = String, pattern = "^(director|witness)$")]
         role: Role,
@@ -23,23 +24,26 @@ pub enum AdminCommand {
         #[schema(value_type = Option<u16>, minimum = 1, maximum = 65535)]
         count: Option<NonZeroU16>,
     },
-    /// Revokes a join token that can still admit a node, by its ID in `GET /v1/tokens`. Not permitted over TCP.
+    /// Revokes a join token that can still admit a node, by its ID in `GET /v1/tokens`. Not
+    /// permitted over TCP.
     RevokeToken { id: String },
     /// Replaces this node's key and certificate. Not permitted over TCP.
     RotateCertificate,
-    /// Replaces the CA and all certificates. Needs a director, and every node must be reachable. Not permitted over TCP.
+    /// Replaces the CA and all certificates. Needs a director, and every node must be reachable.
+    /// Not permitted over TCP.
     RotateCa,
     /// Reloads this node's configuration.
     Reload,
-    /// Restarts this node's daemon in place, with the binary on disk. The response precedes the restart. Not permitted
-    /// over TCP.
+    /// Restarts this node's daemon in place, with the binary on disk. The response precedes the
+    /// restart. Not permitted over TCP.
     Upgrade,
-    /// Raises the cluster to the newest format level of this node, which every member must support. Older versions
-    /// cannot run afterwards. Not permitted over TCP.
+    /// Raises the cluster to the newest format level of this node, which every member must support.
+    /// Older versions cannot run afterwards. Not permitted over TCP.
     FinalizeUpgrade,
-    /// Continues the cluster with this director as its only voter, after the quorum is lost for good. The response
-    /// precedes the restart that does so. `force` ignores VRRP advertisements and FAULT. The other members can rejoin,
-    /// unless `exclude` names them. Not permitted over TCP.
+    /// Continues the cluster with this director as its only voter, after the quorum is lost for
+    /// good. The response precedes the restart that does so. `force` ignores VRRP advertisements
+    /// and FAULT. The other members can rejoin, unless `exclude` names them. Not permitted over
+    /// TCP.
     Recover {
         #[serde(default)]
         force: bool,
@@ -52,7 +56,8 @@ pub enum AdminCommand {
     MoveVip { vip: String, to: String },
     /// Places a VIP group by priority again.
     UnpinVip { vip: String },
-    /// Moves VIPs and leadership away from a node. Without `force`, the quorum and the last standby must remain.
+    /// Moves VIPs and leadership away from a node. Without `force`, the quorum and the last standby
+    /// must remain.
     DrainNode {
         node: String,
         #[serde(default)]
@@ -66,20 +71,22 @@ pub enum AdminCommand {
         #[serde(default)]
         force: bool,
     },
-    /// Connects to the member at a new `address`, and gives it this node's address. Needs no quorum. Not permitted over TCP.
+    /// Connects to the member at a new `address`, and gives it this node's address. Needs no
+    /// quorum. Not permitted over TCP.
     ConnectNode {
         #[schema(value_type = String, example = "10.0.0.12:7112")]
         address: SocketAddr,
     },
-    /// Chooses the tie-breaker of a pair, by default the gateway. Without `force`, both directors must be connected. Not
-    /// permitted over TCP.
+    /// Chooses the tie-breaker of a pair, by default the gateway. Without `force`, both directors
+    /// must be connected. Not permitted over TCP.
     SetTieBreaker {
         #[schema(value_type = Option<String>, example = "10.0.0.1")]
         address: Option<IpAddr>,
         #[serde(default)]
         force: bool,
     },
-    /// Removes the tie-breaker. Without `force`, both directors must be connected. Not permitted over TCP.
+    /// Removes the tie-breaker. Without `force`, both directors must be connected. Not permitted
+    /// over TCP.
     RemoveTieBreaker {
         #[serde(default)]
         force: bool,
@@ -97,8 +104,8 @@ pub enum AdminCommand {
 }
 
 impl AdminCommand {
-    /// Whether the command needs the admin socket, because it manages credentials, restarts the daemon, changes the guarantee
-    /// or is final.
+    /// Whether the command needs the admin socket, because it manages credentials, restarts the
+    /// daemon, changes the guarantee or is final.
     ///
     /// The holder of an API token must not become a member: replacing that token would not undo it.
     pub(super) fn is_local(&self) -> bool {

@@ -41,7 +41,8 @@ pub type ReloadRequest = oneshot::Sender<Result<String, Box<dyn Error + Send + S
 
 /// Requests a restart in place from the daemon, which replies once it has accepted or rejected it.
 pub struct RestartRequest {
-    /// If set, the new process continues the cluster as its only voter, and excludes the members with these names.
+    /// If set, the new process continues the cluster as its only voter, and excludes the members
+    /// with these names.
     pub recover_without: Option<BTreeSet<String>>,
     pub reply: oneshot::Sender<Result<(), String>>,
 }

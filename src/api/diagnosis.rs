@@ -115,7 +115,8 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
     }
 }
 
-/// Returns a VIP's interface that is down, if the node reaches no member. The fault is then probably its own.
+/// Returns a VIP's interface that is down, if the node reaches no member. The fault is then
+/// probably its own.
 fn find_dead_link(snapshot: &Snapshot) -> Option<String> {
     if snapshot.reachable.len() > 1 {
         return None;
@@ -316,7 +317,8 @@ fn instance_warnings(
 ) -> Vec<Warning> {
     let now = LeaseInstant::now();
     let mut warnings = Vec::new();
-    // Without a quorum nobody can commit the end of the lease, so no transfer shows when service stopped.
+    // Without a quorum nobody can commit the end of the lease, so no transfer shows when service
+    // stopped.
     if !snapshot.quorum
         && !instance.gate_open
         && snapshot.state.holder_node(&snapshot.group_of(name)) == Some(snapshot.local)
@@ -360,7 +362,8 @@ fn instance_warnings(
             "the health check of the real servers".to_owned(),
         ));
     }
-    // A standby requests the lease when advertisements stop. A guard does so whenever its keepalived is MASTER.
+    // A standby requests the lease when advertisements stop. A guard does so whenever its
+    // keepalived is MASTER.
     let holder = snapshot
         .state
         .holder_node(&snapshot.group_of(name))
@@ -506,7 +509,8 @@ fn check_voters(snapshot: &Snapshot, warnings: &mut WarningSet) {
     }
 }
 
-/// Adds the VIPs that are not served or not redundant. `node_problems` are those of all reachable nodes.
+/// Adds the VIPs that are not served or not redundant. `node_problems` are those of all reachable
+/// nodes.
 pub(super) fn check_vips(
     snapshot: &Snapshot,
     standings: &Standings<'_>,
@@ -521,7 +525,8 @@ pub(super) fn check_vips(
             .flat_map(|problem| &problem.vips)
             .map(String::as_str),
     );
-    // Without a quorum the replicated state is out of date, and that warning explains everything else.
+    // Without a quorum the replicated state is out of date, and that warning explains everything
+    // else.
     for vip in snapshot.vip_names().into_iter().filter(|_| snapshot.quorum) {
         let mut add = |warning| warnings.add_for([vip.to_owned()], warning);
         let (ranking, group, holders) = (

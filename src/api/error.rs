@@ -82,7 +82,8 @@ impl From<NotFound> for ApiError {
     }
 }
 
-/// Converts the plain text with which axum rejects a path, a query or a body to an [`ErrorResponse`].
+/// Converts the plain text with which axum rejects a path, a query or a body to an
+/// [`ErrorResponse`].
 pub(super) async fn convert_rejection(response: Response) -> Response {
     let is_json = response
         .headers()

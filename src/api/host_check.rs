@@ -13,7 +13,8 @@ use tokio::sync::watch;
 
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval is this many times the duration of a check, which grows with the number of addresses.
+/// The interval is this many times the duration of a check, which grows with the number of
+/// addresses.
 const IDLE_RATIO: u32 = 200;
 /// The files that distributions load into nftables at boot.
 pub const FIREWALL_FILES: [&str; 3] = [

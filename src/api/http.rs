@@ -27,7 +27,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) struct Limits {
     /// Further connections wait in the kernel's backlog, where they use no file descriptor.
     pub(super) connections: usize,
-    /// A connection of this age is closed if a new one needs its slot. Slow clients thus cannot lock others out.
+    /// A connection of this age is closed if a new one needs its slot. Slow clients thus cannot
+    /// lock others out.
     pub(super) evict_after: Duration,
     /// If set, a connection serves one request and is closed after this time at the latest.
     pub(super) single_request_timeout: Option<Duration>,
@@ -45,7 +46,8 @@ pub(super) struct Connection {
     shutdown: watch::Receiver<()>,
 }
 
-/// Keeps a connection from being evicted or timed out. The code that creates exemptions must limit their number.
+/// Keeps a connection from being evicted or timed out. The code that creates exemptions must limit
+/// their number.
 pub(super) struct Exemption(
     #[expect(dead_code, reason = "the connection counts the receivers")] watch::Receiver<()>,
 );
@@ -82,7 +84,8 @@ pub(super) struct HttpServer {
 impl HttpServer {
     /// Serves on the current runtime.
     ///
-    /// `handshake` prepares each connection and identifies its peer, which handlers receive as an extension.
+    /// `handshake` prepares each connection and identifies its peer, which handlers receive as an
+    /// extension.
     pub(super) fn start<L: Listener, P, F>(
         listener: L,
         limits: Limits,
@@ -250,7 +253,8 @@ mod tests {
         )
     }
 
-    /// Starts a server that responds with its thread name. Returns a function that connects and sends text.
+    /// Starts a server that responds with its thread name. Returns a function that connects and
+    /// sends text.
     fn start(limits: Limits) -> ((Runtime, HttpServer), impl Fn(&str) -> UnixStream) {
         let dir = tempfile::tempdir().unwrap();
         let router = Router::new().route("/stream", get(send_until_shutdown));

@@ -20,7 +20,8 @@ pub enum Risk {
     LastStandby(Vec<String>),
 }
 
-/// Checks that the node `name` can be stopped once it is drained. Other drained nodes are assumed to stop too.
+/// Checks that the node `name` can be stopped once it is drained. Other drained nodes are assumed
+/// to stop too.
 pub(super) fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
     let is_running =
         |node: &NodeStatus| node.reachable && node.lease_port_reachable && !node.lagging;
@@ -71,8 +72,8 @@ pub(super) fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
 
 /// Checks that the cluster can do without the stopped node `name` permanently.
 ///
-/// A stopped node is no part of the current quorum, and its vote ends with it. A drained node has passed
-/// [`check_drain`], or the operator has overridden that.
+/// A stopped node is no part of the current quorum, and its vote ends with it. A drained node has
+/// passed [`check_drain`], or the operator has overridden that.
 pub(super) fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
     let is_expected_back = |node: &NodeStatus| node.role == Role::Director && !node.drained;
     if !status

@@ -21,7 +21,8 @@ use tokio::time::sleep;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two samples.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
-/// Problems that are normal during an election or a restart become events only if they last this long.
+/// Problems that are normal during an election or a restart become events only if they last this
+/// long.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
 /// A member that has just connected gets this long to catch up with the log.
 const CATCH_UP_TIME: Duration = Duration::from_secs(3);
@@ -155,8 +156,8 @@ struct LagTracker {
 impl LagTracker {
     /// Returns the report if it has changed.
     ///
-    /// `followers` is empty except on the leader. `own_fault` is this node if its disk has failed, because there may
-    /// then be no leader to report it.
+    /// `followers` is empty except on the leader. `own_fault` is this node if its disk has failed,
+    /// because there may then be no leader to report it.
     fn update(
         &mut self,
         now: LeaseInstant,
@@ -255,8 +256,8 @@ impl ProblemTracker {
     }
 }
 
-/// Most notices are permanent properties of the host, which would be repeated at every start. An expired lease and a
-/// rejected reload have events of their own.
+/// Most notices are permanent properties of the host, which would be repeated at every start. An
+/// expired lease and a rejected reload have events of their own.
 fn is_notable(problem: &Problem) -> bool {
     (problem.severity > Severity::Info || problem.code == Problem::EXTERNAL_MASTER)
         && ![LEASE_EXPIRED, RELOAD_REJECTED].contains(&problem.code.as_str())
@@ -293,7 +294,8 @@ mod tests {
     use crate::history::{EventFilter, History};
     use crate::track::{TrackState, TrackStatus};
 
-    /// Feeds one sample per entry, with its time in milliseconds. Returns the messages of all events.
+    /// Feeds one sample per entry, with its time in milliseconds. Returns the messages of all
+    /// events.
     fn messages<const N: usize>(samples: [(u64, Vec<(Warning, &str)>); N]) -> Vec<String> {
         let (history, mut tracker) = (
             History::detached(NodeId(1), "lb1"),

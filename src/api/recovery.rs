@@ -13,10 +13,11 @@ use hamesh_raft::state::State;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The other nodes may have failed a moment ago. This covers the connection timeouts and VRRP's default master down
-/// interval.
+/// The other nodes may have failed a moment ago. This covers the connection timeouts and VRRP's
+/// default master down interval.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
-/// A daemon that has just started has received no advertisement yet. This covers VRRP's default interval.
+/// A daemon that has just started has received no advertisement yet. This covers VRRP's default
+/// interval.
 const LISTENING_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -79,7 +80,8 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
     let instances = instances.iter().filter(|_| !snapshot.config.node.guard);
     // The other modes send nothing that this node could receive.
     let mut instances = instances.filter(|(name, _)| snapshot.mode_of(name) == VipMode::Vrrp);
-    // A node that has restarted without a quorum takes the other members for external routers, so any sender counts.
+    // A node that has restarted without a quorum takes the other members for external routers, so
+    // any sender counts.
     let (name, _) = instances.find(|(name, instance)| {
         let interval = snapshot
             .config

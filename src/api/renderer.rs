@@ -1,7 +1,8 @@
 //! Renders expensive responses within bounds of CPU time and memory, for any number of clients.
 //!
-//! There is no cache. A page is always rendered after its request has arrived, so it shows the effect of every command
-//! that has returned. Equal requests that wait at the same time share one page.
+//! There is no cache. A page is always rendered after its request has arrived, so it shows the
+//! effect of every command that has returned. Equal requests that wait at the same time share one
+//! page.
 
 use super::error::ApiError;
 use crate::kernel::thread;
@@ -22,11 +23,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Under sustained load, a renderer uses one part in this many of a CPU.
 const CPU_SHARE_DIVISOR: u32 = 4;
-/// CPU time that was not used within this period can be spent at once, so that a single client does not wait.
+/// CPU time that was not used within this period can be spent at once, so that a single client does
+/// not wait.
 const BURST_PERIOD: Duration = Duration::from_secs(2);
 /// Rendering pauses while the pages that clients still receive exceed this size.
 const MAX_SENDING_BYTES: usize = 32 << 20;
-/// After this time, a page that keeps rendering paused is freed, and its remaining clients are disconnected.
+/// After this time, a page that keeps rendering paused is freed, and its remaining clients are
+/// disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CHUNK_BYTES: usize = 64 << 10;
@@ -39,7 +42,8 @@ struct Job {
     reply: oneshot::Sender<Result<Page, ApiError>>,
 }
 
-/// A client's reference to a page. The renderer owns the bytes, so a stalled client cannot keep them in memory.
+/// A client's reference to a page. The renderer owns the bytes, so a stalled client cannot keep
+/// them in memory.
 #[derive(Clone)]
 struct Page {
     bytes: Weak<Vec<u8>>,
@@ -59,7 +63,8 @@ impl Page {
     }
 }
 
-/// A handle to a thread that renders one page at a time. The thread exits when the last clone is dropped.
+/// A handle to a thread that renders one page at a time. The thread exits when the last clone is
+/// dropped.
 #[derive(Clone)]
 pub(super) struct Renderer(mpsc::UnboundedSender<Job>);
 
@@ -70,7 +75,8 @@ impl Renderer {
         Ok(Self(jobs))
     }
 
-    /// Responds with the output of `render`, or of another caller's `render` that has the same `key`.
+    /// Responds with the output of `render`, or of another caller's `render` that has the same
+    /// `key`.
     pub(super) async fn respond(
         &self,
         key: String,

@@ -35,7 +35,8 @@ pub struct RevisionEntry {
     pub needs_confirmation: bool,
 }
 
-/// The stage of a revision. A local one is a file that ran before the next revision, and was never distributed.
+/// The stage of a revision. A local one is a file that ran before the next revision, and was never
+/// distributed.
 #[derive(
     Clone, Copy, Debug, derive_more::Display, PartialEq, Eq, Serialize, Deserialize, ToSchema,
 )]

@@ -53,7 +53,8 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    /// Serves the admin socket on `admin_thread`, and TCP on a new thread, so that neither delays the other.
+    /// Serves the admin socket on `admin_thread`, and TCP on a new thread, so that neither delays
+    /// the other.
     pub fn start(
         admin_thread: &Handle,
         collector: Arc<StatusCollector>,
@@ -190,8 +191,8 @@ fn bind_admin(socket: &Path) -> Result<(UnixListener, SupervisorConnection), Lis
     bind().map_err(|error| ListenError::Admin(socket.to_owned(), error))
 }
 
-/// Returns `None` if the default address is unavailable. The operator may not even know that hamesh listens there, so
-/// it must not keep the daemon from serving its VIPs.
+/// Returns `None` if the default address is unavailable. The operator may not even know that hamesh
+/// listens there, so it must not keep the daemon from serving its VIPs.
 fn bind_tcp(address: SocketAddr) -> Result<Option<TcpListener>, ListenError> {
     let listener = std::net::TcpListener::bind(address).and_then(|listener| {
         listener.set_nonblocking(true)?;

@@ -33,7 +33,8 @@ pub(super) struct Snapshot {
     pub(super) voters: BTreeSet<NodeId>,
     /// Includes the local node.
     pub(super) reachable: BTreeSet<NodeId>,
-    /// The reachable members that do not follow the Raft log, according to the leader or to themselves.
+    /// The reachable members that do not follow the Raft log, according to the leader or to
+    /// themselves.
     pub(super) lagging: BTreeSet<NodeId>,
     /// The reachable nodes that are not rejoining.
     pub(super) participating: BTreeSet<NodeId>,
@@ -145,7 +146,8 @@ impl Snapshot {
         }
     }
 
-    /// The link states of the live directors. The first call parses one gossip fact per director and VIP.
+    /// The link states of the live directors. The first call parses one gossip fact per director
+    /// and VIP.
     pub(super) fn peer_links(&self) -> &PeerLinks {
         let parse = || {
             PeerLinks::from_gossip(
@@ -157,7 +159,8 @@ impl Snapshot {
         self.peer_links.get_or_init(parse)
     }
 
-    /// Whether a majority of the voters is connected on the mesh port and follows the log, even if they have no leader.
+    /// Whether a majority of the voters is connected on the mesh port and follows the log, even if
+    /// they have no leader.
     pub(super) fn reaches_quorum(&self) -> bool {
         let waits_for_peer = self.waits_for_peer() && self.reachable.len() == 1;
         let is_majority = self
@@ -166,8 +169,8 @@ impl Snapshot {
         is_majority && !waits_for_peer && self.absent_sole_voter.is_none()
     }
 
-    /// Whether a majority of the voters is connected on the lease port. Raft grants leases without it, but they never
-    /// become valid.
+    /// Whether a majority of the voters is connected on the lease port. Raft grants leases without
+    /// it, but they never become valid.
     pub(super) fn has_lease_quorum(&self) -> bool {
         self.membership.is_quorum(
             &self
@@ -193,7 +196,8 @@ impl Snapshot {
             .collect()
     }
 
-    /// How many more voters can fail without ending the quorum. `None` if the usable ones are no quorum.
+    /// How many more voters can fail without ending the quorum. `None` if the usable ones are no
+    /// quorum.
     pub(super) fn failure_margin(&self) -> Option<usize> {
         self.membership
             .failure_margin(&(&self.voters - &self.unusable_voters()))
@@ -214,7 +218,8 @@ impl Snapshot {
             .collect()
     }
 
-    /// The VIPs that are configured here or on a live director, or that have a lease. Sync groups are not VIPs.
+    /// The VIPs that are configured here or on a live director, or that have a lease. Sync groups
+    /// are not VIPs.
     pub(super) fn vip_names(&self) -> BTreeSet<&str> {
         let known = self
             .config
@@ -233,7 +238,8 @@ impl Snapshot {
         names
     }
 
-    /// The mode of `vip` in the local configuration, or else in that of a live director, or else in its lease.
+    /// The mode of `vip` in the local configuration, or else in that of a live director, or else in
+    /// its lease.
     pub(super) fn mode_of(&self, vip: &str) -> VipMode {
         let leased = || {
             let exclusive = self
@@ -271,7 +277,8 @@ impl Snapshot {
         }
     }
 
-    /// The name of the lease under which `node` would serve `vip`. Only with anycast does it depend on the node.
+    /// The name of the lease under which `node` would serve `vip`. Only with anycast does it depend
+    /// on the node.
     pub(super) fn group_on<'a>(&'a self, vip: &'a str, node: NodeId) -> Cow<'a, str> {
         match self.mode_of(vip) {
             VipMode::Anycast => anycast_group(vip, &self.state.node_name(node)).into(),
@@ -313,7 +320,8 @@ impl Snapshot {
     }
 }
 
-/// Returns the voter, if there is only one. A peer that has stopped later than this node may know a later membership.
+/// Returns the voter, if there is only one. A peer that has stopped later than this node may know a
+/// later membership.
 fn find_sole_voter(own: &Membership, peers: &BTreeMap<NodeId, PeerConnectivity>) -> Option<NodeId> {
     let known = peers.values().filter_map(|peer| peer.outgoing?.voters);
     let later = known

@@ -94,7 +94,8 @@ impl<'a> Standings<'a> {
         }
     }
 
-    /// Returns the holders, then the standbys in the order in which the leader would choose them, then the others.
+    /// Returns the holders, then the standbys in the order in which the leader would choose them,
+    /// then the others.
     pub(super) fn rank(&self, vip: &'a str) -> Vec<RankedMember<'a>> {
         let (state, mode) = (&self.snapshot.state, self.snapshot.mode_of(vip));
         let mut members = Vec::from_iter(state.members.iter().map(|(id, member)| {
@@ -161,7 +162,8 @@ impl<'a> Standings<'a> {
             return Standing::NoSession;
         }
         let Some(sid) = state.candidate_on(group, id) else {
-            // A router that follows an external MASTER or keepalived becomes a candidate when it is needed.
+            // A router that follows an external MASTER or keepalived becomes a candidate when it is
+            // needed.
             return match snapshot.peer_links().get(vip, id) {
                 Some(link) if link.up && mode == VipMode::Vrrp => Standing::Standby,
                 Some(link) if link.up => Standing::NotCandidate,

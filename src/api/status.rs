@@ -1,4 +1,5 @@
-//! The status snapshot behind `hamesh status` and the metrics. Its JSON field names are a stable interface.
+//! The status snapshot behind `hamesh status` and the metrics. Its JSON field names are a stable
+//! interface.
 
 use crate::bfd::SessionStatus;
 use crate::config::VipMode;
@@ -16,7 +17,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use utoipa::ToSchema;
 
-/// The cluster as seen from one node. It is also available without a quorum, but may then be out of date.
+/// The cluster as seen from one node. It is also available without a quorum, but may then be out of
+/// date.
 #[derive(Serialize, Deserialize, ToSchema)]
 pub struct Status {
     pub version: String,
@@ -96,7 +98,8 @@ pub enum Guarantee {
     Quorum,
     /// A director of a pair takes over once the other one is off.
     PowerFencing,
-    /// A director of a pair serves alone while the tie-breaker answers. Both do if it answers in both halves of a split LAN.
+    /// A director of a pair serves alone while the tie-breaker answers. Both do if it answers in
+    /// both halves of a split LAN.
     TieBreaker,
 }
 
@@ -133,14 +136,16 @@ pub struct NodeStatus {
     /// The mesh address on the first link, as seen from the local node.
     #[schema(value_type = String)]
     pub address: SocketAddr,
-    /// The links between the local node and this one, in the order of `node.listen`. Empty for the local node.
+    /// The links between the local node and this one, in the order of `node.listen`. Empty for the
+    /// local node.
     #[serde(default)]
     pub links: Vec<LinkStatus>,
     /// Whether it is connected to the local node in both directions.
     pub reachable: bool,
     /// Whether it is also connected on the lease port.
     pub lease_port_reachable: bool,
-    /// Whether it is reachable, but does not follow the Raft log. It then cannot help with a failover.
+    /// Whether it is reachable, but does not follow the Raft log. It then cannot help with a
+    /// failover.
     #[serde(default)]
     pub lagging: bool,
     pub voter: bool,
@@ -150,7 +155,8 @@ pub struct NodeStatus {
     pub version: Option<String>,
     /// Null while it is not connected.
     pub formats: Option<NodeFormats>,
-    /// One entry per VRRP instance, such as `eth0 up 10.0.0.1 (web)`. An instance in FAULT has `FAULT` instead of `up`.
+    /// One entry per VRRP instance, such as `eth0 up 10.0.0.1 (web)`. An instance in FAULT has
+    /// `FAULT` instead of `up`.
     pub interfaces: Vec<String>,
     /// The reasons why some of its VIPs are in FAULT. Empty while it is unreachable.
     pub faults: Vec<String>,
@@ -169,7 +175,8 @@ pub struct LinkStatus {
 
 /// A `[vip.NAME]` section, with the lease that covers it.
 ///
-/// An anycast VIP has one lease per director. `token`, `session` and `lease_remaining_ms` then describe the local one.
+/// An anycast VIP has one lease per director. `token`, `session` and `lease_remaining_ms` then
+/// describe the local one.
 #[derive(Serialize, Deserialize, ToSchema)]
 pub struct VipStatus {
     pub name: String,
@@ -179,7 +186,8 @@ pub struct VipStatus {
     pub mode: VipMode,
     /// The sync group whose lease it shares.
     pub sync: Option<String>,
-    /// `INIT`, `BACKUP`, `CLAIMING`, `MASTER` or `FAULT` on the local node, or `-` if it has no priority there.
+    /// `INIT`, `BACKUP`, `CLAIMING`, `MASTER` or `FAULT` on the local node, or `-` if it has no
+    /// priority there.
     #[schema(value_type = String)]
     pub state: VipState,
     /// Always null for an anycast VIP.

@@ -153,7 +153,8 @@ impl StatusCollector {
         }
     }
 
-    /// Fails with the reason unless this node has a quorum and every VIP has a holder or an external MASTER.
+    /// Fails with the reason unless this node has a quorum and every VIP has a holder or an
+    /// external MASTER.
     pub async fn check_readiness(&self) -> Result<(), String> {
         let snapshot = self.snapshot().await;
         if !snapshot.quorum {
@@ -262,7 +263,8 @@ impl StatusCollector {
     /// The problems of the cluster and of all reachable nodes, the most severe first.
     fn problems(&self, snapshot: &Snapshot, services: &[ServiceStatus]) -> Vec<Problem> {
         let mut own = self.check_node(snapshot);
-        // These are usually the same on all nodes and never change, so the peers do not receive them.
+        // These are usually the same on all nodes and never change, so the peers do not receive
+        // them.
         if let Some(GateStatus::Enabled {
             persistent,
             fences_packet_sockets,

@@ -172,7 +172,8 @@ fn instance_report(
         .map(|own| own.address.trunc());
     let subnets =
         Vec::from_iter(on_interface.filter(|subnet| Family::of(subnet.addr()) == config.family));
-    // keepalived's private macvlan hides the MASTER's advertisements from the interface on which a guard listens.
+    // keepalived's private macvlan hides the MASTER's advertisements from the interface on which a
+    // guard listens.
     let is_hidden = guard && config.virtual_mac.is_some();
     let discard = status
         .recent_discards

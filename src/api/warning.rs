@@ -24,7 +24,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 const MAX_LISTED_SETTINGS: usize = 8;
 
-/// A problem, without the node that has it and the VIPs that it affects. Nodes are identified by name.
+/// A problem, without the node that has it and the VIPs that it affects. Nodes are identified by
+/// name.
 #[derive(Debug, thiserror::Error)]
 pub enum Warning {
     // The cluster.
@@ -708,8 +709,8 @@ impl WarningSet {
             })
     }
 
-    /// Returns one problem per [`Warning::summary`]. If one script causes FAULT for one VIP and lowers the priority of
-    /// another, the FAULT is returned.
+    /// Returns one problem per [`Warning::summary`]. If one script causes FAULT for one VIP and
+    /// lowers the priority of another, the FAULT is returned.
     pub(super) fn by_summary(&self) -> impl Iterator<Item = Occurrence> {
         let mut found = BTreeMap::<String, Occurrence>::new();
         for ((warning, _), problem) in self.0.values().zip(self.problems(None)) {
@@ -738,7 +739,8 @@ impl Extend<Warning> for WarningSet {
     }
 }
 
-/// Finds NAT services whose replies this host would drop. Health checks miss this, because they are not forwarded.
+/// Finds NAT services whose replies this host would drop. Health checks miss this, because they are
+/// not forwarded.
 pub fn forwarding_warning(config: &Config) -> Option<Warning> {
     let disabled = Vec::from_iter(
         Family::ALL

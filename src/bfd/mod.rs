@@ -1,6 +1,8 @@
-//! Bidirectional Forwarding Detection in asynchronous mode (RFC 5880), single-hop (RFC 5881) and multihop (RFC 5883).
+//! Bidirectional Forwarding Detection in asynchronous mode (RFC 5880), single-hop (RFC 5881) and
+//! multihop (RFC 5883).
 //!
-//! Trackers and health checks share the sessions through [`Bfd::status`]. Echo and authentication are not supported.
+//! Trackers and health checks share the sessions through [`Bfd::status`]. Echo and authentication
+//! are not supported.
 
 pub mod packet;
 mod session;

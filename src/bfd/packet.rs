@@ -316,7 +316,8 @@ mod tests {
             }
             if let Ok(packet) = Packet::parse(&bytes) {
                 prop_assert_eq!(Packet::parse(&packet.to_bytes()), Ok(packet));
-                // The Control Plane Independent bit, the length and the echo interval are not preserved.
+                // The Control Plane Independent bit, the length and the echo interval are not
+                // preserved.
                 let encoded = packet.to_bytes();
                 prop_assert_eq!(encoded[0], bytes[0]);
                 prop_assert_eq!(encoded[1], bytes[1] & !0x08);

@@ -6,7 +6,8 @@ use fastrand::Rng;
 use hamesh_fencing::clock::LeaseInstant;
 use std::time::Duration;
 
-/// A new session that is not Up after this time reports its path as down. The handshake sends one packet per second.
+/// A new session that is not Up after this time reports its path as down. The handshake sends one
+/// packet per second.
 const STARTUP_GRACE: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,11 +26,13 @@ pub(super) struct Session {
     discriminator: u32,
     state: State,
     diagnostic: Diagnostic,
-    /// The most recently received packet. Its `my_discriminator` is `bfd.RemoteDiscr`, or 0 if unknown.
+    /// The most recently received packet. Its `my_discriminator` is `bfd.RemoteDiscr`, or 0 if
+    /// unknown.
     remote: Packet,
     /// Whether a Poll Sequence is in progress (section 6.5).
     polling: bool,
-    /// The intervals before a reload. They limit the timers until the Poll Sequence ends (section 6.8.3).
+    /// The intervals before a reload. They limit the timers until the Poll Sequence ends (section
+    /// 6.8.3).
     previous_intervals: Option<Intervals>,
     /// The last packet sent, without the Poll and Final bits.
     last_sent: Option<Packet>,
@@ -122,7 +125,8 @@ impl Session {
             return Some(packet);
         }
         if shorter {
-            // A shorter interval also applies to the packet that is already scheduled (section 6.8.3).
+            // A shorter interval also applies to the packet that is already scheduled (section
+            // 6.8.3).
             self.tx_interval = tx_interval;
             self.next_tx = self.next_tx.earlier(now + self.jittered_interval());
         }
@@ -138,7 +142,8 @@ impl Session {
             .reduce(LeaseInstant::earlier)
     }
 
-    /// Whether trackers and health checks should treat the path as up. `None` until there is a first result.
+    /// Whether trackers and health checks should treat the path as up. `None` until there is a
+    /// first result.
     pub fn path_up(&self) -> Option<bool> {
         self.path_up
     }
@@ -173,7 +178,8 @@ impl Session {
             * u32::from(self.remote.multiplier)
     }
 
-    /// Sending more slowly and timing out sooner are safe only after the remote system has confirmed the change.
+    /// Sending more slowly and timing out sooner are safe only after the remote system has
+    /// confirmed the change.
     fn effective_intervals(&self) -> Intervals {
         let configured = Intervals {
             min_tx: self.min_tx(),
@@ -224,7 +230,8 @@ impl Session {
         }
     }
 
-    /// AdminDown at the remote system is not a path failure (RFC 5882 section 3.2), so it keeps the previous result.
+    /// AdminDown at the remote system is not a path failure (RFC 5882 section 3.2), so it keeps the
+    /// previous result.
     fn update_path_state(&mut self, now: LeaseInstant) {
         match (self.state, self.remote.state) {
             (State::Up, _) => (self.path_up, self.grace_deadline) = (Some(true), None),
@@ -251,7 +258,8 @@ impl Session {
         !awaits_remote && !self.remote.min_rx.is_zero() && (!demand_mode || self.polling)
     }
 
-    /// `bfd.DesiredMinTxInterval`, which is at least one second unless the session is Up (section 6.8.3).
+    /// `bfd.DesiredMinTxInterval`, which is at least one second unless the session is Up (section
+    /// 6.8.3).
     fn min_tx(&self) -> Duration {
         if self.state == State::Up {
             self.config.min_tx
@@ -264,7 +272,8 @@ impl Session {
         self.config.idle_tx.max(self.config.min_tx)
     }
 
-    /// Returns 75 to 100 % of the transmit interval, or 75 to 90 % if the multiplier is 1 (section 6.8.7).
+    /// Returns 75 to 100 % of the transmit interval, or 75 to 90 % if the multiplier is 1 (section
+    /// 6.8.7).
     fn jittered_interval(&mut self) -> Duration {
         let min_jitter = if self.config.multiplier == 1 {
             10_000

@@ -40,8 +40,8 @@ pub struct SessionStatus {
     /// The local session state: `AdminDown`, `Down`, `Init` or `Up`.
     #[schema(value_type = String)]
     pub state: State,
-    /// The result for trackers and health checks, or `None` before the first one. It does not change while the
-    /// neighbour is administratively down.
+    /// The result for trackers and health checks, or `None` before the first one. It does not
+    /// change while the neighbour is administratively down.
     pub up: Option<bool>,
     /// The reason why the session is not Up.
     pub reason: Option<String>,

@@ -1,4 +1,5 @@
-//! The UDP sockets for BFD: one receiving socket per port and address family, and one sending socket per session.
+//! The UDP sockets for BFD: one receiving socket per port and address family, and one sending
+//! socket per session.
 
 use super::session_table::same_endpoints;
 use crate::config::BfdConfig;

@@ -29,7 +29,8 @@ pub enum BfdError {
     Start(io::Error),
 }
 
-/// A set of sessions whose ports are already bound. Dropping it releases the ports that are not in use.
+/// A set of sessions whose ports are already bound. Dropping it releases the ports that are not in
+/// use.
 #[derive(Clone, Debug, Default)]
 pub struct BfdSetup {
     sessions: BTreeMap<String, BfdConfig>,
@@ -86,7 +87,8 @@ impl Bfd {
         })
     }
 
-    /// Switches to a prepared set of sessions. A session stays up unless its name or endpoints change.
+    /// Switches to a prepared set of sessions. A session stays up unless its name or endpoints
+    /// change.
     pub fn apply(&self, setup: BfdSetup) {
         self.setup.send_replace(setup);
     }
@@ -115,7 +117,8 @@ async fn run(
         }
         loop {
             let mut transmits = Vec::new();
-            // Read queued packets before the timers, so that a delay of this thread does not time out a session.
+            // Read queued packets before the timers, so that a delay of this thread does not time
+            // out a session.
             for socket in setup.sockets.values() {
                 receive_batch(socket, &mut sessions, &mut transmits);
             }

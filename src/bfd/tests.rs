@@ -550,7 +550,8 @@ fn discarded_packet_changes_no_state() {
         },
         Discard::NoSession,
     );
-    // A known discriminator selects the session regardless of the source address (RFC 5880 section 6.3).
+    // A known discriminator selects the session regardless of the source address (RFC 5880 section
+    // 6.3).
     let moved = Datagram {
         source: "10.0.0.3".parse().unwrap(),
         ..base

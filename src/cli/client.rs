@@ -90,7 +90,8 @@ impl Client {
         self.get("/v1/status?servers=false")
     }
 
-    /// Passes the JSON data of each server-sent event to `receive` until that breaks. Other lines are passed as `None`.
+    /// Passes the JSON data of each server-sent event to `receive` until that breaks. Other lines
+    /// are passed as `None`.
     ///
     /// The end of the stream is an error with the code `DaemonUnreachable`.
     pub fn stream<T: DeserializeOwned, B>(
@@ -107,7 +108,8 @@ impl Client {
                         .await?,
                     Vec::new(),
                 );
-                // The daemon sends comments while there are no events, so a timeout means that it hangs.
+                // The daemon sends comments while there are no events, so a timeout means that it
+                // hangs.
                 while let Some(frame) = self
                     .within(self.timeout, async { Ok(body.frame().await) })
                     .await?

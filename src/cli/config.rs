@@ -43,7 +43,8 @@ pub enum ConfigCommand {
 pub struct InputArgs {
     /// The file to read.
     file: PathBuf,
-    /// Selects the `@` lines of a keepalived.conf, like `keepalived -i`. Defaults to the short host name.
+    /// Selects the `@` lines of a keepalived.conf, like `keepalived -i`. Defaults to the short host
+    /// name.
     #[arg(long, short)]
     id: Option<String>,
 }
@@ -65,7 +66,8 @@ impl ConfigCommand {
 }
 
 fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
-    // A daemon that validates an upgrade ignores warnings, so the slow host checks are skipped for it.
+    // A daemon that validates an upgrade ignores warnings, so the slow host checks are skipped for
+    // it.
     let check_host = !is_upgrade_check()?;
     let mut warnings: Vec<_> = config::check(file, id)?
         .iter()

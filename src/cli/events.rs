@@ -22,7 +22,8 @@ pub struct EventsArgs {
     /// Keep running and print new events, also across restarts of the daemon.
     #[arg(long, short)]
     follow: bool,
-    /// Start this long ago (10m, 2h) or at this local time (14:30, 2026-03-01, "2026-03-01 14:30:05").
+    /// Start this long ago (10m, 2h) or at this local time (14:30, 2026-03-01, "2026-03-01
+    /// 14:30:05").
     #[arg(long, value_name = "WHEN", value_parser = |text: &str| parse_since(text, &Local::now()))]
     since: Option<DateTime<Utc>>,
     /// Show only the events that concern this VIP group.
@@ -109,7 +110,8 @@ impl EventsArgs {
     }
 }
 
-/// Returns `TIME SUBJECT MESSAGE`, in the time zone of `now`. The time includes the date unless that is today.
+/// Returns `TIME SUBJECT MESSAGE`, in the time zone of `now`. The time includes the date unless
+/// that is today.
 pub fn format_event<Z: TimeZone<Offset: Display>>(event: &Event, now: &DateTime<Z>) -> String {
     format!(
         "{} {} {}",

@@ -14,7 +14,8 @@ pub enum ErrorCode {
     NotPermitted = 5,
     NotFound = 6,
     Refused = 7,
-    /// `EX_CONFIG` of sysexits.h. The systemd unit does not restart the daemon after this code or `Refused`.
+    /// `EX_CONFIG` of sysexits.h. The systemd unit does not restart the daemon after this code or
+    /// `Refused`.
     Unusable = 78,
 }
 

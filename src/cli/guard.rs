@@ -1,4 +1,5 @@
-//! `hamesh guard`: guard mode, and its helpers for the boot unit and for keepalived's `vrrp_script`.
+//! `hamesh guard`: guard mode, and its helpers for the boot unit and for keepalived's
+//! `vrrp_script`.
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
@@ -19,7 +20,8 @@ pub struct GuardArgs {
     /// Remove the VIP addresses and the gate that a stopped or killed daemon has left.
     #[arg(long, group = "action")]
     off: bool,
-    /// Exit with 0 if this node is eligible for a VIP, given by name or address. For use in a `vrrp_script`.
+    /// Exit with 0 if this node is eligible for a VIP, given by name or address. For use in a
+    /// `vrrp_script`.
     #[arg(long, group = "action", value_name = "VIP")]
     check: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! `hamesh log`: replays the Raft log of a stopped node, and prints each entry with the grants that it causes.
+//! `hamesh log`: replays the Raft log of a stopped node, and prints each entry with the grants that
+//! it causes.
 
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;

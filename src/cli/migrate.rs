@@ -48,7 +48,8 @@ pub struct MigrateArgs {
     /// The display name of the cluster that the first host creates. Defaults to `hamesh`.
     #[arg(long, value_name = "CLUSTER", conflicts_with = "join_token")]
     name: Option<String>,
-    /// How two directors survive a failure: witness, tie-breaker, tie-breaker=ADDRESS, power-fencing or none.
+    /// How two directors survive a failure: witness, tie-breaker, tie-breaker=ADDRESS,
+    /// power-fencing or none.
     #[arg(long, value_name = "CHOICE")]
     pair: Option<Choice>,
     #[command(flatten)]
@@ -127,7 +128,8 @@ impl MigrateArgs {
         self.finish(config, &take_over(&keepalived, config, &record)?)
     }
 
-    /// Without a choice, a pair is less available than under keepalived. `token` is given unless the node is a member.
+    /// Without a choice, a pair is less available than under keepalived. `token` is given unless
+    /// the node is a member.
     fn check_pair_choice(&self, config: &Config, token: Option<&JoinToken>) -> Result<(), Failure> {
         let reason = match (self.pair, token) {
             (Some(Choice::TieBreaker(address)), _) => {
@@ -342,7 +344,8 @@ fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Resul
     })
 }
 
-/// Keeps Ctrl-C, or the loss of an SSH session to a VIP, from leaving the host without either daemon.
+/// Keeps Ctrl-C, or the loss of an SSH session to a VIP, from leaving the host without either
+/// daemon.
 fn defer_interruptions() -> nix::Result<()> {
     SigSet::from_iter([Signal::SIGINT, Signal::SIGHUP, Signal::SIGTERM]).thread_block()
 }
@@ -388,7 +391,8 @@ fn roll_back() -> Result<(), Failure> {
     }
     let client = Client::new(admin.socket);
     let status = client.summary().ok();
-    // keepalived probably fails on a file that hamesh rejects. Trying it is only safe if no working daemon is lost.
+    // keepalived probably fails on a file that hamesh rejects. Trying it is only safe if no working
+    // daemon is lost.
     let config = match config::load(path) {
         Err(errors) if status.is_some() => {
             let message = format!(

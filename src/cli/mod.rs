@@ -50,10 +50,11 @@ enum Command {
     Join(setup::JoinArgs),
     /// Replace keepalived on this host while the VIPs stay up, or return to it.
     ///
-    /// Migrate one host at a time, in any order. The first host creates the cluster, and the others join it with a
-    /// token. If hamesh does not become ready, the host returns to keepalived.
+    /// Migrate one host at a time, in any order. The first host creates the cluster, and the others
+    /// join it with a token. If hamesh does not become ready, the host returns to keepalived.
     Migrate(migrate::MigrateArgs),
-    /// Choose how two directors survive the failure of either: a witness, a tie-breaker or power fencing.
+    /// Choose how two directors survive the failure of either: a witness, a tie-breaker or power
+    /// fencing.
     Pair(pair::PairArgs),
     /// Run the daemon and its supervisor in the foreground.
     #[command(after_help = "Examples:
@@ -65,15 +66,16 @@ enum Command {
     Daemon(RunArgs),
     /// Run the daemon in guard mode, to fence an unmodified keepalived.
     ///
-    /// keepalived keeps running VRRP, but its VIPs pass traffic only while this node holds their lease. Requires
-    /// `guard = true` in the node configuration.
+    /// keepalived keeps running VRRP, but its VIPs pass traffic only while this node holds their
+    /// lease. Requires `guard = true` in the node configuration.
     #[command(after_help = "Examples:
   hamesh guard --check web  # as a vrrp_script of keepalived
   hamesh guard --off        # before other software takes over the VIPs")]
     Guard(guard::GuardArgs),
     /// Show the cluster's health, problems, nodes, VIPs and services.
     ///
-    /// Exits with 1 if the health is critical, with 3 if the daemon does not respond, and with 4 without a quorum.
+    /// Exits with 1 if the health is critical, with 3 if the daemon does not respond, and with 4
+    /// without a quorum.
     #[command(after_help = "Examples:
   hamesh status
   hamesh status --watch
@@ -93,27 +95,28 @@ enum Command {
     Explain(explain::ExplainArgs),
     /// Test this host and the network between all nodes, and print a fix for each failure.
     ///
-    /// Changes no setting and runs no script, except a fence agent to read the power state. The host checks also work
-    /// while the daemon is stopped. Exits with 1 if a check fails.
+    /// Changes no setting and runs no script, except a fence agent to read the power state. The
+    /// host checks also work while the daemon is stopped. Exits with 1 if a check fails.
     #[command(after_help = "Examples:
   hamesh doctor
   hamesh doctor --json | jq '.findings[] | select(.outcome == \"failed\")'")]
     Doctor(doctor::DoctorArgs),
-    /// Reload this node's configuration. If it is invalid, the running configuration stays in effect.
+    /// Reload this node's configuration. If it is invalid, the running configuration stays in
+    /// effect.
     #[command(after_help = "Examples:\n  hamesh reload")]
     Reload(options::DaemonOptions),
     /// Restart the daemon in place with the installed binary. No VIP moves.
     ///
-    /// If the new binary rejects the configuration or the cluster's format level, the old daemon keeps running and the
-    /// command exits with 1.
+    /// If the new binary rejects the configuration or the cluster's format level, the old daemon
+    /// keeps running and the command exits with 1.
     #[command(after_help = "Examples:
   hamesh upgrade             # after replacing /usr/bin/hamesh
   hamesh upgrade --finalize  # once, after all nodes are upgraded")]
     Upgrade(upgrade::UpgradeOptions),
     /// Restore service on this director after the quorum is lost for good.
     ///
-    /// This node continues the cluster as its only voter, with higher fencing tokens. The other members rejoin by
-    /// themselves. The daemon need not be running.
+    /// This node continues the cluster as its only voter, with higher fencing tokens. The other
+    /// members rejoin by themselves. The daemon need not be running.
     #[command(after_help = "Examples:\n  hamesh recover\n  hamesh recover --yes --exclude lb2")]
     Recover(recovery::RecoverArgs),
     /// Save this director's keys, its configuration and the cluster's state to a file.
@@ -121,8 +124,8 @@ enum Command {
     Backup(recovery::BackupArgs),
     /// Recreate a director from its backup after all nodes are lost.
     ///
-    /// The node continues the cluster as its only voter, with higher fencing tokens. Surviving members rejoin by
-    /// themselves.
+    /// The node continues the cluster as its only voter, with higher fencing tokens. Surviving
+    /// members rejoin by themselves.
     #[command(after_help = "Examples:\n  hamesh restore /root/hamesh.backup")]
     Restore(recovery::RestoreArgs),
     /// Inspect virtual services and manage their real servers.
@@ -166,7 +169,8 @@ enum Command {
     /// Write the man pages and shell completions.
     #[command(hide = true)]
     Generate(generate::GenerateArgs),
-    /// Show load balancing and failover of a small cluster in private network namespaces. Needs no configuration.
+    /// Show load balancing and failover of a small cluster in private network namespaces. Needs no
+    /// configuration.
     #[cfg(feature = "demo")]
     #[command(after_help = "Examples:
   hamesh demo
@@ -181,8 +185,9 @@ struct RunArgs {
     config: options::ConfigOption,
     /// Run and report health checks, but do not program IPVS.
     ///
-    /// Use this to try a configuration on a kernel without IPVS. The node still holds VIPs but balances no traffic,
-    /// and `hamesh status` shows a warning. The flag stays in effect across reloads and restarts in place.
+    /// Use this to try a configuration on a kernel without IPVS. The node still holds VIPs but
+    /// balances no traffic, and `hamesh status` shows a warning. The flag stays in effect across
+    /// reloads and restarts in place.
     #[arg(long)]
     no_ipvs: bool,
 }
@@ -251,7 +256,8 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
 mod tests {
     use super::*;
 
-    /// Returns the arguments of each `hamesh` line in a help text, up to a comment, a pipe or a redirection.
+    /// Returns the arguments of each `hamesh` line in a help text, up to a comment, a pipe or a
+    /// redirection.
     fn parse_examples(help: &str) -> Vec<Vec<&str>> {
         let lines = help.lines().filter(|line| line.starts_with("  hamesh "));
         lines

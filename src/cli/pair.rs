@@ -41,7 +41,8 @@ enum PairCommand {
         #[command(flatten)]
         config: ConfigOption,
     },
-    /// Let a director serve alone while a host on the LAN of the VIPs answers. Applies to both directors.
+    /// Let a director serve alone while a host on the LAN of the VIPs answers. Applies to both
+    /// directors.
     #[command(
         after_help = "Examples:\n  hamesh pair tie-breaker\n  hamesh pair tie-breaker 192.0.2.2"
     )]
@@ -51,7 +52,8 @@ enum PairCommand {
         #[command(flatten)]
         options: ChangeOptions,
     },
-    /// Let this director power off the other one. Run it on both, each time with the other machine's BMC.
+    /// Let this director power off the other one. Run it on both, each time with the other
+    /// machine's BMC.
     #[command(after_help = "Examples:
   hamesh pair power-fencing --agent /usr/sbin/fence_ipmilan --option ip=10.0.9.12 --secret-file password=/etc/hamesh/bmc.pass")]
     PowerFencing {
@@ -67,7 +69,8 @@ enum PairCommand {
 
 #[derive(clap::Args)]
 struct ChangeOptions {
-    /// Proceed although the other director is unreachable. It must be connected when it next starts.
+    /// Proceed although the other director is unreachable. It must be connected when it next
+    /// starts.
     #[arg(long)]
     force: bool,
     #[command(flatten)]

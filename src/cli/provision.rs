@@ -29,7 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(clap::Args)]
 #[group(id = "join_token", multiple = false)]
 pub struct TokenOption {
-    /// The join token, or `-` to read it from standard input. Other users can see an argument in `ps`.
+    /// The join token, or `-` to read it from standard input. Other users can see an argument in
+    /// `ps`.
     token: Option<String>,
     /// Read the join token from a file.
     #[arg(long, value_name = "FILE")]
@@ -63,7 +64,8 @@ pub fn require_root() -> Result<(), Failure> {
     ))
 }
 
-/// Returns whether the node is a member of a cluster. Fails if that contradicts `node`, `token` or `cluster_name`.
+/// Returns whether the node is a member of a cluster. Fails if that contradicts `node`, `token` or
+/// `cluster_name`.
 ///
 /// With a `token`, an identity that its cluster has refused for good is set aside.
 pub fn check_membership(
@@ -168,7 +170,8 @@ pub fn join_cluster(
     Ok(joined)
 }
 
-/// Whether this node would be the second director of a cluster without a tie-breaker. Does not use up `token`.
+/// Whether this node would be the second director of a cluster without a tie-breaker. Does not use
+/// up `token`.
 pub fn would_form_bare_pair(config: &Config, token: &JoinToken) -> Result<bool, Failure> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     runtime
@@ -215,7 +218,8 @@ pub fn print_node(node: &NodeConfig) {
     }
 }
 
-/// Polls the daemon until [`readiness::obstacle`] finds nothing. The error describes the last obstacle.
+/// Polls the daemon until [`readiness::obstacle`] finds nothing. The error describes the last
+/// obstacle.
 pub fn wait_until_ready(config: &Config, unit: Unit<'_>, faults: Faults) -> anyhow::Result<Status> {
     let client = Client::new(config.admin.socket.clone());
     let deadline = Instant::now() + READY_TIMEOUT + readiness::election_time(config);

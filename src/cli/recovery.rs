@@ -37,7 +37,8 @@ struct EpochOptions {
 }
 
 impl EpochOptions {
-    /// Returns the names to exclude, each of which must be one of the `members` other than `survivor`.
+    /// Returns the names to exclude, each of which must be one of the `members` other than
+    /// `survivor`.
     fn excluded(
         &self,
         survivor: &str,
@@ -65,7 +66,8 @@ impl EpochOptions {
         }
     }
 
-    /// States the effect and the risk of a new epoch, and reads the operator's answer unless `--yes` was given.
+    /// States the effect and the risk of a new epoch, and reads the operator's answer unless
+    /// `--yes` was given.
     fn confirm(&self, survivor: &str, members: &BTreeSet<String>) -> Result<(), Failure> {
         let others = members
             .iter()
@@ -117,7 +119,8 @@ pub struct RecoverArgs {
     config: ConfigOption,
     #[command(flatten)]
     epoch: EpochOptions,
-    /// Proceed even if this node seems to be cut off or is in FAULT, or another host seems to serve a VIP.
+    /// Proceed even if this node seems to be cut off or is in FAULT, or another host seems to serve
+    /// a VIP.
     #[arg(long)]
     force: bool,
 }
@@ -198,7 +201,8 @@ fn is_only_voter(status: &Status) -> bool {
             .all(|node| node.voter == (node.name == status.node))
 }
 
-/// The names of the members according to the daemon, or to the data directory if it has no state or does not run.
+/// The names of the members according to the daemon, or to the data directory if it has no state or
+/// does not run.
 fn known_members(config: &Config, running: Option<&Status>) -> Result<BTreeSet<String>, Failure> {
     if let Some(status) = running.filter(|status| !status.nodes.is_empty()) {
         return Ok(status.nodes.iter().map(|node| node.name.clone()).collect());

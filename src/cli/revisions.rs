@@ -25,8 +25,9 @@ const DIGEST_CHARS: usize = 8;
 pub enum RevisionCommand {
     /// Validate a cluster.toml on all directors, and put it into effect on all nodes.
     ///
-    /// Each director first probes the new addresses, and runs the new checks and tracking scripts once. The change is
-    /// rolled back automatically if a VIP is left without a holder, a critical problem begins, or a director fails.
+    /// Each director first probes the new addresses, and runs the new checks and tracking scripts
+    /// once. The change is rolled back automatically if a VIP is left without a holder, a critical
+    /// problem begins, or a director fails.
     #[command(after_help = "Examples:
   hamesh config apply new.toml --dry-run
   hamesh config apply new.toml

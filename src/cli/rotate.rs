@@ -17,7 +17,8 @@ pub enum CertCommand {
 pub enum CaCommand {
     /// Replace the CA and the certificates of all nodes, and revoke all join tokens.
     ///
-    /// No VIP moves. Run it on a director while all nodes are reachable. If the command is interrupted, run it again.
+    /// No VIP moves. Run it on a director while all nodes are reachable. If the command is
+    /// interrupted, run it again.
     #[command(after_help = "Examples:\n  hamesh ca rotate")]
     Rotate(DaemonOptions),
 }

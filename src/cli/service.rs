@@ -34,7 +34,8 @@ pub enum ServiceCommand {
         #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(MAX_WEIGHT)))]
         weight: u32,
     },
-    /// Stop new connections to a server. Existing ones may finish within the service's `drain_timeout`.
+    /// Stop new connections to a server. Existing ones may finish within the service's
+    /// `drain_timeout`.
     #[command(after_help = "Examples:\n  hamesh service drain web 10.0.5.11:80")]
     Drain(ServerArgs),
     /// Remove a server from the pool immediately.
@@ -224,7 +225,8 @@ fn format_observation(observation: &ObservationStatus, agreed_weight: u32) -> St
     }
 }
 
-/// Shows the local check error. Also explains how the state was decided, unless all directors report the server as up.
+/// Shows the local check error. Also explains how the state was decided, unless all directors
+/// report the server as up.
 fn format_reason(server: &ServerStatus) -> String {
     let all_up = server
         .observations

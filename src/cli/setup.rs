@@ -1,7 +1,7 @@
 //! `hamesh init` and `hamesh join`: create a cluster and add nodes to it.
 //!
-//! Without `--config`, `init` and `join` also write the configuration and start the service. Each step is skipped if
-//! its result exists, so running a command again completes it.
+//! Without `--config`, `init` and `join` also write the configuration and start the service. Each
+//! step is skipped if its result exists, so running a command again completes it.
 
 use super::client::Client;
 use super::exit::Failure;
@@ -135,7 +135,8 @@ impl InitArgs {
         Ok(())
     }
 
-    /// Returns the path and text of a missing `cluster.toml`. An existing configuration must have the requested VIPs.
+    /// Returns the path and text of a missing `cluster.toml`. An existing configuration must have
+    /// the requested VIPs.
     fn draft_cluster_file<'a>(
         &self,
         host: &Host,
@@ -186,10 +187,12 @@ impl InitArgs {
 pub struct JoinArgs {
     #[command(flatten)]
     token: TokenOption,
-    /// Run a witness as hamesh-witness@NAME. That is the default if this host is already in another cluster.
+    /// Run a witness as hamesh-witness@NAME. That is the default if this host is already in another
+    /// cluster.
     #[arg(long, value_name = "NAME", conflicts_with = "config")]
     instance: Option<WitnessInstance>,
-    /// How two directors survive a failure: witness, tie-breaker, tie-breaker=ADDRESS, power-fencing or none.
+    /// How two directors survive a failure: witness, tie-breaker, tie-breaker=ADDRESS,
+    /// power-fencing or none.
     #[arg(long, value_name = "CHOICE", conflicts_with_all = ["config", "instance"])]
     pair: Option<Choice>,
     #[command(flatten)]
@@ -225,11 +228,13 @@ impl JoinArgs {
                 file.config.node.name, file.config.node.address
             );
             provision::join_cluster(&file.config, &token, true)?;
-            // The copied file has the VIPs that determine the interface. `start_service` reports any errors in it.
+            // The copied file has the VIPs that determine the interface. `start_service` reports
+            // any errors in it.
             file = load().unwrap_or(file);
         }
         provision::print_node(&file.config.node);
-        // The file is written only now, so that the values of a failed attempt do not affect the next one.
+        // The file is written only now, so that the values of a failed attempt do not affect the
+        // next one.
         file.save()?;
         match (start_service(file.config.node.role)?, self.pair) {
             (Some(_), Some(choice)) => choice.apply(&Client::new(file.config.admin.socket))?,
@@ -343,7 +348,8 @@ fn draft_node_file(
         nix::net::if_::if_nametoindex(name.as_str())
             .with_context(|| format!("cannot use the interface {name}"))?;
     }
-    // A witness sees all VIPs and depends on no interface. Errors in the file are reported with the draft.
+    // A witness sees all VIPs and depends on no interface. Errors in the file are reported with the
+    // draft.
     let observer = NodeConfig {
         role: Role::Witness,
         ..NodeConfig::new("witness", SocketAddr::from(([0; 4], 1)))
@@ -370,7 +376,8 @@ fn start_service(role: Role) -> Result<Option<Status>, Failure> {
     start_unit(HAMESH, Path::new(NODE_FILE))
 }
 
-/// Enables and starts `unit`, and waits until its node is ready. Returns `None` if systemd cannot do that.
+/// Enables and starts `unit`, and waits until its node is ready. Returns `None` if systemd cannot
+/// do that.
 fn start_unit(unit: Unit<'_>, file: &Path) -> Result<Option<Status>, Failure> {
     let start = || {
         let config = config::load(file)?;

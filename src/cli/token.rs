@@ -81,7 +81,8 @@ impl TokenArgs {
     }
 }
 
-/// Accepts an ID or a token. A damaged token is an error, because the daemon would record its secret in an event.
+/// Accepts an ID or a token. A damaged token is an error, because the daemon would record its
+/// secret in an event.
 fn parse_id(text: &str) -> Result<String, JoinTokenError> {
     if text.len() <= 16 {
         Ok(text.to_owned())

@@ -1,4 +1,5 @@
-//! `hamesh upgrade`: restarts the daemon in place, and waits for the result. Also finalizes an upgrade.
+//! `hamesh upgrade`: restarts the daemon in place, and waits for the result. Also finalizes an
+//! upgrade.
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
@@ -13,7 +14,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(clap::Args)]
 pub struct UpgradeOptions {
-    /// Do not restart, but switch the whole cluster to this version's formats. This rules out a downgrade.
+    /// Do not restart, but switch the whole cluster to this version's formats. This rules out a
+    /// downgrade.
     #[arg(long)]
     finalize: bool,
     #[command(flatten)]
@@ -36,7 +38,8 @@ pub fn run(options: &UpgradeOptions) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Waits until a later process than that of `before` responds and, if `needs_quorum`, has registered with the cluster.
+/// Waits until a later process than that of `before` responds and, if `needs_quorum`, has
+/// registered with the cluster.
 pub fn wait_for_restart(
     client: &Client,
     before: &Status,

@@ -6,7 +6,8 @@ use crate::api::command::AdminCommand;
 
 #[derive(clap::Subcommand)]
 pub enum VipCommand {
-    /// Move a VIP group to a node and pin it there, regardless of priorities, until that node loses it.
+    /// Move a VIP group to a node and pin it there, regardless of priorities, until that node loses
+    /// it.
     #[command(after_help = "Examples:\n  hamesh vip move web --to lb2")]
     Move {
         /// The group, as in `[vip.NAME]`.

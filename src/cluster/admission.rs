@@ -58,7 +58,8 @@ impl Admission {
             keys.push(self.identity.credentials().key.hash());
         }
         for (node, member) in &self.state().members {
-            // With a key from the state, a witness could make the joining node send the secret to it.
+            // With a key from the state, a witness could make the joining node send the secret to
+            // it.
             if let Some((Role::Director, key)) = self.mesh.certified(*node)
                 && keys.len() < MAX_TOKEN_DIRECTORS
             {
@@ -79,7 +80,8 @@ impl Admission {
                 .authority()?
                 .director_secret(token.invitation, expires_at);
         }
-        // A witness must not vouch for a configuration, because the file can name scripts that run as root.
+        // A witness must not vouch for a configuration, because the file can name scripts that run
+        // as root.
         let text = self.cluster_toml();
         token.config_hash = (is_director && !text.is_empty()).then(|| sha256(text.as_bytes()));
         if token.director_keys.is_empty() {

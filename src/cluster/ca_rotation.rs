@@ -1,6 +1,7 @@
 //! Runs a CA rotation over the mesh. [`crate::mesh::pki::ca_rotation`] describes the steps.
 //!
-//! The steps bypass the Raft log, which a witness can write and read. A member accepts them only from a director.
+//! The steps bypass the Raft log, which a witness can write and read. A member accepts them only
+//! from a director.
 
 use super::certificate::{CertificateError, Certificates};
 use super::rpc::{CaRotationRequest, Reply, Request, RpcError};
@@ -13,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The time limit of one request, which includes disk writes. A failed step is also retried for this long.
+/// The time limit of one request, which includes disk writes. A failed step is also retried for
+/// this long.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -103,7 +105,8 @@ struct Rotation<'a> {
 }
 
 impl Rotation<'_> {
-    /// Sends a step to every member. Returns their signing requests, or a list of the members that failed, with causes.
+    /// Sends a step to every member. Returns their signing requests, or a list of the members that
+    /// failed, with causes.
     async fn broadcast(
         &self,
         step_for: impl Fn(NodeId) -> Result<RotationStep, CertificateError>,

@@ -1,8 +1,9 @@
 //! Renews this node's certificate, rotates its key, and issues certificates to other members.
 //!
-//! Renewal starts when a third of the lifetime remains, and keeps the node's key. A director signs its own certificate,
-//! and a witness sends a request to a director. A certificate proves only an identity and a role: the replicated state
-//! decides whether that identity is a member, and with which key.
+//! Renewal starts when a third of the lifetime remains, and keeps the node's key. A director signs
+//! its own certificate, and a witness sends a request to a director. A certificate proves only an
+//! identity and a role: the replicated state decides whether that identity is a member, and with
+//! which key.
 
 use super::proposer::{ProposalError, Proposer};
 use super::rpc::{Reply, Request, RpcClient, RpcError};
@@ -91,7 +92,8 @@ impl Certificates {
         }
     }
 
-    /// Returns the CA with its key. Fails during a CA rotation, which could miss the certificates that it issues.
+    /// Returns the CA with its key. Fails during a CA rotation, which could miss the certificates
+    /// that it issues.
     pub fn authority(&self) -> Result<Arc<Authority>, CertificateError> {
         self.ensure_director()?;
         let credentials = self.identity.credentials();
@@ -111,7 +113,8 @@ impl Certificates {
         }
     }
 
-    /// Returns the role in the current certificate of `node`. The role in the replicated state could be forged.
+    /// Returns the role in the current certificate of `node`. The role in the replicated state
+    /// could be forged.
     pub(super) fn certified_role(&self, node: NodeId) -> Result<Role, CertificateError> {
         if node == self.identity.record.id {
             return Ok(self.identity.record.role);
@@ -157,10 +160,11 @@ impl Certificates {
         Ok(())
     }
 
-    /// Replaces this node's key and certificate, and returns the expiry time of the new certificate.
+    /// Replaces this node's key and certificate, and returns the expiry time of the new
+    /// certificate.
     ///
-    /// The peers accept the new key before it is registered, because the old key endorses it. An interruption at any
-    /// point therefore leaves the node connected.
+    /// The peers accept the new key before it is registered, because the old key endorses it. An
+    /// interruption at any point therefore leaves the node connected.
     pub async fn rotate_key(&self, proposer: &Proposer) -> Result<WallTime, KeyRotationError> {
         let _rotating = self.rotating_key.lock().await;
         let register = || {
@@ -170,7 +174,8 @@ impl Certificates {
             );
             proposer.propose(Command::ReplaceKey { node, key }, QUORUM_TIMEOUT)
         };
-        // Completes an interrupted rotation. Repeated failures would otherwise discard the registered key's endorsement.
+        // Completes an interrupted rotation. Repeated failures would otherwise discard the
+        // registered key's endorsement.
         register().await.map_err(KeyRotationError::NoQuorum)?;
         let expiry = self.switch_to_new_key().await?;
         register().await.map_err(KeyRotationError::NotRegistered)?;

@@ -33,7 +33,8 @@ impl<Request, Reply> Default for Delegate<Request, Reply> {
 }
 
 impl<Request: Send + 'static, Reply: Send + 'static> Delegate<Request, Reply> {
-    /// Answers all later requests on `runtime`. `handler` receives a clone of `context`, the sender and the request.
+    /// Answers all later requests on `runtime`. `handler` receives a clone of `context`, the sender
+    /// and the request.
     pub fn serve<C, F>(&self, runtime: &Handle, context: C, handler: fn(C, NodeId, Request) -> F)
     where
         C: Clone + Send + Sync + 'static,

@@ -1,4 +1,5 @@
-//! The gossip facts that describe a node to operators: its version, its Raft problems and its configuration.
+//! The gossip facts that describe a node to operators: its version, its Raft problems and its
+//! configuration.
 
 use crate::config::sections::setting_digests;
 use crate::config::{Config, VipMode};
@@ -14,7 +15,8 @@ pub const VERSION_KEY: &str = "version";
 pub const RAFT_ERROR_KEY: &str = "raft-error";
 /// The value is a JSON array of the members that this node knows to lag.
 const LAGGING_KEY: &str = "lagging";
-/// Followed by a section name. The value is a JSON object of the settings that must be equal on all nodes.
+/// Followed by a section name. The value is a JSON object of the settings that must be equal on all
+/// nodes.
 const CONFIG_PREFIX: &str = "config/";
 /// The value is a JSON object with a digest for each setting in a director's `cluster.toml`.
 const DIGESTS_KEY: &str = "config-digests";
@@ -94,7 +96,8 @@ pub fn published_mode(facts: &BTreeMap<NodeId, NodeFacts>, vip: &str) -> Option<
         })
 }
 
-/// Publishes the running `cluster.toml` for [`file_drift`]. This parses the text again, which can take a while.
+/// Publishes the running `cluster.toml` for [`file_drift`]. This parses the text again, which can
+/// take a while.
 pub fn publish_digests(gossip: &Gossip, config: &Config) {
     match config.cluster_text() {
         Some(text) => gossip.set_fact(
@@ -105,7 +108,8 @@ pub fn publish_digests(gossip: &Gossip, config: &Config) {
     }
 }
 
-/// Groups the live directors by their `cluster.toml`, and names the settings that differ or that only some have.
+/// Groups the live directors by their `cluster.toml`, and names the settings that differ or that
+/// only some have.
 pub fn file_drift(facts: &BTreeMap<NodeId, NodeFacts>) -> (Vec<Vec<NodeId>>, BTreeSet<String>) {
     let mut variants = BTreeMap::<&str, Vec<NodeId>>::new();
     for (node, facts) in facts.iter().filter(|(_, facts)| facts.alive) {

@@ -26,7 +26,8 @@ pub enum RaiseError {
     },
 }
 
-/// Returns the levels of `local` and of its connected peers, as they announced them in the handshake.
+/// Returns the levels of `local` and of its connected peers, as they announced them in the
+/// handshake.
 pub fn supported_levels(
     local: NodeId,
     peers: &BTreeMap<NodeId, PeerConnectivity>,

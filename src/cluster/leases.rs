@@ -1,10 +1,12 @@
-//! Relates the leases in the replicated state to VIPs. Needs no configuration, which a witness may lack.
+//! Relates the leases in the replicated state to VIPs. Needs no configuration, which a witness may
+//! lack.
 
 use crate::config::VipMode;
 use hamesh_raft::command::{GroupDefinition, NodeId, split_anycast_group};
 use hamesh_raft::state::State;
 
-/// The name by which operators know the lease of `group`: `web` for `web@lb1`, and otherwise `group` itself.
+/// The name by which operators know the lease of `group`: `web` for `web@lb1`, and otherwise
+/// `group` itself.
 pub fn public_name(group: &str) -> &str {
     split_anycast_group(group).map_or(group, |(vip, _)| vip)
 }
@@ -26,7 +28,8 @@ pub fn anycast_holders(state: &State, vip: &str) -> Vec<NodeId> {
         .collect()
 }
 
-/// Whether another director also holds a lease for the VIP of `group`, which is possible only with anycast.
+/// Whether another director also holds a lease for the VIP of `group`, which is possible only with
+/// anycast.
 pub fn has_other_holder(state: &State, group: &str) -> bool {
     state
         .anycast_groups(public_name(group))

@@ -1,4 +1,5 @@
-//! This node's participation in the cluster: Raft proposals, requests between members, membership and certificates.
+//! This node's participation in the cluster: Raft proposals, requests between members, membership
+//! and certificates.
 
 pub(crate) mod admission;
 pub(crate) mod ca_rotation;

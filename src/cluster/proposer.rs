@@ -28,7 +28,8 @@ const HOLDER_PROPOSAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Allows for a slow disk. A lost leadership fails the proposal immediately.
 const GRANTOR_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A command from the lease thread. The grantor's commands are valid only under the given leadership.
+/// A command from the lease thread. The grantor's commands are valid only under the given
+/// leadership.
 type QueuedProposal = (Option<Leadership>, Command);
 
 /// Unless the command was refused, it may still be applied later.
@@ -131,7 +132,8 @@ impl Proposer {
         }
     }
 
-    /// Submits the lease thread's commands. Failures are only logged, because that thread repeats its commands.
+    /// Submits the lease thread's commands. Failures are only logged, because that thread repeats
+    /// its commands.
     pub async fn serve_queue(self, queue: mpsc::UnboundedReceiver<QueuedProposal>) {
         submit_without_duplicates(queue, |proposal| self.clone().submit(proposal)).await;
     }
@@ -185,7 +187,8 @@ impl Proposer {
         }
     }
 
-    /// Selects the other voters in round-robin order. A node with an empty or outdated log tries all members.
+    /// Selects the other voters in round-robin order. A node with an empty or outdated log tries
+    /// all members.
     fn next_voter(&self, cursor: &mut usize) -> Option<NodeId> {
         let mut voters = self.raft.view().borrow().effective.voters();
         if voters.is_empty() || self.rpc.mesh.log().fault.is_some() {
@@ -266,7 +269,8 @@ impl Proposer {
         if self.evicts_connected_member(&state, &command) {
             return Err(ProposalError::StillConnected(state.node_name(origin)));
         }
-        // A stopping follower may remove itself. The state refuses that while the node has a session.
+        // A stopping follower may remove itself. The state refuses that while the node has a
+        // session.
         let is_leaving =
             origin != self.node && matches!(command, Command::Remove { node } if node == origin);
         if let Command::Remove { node } = command
@@ -382,7 +386,8 @@ impl Proposer {
 
     /// Whether `command` would change the address of a member that this node is still connected to.
     ///
-    /// A voter that cannot reach the original may forward the registration of a clone to the leader.
+    /// A voter that cannot reach the original may forward the registration of a clone to the
+    /// leader.
     fn evicts_connected_member(&self, state: &State, command: &Command) -> bool {
         let (Command::Register {
             node,
@@ -430,7 +435,8 @@ impl Proposer {
     }
 }
 
-/// Drops proposals that equal one in flight. With a slow disk, retries for hundreds of groups would slow it further.
+/// Drops proposals that equal one in flight. With a slow disk, retries for hundreds of groups would
+/// slow it further.
 async fn submit_without_duplicates<F: Future<Output = ()> + Send + 'static>(
     mut queue: mpsc::UnboundedReceiver<QueuedProposal>,
     submit: impl Fn(QueuedProposal) -> F,

@@ -1,7 +1,9 @@
-//! Decides how a node reacts when a member refuses its connection. Performs no I/O and reads no clock.
+//! Decides how a node reacts when a member refuses its connection. Performs no I/O and reads no
+//! clock.
 //!
-//! The refusing member may be damaged, outdated or hostile. Its word alone therefore stops no majority: a claim must be
-//! verifiable, or come from a director. The argument is under "Forced recovery" and "Lost logs" in `fencing/src/safety.md`.
+//! The refusing member may be damaged, outdated or hostile. Its word alone therefore stops no
+//! majority: a claim must be verifiable, or come from a director. The argument is under "Forced
+//! recovery" and "Lost logs" in `fencing/src/safety.md`.
 
 use crate::mesh::pki::authority::PrivateKey;
 use crate::mesh::pki::incarnation;
@@ -12,7 +14,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// An epoch begins at its node's clock. One that is further ahead of the local clock is not believed.
+/// An epoch begins at its node's clock. One that is further ahead of the local clock is not
+/// believed.
 const MAX_EPOCH_LEAD: Duration = Duration::from_secs(60);
 
 /// The local node, as far as it affects a [`Verdict`].
@@ -25,7 +28,8 @@ pub struct LocalNode<'a> {
     pub log: LogSummary,
     /// The last membership in the node's store. It may be newer than the one in a handshake.
     pub voters: Option<VoterSummary>,
-    /// The node has no quorum, but had one a moment ago. It may be part of a majority that is merely reconnecting.
+    /// The node has no quorum, but had one a moment ago. It may be part of a majority that is
+    /// merely reconnecting.
     pub had_quorum_recently: bool,
 }
 
@@ -38,9 +42,11 @@ pub enum Verdict {
     Follow(LogSummary),
     /// The disk lacks the start `known`. Restart with a later incarnation, and rejoin.
     Rejoin { known: u64 },
-    /// The same, but a quorum has already accepted this node's log. Only restart with a later incarnation.
+    /// The same, but a quorum has already accepted this node's log. Only restart with a later
+    /// incarnation.
     Renumber { known: u64 },
-    /// The disk was reverted to a time when this node was the only voter. Discard the log, and rejoin.
+    /// The disk was reverted to a time when this node was the only voter. Discard the log, and
+    /// rejoin.
     GiveUpVote,
     /// Keep the log, and move it to an epoch that supersedes this one.
     Overrule(ClusterEpoch),
@@ -67,7 +73,8 @@ pub struct RefusalJudge {
 }
 
 impl RefusalJudge {
-    /// Returns the most urgent reaction to the current `refusals`, or `None` if they are to be ignored.
+    /// Returns the most urgent reaction to the current `refusals`, or `None` if they are to be
+    /// ignored.
     pub fn judge(
         &mut self,
         local: LocalNode<'_>,
@@ -79,9 +86,11 @@ impl RefusalJudge {
         verdicts.min_by_key(Verdict::precedence)
     }
 
-    /// Raises the tokens above those of a removed director, which the tie-breaker has let serve in an epoch of its own.
+    /// Raises the tokens above those of a removed director, which the tie-breaker has let serve in
+    /// an epoch of its own.
     ///
-    /// A removed node may be hostile, so only its first claim counts, and only if it agrees with the clock.
+    /// A removed node may be hostile, so only its first claim counts, and only if it agrees with
+    /// the clock.
     pub fn judge_removed(
         &mut self,
         local: LocalNode<'_>,
@@ -121,7 +130,8 @@ impl RefusalJudge {
             HandshakeRefusal::Stale { known, .. } => self.judge_stale(local, peer, known),
             HandshakeRefusal::Duplicate { .. } | HandshakeRefusal::ReplacedKey(_) => {
                 let has_authority = is_director || local.role == Role::Witness;
-                // A copy of the only voter is a quorum by itself, so only the support of other members counts.
+                // A copy of the only voter is a quorum by itself, so only the support of other
+                // members counts.
                 let is_accepted_by_others = local.log.supporters > 1;
                 (has_authority && !is_accepted_by_others)
                     .then(|| Verdict::Stop(refusal.reason.clone()))
@@ -158,8 +168,8 @@ impl RefusalJudge {
     }
 }
 
-/// Returns the reaction to the peers that this node has `refused`. A director may have shown that the node is no longer the
-/// only voter.
+/// Returns the reaction to the peers that this node has `refused`. A director may have shown that
+/// the node is no longer the only voter.
 pub fn judge_refused(
     local: LocalNode<'_>,
     refused: &BTreeMap<NodeId, RefusedPeer>,
@@ -202,7 +212,8 @@ fn judge_other_log(
     has_lost.then(|| Verdict::Stop(refusal.clone()))
 }
 
-/// Of two logs that both have a quorum, the one with more members prevails, and then the one that was there first.
+/// Of two logs that both have a quorum, the one with more members prevails, and then the one that
+/// was there first.
 fn rank(log: LogSummary) -> impl Ord {
     (log.supporters, Reverse(log.origin))
 }

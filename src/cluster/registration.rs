@@ -69,7 +69,8 @@ async fn propose_until(
 
 /// Registers this start of the node. Retries until the cluster accepts it.
 ///
-/// A refusal is not final, because the leader may be a witness. The handshakes detect a stale or removed node.
+/// A refusal is not final, because the leader may be a witness. The handshakes detect a stale or
+/// removed node.
 pub async fn register(
     raft: &Raft,
     proposer: &Proposer,
@@ -108,7 +109,8 @@ pub async fn register(
     tracing::info!("registered with the cluster");
 }
 
-/// Reports this node's log as unusable, until the other voters have demoted the node. Returns [`LogStatus::Demoted`].
+/// Reports this node's log as unusable, until the other voters have demoted the node. Returns
+/// [`LogStatus::Demoted`].
 pub async fn request_demotion(
     proposer: &Proposer,
     node: NodeId,
@@ -177,7 +179,8 @@ pub async fn deregister(
     }
 }
 
-/// The members that a starting node contacts: those in the `state` of `store`, or else the `saved` list from `members.toml`.
+/// The members that a starting node contacts: those in the `state` of `store`, or else the `saved`
+/// list from `members.toml`.
 pub fn last_known_members(
     node: NodeId,
     store: &Store,
@@ -185,7 +188,8 @@ pub fn last_known_members(
     mut saved: BTreeMap<NodeId, Peer>,
 ) -> MemberList {
     if store.is_catching_up() {
-        // The log is being replayed from its start, and passes through lists that are long out of date.
+        // The log is being replayed from its start, and passes through lists that are long out of
+        // date.
         forget_incarnations(&mut saved);
         return MemberList {
             applied: store.status().votes_from(),
@@ -207,14 +211,16 @@ pub fn last_known_members(
     }
 }
 
-/// The list may be from another log, and a member that was restored from a backup counts its starts anew.
+/// The list may be from another log, and a member that was restored from a backup counts its starts
+/// anew.
 fn forget_incarnations(members: &mut BTreeMap<NodeId, Peer>) {
     for peer in members.values_mut() {
         peer.incarnation = 0;
     }
 }
 
-/// The state as of the last committed entry in `store`. Only the members and the epoch are up to date.
+/// The state as of the last committed entry in `store`. Only the members and the epoch are up to
+/// date.
 pub fn replay_membership(store: &Store) -> State {
     use Command::{
         AdvanceEpoch, Bootstrap, Invite, Join, Register, Rejoin, Remove, ReplaceKey,

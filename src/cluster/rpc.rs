@@ -55,7 +55,8 @@ pub enum Reply {
     },
     /// Names the leader, if it is known.
     NotLeader(Option<NodeId>),
-    /// A step of a CA rotation is stored. Contains a signing request (PKCS #10, DER) for the member's key.
+    /// A step of a CA rotation is stored. Contains a signing request (PKCS #10, DER) for the
+    /// member's key.
     CaRotated(Vec<u8>),
     /// A permanent error.
     Refused(String),

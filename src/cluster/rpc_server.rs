@@ -20,7 +20,8 @@ use hamesh_raft::command::NodeId;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-/// Rejects all requests until [`Self::enable`] is called. The handlers need the mesh, which needs this server first.
+/// Rejects all requests until [`Self::enable`] is called. The handlers need the mesh, which needs
+/// this server first.
 #[derive(Default)]
 pub struct RpcServer(OnceLock<Arc<RpcHandlers>>);
 

@@ -76,7 +76,8 @@ pub enum Severity {
     Warning,
 }
 
-/// An error or warning. `Display` renders it with an excerpt of the file, in which passwords are hidden.
+/// An error or warning. `Display` renders it with an excerpt of the file, in which passwords are
+/// hidden.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
     /// Error or warning.
@@ -119,8 +120,9 @@ impl Diagnostic {
         }
     }
 
-    /// Returns true for a warning about a script that controls keepalived. Under hamesh such a script has no effect, so
-    /// a failed node can keep its VIPs. The help text contains the replacement.
+    /// Returns true for a warning about a script that controls keepalived. Under hamesh such a
+    /// script has no effect, so a failed node can keep its VIPs. The help text contains the
+    /// replacement.
     pub fn blocks_migration(&self) -> bool {
         self.blocks_migration
     }
@@ -212,7 +214,8 @@ impl Diagnostic {
         }
     }
 
-    /// Whether a partly written file would explain the problem: an unclosed block, or a last line that is incomplete.
+    /// Whether a partly written file would explain the problem: an unclosed block, or a last line
+    /// that is incomplete.
     pub(super) fn suggests_truncation(&self) -> bool {
         let rest = self
             .span
@@ -277,8 +280,8 @@ struct Underline<'a> {
     label: Option<&'a str>,
 }
 
-/// Extracts the lines from the first underline to the last. The renderer scans all its input, so passing it the whole
-/// file would be slow for large files with many warnings.
+/// Extracts the lines from the first underline to the last. The renderer scans all its input, so
+/// passing it the whole file would be slow for large files with many warnings.
 fn excerpt<'a>(file: &'a SourceFile, underlines: &[Underline<'a>]) -> Snippet<'a, Annotation<'a>> {
     let text = &file.text;
     let first = underlines
@@ -321,7 +324,8 @@ impl ConfigErrors {
 
 /// Gives the parsers access to files, and collects their diagnostics.
 ///
-/// A function that takes a context reports invalid input to it and returns `None` or a default, so parsing continues.
+/// A function that takes a context reports invalid input to it and returns `None` or a default, so
+/// parsing continues.
 pub struct ParseContext {
     pub files: Box<dyn FileSource>,
     /// The result is written as TOML instead of being run.
@@ -348,7 +352,8 @@ impl ParseContext {
         Ok(Arc::new(SourceFile::decode(path, &self.files.read(path)?)))
     }
 
-    /// Reads up to `limit` bytes of a script. Returns `None` for a binary, or anything but a readable regular file.
+    /// Reads up to `limit` bytes of a script. Returns `None` for a binary, or anything but a
+    /// readable regular file.
     pub fn read_script(&self, path: &Path, limit: usize) -> Option<Arc<SourceFile>> {
         self.files
             .kind(path)
@@ -379,8 +384,9 @@ impl ParseContext {
         self.diagnostics.borrow_mut().push(diagnostic);
     }
 
-    /// Runs `parse`, and reports its errors as warnings of the form "PROBLEM; FALLBACK". `fallback` states what the
-    /// caller does instead, such as "the route is skipped". If calls are nested, the innermost applies.
+    /// Runs `parse`, and reports its errors as warnings of the form "PROBLEM; FALLBACK". `fallback`
+    /// states what the caller does instead, such as "the route is skipped". If calls are nested,
+    /// the innermost applies.
     pub fn recover<T>(&self, fallback: impl Into<String>, parse: impl FnOnce() -> T) -> T {
         self.with_fallback(Some(fallback.into()), parse)
     }
@@ -437,12 +443,14 @@ impl ParseContext {
         self.included.borrow().clone()
     }
 
-    /// Returns true if parsing should stop. keepalived's `~SEQ` can repeat an invalid line half a million times.
+    /// Returns true if parsing should stop. keepalived's `~SEQ` can repeat an invalid line half a
+    /// million times.
     pub fn has_too_many_diagnostics(&self) -> bool {
         self.diagnostics.borrow().len() > 1000
     }
 
-    /// Returns the errors if there are any, and otherwise the result of passing the warnings to `build`.
+    /// Returns the errors if there are any, and otherwise the result of passing the warnings to
+    /// `build`.
     pub fn finish<T>(
         self,
         build: impl FnOnce(Vec<Diagnostic>) -> Option<T>,

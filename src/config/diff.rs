@@ -97,8 +97,8 @@ pub fn emptied_file<'a>(old: &Config, new: &'a Config) -> Option<&'a Path> {
         .find(|path| old.included.get(*path) == Some(&true))
 }
 
-/// Finds a warning which suggests that a file was only partly written. A file that already had such a warning may
-/// still be edited, as long as it does not become shorter.
+/// Finds a warning which suggests that a file was only partly written. A file that already had such
+/// a warning may still be edited, as long as it does not become shorter.
 pub fn truncation<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
     let is_shorter = |new: &str, old: &str| {
         let (new, old) = (new.trim_end(), old.trim_end());

@@ -21,7 +21,8 @@ impl FileFormat {
         let Some(first) = lines.clone().next() else {
             return Self::Node;
         };
-        // TOML starts with a section or an assignment. keepalived uses `=` only in preprocessor lines and in blocks.
+        // TOML starts with a section or an assignment. keepalived uses `=` only in preprocessor
+        // lines and in blocks.
         let is_assignment = first.split('{').next().unwrap_or_default().contains('=');
         // keepalived skips stray text before its first block, such as a pasted shell prompt.
         let starts_block = |line: &str| {

@@ -17,7 +17,8 @@ pub struct InterfaceAddress {
     pub address: IpNet,
 }
 
-/// Returns the first interface whose subnet contains one of `vips`. An assigned VIP does not count as a subnet.
+/// Returns the first interface whose subnet contains one of `vips`. An assigned VIP does not count
+/// as a subnet.
 pub fn find_interface<'a>(addresses: &'a [InterfaceAddress], vips: &[IpAddr]) -> Option<&'a str> {
     let mut fixed = addresses
         .iter()

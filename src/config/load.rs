@@ -16,7 +16,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The parsed configuration of all nodes, including the contents of the key and certificate files that it refers to.
+/// The parsed configuration of all nodes, including the contents of the key and certificate files
+/// that it refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterConfig {
     raw: RawConfig,
@@ -46,7 +47,8 @@ impl ClusterConfig {
 
     /// Returns the configuration of `node`, with default `[admin]` settings. Performs no I/O.
     ///
-    /// Fails on errors that are specific to the node, such as a rack weight that moves its priority out of range.
+    /// Fails on errors that are specific to the node, such as a rack weight that moves its priority
+    /// out of range.
     pub fn resolve(&self, node: &NodeConfig) -> Result<Config, ConfigErrors> {
         let cx = ParseContext::new(MemoryFiles::default());
         // The node was not read from a file, so diagnostics have no line to point to.
@@ -71,7 +73,8 @@ impl ClusterConfig {
         }
     }
 
-    /// `node` is `None` if `[node]` is incomplete. Validation still runs, to report the remaining errors.
+    /// `node` is `None` if `[node]` is incomplete. Validation still runs, to report the remaining
+    /// errors.
     fn into_config(
         self,
         node: Option<NodeConfig>,
@@ -147,7 +150,8 @@ pub(super) fn load_with_source(
     load_node(cx.open(path), source, cx)
 }
 
-/// Loads only `hamesh.toml`, so that the command line can reach the daemon while the other files are invalid.
+/// Loads only `hamesh.toml`, so that the command line can reach the daemon while the other files
+/// are invalid.
 ///
 /// The token and the certificate of the API are not read.
 pub fn load_node_settings(path: &Path) -> Result<(NodeConfig, AdminConfig), ConfigErrors> {
@@ -158,7 +162,8 @@ pub fn load_node_settings(path: &Path) -> Result<(NodeConfig, AdminConfig), Conf
 
 /// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf` and returns the warnings.
 ///
-/// `config_id` selects the `@ID` lines of a `keepalived.conf`, like `keepalived -i`. Default: the short host name.
+/// `config_id` selects the `@ID` lines of a `keepalived.conf`, like `keepalived -i`. Default: the
+/// short host name.
 pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, ConfigErrors> {
     let cx = ParseContext::new(Disk);
     if let Some(file) = cx.open(path) {
@@ -172,9 +177,11 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, Co
     cx.finish(Some)
 }
 
-/// Returns the file that a witness loads, if it exists, instead of a `cluster.toml` with the text `replaced`.
+/// Returns the file that a witness loads, if it exists, instead of a `cluster.toml` with the text
+/// `replaced`.
 ///
-/// A witness may write only to its data directory. The digest in the name lets a later edit take precedence.
+/// A witness may write only to its data directory. The digest in the name lets a later edit take
+/// precedence.
 pub fn witness_copy(node: &NodeConfig, replaced: &str) -> PathBuf {
     node.data_dir.join(format!(
         "cluster-{}.toml",
@@ -188,7 +195,8 @@ pub(super) enum ClusterSource<'a> {
     File,
     OptionalFile,
     Text(&'a str),
-    /// On a director, the text if there is one. On a witness, always the file itself and never a revision.
+    /// On a director, the text if there is one. On a witness, always the file itself and never a
+    /// revision.
     Trusted(Option<&'a str>),
 }
 

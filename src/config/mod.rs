@@ -1,7 +1,7 @@
 //! Parses and validates the configuration.
 //!
-//! `hamesh.toml` describes one node. It refers to a `cluster.toml` that is identical on all nodes, to an unmodified
-//! `keepalived.conf`, or to both:
+//! `hamesh.toml` describes one node. It refers to a `cluster.toml` that is identical on all nodes,
+//! to an unmodified `keepalived.conf`, or to both:
 //!
 //! ```text
 //! cluster.toml    -> toml       -+
@@ -9,8 +9,8 @@
 //! keepalived.conf -> keepalived -+
 //! ```
 //!
-//! Every stage continues after an error, so all errors are reported at once, each with its file, line and column.
-//! Files are read through a [`FileSource`].
+//! Every stage continues after an error, so all errors are reported at once, each with its file,
+//! line and column. Files are read through a [`FileSource`].
 
 mod convert;
 mod diagnostic;

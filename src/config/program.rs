@@ -33,16 +33,19 @@ pub enum ProgramError {
 pub(crate) struct Program {
     /// The path as configured, or as found in `PATH`.
     pub name: PathBuf,
-    /// The path to execute. If its owners were checked, its directory contains no symbolic link that could change.
+    /// The path to execute. If its owners were checked, its directory contains no symbolic link
+    /// that could change.
     pub path: PathBuf,
     pub uid: Uid,
     pub gid: Gid,
 }
 
 impl Program {
-    /// Looks up `name` and `user`, which defaults to the user of this process. Can block on LDAP or NFS.
+    /// Looks up `name` and `user`, which defaults to the user of this process. Can block on LDAP or
+    /// NFS.
     ///
-    /// With `protect_root`, a program that another user could replace is refused if it would run as root.
+    /// With `protect_root`, a program that another user could replace is refused if it would run as
+    /// root.
     pub fn resolve(
         name: &str,
         user: Option<&str>,
@@ -66,7 +69,8 @@ impl Program {
         })
     }
 
-    /// Checks that the permission bits let the account reach and execute the file. ACLs are not considered.
+    /// Checks that the permission bits let the account reach and execute the file. ACLs are not
+    /// considered.
     pub fn check_executable(&self) -> Result<(), ProgramError> {
         let failed = |error| ProgramError::NotRunnable(self.name.clone(), error);
         let path = self.path.canonicalize().map_err(failed)?;
@@ -124,9 +128,11 @@ pub(crate) fn find_user(text: &str) -> Result<(Uid, Gid), ProgramError> {
     Ok((user.uid, group.gid))
 }
 
-/// Checks that only root can modify any component of the path, like keepalived's `enable_script_security`.
+/// Checks that only root can modify any component of the path, like keepalived's
+/// `enable_script_security`.
 ///
-/// Returns the path with its directory resolved. The file name is kept, because a script may depend on `$0`.
+/// Returns the path with its directory resolved. The file name is kept, because a script may depend
+/// on `$0`.
 fn check_root_only(program: &Path) -> Result<PathBuf, ProgramError> {
     let failed = |error| ProgramError::NotRunnable(program.into(), error);
     let resolve = |path: &Path| path.canonicalize().map_err(failed);

@@ -1,7 +1,8 @@
 //! The output of both parsers, before validation.
 //!
-//! These types mirror the schema, which documents the fields, and add the source locations that validation needs.
-//! A required field is `None` if the parser has already reported it as missing or invalid.
+//! These types mirror the schema, which documents the fields, and add the source locations that
+//! validation needs. A required field is `None` if the parser has already reported it as missing or
+//! invalid.
 
 use super::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use super::schema::{
@@ -190,7 +191,8 @@ impl RawInstance {
             .find(|address| address.value.addr() == ip)
     }
 
-    /// Returns the family of the first address, unicast peer or multicast group. The default is IPv4.
+    /// Returns the family of the first address, unicast peer or multicast group. The default is
+    /// IPv4.
     pub fn family(&self) -> Family {
         let address = self.addresses.first().map(|first| first.value.addr());
         let address = address.or(self.advertised_only.first().copied());
@@ -236,7 +238,8 @@ impl RawInstance {
             .filter(|device| !self.is_primary_interface(device))
     }
 
-    /// Makes the instance enter FAULT while `interface` is down. The primary interface is left to `track_primary`.
+    /// Makes the instance enter FAULT while `interface` is down. The primary interface is left to
+    /// `track_primary`.
     pub fn require_interface(&mut self, interface: &str) {
         if self.is_primary_interface(interface) {
             return;
@@ -256,7 +259,8 @@ impl RawInstance {
         }
     }
 
-    /// Drops the address options that have no effect, so that equivalent configurations compare equal.
+    /// Drops the address options that have no effect, so that equivalent configurations compare
+    /// equal.
     fn effective_address_options(&self) -> BTreeMap<IpAddr, AddressOptions> {
         let mut effective = self.address_options.clone();
         effective.retain(|address, options| {
@@ -333,7 +337,8 @@ pub struct RawSyncGroup {
     pub instances: Vec<Spanned<String>>,
     /// Tracked by every member, in addition to the member's own list.
     pub track: Vec<Track>,
-    /// Whether the weights in the members' own lists apply (keepalived's `sync_group_tracking_weight`).
+    /// Whether the weights in the members' own lists apply (keepalived's
+    /// `sync_group_tracking_weight`).
     pub keep_instance_weights: bool,
     pub notify: InstanceNotify,
 }
@@ -360,7 +365,8 @@ pub struct RawService {
     pub sorry_server: Option<Spanned<(SocketAddr, Forwarding)>>,
     /// Whether `config.scheduler` is only a default, which depends on the mode of the VIP group.
     pub default_scheduler: bool,
-    /// The settings that need no source location. [`Self::build`] fills in the others from the fields above.
+    /// The settings that need no source location. [`Self::build`] fills in the others from the
+    /// fields above.
     pub config: ServiceConfig,
 }
 
@@ -402,7 +408,8 @@ impl RawService {
         )
     }
 
-    /// Infers the family of firewall marks. Tunnelled servers are the last resort, because a tunnel can cross families.
+    /// Infers the family of firewall marks. Tunnelled servers are the last resort, because a tunnel
+    /// can cross families.
     fn default_mark_family(&self) -> Family {
         let untunnelled = self
             .destinations()
@@ -438,7 +445,8 @@ impl RawService {
     }
 }
 
-/// Keeps the first of several servers with the same address, and reports the others as `diagnostic`.
+/// Keeps the first of several servers with the same address, and reports the others as
+/// `diagnostic`.
 ///
 /// To save memory, consecutive servers with equal checks share one `Arc` of them.
 pub fn dedup_servers(
@@ -471,7 +479,8 @@ pub fn dedup_servers(
     unique
 }
 
-/// Returns the port of a service, or `None` if it has several ports, the wildcard port 0 or a firewall mark.
+/// Returns the port of a service, or `None` if it has several ports, the wildcard port 0 or a
+/// firewall mark.
 pub fn single_port(listen: &[Spanned<SocketAddr>], marks: &[Spanned<Mark>]) -> Option<u16> {
     let port = listen.first().filter(|_| marks.is_empty())?.value.port();
     (port > 0 && listen.iter().all(|address| address.value.port() == port)).then_some(port)

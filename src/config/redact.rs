@@ -1,7 +1,7 @@
 //! Hides passwords and keys wherever hamesh quotes a configuration file.
 //!
-//! The quoted lines usually contain a mistake, so this works on words rather than on the parsed file, and errs on the
-//! side of hiding too much.
+//! The quoted lines usually contain a mistake, so this works on words rather than on the parsed
+//! file, and errs on the side of hiding too much.
 
 use std::ops::Range;
 
@@ -10,10 +10,12 @@ const SECRET_BLOCKS: [&str; 2] = ["authentication", "auth_hmac"];
 /// The words of those blocks, and of the messages about them, that are not secret.
 const PUBLIC_WORDS: &str = "authentication auth_type auth_pass PASS AH auth_hmac key hex: active_key anti_replay time \
                             monotonic time_window mode enforce permissive receive-only";
-/// Also matches the common misspellings of `auth_pass`, and the keys that an operator might try in TOML.
+/// Also matches the common misspellings of `auth_pass`, and the keys that an operator might try in
+/// TOML.
 const PASSWORD_KEYWORDS: [&str; 5] = ["auth_pas", "auth-pas", "authpas", "password", "passwd"];
 
-/// Returns the lines in `range` of `text`, with an asterisk for each byte of a secret. Offsets are preserved.
+/// Returns the lines in `range` of `text`, with an asterisk for each byte of a secret. Offsets are
+/// preserved.
 pub fn redact_lines(text: &str, range: Range<usize>) -> String {
     let mut redacted = text[range.clone()].to_owned();
     for secret in find_secrets(text, range.clone()) {

@@ -7,9 +7,11 @@ use toml::{Table, Value};
 /// Reaches a key of a named section, such as `vip.web.track`.
 const MAX_DEPTH: usize = 3;
 
-/// Returns a short digest of each setting by its dotted name. Comments, layout and the order of keys have no effect.
+/// Returns a short digest of each setting by its dotted name. Comments, layout and the order of
+/// keys have no effect.
 ///
-/// If there are more than `limit` settings, whole sections are digested instead. Invalid TOML has no settings.
+/// If there are more than `limit` settings, whole sections are digested instead. Invalid TOML has
+/// no settings.
 pub fn setting_digests(text: &str, limit: usize) -> BTreeMap<String, String> {
     let root = text.parse::<Table>().unwrap_or_default();
     let mut settings = Vec::from_iter(root.iter().map(|(name, value)| (name.clone(), value)));

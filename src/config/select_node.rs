@@ -1,4 +1,5 @@
-//! Selects one node's priorities, interfaces, source addresses and static settings from a configuration shared by all nodes.
+//! Selects one node's priorities, interfaces, source addresses and static settings from a
+//! configuration shared by all nodes.
 
 use super::diagnostic::{Diagnostic, ParseContext};
 use super::interfaces::{AUTO_INTERFACE, find_interface};
@@ -7,7 +8,8 @@ use super::schema::{NodeConfig, StaticConfig, VipMode};
 use crate::vrrp::OWNER_PRIORITY;
 use hamesh_raft::command::{Role, anycast_group};
 
-/// Applies the values for `node`. For a witness or `None`, the result has no priorities and no static settings.
+/// Applies the values for `node`. For a witness or `None`, the result has no priorities and no
+/// static settings.
 pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseContext) -> RawConfig {
     let Some(node) = node.filter(|node| node.role == Role::Director) else {
         raw.instances
@@ -40,7 +42,8 @@ pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseCont
     raw
 }
 
-/// Replaces `interface = "auto"` with the node's interface, or else with the interface in the subnet of the VIPs.
+/// Replaces `interface = "auto"` with the node's interface, or else with the interface in the
+/// subnet of the VIPs.
 fn select_interface(instance: &mut RawInstance, node: &NodeConfig, cx: &ParseContext) {
     let Some(interface) = instance
         .interface
@@ -99,7 +102,8 @@ fn node_priority(instance: &RawInstance, node: &NodeConfig, cx: &ParseContext) -
         })
 }
 
-/// A missing priority may be a misspelled node name. It may also be intended, so one warning covers all instances.
+/// A missing priority may be a misspelled node name. It may also be intended, so one warning covers
+/// all instances.
 fn warn_missing_priorities(instances: &[RawInstance], node: &str, cx: &ParseContext) {
     let mut missing = instances
         .iter()

@@ -1,7 +1,8 @@
 //! A copy of everything that a configuration was loaded from.
 //!
-//! The supervisor loads the configuration as root, and passes the snapshot to the daemon. Both then have the same
-//! configuration, although the daemon may not read the files and they can change at any time.
+//! The supervisor loads the configuration as root, and passes the snapshot to the daemon. Both then
+//! have the same configuration, although the daemon may not read the files and they can change at
+//! any time.
 
 use super::diagnostic::ConfigErrors;
 use super::interfaces::InterfaceAddress;
@@ -44,7 +45,8 @@ enum Query {
 }
 
 impl ConfigSnapshot {
-    /// An empty snapshot for the `hamesh.toml` at `node_file`. `cluster_text` replaces the contents of `cluster.toml`.
+    /// An empty snapshot for the `hamesh.toml` at `node_file`. `cluster_text` replaces the contents
+    /// of `cluster.toml`.
     pub fn new(node_file: &Path, cluster_text: Option<String>) -> Self {
         Self {
             node_file: node_file.into(),
@@ -56,7 +58,8 @@ impl ConfigSnapshot {
 
     /// Loads the configuration in the supervisor, which fills the snapshot.
     ///
-    /// On a witness, this ignores revisions. They come from the daemon, and could name any file for root to read.
+    /// On a witness, this ignores revisions. They come from the daemon, and could name any file for
+    /// root to read.
     pub fn load_privileged(&self) -> Result<Config, ConfigErrors> {
         load_with_source(
             self.clone(),
@@ -65,7 +68,8 @@ impl ConfigSnapshot {
         )
     }
 
-    /// Loads the configuration in the daemon. A file that the snapshot lacks is read from the path that `locate` returns.
+    /// Loads the configuration in the daemon. A file that the snapshot lacks is read from the path
+    /// that `locate` returns.
     pub fn load_unprivileged(&self, locate: fn(&Path) -> PathBuf) -> Result<Config, ConfigErrors> {
         let source = self
             .cluster_text
@@ -81,7 +85,8 @@ impl ConfigSnapshot {
         )
     }
 
-    /// Returns a file whose contents have changed since the load. `cluster_file` is the path of `cluster.toml`. Blocks.
+    /// Returns a file whose contents have changed since the load. `cluster_file` is the path of
+    /// `cluster.toml`. Blocks.
     pub fn find_edited_file(&self, cluster_file: Option<&Path>) -> Option<PathBuf> {
         let read_result = |(query, result): (&Query, &Arc<[u8]>)| {
             if let Query::Read(path) = query {

@@ -12,7 +12,8 @@ use std::path::{Component, Path, PathBuf};
 
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// Provides configuration files, the files that they refer to, and the host properties that `keepalived.conf` uses.
+/// Provides configuration files, the files that they refer to, and the host properties that
+/// `keepalived.conf` uses.
 pub trait FileSource {
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
@@ -38,7 +39,8 @@ pub trait FileSource {
     fn user_exists(&self, _name: &str) -> bool {
         false
     }
-    /// Returns the path of a program, if `user` can run it. `user` is `USER[:GROUP]` and defaults to the current user.
+    /// Returns the path of a program, if `user` can run it. `user` is `USER[:GROUP]` and defaults
+    /// to the current user.
     ///
     /// With `protect_root`, fails if root would run a program that another user could replace.
     fn find_program(
@@ -148,7 +150,8 @@ impl FileSource for Disk {
     }
 }
 
-/// An in-memory set of files, collected from `(path, contents)` pairs. The paths imply the directories.
+/// An in-memory set of files, collected from `(path, contents)` pairs. The paths imply the
+/// directories.
 #[derive(Clone, Default)]
 pub struct MemoryFiles(BTreeMap<PathBuf, Vec<u8>>);
 

@@ -1,4 +1,5 @@
-//! Helpers for the configuration tests, and tests of loading `hamesh.toml` with the files that it refers to.
+//! Helpers for the configuration tests, and tests of loading `hamesh.toml` with the files that it
+//! refers to.
 
 use super::diagnostic::ParseContext;
 use super::format::FileFormat;
@@ -28,7 +29,8 @@ addresses = ["203.0.113.10/24"]
 
 type Files<'a> = &'a [(&'a str, &'a str)];
 
-/// Writes `files` to a temporary directory. Returns the result of `read`, and the directory with a trailing slash.
+/// Writes `files` to a temporary directory. Returns the result of `read`, and the directory with a
+/// trailing slash.
 fn in_temp_dir<T>(files: Files<'_>, read: impl FnOnce(&Path) -> T) -> (T, String) {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in files {

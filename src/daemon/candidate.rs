@@ -1,4 +1,5 @@
-//! Obtains configurations from the supervisor, because the daemon may not be able to read their files.
+//! Obtains configurations from the supervisor, because the daemon may not be able to read their
+//! files.
 
 use crate::config::{Config, ConfigErrors, ConfigSnapshot};
 use crate::kernel::main_thread;
@@ -30,7 +31,8 @@ impl Candidate {
         self.connection.call(&step).await
     }
 
-    /// Makes the supervisor run these tracking scripts once. A script that takes too long has no outcome.
+    /// Makes the supervisor run these tracking scripts once. A script that takes too long has no
+    /// outcome.
     pub async fn run_track_scripts(
         &mut self,
         names: BTreeSet<String>,
@@ -41,7 +43,8 @@ impl Candidate {
     }
 }
 
-/// Returns the configuration, with a `node.data_dir` that the unprivileged daemon can reach. Blocks.
+/// Returns the configuration, with a `node.data_dir` that the unprivileged daemon can reach.
+/// Blocks.
 pub fn parse_snapshot(snapshot: &ConfigSnapshot) -> Result<Arc<Config>, ConfigErrors> {
     let mut config = snapshot.load_unprivileged(privsep::reachable_path)?;
     config.node.data_dir = privsep::reachable_path(&config.node.data_dir);

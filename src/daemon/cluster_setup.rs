@@ -86,7 +86,8 @@ impl Cluster {
             server.clone(),
         )?;
 
-        // The only member may be a snapshot from before the others joined. It cannot contact them, so it waits for them.
+        // The only member may be a snapshot from before the others joined. It cannot contact them,
+        // so it waits for them.
         let may_have_unknown_peers = stored_state.members.len() == 1
             && !restart::is_restarted_in_place()
             && !has_lease_record(&config);
@@ -232,7 +233,8 @@ impl Cluster {
         }
     }
 
-    /// Starts the task that submits the lease thread's proposals, and returns the handles for that thread.
+    /// Starts the task that submits the lease thread's proposals, and returns the handles for that
+    /// thread.
     pub fn connect_lease_thread(&self, config: watch::Receiver<Arc<Config>>) -> ClusterHandles {
         let (proposals, queue) = mpsc::unbounded_channel();
         tokio::spawn(self.proposer.clone().serve_queue(queue));

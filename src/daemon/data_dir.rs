@@ -16,7 +16,8 @@ use std::{fs, io};
 const BOOTSTRAP_MARKER: &str = "bootstrap";
 /// Contains the reason why the cluster refused this directory for good, for example as a clone.
 const REFUSED_MARKER: &str = "refused";
-/// Makes a stopping daemon remove its node from the cluster. The daemon deletes it if that succeeds.
+/// Makes a stopping daemon remove its node from the cluster. The daemon deletes it if that
+/// succeeds.
 const LEAVE_MARKER: &str = "leave";
 /// A corrupt Raft log is kept under this name.
 const DAMAGED_LOG: &str = "raft.redb.damaged";
@@ -43,7 +44,8 @@ pub(super) fn finish_bootstrap(data_dir: &Path) -> Result<()> {
     fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))
 }
 
-/// Calls `stop_daemon`, and makes that stop remove the node from its cluster. Returns whether it was removed.
+/// Calls `stop_daemon`, and makes that stop remove the node from its cluster. Returns whether it
+/// was removed.
 pub fn leave_during(data_dir: &Path, stop_daemon: impl FnOnce() -> Result<()>) -> Result<bool> {
     write_atomically(&data_dir.join(LEAVE_MARKER), b"", 0o600)?;
     let stopped = stop_daemon();
@@ -60,7 +62,8 @@ pub(super) fn clear_leave_marker(data_dir: &Path) {
     fs::remove_file(data_dir.join(LEAVE_MARKER)).ok();
 }
 
-/// Moves all files except `kept` into the subdirectory `name`, so that the host can become a new node. Returns its path.
+/// Moves all files except `kept` into the subdirectory `name`, so that the host can become a new
+/// node. Returns its path.
 pub fn archive(data_dir: &Path, name: &str, kept: &str) -> Result<PathBuf> {
     let archive = data_dir.join(name);
     let move_files = || -> io::Result<()> {
@@ -91,7 +94,8 @@ pub(super) fn load_identity(node: &NodeConfig) -> Result<Identity> {
     Ok(identity)
 }
 
-/// Opens the Raft store. Sets a corrupt file aside, and discards a log that the node has finished with.
+/// Opens the Raft store. Sets a corrupt file aside, and discards a log that the node has finished
+/// with.
 pub(super) fn open_store(data_dir: &Path, record: &NodeRecord) -> Result<Store> {
     if let Some(refusal) = read_refusal(data_dir) {
         return Err(refusal.into());
@@ -151,7 +155,8 @@ fn has_other_log(store: &Store, record: &NodeRecord) -> bool {
 
 /// Disables this data directory and returns the error to exit with.
 ///
-/// Otherwise a clone could replace the original while that restarts, and an excluded node could serve while it is cut off.
+/// Otherwise a clone could replace the original while that restarts, and an excluded node could
+/// serve while it is cut off.
 pub(super) fn record_refusal(data_dir: &Path, reason: impl Display) -> anyhow::Error {
     if let Err(error) = write_atomically(
         &data_dir.join(REFUSED_MARKER),
@@ -163,7 +168,8 @@ pub(super) fn record_refusal(data_dir: &Path, reason: impl Display) -> anyhow::E
     refusal_error(reason).into()
 }
 
-/// Returns the error with which the daemon exits, if the cluster has refused this directory for good.
+/// Returns the error with which the daemon exits, if the cluster has refused this directory for
+/// good.
 pub fn read_refusal(data_dir: &Path) -> Option<DaemonError> {
     fs::read_to_string(data_dir.join(REFUSED_MARKER))
         .ok()

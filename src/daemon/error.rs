@@ -34,7 +34,8 @@ impl DaemonError {
 }
 
 impl From<anyhow::Error> for DaemonError {
-    /// An unknown error counts as transient, because a needless restart does less harm than a missing one.
+    /// An unknown error counts as transient, because a needless restart does less harm than a
+    /// missing one.
     fn from(error: anyhow::Error) -> Self {
         match error.downcast::<Self>() {
             Ok(classified) => classified,

@@ -1,7 +1,7 @@
 //! Refuses an upgrade or a downgrade to a binary that does not support the cluster's format level.
 //!
-//! The daemon passes its level to the new binary's `config check`. A binary that supports this level reads the node's
-//! files, and shares a wire version with every other member.
+//! The daemon passes its level to the new binary's `config check`. A binary that supports this
+//! level reads the node's files, and shares a wire version with every other member.
 
 use hamesh_raft::codec::{FormatLevel, LEVELS};
 use std::env;
@@ -28,7 +28,8 @@ pub enum FormatError {
     Invalid(String),
 }
 
-/// Whether a daemon started this process to validate an upgrade. Fails if this binary cannot replace that daemon.
+/// Whether a daemon started this process to validate an upgrade. Fails if this binary cannot
+/// replace that daemon.
 pub fn is_upgrade_check() -> Result<bool, FormatError> {
     let Ok(text) = env::var(VARIABLE) else {
         return Ok(false);
@@ -36,7 +37,8 @@ pub fn is_upgrade_check() -> Result<bool, FormatError> {
     check_level(text.parse().map_err(|_| FormatError::Invalid(text))?).map(|()| true)
 }
 
-/// Returns the refusal if that is the error output of a failed check. Unlike other errors, it never quotes a file.
+/// Returns the refusal if that is the error output of a failed check. Unlike other errors, it never
+/// quotes a file.
 pub fn refusal_in(stderr: &str) -> Option<&str> {
     stderr
         .strip_prefix("hamesh: ")

@@ -49,7 +49,8 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// After Raft has failed, the daemon checks this often whether it still serves a VIP.
 const HELD_VIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs the daemon, as a child of the supervisor, until it is stopped or fails. A restart in place does not return.
+/// Runs the daemon, as a child of the supervisor, until it is stopped or fails. A restart in place
+/// does not return.
 pub fn run(ipvs: IpvsMode) -> Result<(), DaemonError> {
     let result = run_process(ipvs)
         .map_err(|error| DaemonError::from(error).map_message(privsep::restore_paths));
@@ -196,7 +197,8 @@ async fn run_node(
         return Ok(Some((restart, daemon)));
     }
     if let Ok(ExitRequest::Rejoin) = request {
-        // Another log may have granted the same VIPs, so the gate must not stay open until the lease ends.
+        // Another log may have granted the same VIPs, so the gate must not stay open until the
+        // lease ends.
         daemon.failover.stop_for_restart().await;
         daemon.prepare_restart(Restart::Daemon).await;
         return Ok(Some((Restart::Daemon, daemon)));
@@ -292,7 +294,8 @@ impl Daemon {
             tracing::warn!("IPVS disabled by --no-ipvs");
         }
 
-        // Recovery comes before any slow step, because a killed process may have left addresses and an open gate.
+        // Recovery comes before any slow step, because a killed process may have left addresses and
+        // an open gate.
         let mode = start_mode(new_log.as_ref());
         let recovered = failover::recover(initial.clone(), lvs.clone(), reports, mode).await?;
         let could_restore_vip = vip_check(recovered.handle(), config.clone());
@@ -442,7 +445,8 @@ impl Daemon {
             .rollout
             .serve(&admin_thread, rollout.clone(), Rollout::respond);
         let api = ApiServer::start(&admin_thread, collector, commands)?;
-        // This must be the last fallible step: exiting with an armed watchdog would reset the machine.
+        // This must be the last fallible step: exiting with an armed watchdog would reset the
+        // machine.
         if let Some(device) = &initial.node.watchdog {
             failover.attach_watchdog(open_watchdog(device)?);
         }
@@ -506,7 +510,8 @@ impl Daemon {
         request
     }
 
-    /// Leaves the lease thread running. The next process resumes its lease as it would after a crash.
+    /// Leaves the lease thread running. The next process resumes its lease as it would after a
+    /// crash.
     async fn prepare_restart(&mut self, restart: Restart) {
         tracing::info!("restarting in place");
         // The restart kills running scripts. Counting that as a failure would release the VIPs.
@@ -572,14 +577,16 @@ impl Daemon {
         }
     }
 
-    /// Waits for a reload that is being applied, and takes the static network over from the reloader.
+    /// Waits for a reload that is being applied, and takes the static network over from the
+    /// reloader.
     async fn stop_reloads(&self) -> Option<StaticNetwork> {
         let mut static_network = self.reloader.static_network.lock().await;
         self.reload_task.abort();
         static_network.take()
     }
 
-    /// Resigns and disconnects, so that the peers need not wait for an election or a connection timeout.
+    /// Resigns and disconnects, so that the peers need not wait for an election or a connection
+    /// timeout.
     async fn leave_mesh(&mut self) {
         self.history.flush().await;
         self.membership.resign().await;
@@ -603,7 +610,8 @@ fn vip_check(failover: Failover, config: watch::Receiver<Arc<Config>>) -> VipChe
     })
 }
 
-/// Returns Raft's fatal error once this node serves no VIP. A failed disk is not fatal, because the store retries.
+/// Returns Raft's fatal error once this node serves no VIP. A failed disk is not fatal, because the
+/// store retries.
 async fn wait_for_raft_failure(cluster: &Cluster, failover: &Failover) -> String {
     let mut status = cluster.raft.status();
     let cause = status

@@ -1,4 +1,5 @@
-//! Writes the log to stderr from a separate thread, so that a blocked reader never delays a lease renewal.
+//! Writes the log to stderr from a separate thread, so that a blocked reader never delays a lease
+//! renewal.
 
 use chrono::{SecondsFormat, Utc};
 use std::env;
@@ -12,7 +13,8 @@ use tracing_subscriber::fmt::MakeWriter;
 
 const FILTER_VARIABLE: &str = "HAMESH_LOG";
 const FORMAT_VARIABLE: &str = "HAMESH_LOG_FORMAT";
-/// openraft and chitchat log internal IDs and debug output. hamesh reports their failures in its own messages.
+/// openraft and chitchat log internal IDs and debug output. hamesh reports their failures in its
+/// own messages.
 const DEFAULT_FILTER: &str = "info,openraft=off,chitchat=off,quinn=warn";
 /// Further lines are dropped and counted.
 const MAX_QUEUED_LINES: usize = 4096;
@@ -45,7 +47,8 @@ pub fn init() -> LogGuard {
     guard
 }
 
-/// Prints the error that ends the daemon, with the format and priority of a log line. Blocks until it is written.
+/// Prints the error that ends the daemon, with the format and priority of a log line. Blocks until
+/// it is written.
 pub fn print_fatal_error(message: &str) {
     io::stderr()
         .write_all(&Style::from_environment().format(Level::ERROR, message))
@@ -115,8 +118,8 @@ fn dispatch(style: Style, filter: Option<EnvFilter>, queue: NonBlocking) -> Disp
     }
 }
 
-/// Adds the journal priority to a log record, and queues it. The formatter calls `write` once per record, so a full
-/// queue drops whole records.
+/// Adds the journal priority to a log record, and queues it. The formatter calls `write` once per
+/// record, so a full queue drops whole records.
 #[derive(Clone)]
 struct EventWriter {
     queue: NonBlocking,
@@ -172,7 +175,8 @@ pub struct LogGuard(Option<WorkerGuard>);
 
 impl Drop for LogGuard {
     fn drop(&mut self) {
-        // With a full queue, `WorkerGuard` prints to stdout. That can be the same blocked pipe as stderr.
+        // With a full queue, `WorkerGuard` prints to stdout. That can be the same blocked pipe as
+        // stderr.
         let (guard, (done, flushed)) = (self.0.take(), mpsc::channel());
         let flush = move || {
             drop(guard);

@@ -1,4 +1,5 @@
-//! The daemon process: starts and connects all components, and handles reloads, restarts and shutdown.
+//! The daemon process: starts and connects all components, and handles reloads, restarts and
+//! shutdown.
 
 mod candidate;
 mod cluster_setup;

@@ -8,7 +8,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// The first node to boot has no quorum, and must neither fail its unit nor block the units ordered after it.
+/// The first node to boot has no quorum, and must neither fail its unit nor block the units ordered
+/// after it.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -1,7 +1,8 @@
 //! Forced recovery: begins a new log in a new epoch.
 //!
-//! The running daemon writes a marker and restarts in place. The next process rewrites the data directory before it
-//! starts Raft, and deletes the marker last. After a crash, it repeats the change instead of leaving it half done.
+//! The running daemon writes a marker and restarts in place. The next process rewrites the data
+//! directory before it starts Raft, and deletes the marker last. After a crash, it repeats the
+//! change instead of leaving it half done.
 
 use super::data_dir;
 use crate::cluster::power_fencing::record as power_record;
@@ -169,7 +170,8 @@ pub(super) fn remove_marker(data_dir: &Path, name: &str) -> Result<()> {
     removed.with_context(|| format!("cannot remove {}", marker.display()))
 }
 
-/// Makes the node the only voter in an epoch that follows `last`. The other members can rejoin, unless `excluded` names them.
+/// Makes the node the only voter in an epoch that follows `last`. The other members can rejoin,
+/// unless `excluded` names them.
 ///
 /// Replaces the Raft log, and writes `node.toml` last.
 pub fn begin_epoch(

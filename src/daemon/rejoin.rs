@@ -1,6 +1,8 @@
-//! Reacts to refusals by the other members, and takes a node with an unusable log back into the cluster.
+//! Reacts to refusals by the other members, and takes a node with an unusable log back into the
+//! cluster.
 //!
-//! Each step is stored, and completed by the next process. [`crate::cluster::refusals`] makes the decisions.
+//! Each step is stored, and completed by the next process. [`crate::cluster::refusals`] makes the
+//! decisions.
 
 use super::data_dir;
 use crate::cluster::power_fencing::task::PowerHandle;
@@ -27,11 +29,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// How long a node with a new address probes its previous one.
 const PROBE_DURATION: Duration = Duration::from_secs(2);
-/// How long the start of Raft waits for a member that is down. A crashed holder can still resume the default lease.
+/// How long the start of Raft waits for a member that is down. A crashed holder can still resume
+/// the default lease.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(250);
-/// Members retry an unreachable node at least this often. VRRP's default master down interval is longer.
+/// Members retry an unreachable node at least this often. VRRP's default master down interval is
+/// longer.
 pub(super) const DIAL_WAIT: Duration = Duration::from_secs(2);
-/// After losing its quorum, a node follows no other log for this long. A restart of a voter takes less time.
+/// After losing its quorum, a node follows no other log for this long. A restart of a voter takes
+/// less time.
 const QUORUM_GRACE: Duration = Duration::from_secs(3);
 /// With a quorum, a demotion takes about a second.
 const DEMOTION_WARNING_DELAY: Duration = Duration::from_secs(5);
@@ -80,7 +85,8 @@ impl RefusalHandler {
         self.mesh.set_log(log);
     }
 
-    /// Returns the voters for the handshake. `None` while the log is unusable or being replaced, or the voters are changing.
+    /// Returns the voters for the handshake. `None` while the log is unusable or being replaced, or
+    /// the voters are changing.
     fn summarize(&self, membership: &Membership) -> Option<VoterSummary> {
         let is_current = membership.index >= self.store.status().votes_from();
         if is_current {
@@ -90,10 +96,12 @@ impl RefusalHandler {
         }
     }
 
-    /// Gives the members time to refuse this process. After a change of address, also probes the previous one.
+    /// Gives the members time to refuse this process. After a change of address, also probes the
+    /// previous one.
     ///
-    /// Must finish before Raft starts. A clone of the only voter could grant itself leases, and so could the nodes that
-    /// a forced recovery has left behind. The error can be a [`RestartRequired`].
+    /// Must finish before Raft starts. A clone of the only voter could grant itself leases, and so
+    /// could the nodes that a forced recovery has left behind. The error can be a
+    /// [`RestartRequired`].
     pub(super) async fn check_start(
         &self,
         node: &NodeConfig,
@@ -140,7 +148,8 @@ impl RefusalHandler {
         Ok(())
     }
 
-    /// A witness cannot disable a director. But a director that has moved, and that no member accepts, may be a clone.
+    /// A witness cannot disable a director. But a director that has moved, and that no member
+    /// accepts, may be a clone.
     fn check_not_reported_as_clone(&self) -> Result<()> {
         if self
             .mesh
@@ -227,7 +236,8 @@ impl RefusalHandler {
         }
     }
 
-    /// See [`crate::mesh::transport::LogSummary::supporters`]. A process that no leader has registered has none.
+    /// See [`crate::mesh::transport::LogSummary::supporters`]. A process that no leader has
+    /// registered has none.
     fn count_supporters(&self, raft: &Raft) -> usize {
         let node = self.identity.record.id;
         let view = raft.view().borrow().clone();
@@ -284,7 +294,8 @@ impl RefusalHandler {
     }
 
     async fn store_verdict(&self, verdict: Verdict) -> Result<RestartRequired> {
-        // The status comes first. A crash must not leave a new number or origin on a log that counts as usable.
+        // The status comes first. A crash must not leave a new number or origin on a log that
+        // counts as usable.
         let fault = self.fault_of(&verdict);
         if let Some(fault) = fault {
             self.save_status(LogStatus::Unusable(fault)).await?;
@@ -338,7 +349,8 @@ impl RefusalHandler {
         Ok(spawn_blocking(move || store.save_status(status)).await??)
     }
 
-    /// Registers this process, and then never returns. With an unusable log, returns once the node is demoted.
+    /// Registers this process, and then never returns. With an unusable log, returns once the node
+    /// is demoted.
     pub(super) async fn enter(
         &self,
         raft: &Raft,

@@ -1,6 +1,7 @@
 //! Applies a changed configuration to the running daemon.
 //!
-//! All steps that can fail come first, so a rejected reload leaves the running configuration in effect.
+//! All steps that can fail come first, so a rejected reload leaves the running configuration in
+//! effect.
 
 use super::candidate::Candidate;
 use crate::api::command_handler::ReloadRequest;
@@ -138,7 +139,8 @@ impl Reloader {
         self.activate(old, candidate).await
     }
 
-    /// Returns the running configuration, and a valid new one. `cluster_text` replaces the contents of `cluster.toml`.
+    /// Returns the running configuration, and a valid new one. `cluster_text` replaces the contents
+    /// of `cluster.toml`.
     async fn load(
         &self,
         cluster_text: Option<String>,
@@ -171,7 +173,8 @@ impl Reloader {
             static_network.update(&new.statics).await;
         }
         self.bfd.apply(bfd_setup);
-        // This follows the director's reload, so that removed instances still run their old notify scripts.
+        // This follows the director's reload, so that removed instances still run their old notify
+        // scripts.
         if let Err(error) = candidate.perform(ReloadStep::Commit).await {
             tracing::error!(%error, "the supervisor has not applied the configuration; restart hamesh");
         }
@@ -197,7 +200,8 @@ impl Reloader {
         }
     }
 
-    /// Fails if `new` adds an address, a device or an IPVS service that exists and that hamesh did not create.
+    /// Fails if `new` adds an address, a device or an IPVS service that exists and that hamesh did
+    /// not create.
     pub async fn check_nothing_is_taken(
         &self,
         old: &Arc<Config>,
@@ -257,7 +261,8 @@ impl Reload for Reloader {
     fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>> {
         Box::pin(async move {
             let _exclusive = self.exclusive.lock().await;
-            // A rollback may have to remove the only VIP, so only the files on disk are checked for completeness.
+            // A rollback may have to remove the only VIP, so only the files on disk are checked for
+            // completeness.
             let running = self
                 .config
                 .borrow()

@@ -1,7 +1,9 @@
-//! Restart in place (`hamesh upgrade`, SIGUSR2): the node switches to the binary on disk and keeps its VIPs.
+//! Restart in place (`hamesh upgrade`, SIGUSR2): the node switches to the binary on disk and keeps
+//! its VIPs.
 //!
-//! The gate, the lease record and the addresses stay as they are, and the new process resumes them through crash
-//! recovery. This module decides whether a restart can proceed, and the supervisor performs it.
+//! The gate, the lease record and the addresses stay as they are, and the new process resumes them
+//! through crash recovery. This module decides whether a restart can proceed, and the supervisor
+//! performs it.
 
 use super::candidate::Candidate;
 use super::reload::Reloader;
@@ -63,7 +65,8 @@ pub enum RestartError {
 }
 
 impl RestartError {
-    /// Omits the output of `hamesh config check`, which quotes the configuration and may contain a password.
+    /// Omits the output of `hamesh config check`, which quotes the configuration and may contain a
+    /// password.
     fn summary(&self) -> String {
         if let Self::CheckFailed { status, stderr } = self {
             let hidden =
@@ -79,7 +82,8 @@ impl RestartError {
 pub(super) enum Restart {
     /// Both processes, with the binary and the configuration on disk.
     InPlace,
-    /// Only the daemon, with the running binary and configuration, so that no file can prevent a change of epoch.
+    /// Only the daemon, with the running binary and configuration, so that no file can prevent a
+    /// change of epoch.
     Daemon,
 }
 

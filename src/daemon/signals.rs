@@ -1,7 +1,7 @@
 //! Signal handling. The supervisor forwards the signals that it receives to the daemon.
 //!
-//! A new daemon, and a supervisor that restarts in place, begin with the signals blocked until they have installed
-//! their handlers. Otherwise a signal would terminate them without a handover.
+//! A new daemon, and a supervisor that restarts in place, begin with the signals blocked until they
+//! have installed their handlers. Otherwise a signal would terminate them without a handover.
 
 use nix::sys::signal::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2, SigSet};
 use std::io;
@@ -27,8 +27,8 @@ pub struct StopSignals {
 }
 
 impl Signals {
-    /// Installs the handlers and unblocks the signals. Call it before starting threads that run scripts, because
-    /// the scripts would inherit the signal mask.
+    /// Installs the handlers and unblocks the signals. Call it before starting threads that run
+    /// scripts, because the scripts would inherit the signal mask.
     pub fn install() -> io::Result<Self> {
         // tokio's handlers are global, so the streams keep working with later runtimes.
         let runtime = Builder::new_current_thread().enable_io().build()?;
@@ -57,7 +57,8 @@ impl Signals {
     }
 }
 
-/// Calls `start` with the handled signals blocked, which a process that it starts or executes inherits.
+/// Calls `start` with the handled signals blocked, which a process that it starts or executes
+/// inherits.
 pub fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {
     // pthread_sigmask(3) fails only on an invalid argument.
     handled_signals().thread_block().ok();
@@ -75,7 +76,8 @@ impl StopSignals {
     }
 }
 
-/// keepalived dumps its state on SIGUSR1, so existing monitoring may still send it. The default action is to terminate.
+/// keepalived dumps its state on SIGUSR1, so existing monitoring may still send it. The default
+/// action is to terminate.
 pub async fn ignore_dump_requests(mut signal: Signal) {
     while signal.recv().await.is_some() {
         tracing::warn!("SIGUSR1 ignored: hamesh writes no dump file. Use `hamesh status`");

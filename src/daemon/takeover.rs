@@ -1,6 +1,8 @@
-//! Lets a director of a pair continue without its peer, on the evidence of a fence agent or of the tie-breaker.
+//! Lets a director of a pair continue without its peer, on the evidence of a fence agent or of the
+//! tie-breaker.
 //!
-//! As in a [forced recovery](super::recovery), the running daemon writes a marker, and the next process begins the new log.
+//! As in a [forced recovery](super::recovery), the running daemon writes a marker, and the next
+//! process begins the new log.
 
 use super::cluster_setup::Cluster;
 use super::data_dir;
@@ -28,7 +30,8 @@ const MARKER: &str = "takeover";
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Carries out each takeover that the tie-breaker allows. Returns when one needs a new log, which the next process begins.
+/// Carries out each takeover that the tie-breaker allows. Returns when one needs a new log, which
+/// the next process begins.
 ///
 /// The only voter keeps its log, and just moves it to the new epoch.
 pub(super) async fn follow_tie_breaker(
@@ -84,7 +87,8 @@ enum Evidence {
     TieBreaker,
 }
 
-/// Completes a takeover that the previous process has decided on. Returns `None` if there is none, or it is outdated.
+/// Completes a takeover that the previous process has decided on. Returns `None` if there is none,
+/// or it is outdated.
 pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
     let data_dir = &config.node.data_dir;
     let evidence = match power_record::load(data_dir)? {
@@ -109,7 +113,8 @@ pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
     if let Evidence::PowerOff(power) = evidence
         && power.stage != Stage::PeerOff
     {
-        // The peer may have taken over while this machine was off. The log may already have been replaced.
+        // The peer may have taken over while this machine was off. The log may already have been
+        // replaced.
         if let Some(cluster) = &state.cluster {
             write_record(
                 data_dir,
@@ -122,7 +127,8 @@ pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
         }
         return power_record::store(data_dir, Some(power)).map(|()| None);
     }
-    // A log that was lost meanwhile has no tie-breaker, and its successor would serve without a mandate.
+    // A log that was lost meanwhile has no tie-breaker, and its successor would serve without a
+    // mandate.
     if matches!(evidence, Evidence::TieBreaker) && state.active_tie_breaker().is_none() {
         return remove_marker(data_dir, MARKER).map(|()| None);
     }

@@ -23,7 +23,8 @@ use std::time::Duration;
 /// An effect for the caller to perform. Actions must be performed in order.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Change the gate or the lease record, and call `Director::complete_fence` before polling again.
+    /// Change the gate or the lease record, and call `Director::complete_fence` before polling
+    /// again.
     Fence(FenceOp),
     /// Start a slow kernel operation, and report its result with `Event::Completed`.
     Start(OperationId, Operation),
@@ -62,7 +63,8 @@ pub enum Action {
     Propose(Command),
     /// Gossip the link state of an instance, or retract it.
     Publish(InstanceName, Option<PeerLinkState>),
-    /// Refresh and restore addresses until this time, as after a [`FenceOp::Arm`]. The gate does not change.
+    /// Refresh and restore addresses until this time, as after a [`FenceOp::Arm`]. The gate does
+    /// not change.
     AllowRefresh(LeaseInstant),
 
     /// Deliver a state change to scripts, FIFOs and mail.
@@ -82,7 +84,8 @@ pub enum Action {
     },
 }
 
-/// The VRRP instances whose LAN this director is not on. Maps the lowest VIP of each to a director on that LAN.
+/// The VRRP instances whose LAN this director is not on. Maps the lowest VIP of each to a director
+/// on that LAN.
 pub type OffLanVerdicts = BTreeMap<IpAddr, NodeId>;
 
 /// A synchronous change to the gate or the lease record.
@@ -109,7 +112,8 @@ pub enum FenceOp {
     Configure(Vec<Arc<Config>>),
     /// Attach the gate to interfaces that have appeared, and detach it from those that are gone.
     RefreshInterfaces,
-    /// Drop packets for these addresses even while they are open (Accept_Mode, RFC 9568 section 6.1).
+    /// Drop packets for these addresses even while they are open (Accept_Mode, RFC 9568 section
+    /// 6.1).
     SetNoAccept(Vec<IpAddr>),
     /// Pass packets for these addresses from these directors even while they are closed.
     SetLocalnode(Vec<IpAddr>, Vec<Mac>),
@@ -132,7 +136,8 @@ pub struct OperationId(pub u64);
 
 /// A kernel operation that may take longer than a lease renewal can wait.
 ///
-/// Operations on addresses, routes and devices must take effect in the order in which they were started.
+/// Operations on addresses, routes and devices must take effect in the order in which they were
+/// started.
 #[derive(Clone, Debug)]
 pub enum Operation {
     /// Program the IPVS services of these groups.
@@ -141,8 +146,9 @@ pub enum Operation {
     ReplayConnections(Vec<ServiceGroup>),
     /// Remove all IPVS services and stop the synchronization daemons.
     ShutDownIpvs,
-    /// Add or update the addresses with this lifetime, then add the routes. A rejected route is not a failure. Nor is a
-    /// rejected address, unless all are; report those with `Event::Rejections` first.
+    /// Add or update the addresses with this lifetime, then add the routes. A rejected route is not
+    /// a failure. Nor is a rejected address, unless all are; report those with `Event::Rejections`
+    /// first.
     AddAddresses(AddressSet, Duration),
     /// Remove the routes, then the addresses. Missing ones are ignored.
     RemoveAddresses(AddressSet),
@@ -223,7 +229,8 @@ impl AddressSet {
 /// The sockets and settings that an interface needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkSpec {
-    /// The parent and MAC address, if this is a virtual MAC device that hamesh creates. Its sockets only send.
+    /// The parent and MAC address, if this is a virtual MAC device that hamesh creates. Its sockets
+    /// only send.
     pub vmac: Option<(String, Mac)>,
     /// The families that need an ARP or NDP socket.
     pub families: BTreeSet<Family>,

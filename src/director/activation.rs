@@ -5,9 +5,9 @@
 //! release:  close the gate -> IPVS services -> priority-0 advertisement -> (lease record, Release) -> addresses
 //! ```
 //!
-//! The holder performs the steps in parentheses. Only the gate decides whether a VIP answers, so it opens last and
-//! closes first. IPVS and address changes are asynchronous. A release can overtake them, and their results are then
-//! ignored because no stage is waiting for their identifiers.
+//! The holder performs the steps in parentheses. Only the gate decides whether a VIP answers, so it
+//! opens last and closes first. IPVS and address changes are asynchronous. A release can overtake
+//! them, and their results are then ignored because no stage is waiting for their identifiers.
 
 use super::action::{Action, FenceOp, Hold, HostError, Operation, OperationId};
 use super::addresses::Addresses;
@@ -24,7 +24,8 @@ use hamesh_fencing::holder;
 use hamesh_raft::command::{FencingToken, GroupDefinition, GroupName};
 use std::collections::BTreeMap;
 
-/// The token of an anycast group that is served without a lease. It is lower than any granted token.
+/// The token of an anycast group that is served without a lease. It is lower than any granted
+/// token.
 pub(super) const UNFENCED_TOKEN: FencingToken = FencingToken(0);
 
 #[derive(Default)]
@@ -79,7 +80,8 @@ pub(super) enum ReleaseOutcome {
 }
 
 impl Activations {
-    /// Takes over a group from the previous process. `open` lists the definitions in the adopted gate.
+    /// Takes over a group from the previous process. `open` lists the definitions in the adopted
+    /// gate.
     pub(super) fn resume(
         &mut self,
         instances: &Instances,
@@ -106,7 +108,8 @@ impl Activations {
         }
     }
 
-    /// Claim, step 1: programs the IPVS services, so that the first client does not get a connection reset.
+    /// Claim, step 1: programs the IPVS services, so that the first client does not get a
+    /// connection reset.
     pub(super) fn claim(
         &mut self,
         cx: &mut Context,
@@ -173,8 +176,8 @@ impl Activations {
         self.set_stage(group, token, next);
     }
 
-    /// Claim, step 3: opens the gate. A gate transaction is expensive, so groups that are adding addresses at the same
-    /// time share one. The holder limits their number.
+    /// Claim, step 3: opens the gate. A gate transaction is expensive, so groups that are adding
+    /// addresses at the same time share one. The holder limits their number.
     pub(super) fn open_ready(&mut self, cx: &mut Context, instances: &Instances) {
         let is_adding =
             |activation: &Activation| matches!(activation.stage, Stage::AddingAddresses(_));
@@ -244,7 +247,8 @@ impl Activations {
         self.set_stage(group, token, Stage::Failed);
     }
 
-    /// Releases the group if its claim is still in progress. The holder would wait for the claim, and the kernel may hang.
+    /// Releases the group if its claim is still in progress. The holder would wait for the claim,
+    /// and the kernel may hang.
     pub(super) fn cancel_claim(&mut self, cx: &mut Context, instances: &Instances, group: &str) {
         if let Some(&Activation { token, .. }) = self
             .groups
@@ -285,7 +289,8 @@ impl Activations {
         cx.fence(FenceOp::Close(holds));
     }
 
-    /// Release, step 2: removes services and addresses, and makes the routers BACKUP, even if the gate did not close.
+    /// Release, step 2: removes services and addresses, and makes the routers BACKUP, even if the
+    /// gate did not close.
     pub(super) fn on_closed(
         &mut self,
         cx: &mut Context,
@@ -432,8 +437,8 @@ impl Activations {
     }
 }
 
-/// Whether `hold` is an anycast group without a lease. The gate must not hold it, because a reload may make its addresses
-/// exclusive.
+/// Whether `hold` is an anycast group without a lease. The gate must not hold it, because a reload
+/// may make its addresses exclusive.
 pub(super) fn bypasses_gate(hold: &Hold) -> bool {
     hold.token == UNFENCED_TOKEN
 }

@@ -1,7 +1,8 @@
 //! Keeps the host's addresses and routes in step with the claimed instances.
 //!
-//! Addresses have a finite lifetime and are refreshed while the lease is renewed, so they expire after a crash. Removal
-//! happens behind the closed gate. A handover therefore does not wait for it, and a failed removal is simply retried.
+//! Addresses have a finite lifetime and are refreshed while the lease is renewed, so they expire
+//! after a crash. Removal happens behind the closed gate. A handover therefore does not wait for
+//! it, and a failed removal is simply retried.
 
 use super::action::{AddressSet, HostError, Operation, OperationId, Placement};
 use super::context::{Context, earliest};
@@ -14,8 +15,9 @@ use std::time::Duration;
 
 /// Safe with any lease, because the kernel layer adds one second to each lifetime.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// Addresses normally live for one lease, because any process can flush the gate of a killed daemon. Refreshing
-/// thousands that often is expensive, so behind a persistent gate the lifetime grows with their number.
+/// Addresses normally live for one lease, because any process can flush the gate of a killed
+/// daemon. Refreshing thousands that often is expensive, so behind a persistent gate the lifetime
+/// grows with their number.
 const LIFETIME_PER_ADDRESS: Duration = Duration::from_millis(15);
 const MAX_LIFETIME: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -25,11 +27,13 @@ const MAX_CONCURRENT_REMOVALS: usize = 32;
 pub(super) struct Addresses {
     /// The configured lease duration.
     lease_duration: Duration,
-    /// The time by which the current lease is longer. It adds to each lifetime, but not to the refresh interval.
+    /// The time by which the current lease is longer. It adds to each lifetime, but not to the
+    /// refresh interval.
     lease_extension: Duration,
     persistent_gate: bool,
     installed: BTreeMap<InstanceName, AddressSet>,
-    /// The installed instances whose addresses are announced as routes. They attract traffic until they expire.
+    /// The installed instances whose addresses are announced as routes. They attract traffic until
+    /// they expire.
     announced: BTreeSet<InstanceName>,
     removals: Vec<Removal>,
     /// Interfaces on which another process may have deleted an address.
@@ -72,7 +76,8 @@ impl Addresses {
         self.lease_extension = ttl.saturating_sub(self.lease_duration);
     }
 
-    /// Records the instance's addresses as installed, so they are refreshed and later removed. Does not add them.
+    /// Records the instance's addresses as installed, so they are refreshed and later removed. Does
+    /// not add them.
     pub(super) fn adopt(&mut self, instance: &Instance) {
         self.installed
             .insert(instance.name().clone(), instance.address_set());
@@ -103,8 +108,8 @@ impl Addresses {
         }
     }
 
-    /// Applies a changed configuration or attachment, if the instance is installed. New addresses are added before old
-    /// ones are removed.
+    /// Applies a changed configuration or attachment, if the instance is installed. New addresses
+    /// are added before old ones are removed.
     pub(super) fn update(&mut self, cx: &mut Context, instance: &Instance) {
         let new = instance.address_set();
         let Some(installed) = self
@@ -116,7 +121,8 @@ impl Addresses {
         };
         let mut old = std::mem::replace(installed, new.clone());
 
-        // The kernel cannot change the prefix or peer of an IPv6 address, and rejects a second route to a destination.
+        // The kernel cannot change the prefix or peer of an IPv6 address, and rejects a second
+        // route to a destination.
         let mut conflicting = old.clone();
         retain_addresses(&mut conflicting, |interface, old| {
             let differs = |new: &Vip| {
@@ -124,7 +130,8 @@ impl Addresses {
             };
             old.address.is_ipv6() && find(&new, interface, old).is_some_and(differs)
         });
-        // Deleting an address silently clears the source of its routes, so in that case all routes are replaced.
+        // Deleting an address silently clears the source of its routes, so in that case all routes
+        // are replaced.
         if conflicting.placements.is_empty() {
             subtract(&mut conflicting, &new);
         }
@@ -144,7 +151,8 @@ impl Addresses {
             routing,
         }: AddressSet,
     ) {
-        // Routes are queued separately, because only a remaining address has to stay behind the gate.
+        // Routes are queued separately, because only a remaining address has to stay behind the
+        // gate.
         for set in [
             AddressSet {
                 routing,
@@ -185,7 +193,8 @@ impl Addresses {
         lifetime + self.lease_extension
     }
 
-    /// Refreshes the addresses when due. `after_gap` is true if the gate had expired, which may have aborted a refresh.
+    /// Refreshes the addresses when due. `after_gap` is true if the gate had expired, which may
+    /// have aborted a refresh.
     pub(super) fn on_renewed(&mut self, cx: &mut Context, after_gap: bool) {
         if after_gap {
             self.refresh_after = cx.now();
@@ -292,7 +301,8 @@ impl Addresses {
                     .extend(vips);
             }
         }
-        // The kernel sends no event when it drops a route together with the address that reached its gateway.
+        // The kernel sends no event when it drops a route together with the address that reached
+        // its gateway.
         let routing = self
             .installed
             .values()
@@ -315,7 +325,8 @@ impl Addresses {
             .for_each(|removal| (removal.retry_at, removal.error) = (None, None));
     }
 
-    /// The result of removing the addresses, or `None` until each queued removal has been attempted.
+    /// The result of removing the addresses, or `None` until each queued removal has been
+    /// attempted.
     pub(super) fn removal_result(&self) -> Option<Result<(), HostError>> {
         let addresses = self
             .removals

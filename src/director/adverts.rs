@@ -75,7 +75,8 @@ impl AdvertChannel {
         if header.destination.is_multicast() && header.destination != config.multicast_group() {
             return Err(Discard::Destination);
         }
-        // This precedes authentication, so that a routed copy cannot use up the sequence number of the original.
+        // This precedes authentication, so that a routed copy cannot use up the sequence number of
+        // the original.
         self.codec.validate_header(header)?;
         match (&mut self.ah, &packet.ah_ip_header, &mut self.hmac) {
             (Some(ah), Some(ip_header), _) => self
@@ -148,7 +149,8 @@ impl AdvertChannel {
             destination,
             ttl,
         } = header;
-        // keepalived ignores an advertisement whose address list differs from its own, so each known list gets a copy.
+        // keepalived ignores an advertisement whose address list differs from its own, so each
+        // known list gets a copy.
         let alternates = self
             .address_lists
             .alternates(cx.now())

@@ -1,8 +1,9 @@
 //! Serves anycast instances without a lease: `quorum_loss = "serve"`.
 //!
-//! Such an instance uses its lease like any other while there is a quorum. When the session ends, the director keeps its
-//! addresses and services, until the next grant replaces the fallback in the same way. The gate ignores these addresses,
-//! so this module never opens or arms it, and cannot affect an exclusive group.
+//! Such an instance uses its lease like any other while there is a quorum. When the session ends,
+//! the director keeps its addresses and services, until the next grant replaces the fallback in the
+//! same way. The gate ignores these addresses, so this module never opens or arms it, and cannot
+//! affect an exclusive group.
 
 use super::action::Action;
 use super::activation::{Activations, ReleaseOutcome, UNFENCED_TOKEN};
@@ -21,7 +22,8 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long after a poll addresses may be refreshed, and MASTER scripts may start.
 const VALIDITY: Duration = Duration::from_secs(1);
-/// A starting director waits this long for a lease, because its state may be too old to show that it is drained.
+/// A starting director waits this long for a lease, because its state may be too old to show that
+/// it is drained.
 const START_DELAY: Duration = Duration::from_secs(1);
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -58,7 +60,8 @@ impl AnycastFallback {
         self.poll_at
     }
 
-    /// Takes over a group that the holder unclaims, if that is because its session has ended. Returns true if so.
+    /// Takes over a group that the holder unclaims, if that is because its session has ended.
+    /// Returns true if so.
     pub(super) fn take_over(&mut self, parts: &mut Parts<'_>, group: &str) -> bool {
         let is_announced = |instance: &Instance| instance.route_stage() == RouteStage::Serving;
         let takes_over = parts.holder.is_closing_gate()

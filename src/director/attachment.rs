@@ -17,7 +17,8 @@ pub(super) struct Attachment {
     pub(super) status: InterfaceStatus,
     /// The source address of advertisements.
     pub(super) primary_address: Option<IpAddr>,
-    /// The source address of probes. Hosts cannot reply to an address that is not assigned to the interface.
+    /// The source address of probes. Hosts cannot reply to an address that is not assigned to the
+    /// interface.
     pub(super) probe_address: Option<IpAddr>,
     /// Tracked secondary interfaces that are down or missing.
     pub(super) unavailable: Vec<String>,
@@ -30,7 +31,8 @@ struct Port {
     placement: Placement,
     mac: Option<Mac>,
     forwards_ipv6: bool,
-    /// The interface name in the configuration. For the instance's virtual MAC device, this is its parent.
+    /// The interface name in the configuration. For the instance's virtual MAC device, this is its
+    /// parent.
     configured_name: String,
 }
 
@@ -170,7 +172,8 @@ impl Attachment {
     }
 }
 
-/// Prefers the configured source, then this node's entry in the unicast peer list, then the interface's first address.
+/// Prefers the configured source, then this node's entry in the unicast peer list, then the
+/// interface's first address.
 fn primary_address(config: &InstanceConfig, link: &Link) -> Option<IpAddr> {
     if let Some(source) = config.source {
         return (!config.track_src_ip || link.own_addresses.contains(&source)).then_some(source);

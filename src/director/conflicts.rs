@@ -1,7 +1,7 @@
 //! Address conflict detection (RFC 5227 section 2.4) for the VIPs of MASTER instances.
 //!
-//! A switch does not show a MASTER the replies that another host sends to clients. The MASTER therefore probes its own
-//! VIPs in turn, and announces them again if another host replies.
+//! A switch does not show a MASTER the replies that another host sends to clients. The MASTER
+//! therefore probes its own VIPs in turn, and announces them again if another host replies.
 
 use super::action::{Action, SuspectedConflict};
 use super::context::Context;
@@ -92,7 +92,8 @@ impl Conflicts {
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context, instances: &Instances) {
-        // Linux answers ARP for a local address on every interface, so the suspect may be this host.
+        // Linux answers ARP for a local address on every interface, so the suspect may be this
+        // host.
         if cx.take_expired(&mut self.verify_at)
             && let Some(suspect) = self.suspect.take()
         {

@@ -1,8 +1,9 @@
 //! Decides when the holder sends its IPVS connections to the other directors.
 //!
-//! With connection sync, the kernel reports a connection only while packets pass. A director that starts later does not
-//! learn of idle connections, and would reset them after a takeover. The holder therefore replays its connections when
-//! another director starts, and again before a planned move. The move waits for that in the holder's withdrawal step.
+//! With connection sync, the kernel reports a connection only while packets pass. A director that
+//! starts later does not learn of idle connections, and would reset them after a takeover. The
+//! holder therefore replays its connections when another director starts, and again before a
+//! planned move. The move waits for that in the holder's withdrawal step.
 
 use super::action::{Operation, OperationId};
 use super::activation::Activations;
@@ -38,7 +39,8 @@ impl ConnectionReplays {
     }
 }
 
-/// Replays the connections of all open groups if a director other than `node` has a new session in `after`.
+/// Replays the connections of all open groups if a director other than `node` has a new session in
+/// `after`.
 pub(super) fn replay_to_new_directors(
     cx: &mut Context,
     instances: &Instances,

@@ -77,8 +77,9 @@ impl Context {
 
     /// Takes as many holder events as can be processed together.
     ///
-    /// A batch ends before a `Campaign` that would cancel an earlier `Resign`. Otherwise the holder would keep the lease,
-    /// and routers that have already left MASTER would wait forever for a new grant.
+    /// A batch ends before a `Campaign` that would cancel an earlier `Resign`. Otherwise the holder
+    /// would keep the lease, and routers that have already left MASTER would wait forever for a new
+    /// grant.
     pub(super) fn take_holder_batch(&mut self) -> Vec<holder::Event> {
         let mut resigned = BTreeSet::new();
         let end = self.holder_events.iter().position(|event| {

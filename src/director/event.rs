@@ -23,7 +23,8 @@ use std::sync::Arc;
 /// Identifies a LAN by interface name and address family.
 pub type LanId = (String, Family);
 
-/// The newest revision of `cluster.toml` whose text this node has seen, or has given up waiting for.
+/// The newest revision of `cluster.toml` whose text this node has seen, or has given up waiting
+/// for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownRevision {
     /// Its number, or 0.
@@ -39,10 +40,12 @@ pub enum Event {
     Tick,
     /// An operation has finished.
     Completed(OperationId, Result<(), HostError>),
-    /// The kernel has rejected these addresses or, where there is no error, has accepted them after all.
+    /// The kernel has rejected these addresses or, where there is no error, has accepted them after
+    /// all.
     Rejections(BTreeMap<IpAddr, Option<HostError>>),
 
-    /// The last applied log index, the replicated state at that index, and the effective membership.
+    /// The last applied log index, the replicated state at that index, and the effective
+    /// membership.
     Applied(u64, Arc<State>, Membership),
     /// A lease message for the holder.
     Message(NodeId, Message),
@@ -53,8 +56,8 @@ pub enum Event {
     Packet(VrrpPacket),
     /// An ARP or NDP packet has arrived.
     Neighbour(NeighbourPacket),
-    /// The state of a watched interface, or `None` if it does not exist. Also sent, with an unchanged state, after an
-    /// address or route has been deleted.
+    /// The state of a watched interface, or `None` if it does not exist. Also sent, with an
+    /// unchanged state, after an address or route has been deleted.
     Link(String, Option<Link>),
     /// Another host answers for a VIP.
     Conflict(SuspectedConflict),
@@ -65,13 +68,16 @@ pub enum Event {
 
     /// The combined result of an instance's trackers.
     Track(InstanceName, TrackEffect),
-    /// True if this director reaches far fewer of an instance's real servers than other directors do.
+    /// True if this director reaches far fewer of an instance's real servers than other directors
+    /// do.
     PathDegraded(InstanceName, bool),
-    /// The services of an anycast instance equal those of the other directors, so the instance may be announced.
+    /// The services of an anycast instance equal those of the other directors, so the instance may
+    /// be announced.
     ServicesReady(InstanceName),
     /// Switch to this configuration.
     Reload(Arc<Config>),
-    /// The node has learned the text of a revision of `cluster.toml`. Send the first one before the node registers.
+    /// The node has learned the text of a revision of `cluster.toml`. Send the first one before the
+    /// node registers.
     Revision(KnownRevision),
     /// Hand over all groups and clean up the host.
     Stop,

@@ -1,7 +1,9 @@
-//! Measures failovers on the node that takes over: from the previous holder's last packet to the entry into MASTER.
+//! Measures failovers on the node that takes over: from the previous holder's last packet to the
+//! entry into MASTER.
 //!
-//! A holder that resigns sends a packet right after it has stopped serving, so the measurement is the outage. A holder
-//! that falls silent may have served for a while after its last advertisement, so the measurement is an upper bound.
+//! A holder that resigns sends a packet right after it has stopped serving, so the measurement is
+//! the outage. A holder that falls silent may have served for a while after its last advertisement,
+//! so the measurement is an upper bound.
 
 use super::status::FailoverDurations;
 use hamesh_fencing::clock::LeaseInstant;
@@ -17,7 +19,8 @@ pub(super) enum FailoverTimer {
 }
 
 impl FailoverTimer {
-    /// Notes a priority-0 advertisement or a `TransferReady`. A holder sends both, and the first one counts.
+    /// Notes a priority-0 advertisement or a `TransferReady`. A holder sends both, and the first
+    /// one counts.
     pub(super) fn on_resigned(&mut self, at: LeaseInstant) {
         if !matches!(self, Self::Resigned(_)) {
             *self = Self::Resigned(at);

@@ -1,4 +1,5 @@
-//! Derives groups from a configuration. A group is the unit of a lease: a sync group, or an instance outside any.
+//! Derives groups from a configuration. A group is the unit of a lease: a sync group, or an
+//! instance outside any.
 
 use crate::config::{Config, InstanceConfig};
 use crate::model::InstanceName;
@@ -16,7 +17,8 @@ pub(super) fn local_instances(config: &Config, group: &str) -> Vec<InstanceName>
     names
 }
 
-/// The definition under which this node requests the lease of `group`, or `None` if it is not a candidate.
+/// The definition under which this node requests the lease of `group`, or `None` if it is not a
+/// candidate.
 pub fn lease_definition(config: &Config, group: &str) -> Option<GroupDefinition> {
     merge_definitions(
         config
@@ -50,10 +52,11 @@ pub fn localnode_addresses(config: &Config) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Decides whether a new process may resume the session in `record`, behind the existing gate `gate`.
+/// Decides whether a new process may resume the session in `record`, behind the existing gate
+/// `gate`.
 ///
-/// Returns the definitions of the recorded groups' instances. The caller must check that the gate holds nothing else,
-/// because the director can only close addresses that are in its configuration.
+/// Returns the definitions of the recorded groups' instances. The caller must check that the gate
+/// holds nothing else, because the director can only close addresses that are in its configuration.
 pub fn resumable(
     config: &Config,
     record: &LeaseRecord,
@@ -78,8 +81,9 @@ pub fn resumable(
         .collect()
 }
 
-/// The VIPs that the session in `record` keeps, as pairs of device name and address. A copy on another device belongs
-/// to an earlier configuration. The caller must remove it, because the director does not know about it.
+/// The VIPs that the session in `record` keeps, as pairs of device name and address. A copy on
+/// another device belongs to an earlier configuration. The caller must remove it, because the
+/// director does not know about it.
 pub fn resumed_addresses<'a>(
     config: &'a Config,
     record: &LeaseRecord,

@@ -1,7 +1,8 @@
 //! Moves the host routes of a routed or anycast group ahead of its lease.
 //!
-//! The announcement of such a VIP is its address, which a routing daemon exports. Routers need much longer to change
-//! their paths than directors need to hand over a lease. A planned move therefore starts with the routes:
+//! The announcement of such a VIP is its address, which a routing daemon exports. Routers need much
+//! longer to change their paths than directors need to hand over a lease. A planned move therefore
+//! starts with the routes:
 //!
 //! ```text
 //! holder      serving --| withdrawn, still serving ---| gate closed
@@ -10,8 +11,8 @@
 //!                       PrepareTransfer               withdrawal_delay later
 //! ```
 //!
-//! This module only changes addresses and routes. `Holder` keeps the gate open during the withdrawal delay, but never
-//! beyond the lease.
+//! This module only changes addresses and routes. `Holder` keeps the gate open during the
+//! withdrawal delay, but never beyond the lease.
 
 use super::activation::Activations;
 use super::addresses::Addresses;

@@ -40,12 +40,14 @@ pub(super) struct Instance {
     last_source: Option<IpAddr>,
     /// A director on the VIPs' LAN, if this one is known to be on another.
     off_lan: Option<NodeId>,
-    /// The addresses that the kernel rejected when they were last added. A standby keeps them until its link changes.
+    /// The addresses that the kernel rejected when they were last added. A standby keeps them until
+    /// its link changes.
     rejected: BTreeMap<IpAddr, HostError>,
     /// True if another candidate can add more of the group's addresses, or has not tried yet.
     yields: bool,
     tracking: Tracking,
-    /// The availability of its group as last passed to the router, or `None` before the router has started.
+    /// The availability of its group as last passed to the router, or `None` before the router has
+    /// started.
     available: Option<bool>,
     /// The token of the latest claim.
     token: Option<FencingToken>,
@@ -56,7 +58,8 @@ pub(super) struct Instance {
     failover_timer: FailoverTimer,
 }
 
-/// Where an instance stands in a planned move of its host routes. A VRRP instance is always [`Self::Serving`].
+/// Where an instance stands in a planned move of its host routes. A VRRP instance is always
+/// [`Self::Serving`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RouteStage {
     /// Announced behind the closed gate, before the claim.
@@ -70,9 +73,11 @@ pub(super) enum RouteStage {
 struct Tracking {
     priority: u8,
     fault: bool,
-    /// True until the trackers have a first result. The instance is then in FAULT, but that is not notified.
+    /// True until the trackers have a first result. The instance is then in FAULT, but that is not
+    /// notified.
     pending: bool,
-    /// True until the anycast services equal those of the other directors. Like `pending`, this is a silent FAULT.
+    /// True until the anycast services equal those of the other directors. Like `pending`, this is
+    /// a silent FAULT.
     services_pending: bool,
     path_degraded: bool,
     /// Whether the guarded keepalived is MASTER, once that is known.
@@ -102,7 +107,8 @@ pub(super) struct Inherited {
     pub(super) replaced: Option<Instance>,
 }
 
-/// The reason for the start of a VRRP instance, which decides how long it waits before it requests a lease.
+/// The reason for the start of a VRRP instance, which decides how long it waits before it requests
+/// a lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StartMode {
     /// It waits for `startup_delay`, and then listens for other routers.
@@ -280,7 +286,8 @@ impl Instance {
         match self.stage {
             RouteStage::Incoming => routing = Routing::default(),
             RouteStage::Serving => {}
-            // The address is the announcement. Routing daemons ignore a `local` route, which also delivers packets.
+            // The address is the announcement. Routing daemons ignore a `local` route, which also
+            // delivers packets.
             RouteStage::Withdrawn => {
                 placements.clear();
                 routing.routes.splice(
@@ -426,7 +433,8 @@ impl Instance {
         }
     }
 
-    /// The priority as a candidate for the lease. With 0 the leader moves the lease even if no candidate preempts.
+    /// The priority as a candidate for the lease. With 0 the leader moves the lease even if no
+    /// candidate preempts.
     pub(super) fn candidate_priority(&self) -> u8 {
         if self.tracking.path_degraded || self.yields {
             0
@@ -477,7 +485,8 @@ impl Instance {
         }
     }
 
-    /// Adopts the state and priority of the guarded keepalived. Returns true if the priority has changed.
+    /// Adopts the state and priority of the guarded keepalived. Returns true if the priority has
+    /// changed.
     pub(super) fn follow_keepalived(
         &mut self,
         cx: &mut Context,
@@ -509,7 +518,8 @@ impl Instance {
         self.tracking.priority != previous
     }
 
-    /// Validates a packet and queues it for the router. Returns true if it has a new address list to save.
+    /// Validates a packet and queues it for the router. Returns true if it has a new address list
+    /// to save.
     pub(super) fn receive(
         &mut self,
         cx: &mut Context,

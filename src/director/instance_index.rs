@@ -17,7 +17,8 @@ pub(super) struct InstanceIndex {
 #[derive(Default)]
 struct InterfaceIndex {
     users: BTreeSet<InstanceName>,
-    /// Only for instances whose primary interface this is. If two share a key during a reload, the newer one owns it.
+    /// Only for instances whose primary interface this is. If two share a key during a reload, the
+    /// newer one owns it.
     owners: BTreeMap<Key, InstanceName>,
 }
 

@@ -1,6 +1,7 @@
 //! All VRRP instances of a director, and the rules that tie the instances of a group together.
 //!
-//! A group is a candidate for its lease only while all of its routers are. If one instance has a fault, all enter FAULT.
+//! A group is a candidate for its lease only while all of its routers are. If one instance has a
+//! fault, all enter FAULT.
 
 use super::action::{Action, HostError};
 use super::context::Context;
@@ -38,7 +39,8 @@ const MIN_PASS_INTERVAL: Duration = Duration::from_millis(50);
 const PASS_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(400);
 
 pub(super) struct Instances {
-    /// The latest configuration. During a reload, instances keep their previous one until their lease allows the change.
+    /// The latest configuration. During a reload, instances keep their previous one until their
+    /// lease allows the change.
     config: Arc<Config>,
     instances: BTreeMap<InstanceName, Instance>,
     index: InstanceIndex,
@@ -145,7 +147,8 @@ impl Instances {
         )
     }
 
-    /// Returns true if an instance's configuration, attachment or availability has changed since the last call.
+    /// Returns true if an instance's configuration, attachment or availability has changed since
+    /// the last call.
     pub(super) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.changed)
     }
@@ -198,7 +201,8 @@ impl Instances {
         let Some(instance) = self.instances.get_mut(name) else {
             return RouterEffects::default();
         };
-        // A resumed instance is about to be MASTER again, and an unavailable one is about to enter FAULT.
+        // A resumed instance is about to be MASTER again, and an unavailable one is about to enter
+        // FAULT.
         let transient = matches!(event, router::Event::Start { resumed } if resumed || !instance.is_available());
         let effects = instance.handle(cx, event, &mut self.failovers);
         self.timers.set(name, instance.router().next_deadline());
@@ -258,7 +262,8 @@ impl Instances {
         }
     }
 
-    /// Sets the longest time for which the holder of `group` keeps serving after its successor has been named.
+    /// Sets the longest time for which the holder of `group` keeps serving after its successor has
+    /// been named.
     pub(super) fn update_withdrawal_delay(&self, cx: &mut Context, group: &str) {
         let mut delay = self.configured_withdrawal_delay(group);
         if delay.is_zero() && !self.synchronised_services(group).is_empty() {
@@ -283,7 +288,8 @@ impl Instances {
             .collect()
     }
 
-    /// The services whose connections the next holder needs. Anycast directors find a connection's server by its hash.
+    /// The services whose connections the next holder needs. Anycast directors find a connection's
+    /// server by its hash.
     pub(super) fn synchronised_services(&self, group: &str) -> Vec<ServiceGroup> {
         if self.config.ipvs.sync.is_none() || split_anycast_group(group).is_some() {
             return Vec::new();
@@ -495,7 +501,8 @@ impl Instances {
         }
     }
 
-    /// Sets the configuration that the following methods move the instances to. Returns the previous one.
+    /// Sets the configuration that the following methods move the instances to. Returns the
+    /// previous one.
     pub(super) fn set_config(&mut self, config: Arc<Config>) -> Arc<Config> {
         self.track_effects.retain(|name, _| {
             config
@@ -522,7 +529,8 @@ impl Instances {
         &self.withheld
     }
 
-    /// Withdraws the requests for the leases of `groups`, and renews those of the groups that were withheld before.
+    /// Withdraws the requests for the leases of `groups`, and renews those of the groups that were
+    /// withheld before.
     pub(super) fn set_withheld(&mut self, cx: &mut Context, groups: BTreeSet<GroupName>) {
         for group in groups.difference(&self.withheld) {
             cx.push_holder_event(holder::Event::Resign(group.clone()));
@@ -542,7 +550,8 @@ impl Instances {
         }
     }
 
-    /// Creates, replaces or deletes an instance according to the configuration. [`Self::finish_update`] must follow.
+    /// Creates, replaces or deletes an instance according to the configuration.
+    /// [`Self::finish_update`] must follow.
     pub(super) fn replace(&mut self, cx: &mut Context, name: &str, links: &Links) {
         let replaced = self.instances.remove(name);
         self.timers.set(name, None);
@@ -553,7 +562,8 @@ impl Instances {
                 old.notify(cx, EventKind::Deleted);
             }
         }
-        // A legacy peer of the same virtual router may still need the lists that were learned from it.
+        // A legacy peer of the same virtual router may still need the lists that were learned from
+        // it.
         let address_lists = replaced.as_ref().and_then(|old| {
             let same_router = self.config.local_instance(name)?.definition() == *old.definition();
             same_router.then(|| old.address_lists().clone())

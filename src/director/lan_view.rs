@@ -38,7 +38,8 @@ impl<'a> LanView<'a> {
         self.instances.iter().any(Instance::is_available)
     }
 
-    /// Returns the port on the LAN of a VRRP instance that has `host`. A link-local host is on the first IPv6 LAN.
+    /// Returns the port on the LAN of a VRRP instance that has `host`. A link-local host is on the
+    /// first IPv6 LAN.
     pub fn port_to(self, host: IpAddr) -> Option<LanPort> {
         let has_host = |instance: &&Instance| {
             let config = instance.config();
@@ -63,7 +64,8 @@ impl<'a> LanView<'a> {
         ))
     }
 
-    /// Whether `packet` maps a VIP to the peer. While the peer's MAC address is unknown, any host may be the peer.
+    /// Whether `packet` maps a VIP to the peer. While the peer's MAC address is unknown, any host
+    /// may be the peer.
     pub fn is_vip_of_peer(self, packet: &NeighbourPacket) -> bool {
         let Some(instance) = self.instances.with_vip(&packet.interface, packet.address) else {
             return false;
@@ -79,7 +81,8 @@ impl<'a> LanView<'a> {
                 .any(|mac| mac == packet.mac)
     }
 
-    /// The time of the peer's last advertisement. While its address is unknown, any router may be the peer.
+    /// The time of the peer's last advertisement. While its address is unknown, any router may be
+    /// the peer.
     pub fn peer_advertised_at(self) -> Option<LeaseInstant> {
         // The source address of a guarded keepalived may differ from the published one.
         let is_guard = self.instances.config().node.guard;

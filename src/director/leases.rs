@@ -17,8 +17,8 @@ const HOLDER_QUERY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One list of holder actions in the course of being performed.
 ///
-/// After a fencing step has failed, the iterator skips every action that would open the gate, keep it open, or let
-/// another node take over. Actions that close the gate still run.
+/// After a fencing step has failed, the iterator skips every action that would open the gate, keep
+/// it open, or let another node take over. Actions that close the gate still run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ActionSequence {
     actions: VecDeque<holder::Action>,
@@ -41,13 +41,15 @@ impl ActionSequence {
         holder::Event::FencingFailed
     }
 
-    /// Notes that the gate could not be closed for a group or an address. Returns the event for the holder.
+    /// Notes that the gate could not be closed for a group or an address. Returns the event for the
+    /// holder.
     pub fn on_close_failed(&mut self) -> holder::Event {
         self.gate_failed = true;
         holder::Event::FencingFailed
     }
 
-    /// The event that confirms `CloseGate`. There is none while the old record exists, so the holder repeats both steps.
+    /// The event that confirms `CloseGate`. There is none while the old record exists, so the
+    /// holder repeats both steps.
     pub fn on_gate_closed(&self) -> Option<holder::Event> {
         (!self.record_failed).then_some(holder::Event::GateClosed)
     }
@@ -103,7 +105,8 @@ impl Leases {
         self.query_at
     }
 
-    /// Passes the queued events to the holder. One batch costs one pass over all groups and one write of the record.
+    /// Passes the queued events to the holder. One batch costs one pass over all groups and one
+    /// write of the record.
     pub(super) fn run_batch(&mut self, cx: &mut Context) {
         let mut events = cx.take_holder_batch();
         if cx.take_expired(&mut self.tick_at) {
@@ -125,7 +128,8 @@ impl Leases {
         self.sequence.next()
     }
 
-    /// Takes the [`holder::Action::Unclaim`]s that are next in line, so that they can share a gate transaction.
+    /// Takes the [`holder::Action::Unclaim`]s that are next in line, so that they can share a gate
+    /// transaction.
     pub(super) fn next_unclaims(&mut self) -> impl Iterator<Item = (GroupName, FencingToken)> {
         std::iter::from_fn(|| {
             let holder::Action::Unclaim(group, token) = self.sequence.actions.front()?.clone()
@@ -160,12 +164,14 @@ impl Leases {
         }
     }
 
-    /// Call this when a router starts waiting for an advertisement, or a group may have a new holder.
+    /// Call this when a router starts waiting for an advertisement, or a group may have a new
+    /// holder.
     pub(super) fn schedule_holder_query(&mut self, cx: &Context) {
         self.query_at.get_or_insert(cx.now());
     }
 
-    /// Queries the voters about the holders of groups whose routers are waiting for an advertisement.
+    /// Queries the voters about the holders of groups whose routers are waiting for an
+    /// advertisement.
     pub(super) fn poll_holder_query(&mut self, cx: &mut Context, instances: &Instances) {
         if !cx.take_expired(&mut self.query_at) {
             return;

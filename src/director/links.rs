@@ -1,8 +1,9 @@
 //! Network interfaces: their state, and the steps that make one usable.
 //!
-//! A virtual MAC device is created, attached to the gate, and only then brought up. In any other order its first
-//! packet could teach switches a MAC address that belongs to the current MASTER. Other interfaces skip the first step.
-//! An interface that reappears with another index starts over.
+//! A virtual MAC device is created, attached to the gate, and only then brought up. In any other
+//! order its first packet could teach switches a MAC address that belongs to the current MASTER.
+//! Other interfaces skip the first step. An interface that reappears with another index starts
+//! over.
 
 use super::action::{Action, FenceOp, HostError, LinkSpec, LinkWatchSet, Operation, OperationId};
 use super::context::{Context, earliest};
@@ -89,7 +90,8 @@ impl Links {
             .as_ref()
     }
 
-    /// Sets the required interfaces: those that `configs` expect to exist, and the virtual MAC devices of `running`.
+    /// Sets the required interfaces: those that `configs` expect to exist, and the virtual MAC
+    /// devices of `running`.
     pub(super) fn require<'a>(
         &mut self,
         cx: &mut Context,
@@ -283,7 +285,8 @@ impl Links {
         None
     }
 
-    /// The result of opening those interfaces of `config` that exist, or `None` while that is in progress.
+    /// The result of opening those interfaces of `config` that exist, or `None` while that is in
+    /// progress.
     pub(super) fn open_result(&self, config: &Config) -> Option<Result<(), HostError>> {
         let names = config
             .instances
@@ -295,7 +298,8 @@ impl Links {
         }))
     }
 
-    /// The result of deleting the obsolete virtual MAC devices, or `None` while that is in progress.
+    /// The result of deleting the obsolete virtual MAC devices, or `None` while that is in
+    /// progress.
     pub(super) fn delete_result(&self) -> Option<Result<(), HostError>> {
         outcome(self.entries.values().filter(|entry| entry.obsolete))
     }

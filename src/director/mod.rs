@@ -1,9 +1,11 @@
 //! The director: decides which VIPs this node serves, and in which order the host is changed.
 //!
-//! [`Director`] connects the VRRP routers to the lease holder. It performs no I/O and reads no clock. The daemon drives
-//! it from `failover`, and the simulator drives the same code against a model of the kernel.
+//! [`Director`] connects the VRRP routers to the lease holder. It performs no I/O and reads no
+//! clock. The daemon drives it from `failover`, and the simulator drives the same code against a
+//! model of the kernel.
 //!
-//! This file only dispatches between the parts. Start reading at `activation.rs`, the claim and release sequence.
+//! This file only dispatches between the parts. Start reading at `activation.rs`, the claim and
+//! release sequence.
 
 mod action;
 mod activation;
@@ -99,7 +101,8 @@ pub struct Setup {
     pub timing: LeaseTiming,
     /// The configuration.
     pub config: Arc<Config>,
-    /// The session to resume; see [`resumable`]. The addresses and services of all other groups must be gone.
+    /// The session to resume; see [`resumable`]. The addresses and services of all other groups
+    /// must be gone.
     pub resumed: Option<LeaseRecord>,
     /// The definitions that are open in an adopted gate.
     pub open_definitions: Vec<GroupDefinition>,
@@ -117,15 +120,16 @@ pub struct Setup {
 
 /// The state machine of one director.
 ///
-/// Queue inputs with [`Self::handle_event`], then call [`Self::poll_action`] until it returns `None`. Send
-/// [`Event::Tick`] at [`Self::next_deadline`].
+/// Queue inputs with [`Self::handle_event`], then call [`Self::poll_action`] until it returns
+/// `None`. Send [`Event::Tick`] at [`Self::next_deadline`].
 pub struct Director {
     node: NodeId,
     cluster: Arc<State>,
     inputs: VecDeque<Event>,
     phase: Phase,
     cx: Context,
-    /// A guard has to poll, because the gate has no notification for the advertisements that it records.
+    /// A guard has to poll, because the gate has no notification for the advertisements that it
+    /// records.
     poll_keepalived_at: Option<LeaseInstant>,
 
     instances: Instances,
@@ -228,10 +232,12 @@ impl Director {
         self.inputs.push_back(event);
     }
 
-    /// Processes queued work until there is an action, or returns `None` when idle. `now` must be the current time.
+    /// Processes queued work until there is an action, or returns `None` when idle. `now` must be
+    /// the current time.
     pub fn poll_action(&mut self, now: LeaseInstant, unix_time: Duration) -> Option<Action> {
         self.cx.set_time(now, unix_time);
-        // A step runs only after all earlier actions, so it always sees the results of their fence operations.
+        // A step runs only after all earlier actions, so it always sees the results of their fence
+        // operations.
         while !self.cx.has_actions() && !self.is_idle() {
             self.phase = self.step();
         }
@@ -330,7 +336,8 @@ impl Director {
         earliest(timers).filter(|_| self.shutdown != Some(Shutdown::Finished))
     }
 
-    /// When the lease next needs attention. A caller that limits its CPU use must still poll by then.
+    /// When the lease next needs attention. A caller that limits its CPU use must still poll by
+    /// then.
     pub fn lease_deadline(&self) -> Option<LeaseInstant> {
         let is_urgent =
             |event: &Event| !matches!(event, Event::Tick | Event::Packet(_) | Event::Neighbour(_));
@@ -441,7 +448,8 @@ impl Director {
                 Phase::Routers { budget: budget - 1 }
             }
             Phase::Maintenance => {
-                // Each task can create work for the others, so they repeat until none has an action.
+                // Each task can create work for the others, so they repeat until none has an
+                // action.
                 for task in [
                     Self::poll_host,
                     Self::poll_reload,
@@ -687,7 +695,8 @@ impl Director {
             &self.cluster,
             session,
         );
-        // Queued holder events may complete a handover, which is more urgent than removing addresses.
+        // Queued holder events may complete a handover, which is more urgent than removing
+        // addresses.
         if !self.cx.has_holder_events() {
             self.addresses.poll(&mut self.cx);
         }

@@ -1,8 +1,9 @@
-//! Keeps a director with an outdated `cluster.toml` from bringing back a VIP that the cluster has removed.
+//! Keeps a director with an outdated `cluster.toml` from bringing back a VIP that the cluster has
+//! removed.
 //!
-//! Until the director has the text of the current revision, it requests no group that lacks a holder. A group with a
-//! holder still exists, so the director remains its standby. Once it has the text, it only omits the removed groups,
-//! even if it cannot install that text.
+//! Until the director has the text of the current revision, it requests no group that lacks a
+//! holder. A group with a holder still exists, so the director remains its standby. Once it has the
+//! text, it only omits the removed groups, even if it cannot install that text.
 
 use super::context::Context;
 use super::event::KnownRevision;
@@ -40,7 +41,8 @@ impl OutdatedGroups {
             .current()
             .is_some_and(|current| current.number > known.number);
 
-        // Without a session the log may be replaying, so a holder in an earlier state proves nothing.
+        // Without a session the log may be replaying, so a holder in an earlier state proves
+        // nothing.
         let mut withheld = if !self.is_behind {
             removed_groups(instances, &known.removed)
         } else if was_behind && holder.live_session().is_some() {

@@ -24,7 +24,8 @@ pub struct PeerLinkState {
     pub probe_address: Option<IpAddr>,
     /// The MAC address of the interface.
     pub mac: Option<Mac>,
-    /// Whether a VIP is in a subnet of the interface. `None` if the interface has no carrier or the director has failed.
+    /// Whether a VIP is in a subnet of the interface. `None` if the interface has no carrier or the
+    /// director has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_vip_subnet: Option<bool>,
     /// The hosts that it reaches on the LAN.
@@ -75,7 +76,8 @@ impl PeerLinks {
         links
     }
 
-    /// Each director's reachability by group, for the grantor. In a sync group the worst LAN counts.
+    /// Each director's reachability by group, for the grantor. In a sync group the worst LAN
+    /// counts.
     pub fn lan_reports(&self) -> BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>> {
         let mut reports: BTreeMap<_, BTreeMap<_, LanReachability>> = BTreeMap::new();
         for (instance, states) in &self.groups {
@@ -127,8 +129,8 @@ impl PeerLinks {
             .map(|(node, state)| (*node, state))
     }
 
-    /// Fills in addresses from `previous`. Gossip forgets a node that fails or restarts, but its advertisements must still
-    /// be recognised as a member's.
+    /// Fills in addresses from `previous`. Gossip forgets a node that fails or restarts, but its
+    /// advertisements must still be recognised as a member's.
     pub(super) fn with_addresses_from(mut self, previous: &Self) -> Self {
         for (instance, states) in &previous.groups {
             let current = self.groups.entry(instance.clone()).or_default();

@@ -36,7 +36,8 @@ struct Lan {
     monitor: ReachabilityMonitor,
     source: Option<IpAddr>,
     mac: Option<Mac>,
-    /// True if all peers were reachable after the last round. Reports do not change while that lasts.
+    /// True if all peers were reachable after the last round. Reports do not change while that
+    /// lasts.
     healthy: bool,
 }
 
@@ -68,7 +69,8 @@ impl Peers {
             .filter(|(node, _)| *node != self.node)
     }
 
-    /// The MAC addresses from which other directors send on the instance's LAN, including the virtual MAC.
+    /// The MAC addresses from which other directors send on the instance's LAN, including the
+    /// virtual MAC.
     pub(super) fn director_macs(&self, instance: &Instance) -> impl Iterator<Item = Mac> + use<'_> {
         self.others(instance)
             .filter_map(|(_, peer)| peer.mac)
@@ -262,8 +264,8 @@ impl Peers {
         }
     }
 
-    /// Gives up a group's priority while another director can add more of its addresses. Among directors that do equally
-    /// well, priorities and trackers decide as usual.
+    /// Gives up a group's priority while another director can add more of its addresses. Among
+    /// directors that do equally well, priorities and trackers decide as usual.
     fn update_yielding(&self, cx: &mut Context, instances: &mut Instances, state: &State) {
         let mut changes = Vec::new();
         for instance in instances.iter() {
@@ -330,11 +332,13 @@ impl Peers {
         }
     }
 
-    /// Detects that this director is not on the LAN of the instance's VIPs. If so, returns a director that is.
+    /// Detects that this director is not on the LAN of the instance's VIPs. If so, returns a
+    /// director that is.
     ///
-    /// VIPs outside the interface's subnets are common, so that alone proves nothing. Another director must have the
-    /// VIPs' subnet, and must share neither a subnet nor a link with this one. The `previous` result stands until there
-    /// is evidence against it, because it matters most while that director is down.
+    /// VIPs outside the interface's subnets are common, so that alone proves nothing. Another
+    /// director must have the VIPs' subnet, and must share neither a subnet nor a link with this
+    /// one. The `previous` result stands until there is evidence against it, because it matters
+    /// most while that director is down.
     fn find_director_on_vip_lan(
         &self,
         instance: &Instance,

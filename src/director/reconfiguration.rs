@@ -1,8 +1,9 @@
 //! Applies a new configuration to a running director.
 //!
-//! 1. Open the sockets of the new configuration, and extend the gate to guard both configurations. A failure up to this
-//!    point rejects the reload.
-//! 2. Change each instance according to its [`InstanceChange`]. Some changes wait until the lease has been released.
+//! 1. Open the sockets of the new configuration, and extend the gate to guard both configurations.
+//!    A failure up to this point rejects the reload.
+//! 2. Change each instance according to its [`InstanceChange`]. Some changes wait until the lease
+//!    has been released.
 //! 3. Once the old addresses and devices are gone, restrict the gate to the new configuration.
 
 use super::action::{Action, FenceOp, Hold, HostError, Operation, OperationId, ReloadError};
@@ -37,11 +38,13 @@ pub enum InstanceChange {
     Unchanged,
     /// The change does not affect the lease, and applies immediately.
     InPlace,
-    /// Addresses are added or removed. The lease is kept, and the other addresses are not interrupted.
+    /// Addresses are added or removed. The lease is kept, and the other addresses are not
+    /// interrupted.
     Amend,
     /// All addresses change, or one moves to another interface. The lease is released first.
     Readdress,
-    /// The mode, the virtual router, its virtual MAC or its group changes. The lease is released and the router restarts.
+    /// The mode, the virtual router, its virtual MAC or its group changes. The lease is released
+    /// and the router restarts.
     Replace,
 }
 
@@ -49,7 +52,8 @@ impl InstanceChange {
     /// Compares two configurations of one instance.
     pub fn between(old: &InstanceConfig, new: &InstanceConfig) -> Self {
         fn identity(config: &InstanceConfig) -> impl PartialEq {
-            // The virtual MAC device needs a socket for each family before it can announce an address.
+            // The virtual MAC device needs a socket for each family before it can announce an
+            // address.
             let dual_stack_vmac = config.virtual_mac.is_some()
                 && config
                     .addresses_on(&config.interface)
@@ -113,7 +117,8 @@ pub(super) struct Parts<'a> {
 pub(super) struct Reconfiguration {
     requests: VecDeque<Request>,
     stage: Stage,
-    /// Instances that run with a subset of their configured addresses until the cluster grants the rest.
+    /// Instances that run with a subset of their configured addresses until the cluster grants the
+    /// rest.
     amending: BTreeSet<InstanceName>,
     local_routes_update: Option<OperationId>,
     update_local_routes_at: Option<LeaseInstant>,
@@ -156,7 +161,8 @@ impl Reconfiguration {
         ])
     }
 
-    /// Takes the next step. The holder must have no queued events, so that its claims are up to date.
+    /// Takes the next step. The holder must have no queued events, so that its claims are up to
+    /// date.
     pub(super) fn poll(&mut self, parts: &mut Parts<'_>) {
         if parts.cx.take_expired(&mut self.update_local_routes_at) {
             let addresses = localnode_addresses(parts.instances.config());
@@ -333,13 +339,15 @@ impl Reconfiguration {
         }
         self.require_links(parts);
         finish_update(parts, names);
-        // An instance that has left a sync group may have kept the remaining ones from requesting the lease.
+        // An instance that has left a sync group may have kept the remaining ones from requesting
+        // the lease.
         old_groups
             .iter()
             .for_each(|group| parts.instances.update_group(parts.cx, group));
     }
 
-    /// Changes an active group to those of its configured addresses that are in `allowed`. The gate changes first.
+    /// Changes an active group to those of its configured addresses that are in `allowed`. The gate
+    /// changes first.
     pub(super) fn amend(&mut self, parts: &mut Parts<'_>, group: &str, allowed: &GroupDefinition) {
         let Some(hold) = parts.activations.active_hold(parts.instances, group) else {
             return;
@@ -432,7 +440,8 @@ impl Reconfiguration {
         }
     }
 
-    /// The condition for step 3: nothing on the host would answer for the old configuration without the gate.
+    /// The condition for step 3: nothing on the host would answer for the old configuration without
+    /// the gate.
     fn is_drained(&self, parts: &Parts<'_>) -> bool {
         parts.instances.retiring().is_empty()
             && matches!(parts.addresses.removal_result(), Some(Ok(())))
@@ -484,7 +493,8 @@ impl Reconfiguration {
     }
 }
 
-/// True if neither the old nor the new group of the instance is claimed, and their routers have no queued events.
+/// True if neither the old nor the new group of the instance is claimed, and their routers have no
+/// queued events.
 fn is_released(parts: &Parts<'_>, busy_groups: &BTreeSet<&str>, name: &str) -> bool {
     let old_group = parts.instances.get(name).map(Instance::group);
     let mut groups = old_group

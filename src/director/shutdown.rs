@@ -1,4 +1,5 @@
-//! Cleans up the host at a stop. The gate may be removed only after everything that could answer for a VIP.
+//! Cleans up the host at a stop. The gate may be removed only after everything that could answer
+//! for a VIP.
 
 use super::action::{Action, HostError, Operation, OperationId};
 use super::addresses::Addresses;

@@ -1,6 +1,7 @@
 //! Programs the IPVS services that belong to no VRRP instance while this node has a lease.
 //!
-//! These services are not exclusive, so they need no grant. The gate passes their traffic whenever it is armed.
+//! These services are not exclusive, so they need no grant. The gate passes their traffic whenever
+//! it is armed.
 
 use super::action::{Action, Operation};
 use super::context::Context;

@@ -30,7 +30,8 @@ pub struct DirectorStatus {
 }
 
 impl DirectorStatus {
-    /// Whether this director could serve an instance that no other router has advertised for two intervals.
+    /// Whether this director could serve an instance that no other router has advertised for two
+    /// intervals.
     pub fn could_restore_vip(&self, now: LeaseInstant, config: &Config) -> bool {
         self.instances
             .iter()
@@ -77,11 +78,13 @@ pub struct InstanceStatus {
     pub gate_open: bool,
     /// True if this director fails to reach real servers that other directors reach.
     pub path_degraded: bool,
-    /// True while an anycast instance is in FAULT because its real servers have no check results yet.
+    /// True while an anycast instance is in FAULT because its real servers have no check results
+    /// yet.
     pub services_pending: bool,
     /// The state of its primary interface.
     pub interface: InterfaceStatus,
-    /// A director on the VIPs' LAN, if this one is known to be on another. The instance is then in FAULT.
+    /// A director on the VIPs' LAN, if this one is known to be on another. The instance is then in
+    /// FAULT.
     pub off_lan: Option<NodeId>,
     /// Tracked secondary interfaces that are down or missing.
     pub unavailable_interfaces: Vec<String>,

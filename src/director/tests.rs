@@ -1,4 +1,5 @@
-//! Tests of a director in a one-node cluster. The simulator covers larger clusters and random faults.
+//! Tests of a director in a one-node cluster. The simulator covers larger clusters and random
+//! faults.
 
 mod connection_replay;
 mod host_routes;
@@ -671,7 +672,8 @@ fn conflict_probes_cover_all_vips_at_a_bounded_rate() {
     }
 }
 
-/// Releasing a group that has no instances would close nothing, while another node is granted its addresses.
+/// Releasing a group that has no instances would close nothing, while another node is granted its
+/// addresses.
 #[test]
 fn session_is_resumed_only_if_its_groups_are_still_configured() {
     let separate = vip("a", 1, &[1]) + &vip("b", 2, &[2]);
@@ -710,7 +712,8 @@ fn session_is_resumed_only_if_its_groups_are_still_configured() {
     );
 }
 
-/// Runs a director that is granted its group only at the end. `before_grant` receives it and a member's advertisement.
+/// Runs a director that is granted its group only at the end. `before_grant` receives it and a
+/// member's advertisement.
 fn failovers_after(
     before_grant: impl FnOnce(&mut Fixture, &dyn Fn(u8, u8) -> Event),
 ) -> FailoverDurations {

@@ -5,11 +5,12 @@ use hamesh_fencing::clock::LeaseInstant;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-/// The two clocks of a [`LeaseInstant`]. The first counts time in suspend, so the order also holds across a suspend.
+/// The two clocks of a [`LeaseInstant`]. The first counts time in suspend, so the order also holds
+/// across a suspend.
 type Slot = (Duration, Duration);
 
-/// Every advertisement postpones a BACKUP's timer, so postponing is lazy: the timer stays in its old slot and moves when
-/// that slot expires.
+/// Every advertisement postpones a BACKUP's timer, so postponing is lazy: the timer stays in its
+/// old slot and moves when that slot expires.
 #[derive(Debug, Default)]
 pub(super) struct TimerQueue {
     slots: BTreeMap<Slot, Vec<InstanceName>>,

@@ -11,7 +11,8 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// A kernel module, and the result of looking for it. `None` means that this host has no way to tell.
+/// A kernel module, and the result of looking for it. `None` means that this host has no way to
+/// tell.
 struct Feature {
     module: String,
     needed_by: &'static str,
@@ -35,7 +36,8 @@ pub fn check(config: &Config, status: Option<&Status>) -> Vec<Finding> {
     or_ok(findings.collect(), format!("has {}", modules.join(", ")))
 }
 
-/// Consults the module lists before the kernel, because a query can make the kernel load the module.
+/// Consults the module lists before the kernel, because a query can make the kernel load the
+/// module.
 fn list_features(config: &Config, status: Option<&Status>, modules: &Modules) -> Vec<Feature> {
     let mut features = Vec::new();
     let mut add = |module: &str, needed_by, query: &dyn Fn() -> Option<bool>| {

@@ -1,8 +1,8 @@
 //! The checks of `hamesh doctor`.
 //!
-//! The cluster checks compare the reports that the local daemon collects from all members. The host checks need only
-//! the configuration, so they also run while the daemon is stopped. No check changes a setting or runs a script.
-//! The fence agent is run to read the power state.
+//! The cluster checks compare the reports that the local daemon collects from all members. The host
+//! checks need only the configuration, so they also run while the daemon is stopped. No check
+//! changes a setting or runs a script. The fence agent is run to read the power state.
 
 mod finding;
 mod host;

@@ -13,7 +13,8 @@ use std::thread;
 /// Leases tolerate any skew, but a larger one puts the events of a failover out of order.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(1);
 
-/// Checks both ports between all members. `probe` tests the path between two mesh addresses, starting at `local`.
+/// Checks both ports between all members. `probe` tests the path between two mesh addresses,
+/// starting at `local`.
 pub fn check_paths(
     local: &str,
     nodes: &[NodeStatus],
@@ -100,7 +101,8 @@ pub fn check_paths(
     }
 }
 
-/// Returns `node` with the source and the destination of a probe, for each of its links that has a known address.
+/// Returns `node` with the source and the destination of a probe, for each of its links that has a
+/// known address.
 fn link_addresses<'a>(
     local: &NodeStatus,
     node: &'a NodeStatus,
@@ -121,7 +123,8 @@ fn link_addresses<'a>(
         .collect()
 }
 
-/// Assigns each broken path among `nodes` to the end with more broken paths, which is the likely cause.
+/// Assigns each broken path among `nodes` to the end with more broken paths, which is the likely
+/// cause.
 fn group_breaks<'a>(
     nodes: &[&'a NodeStatus],
     breaks: impl Fn(&NodeStatus) -> Vec<&'a str>,
@@ -207,7 +210,8 @@ fn diagnose_unreachable(
     }
 }
 
-/// Compares each member's clock with the local one. The duration of the request never counts as skew.
+/// Compares each member's clock with the local one. The duration of the request never counts as
+/// skew.
 pub fn check_clocks(local: &str, survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();
     let others = Vec::from_iter(survey.nodes.iter().filter(|node| node.name != local));

@@ -1,7 +1,7 @@
 //! Probes a member's mesh port to find out why there is no connection to it.
 //!
-//! A QUIC endpoint responds to a packet for an unknown connection with a stateless reset (RFC 9000 section 10.3).
-//! The probe therefore needs neither keys nor privileges.
+//! A QUIC endpoint responds to a packet for an unknown connection with a stateless reset (RFC 9000
+//! section 10.3). The probe therefore needs neither keys nor privileges.
 
 use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 use std::io::{self, ErrorKind};

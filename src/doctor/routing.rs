@@ -1,4 +1,5 @@
-//! The routing daemon that exports routed and anycast VIPs. hamesh has no view of its configuration or its sessions.
+//! The routing daemon that exports routed and anycast VIPs. hamesh has no view of its configuration
+//! or its sessions.
 
 use super::finding::{Finding, abbreviate};
 use crate::config::{Config, InstanceConfig};

@@ -1,4 +1,5 @@
-//! Whether the configured scripts can start, and whether a tracked one is failing. No script is run.
+//! Whether the configured scripts can start, and whether a tracked one is failing. No script is
+//! run.
 
 use super::finding::{Finding, abbreviate, or_ok, quote};
 use crate::api::status::Status;
@@ -132,7 +133,8 @@ fn check_program(name: &str, user: Option<&str>, protects_root: bool) -> Result<
     if !is_root && !find_program(name).is_ok_and(|path| is_visible(&path)) {
         return Err(Finding::skipped(format!("only root can check {name}")));
     }
-    // The daemon starts scripts as root by default, so test for root even if another user runs `hamesh doctor`.
+    // The daemon starts scripts as root by default, so test for root even if another user runs
+    // `hamesh doctor`.
     let user = user.or((!is_root).then_some("root"));
     let program = Program::resolve(name, user, protects_root).map_err(|error| describe(&error))?;
     program

@@ -1,4 +1,5 @@
-//! The sysctls that keep a VIP or its services from working. Those that hamesh sets itself are not checked.
+//! The sysctls that keep a VIP or its services from working. Those that hamesh sets itself are not
+//! checked.
 
 use super::finding::{Finding, abbreviate, or_ok, quote};
 use crate::config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
@@ -84,7 +85,8 @@ fn check_forwarding(config: &Config) -> Vec<Finding> {
     findings.collect()
 }
 
-/// Strict filtering drops a neighbour's packets if another interface in the same subnet has the route to it.
+/// Strict filtering drops a neighbour's packets if another interface in the same subnet has the
+/// route to it.
 fn check_reverse_path(interface: &str, fixed: &[InterfaceAddress]) -> Option<Finding> {
     if effective(interface, "rp_filter") != 1 {
         return None;
@@ -128,7 +130,8 @@ fn check_arp(interface: &str, instances: &[&InstanceConfig]) -> Vec<Finding> {
         );
         findings.push(failed(message, &[interface], "arp_ignore", 1));
     }
-    // The route to a neighbour uses the parent, so the filter suppresses the replies of the macvlan.
+    // The route to a neighbour uses the parent, so the filter suppresses the replies of the
+    // macvlan.
     let mut devices = Vec::from_iter(
         instances
             .iter()
@@ -175,7 +178,8 @@ fn check_nonlocal_bind(vips: &BTreeSet<IpAddr>) -> Vec<Finding> {
     findings.collect()
 }
 
-/// Returns the addresses in `bind` and `listen` lines. HAProxy's `transparent` option needs no sysctl.
+/// Returns the addresses in `bind` and `listen` lines. HAProxy's `transparent` option needs no
+/// sysctl.
 fn listen_addresses(text: &str) -> impl Iterator<Item = IpAddr> {
     let lines = text
         .lines()
@@ -214,7 +218,8 @@ fn read(setting: &str) -> Option<u32> {
         .ok()
 }
 
-/// Returns the command that changes `settings`. In a sysctl name, a slash stands for a dot in an interface name.
+/// Returns the command that changes `settings`. In a sysctl name, a slash stands for a dot in an
+/// interface name.
 fn set(settings: &[impl AsRef<str>], value: u32) -> String {
     let assignments = settings.iter().map(|setting| {
         let parts = Vec::from_iter(

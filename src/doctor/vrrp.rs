@@ -13,7 +13,8 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(600);
 const MISSED_ADVERTS: u32 = 3;
 /// The counters in a report can be this old if the node is overloaded.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(1);
-/// Instances with longer advertisement intervals are skipped, unless an advertisement happens to arrive.
+/// Instances with longer advertisement intervals are skipped, unless an advertisement happens to
+/// arrive.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// The path of one instance's advertisements to one standby.
@@ -33,7 +34,8 @@ enum Delivery {
     Unknown(&'static str),
 }
 
-/// Repeats the survey until each standby has received an advertisement since `first`, or has missed three.
+/// Repeats the survey until each standby has received an advertisement since `first`, or has missed
+/// three.
 pub fn check(first: &Survey, survey: impl Fn() -> Result<Survey, String>) -> Vec<Finding> {
     let (mut pending, mut results) = (list_paths(first), Vec::new());
     if pending.is_empty() {
@@ -138,7 +140,8 @@ impl AdvertPath<'_> {
         }
     }
 
-    /// Whether the VIP is in the subnet of only one of the two nodes. A VIP outside both is routed in some other way.
+    /// Whether the VIP is in the subnet of only one of the two nodes. A VIP outside both is routed
+    /// in some other way.
     fn crosses_subnets(&self) -> bool {
         let (ours, theirs) = (&self.sender.subnets, &self.receiver.subnets);
         self.sender.vip_in_subnet != self.receiver.vip_in_subnet

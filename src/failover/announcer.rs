@@ -1,7 +1,8 @@
 //! Schedules bursts of gratuitous ARP and unsolicited neighbour advertisements.
 //!
-//! As in keepalived, a burst consists of rounds over all of an instance's addresses. Every waiting burst sends its first
-//! round before any sends its second, so that hosts quickly learn all addresses after a large takeover.
+//! As in keepalived, a burst consists of rounds over all of an instance's addresses. Every waiting
+//! burst sends its first round before any sends its second, so that hosts quickly learn all
+//! addresses after a large takeover.
 
 use crate::director::Announcement;
 use hamesh_fencing::clock::LeaseInstant;
@@ -49,7 +50,8 @@ impl Announcer {
             consecutive_drops: 0,
         };
         let mut position = None;
-        // A paced queue could grow without bound, so a burst replaces any that waits for the same addresses.
+        // A paced queue could grow without bound, so a burst replaces any that waits for the same
+        // addresses.
         for waiting in [&mut queue.later_rounds, &mut queue.first_rounds]
             .into_iter()
             .filter(|_| paced)
@@ -74,7 +76,8 @@ impl Announcer {
             .reduce(LeaseInstant::earlier)
     }
 
-    /// Sends one packet from each queue that is due. `send` returns false if the packet was dropped.
+    /// Sends one packet from each queue that is due. `send` returns false if the packet was
+    /// dropped.
     pub(super) fn poll(
         &mut self,
         now: LeaseInstant,
@@ -98,7 +101,8 @@ impl Announcer {
                 burst.announcement.addresses[burst.next_address],
             );
             burst.consecutive_drops = if sent { 0 } else { burst.consecutive_drops + 1 };
-            // A few drops indicate a full transmit queue. A whole round of them indicates a closed gate.
+            // A few drops indicate a full transmit queue. A whole round of them indicates a closed
+            // gate.
             if burst.consecutive_drops >= count {
                 continue;
             }
@@ -125,7 +129,8 @@ mod tests {
         IpAddr::from([10, 9, 0, host])
     }
 
-    /// Runs the bursts, given as hosts and rounds. Returns the attempted packets and the time of the last.
+    /// Runs the bursts, given as hosts and rounds. Returns the attempted packets and the time of
+    /// the last.
     fn run(
         bursts: &[(&[u8], u8)],
         interval: Duration,

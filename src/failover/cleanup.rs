@@ -19,7 +19,8 @@ pub(super) fn remove_own_gate(gate: Gate) -> Result<(), FailoverError> {
     Ok(gate.remove()?)
 }
 
-/// Removes the lease record, and the addresses, routes and rules of all VIPs. The gate and `[static]` stay in place.
+/// Removes the lease record, and the addresses, routes and rules of all VIPs. The gate and
+/// `[static]` stay in place.
 ///
 /// Fails, and changes nothing, while a daemon runs in this network namespace.
 pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
@@ -46,8 +47,8 @@ pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
 
 /// Removes the gate of a daemon that no longer runs, after its addresses and NAT mappings.
 ///
-/// If `data_dir` is given, the daemon's IPVS services and virtual MAC devices are removed too. Pass `None` if they may
-/// belong to a guarded keepalived. After an error, the gate stays in place.
+/// If `data_dir` is given, the daemon's IPVS services and virtual MAC devices are removed too. Pass
+/// `None` if they may belong to a guarded keepalived. After an error, the gate stays in place.
 pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
     let mut ruleset = Gate::acquire()?;
     let mut released = BTreeSet::from_iter(ruleset.stale_addresses(&[])?);

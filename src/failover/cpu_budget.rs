@@ -1,7 +1,7 @@
 //! Limits sustained VRRP work to a share of one core.
 //!
-//! The lease thread has real-time priority. Without a limit, a packet flood or a thousand instances with 10 ms
-//! advertisements would starve the Raft group on which the leases depend.
+//! The lease thread has real-time priority. Without a limit, a packet flood or a thousand instances
+//! with 10 ms advertisements would starve the Raft group on which the leases depend.
 
 use hamesh_fencing::clock::LeaseInstant;
 use std::time::Duration;
@@ -55,7 +55,8 @@ mod tests {
 
     const SLICE: Duration = Duration::from_millis(5);
 
-    /// Works as much as the budget allows. Returns the work done before the first pause, and in total.
+    /// Works as much as the budget allows. Returns the work done before the first pause, and in
+    /// total.
     fn work_for(duration: Duration, work: Work) -> (Option<Duration>, Duration) {
         let start = LeaseInstant::default() + MAX_BURST;
         let (mut budget, mut now) = (CpuBudget::default(), start);

@@ -1,4 +1,5 @@
-//! The main loop of the lease thread. It sleeps until an input arrives or a state machine's deadline is reached.
+//! The main loop of the lease thread. It sleeps until an input arrives or a state machine's
+//! deadline is reached.
 
 use super::error::FailoverError;
 use super::executor::Executor;
@@ -43,7 +44,8 @@ pub struct FailoverStatus {
     pub tie_breaker: Option<tie_breaker::Status>,
     /// The members that are connected on the lease port.
     pub lease_peers: BTreeSet<NodeId>,
-    /// For each group and node: the number of recent lease losses, and the remaining hold-down time.
+    /// For each group and node: the number of recent lease losses, and the remaining hold-down
+    /// time.
     pub losses: BTreeMap<(GroupName, NodeId), (u32, Duration)>,
     /// The VRRP packets dropped because the receive queue was full.
     pub dropped_adverts: u64,
@@ -64,7 +66,8 @@ pub(super) struct EventLoop {
     replication: watch::Receiver<ReplicationStatus>,
     lease_connectivity: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
     lease_peers: watch::Sender<BTreeSet<NodeId>>,
-    /// Each new view costs a pass over all groups. During a burst of log entries, views get half of the thread's time.
+    /// Each new view costs a pass over all groups. During a burst of log entries, views get half of
+    /// the thread's time.
     next_view_at: LeaseInstant,
 }
 
@@ -168,7 +171,8 @@ impl EventLoop {
             .fold(self.reports.timeout(now), Ord::min)
     }
 
-    /// True if a session has ended and the gate could not be closed. The watchdog is then left to reset the machine.
+    /// True if a session has ended and the gate could not be closed. The watchdog is then left to
+    /// reset the machine.
     fn is_gate_stuck(&self) -> bool {
         self.executor
             .as_ref()
@@ -201,7 +205,8 @@ impl EventLoop {
 
     fn on_raft_status(&mut self) {
         let leadership = self.raft_status.borrow_and_update().leading;
-        // The grantor must have the state that a new leader has applied before it acts as that leader.
+        // The grantor must have the state that a new leader has applied before it acts as that
+        // leader.
         if self.view.has_changed().unwrap_or(false) {
             self.on_view();
         }

@@ -159,7 +159,8 @@ impl Executor {
         self.handle_event(Event::Applied(view.applied, view.state, view.effective));
     }
 
-    /// Handles a datagram from a member. `message` is `None` if the voter or the grantor has consumed it.
+    /// Handles a datagram from a member. `message` is `None` if the voter or the grantor has
+    /// consumed it.
     pub(super) fn on_datagram(
         &mut self,
         leases: &LeaseService,
@@ -202,13 +203,15 @@ impl Executor {
         self.handle_event(Event::Reload(config));
     }
 
-    /// `reply` receives the gate if it is to be removed. Removal blocks, and the voter must keep running.
+    /// `reply` receives the gate if it is to be removed. Removal blocks, and the voter must keep
+    /// running.
     pub(super) fn stop(&mut self, reply: oneshot::Sender<Option<Gate>>) {
         self.stop_reply = Some(reply);
         self.handle_event(Event::Stop);
     }
 
-    /// The time until [`Self::run_slice`] has work to do. The CPU budget never postpones lease work.
+    /// The time until [`Self::run_slice`] has work to do. The CPU budget never postpones lease
+    /// work.
     pub(super) fn timeout(&self, now: LeaseInstant) -> Option<Duration> {
         let director = if self.preempted {
             Some(now)
@@ -290,7 +293,8 @@ impl Executor {
         }
         self.transmitter.flush();
 
-        // Pending lease work may be a release, and an address that is being released must not be announced.
+        // Pending lease work may be a release, and an address that is being released must not be
+        // announced.
         let end = end.later(now + MIN_ANNOUNCE_SLICE);
         while is_due(now, self.announcer.next_deadline())
             && !now.reached(end)

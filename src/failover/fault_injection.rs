@@ -1,15 +1,17 @@
 //! Faults that tests select through environment variables.
 //!
-//! Without the cargo feature `fault-injection` these functions do nothing and the binary does not contain the variable
-//! names, so the environment cannot disable fencing in an installed daemon.
+//! Without the cargo feature `fault-injection` these functions do nothing and the binary does not
+//! contain the variable names, so the environment cannot disable fencing in an installed daemon.
 
-/// Returns true if `HAMESH_UNSAFE_NO_GATE=1`. The negative control uses this to show that tests detect two owners.
+/// Returns true if `HAMESH_UNSAFE_NO_GATE=1`. The negative control uses this to show that tests
+/// detect two owners.
 #[cfg(feature = "fault-injection")]
 pub(super) fn gate_disabled() -> bool {
     std::env::var("HAMESH_UNSAFE_NO_GATE").is_ok_and(|value| value == "1")
 }
 
-/// Sends SIGKILL to this process if `HAMESH_KILL_POINT` names this step, as in `HAMESH_KILL_POINT=claim:2`.
+/// Sends SIGKILL to this process if `HAMESH_KILL_POINT` names this step, as in
+/// `HAMESH_KILL_POINT=claim:2`.
 #[cfg(feature = "fault-injection")]
 pub(super) fn kill_point(sequence: &str, step: u8) {
     use rustix::process::{Signal, getpid, kill_process};

@@ -62,7 +62,8 @@ fn local_instances(config: &Config) -> impl Iterator<Item = &InstanceConfig> {
         .filter(|instance| instance.priority.is_some())
 }
 
-/// Real servers with direct routing, and kube-proxy, put a VIP as a host address on a device of their own.
+/// Real servers with direct routing, and kube-proxy, put a VIP as a host address on a device of
+/// their own.
 fn is_deliberate_copy(config: &Config, copy: Vip, device: &str) -> bool {
     let is_configured_there = |instance: &InstanceConfig| {
         instance
@@ -75,8 +76,9 @@ fn is_deliberate_copy(config: &Config, copy: Vip, device: &str) -> bool {
 
 /// Selects the `vips` that a keepalived has left among the `assigned` addresses of one interface.
 ///
-/// keepalived does not mark its addresses. At its own start, it deletes any copy of a VIP. This spares the last address
-/// of an interface that `sends_adverts`, because that must be the host's own.
+/// keepalived does not mark its addresses. At its own start, it deletes any copy of a VIP. This
+/// spares the last address of an interface that `sends_adverts`, because that must be the host's
+/// own.
 pub(super) fn left_by_keepalived(
     assigned: &[AssignedAddress],
     vips: &BTreeSet<IpAddr>,

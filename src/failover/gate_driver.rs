@@ -90,8 +90,8 @@ impl GateDriver {
             }
             FenceOp::Arm(deadline) => {
                 self.update(|gate| match gate.arm(*deadline) {
-                    // A stall during the update has closed the gate, but the lease may still be valid. Waiting for the
-                    // next renewal would turn that stall into an outage.
+                    // A stall during the update has closed the gate, but the lease may still be
+                    // valid. Waiting for the next renewal would turn that stall into an outage.
                     Err(GateError::Late) => gate.arm(*deadline),
                     result => result,
                 })?;
@@ -137,7 +137,8 @@ impl GateDriver {
         })
     }
 
-    /// Before Linux 5.16 the gate does not see announcements, so the lease is checked here before each one.
+    /// Before Linux 5.16 the gate does not see announcements, so the lease is checked here before
+    /// each one.
     pub(super) fn may_announce(&self, address: IpAddr) -> bool {
         match &self.gate {
             Some(MonitoredGate { gate, .. }) => {
@@ -209,7 +210,8 @@ impl MonitoredGate {
     }
 }
 
-/// Rewrites the gate if another process has changed it. After a failure, returns the time of the next attempt.
+/// Rewrites the gate if another process has changed it. After a failure, returns the time of the
+/// next attempt.
 fn repair(gate: &mut Gate) -> Option<Instant> {
     let result = match gate.is_intact() {
         Ok(true) => return None,

@@ -29,14 +29,17 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// If the lease thread does not respond within this time, the previous snapshot is returned.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time between two snapshots is at least this base plus a share per instance. This limits the load from clients.
+/// The time between two snapshots is at least this base plus a share per instance. This limits the
+/// load from clients.
 const MIN_STATUS_INTERVAL: Duration = Duration::from_millis(5);
 const STATUS_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(50);
-/// The pause after parsing the link states of all directors, as a multiple of the time that it took.
+/// The pause after parsing the link states of all directors, as a multiple of the time that it
+/// took.
 const PEER_LINKS_IDLE_RATIO: u32 = 50;
 const MAX_PEER_LINKS_PAUSE: Duration = Duration::from_millis(200);
 
-/// Starts the lease thread. On a director, also installs or adopts the gate and removes the previous run's state.
+/// Starts the lease thread. On a director, also installs or adopts the gate and removes the
+/// previous run's state.
 ///
 /// Call this before anything slow, such as opening the Raft log.
 pub async fn recover(
@@ -133,7 +136,8 @@ impl Recovered {
         self.failover.clone()
     }
 
-    /// Starts the event loop, and its gossip tasks on the current runtime. The future resolves if the thread exits.
+    /// Starts the event loop, and its gossip tasks on the current runtime. The future resolves if
+    /// the thread exits.
     pub fn start(self, handles: ClusterHandles) -> (Failover, impl Future<Output = FailoverError>) {
         let failover = self.failover.clone();
         let scanner = Scanner::new(handles.node, handles.config.clone(), handles.gossip.clone());
@@ -208,15 +212,16 @@ struct StatusCache {
 }
 
 impl Failover {
-    /// Switches the director to `config`. Instances that have to release their lease first change afterwards.
-    /// After an error, the director keeps the previous configuration.
+    /// Switches the director to `config`. Instances that have to release their lease first change
+    /// afterwards. After an error, the director keeps the previous configuration.
     pub async fn reload(&self, config: Arc<Config>) -> Result<(), FailoverError> {
         Ok(self
             .request(|reply| Command::Reload(config, reply))
             .await??)
     }
 
-    /// Returns a snapshot that is newer than this call, or the previous one if the lease thread does not respond.
+    /// Returns a snapshot that is newer than this call, or the previous one if the lease thread
+    /// does not respond.
     pub async fn status(&self) -> Arc<FailoverStatus> {
         self.refresh_status().await.0
     }
@@ -256,7 +261,8 @@ impl Failover {
         self.send_event(Event::Track(instance, effect));
     }
 
-    /// Reports whether this director reaches far fewer of an instance's real servers than other directors do.
+    /// Reports whether this director reaches far fewer of an instance's real servers than other
+    /// directors do.
     pub fn set_path_degraded(&self, instance: InstanceName, degraded: bool) {
         self.send_event(Event::PathDegraded(instance, degraded));
     }
@@ -271,7 +277,8 @@ impl Failover {
         self.send_event(Event::Revision(known));
     }
 
-    /// Whether each used or tracked interface is up, after its configured delays. A missing interface is down.
+    /// Whether each used or tracked interface is up, after its configured delays. A missing
+    /// interface is down.
     pub fn interface_states(&self) -> watch::Receiver<BTreeMap<String, bool>> {
         self.interface_states.clone()
     }
@@ -286,7 +293,8 @@ impl Failover {
         self.takeover.clone()
     }
 
-    /// Makes the lease thread feed `watchdog` for as long as the thread runs and can close the gate.
+    /// Makes the lease thread feed `watchdog` for as long as the thread runs and can close the
+    /// gate.
     pub fn attach_watchdog(&self, watchdog: Watchdog) {
         self.commands.send(Command::AttachWatchdog(watchdog)).ok();
     }
@@ -299,7 +307,8 @@ impl Failover {
 
     /// Like [`Self::stop`], but leaves the closed gate in place.
     ///
-    /// The next process finds its identifier, and so can end a session that this one could not close.
+    /// The next process finds its identifier, and so can end a session that this one could not
+    /// close.
     pub async fn stop_for_restart(&self) {
         self.stop_with(|_| Ok(())).await;
     }

@@ -31,7 +31,8 @@ pub struct ClusterHandles {
     pub mesh: Mesh,
     pub gossip: Gossip,
     pub config: watch::Receiver<Arc<Config>>,
-    /// Commands for the leader. A command with a leadership may only be proposed under that leadership.
+    /// Commands for the leader. A command with a leadership may only be proposed under that
+    /// leadership.
     pub proposals: mpsc::UnboundedSender<(Option<Leadership>, Command)>,
 }
 
@@ -59,7 +60,8 @@ impl LeaseService {
         self.cluster.proposals.send((leadership, command)).ok();
     }
 
-    /// Handles a datagram for the voter or the grantor, or returns the message if it is for the director.
+    /// Handles a datagram for the voter or the grantor, or returns the message if it is for the
+    /// director.
     pub(super) fn receive(&mut self, Datagram { from, via, bytes }: &Datagram) -> Option<Message> {
         let (message, level) = WIRE
             .decode_request(bytes, DATAGRAM_LIMIT)

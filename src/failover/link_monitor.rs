@@ -15,9 +15,11 @@ use tokio::time::sleep;
 const EVENT_BATCH_WINDOW: Duration = Duration::from_millis(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Calls `report` for each watched interface that may have changed, with `None` if it does not exist.
+/// Calls `report` for each watched interface that may have changed, with `None` if it does not
+/// exist.
 ///
-/// An interface that is deleted and created again is always reported as missing first, even if its index is the same.
+/// An interface that is deleted and created again is always reported as missing first, even if its
+/// index is the same.
 pub(super) async fn run(
     mut monitor: LinkMonitor,
     links: Links,
@@ -168,7 +170,8 @@ mod tests {
             ip(create);
             let mut reports = watch_interface("veth0", link::connect().unwrap().0);
             assert_eq!(reports.recv().await.unwrap().unwrap().interface.index, 77);
-            // The monitor shares this thread, so it cannot look up the interface between the two commands.
+            // The monitor shares this thread, so it cannot look up the interface between the two
+            // commands.
             ip("link del veth0");
             ip(create);
             while reports.recv().await.unwrap().is_some() {}

@@ -1,8 +1,10 @@
-//! Runs the [director](crate::director), the voter and the grantor against the real kernel and network.
+//! Runs the [director](crate::director), the voter and the grantor against the real kernel and
+//! network.
 //!
-//! The lease thread has real-time priority, and handles everything that a renewal or an advertisement depends on. It
-//! never waits for a disk, for route netlink or for a status request. The netlink thread changes addresses, routes and
-//! devices on its behalf, and monitors the interfaces.
+//! The lease thread has real-time priority, and handles everything that a renewal or an
+//! advertisement depends on. It never waits for a disk, for route netlink or for a status request.
+//! The netlink thread changes addresses, routes and devices on its behalf, and monitors the
+//! interfaces.
 
 mod announcer;
 mod cleanup;

@@ -1,7 +1,7 @@
 //! The netlink thread: performs the director's address, route and device operations in order.
 //!
-//! Refreshing thousands of addresses takes longer than a claim may wait, so a refresh advances only while no other
-//! request is queued.
+//! Refreshing thousands of addresses takes longer than a claim may wait, so a refresh advances only
+//! while no other request is queued.
 
 use super::error::FailoverError;
 use super::link_monitor;
@@ -44,8 +44,8 @@ pub(super) struct Netlink {
 }
 
 impl Netlink {
-    /// Starts the thread. It registers new sockets with the caller's runtime, and publishes whether each watched
-    /// interface is up in `interface_states`.
+    /// Starts the thread. It registers new sockets with the caller's runtime, and publishes whether
+    /// each watched interface is up in `interface_states`.
     pub(super) fn start(
         guard_mode: bool,
         responses: mpsc::UnboundedSender<Response>,
@@ -317,7 +317,8 @@ impl Worker {
         }
     }
 
-    /// A rejected route does not fail the claim. Other directors would probably reject it too, leaving the VIP unserved.
+    /// A rejected route does not fail the claim. Other directors would probably reject it too,
+    /// leaving the VIP unserved.
     async fn add_routes(&self, set: &AddressSet) {
         for routing in &set.routing {
             if let Err(error) = Routes::new(self.links.clone()).set(routing).await {

@@ -1,4 +1,5 @@
-//! Remembers which VIPs belong to another LAN. A restarted director cannot find that out while their directors are down.
+//! Remembers which VIPs belong to another LAN. A restarted director cannot find that out while
+//! their directors are down.
 
 use crate::director::OffLanVerdicts;
 use crate::kernel::files::write_atomically;
@@ -7,7 +8,8 @@ use std::path::Path;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-/// Reads the verdicts in `data_dir`, and starts a task that saves each new value off the lease thread. Blocks.
+/// Reads the verdicts in `data_dir`, and starts a task that saves each new value off the lease
+/// thread. Blocks.
 ///
 /// A missing or damaged file counts as empty.
 pub(super) fn open(data_dir: &Path) -> watch::Sender<OffLanVerdicts> {

@@ -1,4 +1,5 @@
-//! Finds hosts for the reachability monitors to probe, and shares them by gossip. Runs outside the lease thread.
+//! Finds hosts for the reachability monitors to probe, and shares them by gossip. Runs outside the
+//! lease thread.
 
 use super::error::FailoverError;
 use crate::config::Config;
@@ -33,7 +34,8 @@ const MAX_SHARED: usize = 16;
 /// The most hosts to probe on one LAN.
 const MAX_TARGETS: usize = 48;
 
-/// Hosts by LAN. Interface names can differ between nodes, so a LAN is identified by one of its instances.
+/// Hosts by LAN. Interface names can differ between nodes, so a LAN is identified by one of its
+/// instances.
 type SharedHosts = BTreeMap<InstanceName, Vec<IpAddr>>;
 
 pub(super) struct Scanner {
@@ -98,7 +100,8 @@ impl Scanner {
         self.uplinks
             .retain(|port| tables.devices.contains_key(port));
 
-        // Unreachable nodes are included: the last list from a holder that has lost the mesh is still useful.
+        // Unreachable nodes are included: the last list from a holder that has lost the mesh is
+        // still useful.
         let mut peers = self.gossip.facts().borrow().clone();
         peers.remove(&self.node);
         let values = |key: &str| -> Vec<&Arc<str>> {
@@ -207,7 +210,8 @@ fn parse<T: serde::de::DeserializeOwned>(json: &str) -> Option<T> {
     serde_json::from_str(json).ok()
 }
 
-/// Takes distinct addresses from each list in turn, so that a list of dead hosts cannot displace the others.
+/// Takes distinct addresses from each list in turn, so that a list of dead hosts cannot displace
+/// the others.
 fn interleave(
     lists: &[Vec<IpAddr>],
     limit: usize,
@@ -226,7 +230,8 @@ fn interleave(
         .collect()
 }
 
-/// The neighbours of `interface` and of its virtual MAC devices, with the most likely to reply first.
+/// The neighbours of `interface` and of its virtual MAC devices, with the most likely to reply
+/// first.
 fn neighbours(tables: &NeighbourTables, interface: u32, excluded: &BTreeSet<Mac>) -> Vec<IpAddr> {
     let is_virtual_mac = |index| {
         let device = tables.devices.get(&index);
@@ -254,8 +259,8 @@ fn neighbours(tables: &NeighbourTables, interface: u32, excluded: &BTreeSet<Mac>
 
 /// The MACs of this machine, and of the guests on the bridge of `interface`.
 ///
-/// A veth or tap port leads to a guest unless another director has been seen behind it. Such ports are recorded in
-/// `uplinks`, because the bridge forgets a director that is unreachable.
+/// A veth or tap port leads to a guest unless another director has been seen behind it. Such ports
+/// are recorded in `uplinks`, because the bridge forgets a director that is unreachable.
 fn local_macs(
     tables: &NeighbourTables,
     interface: u32,

@@ -1,8 +1,9 @@
 //! Prepares the host for a director, and deals with the state that a previous process has left.
 //!
-//! If the lease record matches the existing gate and the configuration, the new process adopts the gate and resumes the
-//! session, and traffic is not interrupted. Otherwise it closes the gate and removes the old addresses and services. It
-//! keeps the gate's identifier, which lets its first session supersede the old one without waiting for it to expire.
+//! If the lease record matches the existing gate and the configuration, the new process adopts the
+//! gate and resumes the session, and traffic is not interrupted. Otherwise it closes the gate and
+//! removes the old addresses and services. It keeps the gate's identifier, which lets its first
+//! session supersede the old one without waiting for it to expire.
 
 use super::error::FailoverError;
 use super::foreign::left_by_keepalived;
@@ -100,7 +101,8 @@ pub(super) async fn prepare_host(
         .map_err(FailoverError::io("read the lease record"))?;
     let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
 
-    // A static address may be the primary address of an interface. `StaticNetwork` logs and retries the failures.
+    // A static address may be the primary address of an interface. `StaticNetwork` logs and retries
+    // the failures.
     static_network::add_missing(&config.statics, &links, &addresses).await;
 
     let (specs, vips) = (link_specs(config), Vec::from_iter(config.vips()));
@@ -232,7 +234,8 @@ pub(super) async fn prepare_host(
     })
 }
 
-/// Adopts the existing gate and returns its record if the session can be resumed. Otherwise installs a closed gate.
+/// Adopts the existing gate and returns its record if the session can be resumed. Otherwise
+/// installs a closed gate.
 async fn take_over_gate(
     config: &Config,
     record: Option<LeaseRecord>,
@@ -241,7 +244,8 @@ async fn take_over_gate(
 ) -> Result<(Gate, Option<LeaseRecord>), FailoverError> {
     let (definitions, gate_config) = (config.definitions(), gate_config(&[config]));
     let mut ruleset = lock_ruleset().await?;
-    // The new gate will not guard addresses and devices that are no longer configured, so they are removed first.
+    // The new gate will not guard addresses and devices that are no longer configured, so they are
+    // removed first.
     if !config.node.guard {
         let stale = ruleset.stale_addresses(&definitions)?;
         if !stale.is_empty() {
@@ -342,11 +346,13 @@ async fn remove_stale_addresses(
     Ok(())
 }
 
-/// Preserves the address lists of legacy peers across a restart. Like the lease record, the file is in `/run`.
+/// Preserves the address lists of legacy peers across a restart. Like the lease record, the file is
+/// in `/run`.
 pub(super) struct AddressListFile(PathBuf);
 
 impl AddressListFile {
-    /// A missing or damaged file counts as empty. The lists are then learned again from advertisements.
+    /// A missing or damaged file counts as empty. The lists are then learned again from
+    /// advertisements.
     pub(super) fn read(&self) -> BTreeMap<InstanceName, AddressLists> {
         fs::read(&self.0)
             .ok()

@@ -1,6 +1,7 @@
 //! Receives VRRP, ARP and NDP packets.
 //!
-//! Advertisements have a queue of their own, so an ARP flood cannot displace them. A full queue drops and counts packets.
+//! Advertisements have a queue of their own, so an ARP flood cannot displace them. A full queue
+//! drops and counts packets.
 
 use super::cpu_budget::Work;
 use super::sockets::LinkSockets;
@@ -21,10 +22,12 @@ const QUEUE_CAPACITY: usize = 1024;
 /// The most packets that the director takes from each queue at a time.
 const PACKET_BATCH: usize = 64;
 const MAX_PACKET_LEN: usize = 65_535;
-/// While packets are frequent, a reader pauses for this long when its socket is empty, so that they share a wake-up.
+/// While packets are frequent, a reader pauses for this long when its socket is empty, so that they
+/// share a wake-up.
 const ADVERT_BATCH_WINDOW: Duration = Duration::from_millis(1);
 const NEIGHBOUR_BATCH_WINDOW: Duration = Duration::from_millis(10);
-/// A reader that gets this many packets within twice [`FLOOD_PAUSE`] pauses, and lets the kernel drop the excess.
+/// A reader that gets this many packets within twice [`FLOOD_PAUSE`] pauses, and lets the kernel
+/// drop the excess.
 const FLOOD_THRESHOLD: u32 = 256;
 const FLOOD_PAUSE: Duration = Duration::from_millis(1);
 /// Every read fails while an interface is down.
@@ -220,7 +223,8 @@ impl Reader {
 mod tests {
     use super::*;
 
-    /// A flood that the lease thread keeps up with arrives one packet at a time, and leaves every batch empty.
+    /// A flood that the lease thread keeps up with arrives one packet at a time, and leaves every
+    /// batch empty.
     #[tokio::test]
     async fn single_packet_is_charged_like_a_batch() {
         let mut queues = PacketQueues::default();

@@ -22,9 +22,11 @@ pub(super) struct LinkSockets {
 }
 
 impl LinkSockets {
-    /// Registers the sockets with the current runtime. Except in guard mode, also sets the interface's sysctls.
+    /// Registers the sockets with the current runtime. Except in guard mode, also sets the
+    /// interface's sysctls.
     ///
-    /// These calls can wait for the kernel's RTNL lock, so a running lease thread must not make them.
+    /// These calls can wait for the kernel's RTNL lock, so a running lease thread must not make
+    /// them.
     pub(super) fn open(
         interface: &Interface,
         spec: &LinkSpec,
@@ -65,7 +67,8 @@ impl LinkSockets {
         Ok(sockets)
     }
 
-    /// Closes the sockets on another thread, because closing a packet socket waits for an RCU grace period.
+    /// Closes the sockets on another thread, because closing a packet socket waits for an RCU grace
+    /// period.
     pub(super) fn close(self) {
         tokio::task::spawn_blocking(|| drop(self));
     }

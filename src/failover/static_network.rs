@@ -41,7 +41,8 @@ impl StaticNetwork {
         }
     }
 
-    /// Switches to `config`, and removes the entries that it no longer contains. Failures are logged.
+    /// Switches to `config`, and removes the entries that it no longer contains. Failures are
+    /// logged.
     pub async fn update(&mut self, config: &StaticConfig) {
         if *config == self.config {
             return;

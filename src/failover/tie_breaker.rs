@@ -1,6 +1,8 @@
-//! The I/O of [`hamesh_fencing::tie_breaker`]: pings on the lease port, probes on the LAN, and the stored mandate.
+//! The I/O of [`hamesh_fencing::tie_breaker`]: pings on the lease port, probes on the LAN, and the
+//! stored mandate.
 //!
-//! It runs beside the director, because the voter needs its mandate until the node has handed over its vote.
+//! It runs beside the director, because the voter needs its mandate until the node has handed over
+//! its vote.
 
 use super::lease_service::{ClusterHandles, LeaseService};
 use super::tx::Transmitter;
@@ -157,7 +159,8 @@ impl TieBreakerDriver {
         })
     }
 
-    /// Handles any datagram from a member. `message` is `None` if the voter or the grantor has consumed it.
+    /// Handles any datagram from a member. `message` is `None` if the voter or the grantor has
+    /// consumed it.
     pub(super) fn on_datagram(
         &mut self,
         parts: Parts<'_>,

@@ -40,7 +40,8 @@ pub struct MemberAddresses {
     pub macs: BTreeSet<Mac>,
 }
 
-/// Returns `requested`, or else the gateway of a VIP's LAN, once it has answered a probe. Needs `CAP_NET_RAW`.
+/// Returns `requested`, or else the gateway of a VIP's LAN, once it has answered a probe. Needs
+/// `CAP_NET_RAW`.
 pub async fn choose_tie_breaker(
     config: &Config,
     requested: Option<IpAddr>,
@@ -81,7 +82,8 @@ pub async fn choose_tie_breaker(
         .iter()
         .filter(|own| own.interface == interface)
         .map(|own| own.address.addr());
-    // An interface with only a link-local address cannot be checked here. `hamesh status` reports the result later.
+    // An interface with only a link-local address cannot be checked here. `hamesh status` reports
+    // the result later.
     let Some(source) =
         sources.find(|own| Family::of(*own) == Family::of(address) && !vips.contains(own))
     else {

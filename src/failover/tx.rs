@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 
-/// The most advertisements per system call. A packet that the gate drops ends its call, so larger batches waste work.
+/// The most advertisements per system call. A packet that the gate drops ends its call, so larger
+/// batches waste work.
 const SEND_BATCH: usize = 64;
 
 /// Packets for an interface that has no sockets are dropped.

@@ -178,7 +178,8 @@ fn token_section(_: Format, _: u8) -> String {
     token.encode() + "\n"
 }
 
-/// JSON has no versions. Fields may be added, but the golden values must stay readable and must be written again.
+/// JSON has no versions. Fields may be added, but the golden values must stay readable and must be
+/// written again.
 #[test]
 fn json_of_golden_files_is_still_read() {
     fn check<T: Serialize + DeserializeOwned>(name: &str) -> bool {

@@ -1,4 +1,5 @@
-//! Generates values of a type from its `Deserialize` implementation, so that no field or variant can be forgotten.
+//! Generates values of a type from its `Deserialize` implementation, so that no field or variant
+//! can be forgotten.
 
 use hamesh_raft::codec::with_version;
 use serde::de::value::{Error, U32Deserializer};
@@ -11,8 +12,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// The name of an enum and of its first variant. Several enums are named `Request`.
 type EnumId = (&'static str, &'static str);
 
-/// Returns values that together contain every variant that `version` has of every enum in `T`. Each comes with a
-/// description of its layout. Options and collections have one element, and neighbouring numbers differ.
+/// Returns values that together contain every variant that `version` has of every enum in `T`. Each
+/// comes with a description of its layout. Options and collections have one element, and
+/// neighbouring numbers differ.
 pub fn samples<T: DeserializeOwned>(version: u8) -> Vec<(String, T)> {
     let (mut samples, mut known) = (Vec::new(), BTreeSet::new());
     let mut pending = VecDeque::from([BTreeMap::new()]);
@@ -72,7 +74,8 @@ impl Sampler {
         self.counter
     }
 
-    /// Generates one element for each name. Returns the layouts of those that are present in this version.
+    /// Generates one element for each name. Returns the layouts of those that are present in this
+    /// version.
     fn elements<'de, V: Visitor<'de>>(
         &mut self,
         names: &[&'static str],

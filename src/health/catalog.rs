@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 /// The position of a service in the order of their names. Valid until the next reload.
 pub(super) type ServiceIndex = usize;
-/// The position of a target in the order of first use, which keeps those of a service together in memory.
-/// Valid until the next reload.
+/// The position of a target in the order of first use, which keeps those of a service together in
+/// memory. Valid until the next reload.
 pub(super) type TargetIndex = usize;
 
 /// An immutable index of one configuration. It refers to the services and does not copy them.
@@ -34,7 +34,8 @@ pub(super) struct TargetEntry {
     pub(super) target: Target,
     /// Whether all services that use the target have `ha_suspend` or are anycast services.
     pub(super) holder_only: bool,
-    /// Whether a standalone service uses the target. Every director forwards to it, and so tests its own path.
+    /// Whether a standalone service uses the target. Every director forwards to it, and so tests
+    /// its own path.
     pub(super) standalone: bool,
 }
 
@@ -197,7 +198,8 @@ impl Catalog {
 /// Creates the targets of all servers, in configuration order.
 #[derive(Default)]
 struct TargetFactory {
-    /// The checks of the previous server. The next one usually has equal checks, and then shares these.
+    /// The checks of the previous server. The next one usually has equal checks, and then shares
+    /// these.
     checks: Vec<Arc<Check>>,
     /// Numbers the targets that differ only in their source address and port. See [`Target::id`].
     source_indices: BTreeMap<(TargetId, Option<IpAddr>, u16), usize>,

@@ -1,4 +1,5 @@
-//! Turns a sequence of probe results into a state and a weight, using the `rise`, `fall`, `loss` and `slow` settings.
+//! Turns a sequence of probe results into a state and a weight, using the `rise`, `fall`, `loss`
+//! and `slow` settings.
 
 use super::target::{CheckReport, CheckResult};
 use crate::config::{Check, LossPolicy, SlowPolicy};
@@ -76,7 +77,8 @@ impl CheckState {
         self.last_error.as_deref()
     }
 
-    /// The error that took the target down. Unlike [`Self::last_error`] it is stable, which avoids gossip updates.
+    /// The error that took the target down. Unlike [`Self::last_error`] it is stable, which avoids
+    /// gossip updates.
     pub(super) fn down_reason(&self) -> Option<&str> {
         self.down_reason
             .as_deref()
@@ -150,7 +152,8 @@ impl CheckState {
         self.probe_started = Some(now);
     }
 
-    /// Records a result. Returns whether the state, the weight or [`Self::was_always_skipped`] has changed.
+    /// Records a result. Returns whether the state, the weight or [`Self::was_always_skipped`] has
+    /// changed.
     pub(super) fn record(&mut self, now: Duration, report: CheckReport) -> bool {
         let (state, weight, always_skipped) =
             (self.state(), self.weight(), self.was_always_skipped());

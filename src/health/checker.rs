@@ -1,4 +1,5 @@
-//! The thread that drives the [`HealthMonitor`]: it runs the probes, and connects the monitor to gossip and IPVS.
+//! The thread that drives the [`HealthMonitor`]: it runs the probes, and connects the monitor to
+//! gossip and IPVS.
 
 use super::monitor::{Action, Event, HealthChange, HealthMonitor};
 use super::probe;
@@ -27,11 +28,12 @@ use tokio::task::{JoinError, JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many probes start before the thread polls for their replies. Thousands can be due at once, and starting them
-/// together would inflate their response times and the number of open sockets.
+/// How many probes start before the thread polls for their replies. Thousands can be due at once,
+/// and starting them together would inflate their response times and the number of open sockets.
 const PROBE_BATCH_SIZE: usize = 32;
 
-/// The durations of all probes since the start, by check type and result (`up`, `down` or `skipped`).
+/// The durations of all probes since the start, by check type and result (`up`, `down` or
+/// `skipped`).
 pub type CheckDurations = BTreeMap<[&'static str; 2], Histogram>;
 
 /// The target, the type of the check, and the result.
@@ -71,7 +73,8 @@ pub struct HealthChecker {
 }
 
 impl HealthChecker {
-    /// Starts the thread. Call this after [`Lvs::start`], so that resumed real servers keep their state.
+    /// Starts the thread. Call this after [`Lvs::start`], so that resumed real servers keep their
+    /// state.
     pub fn start(mut handles: HealthHandles) -> io::Result<Self> {
         let config = handles.config.borrow_and_update().clone();
         let mut monitor = HealthMonitor::new(LeaseInstant::now(), handles.node, config.clone());
@@ -96,7 +99,8 @@ impl HealthChecker {
         })
     }
 
-    /// Returns the state of all services, including the IPVS counters. See [`HealthMonitor::status`].
+    /// Returns the state of all services, including the IPVS counters. See
+    /// [`HealthMonitor::status`].
     pub fn status(&self, names: &NodeNames, servers: bool) -> Vec<ServiceStatus> {
         let stats = self.lvs.status().stats;
         lock(&self.monitor).status(names, &stats, servers)
@@ -157,7 +161,8 @@ impl Driver {
                     }
                 }
                 () = yield_now(), if !self.due.is_empty() => self.start_probes(),
-                // Without services, the facts of other nodes are of no use and must not wake the thread.
+                // Without services, the facts of other nodes are of no use and must not wake the
+                // thread.
                 Ok(()) = facts.changed(), if !self.config.services.is_empty() => self.apply_facts(&mut facts).await,
                 Ok(()) = self.handles.view.changed() => self.apply_cluster_state().await,
                 Ok(()) = self.handles.config.changed() => {
@@ -219,7 +224,8 @@ impl Driver {
     }
 
     async fn apply_cluster_state(&mut self) {
-        // A borrow of the view blocks Raft, so it must end before this thread waits for the monitor's lock.
+        // A borrow of the view blocks Raft, so it must end before this thread waits for the
+        // monitor's lock.
         let state = self.handles.view.borrow_and_update().state.clone();
         let config = self.config.clone();
         let groups = state
@@ -232,7 +238,8 @@ impl Driver {
         self.dispatch(Event::Overrides(state.server_overrides.clone()))
             .await;
         self.dispatch(Event::HeldInstances(held)).await;
-        // A state without this node's session can be too old to list the announcing directors and the overrides.
+        // A state without this node's session can be too old to list the announcing directors and
+        // the overrides.
         if state.has_session(self.handles.node) {
             let local = config
                 .instances
@@ -264,8 +271,9 @@ impl Driver {
         self.dispatch(Event::BfdSessions(results.collect())).await;
     }
 
-    /// Whether this director records the events of the services of `vip`. That is the holder, whose view of the real
-    /// servers is in effect, or the first of an anycast VIP's holders, or else the first director that has a lease session.
+    /// Whether this director records the events of the services of `vip`. That is the holder, whose
+    /// view of the real servers is in effect, or the first of an anycast VIP's holders, or else the
+    /// first director that has a lease session.
     fn is_responsible_for(&self, vip: Option<&str>) -> bool {
         let (state, config) = (self.handles.view.borrow().state.clone(), &self.config);
         let holder = vip.and_then(|vip| {

@@ -1,15 +1,16 @@
 //! Distinguishes a broken path to a real server from a server that has failed for all directors.
 //!
-//! Published results cannot do that. When a server fails or recovers, the directors notice at different times, and
-//! disagree meanwhile. A failure therefore counts against a director's path only after three probes, in this order:
+//! Published results cannot do that. When a server fails or recovers, the directors notice at
+//! different times, and disagree meanwhile. A failure therefore counts against a director's path
+//! only after three probes, in this order:
 //!
 //! ```text
 //! director   probe fails -- request -->                          probe fails: confirmed
 //! peer                                 probe succeeds -- reply -->
 //! ```
 //!
-//! Requests and replies are gossip facts. Each request has a new number, so the order does not depend on clocks or on
-//! the delay of the gossip. Times are relative to the start of the monitor.
+//! Requests and replies are gossip facts. Each request has a new number, so the order does not
+//! depend on clocks or on the delay of the gossip. Times are relative to the start of the monitor.
 
 use hamesh_gossip::Facts;
 use hamesh_gossip::observation::TargetId;
@@ -86,7 +87,8 @@ impl CrossChecks {
         }
     }
 
-    /// Reads the requests and replies of all `peers` of `node`. Returns the targets that need a new probe.
+    /// Reads the requests and replies of all `peers` of `node`. Returns the targets that need a new
+    /// probe.
     pub(super) fn receive(
         &mut self,
         now: Duration,
@@ -169,7 +171,8 @@ impl CrossChecks {
         self.confirmed.insert(target)
     }
 
-    /// Withdraws the request for a target that has responded here. A reply to it would predate a later failure.
+    /// Withdraws the request for a target that has responded here. A reply to it would predate a
+    /// later failure.
     pub(super) fn cancel(&mut self, target: TargetId) {
         self.sent.remove(&target);
     }

@@ -1,8 +1,9 @@
 //! The canonical encoding of a health check. Its hash identifies the check in gossip.
 //!
-//! This is a wire format: directors share results only if they produce the same bytes. It uses JSON arrays and literal
-//! tags, so it does not depend on Rust names. The patterns list every field, so a new field causes a compile error
-//! here. Append a new field only if it differs from its default, to preserve existing identifiers.
+//! This is a wire format: directors share results only if they produce the same bytes. It uses JSON
+//! arrays and literal tags, so it does not depend on Rust names. The patterns list every field, so
+//! a new field causes a compile error here. Append a new field only if it differs from its default,
+//! to preserve existing identifiers.
 
 use crate::config::{
     BodyPattern, Check, ConnectOptions, HttpProbe, HttpVersion, LossPolicy, Probe, SlowPolicy,
@@ -27,7 +28,8 @@ pub(super) fn encode_target(address: SocketAddr, check: &Check, source_index: us
         slow,
         loss,
     } = check;
-    // The target's address already includes the destination overrides. The source differs between directors.
+    // The target's address already includes the destination overrides. The source differs between
+    // directors.
     let ConnectOptions {
         address: _,
         port: _,

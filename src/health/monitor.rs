@@ -1,7 +1,8 @@
-//! The state machine that schedules checks, shares their results and derives the desired IPVS services.
+//! The state machine that schedules checks, shares their results and derives the desired IPVS
+//! services.
 //!
-//! An evaluation visits only the targets that were marked as changed and the services that use them, so its cost does
-//! not depend on the number of other services.
+//! An evaluation visits only the targets that were marked as changed and the services that use
+//! them, so its cost does not depend on the number of other services.
 
 use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetIndex};
 use super::check_state::CheckState;
@@ -29,11 +30,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The minimum time between evaluations caused by check results, so that simultaneous failures are batched.
+/// The minimum time between evaluations caused by check results, so that simultaneous failures are
+/// batched.
 const EVALUATION_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of start times over which first probes are spread within their warm-up period.
 const WARMUP_SLOTS: u32 = 64;
-/// A new holder starts this many probes per [`HOLDER_BATCH_INTERVAL`]. Each running probe needs a file descriptor.
+/// A new holder starts this many probes per [`HOLDER_BATCH_INTERVAL`]. Each running probe needs a
+/// file descriptor.
 const HOLDER_BATCH_SIZE: u32 = 250;
 const HOLDER_BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -49,7 +52,8 @@ pub enum Event {
     Configure(Arc<Config>),
     /// The VRRP instances whose VIPs this node holds.
     HeldInstances(BTreeSet<InstanceName>),
-    /// The anycast instances that this node takes part in, each with the directors that announce it.
+    /// The anycast instances that this node takes part in, each with the directors that announce
+    /// it.
     AnycastInstances(BTreeMap<InstanceName, BTreeSet<NodeId>>),
     /// All overrides in effect.
     Overrides(Overrides),
@@ -78,9 +82,11 @@ pub enum Action {
     Notify(ServiceChange),
     /// The state in effect on this director has changed.
     Changed(HealthChange),
-    /// Whether at least a quarter of an instance's targets fail only on this director. Sent on each change.
+    /// Whether at least a quarter of an instance's targets fail only on this director. Sent on each
+    /// change.
     PathDegraded(InstanceName, bool),
-    /// The desired services of an anycast instance now equal those of the other directors. Sent once per configuration.
+    /// The desired services of an anycast instance now equal those of the other directors. Sent
+    /// once per configuration.
     ServicesReady(InstanceName),
 }
 
@@ -112,7 +118,8 @@ pub struct HealthMonitor {
     checks: Vec<Option<CheckState>>,
     /// The observations in `peers`, by [`TargetIndex`].
     tallies: Vec<Tally>,
-    /// Upcoming probes. An entry is stale if it differs from the target's [`CheckState::next_probe`].
+    /// Upcoming probes. An entry is stale if it differs from the target's
+    /// [`CheckState::next_probe`].
     schedule: BTreeSet<(Duration, TargetIndex)>,
     peers: Peers,
     bfd_sessions: BTreeMap<String, CheckResult>,
@@ -212,7 +219,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Takes the initial server states from the IPVS table of the previous run. Call this before the first event.
+    /// Takes the initial server states from the IPVS table of the previous run. Call this before
+    /// the first event.
     pub fn resume(&mut self, table: &Table) {
         for (service, policy) in self.catalog.services().zip(&mut self.policies) {
             if let Some(programmed) = service.config.listen.iter().find_map(|key| table.get(key)) {
@@ -279,8 +287,9 @@ impl HealthMonitor {
 
     /// Reports that [`Self::handle`] has returned and its actions are done.
     ///
-    /// An evaluation is followed by a pause of at least its own duration. If thousands of servers change, it can take
-    /// longer than the usual interval. Without the pause, every single result would then cause another evaluation.
+    /// An evaluation is followed by a pause of at least its own duration. If thousands of servers
+    /// change, it can take longer than the usual interval. Without the pause, every single result
+    /// would then cause another evaluation.
     pub fn finish_event(&mut self, now: LeaseInstant) {
         if let Some(started) = self.evaluation_started.take() {
             let now = now.since(self.started);
@@ -402,7 +411,8 @@ impl HealthMonitor {
             if let Some(observation) = new {
                 self.tallies[target].add(node, observation);
             }
-            // A director trusts only its own result, so it verifies a peer's report without waiting for the interval.
+            // A director trusts only its own result, so it verifies a peer's report without waiting
+            // for the interval.
             if [old, new].map(|observation| Some(observation?.state))
                 == [TargetState::Up, TargetState::Down].map(Some)
                 && let Some(check) = &mut self.checks[target]
@@ -488,10 +498,12 @@ impl HealthMonitor {
         }
     }
 
-    /// Starts the checks that this director has become responsible for. Stops the others, and returns their targets.
+    /// Starts the checks that this director has become responsible for. Stops the others, and
+    /// returns their targets.
     fn assign_targets(&mut self, now: Duration) -> Vec<TargetIndex> {
-        // A director that gave up a VIP because of a degraded path keeps probing its targets. Otherwise the path would
-        // appear to have recovered, and the director would take the VIP back.
+        // A director that gave up a VIP because of a degraded path keeps probing its targets.
+        // Otherwise the path would appear to have recovered, and the director would take the VIP
+        // back.
         let instances = self
             .held
             .iter()
@@ -539,8 +551,8 @@ impl HealthMonitor {
         self.published_results.set(entry.id, observation, reason);
     }
 
-    /// A confirmed failure lasts until the target is up here. Otherwise a restart of the server would end it, and the VIP
-    /// would return to a director whose path is still broken.
+    /// A confirmed failure lasts until the target is up here. Otherwise a restart of the server
+    /// would end it, and the VIP would return to a director whose path is still broken.
     fn update_local_failures(&mut self, target: TargetIndex) {
         let id = self.catalog.targets()[target].id;
         if self.local_check(target).and_then(CheckState::state) != Some(TargetState::Down) {
@@ -663,8 +675,8 @@ impl HealthMonitor {
             .map(str::to_owned)
     }
 
-    /// A path is suspected if a quarter of an instance's targets fail only here, and degraded once cross-checks have
-    /// confirmed that many.
+    /// A path is suspected if a quarter of an instance's targets fail only here, and degraded once
+    /// cross-checks have confirmed that many.
     fn update_degraded_paths(&mut self, actions: &mut Vec<Action>) {
         let mut suspected_targets = BTreeSet::new();
         let mut degraded = BTreeSet::new();
@@ -700,8 +712,8 @@ impl HealthMonitor {
         }
     }
 
-    /// A director may announce an anycast VIP once it has the results of the directors that already do, and its own.
-    /// Without its own results, it could attract traffic that it cannot forward.
+    /// A director may announce an anycast VIP once it has the results of the directors that already
+    /// do, and its own. Without its own results, it could attract traffic that it cannot forward.
     fn update_readiness(&mut self, actions: &mut Vec<Action>) {
         let has_result = |check: &CheckState| check.state().is_some() || check.was_always_skipped();
         let is_ready = |instance: &InstanceName| {
@@ -794,7 +806,8 @@ impl HealthMonitor {
         }
     }
 
-    /// How old a result can be when its probe starts. A BFD check only reads the state of a session.
+    /// How old a result can be when its probe starts. A BFD check only reads the state of a
+    /// session.
     fn result_age(&self, target: TargetIndex) -> Duration {
         let check = &self.catalog.targets()[target].target.check;
         if matches!(check.probe, Probe::Bfd(_)) {
@@ -951,7 +964,8 @@ impl HealthMonitor {
         self.catalog.services().map(service_status).collect()
     }
 
-    /// Returns the service `name` with the real servers that `query` selects, or `None` if there is no such service.
+    /// Returns the service `name` with the real servers that `query` selects, or `None` if there is
+    /// no such service.
     pub fn service_page(
         &self,
         name: &str,
@@ -1110,7 +1124,8 @@ impl HealthMonitor {
         directors
     }
 
-    /// Each check has its own majority. This describes the check that is closest to taking the server down.
+    /// Each check has its own majority. This describes the check that is closest to taking the
+    /// server down.
     fn explain_majority(&self, server: ServerEntry<'_>) -> String {
         if self.combined_state(server, true).is_none() {
             return self.explain_state(server, &BTreeMap::new());

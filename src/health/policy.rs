@@ -1,6 +1,7 @@
 //! Derives a service's IPVS entries and notifications from the health of its servers.
 //!
-//! This covers quorum, `min_up`, the sorry server, draining and slow start. Notification texts are keepalived's.
+//! This covers quorum, `min_up`, the sorry server, draining and slow start. Notification texts are
+//! keepalived's.
 
 use crate::config::{self, RealServerConfig, ServiceConfig};
 use crate::model::ipvs;
@@ -14,8 +15,9 @@ use std::time::Duration;
 
 const SHUTDOWN_REASON: &str = "Shutting down";
 const SLOW_START_STEPS: u32 = 20;
-/// How long a failed server of a UDP service leaves the table in spite of `inhibit_on_failure` or a drain. The kernel
-/// expires flows in the background, and only those of servers that are not in the table.
+/// How long a failed server of a UDP service leaves the table in spite of `inhibit_on_failure` or a
+/// drain. The kernel expires flows in the background, and only those of servers that are not in the
+/// table.
 const FLOW_EXPIRY_TIME: Duration = Duration::from_secs(1);
 
 /// The current health and override of a real server.
@@ -28,12 +30,14 @@ pub(super) struct ServerInput {
     pub(super) admin_override: Option<RealServerOverride>,
 }
 
-/// The state that a service keeps between evaluations. Times are relative to the start of the monitor.
+/// The state that a service keeps between evaluations. Times are relative to the start of the
+/// monitor.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServicePolicy {
     /// `None` before the first evaluation.
     quorum: Option<bool>,
-    /// In the order of the service's servers. An entry is missing or `None` before the server's first evaluation.
+    /// In the order of the service's servers. An entry is missing or `None` before the server's
+    /// first evaluation.
     servers: Vec<Option<ServerHistory>>,
 }
 
@@ -60,7 +64,8 @@ pub(super) struct Evaluation {
 }
 
 impl ServicePolicy {
-    /// Infers the server states from the previous run's IPVS service. They apply until the checks have results.
+    /// Infers the server states from the previous run's IPVS service. They apply until the checks
+    /// have results.
     pub(super) fn resume(&mut self, service: &ServiceConfig, programmed: &ipvs::Service) {
         let infer = |server: &RealServerConfig| {
             let entry = programmed.servers.get(&server.address.into());
@@ -111,7 +116,8 @@ impl ServicePolicy {
             .iter()
             .enumerate()
             .filter(|(index, input)| !is_withdrawn(input) && !self.is_down(*index));
-        // If this many servers fail at once, the check is probably broken, so all of them stay in the pool.
+        // If this many servers fail at once, the check is probably broken, so all of them stay in
+        // the pool.
         let fail_open = available.clone().count() < service.min_up;
         let total_weight = available
             .map(|(_, input)| u64::from(full_weight(input)))
@@ -229,7 +235,8 @@ impl ServicePolicy {
         let (quorum, hysteresis) = (u64::from(service.quorum), u64::from(service.hysteresis));
         let (lower, upper) = (quorum.saturating_sub(hysteresis), quorum + hysteresis);
         let up = fail_open || weight >= if self.has_quorum() { lower } else { upper };
-        // Like keepalived, report the initial quorum: scripts that announce the service wait for it.
+        // Like keepalived, report the initial quorum: scripts that announce the service wait for
+        // it.
         let summary = match (self.quorum.replace(up), up) {
             (None, true) => "Starting with quorum up",
             (None, false) if service.sorry_server.is_some() => "Starting with quorum down",
@@ -244,7 +251,8 @@ impl ServicePolicy {
         }))
     }
 
-    /// Returns the "down" notifications for the healthy servers and the quorum of a service that ends.
+    /// Returns the "down" notifications for the healthy servers and the quorum of a service that
+    /// ends.
     pub(super) fn service_removed(
         &self,
         name: &str,
@@ -279,7 +287,8 @@ impl ServicePolicy {
             .collect()
     }
 
-    /// Updates the history of each server, and returns the notifications and the servers that changed state.
+    /// Updates the history of each server, and returns the notifications and the servers that
+    /// changed state.
     ///
     /// A server without a result keeps its state. It starts as up, or as down if it has `alpha`.
     fn update_servers(
@@ -309,7 +318,8 @@ impl ServicePolicy {
                 history.up = up;
                 history.restored_at = up.then_some(now);
             }
-            // As in keepalived, the first result is reported if it is a failure or the server has `alpha`.
+            // As in keepalived, the first result is reported if it is a failure or the server has
+            // `alpha`.
             let first_result = result.is_some() && !history.has_result;
             history.has_result |= result.is_some();
             // The first success of a server with `alpha` is not a recovery.
@@ -404,7 +414,8 @@ fn slow_start_weight(weight: u32, elapsed: Duration, duration: Duration) -> u32 
     u32::try_from(scaled).unwrap_or(weight).max(1).min(weight)
 }
 
-/// The failed servers of an anycast service stay in the lookup table, and could leave no entries for a small weight.
+/// The failed servers of an anycast service stay in the lookup table, and could leave no entries
+/// for a small weight.
 fn sorry_server_weight(service: &ServiceConfig) -> u32 {
     let weights = service.servers.iter().map(|server| server.weight);
     if service.anycast {
@@ -414,7 +425,8 @@ fn sorry_server_weight(service: &ServiceConfig) -> u32 {
     }
 }
 
-/// Orders the servers by address. A server with weight 0 keeps the lookup table entries of its configured weight.
+/// Orders the servers by address. A server with weight 0 keeps the lookup table entries of its
+/// configured weight.
 fn maglev_layout(
     service: &ServiceConfig,
     pool: &BTreeMap<ipvs::Endpoint, ipvs::RealServer>,

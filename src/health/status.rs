@@ -34,7 +34,8 @@ pub struct ServiceStatus {
     pub sorry_server_weight: Option<u32>,
     /// Counts all real servers, however many `servers` lists.
     pub server_counts: ServerCounts,
-    /// The real servers that were requested. The full status has all of them, in configuration order.
+    /// The real servers that were requested. The full status has all of them, in configuration
+    /// order.
     pub servers: Vec<ServerStatus>,
 }
 
@@ -94,7 +95,8 @@ impl ServerQuery {
 /// A service with one page of its real servers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ServicePage {
-    /// Lists the servers that are down first, then those that any director reports as down, then the others.
+    /// Lists the servers that are down first, then those that any director reports as down, then
+    /// the others.
     pub service: ServiceStatus,
     /// The number of matching servers on all pages.
     pub matched: usize,
@@ -110,7 +112,8 @@ pub struct ServerStatus {
     pub weight: u32,
     /// The combined result of all checks.
     pub state: ServerState,
-    /// The weight for IPVS after overrides and slow start, or `None` if the server is out of the pool.
+    /// The weight for IPVS after overrides and slow start, or `None` if the server is out of the
+    /// pool.
     pub effective_weight: Option<u32>,
     /// A description of the administrator's override.
     #[serde(rename = "override")]

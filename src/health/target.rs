@@ -25,7 +25,8 @@ impl Target {
         }
     }
 
-    /// The identifier in gossip. It excludes the source address and port, which differ between directors.
+    /// The identifier in gossip. It excludes the source address and port, which differ between
+    /// directors.
     ///
     /// `source_index` numbers the targets that differ only in their source, in configuration order.
     pub(super) fn id(&self, source_index: usize) -> TargetId {

@@ -1,9 +1,11 @@
 //! Combines check results across directors, and across the checks of one server.
 //!
-//! A director's own result always wins, because its own path to the server is the one that carries the traffic. The
-//! results of its peers apply while it has none, for example just after a failover.
+//! A director's own result always wins, because its own path to the server is the one that carries
+//! the traffic. The results of its peers apply while it has none, for example just after a
+//! failover.
 //!
-//! Anycast services are the exception. Their directors must all select the same servers, so the majority decides.
+//! Anycast services are the exception. Their directors must all select the same servers, so the
+//! majority decides.
 
 use crate::model::ipvs::MAX_WEIGHT;
 use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
@@ -26,7 +28,8 @@ pub(super) struct Tally {
 pub(super) struct Verdict {
     /// `None` until some director has a result.
     pub(super) state: Option<TargetState>,
-    /// The target is down locally but up according to the peers, which points to a fault in the network path.
+    /// The target is down locally but up according to the peers, which points to a fault in the
+    /// network path.
     pub(super) fails_only_here: bool,
 }
 
@@ -60,9 +63,11 @@ impl Tally {
         }
     }
 
-    /// The target is down if more than half of the directors report it down. The tally must include `local`.
+    /// The target is down if more than half of the directors report it down. The tally must include
+    /// `local`.
     ///
-    /// A fixed number of reports would let the directors of one disconnected rack remove the servers everywhere.
+    /// A fixed number of reports would let the directors of one disconnected rack remove the
+    /// servers everywhere.
     pub(super) fn majority_verdict(&self, local: Option<TargetState>) -> Verdict {
         let state = match self.total {
             0 => None,
@@ -75,7 +80,8 @@ impl Tally {
         }
     }
 
-    /// Returns the median of the weights from the directors that report the target up. A tie selects the higher one.
+    /// Returns the median of the weights from the directors that report the target up. A tie
+    /// selects the higher one.
     pub(super) fn majority_weight(&self, configured: u32) -> ObservedWeight {
         self.agreed_weight(configured, (self.total - self.down) / 2 + 1)
     }
@@ -123,8 +129,8 @@ pub(super) fn combine_states(
     states.min_by_key(rank).flatten()
 }
 
-/// Adds the adjustments of all checks to the configured weight, as keepalived does, then applies the lowest
-/// slow-response percentage. The percentage never reduces a weight to 0.
+/// Adds the adjustments of all checks to the configured weight, as keepalived does, then applies
+/// the lowest slow-response percentage. The percentage never reduces a weight to 0.
 pub(super) fn combine_weights(configured: u32, weights: &[ObservedWeight]) -> u32 {
     let deltas = weights.iter().map(|weight| match weight.adjustment {
         WeightAdjustment::Relative(delta) => delta,
@@ -151,7 +157,8 @@ pub(super) fn combine_weights(configured: u32, weights: &[ObservedWeight]) -> u3
 mod tests {
     use super::*;
 
-    /// Each letter is one director's result: `u` for up, `d` for down. `!` in the output means "fails only here".
+    /// Each letter is one director's result: `u` for up, `d` for down. `!` in the output means
+    /// "fails only here".
     fn verdict(local: &str, peers: &str) -> String {
         let state = |c: char| {
             if c == 'u' {

@@ -19,8 +19,8 @@ pub(super) const RESUMED: &str = "vip_resumed";
 /// A change in the cluster. It reads as one line: time, subject and message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Event {
-    /// The position in the history of the node that answers, from 1. It gives the order of arrival, which can differ from
-    /// the order of `time` after a partition.
+    /// The position in the history of the node that answers, from 1. It gives the order of arrival,
+    /// which can differ from the order of `time` after a partition.
     pub sequence: u64,
     /// By the clock of `node`.
     pub time: DateTime<Utc>,
@@ -74,16 +74,19 @@ impl Event {
     }
 }
 
-/// The category of an event. Each has its own size limit, so that a flapping server does not displace failovers.
+/// The category of an event. Each has its own size limit, so that a flapping server does not
+/// displace failovers.
 #[derive(
     Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
 )]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum EventKind {
-    /// The holder of a VIP changed, or stopped or resumed serving it, or a director announced or withdrew it.
+    /// The holder of a VIP changed, or stopped or resumed serving it, or a director announced or
+    /// withdrew it.
     Vip,
-    /// A node started, stopped, joined, left or became unreachable, or the leader or the voters changed.
+    /// A node started, stopped, joined, left or became unreachable, or the leader or the voters
+    /// changed.
     Node,
     /// A tracked script, process, file, check, interface or BFD session failed or recovered.
     Tracker,
@@ -125,7 +128,8 @@ pub struct Transfer {
     pub cause: TransferCause,
     /// The cause in words, such as `lb1 stopped renewing its lease`.
     pub reason: String,
-    /// For an anycast VIP, the director's own lease, such as `web@lb1`. Otherwise absent: the subject names the lease.
+    /// For an anycast VIP, the director's own lease, such as `web@lb1`. Otherwise absent: the
+    /// subject names the lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub lease: Option<GroupName>,
@@ -162,7 +166,8 @@ pub enum TransferCause {
     Stopped,
     /// hamesh was restarted on the holder.
     Restarted,
-    /// A tracker or an interface put the holder into FAULT, or the holder could not bring the VIP up.
+    /// A tracker or an interface put the holder into FAULT, or the holder could not bring the VIP
+    /// up.
     Fault,
     /// The holder could not reach real servers that other directors reach.
     PathDegraded,
@@ -187,7 +192,8 @@ pub enum TransferCause {
 pub struct NewEvent(pub(super) Event);
 
 impl NewEvent {
-    /// Describes something that happens now. Control characters become spaces, and long texts are cut.
+    /// Describes something that happens now. Control characters become spaces, and long texts are
+    /// cut.
     pub fn new(
         kind: EventKind,
         code: &str,

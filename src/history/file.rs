@@ -21,7 +21,8 @@ pub(super) struct HistoryFile {
 }
 
 impl HistoryFile {
-    /// Reads the history. Lines that a crash has damaged are skipped, and an unreadable file counts as empty.
+    /// Reads the history. Lines that a crash has damaged are skipped, and an unreadable file counts
+    /// as empty.
     pub(super) fn load(directory: &Path) -> (Self, EventLog) {
         let path = directory.join(FILE_NAME);
         let mut file = Self {
@@ -57,7 +58,8 @@ impl HistoryFile {
         Ok(EventLog::restore(records))
     }
 
-    /// Writes the events that arrived since the last call. They survive a power loss only after [`Self::sync`].
+    /// Writes the events that arrived since the last call. They survive a power loss only after
+    /// [`Self::sync`].
     pub(super) fn save(&mut self, history: &History) -> io::Result<()> {
         let retained = history.read_log(EventLog::len);
         let appendable = self

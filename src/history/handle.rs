@@ -14,7 +14,8 @@ use tokio::sync::watch;
 const STARTED: &str = "node_started";
 const STOPPING: &str = "node_stopping";
 const RESTARTING: &str = "node_restarting";
-/// The number of replaced reports to keep for each node. A transfer is recorded within about two seconds.
+/// The number of replaced reports to keep for each node. A transfer is recorded within about two
+/// seconds.
 const MAX_REPLACED_REPORTS: usize = 8;
 
 /// The current problems of a node, as it sends them to its peers.
@@ -26,7 +27,8 @@ pub(super) struct ProblemReport {
     pub(super) problems: Vec<Problem>,
 }
 
-/// Records and reads events. No method performs I/O. Do not use it on the lease thread, which shares no lock with readers.
+/// Records and reads events. No method performs I/O. Do not use it on the lease thread, which
+/// shares no lock with readers.
 #[derive(Clone)]
 pub struct History(Arc<Shared>);
 
@@ -144,7 +146,8 @@ impl History {
         self.report_of(node).problems.clone()
     }
 
-    /// Records the start of this process, and whether the previous one ended without a stop. Returns true if it did.
+    /// Records the start of this process, and whether the previous one ended without a stop.
+    /// Returns true if it did.
     pub(super) fn record_start(&self) -> bool {
         let previous = self.read_log(|log| {
             let own = log
@@ -166,7 +169,8 @@ impl History {
         severity == Severity::Warning
     }
 
-    /// Records that the daemon is about to hand over its VIPs and exit, with the fatal error if there is one.
+    /// Records that the daemon is about to hand over its VIPs and exit, with the fatal error if
+    /// there is one.
     pub fn record_stop(&self, error: Option<String>) {
         self.update_report(|report| report.stopping = true);
         match error {
@@ -242,7 +246,8 @@ impl History {
             }
         }
         self.change_log(|state| {
-            // Only this process creates its own records. Accepting a forged one would suppress all that follow.
+            // Only this process creates its own records. Accepting a forged one would suppress all
+            // that follow.
             let own_start = Version {
                 number: 0,
                 ..state.version

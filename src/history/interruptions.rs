@@ -1,6 +1,7 @@
 //! Finds the times at which this node holds a lease but does not serve, without I/O.
 //!
-//! Without a quorum nobody can commit the end of a lease, so the replicated state shows no change of holder.
+//! Without a quorum nobody can commit the end of a lease, so the replicated state shows no change
+//! of holder.
 
 use super::event::{
     ANNOUNCEMENT_INTERRUPTED, INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause,
@@ -53,7 +54,8 @@ enum Service {
     New,
     /// The lease runs until this time at least.
     Served(DateTime<Utc>),
-    /// The gate may have been closed since this time. It counts as an interruption from `confirmed_at`.
+    /// The gate may have been closed since this time. It counts as an interruption from
+    /// `confirmed_at`.
     Uncertain {
         since: DateTime<Utc>,
         confirmed_at: LeaseInstant,

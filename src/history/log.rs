@@ -56,7 +56,8 @@ impl EventLog {
         log
     }
 
-    /// Adds a record under the next sequence number, unless it is known. Each node's records must arrive in order.
+    /// Adds a record under the next sequence number, unless it is known. Each node's records must
+    /// arrive in order.
     pub(super) fn insert(&mut self, mut record: Record) {
         if self.admit(&record) {
             Arc::make_mut(&mut record.event).sequence = self.last_sequence() + 1;
@@ -64,7 +65,8 @@ impl EventLog {
         }
     }
 
-    /// Marks `record` as seen. Returns false if it was seen before, or another node has recorded the same transfer.
+    /// Marks `record` as seen. Returns false if it was seen before, or another node has recorded
+    /// the same transfer.
     fn admit(&mut self, record: &Record) -> bool {
         if has_seen(&self.seen, record) {
             return false;

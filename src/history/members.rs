@@ -3,7 +3,8 @@
 use super::event::{EventKind, NewEvent, Severity};
 use hamesh_raft::ClusterView;
 
-/// Returns an event for each node that joined, left, or gained or lost its vote between `before` and `after`.
+/// Returns an event for each node that joined, left, or gained or lost its vote between `before`
+/// and `after`.
 pub(super) fn membership_events(before: &ClusterView, after: &ClusterView) -> Vec<NewEvent> {
     let event = |code, name: &str, message: &str| {
         NewEvent::new(EventKind::Node, code, Severity::Info, name, message)

@@ -1,7 +1,7 @@
 //! The cluster's event history, and the problems that each node currently has.
 //!
-//! Every event is recorded by one node and copied to the others over the mesh. Raft is not involved, so events are also
-//! recorded without a quorum. Nothing here affects leases or failover.
+//! Every event is recorded by one node and copied to the others over the mesh. Raft is not
+//! involved, so events are also recorded without a quorum. Nothing here affects leases or failover.
 
 mod event;
 mod file;

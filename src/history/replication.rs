@@ -1,7 +1,8 @@
 //! Copies events and node reports between members.
 //!
-//! Two nodes compare version vectors and send each other the records that are missing, including those of third nodes.
-//! A node starts such an exchange with a peer when they connect, and after each local change.
+//! Two nodes compare version vectors and send each other the records that are missing, including
+//! those of third nodes. A node starts such an exchange with a peer when they connect, and after
+//! each local change.
 
 use super::handle::{History, ProblemReport};
 use super::log::{Record, VersionVector};
@@ -17,13 +18,15 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// The size of the records in one message. Raft shares the connection, which may be as slow as 1 Mbit/s.
+/// The size of the records in one message. Raft shares the connection, which may be as slow as 1
+/// Mbit/s.
 const BATCH_BYTES: usize = 16 << 10;
 /// Limits the problems in a report, so that a message stays below the limit of the mesh.
 const MAX_REPORT_BYTES: usize = 128 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// The minimum time between two exchanges with one peer, so that a burst of events travels together.
+/// The minimum time between two exchanges with one peer, so that a burst of events travels
+/// together.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A request or a reply, encoded as JSON so that later versions can add fields.
@@ -31,7 +34,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct Message {
     /// The sender's version vector.
     seen: VersionVector,
-    /// Records that the recipient lacks. The first request has none, because the recipient's vector is not known yet.
+    /// Records that the recipient lacks. The first request has none, because the recipient's vector
+    /// is not known yet.
     records: Vec<Record>,
     /// The sender's report. Only the first request and its reply have one.
     report: Option<Arc<ProblemReport>>,
@@ -95,7 +99,8 @@ impl Replicator {
                 }
                 sleep(MIN_INTERVAL).await;
             }
-            // A change of any connection counts: a third node may have failed after it reached only one of the two.
+            // A change of any connection counts: a third node may have failed after it reached only
+            // one of the two.
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 Ok(()) = connectivity.changed() => {}

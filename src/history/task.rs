@@ -1,4 +1,5 @@
-//! The history thread: it records changes of the replicated state, stores the history and replicates it.
+//! The history thread: it records changes of the replicated state, stores the history and
+//! replicates it.
 
 use super::event::{Event, EventFilter, EventKind, NewEvent, Severity, Transfer};
 use super::file::HistoryFile;
@@ -35,10 +36,12 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 const RELOAD_WINDOW: TimeDelta = TimeDelta::seconds(3);
 /// A problem that ended this long before a release can still be its cause.
 const REPORT_WINDOW: TimeDelta = TimeDelta::milliseconds(500);
-/// Written events are synced to disk after this time, so that they do not compete with Raft's writes during a failover.
+/// Written events are synced to disk after this time, so that they do not compete with Raft's
+/// writes during a failover.
 const SYNC_DELAY: Duration = Duration::from_secs(1);
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// The time limit of each step of [`HistoryTask::flush`]. A restart in place has to finish within the lease.
+/// The time limit of each step of [`HistoryTask::flush`]. A restart in place has to finish within
+/// the lease.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The connections of the history thread to the rest of the daemon.
@@ -141,7 +144,8 @@ impl HistoryTask {
         &self.runtime
     }
 
-    /// Records pending transfers, and sends all events to the peers and to the file. Waits for 200 ms at most.
+    /// Records pending transfers, and sends all events to the peers and to the file. Waits for 200
+    /// ms at most.
     pub async fn flush(&self) {
         let (done, completion) = oneshot::channel();
         if self.flushes.try_send(done).is_ok() {
@@ -158,7 +162,8 @@ async fn save(file: &Arc<Mutex<HistoryFile>>, history: &History) -> io::Result<(
     spawn_blocking(move || lock(&file).save(&history)).await?
 }
 
-/// Writes each event at once, so that it survives a crash of the process. A failed disk only causes a log line.
+/// Writes each event at once, so that it survives a crash of the process. A failed disk only causes
+/// a log line.
 async fn keep_saved(file: Arc<Mutex<HistoryFile>>, history: History) {
     let (mut changes, mut sync_at, mut has_failed) = (history.subscribe(), None, false);
     changes.mark_changed();
@@ -205,8 +210,8 @@ impl Recorder {
         let replicator = self.replicator.clone();
         views.mark_changed();
         status.mark_changed();
-        // The exchange fetches the previous holder's report. A node that was cut off also learns that the others have
-        // recorded the transfers that it is only now applying.
+        // The exchange fetches the previous holder's report. A node that was cut off also learns
+        // that the others have recorded the transfers that it is only now applying.
         let exchange_at = async |due: Instant| {
             sleep_until(due).await;
             timeout(EXCHANGE_TIMEOUT, replicator.exchange_with_all())

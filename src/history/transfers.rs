@@ -1,7 +1,9 @@
-//! Finds changes of lease holders in the replicated state, and determines their causes, without I/O.
+//! Finds changes of lease holders in the replicated state, and determines their causes, without
+//! I/O.
 //!
-//! The state shows that a holder released a lease, but only the holder knows why. A change therefore stays pending for a
-//! short time, in which the holder's report can arrive. A release and the grant that follows also become one event.
+//! The state shows that a holder released a lease, but only the holder knows why. A change
+//! therefore stays pending for a short time, in which the holder's report can arrive. A release and
+//! the grant that follows also become one event.
 
 use super::event::{NewEvent, Severity, Transfer, TransferCause};
 use super::handle::ProblemReport;
@@ -14,7 +16,8 @@ use hamesh_raft::state::{Grant, Group, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The longest time from the leader's decision to preempt a holder to the release, including a withdrawal delay.
+/// The longest time from the leader's decision to preempt a holder to the release, including a
+/// withdrawal delay.
 const PREEMPTION_WINDOW: TimeDelta = TimeDelta::seconds(3);
 
 /// Remembers the groups whose holder was outranked a moment ago.
@@ -75,7 +78,8 @@ pub(super) struct HolderChange {
     pub(super) group: GroupName,
     time: DateTime<Utc>,
     released_at: DateTime<Utc>,
-    /// The group when the previous holder was last outranked, if that was shortly before the release.
+    /// The group when the previous holder was last outranked, if that was shortly before the
+    /// release.
     outranked: Option<Arc<Group>>,
     /// The last state with the previous holder.
     before: Arc<State>,
@@ -194,7 +198,8 @@ impl HolderChange {
         )
     }
 
-    /// The priorities of the previous holder and of `successor`, if the latter was higher at or shortly before the release.
+    /// The priorities of the previous holder and of `successor`, if the latter was higher at or
+    /// shortly before the release.
     fn preemption_priorities(&self, old: &Grant, successor: NodeId) -> Option<(u8, u8)> {
         let successor = self.after.candidate_on(&self.group, successor)?;
         let priorities = |earlier: &Arc<Group>, later: &Arc<Group>| {
@@ -311,7 +316,8 @@ impl HolderChange {
         }
         let external =
             problem(Problem::EXTERNAL_MASTER).or_else(|| problem(Problem::FOREIGN_MASTER));
-        // A standby that has not noticed the external router yet can receive the lease for a moment.
+        // A standby that has not noticed the external router yet can receive the lease for a
+        // moment.
         if let Some(router) = external.filter(|_| planned.is_none()) {
             return (
                 ExternalRouter,

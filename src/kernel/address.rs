@@ -1,7 +1,7 @@
 //! Adds, removes and lists interface addresses.
 //!
-//! Each VIP has a lifetime, so the kernel removes it after a crash. This is cleanup, not fencing: an idle kernel may
-//! remove an expired address arbitrarily late.
+//! Each VIP has a lifetime, so the kernel removes it after a crash. This is cleanup, not fencing:
+//! an idle kernel may remove an expired address arbitrarily late.
 
 use super::error::KernelError;
 use super::netlink::{address_family, io_error, request};
@@ -38,13 +38,16 @@ pub struct AssignedAddress {
     pub lifetime: Option<Duration>,
 }
 
-/// A netlink client for addresses. On one interface, a failure for one address does not stop the others.
+/// A netlink client for addresses. On one interface, a failure for one address does not stop the
+/// others.
 ///
-/// It never changes or removes an address that hamesh did not add, unless the caller has [adopted](Self::adopt) it.
+/// It never changes or removes an address that hamesh did not add, unless the caller has
+/// [adopted](Self::adopt) it.
 #[derive(Clone, Debug)]
 pub struct Addresses {
     handle: Handle,
-    /// The VIPs that are known to be hamesh's. Without this cache, each refresh and removal would need a dump.
+    /// The VIPs that are known to be hamesh's. Without this cache, each refresh and removal would
+    /// need a dump.
     own: Arc<Mutex<BTreeSet<AddressKey>>>,
 }
 
@@ -59,10 +62,11 @@ impl Addresses {
         }
     }
 
-    /// Adds or refreshes `vips`. Their lifetime is `ttl` rounded up to whole seconds, plus one second.
+    /// Adds or refreshes `vips`. Their lifetime is `ttl` rounded up to whole seconds, plus one
+    /// second.
     ///
-    /// Returns the addresses that the kernel rejects on this interface. One that another program has added is left as
-    /// it is, and counts as present.
+    /// Returns the addresses that the kernel rejects on this interface. One that another program
+    /// has added is left as it is, and counts as present.
     ///
     /// # Errors
     /// Any failure that is not specific to an address, such as a missing interface.
@@ -108,7 +112,8 @@ impl Addresses {
         failures.into_iter().map(classify).collect()
     }
 
-    /// Replaces the addresses that are known to be hamesh's, and creates the others. Returns the failures.
+    /// Replaces the addresses that are known to be hamesh's, and creates the others. Returns the
+    /// failures.
     async fn put(
         &self,
         interface: &Interface,
@@ -118,7 +123,8 @@ impl Addresses {
         let seconds = u32::try_from(ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0) + 1)
             .unwrap_or(u32::MAX - 1);
         let send = async |vip: &Vip| {
-            // A VIP can move, so outgoing connections should not use it. IPv4 prefers a network's oldest address.
+            // A VIP can move, so outgoing connections should not use it. IPv4 prefers a network's
+            // oldest address.
             let preferred = if vip.attributes.preferred.unwrap_or(vip.address.is_ipv4()) {
                 seconds
             } else {
@@ -173,7 +179,8 @@ impl Addresses {
             }
         }
 
-        // An IPv6 address that was replaced keeps its original prefix length, and deleting it requires that length.
+        // An IPv6 address that was replaced keeps its original prefix length, and deleting it
+        // requires that length.
         let missing = self.delete(interface, &known).await;
         unknown.extend(missing.iter().flatten().filter(|vip| vip.address.is_ipv6()));
         let removed = self.remove_marked(interface, &unknown).await;
@@ -250,7 +257,8 @@ impl Addresses {
             .collect())
     }
 
-    /// Lists the VIPs on any interface that carry hamesh's protocol number. Empty before Linux 5.18.
+    /// Lists the VIPs on any interface that carry hamesh's protocol number. Empty before Linux
+    /// 5.18.
     pub async fn added_by_hamesh(&self) -> Result<Vec<IpAddr>, KernelError> {
         let marked = self
             .all()
@@ -290,7 +298,8 @@ impl Addresses {
         result
     }
 
-    /// Removes those `addresses` that [`Self::add_static`] added. Before Linux 5.18 they are unmarked, and stay.
+    /// Removes those `addresses` that [`Self::add_static`] added. Before Linux 5.18 they are
+    /// unmarked, and stay.
     pub async fn remove_static(
         &self,
         interface: &Interface,
@@ -339,7 +348,8 @@ fn is_gone(error: &KernelError) -> bool {
     matches!(error.errno(), Some(libc::EADDRNOTAVAIL | libc::ENODEV))
 }
 
-/// Whether the kernel will keep refusing the address, for example because IPv6 is disabled on the interface.
+/// Whether the kernel will keep refusing the address, for example because IPv6 is disabled on the
+/// interface.
 fn is_rejection(error: &KernelError) -> bool {
     use libc::{EACCES, EADDRNOTAVAIL, EAFNOSUPPORT, EINVAL, ENOBUFS, EOPNOTSUPP};
     matches!(
@@ -364,7 +374,8 @@ fn message(index: u32, vip: Vip) -> AddressMessage {
     message
 }
 
-/// Adds the options to [`message`]. A deletion omits them, because it would fail if the label differed.
+/// Adds the options to [`message`]. A deletion omits them, because it would fail if the label
+/// differed.
 fn add_message(
     index: u32,
     vip: Vip,
@@ -434,7 +445,8 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
     })
 }
 
-/// Returns those of `addresses` that no interface has. Blocks while it lists all addresses of the host.
+/// Returns those of `addresses` that no interface has. Blocks while it lists all addresses of the
+/// host.
 pub fn find_unassigned(addresses: impl Iterator<Item = IpAddr>) -> std::io::Result<Vec<IpAddr>> {
     let assigned = BTreeSet::from_iter(getifaddrs()?.filter_map(|entry| {
         let address = entry.address?;

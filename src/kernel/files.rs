@@ -11,9 +11,11 @@ const SPARE_FILES: usize = 4;
 /// One block. A copy of the directory could store zeros as a hole.
 const SPARE_CONTENTS: [u8; 4096] = [b'\n'; 4096];
 
-/// Replaces a file atomically and durably. The new file has the permission bits `mode`. The error names the file.
+/// Replaces a file atomically and durably. The new file has the permission bits `mode`. The error
+/// names the file.
 ///
-/// After [`create_spare_files`] in the same directory, up to 4 KiB can be written even if the file system is full.
+/// After [`create_spare_files`] in the same directory, up to 4 KiB can be written even if the file
+/// system is full.
 pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut result = write_new_file(path, bytes, mode);
     if result.as_ref().is_err_and(|error| {
@@ -56,7 +58,8 @@ fn write_new_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     File::open(directory_of(path))?.sync_all()
 }
 
-/// Overwrites the block of `spare`, and puts that file in the place of `path`. The previous file becomes the spare.
+/// Overwrites the block of `spare`, and puts that file in the place of `path`. The previous file
+/// becomes the spare.
 fn write_spare_file(spare: &Path, path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let file = open_own_file(spare)?;
     file.write_all_at(bytes, 0)?;

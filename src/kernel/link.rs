@@ -1,4 +1,5 @@
-//! Queries and monitors network interfaces, and manages the macvlan interfaces for virtual MAC addresses.
+//! Queries and monitors network interfaces, and manages the macvlan interfaces for virtual MAC
+//! addresses.
 
 use super::address::Addresses;
 use super::error::KernelError;
@@ -36,11 +37,13 @@ pub fn connect() -> io::Result<(Links, Addresses)> {
 }
 
 impl Links {
-    /// Creates or reuses the macvlan `name` on `parent`. A new interface is down until [`Self::set_up`] is called.
+    /// Creates or reuses the macvlan `name` on `parent`. A new interface is down until
+    /// [`Self::set_up`] is called.
     ///
-    /// hamesh's own macvlan is replaced if its parent or MAC address differs. Another program's is taken over only if it
-    /// has this parent and MAC address, because it then is the same virtual router. keepalived leaves one in private
-    /// mode, which hides the MASTER's advertisements from the parent, so that one is replaced too.
+    /// hamesh's own macvlan is replaced if its parent or MAC address differs. Another program's is
+    /// taken over only if it has this parent and MAC address, because it then is the same virtual
+    /// router. keepalived leaves one in private mode, which hides the MASTER's advertisements from
+    /// the parent, so that one is replaced too.
     ///
     /// # Errors
     /// An unrelated interface has this name, or a netlink or sysctl operation fails.
@@ -67,7 +70,8 @@ impl Links {
         if let Some(link) = existing.take_if(needs_replacement) {
             self.delete(&link).await.map_err(failed)?;
         }
-        // The macvlan joins its parent's VRF. The controller must be a VRF: bridge and bond ports cannot have macvlans.
+        // The macvlan joins its parent's VRF. The controller must be a VRF: bridge and bond ports
+        // cannot have macvlans.
         let parent_link = self.find(&parent.name).await.map_err(failed)?;
         let is_controller =
             |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::Controller(_));
@@ -115,7 +119,8 @@ impl Links {
         sysctl::prepare_virtual_mac(&parent.name, name)?;
         sysctl::copy_forwarding(&parent.name, name)?;
         sysctl::restrict_arp_replies(&parent.name)?;
-        // Replies leave through the parent, whose ARP requests would otherwise map the VIP to its own MAC address.
+        // Replies leave through the parent, whose ARP requests would otherwise map the VIP to its
+        // own MAC address.
         sysctl::restrict_arp_source(&parent.name)?;
         Ok(Interface {
             index: message.header.index,
@@ -148,7 +153,8 @@ impl Links {
         Ok(!is_same_router && !ownership::is_own_device(&link))
     }
 
-    /// Deletes the interface `name` with its addresses and routes, if it exists and hamesh has created it.
+    /// Deletes the interface `name` with its addresses and routes, if it exists and hamesh has
+    /// created it.
     pub async fn remove(&self, name: &str) -> Result<(), KernelError> {
         let failed = |error| KernelError::new(format_args!("remove the interface {name}"), error);
         match self.find(name).await.map_err(failed)? {
@@ -173,7 +179,8 @@ impl Links {
         }
     }
 
-    /// Whether an XDP program or a tc filter processes the interface's packets before netfilter does.
+    /// Whether an XDP program or a tc filter processes the interface's packets before netfilter
+    /// does.
     ///
     /// # Errors
     /// The interface cannot be read. A missing interface is not an error.
@@ -213,7 +220,8 @@ impl Links {
         }
     }
 
-    /// Returns the state of an interface, or `None` if it does not exist. `vips` do not count as its own addresses.
+    /// Returns the state of an interface, or `None` if it does not exist. `vips` do not count as
+    /// its own addresses.
     pub async fn get(&self, name: &str, vips: &[IpAddr]) -> Result<Option<Link>, KernelError> {
         let failed =
             |source: io::Error| KernelError::new(format_args!("look up interface {name}"), source);
@@ -315,7 +323,8 @@ pub enum LinkChange {
     Link(u32),
     /// The interface with this index was deleted. The index may be reused.
     Removed(u32),
-    /// The interface with this index gained or lost an address. Since Linux 5.18, adding a VIP is not reported.
+    /// The interface with this index gained or lost an address. Since Linux 5.18, adding a VIP is
+    /// not reported.
     Address(u32),
     /// A route or rule added by hamesh was deleted.
     RoutingRemoved,
@@ -364,8 +373,8 @@ impl LinkMonitor {
 
 /// Drops the notifications of new routes and rules, and of deleted routes that hamesh did not add.
 ///
-/// A routing daemon can change a million routes at once. Their notifications would occupy the real-time netlink thread
-/// and overflow the socket.
+/// A routing daemon can change a million routes at once. Their notifications would occupy the
+/// real-time netlink thread and overflow the socket.
 fn notification_filter() -> [SockFilter; 8] {
     // Classic BPF opcodes. Loads are big-endian, but the netlink header is in host byte order.
     const LOAD_U16: u16 = 0x28;

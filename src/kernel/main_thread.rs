@@ -1,4 +1,5 @@
-//! Runs work that briefly needs a lot of memory, such as parsing a configuration, on the daemon's main thread.
+//! Runs work that briefly needs a lot of memory, such as parsing a configuration, on the daemon's
+//! main thread.
 //!
 //! Once the process's memory is locked, only that thread's heap can be returned to the kernel; see
 //! [`memory::release_unused`]. The rest of the daemon therefore runs on other threads.
@@ -10,7 +11,8 @@ use std::time::Duration;
 use std::{io, panic, thread};
 use tokio::sync::oneshot;
 
-/// The time after a job by which the daemon has usually dropped the data that the job's result replaces.
+/// The time after a job by which the daemon has usually dropped the data that the job's result
+/// replaces.
 const RELEASE_DELAY: Duration = Duration::from_secs(2);
 
 static QUEUE: OnceLock<Sender<Message>> = OnceLock::new();
@@ -20,7 +22,8 @@ enum Message {
     Exit,
 }
 
-/// Moves `main` to a new thread named `name`, and performs the jobs of [`run`] until `main` returns.
+/// Moves `main` to a new thread named `name`, and performs the jobs of [`run`] until `main`
+/// returns.
 ///
 /// Call it once, on the main thread.
 pub fn serve<T: Send>(name: &str, main: impl FnOnce() -> T + Send) -> io::Result<T> {
@@ -56,7 +59,8 @@ fn next_message(messages: &Receiver<Message>) -> Option<Message> {
     }
 }
 
-/// Runs `job` on the main thread, after any earlier jobs, and returns the memory that it has freed to the kernel.
+/// Runs `job` on the main thread, after any earlier jobs, and returns the memory that it has freed
+/// to the kernel.
 ///
 /// Fails unless [`serve`] is running.
 pub async fn run<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {

@@ -44,11 +44,13 @@ pub fn configure_allocator(arenas: Arenas) {
     glibc::configure(arenas);
 }
 
-/// Returns freed memory to the kernel. After a large configuration, this blocks for tens of milliseconds.
-/// It holds the mutex of each allocator arena in turn, which briefly blocks the allocations of other threads.
+/// Returns freed memory to the kernel. After a large configuration, this blocks for tens of
+/// milliseconds. It holds the mutex of each allocator arena in turn, which briefly blocks the
+/// allocations of other threads.
 ///
-/// The kernel does not discard locked pages. After [`lock`], this therefore unlocks the main thread's heap for the
-/// duration of the call, and releases only that heap. Code, stacks and the heaps of other threads stay locked.
+/// The kernel does not discard locked pages. After [`lock`], this therefore unlocks the main
+/// thread's heap for the duration of the call, and releases only that heap. Code, stacks and the
+/// heaps of other threads stay locked.
 pub fn release_unused() {
     #[cfg(target_env = "gnu")]
     glibc::trim();
@@ -66,10 +68,11 @@ mod glibc {
 
     /// More than the daemon has threads. The default is 8 per CPU.
     const MAX_ARENAS: c_int = 64;
-    /// Larger allocations get their own mapping, which `free` removes even if it is locked. glibc's default grows
-    /// with the largest allocation so far, up to 32 MiB.
+    /// Larger allocations get their own mapping, which `free` removes even if it is locked. glibc's
+    /// default grows with the largest allocation so far, up to 32 MiB.
     const MAX_ARENA_ALLOCATION_BYTES: c_int = 512 << 10;
-    /// An arena shrinks when more memory than this is free at its end. glibc's default grows up to 64 MiB.
+    /// An arena shrinks when more memory than this is free at its end. glibc's default grows up to
+    /// 64 MiB.
     const MAX_SPARE_BYTES: c_int = 1 << 20;
 
     /// The start of the main thread's arena, which ends at the program break.
@@ -88,7 +91,8 @@ mod glibc {
             // SAFETY: the call takes no pointers, and rejects an invalid value.
             unsafe { libc::mallopt(parameter, value) };
         }
-        // SAFETY: the call takes no pointers. With one thread, the total size of the arenas is that of the main one.
+        // SAFETY: the call takes no pointers. With one thread, the total size of the arenas is that
+        // of the main one.
         let size = usize::try_from(unsafe { libc::mallinfo() }.arena).unwrap_or_default();
         HEAP_START.store(program_break().wrapping_byte_sub(size), Ordering::Relaxed);
     }
@@ -100,7 +104,8 @@ mod glibc {
             // SAFETY: the call neither reads nor writes the range.
             unsafe { libc::munlock(start, program_break().addr().saturating_sub(start.addr())) };
         }
-        // SAFETY: the call takes no pointers. It locks one arena at a time, and discards only free pages.
+        // SAFETY: the call takes no pointers. It locks one arena at a time, and discards only free
+        // pages.
         unsafe { libc::malloc_trim(0) };
     }
 

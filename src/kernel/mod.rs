@@ -1,5 +1,5 @@
-//! Wrappers around Linux interfaces: netlink, IPVS, sockets, namespaces, sysctl, files, child processes, scheduling,
-//! memory and the watchdog.
+//! Wrappers around Linux interfaces: netlink, IPVS, sockets, namespaces, sysctl, files, child
+//! processes, scheduling, memory and the watchdog.
 
 pub mod address;
 mod error;

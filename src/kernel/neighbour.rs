@@ -172,7 +172,8 @@ fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
     })
 }
 
-/// Uses procfs, because an rtnetlink dump cannot be cut short. The second file is missing if IPv6 is disabled.
+/// Uses procfs, because an rtnetlink dump cannot be cut short. The second file is missing if IPv6
+/// is disabled.
 fn read_gateways() -> Vec<(String, IpAddr)> {
     let mut gateways = Vec::new();
     for (family, path) in [

@@ -26,9 +26,11 @@ pub enum NamespaceError {
     Other(String, io::Error),
 }
 
-/// Moves the calling thread into the namespace `name`. Threads and processes that it starts later inherit it.
+/// Moves the calling thread into the namespace `name`. Threads and processes that it starts later
+/// inherit it.
 ///
-/// Does nothing, and needs no privileges, if there is no name or the thread is already in that namespace.
+/// Does nothing, and needs no privileges, if there is no name or the thread is already in that
+/// namespace.
 pub fn enter(name: Option<&str>) -> Result<(), NamespaceError> {
     let Some(name) = name.filter(|name| !is_current(name)) else {
         return Ok(());

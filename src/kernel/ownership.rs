@@ -9,8 +9,9 @@
 //! | Route, rule | Protocol 112 | `proto 112` |
 //! | Virtual MAC device | `IFLA_IFALIAS` | `alias hamesh` |
 //!
-//! The netlink clients of this module's parent apply these rules themselves, so a caller cannot bypass them by naming an
-//! object. IPVS has no marks; `lvs/ownership.rs` records its services instead.
+//! The netlink clients of this module's parent apply these rules themselves, so a caller cannot
+//! bypass them by naming an object. IPVS has no marks; `lvs/ownership.rs` records its services
+//! instead.
 
 use netlink_packet_route::address::{AddressAttribute, AddressMessage, AddressProtocol};
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
@@ -41,8 +42,8 @@ static KERNEL_MARKS_ADDRESSES: LazyLock<bool> = LazyLock::new(|| {
 pub enum Origin {
     /// hamesh added it as a VIP.
     Vip,
-    /// Linux before 5.18 stores no mark, and the address has a lifetime as short as a VIP's. It belongs to hamesh if
-    /// the configuration or the gate lists it.
+    /// Linux before 5.18 stores no mark, and the address has a lifetime as short as a VIP's. It
+    /// belongs to hamesh if the configuration or the gate lists it.
     PossibleVip,
     /// hamesh added it from `[static]`.
     Static,

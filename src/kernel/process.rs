@@ -1,7 +1,8 @@
 //! Runs scripts for health checks, tracking and notifications.
 //!
-//! Each script has its own process group, so a timeout also kills its children. A program that another user could
-//! replace is not run as root, unless a `keepalived.conf` lacks `enable_script_security`.
+//! Each script has its own process group, so a timeout also kills its children. A program that
+//! another user could replace is not run as root, unless a `keepalived.conf` lacks
+//! `enable_script_security`.
 
 mod output;
 mod parent_death;
@@ -61,8 +62,8 @@ pub struct Job {
     pub time_limit: Duration,
     /// The destination of standard output and standard error.
     pub output: Output,
-    /// Whether the kernel kills the command when the thread that has started it exits. Starting it is then slower,
-    /// and the C library passes a file of any unknown format to the shell.
+    /// Whether the kernel kills the command when the thread that has started it exits. Starting it
+    /// is then slower, and the C library passes a file of any unknown format to the shell.
     pub dies_with_parent: bool,
 }
 
@@ -179,7 +180,8 @@ pub async fn run(
 pub struct RunningCommand(Child);
 
 impl RunningCommand {
-    /// Waits for the command to exit. After `time_limit`, its process group receives SIGTERM and then SIGKILL.
+    /// Waits for the command to exit. After `time_limit`, its process group receives SIGTERM and
+    /// then SIGKILL.
     pub async fn wait(mut self, time_limit: Duration) -> Result<ExitStatus, ProcessError> {
         let Ok(result) = timeout(time_limit, self.0.wait()).await else {
             self.signal(Signal::TERM);
@@ -238,7 +240,8 @@ pub async fn terminate_all(commands: Vec<RunningCommand>, time_limit: Duration) 
     .await;
 }
 
-/// Starts a command with additional environment `variables`. `time_limit` applies to the user and path lookups.
+/// Starts a command with additional environment `variables`. `time_limit` applies to the user and
+/// path lookups.
 pub async fn start(
     command: &ScriptCommand,
     variables: &[(&str, String)],
@@ -248,10 +251,11 @@ pub async fn start(
     running.ok_or(ProcessError::Cancelled)
 }
 
-/// As [`start`], but returns `None` if `condition` is false. The condition is evaluated after the lookups of user and
-/// path, which can be slow, and immediately before the process is created.
+/// As [`start`], but returns `None` if `condition` is false. The condition is evaluated after the
+/// lookups of user and path, which can be slow, and immediately before the process is created.
 ///
-/// An executable text file without a `#!` line is run by `/bin/sh`, as POSIX specifies for `execvp`.
+/// An executable text file without a `#!` line is run by `/bin/sh`, as POSIX specifies for
+/// `execvp`.
 pub async fn start_if<F: Future<Output = bool>>(
     command: &ScriptCommand,
     variables: &[(&str, String)],
@@ -300,7 +304,8 @@ async fn spawn<F: Future<Output = bool>>(
         .map_err(|error| ProgramError::NotRunnable(direct.as_std().get_program().into(), error))?)
 }
 
-/// A damaged binary must not reach the shell, whose exit status would count as the result of a check.
+/// A damaged binary must not reach the shell, whose exit status would count as the result of a
+/// check.
 fn is_text_file(path: &Path) -> bool {
     let mut start = Vec::new();
     File::open(path)
@@ -479,7 +484,8 @@ mod tests {
         );
     }
 
-    /// Writes from a child process: a descriptor of this process could leak into a concurrent fork and cause ETXTBSY.
+    /// Writes from a child process: a descriptor of this process could leak into a concurrent fork
+    /// and cause ETXTBSY.
     async fn write_program(dir: &Path, content: &str, mode: &str) -> String {
         let path = dir.join("program").display().to_string();
         let write = r#"printf "$1" >"$0" && chmod "$2" "$0" && chmod 755 "${0%/*}""#;
@@ -524,7 +530,8 @@ mod tests {
         }
     }
 
-    /// Starts a shell that handles SIGTERM with `trap` and waits for a child. Also returns the running child's pid.
+    /// Starts a shell that handles SIGTERM with `trap` and waits for a child. Also returns the
+    /// running child's pid.
     async fn start_hung_script(trap: &str) -> (RunningCommand, u32) {
         let file = tempfile::NamedTempFile::new().unwrap();
         let line = format!(

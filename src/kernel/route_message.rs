@@ -25,7 +25,8 @@ impl From<Realms> for RouteRealm {
     }
 }
 
-/// Fails with `ENODEV` if the route uses a missing interface. `operation` describes the request in errors.
+/// Fails with `ENODEV` if the route uses a missing interface. `operation` describes the request in
+/// errors.
 pub(super) async fn encode_route(
     route: &Route,
     links: &Links,
@@ -132,7 +133,8 @@ fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
     metrics
 }
 
-/// Whether hamesh added `message` with the destination, type of service, table, metric and gateway of `route`.
+/// Whether hamesh added `message` with the destination, type of service, table, metric and gateway
+/// of `route`.
 pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
     let (mut to, mut table, mut metric, mut via) =
         (None, u32::from(message.header.table), None, None);

@@ -1,4 +1,5 @@
-//! Adds and removes routes and policy rules. Only entries marked with hamesh's protocol number are ever removed.
+//! Adds and removes routes and policy rules. Only entries marked with hamesh's protocol number are
+//! ever removed.
 
 use super::error::KernelError;
 use super::link::Links;
@@ -28,8 +29,9 @@ impl Routes {
 
     /// Adds the missing routes and rules. Tries all of them, then returns the first error.
     ///
-    /// A foreign route with the same destination, table and metric is kept. For IPv4 the new route takes precedence.
-    /// For IPv6 this is an error, because the kernel would balance traffic between both routes.
+    /// A foreign route with the same destination, table and metric is kept. For IPv4 the new route
+    /// takes precedence. For IPv6 this is an error, because the kernel would balance traffic
+    /// between both routes.
     pub async fn set(&self, routing: &Routing) -> Result<(), KernelError> {
         let mut result = Ok(());
         for route in &routing.routes {
@@ -100,7 +102,8 @@ impl Routes {
         result
     }
 
-    /// Removes every route and rule that hamesh added, except those in `kept`. Stops at the first error.
+    /// Removes every route and rule that hamesh added, except those in `kept`. Stops at the first
+    /// error.
     ///
     /// The `local` table is left to [`Self::set_local`].
     pub async fn remove_all_except(&self, kept: &Routing) -> Result<(), KernelError> {
@@ -139,9 +142,11 @@ impl Routes {
         Ok(())
     }
 
-    /// Adds a `local` route for each of `addresses`, and removes hamesh's other routes from that table.
+    /// Adds a `local` route for each of `addresses`, and removes hamesh's other routes from that
+    /// table.
     ///
-    /// These routes let a director that is also a real server accept packets for a VIP held elsewhere.
+    /// These routes let a director that is also a real server accept packets for a VIP held
+    /// elsewhere.
     pub async fn set_local(&self, addresses: &[IpAddr]) -> Result<(), KernelError> {
         let handle = self.0.handle();
         for family in [Family::V4, Family::V6] {
@@ -199,10 +204,11 @@ impl Routes {
             .await
     }
 
-    /// Requests only hamesh's routes, because parsing a full BGP table takes many seconds. Returns the received routes
-    /// that `keep` accepts.
+    /// Requests only hamesh's routes, because parsing a full BGP table takes many seconds. Returns
+    /// the received routes that `keep` accepts.
     ///
-    /// The kernel filters a dump only on a socket with strict checking. Linux before 4.20 has none, and sends all routes.
+    /// The kernel filters a dump only on a socket with strict checking. Linux before 4.20 has none,
+    /// and sends all routes.
     pub(super) async fn dump(
         &self,
         family: Family,

@@ -5,8 +5,8 @@ use hamesh_raft::command::Family;
 use std::fs;
 use std::io;
 
-/// Keeps the other addresses of an IPv4 network when its primary address is removed. By default, removing one VIP also
-/// removes all VIPs in the same network that were added later.
+/// Keeps the other addresses of an IPv4 network when its primary address is removed. By default,
+/// removing one VIP also removes all VIPs in the same network that were added later.
 pub fn promote_secondaries(interface: &str) -> Result<(), KernelError> {
     set(
         &format!("net/ipv4/conf/{interface}/promote_secondaries"),
@@ -14,22 +14,23 @@ pub fn promote_secondaries(interface: &str) -> Result<(), KernelError> {
     )
 }
 
-/// Answers ARP requests only for the interface's own addresses. Otherwise the parent of a virtual MAC interface would
-/// also answer for the VIPs, with the wrong MAC address.
+/// Answers ARP requests only for the interface's own addresses. Otherwise the parent of a virtual
+/// MAC interface would also answer for the VIPs, with the wrong MAC address.
 pub fn restrict_arp_replies(interface: &str) -> Result<(), KernelError> {
     set(&format!("net/ipv4/conf/{interface}/arp_ignore"), "1")
 }
 
-/// Uses only the interface's own addresses as the sender of ARP requests. Otherwise a reply from a VIP would trigger a
-/// request with the VIP as sender, which a closed gate drops.
+/// Uses only the interface's own addresses as the sender of ARP requests. Otherwise a reply from a
+/// VIP would trigger a request with the VIP as sender, which a closed gate drops.
 pub fn restrict_arp_source(interface: &str) -> Result<(), KernelError> {
     set(&format!("net/ipv4/conf/{interface}/arp_announce"), "2")
 }
 
-/// Configures a virtual MAC interface. If `parent` has IPv6, it gets the link-local address that neighbour discovery
-/// needs.
+/// Configures a virtual MAC interface. If `parent` has IPv6, it gets the link-local address that
+/// neighbour discovery needs.
 pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelError> {
-    // Loose mode. The kernel uses the maximum of this and `all`, so 0 would not override a strict `all`.
+    // Loose mode. The kernel uses the maximum of this and `all`, so 0 would not override a strict
+    // `all`.
     set(&format!("net/ipv4/conf/{interface}/rp_filter"), "2")?;
     restrict_arp_replies(interface)?;
     promote_secondaries(interface)?;
@@ -40,8 +41,8 @@ pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelEr
         if disabled.trim() == "0" {
             set(&format!("net/ipv6/conf/{interface}/disable_ipv6"), "0")?;
         }
-        // Use a random address, because one derived from the virtual MAC would be the same on every router.
-        // Duplicate address detection cannot work behind a closed gate.
+        // Use a random address, because one derived from the virtual MAC would be the same on every
+        // router. Duplicate address detection cannot work behind a closed gate.
         for (name, value) in [
             ("accept_ra", "0"),
             ("accept_dad", "0"),
@@ -54,7 +55,8 @@ pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelEr
     Ok(())
 }
 
-/// Copies the forwarding settings of `parent`. A new interface inherits them from `default` instead.
+/// Copies the forwarding settings of `parent`. A new interface inherits them from `default`
+/// instead.
 pub fn copy_forwarding(parent: &str, interface: &str) -> Result<(), KernelError> {
     for family in ["ipv4", "ipv6"] {
         // The kernel may lack one of the families.
@@ -70,8 +72,9 @@ pub fn copy_forwarding(parent: &str, interface: &str) -> Result<(), KernelError>
     Ok(())
 }
 
-/// Makes IPVS schedule the packets of flows that began on another director, and the ICMP errors that refer to them.
-/// By default, it schedules only a TCP SYN or an SCTP INIT, and the director resets the other connections.
+/// Makes IPVS schedule the packets of flows that began on another director, and the ICMP errors
+/// that refer to them. By default, it schedules only a TCP SYN or an SCTP INIT, and the director
+/// resets the other connections.
 pub fn schedule_established_flows() -> Result<(), KernelError> {
     ["sloppy_tcp", "sloppy_sctp", "schedule_icmp"]
         .iter()
@@ -87,7 +90,8 @@ pub fn replace_ipvs_flag(name: &str, value: bool) -> Result<bool, KernelError> {
     Ok(previous)
 }
 
-/// Whether this host forwards packets. Also true if the setting cannot be read, to avoid false warnings.
+/// Whether this host forwards packets. Also true if the setting cannot be read, to avoid false
+/// warnings.
 pub fn is_forwarding_enabled(family: Family) -> bool {
     let name = match family {
         Family::V4 => "ipv4/ip_forward",

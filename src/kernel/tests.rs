@@ -20,7 +20,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-/// Two network namespaces connected through `eth0`: the local one at 10.9.0.1/24 and its peer at 10.9.0.2/24.
+/// Two network namespaces connected through `eth0`: the local one at 10.9.0.1/24 and its peer at
+/// 10.9.0.2/24.
 pub(crate) struct VethPair {
     local: File,
     peer: File,
@@ -36,7 +37,8 @@ impl VethPair {
     }
 }
 
-/// Runs `test` in the local namespace, on a new thread and runtime. The namespaces are anonymous and need no cleanup.
+/// Runs `test` in the local namespace, on a new thread and runtime. The namespaces are anonymous
+/// and need no cleanup.
 pub(crate) fn with_veth_pair(test: impl AsyncFnOnce(VethPair) + Send + 'static) {
     let namespace = || {
         unshare(CloneFlags::CLONE_NEWNET)
@@ -87,8 +89,8 @@ pub(crate) fn ip(arguments: &str) {
     );
 }
 
-/// Adds an address with a /64 prefix to `eth0`, and waits until packets to it are delivered. Even with `nodad`, the
-/// kernel adds the local route later, from a work queue.
+/// Adds an address with a /64 prefix to `eth0`, and waits until packets to it are delivered. Even
+/// with `nodad`, the kernel adds the local route later, from a work queue.
 pub(crate) async fn add_ipv6_address(address: &str) {
     ip(&format!("addr add {address}/64 dev eth0 nodad"));
     let has_route = async || !ip_output(&format!("-6 route show table local {address}")).is_empty();
@@ -551,7 +553,8 @@ fn macvlan_is_reused_or_replaced_but_other_interfaces_are_kept() {
     });
 }
 
-/// Neighbour discovery for such a client, or for a router, needs a link-local source address on the macvlan.
+/// Neighbour discovery for such a client, or for a router, needs a link-local source address on the
+/// macvlan.
 #[test]
 #[ignore = "needs network namespaces"]
 fn ipv6_vip_on_macvlan_reaches_link_local_client() {
@@ -741,7 +744,8 @@ fn foreign_routes_do_not_reach_the_monitor() {
         let mut monitor = LinkMonitor::start().unwrap();
         ip("route add 10.20.0.0/16 dev eth0 proto 112");
 
-        // The monitor shares this thread, so every notification that passes the filter stays in its socket.
+        // The monitor shares this thread, so every notification that passes the filter stays in its
+        // socket.
         change_foreign_routes("add");
         change_foreign_routes("del");
         ip("route del 10.20.0.0/16");

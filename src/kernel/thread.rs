@@ -10,7 +10,8 @@ pub fn spawn<F: Future<Output = ()>>(
     name: &str,
     task: impl FnOnce() -> F + Send + 'static,
 ) -> io::Result<Handle> {
-    // If the spawn fails, the runtime is leaked, because dropping it would panic in an asynchronous caller.
+    // If the spawn fails, the runtime is leaked, because dropping it would panic in an asynchronous
+    // caller.
     let runtime = ManuallyDrop::new(
         Builder::new_current_thread()
             .enable_all()

@@ -1,6 +1,8 @@
-//! The watchdog device (Linux's `Documentation/watchdog/watchdog-api.rst`), a last resort against a partly hung host.
+//! The watchdog device (Linux's `Documentation/watchdog/watchdog-api.rst`), a last resort against a
+//! partly hung host.
 //!
-//! Once opened, it resets the machine unless it is written to within the driver's timeout, 60 s for softdog.
+//! Once opened, it resets the machine unless it is written to within the driver's timeout, 60 s for
+//! softdog.
 
 use hamesh_fencing::clock::LeaseInstant;
 use std::fs::File;

@@ -15,7 +15,8 @@ impl PendingClaims {
 
     /// Sorts `changes`: service removals, then the services of each pending claim, then the rest.
     ///
-    /// Also returns a milestone for each claim: the number of changes after which its services are complete.
+    /// Also returns a milestone for each claim: the number of changes after which its services are
+    /// complete.
     pub(super) fn prioritise(
         &self,
         changes: Vec<Change>,

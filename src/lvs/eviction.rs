@@ -2,9 +2,10 @@
 //!
 //! IPVS has a sysctl for each, but both apply to every service and do harm if they stay set:
 //!
-//! - `expire_nodest_conn` ends the flows of a removed server. It would also end all TCP connections when a check fails
-//!   briefly, or when the services are removed during a short loss of the lease.
-//! - `expire_quiescent_template` ends persistence for servers with weight 0. It would also do that for a drained server.
+//! - `expire_nodest_conn` ends the flows of a removed server. It would also end all TCP connections
+//!   when a check fails briefly, or when the services are removed during a short loss of the lease.
+//! - `expire_quiescent_template` ends persistence for servers with weight 0. It would also do that
+//!   for a drained server.
 //!
 //! hamesh therefore sets each only while it is needed.
 
@@ -39,12 +40,14 @@ impl QuiescentServers {
         }
     }
 
-    /// Whether some servers with weight 0 must keep their persistent clients, and others must lose them.
+    /// Whether some servers with weight 0 must keep their persistent clients, and others must lose
+    /// them.
     pub(super) fn has_conflict(&self) -> bool {
         !self.with_failed.is_empty() && !self.with_drained.is_empty()
     }
 
-    /// Removes the failed servers from `services` if there is a conflict. A removed server has no persistent clients.
+    /// Removes the failed servers from `services` if there is a conflict. A removed server has no
+    /// persistent clients.
     pub(super) fn resolve_conflict(&self, services: &mut Table) {
         if !self.has_conflict() {
             return;
@@ -115,7 +118,8 @@ impl Evictor {
         }
     }
 
-    /// Call this only when the table is complete. The connections of any server that is missing are expired.
+    /// Call this only when the table is complete. The connections of any server that is missing are
+    /// expired.
     pub(super) fn expire_flows(&mut self, ipvs: &mut Ipvs) {
         if let Some(scheduler) = self.pending_expiry.take()
             && let Err(error) = ipvs.expire_connections_of_removed_servers(&scheduler)

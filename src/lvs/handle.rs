@@ -15,9 +15,11 @@ use std::time::{Duration, Instant};
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-/// How long a claim waits for a single kernel request. A batch takes about 10 ms, or 100 ms on a slow, busy machine.
+/// How long a claim waits for a single kernel request. A batch takes about 10 ms, or 100 ms on a
+/// slow, busy machine.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a claim waits in total. This is enough for about 100,000 real servers on a slow machine.
+/// How long a claim waits in total. This is enough for about 100,000 real servers on a slow
+/// machine.
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(5);
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,7 +34,8 @@ pub enum IpvsMode {
     Disabled,
 }
 
-/// A handle to the IPVS reconciler. Commands are discarded until [`Self::start`] has started the thread.
+/// A handle to the IPVS reconciler. Commands are discarded until [`Self::start`] has started the
+/// thread.
 #[derive(Clone, Default)]
 pub struct Lvs(Arc<Shared>);
 
@@ -59,11 +62,12 @@ impl Lvs {
         self.0.mode == IpvsMode::Disabled
     }
 
-    /// Prepares IPVS for `config`, at startup and before each reload. Blocks, and must not be called concurrently.
+    /// Prepares IPVS for `config`, at startup and before each reload. Blocks, and must not be
+    /// called concurrently.
     ///
-    /// The thread starts with the first configuration that has services. Services left by an earlier run are removed,
-    /// except those of the `resumed` groups. Once the thread runs, this only loads the required schedulers and
-    /// sets the sysctls.
+    /// The thread starts with the first configuration that has services. Services left by an
+    /// earlier run are removed, except those of the `resumed` groups. Once the thread runs, this
+    /// only loads the required schedulers and sets the sysctls.
     pub fn start(&self, config: &Config, resumed: BTreeSet<ServiceGroup>) -> Result<(), LvsError> {
         if self.is_disabled() {
             return Ok(());
@@ -133,14 +137,16 @@ impl Lvs {
         self.send(Command::SetServices(services));
     }
 
-    /// Replaces some of the services that were passed to [`Self::set_services`]. Only these are reconciled.
+    /// Replaces some of the services that were passed to [`Self::set_services`]. Only these are
+    /// reconciled.
     pub fn update_services(&self, services: DesiredServices) {
         self.send(Command::UpdateServices(services));
     }
 
     /// Starts to program the services of `groups`, whether or not the returned future is polled.
     ///
-    /// The future completes when that is done, or earlier if IPVS is so slow that the VIPs should not wait for it.
+    /// The future completes when that is done, or earlier if IPVS is so slow that the VIPs should
+    /// not wait for it.
     pub fn enable(&self, groups: Vec<ServiceGroup>) -> impl Future<Output = ()> + Send + use<> {
         let mut completions = join_all(groups.iter().map(|group| {
             let (done, completion) = oneshot::channel();
@@ -171,8 +177,9 @@ impl Lvs {
         }
     }
 
-    /// Starts to send the connections of the services of `groups` to the other directors, if connection sync is
-    /// configured. The future completes when that has ended, successfully or not.
+    /// Starts to send the connections of the services of `groups` to the other directors, if
+    /// connection sync is configured. The future completes when that has ended, successfully or
+    /// not.
     pub fn replay_connections(
         &self,
         groups: Vec<ServiceGroup>,
@@ -239,7 +246,8 @@ mod tests {
     use tokio::runtime::Builder;
     use tokio::time::sleep;
 
-    /// Starts a claim. The test replaces the IPVS thread, and completes the claim through the sender.
+    /// Starts a claim. The test replaces the IPVS thread, and completes the claim through the
+    /// sender.
     fn start_claim(lvs: &Lvs) -> (BoxFuture<'static, ()>, oneshot::Sender<()>) {
         let (sender, commands) = channel();
         lvs.0.commands.set(sender).unwrap();

@@ -1,6 +1,7 @@
 //! Keeps the kernel's IPVS table equal to the desired services that this node holds a lease for.
 //!
-//! The reconciler has its own thread, because programming a large table takes longer than a lease renewal can wait.
+//! The reconciler has its own thread, because programming a large table takes longer than a lease
+//! renewal can wait.
 
 mod claims;
 mod eviction;

@@ -1,8 +1,8 @@
 //! Tracks which IPVS services belong to hamesh.
 //!
-//! Services outlive a killed process, and the kernel records no owner. The managed scope is therefore saved before any
-//! service is added, so the next run can remove services that are no longer configured. The file needs no fsync,
-//! because a reboot also clears the table.
+//! Services outlive a killed process, and the kernel records no owner. The managed scope is
+//! therefore saved before any service is added, so the next run can remove services that are no
+//! longer configured. The file needs no fsync, because a reboot also clears the table.
 
 use crate::config::Config;
 use crate::kernel::KernelError;
@@ -12,7 +12,8 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-/// The scope that `config` manages: exactly its services. Other programs may have services on the same addresses.
+/// The scope that `config` manages: exactly its services. Other programs may have services on the
+/// same addresses.
 pub(super) fn scope(config: &Config) -> Scope {
     let keys = config.services.values().flat_map(|service| &service.listen);
     Scope {
@@ -75,7 +76,8 @@ impl Ownership {
         self.scope == Scope::default()
     }
 
-    /// Switches to `scope` and removes the services that leave it. They stay on record until the removal succeeds.
+    /// Switches to `scope` and removes the services that leave it. They stay on record until the
+    /// removal succeeds.
     pub(super) fn set_scope(&mut self, scope: &Scope, ipvs: &mut Ipvs) -> Result<(), KernelError> {
         let previous = self.scope.clone();
         self.record(previous.union(scope));

@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A counter that is incremented before and after each kernel call, and is therefore odd during a call.
+/// A counter that is incremented before and after each kernel call, and is therefore odd during a
+/// call.
 #[derive(Default)]
 pub(super) struct Progress(AtomicU64);
 

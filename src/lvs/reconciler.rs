@@ -24,9 +24,11 @@ use tokio::sync::{oneshot, watch};
 
 /// How often the kernel's table is read. IPVS sends no change notifications.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after an audit is at least this multiple of its duration, which limits audits to 2% of a core.
+/// The pause after an audit is at least this multiple of its duration, which limits audits to 2% of
+/// a core.
 const AUDIT_PAUSE_FACTOR: u32 = 50;
-/// How often to check whether a connection resync has finished, so that the backup sync daemon can be stopped.
+/// How often to check whether a connection resync has finished, so that the backup sync daemon can
+/// be stopped.
 const RESYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The reason why IPVS cannot serve a configuration.
@@ -275,12 +277,13 @@ impl Reconciler {
         }
     }
 
-    /// Programs the target table. Returns early if a command arrives, so that releasing one VIP does not wait for
-    /// thousands of servers of another.
+    /// Programs the target table. Returns early if a command arrives, so that releasing one VIP
+    /// does not wait for thousands of servers of another.
     fn reconcile(&mut self) {
         let (changes, target) = self.tables.take_changes();
         self.evictor.record_changes(&changes, &target);
-        // A drained server must not have weight 0 while templates expire, so this comes before the changes.
+        // A drained server must not have weight 0 while templates expire, so this comes before the
+        // changes.
         if self.tables.expires_templates() == Some(false) {
             self.evictor.set_template_expiry(Some(false));
         }
@@ -354,7 +357,8 @@ impl Reconciler {
         });
     }
 
-    /// Refreshes the copy of the kernel's table. Returns false on an error, or if a command arrives that cannot wait.
+    /// Refreshes the copy of the kernel's table. Returns false on an error, or if a command arrives
+    /// that cannot wait.
     fn read_table(&mut self, can_wait: impl Fn(&Command) -> bool) -> bool {
         let (mut table, mut stats) = (Table::new(), TableStats::new());
         let visit = |key, mut service: Service, service_stats| {
@@ -423,7 +427,8 @@ pub(super) fn schedulers(config: &Config) -> BTreeSet<&'static str> {
         .collect()
 }
 
-/// Detects a missing kernel module in advance. Otherwise it would only be noticed during a failover.
+/// Detects a missing kernel module in advance. Otherwise it would only be noticed during a
+/// failover.
 fn load_schedulers(ipvs: &mut Ipvs, schedulers: &BTreeSet<&'static str>) -> Result<(), LvsError> {
     schedulers.iter().try_for_each(|name| {
         ipvs.load_scheduler(name)

@@ -99,18 +99,21 @@ impl GlobalSettings {
         self.resync.is_some()
     }
 
-    /// Makes the next [`Self::reconcile`] bind synchronised connections to newly added real servers.
+    /// Makes the next [`Self::reconcile`] bind synchronised connections to newly added real
+    /// servers.
     pub(super) fn request_resync(&mut self) {
         self.resync_requested = true;
     }
 
-    /// Switches to `config`. If the sync settings differ, the daemons stop until the next [`Self::reconcile`].
+    /// Switches to `config`. If the sync settings differ, the daemons stop until the next
+    /// [`Self::reconcile`].
     pub(super) fn configure(&mut self, ipvs: &mut Ipvs, config: &IpvsConfig) {
         if self.sync != config.sync {
             self.stop_sync(ipvs);
         }
         (self.sync, self.timeouts) = (config.sync.clone(), config.timeouts);
-        // Otherwise `reconcile` would count new timeouts as a repair. It still retries and reports a failure.
+        // Otherwise `reconcile` would count new timeouts as a repair. It still retries and reports
+        // a failure.
         self.apply_timeouts(ipvs).ok();
     }
 
@@ -164,7 +167,8 @@ fn run_resync(backup: &SyncDaemon, timeouts: &BTreeMap<Endpoint, Duration>) {
     }
 }
 
-/// A node sends connections while it holds `sync.vip`, and receives them otherwise. Without a VIP it does both.
+/// A node sends connections while it holds `sync.vip`, and receives them otherwise. Without a VIP
+/// it does both.
 fn desired_daemons(sync: &IpvsSyncConfig, enabled: &BTreeSet<ServiceGroup>) -> Vec<SyncDaemon> {
     let roles: &[SyncRole] = match &sync.vip {
         None => &[SyncRole::Master, SyncRole::Backup],

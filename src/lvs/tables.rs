@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 /// The desired and the programmed services.
 pub(super) struct Tables {
     scope: Scope,
-    /// `None` until the health monitor first reports. Until then, resumed services are left unchanged.
+    /// `None` until the health monitor first reports. Until then, resumed services are left
+    /// unchanged.
     desired: Option<DesiredServices>,
     enabled: BTreeSet<ServiceGroup>,
     /// A copy of the kernel's table, limited to `scope`.
@@ -113,7 +114,8 @@ impl Tables {
         self.pending = Pending::All;
     }
 
-    /// Returns the changes that the kernel needs, and the desired state of the services that were compared.
+    /// Returns the changes that the kernel needs, and the desired state of the services that were
+    /// compared.
     ///
     /// Call [`Self::request_full_comparison`] unless all changes are then applied.
     pub(super) fn take_changes(&mut self) -> (Vec<Change>, Table) {
@@ -139,7 +141,8 @@ impl Tables {
         (diff(&self.programmed, &target), target)
     }
 
-    /// The value of `expire_quiescent_template` that the latest [`Self::take_changes`] requires, if any.
+    /// The value of `expire_quiescent_template` that the latest [`Self::take_changes`] requires, if
+    /// any.
     pub(super) fn expires_templates(&self) -> Option<bool> {
         self.quiescent.expires_templates()
     }

@@ -1,6 +1,7 @@
 //! Mutually authenticated QUIC connections between the members of a cluster.
 //!
-//! [`pki`] provides the certificates, [`transport`] carries Raft, gossip and lease traffic, and [`join`] adds members.
+//! [`pki`] provides the certificates, [`transport`] carries Raft, gossip and lease traffic, and
+//! [`join`] adds members.
 
 mod clock;
 pub mod join;

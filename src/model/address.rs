@@ -38,7 +38,8 @@ pub struct AddressAttributes {
     pub broadcast: Option<Ipv4Addr>,
     /// A combination of [`FLAGS`].
     pub flags: u32,
-    /// Whether the kernel may select it as a source address. By default only IPv6 VIPs are excluded.
+    /// Whether the kernel may select it as a source address. By default only IPv6 VIPs are
+    /// excluded.
     pub preferred: Option<bool>,
 }
 
@@ -143,7 +144,8 @@ impl Vip {
         self.identity() == other.identity()
     }
 
-    /// The kernel's key for an address on an interface: address, prefix length and peer. IPv6 uses only the address.
+    /// The kernel's key for an address on an interface: address, prefix length and peer. IPv6 uses
+    /// only the address.
     pub fn identity(&self) -> (IpNet, Option<IpAddr>) {
         match self.address {
             IpAddr::V4(_) => (self.with_prefix(), self.attributes.peer),

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// The inclusive upper bounds of the buckets, in milliseconds. They are denser around the default lease of 1 s.
+/// The inclusive upper bounds of the buckets, in milliseconds. They are denser around the default
+/// lease of 1 s.
 const BOUNDS_MS: [u64; 15] = [
     1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 1500, 2000, 3000, 5000, 10_000,
 ];
@@ -23,7 +24,8 @@ impl Histogram {
         self.sum = self.sum.saturating_add(duration);
     }
 
-    /// Returns each finite bound, in ascending order, with the number of durations that do not exceed it.
+    /// Returns each finite bound, in ascending order, with the number of durations that do not
+    /// exceed it.
     pub fn cumulative_counts(&self) -> impl Iterator<Item = (Duration, u64)> {
         BOUNDS_MS
             .into_iter()

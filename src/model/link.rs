@@ -49,7 +49,8 @@ impl Link {
         }
     }
 
-    /// Whether `address` is in one of the interface's subnets. The link-local subnet, which every link has, does not count.
+    /// Whether `address` is in one of the interface's subnets. The link-local subnet, which every
+    /// link has, does not count.
     pub fn is_in_subnet(&self, address: IpAddr) -> bool {
         let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
         !is_link_local
@@ -59,7 +60,8 @@ impl Link {
                 .any(|network| network.contains(&address))
     }
 
-    /// Sets `noprefixroute` on `vip` if the interface already has an address in the same IPv6 network.
+    /// Sets `noprefixroute` on `vip` if the interface already has an address in the same IPv6
+    /// network.
     ///
     /// Otherwise both addresses would share one prefix route, which would expire with the VIP.
     pub fn without_duplicate_route(&self, mut vip: Vip) -> Vip {

@@ -1,4 +1,5 @@
-//! Value types shared by the configuration, the state machines and the kernel interfaces. Nothing here performs I/O.
+//! Value types shared by the configuration, the state machines and the kernel interfaces. Nothing
+//! here performs I/O.
 
 pub mod address;
 pub mod digest;

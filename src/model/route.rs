@@ -184,7 +184,8 @@ impl Route {
         }
     }
 
-    /// Creates a route that delivers the packets for `address` to this host, although no interface has the address.
+    /// Creates a route that delivers the packets for `address` to this host, although no interface
+    /// has the address.
     #[must_use]
     pub fn local(address: IpAddr) -> Self {
         let (table, metric, device) = (

@@ -1,6 +1,7 @@
 //! Formatting that several kinds of message share.
 
-/// Joins the first `shown` items and counts the others, as in `a, b and 3 more`. Without items, the result is empty.
+/// Joins the first `shown` items and counts the others, as in `a, b and 3 more`. Without items, the
+/// result is empty.
 pub fn list_first(shown: usize, items: impl IntoIterator<Item: ToString>) -> String {
     let mut items = items.into_iter();
     let listed = Vec::from_iter(items.by_ref().take(shown).map(|item| item.to_string())).join(", ");

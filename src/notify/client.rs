@@ -1,4 +1,5 @@
-//! The daemon's side of notifications. The supervisor delivers them, but returns mail, because SMTP is network input.
+//! The daemon's side of notifications. The supervisor delivers them, but returns mail, because SMTP
+//! is network input.
 
 use super::notifier::ServiceChange;
 use crate::config::Config;
@@ -15,7 +16,8 @@ const QUEUE_CAPACITY: usize = 8192;
 /// Longer than the supervisor waits for the queued scripts.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A message that follows [`Request::Notifications`]. The lease thread sends its events as reports instead.
+/// A message that follows [`Request::Notifications`]. The lease thread sends its events as reports
+/// instead.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Notice {
     /// An instance has changed.
@@ -52,7 +54,8 @@ impl NotifyClient {
         Ok(Self(sender))
     }
 
-    /// Before a restart in place, reports the instances that the `next` configuration no longer has.
+    /// Before a restart in place, reports the instances that the `next` configuration no longer
+    /// has.
     pub async fn send_deleted(&self, current: &Config, next: &Config) {
         for (name, instance) in current
             .instances

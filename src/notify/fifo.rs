@@ -1,4 +1,5 @@
-//! Notification FIFOs. The kernel buffers about 64 KiB for a slow or absent reader, and further lines are dropped.
+//! Notification FIFOs. The kernel buffers about 64 KiB for a slow or absent reader, and further
+//! lines are dropped.
 
 use crate::config::program::find_user;
 use crate::config::{Config, FifoConfig, FifoTopic};
@@ -29,7 +30,8 @@ pub struct Fifo {
 }
 
 impl Fifo {
-    /// Opens the FIFO. A missing one is created with mode 0600, owned by its configured user or that of its reader.
+    /// Opens the FIFO. A missing one is created with mode 0600, owned by its configured user or
+    /// that of its reader.
     pub(super) fn open(config: &FifoConfig) -> Result<Self, FifoError> {
         let pipe = open_pipe(config).map_err(|cause| FifoError {
             path: config.path.clone(),

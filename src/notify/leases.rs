@@ -1,7 +1,8 @@
-//! Checks that the lease behind a MASTER notification is still valid when the notification is delivered.
+//! Checks that the lease behind a MASTER notification is still valid when the notification is
+//! delivered.
 //!
-//! The lease thread reports a release before another node can learn of it, and all its [`LeaseEvent`]s are read before
-//! each check.
+//! The lease thread reports a release before another node can learn of it, and all its
+//! [`LeaseEvent`]s are read before each check.
 
 use crate::kernel::thread::lock;
 use crate::model::event::{LeaseEvent, Subject};
@@ -44,7 +45,8 @@ impl LeaseTracker {
         })))
     }
 
-    /// Whether a notification that requires `lease` may be delivered now. Waits while the lease is overdue.
+    /// Whether a notification that requires `lease` may be delivered now. Waits while the lease is
+    /// overdue.
     pub(super) async fn permits(&self, lease: Option<&RequiredLease>) -> bool {
         let Some(lease) = lease else { return true };
         loop {
@@ -81,8 +83,8 @@ enum Validity {
     Valid,
     /// Discard the notification.
     Ended,
-    /// The last known deadline has passed. Wait for a renewal or a release: MASTER is not reported again after a
-    /// renewal, so discarding the notification now could lose it.
+    /// The last known deadline has passed. Wait for a renewal or a release: MASTER is not reported
+    /// again after a renewal, so discarding the notification now could lose it.
     Overdue,
 }
 

@@ -26,7 +26,8 @@ enum MailError {
     Timeout,
 }
 
-/// Fetches mail from the supervisor and sends it, one message at a time. A failure is logged and not retried.
+/// Fetches mail from the supervisor and sends it, one message at a time. A failure is logged and
+/// not retried.
 pub(super) async fn deliver_all(node: String) {
     while let Ok((config, mail)) = privsep::call::<(MailConfig, Mail)>(&Request::NextMail).await {
         let result = timeout(config.timeout, send(&config, &node, &mail, None)).await;
@@ -109,7 +110,8 @@ mod tests {
         MailConfig::new(recipients.iter().map(ToString::to_string).collect())
     }
 
-    /// Acts as an SMTP server until STARTTLS or the end of the connection, and returns the received lines.
+    /// Acts as an SMTP server until STARTTLS or the end of the connection, and returns the received
+    /// lines.
     async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, offer_tls: bool) -> Vec<String> {
         let mut lines = BufReader::new(stream).lines();
         let (mut received, mut in_data) = (Vec::new(), false);
@@ -135,7 +137,8 @@ mod tests {
         received
     }
 
-    /// Sends a message to a local server. With `offer_tls`, only the lines received inside TLS are returned.
+    /// Sends a message to a local server. With `offer_tls`, only the lines received inside TLS are
+    /// returned.
     async fn send_to_server(
         mut config: MailConfig,
         offer_tls: bool,

@@ -1,7 +1,8 @@
-//! Notifications about VRRP instances, sync groups, services and real servers: scripts, FIFOs and mail.
+//! Notifications about VRRP instances, sync groups, services and real servers: scripts, FIFOs and
+//! mail.
 //!
-//! The formats are those of keepalived. Delivery has its own thread in the supervisor, so it never delays a failover
-//! and survives a crash of the daemon.
+//! The formats are those of keepalived. Delivery has its own thread in the supervisor, so it never
+//! delays a failover and survives a crash of the daemon.
 
 mod client;
 mod fifo;

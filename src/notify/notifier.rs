@@ -1,7 +1,7 @@
 //! Turns events into script runs, FIFO lines and mail in keepalived's formats, without I/O.
 //!
-//! The scripts of one instance, sync group, service or real server run in order, one at a time. A full queue drops its
-//! oldest entry, so that the latest state is always delivered.
+//! The scripts of one instance, sync group, service or real server run in order, one at a time. A
+//! full queue drops its oldest entry, so that the latest state is always delivered.
 
 use super::leases::RequiredLease;
 use crate::config::{FifoTopic, InstanceNotify, NotifyConfig, NotifyTrigger, ScriptCommand};
@@ -81,7 +81,8 @@ struct SubjectState {
     /// The last transition, updated with the current priority and token.
     last_event: Option<Event>,
     last_mailed: Option<EventKind>,
-    /// A reload removed the subject. Its entry stays, because its final events can arrive after the reload.
+    /// A reload removed the subject. Its entry stays, because its final events can arrive after the
+    /// reload.
     removed: bool,
 }
 
@@ -90,7 +91,8 @@ pub(super) struct Notifier {
     node: String,
     config: NotifyConfig,
     subjects: BTreeMap<Subject, SubjectState>,
-    /// Events for subjects that are not configured yet. The director applies a reload before the notifier does.
+    /// Events for subjects that are not configured yet. The director applies a reload before the
+    /// notifier does.
     early_events: Vec<Event>,
     /// The waiting scripts. A queue exists exactly while one of its scripts is running.
     queues: BTreeMap<QueueId, VecDeque<ScriptRun>>,
@@ -111,7 +113,8 @@ impl Notifier {
         notifier
     }
 
-    /// Replaces the configuration. Returns the actions for `fifo_on_reload` and for the first events of new subjects.
+    /// Replaces the configuration. Returns the actions for `fifo_on_reload` and for the first
+    /// events of new subjects.
     pub fn reconfigure(
         &mut self,
         config: &NotifyConfig,
@@ -182,7 +185,8 @@ impl Notifier {
             return;
         };
         let (trigger, is_transition) = (script_trigger(event.kind), event.kind.is_transition());
-        // Without `notify_deleted`, keepalived reports a removal as FAULT, but does not run `notify_fault`.
+        // Without `notify_deleted`, keepalived reports a removal as FAULT, but does not run
+        // `notify_fault`.
         if event.kind == EventKind::Deleted
             && !state.config.scripts.contains_key(&NotifyTrigger::Deleted)
         {

@@ -12,17 +12,21 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Passes the fencing token to a script, so that a shared resource can reject a late request from a former MASTER.
+/// Passes the fencing token to a script, so that a shared resource can reject a late request from a
+/// former MASTER.
 const TOKEN_VARIABLE: &str = "HAMESH_TOKEN";
-/// During shutdown, a script is killed after this time, so that the STOP scripts queued behind it can run.
+/// During shutdown, a script is killed after this time, so that the STOP scripts queued behind it
+/// can run.
 pub(super) const STOP_GRACE: Duration = Duration::from_secs(1);
 /// Limits concurrent scripts for services and real servers. Scripts for VIPs are not limited.
 const MAX_SERVICE_SCRIPTS: usize = 32;
 /// Limits the scripts that keep running after their timeout.
 const MAX_OVERDUE_SCRIPTS: u16 = 32;
-/// keepalived starts notify scripts without waiting. This short wait still keeps quick scripts in order.
+/// keepalived starts notify scripts without waiting. This short wait still keeps quick scripts in
+/// order.
 const CONCURRENT_SCRIPT_HEAD_START: Duration = Duration::from_millis(100);
-/// Limits the scripts of a `keepalived.conf` that run at once. Thousands of instances can change state together.
+/// Limits the scripts of a `keepalived.conf` that run at once. Thousands of instances can change
+/// state together.
 const MAX_CONCURRENT_SCRIPTS: u16 = 4096;
 
 /// The running notify scripts.
@@ -47,8 +51,9 @@ impl ScriptRunner {
         }
     }
 
-    /// Starts a script. After `time_limit` it stops blocking its queue but keeps running, because killing it could
-    /// leave its work half done. A script of a `keepalived.conf` stops blocking its queue almost at once.
+    /// Starts a script. After `time_limit` it stops blocking its queue but keeps running, because
+    /// killing it could leave its work half done. A script of a `keepalived.conf` stops blocking
+    /// its queue almost at once.
     pub fn start(&mut self, queue: QueueId, run: ScriptRun, time_limit: Duration) {
         let rules = run.command.rules;
         let (time_limit, background_slots) = match rules {

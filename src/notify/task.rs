@@ -33,7 +33,8 @@ enum Request {
 pub struct NotifyHandle(mpsc::Sender<Request>);
 
 impl NotifyHandle {
-    /// Starts the thread. A FIFO that cannot be opened is logged and skipped, so that the VIPs are still served.
+    /// Starts the thread. A FIFO that cannot be opened is logged and skipped, so that the VIPs are
+    /// still served.
     pub fn start(
         config: &Arc<Config>,
         leases: LeaseTracker,
@@ -65,7 +66,8 @@ impl NotifyHandle {
         }
     }
 
-    /// Queues a service change. Waits for space, because any number of real servers can fail at once.
+    /// Queues a service change. Waits for space, because any number of real servers can fail at
+    /// once.
     pub async fn send_service_change(&self, change: ServiceChange) {
         if self
             .0
@@ -89,7 +91,8 @@ impl NotifyHandle {
         }
     }
 
-    /// Ends the thread, waiting up to four seconds for queued scripts. If `stopped` is set, STOP is reported first.
+    /// Ends the thread, waiting up to four seconds for queued scripts. If `stopped` is set, STOP is
+    /// reported first.
     pub async fn finish(&self, stopped: bool) {
         let (done, finished) = oneshot::channel();
         if self.0.try_send(Request::Finish { stopped, done }).is_err()

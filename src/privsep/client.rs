@@ -17,7 +17,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// How long to wait while the supervisor has a few hundred connections that it has not accepted yet.
+/// How long to wait while the supervisor has a few hundred connections that it has not accepted
+/// yet.
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The supervisor may need this long, beyond a script's own time limits, to report its result.
 const SCRIPT_REPLY_MARGIN: Duration = Duration::from_secs(3);
@@ -77,7 +78,8 @@ pub fn request_descriptor(request: &Request) -> io::Result<(OwnedFd, UnixStream)
     Ok((receive_descriptor(connection.as_fd())?, connection))
 }
 
-/// Shows the supervisor that the current runtime makes progress. The lease thread has its own heartbeats.
+/// Shows the supervisor that the current runtime makes progress. The lease thread has its own
+/// heartbeats.
 pub async fn exchange_heartbeats() -> io::Result<()> {
     let mut connection = connect().await?;
     connection.send(&Request::Heartbeats).await?;
@@ -100,7 +102,8 @@ pub fn is_supervisor_responsive() -> bool {
     IS_RESPONSIVE.load(Ordering::Relaxed)
 }
 
-/// Runs a configured script until it exits or exceeds its time limit. Dropping the future kills the script.
+/// Runs a configured script until it exits or exceeds its time limit. Dropping the future kills the
+/// script.
 pub async fn run_script(job: Job) -> Completion {
     if !is_supervised() {
         return process::run(&job).await;
@@ -117,7 +120,8 @@ pub async fn run_script(job: Job) -> Completion {
     }
 }
 
-/// Opens a regular file for reading. The supervisor opens a configured file that this process may not read. Blocks.
+/// Opens a regular file for reading. The supervisor opens a configured file that this process may
+/// not read. Blocks.
 pub fn open_file(path: &Path) -> io::Result<File> {
     match crate::kernel::files::open_regular(path) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied && is_supervised() => {
@@ -129,7 +133,8 @@ pub fn open_file(path: &Path) -> io::Result<File> {
     }
 }
 
-/// As [`process::list_command_lines`]. The supervisor reads `/proc`, which may hide other users' processes. Blocks.
+/// As [`process::list_command_lines`]. The supervisor reads `/proc`, which may hide other users'
+/// processes. Blocks.
 pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
     if is_supervised() {
         Ok(call_blocking(&Request::CommandLines(name.to_owned()))?.0)
@@ -138,7 +143,8 @@ pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
     }
 }
 
-/// Switches the calling thread to `SCHED_FIFO` and locks the process's memory. Failures are only logged.
+/// Switches the calling thread to `SCHED_FIFO` and locks the process's memory. Failures are only
+/// logged.
 pub fn enable_realtime(priority: i32) {
     let thread = rustix::thread::gettid().as_raw_nonzero().get();
     let result = match realtime::schedule(thread, priority) {

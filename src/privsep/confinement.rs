@@ -21,8 +21,9 @@ use std::{fs, io};
 
 /// The account that the packages create.
 const USER_NAME: &str = "hamesh";
-/// The user and group ID on a host without that account. `nobody` would share the keys with unrelated services. Neither
-/// distributions nor systemd assign this ID, and it lies within the 65,536 IDs of a typical container.
+/// The user and group ID on a host without that account. `nobody` would share the keys with
+/// unrelated services. Neither distributions nor systemd assign this ID, and it lies within the
+/// 65,536 IDs of a typical container.
 const FALLBACK_ID: u32 = 65_521;
 
 /// Directories that the daemon's user cannot reach by their paths, each with an open descriptor.
@@ -33,14 +34,16 @@ static HIDDEN_DIRECTORIES: OnceLock<Vec<(PathBuf, OwnedFd)>> = OnceLock::new();
 pub enum Confinement {
     /// The process is not root.
     Complete,
-    /// The process has lost root's capabilities, but may not change its user ID. It still owns root's files.
+    /// The process has lost root's capabilities, but may not change its user ID. It still owns
+    /// root's files.
     StillRoot,
 }
 
-/// Gives both directories to the daemon's user, becomes that user, and keeps only the network capabilities of `role`.
+/// Gives both directories to the daemon's user, becomes that user, and keeps only the network
+/// capabilities of `role`.
 ///
-/// Capabilities belong to a thread, so the process must not have started another one yet. From here on, the process is
-/// killed when the supervisor exits.
+/// Capabilities belong to a thread, so the process must not have started another one yet. From here
+/// on, the process is killed when the supervisor exits.
 pub fn confine(role: Role, data_dir: &Path, runtime_dir: &Path) -> io::Result<Confinement> {
     let permitted = capabilities(None)?.permitted;
     let account = select_account(permitted)?;
@@ -59,7 +62,8 @@ pub fn confine(role: Role, data_dir: &Path, runtime_dir: &Path) -> io::Result<Co
     };
     prepare(data_dir, OFlags::empty())?;
     if role == Role::Director {
-        // Any failure shows when the directory is opened. Its parent may be writable by everyone, as /tmp is.
+        // Any failure shows when the directory is opened. Its parent may be writable by everyone,
+        // as /tmp is.
         runtime_dir.parent().map(fs::create_dir_all);
         DirBuilder::new().mode(0o700).create(runtime_dir).ok();
         prepare(runtime_dir, OFlags::NOFOLLOW)?;
@@ -102,8 +106,8 @@ pub fn confine(role: Role, data_dir: &Path, runtime_dir: &Path) -> io::Result<Co
     })
 }
 
-/// Returns a path by which the daemon can reach one of its directories or a file in it, even below a directory that it
-/// may not enter. Other paths are returned unchanged.
+/// Returns a path by which the daemon can reach one of its directories or a file in it, even below
+/// a directory that it may not enter. Other paths are returned unchanged.
 pub fn reachable_path(path: &Path) -> PathBuf {
     let alias = aliases().find_map(|(directory, alias)| {
         Some((PathBuf::from(alias), path.strip_prefix(directory).ok()?))
@@ -126,7 +130,8 @@ fn aliases() -> impl Iterator<Item = (&'static PathBuf, String)> {
     hidden.map(|(path, directory)| (path, format!("/proc/self/fd/{}", directory.as_raw_fd())))
 }
 
-/// Returns `None` if this process is not root, or is root in a container or user namespace with no other user.
+/// Returns `None` if this process is not root, or is root in a container or user namespace with no
+/// other user.
 fn select_account(permitted: CapabilitySet) -> io::Result<Option<(Uid, Gid)>> {
     // The supervisor must still be able to signal the daemon and to access its files.
     let needed = CapabilitySet::SETUID
@@ -165,7 +170,8 @@ fn is_mapped(map: &str, id: u32) -> io::Result<bool> {
     }
 }
 
-/// Opens a directory, and transfers it and its files to `account`. Commands such as `hamesh join` create them as root.
+/// Opens a directory, and transfers it and its files to `account`. Commands such as `hamesh join`
+/// create them as root.
 fn prepare_directory(
     path: &Path,
     flags: OFlags,

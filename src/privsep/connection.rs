@@ -1,4 +1,5 @@
-//! Messages and file descriptors on Unix sockets. A message is its length as a 32-bit integer, followed by bincode.
+//! Messages and file descriptors on Unix sockets. A message is its length as a 32-bit integer,
+//! followed by bincode.
 
 use crate::model::serial_error::SerialError;
 use rustix::net::{

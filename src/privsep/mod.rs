@@ -1,8 +1,10 @@
-//! Privilege separation: how the daemon gives up root, and asks its supervisor for the operations that need it.
+//! Privilege separation: how the daemon gives up root, and asks its supervisor for the operations
+//! that need it.
 //!
-//! The daemon's standard input is a socket to the supervisor. For each [`Request`], the daemon creates a socket pair
-//! and passes one end over it. Requests therefore need no identifiers, any thread can make them, and closing the
-//! connection cancels one. Both processes run the same binary, so the protocol has no version.
+//! The daemon's standard input is a socket to the supervisor. For each [`Request`], the daemon
+//! creates a socket pair and passes one end over it. Requests therefore need no identifiers, any
+//! thread can make them, and closing the connection cancels one. Both processes run the same
+//! binary, so the protocol has no version.
 //!
 //! In a process without a supervisor, such as a benchmark, scripts and files are accessed directly.
 

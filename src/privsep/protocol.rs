@@ -1,4 +1,5 @@
-//! The daemon's requests. The supervisor trusts none of them, and checks each against its own configuration.
+//! The daemon's requests. The supervisor trusts none of them, and checks each against its own
+//! configuration.
 
 use crate::config::ConfigSnapshot;
 use crate::kernel::process::Job;
@@ -9,18 +10,21 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// The first message on a connection. The reply is an `io::Result` of `()`, unless another type is given.
+/// The first message on a connection. The reply is an `io::Result` of `()`, unless another type is
+/// given.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Returns [`Startup`].
     Start,
-    /// Ends the daemon that a restart in place replaces. The connection then carries [`Report`](super::Report)s.
+    /// Ends the daemon that a restart in place replaces. The connection then carries
+    /// [`Report`](super::Report)s.
     Reports,
     /// Starts notifications and initializes the tracked files. The connection then carries notices.
     Notifications,
     /// Waits for a notification that is to be sent by mail, and returns it with the mail settings.
     NextMail,
-    /// Has no reply itself. Each `()` that follows shows that Raft and the mesh are making progress, and is answered.
+    /// Has no reply itself. Each `()` that follows shows that Raft and the mesh are making
+    /// progress, and is answered.
     Heartbeats,
     /// The node participates in the cluster, or has stopped waiting for a quorum.
     Ready,
@@ -33,7 +37,8 @@ pub enum Request {
         /// Replaces the contents of `cluster.toml`.
         cluster_text: Option<String>,
     },
-    /// Returns a file of the configuration in effect that has changed since it was read, as `Option<PathBuf>`.
+    /// Returns a file of the configuration in effect that has changed since it was read, as
+    /// `Option<PathBuf>`.
     FindEditedFile,
     /// Fails unless `cluster.toml` may be replaced.
     CheckClusterFile,
@@ -44,7 +49,8 @@ pub enum Request {
         /// Whether to save the previous file beside it.
         keeps_copy: bool,
     },
-    /// Runs a configured script, and returns its [`Completion`](crate::kernel::process::Completion).
+    /// Runs a configured script, and returns its
+    /// [`Completion`](crate::kernel::process::Completion).
     Run(Job),
     /// Returns the command lines of the processes with this name, as `Vec<Vec<u8>>`.
     CommandLines(String),
@@ -61,8 +67,8 @@ pub enum Request {
         /// For `SCHED_FIFO`.
         priority: i32,
     },
-    /// Runs `hamesh config check` with the binary on disk, which must support this level. If that fails, returns its
-    /// status and its error output, as `Option<(String, String)>`.
+    /// Runs `hamesh config check` with the binary on disk, which must support this level. If that
+    /// fails, returns its status and its error output, as `Option<(String, String)>`.
     CheckUpgrade(FormatLevel),
     /// Makes the supervisor execute the binary on disk. The daemon then waits to be killed.
     RestartInPlace,
@@ -73,7 +79,8 @@ pub enum Request {
 pub enum ReloadStep {
     /// Fails unless its `admin.socket` can be bound.
     CheckAdminSocket,
-    /// Runs these tracking scripts once. The reply has the outcome of each that has finished in time, by name.
+    /// Runs these tracking scripts once. The reply has the outcome of each that has finished in
+    /// time, by name.
     RunTrackScripts(BTreeSet<String>),
     /// Opens its FIFOs. This is the last step that can fail.
     Prepare,

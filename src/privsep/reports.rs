@@ -1,7 +1,7 @@
 //! The stream on which the lease thread reports to the supervisor.
 //!
-//! The thread writes to the socket itself. The supervisor can therefore see a release before any other node does, and
-//! a busy host cannot make a working thread appear hung.
+//! The thread writes to the socket itself. The supervisor can therefore see a release before any
+//! other node does, and a busy host cannot make a working thread appear hung.
 
 use super::client::call_blocking;
 use super::connection::{decode, encode};
@@ -19,10 +19,12 @@ use std::time::Duration;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// A heartbeat is sent up to this much early if the thread is awake anyway.
 const HEARTBEAT_SLACK: Duration = Duration::from_millis(60);
-/// The kernel charges about 1 KiB for each report, and thousands of instances can change state at once.
+/// The kernel charges about 1 KiB for each report, and thousands of instances can change state at
+/// once.
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 const BACKLOG_RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// Beyond this, [`Report::Event`]s are dropped. A flood of advertisements can cause any number of them.
+/// Beyond this, [`Report::Event`]s are dropped. A flood of advertisements can cause any number of
+/// them.
 const MAX_BACKLOG_BYTES: usize = 4 << 20;
 
 /// A message from the lease thread.
@@ -72,7 +74,8 @@ impl ReportWriter {
         self.flush();
     }
 
-    /// Sends the heartbeat if it is due, and retries queued reports. Call it again after [`Self::timeout`].
+    /// Sends the heartbeat if it is due, and retries queued reports. Call it again after
+    /// [`Self::timeout`].
     pub fn poll(&mut self, now: LeaseInstant) {
         self.flush();
         if self.backlog.is_empty() && (now + HEARTBEAT_SLACK).reached(self.next_heartbeat) {
@@ -119,7 +122,8 @@ impl ReportReader {
         }
     }
 
-    /// Passes every report that has arrived to `deliver`. Returns false if no further report can arrive.
+    /// Passes every report that has arrived to `deliver`. Returns false if no further report can
+    /// arrive.
     pub fn read(&mut self, mut deliver: impl FnMut(Report)) -> bool {
         let result = self.socket.read_to_end(&mut self.partial);
         let mut rest = self.partial.as_slice();

@@ -61,7 +61,8 @@ pub async fn check_node(
             || addresses.any(|net| served_addresses.contains(&net.addr()));
     }
 
-    // A new instance waits three intervals for a MASTER (RFC 9568 section 6.1), and the old lease may have to expire.
+    // A new instance waits three intervals for a MASTER (RFC 9568 section 6.1), and the old lease
+    // may have to expire.
     let interval = new
         .instances
         .values()
@@ -92,7 +93,8 @@ pub async fn check_node(
     }
 }
 
-/// Predicts the priority or FAULT of each instance. `outcomes` are those of the trackers that do not run yet.
+/// Predicts the priority or FAULT of each instance. `outcomes` are those of the trackers that do
+/// not run yet.
 fn check_vips(
     old: &Config,
     new: &Config,
@@ -167,7 +169,8 @@ fn check_vips(
     vips
 }
 
-/// Finds the `served` addresses that `new` keeps, but under a new lease. See [`NodeCheck::interrupted`].
+/// Finds the `served` addresses that `new` keeps, but under a new lease. See
+/// [`NodeCheck::interrupted`].
 fn find_interruptions(
     old: &Config,
     served: &BTreeMap<&str, &InstanceConfig>,
@@ -219,7 +222,8 @@ fn find_interruptions(
     interrupted
 }
 
-/// How long a new router waits for an external MASTER before it requests the lease, without the skew time.
+/// How long a new router waits for an external MASTER before it requests the lease, without the
+/// skew time.
 fn listening_time(instance: &InstanceConfig) -> Duration {
     if !instance.uses_vrrp()
         || instance.legacy_peers.is_empty()
@@ -230,7 +234,8 @@ fn listening_time(instance: &InstanceConfig) -> Duration {
     instance.interval * u32::from(instance.timing.down_timer_adverts)
 }
 
-/// The longest time until a script or check that `new` adds or changes has failed often enough to count as down.
+/// The longest time until a script or check that `new` adds or changes has failed often enough to
+/// count as down.
 fn detection_time(old: &Config, new: &Config) -> Duration {
     let scripts = new
         .scripts

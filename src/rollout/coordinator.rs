@@ -61,7 +61,8 @@ pub enum RolloutError {
 }
 
 impl Rollout {
-    /// Validates a text on all reachable directors, and starts its trial. Repeating the call returns the same revision.
+    /// Validates a text on all reachable directors, and starts its trial. Repeating the call
+    /// returns the same revision.
     pub async fn apply(&self, change: Change, user: &str) -> Result<Plan, RolloutError> {
         self.ensure_director()?;
         let Change {
@@ -213,7 +214,8 @@ impl Rollout {
         Ok(())
     }
 
-    /// Proposes `command`, and waits until this node's state shows a status of `revision` that `is_applied` accepts.
+    /// Proposes `command`, and waits until this node's state shows a status of `revision` that
+    /// `is_applied` accepts.
     async fn commit(
         &self,
         command: Command,

@@ -1,4 +1,5 @@
-//! Publishes the digests of a director's running settings, and detects edits that have not been reloaded.
+//! Publishes the digests of a director's running settings, and detects edits that have not been
+//! reloaded.
 
 use super::context::Rollout;
 use crate::cluster::facts::publish_digests;

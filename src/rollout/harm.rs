@@ -1,4 +1,5 @@
-//! Finds the problems of this director that end a trial at once, because waiting would not cure them.
+//! Finds the problems of this director that end a trial at once, because waiting would not cure
+//! them.
 
 use super::inputs::RolloutInputs;
 use crate::config::{Config, TrackTarget, missing_interfaces};
@@ -13,7 +14,8 @@ use hamesh_gossip::live_facts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// The state of a director before it installed a pending revision. Problems that it already had do not count.
+/// The state of a director before it installed a pending revision. Problems that it already had do
+/// not count.
 pub struct Baseline {
     taken_at: LeaseInstant,
     vips: BTreeSet<IpAddr>,
@@ -107,7 +109,8 @@ fn services(inputs: &RolloutInputs) -> Vec<ServiceStatus> {
         .unwrap_or_default()
 }
 
-/// The director mistakes a member for a stranger until gossip has delivered that member's link state for a new instance.
+/// The director mistakes a member for a stranger until gossip has delivered that member's link
+/// state for a new instance.
 fn is_director_mac(inputs: &RolloutInputs, mac: Mac) -> bool {
     let facts = live_facts(&inputs.gossip.facts().borrow());
     let links = PeerLinks::from_gossip(facts.iter().map(|(node, values)| (*node, &**values)));
@@ -118,7 +121,8 @@ fn is_director_mac(inputs: &RolloutInputs, mac: Mac) -> bool {
         .any(|link| link.mac == Some(mac))
 }
 
-/// Returns the instances that this director cannot serve, with the reason. One that is only starting is not included.
+/// Returns the instances that this director cannot serve, with the reason. One that is only
+/// starting is not included.
 pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<InstanceName, String> {
     // A fault of one instance affects its whole sync group.
     let mut faults = BTreeMap::new();

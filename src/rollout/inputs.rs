@@ -18,9 +18,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Loads this node's configuration with another text in place of its `cluster.toml`. Changes no file.
+/// Loads this node's configuration with another text in place of its `cluster.toml`. Changes no
+/// file.
 pub trait Reload: Send + Sync {
-    /// Returns the configuration, or the reason why a reload would reject it. Runs its new tracking scripts once.
+    /// Returns the configuration, or the reason why a reload would reject it. Runs its new tracking
+    /// scripts once.
     fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>>;
     /// Puts the configuration into effect, and returns a summary of the changes.
     fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>>;

@@ -20,7 +20,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay after a failed step doubles within these limits.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Quicker retries are normal, because the directors need a moment to install a text before they can provide it.
+/// Quicker retries are normal, because the directors need a moment to install a text before they
+/// can provide it.
 const MIN_REPORTED_DELAY: Duration = Duration::from_secs(1);
 
 pub async fn run(rollout: &Rollout) {
@@ -104,7 +105,8 @@ pub async fn run(rollout: &Rollout) {
     }
 }
 
-/// Returns the text that a rollback restores. If this node's copy was damaged, another director may have one.
+/// Returns the text that a rollback restores. If this node's copy was damaged, another director may
+/// have one.
 async fn find_replaced_text(rollout: &Rollout, store: &Store) -> Option<String> {
     let digest = store.progress.undo?.replaced;
     match store.text(digest) {

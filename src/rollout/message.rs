@@ -36,7 +36,8 @@ pub struct NodeCheck {
     pub vips: BTreeMap<String, VipCheck>,
     /// The addresses that the director serves, and that the new text lacks.
     pub dropped: Vec<IpAddr>,
-    /// The served addresses that need a new lease, with the time for which their new router first listens for a MASTER.
+    /// The served addresses that need a new lease, with the time for which their new router first
+    /// listens for a MASTER.
     pub interrupted: BTreeMap<IpAddr, Duration>,
     /// The new addresses for which another host has answered a probe.
     pub in_use: BTreeMap<IpAddr, Mac>,
@@ -87,14 +88,16 @@ impl VipCheck {
 pub struct RunningText {
     /// `None` if the director runs another text.
     pub text: Option<String>,
-    /// The last confirmed revision that the director has installed, or 0 while it runs a text that it may undo.
+    /// The last confirmed revision that the director has installed, or 0 while it runs a text that
+    /// it may undo.
     pub installed: u64,
 }
 
 impl RunningText {
     /// The reply of a director that runs the text `running`, to a request for `digest`.
     pub fn new(progress: Progress, running: &str, digest: ConfigDigest) -> Self {
-        // The recipient would take the text of a trial for a local edit, and skip the confirmed revision for good.
+        // The recipient would take the text of a trial for a local edit, and skip the confirmed
+        // revision for good.
         let installed = if progress.undo.is_some() {
             0
         } else {

@@ -1,13 +1,15 @@
 //! Puts one `cluster.toml` into effect on all nodes, and rolls it back if it does harm.
 //!
-//! 1. `coordinator` has every reachable director validate the text (`check`) and try its new checks and addresses
-//!    (`rehearsal`). It combines the results (`plan`).
+//! 1. `coordinator` has every reachable director validate the text (`check`) and try its new checks
+//!    and addresses (`rehearsal`). It combines the results (`plan`).
 //! 2. It sends the text to these directors, and commits its digest as a pending revision.
-//! 3. On each node, `installer` reloads the text and writes it to `cluster.toml`, as `reconciler` decides.
-//! 4. On the leader, `trial_runner` polls the directors (`harm`), and confirms or rolls back the revision as `trial` decides.
+//! 3. On each node, `installer` reloads the text and writes it to `cluster.toml`, as `reconciler`
+//!    decides.
+//! 4. On the leader, `trial_runner` polls the directors (`harm`), and confirms or rolls back the
+//!    revision as `trial` decides.
 //!
-//! The text never enters the Raft log. A node accepts it only from its own admin socket or from a director, so a
-//! witness cannot supply one, even as the leader.
+//! The text never enters the Raft log. A node accepts it only from its own admin socket or from a
+//! director, so a witness cannot supply one, even as the leader.
 
 mod check;
 mod context;

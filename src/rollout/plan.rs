@@ -40,8 +40,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// `priority_names` has the pairs of VIP and node name from the text. `is_return` is true if the text has been in
-    /// effect before.
+    /// `priority_names` has the pairs of VIP and node name from the text. `is_return` is true if
+    /// the text has been in effect before.
     pub(super) fn new(
         state: &State,
         checks: &Checks,
@@ -136,7 +136,8 @@ impl Plan {
         }
     }
 
-    /// A return to an earlier text needs no `--force` for these, because the operator may be ending an incident.
+    /// A return to an earlier text needs no `--force` for these, because the operator may be ending
+    /// an incident.
     fn forecast_outages(&mut self, checks: &Checks, is_return: bool) {
         let mut outages = Vec::new();
         let dropped = BTreeSet::from_iter(valid(checks).flat_map(|(_, check)| &check.dropped));

@@ -1,6 +1,7 @@
 //! Selects the next step that brings one node to the current revision, without I/O.
 //!
-//! A node installs each revision once. Between revisions, its files can be edited and reloaded as usual.
+//! A node installs each revision once. Between revisions, its files can be edited and reloaded as
+//! usual.
 
 use hamesh_raft::command::ConfigDigest;
 use hamesh_raft::state::{Revision, RevisionStatus, Revisions};
@@ -18,7 +19,8 @@ pub struct Progress {
     pub undo: Option<Undo>,
 }
 
-/// The text that a rollback restores. It is the node's own, because the files of the nodes may have differed.
+/// The text that a rollback restores. It is the node's own, because the files of the nodes may have
+/// differed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Undo {
     /// The pending revision.
@@ -49,7 +51,8 @@ pub enum Step<'a> {
 impl Progress {
     /// Forgets an installed revision that `revisions` do not confirm.
     ///
-    /// A node that takes over or recovers may lack the end of the log, and then gives the same numbers to other texts.
+    /// A node that takes over or recovers may lack the end of the log, and then gives the same
+    /// numbers to other texts.
     #[must_use]
     pub fn within(self, revisions: &Revisions) -> Self {
         let is_valid = match revisions.get(self.installed) {

@@ -31,7 +31,8 @@ pub struct NodeState<'a> {
 /// The next work of a node.
 #[derive(Debug)]
 pub enum Task {
-    /// Request the text from the reachable directors, and pass their replies to [`Reconciler::receive`].
+    /// Request the text from the reachable directors, and pass their replies to
+    /// [`Reconciler::receive`].
     Fetch(Revision),
     /// Perform the job's operations, and pass it to [`Reconciler::finish`].
     Run(Job),
@@ -94,7 +95,8 @@ impl Job {
     /// Reports that the previous operation has failed.
     pub fn fail(&mut self, error: String) {
         self.error.get_or_insert(error);
-        // Each half of a restore is useful alone: the reload if the disk is full, and the file if it needs a restart.
+        // Each half of a restore is useful alone: the reload if the disk is full, and the file if
+        // it needs a restart.
         let is_restore = matches!(self.purpose, Purpose::Restore(_));
         self.operations
             .retain(|operation| is_restore && matches!(operation, Operation::WriteFile(_)));
@@ -207,7 +209,8 @@ impl Reconciler {
             ..
         }: Job,
     ) -> Result<(), String> {
-        // A rejected pending revision is not retried. The leader receives the error and rolls the revision back.
+        // A rejected pending revision is not retried. The leader receives the error and rolls the
+        // revision back.
         if purpose == Purpose::Try {
             self.attempt = Some(Attempt { revision, error });
             return Ok(());
@@ -305,8 +308,8 @@ impl Reconciler {
         job
     }
 
-    /// Returns a text that a director has just announced or is running. A stored text would let a witness revive an
-    /// old configuration.
+    /// Returns a text that a director has just announced or is running. A stored text would let a
+    /// witness revive an old configuration.
     fn take_text(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<String> {
         let fetched = self.fetched.take().filter(|text| has_text(revision, text));
         let received = self
@@ -374,7 +377,8 @@ mod tests {
         state.revisions
     }
 
-    /// Returns the operations of a node that runs `old`, after a director has replied with its progress and text.
+    /// Returns the operations of a node that runs `old`, after a director has replied with its
+    /// progress and text.
     fn operations_after(progress: Progress, running: &str) -> Result<Vec<Operation>, String> {
         let (revisions, mut reconciler) = (revisions(), Reconciler::new(Duration::ZERO));
         let node = NodeState {

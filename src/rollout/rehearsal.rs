@@ -124,7 +124,8 @@ async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
     }
 }
 
-/// Finds the services whose servers or checks are all new, and all fail. Returns the first failure of each, by name.
+/// Finds the services whose servers or checks are all new, and all fail. Returns the first failure
+/// of each, by name.
 pub async fn test_services(old: &Config, new: &Config) -> BTreeMap<String, String> {
     let mut changed = Vec::new();
     for (name, service) in &new.services {
@@ -196,7 +197,8 @@ async fn test_server(server: &RealServerConfig) -> Option<String> {
     Some(format!("{}: {reason}", server.address))
 }
 
-/// Finds the hosts on this director's LANs that use an address which `new` adds and the cluster does not hold.
+/// Finds the hosts on this director's LANs that use an address which `new` adds and the cluster
+/// does not hold.
 pub async fn find_address_users(
     old: &Config,
     new: &Config,
@@ -262,7 +264,8 @@ fn lan_interface<'a>(
     Some(parent.unwrap_or(instance.interface_of(address)))
 }
 
-/// `addresses` are of one family. Returns `None` if the interface is unusable, which the plan reports separately.
+/// `addresses` are of one family. Returns `None` if the interface is unusable, which the plan
+/// reports separately.
 async fn probe_lan(
     interface: String,
     addresses: BTreeSet<IpAddr>,
@@ -270,7 +273,8 @@ async fn probe_lan(
     let first = *addresses.first()?;
     let link = link::connect().ok()?.0.get(&interface, &[]).await.ok()??;
 
-    // A host may ignore a request from outside its subnet. ARP also works without a source (RFC 5227 section 2.1.1).
+    // A host may ignore a request from outside its subnet. ARP also works without a source (RFC
+    // 5227 section 2.1.1).
     let in_subnet = link
         .own_addresses
         .iter()

@@ -102,7 +102,8 @@ fn read_cluster_file(file: &ClusterFile) -> io::Result<String> {
     Ok(SourceFile::decode(&file.path, &bytes).text)
 }
 
-/// Makes `text` the node's `cluster.toml`. A previous file that is not among `revisions` is kept beside it. Blocks.
+/// Makes `text` the node's `cluster.toml`. A previous file that is not among `revisions` is kept
+/// beside it. Blocks.
 pub fn write_cluster_file(
     config: &Config,
     text: &str,

@@ -70,7 +70,8 @@ impl Condition {
     }
 }
 
-/// Finds a critical problem on a director that runs `revision`, or a VIP that none of the directors can serve with it.
+/// Finds a critical problem on a director that runs `revision`, or a VIP that none of the directors
+/// can serve with it.
 fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> {
     let runs_revision = |report: &&NodeReport| {
         report
@@ -112,7 +113,8 @@ pub enum Verdict {
     RollBack(String),
 }
 
-/// Accumulates the conditions that one node observes while it leads. Times count from the start of the trial.
+/// Accumulates the conditions that one node observes while it leads. Times count from the start of
+/// the trial.
 #[derive(Debug, Default)]
 pub struct TrialTimer {
     /// The time of the previous sample, and whether it was healthy.
@@ -124,8 +126,8 @@ pub struct TrialTimer {
 }
 
 impl TrialTimer {
-    /// Ends the healthy period, because this node does not lead. The impairments still count if it leads again, so that
-    /// frequent elections cannot keep a bad revision in effect.
+    /// Ends the healthy period, because this node does not lead. The impairments still count if it
+    /// leads again, so that frequent elections cannot keep a bad revision in effect.
     pub fn interrupt(&mut self) {
         self.previous = None;
     }
@@ -265,7 +267,8 @@ mod tests {
         }
     }
 
-    /// Feeds one sample per second: `+` is healthy, `-` impaired, `!` failed and `.` a follower. Returns the first verdict.
+    /// Feeds one sample per second: `+` is healthy, `-` impaired, `!` failed and `.` a follower.
+    /// Returns the first verdict.
     fn first_verdict(trial: &Trial, samples: &str) -> Option<(u64, Verdict)> {
         let mut timer = TrialTimer::default();
         (0..).zip(samples.chars()).find_map(|(second, sample)| {

@@ -1,4 +1,5 @@
-//! The backup of a director: one JSON file with its keys, its configuration and the replicated state.
+//! The backup of a director: one JSON file with its keys, its configuration and the replicated
+//! state.
 
 use crate::api::recovery::import_state;
 use crate::config::Config;
@@ -113,7 +114,8 @@ impl Backup {
             .collect())
     }
 
-    /// Creates the node in `data_dir` as the only voter of a new epoch. An interrupted call can be repeated.
+    /// Creates the node in `data_dir` as the only voter of a new epoch. An interrupted call can be
+    /// repeated.
     pub fn restore(&self, data_dir: &Path, excluded: &BTreeSet<String>) -> Result<ClusterEpoch> {
         identity::ensure_not_member(data_dir)?;
         ensure!(
@@ -121,7 +123,8 @@ impl Backup {
             "the backup is from {}, which is in the future. Set this host's clock, because fencing tokens depend on it",
             self.created
         );
-        // The identity is validated in a subdirectory, so that `node.toml` never appears here with the old epoch.
+        // The identity is validated in a subdirectory, so that `node.toml` never appears here with
+        // the old epoch.
         let staging = data_dir.join("restoring");
         let created = DirBuilder::new()
             .recursive(true)

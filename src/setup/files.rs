@@ -1,4 +1,5 @@
-//! Generates `hamesh.toml` and `cluster.toml`, and compares existing files with the command's arguments.
+//! Generates `hamesh.toml` and `cluster.toml`, and compares existing files with the command's
+//! arguments.
 //!
 //! An existing file is never overwritten.
 
@@ -28,7 +29,8 @@ pub enum VipSource<'a> {
     Keepalived(&'a Path, Option<&'a str>),
 }
 
-/// A node's configuration file, which may not have been written yet. Its `cluster.toml` may be missing.
+/// A node's configuration file, which may not have been written yet. Its `cluster.toml` may be
+/// missing.
 pub struct NodeFile {
     path: PathBuf,
     pub config: Config,
@@ -78,7 +80,8 @@ impl NodeFile {
     }
 }
 
-/// Returns `keepalived_config` and `keepalived_id` of the existing [`NODE_FILE`], if it uses a `keepalived.conf`.
+/// Returns `keepalived_config` and `keepalived_id` of the existing [`NODE_FILE`], if it uses a
+/// `keepalived.conf`.
 pub fn configured_keepalived() -> Result<Option<(PathBuf, Option<String>)>> {
     let file: toml::Table = fs::read_to_string(NODE_FILE)
         .with_context(|| format!("cannot read {NODE_FILE}"))?
@@ -136,7 +139,8 @@ pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
 
 /// Generates a `cluster.toml` in which every director can hold `vips`.
 ///
-/// A virtual router has one address family, so a mixed list becomes the two groups `main` and `main6`.
+/// A virtual router has one address family, so a mixed list becomes the two groups `main` and
+/// `main6`.
 pub fn cluster_toml(vips: &[IpNet], vrid: Option<u8>) -> String {
     let (v4, v6): (Vec<&IpNet>, Vec<_>) = vips.iter().partition(|vip| vip.addr().is_ipv4());
     let families = [v4, v6]

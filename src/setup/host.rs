@@ -24,7 +24,8 @@ pub struct Overrides {
     /// The name of this node. Defaults to the short host name.
     #[arg(long, value_name = "NAME")]
     pub node_name: Option<String>,
-    /// The address at which the other nodes reach this one. Detected by default; the default port is 7112.
+    /// The address at which the other nodes reach this one. Detected by default; the default port
+    /// is 7112.
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
     pub address: Option<SocketAddr>,
     /// This node's interface on the LAN of the VIPs. Defaults to the interface in their subnet.
@@ -46,7 +47,8 @@ pub fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
 pub struct Host {
     name: String,
     addresses: Vec<InterfaceAddress>,
-    /// The source address of packets to the cluster, or for the first node that of the default route.
+    /// The source address of packets to the cluster, or for the first node that of the default
+    /// route.
     route_source: Option<IpAddr>,
     is_joining: bool,
 }
@@ -62,7 +64,8 @@ pub struct Detected {
 }
 
 impl Host {
-    /// `members` are the addresses in the join token, and are empty for the first node. Sends no packets.
+    /// `members` are the addresses in the join token, and are empty for the first node. Sends no
+    /// packets.
     pub fn inspect(members: &[SocketAddr]) -> Self {
         let peers = if members.is_empty() {
             &[DISTANT_PEER]
@@ -90,7 +93,8 @@ impl Host {
         find_interface(&self.addresses, vips)
     }
 
-    /// Probes the LAN of `vip`, and returns the MAC address of another host that uses it. Needs `CAP_NET_RAW`.
+    /// Probes the LAN of `vip`, and returns the MAC address of another host that uses it. Needs
+    /// `CAP_NET_RAW`.
     pub fn find_user_of(&self, vip: IpAddr) -> io::Result<Option<Mac>> {
         let Some(own) = self.addresses.iter().find(|own| own.address.contains(&vip)) else {
             return Ok(None);
@@ -98,7 +102,8 @@ impl Host {
         Ok(find_users(&own.interface, own.address.addr(), &[vip].into())?.remove(&vip))
     }
 
-    /// Probes the LAN of `interface`, and returns one of `targets` that another host uses. Needs `CAP_NET_RAW`.
+    /// Probes the LAN of `interface`, and returns one of `targets` that another host uses. Needs
+    /// `CAP_NET_RAW`.
     ///
     /// Only the address families that the interface has are probed.
     pub fn find_any(
@@ -127,7 +132,8 @@ impl Host {
         Ok(None)
     }
 
-    /// Completes `overrides`. The first node listens on the LAN of `vips`, and the others on their route to it.
+    /// Completes `overrides`. The first node listens on the LAN of `vips`, and the others on their
+    /// route to it.
     ///
     /// `vips` are never selected as the node's address.
     pub fn detect(&self, overrides: &Overrides, vips: &[IpAddr]) -> Result<Detected> {
@@ -157,9 +163,11 @@ impl Host {
         })
     }
 
-    /// As [`Self::detect`], with a second mesh link if the host has one and the address was not given.
+    /// As [`Self::detect`], with a second mesh link if the host has one and the address was not
+    /// given.
     ///
-    /// A joining node uses the second link of the director that has issued `token`, if that answers a probe.
+    /// A joining node uses the second link of the director that has issued `token`, if that answers
+    /// a probe.
     pub fn detect_links(
         &self,
         overrides: &Overrides,
@@ -218,7 +226,8 @@ impl Host {
                 "this host has no route to the cluster. Check its network, or pass --address",
             );
         }
-        // IPv4 is preferred because the first IPv6 address of an interface is often a temporary one.
+        // IPv4 is preferred because the first IPv6 address of an interface is often a temporary
+        // one.
         let rank = |own: &&&InterfaceAddress| {
             (
                 own.address.addr().is_ipv6(),
@@ -246,7 +255,8 @@ fn is_private(address: IpAddr) -> bool {
     }
 }
 
-/// Excludes tunnels, interfaces without a carrier, and bridges, which usually lead only to containers.
+/// Excludes tunnels, interfaces without a carrier, and bridges, which usually lead only to
+/// containers.
 fn is_wired(interface: &str) -> bool {
     let mut entries = getifaddrs()
         .into_iter()

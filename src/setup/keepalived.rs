@@ -48,7 +48,8 @@ pub struct Keepalived {
 }
 
 impl Keepalived {
-    /// Reads the command line of the running keepalived, or else the options that its unit would pass.
+    /// Reads the command line of the running keepalived, or else the options that its unit would
+    /// pass.
     pub fn find() -> Result<Self> {
         match main_processes().as_slice() {
             [] => Ok(Self::parse(configured_options())),
@@ -62,7 +63,8 @@ impl Keepalived {
 
     /// Lists the running daemons in the network namespace of the calling thread.
     pub fn running_in_this_namespace() -> Vec<Self> {
-        // The files in /proc/PID/net have one inode per namespace, and unlike /proc/PID/ns/net they need no privileges.
+        // The files in /proc/PID/net have one inode per namespace, and unlike /proc/PID/ns/net they
+        // need no privileges.
         let namespace = |process: &str| {
             fs::metadata(format!("/proc/{process}/net/dev"))
                 .ok()
@@ -114,7 +116,8 @@ impl Keepalived {
     }
 }
 
-/// Returns the options in one word by their short names, each with the value that is attached to it.
+/// Returns the options in one word by their short names, each with the value that is attached to
+/// it.
 fn split_options(word: &str) -> Vec<(char, Option<&str>)> {
     if let Some(long) = word.strip_prefix("--") {
         let (name, value) = long

@@ -29,7 +29,8 @@ pub enum LanObstacle {
     StillServed { address: IpAddr, mac: Mac },
 }
 
-/// Checks each interface on which this node could serve a VIP. `members` are the mesh addresses of the other nodes.
+/// Checks each interface on which this node could serve a VIP. `members` are the mesh addresses of
+/// the other nodes.
 ///
 /// Takes up to 300 ms per interface and address family, and needs `CAP_NET_RAW`.
 pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<LanObstacle>> {
@@ -83,7 +84,8 @@ pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<
     Ok(None)
 }
 
-/// Finds another host that answers for one of this node's VIPs. A running daemon listens for advertisements instead.
+/// Finds another host that answers for one of this node's VIPs. A running daemon listens for
+/// advertisements instead.
 pub fn find_other_owner(config: &Config) -> Result<Option<LanObstacle>> {
     let host = Host::inspect(&[]);
     let instances = config

@@ -1,8 +1,9 @@
 //! Switches a host from keepalived to hamesh and back.
 //!
-//! The two daemons never run together, and this host serves nothing in between. The VIPs stay up because the daemon
-//! that stops sends priority 0, so another router takes over after Skew_Time, which is below 1 s with VRRPv2 or 1 s
-//! advertisements. That router must already be BACKUP, so each direction ends with a wait for the new daemon.
+//! The two daemons never run together, and this host serves nothing in between. The VIPs stay up
+//! because the daemon that stops sends priority 0, so another router takes over after Skew_Time,
+//! which is below 1 s with VRRPv2 or 1 s advertisements. That router must already be BACKUP, so
+//! each direction ends with a wait for the new daemon.
 
 use super::files::{self, NODE_FILE};
 use super::keepalived::Keepalived;
@@ -23,7 +24,8 @@ use std::{fs, io, thread};
 
 pub const RECORD_FILE: &str = "migration.toml";
 
-/// The state that a rollback restores. It is kept in the data directory until the rollback is complete.
+/// The state that a rollback restores. It is kept in the data directory until the rollback is
+/// complete.
 #[derive(Serialize, Deserialize)]
 pub struct Record {
     /// Whether keepalived started at boot.
@@ -139,7 +141,8 @@ pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
 pub fn switch_to_hamesh(keepalived: &Keepalived, config: &Config) -> Result<()> {
     KEEPALIVED.stop()?;
     if keepalived.keeps_vips {
-        // hamesh removes the VIPs at its start. Without priority 0, another router needs a timeout to take over.
+        // hamesh removes the VIPs at its start. Without priority 0, another router needs a timeout
+        // to take over.
         thread::sleep(election_time(config));
     }
     HAMESH.start()
@@ -159,9 +162,11 @@ pub struct Departure {
     pub archive: PathBuf,
 }
 
-/// Stops hamesh, removes the node from its cluster, and starts keepalived. It can be repeated after an error.
+/// Stops hamesh, removes the node from its cluster, and starts keepalived. It can be repeated after
+/// an error.
 ///
-/// The removal must precede keepalived's first advertisement, because members do not yield to a member's address.
+/// The removal must precede keepalived's first advertisement, because members do not yield to a
+/// member's address.
 pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Departure> {
     HAMESH.set_enabled(false)?;
     KEEPALIVED.set_enabled(record.keepalived_enabled)?;

@@ -1,4 +1,5 @@
-//! Prepares a host for the daemon. These are the building blocks of `hamesh init`, `join` and `migrate`.
+//! Prepares a host for the daemon. These are the building blocks of `hamesh init`, `join` and
+//! `migrate`.
 
 pub mod backup;
 pub mod files;

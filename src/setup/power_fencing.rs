@@ -10,7 +10,8 @@ use toml_edit::{DocumentMut, InlineTable, Item, table, value};
 
 const SECTION: &str = "power_fencing";
 
-/// The fence agent that controls the power of the other director. The doc comments are the `--help` texts.
+/// The fence agent that controls the power of the other director. The doc comments are the `--help`
+/// texts.
 #[derive(clap::Args)]
 pub struct Agent {
     /// The fence agent, such as /usr/sbin/fence_ipmilan.

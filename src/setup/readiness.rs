@@ -17,7 +17,8 @@ pub enum Faults {
     Forbidden,
 }
 
-/// Returns the time after which a VRRP daemon that has just started has run its scripts and finished its elections.
+/// Returns the time after which a VRRP daemon that has just started has run its scripts and
+/// finished its elections.
 pub fn election_time(config: &Config) -> Duration {
     let scripts = config
         .scripts
@@ -39,7 +40,8 @@ pub fn election_time(config: &Config) -> Duration {
 
 /// Returns the first reason why the node is not ready.
 ///
-/// A ready node has a quorum that includes all nodes that can vote, and holds or can take over each of its VIPs.
+/// A ready node has a quorum that includes all nodes that can vote, and holds or can take over each
+/// of its VIPs.
 pub fn obstacle(status: &Status, faults: Faults) -> Option<String> {
     let nodes = &status.nodes;
     if !status.cluster.quorum || !nodes.iter().any(|node| node.name == status.node) {
@@ -72,7 +74,8 @@ pub fn obstacle(status: &Status, faults: Faults) -> Option<String> {
     })
 }
 
-/// Whether a peer refuses the local node as a non-member. For a moment after a join, that is normal.
+/// Whether a peer refuses the local node as a non-member. For a moment after a join, that is
+/// normal.
 pub fn is_removed(status: &Status) -> bool {
     let refusal = HandshakeRefusal::Unknown.to_string();
     status

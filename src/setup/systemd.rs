@@ -103,7 +103,8 @@ fn systemctl(arguments: &[&str]) -> Result<String> {
 }
 
 fn run(program: &str, arguments: &[&str]) -> Result<String> {
-    // Both services have native units. Synchronising keepalived's SysV links has no effect under systemd, but can fail.
+    // Both services have native units. Synchronising keepalived's SysV links has no effect under
+    // systemd, but can fail.
     let output = Command::new(program)
         .args(arguments)
         .env("SYSTEMCTL_SKIP_SYSV", "1")

@@ -1,4 +1,5 @@
-//! The instances of `hamesh-witness@.service`, with which one host is the witness of several clusters.
+//! The instances of `hamesh-witness@.service`, with which one host is the witness of several
+//! clusters.
 
 use super::files::{NODE_FILE, NodeFile};
 use super::host::{DEFAULT_PORT, Detected};
@@ -34,8 +35,8 @@ impl FromStr for WitnessInstance {
 }
 
 impl WitnessInstance {
-    /// Returns the instance that is a member of `cluster`. If there is none, but the host's main node belongs to another
-    /// cluster, returns a new one that is named after the cluster's ID.
+    /// Returns the instance that is a member of `cluster`. If there is none, but the host's main
+    /// node belongs to another cluster, returns a new one that is named after the cluster's ID.
     pub fn for_cluster(cluster: ClusterId) -> Option<Self> {
         if let Some(joined) = Self::list()
             .into_iter()
@@ -75,7 +76,8 @@ impl WitnessInstance {
         Path::new(NODE_FILE).with_file_name(format!("witness-{self}.toml"))
     }
 
-    /// Generates the configuration, without writing it. A listen address with the default port gets free ports instead.
+    /// Generates the configuration, without writing it. A listen address with the default port gets
+    /// free ports instead.
     pub fn draft(&self, node: &Detected) -> Result<NodeFile> {
         let listen = if node.listen.port() == DEFAULT_PORT {
             find_free_ports(node.listen.ip())?

@@ -24,7 +24,8 @@ impl Drop for SocketFile {
 
 pub fn bind_admin_socket(socket: &Path) -> io::Result<(UnixListener, SocketFile)> {
     socket.parent().map_or(Ok(()), fs::create_dir_all)?;
-    // An existing socket is stale: a running daemon would have kept this node from binding the mesh port.
+    // An existing socket is stale: a running daemon would have kept this node from binding the mesh
+    // port.
     fs::remove_file(socket).ok();
     let (listener, file) = (UnixListener::bind(socket)?, SocketFile(socket.to_owned()));
     let mode = if assign_to_readers(socket) {
@@ -47,9 +48,11 @@ fn assign_to_readers(socket: &Path) -> bool {
         .is_ok()
 }
 
-/// Returns the file behind a director's `node.cluster` if it may be replaced. A symbolic link stays in place.
+/// Returns the file behind a director's `node.cluster` if it may be replaced. A symbolic link stays
+/// in place.
 ///
-/// The file's own write permission counts even for root, so that an operator can refuse replicated configuration.
+/// The file's own write permission counts even for root, so that an operator can refuse replicated
+/// configuration.
 pub fn find_writable_cluster_file(config: &Config) -> io::Result<PathBuf> {
     let file = config
         .cluster_file

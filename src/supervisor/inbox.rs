@@ -1,4 +1,5 @@
-//! Receives the lease thread's reports, for both the supervisor's main loop and its notification thread.
+//! Receives the lease thread's reports, for both the supervisor's main loop and its notification
+//! thread.
 
 use crate::kernel::thread::lock;
 use crate::model::event::LeaseEvent;
@@ -78,7 +79,8 @@ impl Inbox {
         self.arrived.notified().await;
     }
 
-    /// Ends the leases of a daemon that is gone, so that its queued MASTER notifications are discarded.
+    /// Ends the leases of a daemon that is gone, so that its queued MASTER notifications are
+    /// discarded.
     pub fn disconnect(&self) {
         self.read();
         lock(&self.source).reader = None;

@@ -161,7 +161,8 @@ impl Supervisor {
             Ok(()) => {
                 tracing::warn!("removed the addresses, routes and rules of the previous daemon")
             }
-            // A daemon that has the lock removes them itself. If it exits instead, this is repeated.
+            // A daemon that has the lock removes them itself. If it exits instead, this is
+            // repeated.
             Err(FailoverError::Gate(GateError::Locked | GateError::Owned(_))) => {}
             Err(error) => tracing::error!(%error, "cannot clean up after the previous daemon"),
         }
@@ -278,13 +279,15 @@ impl Supervisor {
         }
     }
 
-    /// Returns only on failure. The daemon has left the mesh by now, so it is then restarted from the old binary.
+    /// Returns only on failure. The daemon has left the mesh by now, so it is then restarted from
+    /// the old binary.
     fn restart_in_place(&mut self) {
         let Some(daemon_id) = self.daemon.as_ref().map(|daemon| daemon.server.daemon_id) else {
             return;
         };
         let error = with_signals_blocked(|| {
-            // The daemon no longer handles a stop request, so it is left pending for the next supervisor.
+            // The daemon no longer handles a stop request, so it is left pending for the next
+            // supervisor.
             if self.signals.exit.stop.recv().now_or_never().is_some()
                 || lock(&self.state.monitor).is_stop_requested()
             {

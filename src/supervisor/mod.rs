@@ -1,8 +1,8 @@
 //! The supervisor: the root process of `hamesh run`, whose child is the daemon.
 //!
-//! It restarts a daemon that dies or hangs. If the lease ends meanwhile, it removes the addresses, routes and rules, and
-//! runs the BACKUP notifications. It also performs the daemon's [privileged operations](crate::privsep), which include
-//! starting all scripts. It opens no network socket.
+//! It restarts a daemon that dies or hangs. If the lease ends meanwhile, it removes the addresses,
+//! routes and rules, and runs the BACKUP notifications. It also performs the daemon's [privileged
+//! operations](crate::privsep), which include starting all scripts. It opens no network socket.
 
 mod files;
 mod inbox;

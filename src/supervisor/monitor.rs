@@ -1,4 +1,5 @@
-//! Decides when to kill and start the daemon, and when to demote this node in its place. Performs no I/O.
+//! Decides when to kill and start the daemon, and when to demote this node in its place. Performs
+//! no I/O.
 
 use crate::model::event::{Event, EventKind, Subject};
 use crate::privsep::HEARTBEAT_INTERVAL;
@@ -13,9 +14,11 @@ const HOLDER_TIMEOUT: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
 const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 /// Before its first heartbeat, the daemon parses the configuration, which can be large.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// A longer time between two polls shows that the supervisor was paused too, for example with its virtual machine.
+/// A longer time between two polls shows that the supervisor was paused too, for example with its
+/// virtual machine.
 const MAX_POLL_GAP: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
-/// The first restart is immediate, so that the daemon can resume its lease. The delay then doubles within these limits.
+/// The first restart is immediate, so that the daemon can resume its lease. The delay then doubles
+/// within these limits.
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(100);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
 /// A daemon that has run for this long resets the delay.
@@ -34,7 +37,8 @@ pub enum Ending {
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Start the daemon. If `rereads_config` is set, the previous daemon could not start with the one in effect.
+    /// Start the daemon. If `rereads_config` is set, the previous daemon could not start with the
+    /// one in effect.
     Start { rereads_config: bool },
     /// Kill the daemon, because the named threads are hung.
     Kill(&'static str),
@@ -68,13 +72,15 @@ pub struct Monitor {
     phase: Phase,
     last_poll: LeaseInstant,
     restart_delay: Duration,
-    /// Errors end the supervisor until a daemon has been ready once, so that `hamesh run` reports them.
+    /// Errors end the supervisor until a daemon has been ready once, so that `hamesh run` reports
+    /// them.
     has_been_ready: bool,
     is_stop_requested: bool,
     /// The subjects that the running daemon reports as MASTER, and the end of its lease.
     masters: BTreeMap<Subject, Event>,
     lease_end: LeaseInstant,
-    /// The same for a daemon that is gone. A subject leaves this set when the next daemon reports its state.
+    /// The same for a daemon that is gone. A subject leaves this set when the next daemon reports
+    /// its state.
     orphans: BTreeMap<Subject, Event>,
     orphans_end: LeaseInstant,
     /// Whether the addresses and routes of the orphans may still be in the kernel.
@@ -103,7 +109,8 @@ impl Monitor {
         }
     }
 
-    /// Takes responsibility for the MASTER events of a daemon that has ended, and whose lease ends at `lease_end`.
+    /// Takes responsibility for the MASTER events of a daemon that has ended, and whose lease ends
+    /// at `lease_end`.
     pub fn adopt(&mut self, masters: impl IntoIterator<Item = Event>, lease_end: LeaseInstant) {
         for event in masters {
             self.orphans.insert(event.subject.clone(), event);
@@ -197,7 +204,8 @@ impl Monitor {
         self.restart_delay = (self.restart_delay * 2).clamp(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
     }
 
-    /// Returns the next action. Call it until it returns `None`, and again after an input or [`Self::timeout`].
+    /// Returns the next action. Call it until it returns `None`, and again after an input or
+    /// [`Self::timeout`].
     pub fn poll(&mut self, now: LeaseInstant) -> Option<Action> {
         if now.since(std::mem::replace(&mut self.last_poll, now)) > MAX_POLL_GAP
             && let Phase::Running {
@@ -266,7 +274,8 @@ impl Monitor {
                     _ => return None,
                 };
                 self.phase = Phase::Killed { started };
-                // The process may be stuck in the kernel, so the notifications do not wait for its exit.
+                // The process may be stuck in the kernel, so the notifications do not wait for its
+                // exit.
                 self.orphan_masters();
                 Some(Action::Kill(threads))
             }

@@ -53,7 +53,8 @@ impl Server {
 
     /// An error means that the daemon has closed the connection.
     async fn serve(self: Arc<Self>, mut connection: Connection) -> io::Result<()> {
-        // Some requests last as long as the daemon, so they must not keep a configuration in memory.
+        // Some requests last as long as the daemon, so they must not keep a configuration in
+        // memory.
         let state = &self.state;
         match connection.receive().await? {
             Request::Start => {
@@ -239,7 +240,8 @@ impl Server {
         );
         let source = snapshot.clone();
         let load = move || {
-            // A text can name any script or file, so it needs the same permission as replacing the file.
+            // A text can name any script or file, so it needs the same permission as replacing the
+            // file.
             if is_new_text && current.node.role == Role::Director {
                 files::find_writable_cluster_file(&current)?;
             }
@@ -287,7 +289,8 @@ impl Server {
     }
 }
 
-/// The daemon gains nothing by this: it could also commit `config`, which would permit these scripts.
+/// The daemon gains nothing by this: it could also commit `config`, which would permit these
+/// scripts.
 async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMap<String, Outcome> {
     let mut runs = Vec::new();
     for (name, script) in &config.scripts {
@@ -302,7 +305,8 @@ async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMa
     join_all(runs).await.into_iter().flatten().collect()
 }
 
-/// Awaits a request that copies or replaces the configuration, and then returns the freed memory to the kernel.
+/// Awaits a request that copies or replaces the configuration, and then returns the freed memory to
+/// the kernel.
 async fn release_memory_after<T>(request: impl Future<Output = T>) -> T {
     let result = request.await;
     spawn_blocking(memory::release_unused);

@@ -96,7 +96,8 @@ impl State {
         self.loaded().config.clone()
     }
 
-    /// Also applies the previous policy, because the daemon still notifies the removal of old services after a reload.
+    /// Also applies the previous policy, because the daemon still notifies the removal of old
+    /// services after a reload.
     pub fn permits(&self, check: impl Fn(&Policy) -> bool) -> io::Result<()> {
         let (current, previous) = &*lock(&self.loaded);
         if check(&current.policy) || check(previous) {
@@ -159,7 +160,8 @@ impl State {
         Ok(())
     }
 
-    /// Ends the notification thread after its queued scripts. If `is_stopped` is set, STOP is notified first.
+    /// Ends the notification thread after its queued scripts. If `is_stopped` is set, STOP is
+    /// notified first.
     pub async fn finish_notifier(&self, is_stopped: bool) {
         self.process_reports();
         if is_stopped {

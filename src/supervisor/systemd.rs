@@ -1,11 +1,13 @@
-//! Readiness, watchdog and status notifications for systemd; see sd_notify(3). Sending blocks if systemd does not read.
+//! Readiness, watchdog and status notifications for systemd; see sd_notify(3). Sending blocks if
+//! systemd does not read.
 
 use sd_notify::NotifyState;
 use std::io;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-/// Most of the timeout stays available for a restart in place, during which the watchdog is not fed.
+/// Most of the timeout stays available for a restart in place, during which the watchdog is not
+/// fed.
 const FEEDS_PER_WATCHDOG_TIMEOUT: u32 = 10;
 
 pub fn report_ready() -> io::Result<()> {
@@ -16,13 +18,15 @@ pub fn report_stopping() -> io::Result<()> {
     sd_notify::notify(&[NotifyState::Stopping])
 }
 
-/// Shows the start of `error` in `systemctl status`. A configuration error has its location in the second line.
+/// Shows the start of `error` in `systemctl status`. A configuration error has its location in the
+/// second line.
 pub fn report_failure(error: &str) -> io::Result<()> {
     let summary = Vec::from_iter(error.lines().take(2).map(str::trim)).join(" ");
     sd_notify::notify(&[NotifyState::Status(&summary)])
 }
 
-/// Feeds the watchdog of the unit, if it has one, for as long as the supervisor's main thread makes progress.
+/// Feeds the watchdog of the unit, if it has one, for as long as the supervisor's main thread makes
+/// progress.
 pub async fn feed_watchdog() {
     let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;

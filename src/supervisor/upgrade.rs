@@ -1,7 +1,8 @@
 //! The supervisor's part of a restart in place.
 //!
-//! The supervisor executes the binary on disk, and so keeps its process ID. The old daemon goes on renewing its lease
-//! until the new one has loaded its configuration. It is then killed, and the new daemon resumes the lease.
+//! The supervisor executes the binary on disk, and so keeps its process ID. The old daemon goes on
+//! renewing its lease until the new one has loaded its configuration. It is then killed, and the
+//! new daemon resumes the lease.
 
 use super::state::State;
 use crate::config::Config;
@@ -28,7 +29,8 @@ use tokio::time::timeout;
 /// A binary that needs longer to check its configuration would not start within a lease either.
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs `hamesh config check` with the binary on disk. If it fails, returns its exit status and its error output.
+/// Runs `hamesh config check` with the binary on disk. If it fails, returns its exit status and its
+/// error output.
 ///
 /// Fails if the next supervisor would not find the network namespace.
 pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<(String, String)>> {
@@ -79,7 +81,8 @@ pub fn binary() -> PathBuf {
 pub struct Predecessor(Mutex<Option<Pid>>);
 
 impl Predecessor {
-    /// Also kills the scripts from before the exec, whose timeouts are no longer enforced. Call it before starting any.
+    /// Also kills the scripts from before the exec, whose timeouts are no longer enforced. Call it
+    /// before starting any.
     pub fn find() -> Self {
         let Ok(daemon) = env::var(RESTARTED_VARIABLE) else {
             return Self::default();
@@ -108,7 +111,8 @@ impl Predecessor {
         })))
     }
 
-    /// Kills the old daemon, if there is one, and waits until it has released its sockets and locks.
+    /// Kills the old daemon, if there is one, and waits until it has released its sockets and
+    /// locks.
     pub async fn end(&self, state: &State) {
         let Some(daemon) = lock(&self.0).take() else {
             return;

@@ -1,4 +1,5 @@
-//! Delays up and down transitions, so that short flaps are ignored (keepalived's `interface_up_down_delays`).
+//! Delays up and down transitions, so that short flaps are ignored (keepalived's
+//! `interface_up_down_delays`).
 
 use crate::config::UpDownDelays;
 use hamesh_fencing::clock::LeaseInstant;
@@ -38,7 +39,8 @@ impl Debounce {
         self
     }
 
-    /// Records the observed state and returns the debounced one. The first observation takes effect immediately.
+    /// Records the observed state and returns the debounced one. The first observation takes effect
+    /// immediately.
     pub fn update(&mut self, now: LeaseInstant, name: &str, up: bool) -> bool {
         let Some(delays) = self.delays.get(name) else {
             return up;

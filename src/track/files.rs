@@ -1,7 +1,8 @@
 //! Reads tracked files whenever they change.
 //!
-//! Changes are detected with inotify. A file is polled instead where inotify would miss them: on network and pseudo
-//! file systems, behind a symbolic link, while its directory does not exist, and if only the supervisor may read it.
+//! Changes are detected with inotify. A file is polled instead where inotify would miss them: on
+//! network and pseudo file systems, behind a symbolic link, while its directory does not exist, and
+//! if only the supervisor may read it.
 
 use crate::health::probe::local::parse_number;
 use crate::kernel::socket::register_descriptor;
@@ -23,7 +24,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Watched files are also read at this interval, because inotify does not report a mount or a renamed ancestor.
+/// Watched files are also read at this interval, because inotify does not report a mount or a
+/// renamed ancestor.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Merges the events of one update, and limits the read rate for a file that changes constantly.
 const EVENT_BATCH_WINDOW: Duration = Duration::from_millis(20);
@@ -85,7 +87,8 @@ impl FileWatcher {
         }
     }
 
-    /// Waits for the next reading, which may repeat an earlier value. Returns `None` if there are no files.
+    /// Waits for the next reading, which may repeat an earlier value. Returns `None` if there are
+    /// no files.
     pub async fn next(&mut self) -> Option<Reading> {
         self.readings.recv().await
     }
@@ -129,7 +132,8 @@ async fn follow_file(
 ) {
     loop {
         let (file, inotify) = (path.clone(), inotify.clone());
-        // The file may have been replaced. Renew the watches before reading, so that no change is missed.
+        // The file may have been replaced. Renew the watches before reading, so that no change is
+        // missed.
         let read = spawn_blocking(move || {
             let watched =
                 inotify.is_some_and(|inotify| add_watches(inotify.get_ref(), &file).is_ok());
@@ -138,7 +142,8 @@ async fn follow_file(
         let Ok((watched, value)) = read.await else {
             return;
         };
-        // The tracker needs further readings to time out an empty file, and an error may be transient.
+        // The tracker needs further readings to time out an empty file, and an error may be
+        // transient.
         let interval = if watched && matches!(value, Ok(Some(_))) {
             RECHECK_INTERVAL
         } else {
@@ -154,7 +159,8 @@ async fn follow_file(
     }
 }
 
-/// Watches the directory for replacement of the file, and the file for writes. Fails if the file must be polled.
+/// Watches the directory for replacement of the file, and the file for writes. Fails if the file
+/// must be polled.
 fn add_watches(inotify: &OwnedFd, path: &Path) -> io::Result<()> {
     let add = |path: &Path, flags| -> io::Result<()> {
         if path.ancestors().any(Path::is_symlink)
@@ -179,7 +185,8 @@ fn add_watches(inotify: &OwnedFd, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the integer at the start of the file: 0 if the file is missing, and `None` if it is empty.
+/// Returns the integer at the start of the file: 0 if the file is missing, and `None` if it is
+/// empty.
 fn read_value(path: &Path) -> Result<Option<i64>, FileError> {
     let file = match privsep::open_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(0)),

@@ -1,6 +1,7 @@
 //! Tracks interfaces, scripts, network services, files, processes and BFD sessions.
 //!
-//! A tracked object changes the priority of a VRRP instance or puts it into FAULT, by keepalived's rules for weights.
+//! A tracked object changes the priority of a VRRP instance or puts it into FAULT, by keepalived's
+//! rules for weights.
 
 pub mod debounce;
 mod files;

@@ -23,7 +23,8 @@ use tokio::time::sleep;
 pub struct TrackInputs {
     /// The current configuration. The thread exits when the sender is dropped.
     pub config: watch::Receiver<Arc<Config>>,
-    /// Whether each interface is up, after debouncing. An interface without an entry has no known state yet.
+    /// Whether each interface is up, after debouncing. An interface without an entry has no known
+    /// state yet.
     pub interfaces: watch::Receiver<BTreeMap<String, bool>>,
     /// The status of the BFD sessions.
     pub bfd: watch::Receiver<Vec<SessionStatus>>,
@@ -77,7 +78,8 @@ struct TrackTask {
     tracker: TrackHandle,
     /// Script runs, probes and process counts in progress.
     checks: JoinSet<Event>,
-    /// The latest run of each script and check. A reload can replace a run; the old result is then ignored.
+    /// The latest run of each script and check. A reload can replace a run; the old result is then
+    /// ignored.
     runs: BTreeMap<TrackTarget, AbortHandle>,
 }
 
@@ -130,7 +132,8 @@ impl TrackTask {
         self.perform(actions);
     }
 
-    /// Requests the current state of all interfaces, BFD sessions and files, because some may be newly tracked.
+    /// Requests the current state of all interfaces, BFD sessions and files, because some may be
+    /// newly tracked.
     fn watch_targets(&mut self) -> FileWatcher {
         self.inputs.interfaces.mark_changed();
         self.inputs.bfd.mark_changed();

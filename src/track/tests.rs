@@ -82,7 +82,8 @@ fn start() -> LeaseInstant {
     LeaseInstant::default()
 }
 
-/// The columns are weight, reverse, and the deltas when up and down in keepalived 2.2.7. `None` is FAULT.
+/// The columns are weight, reverse, and the deltas when up and down in keepalived 2.2.7. `None` is
+/// FAULT.
 #[test]
 fn weights_match_keepalived() {
     let table = [

@@ -1,4 +1,5 @@
-//! Combines the states of tracked objects into a priority or FAULT for each VRRP instance, without I/O.
+//! Combines the states of tracked objects into a priority or FAULT for each VRRP instance, without
+//! I/O.
 
 use super::debounce::Debounce;
 use super::files::FileError;
@@ -17,7 +18,8 @@ use std::time::Duration;
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// An empty file keeps its previous value for this long, because a writer truncates it first.
 const EMPTY_FILE_GRACE: Duration = Duration::from_secs(5);
-/// The limit on a file's contribution to the priority. As in keepalived, a larger reduction causes FAULT.
+/// The limit on a file's contribution to the priority. As in keepalived, a larger reduction causes
+/// FAULT.
 const MAX_PRIORITY_DELTA: i64 = 253;
 
 #[derive(Debug)]
@@ -204,7 +206,8 @@ impl Tracker {
         }
     }
 
-    /// Replaces the configuration and reports all known effects again. Objects that are still tracked keep their state.
+    /// Replaces the configuration and reports all known effects again. Objects that are still
+    /// tracked keep their state.
     pub fn reconfigure(
         &mut self,
         now: LeaseInstant,
@@ -402,7 +405,8 @@ impl Tracker {
 }
 
 impl TrackingInstance {
-    /// Returns `None` while a required first result is missing, unless another object has already caused FAULT.
+    /// Returns `None` while a required first result is missing, unless another object has already
+    /// caused FAULT.
     #[expect(
         clippy::mutable_key_type,
         reason = "the cache inside a regular expression does not affect the order"
@@ -418,7 +422,8 @@ impl TrackingInstance {
                     None if state.assumed => assumed_fault = true,
                     None => return Some(TrackEffect::Fault),
                 },
-                // As in keepalived, a weighted script starts without effect, and a weighted BFD session starts down.
+                // As in keepalived, a weighted script starts without effect, and a weighted BFD
+                // session starts down.
                 (None, TrackTarget::Script(_) | TrackTarget::Check(_)) if track.weight != 0 => {
                     provisional = true
                 }

@@ -1,15 +1,17 @@
 //! Keeps keepalived peers in BACKUP while a change to the VIP list is rolled out.
 //!
-//! keepalived before 2.3 discards an advertisement whose address list differs from its own, and then becomes a second
-//! MASTER. To prevent this, a MASTER repeats each advertisement with alternate lists: its own previous lists and those
-//! received from external routers. Receivers only compare the list (RFC 9568 section 7.1), so this moves no address.
+//! keepalived before 2.3 discards an advertisement whose address list differs from its own, and
+//! then becomes a second MASTER. To prevent this, a MASTER repeats each advertisement with
+//! alternate lists: its own previous lists and those received from external routers. Receivers only
+//! compare the list (RFC 9568 section 7.1), so this moves no address.
 
 use hamesh_fencing::clock::LeaseInstant;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The time allowed for a rollout. A peer that still differs afterwards advertises, which restores its list.
+/// The time allowed for a rollout. A peer that still differs afterwards advertises, which restores
+/// its list.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// Each alternate list costs one more packet per interval.
 const MAX_ALTERNATES: usize = 4;
@@ -18,7 +20,8 @@ const MAX_ALTERNATES: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressLists {
     local: Vec<IpAddr>,
-    /// Newest first, with the time of recording. A peer in BACKUP is silent, so it does not refresh its entry.
+    /// Newest first, with the time of recording. A peer in BACKUP is silent, so it does not refresh
+    /// its entry.
     alternates: Vec<(LeaseInstant, Vec<IpAddr>)>,
 }
 
@@ -31,7 +34,8 @@ impl AddressLists {
         }
     }
 
-    /// Replaces the configured list and keeps the previous one as an alternate. Returns whether that alternate is new.
+    /// Replaces the configured list and keeps the previous one as an alternate. Returns whether
+    /// that alternate is new.
     pub fn set_local(&mut self, now: LeaseInstant, local: &[IpAddr]) -> bool {
         if same_addresses(&self.local, local) {
             return false;
@@ -44,8 +48,8 @@ impl AddressLists {
 
     /// Records the list of an accepted external router. Returns whether it is a new alternate.
     ///
-    /// A list without any local address is ignored. It belongs to another cluster with the same VRID, which would stop
-    /// serving its addresses if it received its own list.
+    /// A list without any local address is ignored. It belongs to another cluster with the same
+    /// VRID, which would stop serving its addresses if it received its own list.
     pub fn record_peer(&mut self, now: LeaseInstant, remote: &[IpAddr]) -> bool {
         !same_addresses(&self.local, remote)
             && remote.iter().any(|address| self.local.contains(address))
@@ -71,7 +75,8 @@ impl AddressLists {
     }
 }
 
-/// Whether both lists are non-empty and share no address, which indicates a VRID collision. `local` must be sorted.
+/// Whether both lists are non-empty and share no address, which indicates a VRID collision. `local`
+/// must be sorted.
 pub fn are_disjoint(local: &[IpAddr], remote: &[IpAddr]) -> bool {
     !local.is_empty()
         && !remote.is_empty()

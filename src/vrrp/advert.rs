@@ -5,7 +5,8 @@
 //! v3 |3|1| vrid | priority | count | 0 |  interval, 12 bits of cs | checksum | IPv4 or IPv6 x count |
 //! ```
 //!
-//! A discarded packet never reaches the [router](super::router), so it changes no state and no timer.
+//! A discarded packet never reaches the [router](super::router), so it changes no state and no
+//! timer.
 
 use super::address_lists;
 use super::checksum::{self, ChecksumMode};
@@ -33,7 +34,8 @@ pub struct AdvertCodec {
     pub version: Version,
     /// The virtual router identifier, 1 to 255.
     pub vrid: u8,
-    /// The advertisement interval. VRRPv2: 1 to 255 whole seconds. VRRPv3: 10 ms to 40.95 s in steps of 10 ms.
+    /// The advertisement interval. VRRPv2: 1 to 255 whole seconds. VRRPv3: 10 ms to 40.95 s in
+    /// steps of 10 ms.
     pub interval: Duration,
     /// The VRRPv2 authentication.
     pub auth: Auth,
@@ -59,7 +61,8 @@ pub struct IpHeader {
 /// A validated advertisement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advert {
-    /// The sender's priority. 0 means that it is leaving MASTER, and 255 that it is the address owner.
+    /// The sender's priority. 0 means that it is leaving MASTER, and 255 that it is the address
+    /// owner.
     pub priority: u8,
     /// The sender's advertisement interval.
     pub interval: Duration,
@@ -108,7 +111,8 @@ pub enum Discard {
     Unsigned,
     #[error("unknown authentication key {0}")]
     Key(u8),
-    /// The HMAC timestamp is outside the window. The value is its age in seconds, negative if it is in the future.
+    /// The HMAC timestamp is outside the window. The value is its age in seconds, negative if it is
+    /// in the future.
     #[error("the sender's clock is {0} s behind the local clock")]
     Clock(i32),
     /// The sender probably belongs to another cluster with the same VRID.
@@ -116,7 +120,8 @@ pub enum Discard {
     DisjointAddresses,
     #[error("wrong password")]
     Password,
-    /// The interval differs from the configured one (VRRPv2, RFC 3768 section 7.1) or is zero (VRRPv3).
+    /// The interval differs from the configured one (VRRPv2, RFC 3768 section 7.1) or is zero
+    /// (VRRPv3).
     #[error("unexpected advertisement interval {0:?}")]
     Interval(Duration),
 }
@@ -213,8 +218,8 @@ impl AdvertCodec {
 
     /// Decodes an IP payload and validates it according to section 7.1 of RFC 9568 and RFC 3768.
     ///
-    /// The checksum is verified before the password and the interval, so that corruption is not reported as a
-    /// configuration mismatch.
+    /// The checksum is verified before the password and the interval, so that corruption is not
+    /// reported as a configuration mismatch.
     pub fn decode(&self, message: &[u8], header: &IpHeader) -> Result<Advert, Discard> {
         self.validate_header(header)?;
         let (fixed, rest) = message

@@ -1,12 +1,14 @@
-//! The IPsec authentication header for VRRPv2 (RFC 2402, RFC 2338 section 5.3.6.3), compatible with keepalived.
+//! The IPsec authentication header for VRRPv2 (RFC 2402, RFC 2338 section 5.3.6.3), compatible with
+//! keepalived.
 //!
 //! ```text
 //! | 112 | 4 | 0 0 | SPI: the source address | sequence number | HMAC-MD5-96, 12 bytes | VRRP |
 //! ```
 //!
-//! All routers of a virtual router share one sequence: a new MASTER continues from the last number that it received.
-//! After a start, any received number is accepted, because keepalived counts from 1. Sent numbers start from the wall
-//! clock, so that peers do not mistake a restarted router for a replay.
+//! All routers of a virtual router share one sequence: a new MASTER continues from the last number
+//! that it received. After a start, any received number is accepted, because keepalived counts from 1.
+//! Sent numbers start from the wall clock, so that peers do not mistake a restarted router for a
+//! replay.
 
 use super::advert::{Discard, IpHeader};
 use super::protocol::{PROTOCOL, Password};
@@ -46,7 +48,8 @@ pub fn initial_sequence(unix_time: Duration) -> u32 {
     .unwrap_or(u32::MAX)
 }
 
-/// Reads the VRID from an IP payload that starts with an authentication header, without verifying it.
+/// Reads the VRID from an IP payload that starts with an authentication header, without verifying
+/// it.
 pub fn vrid(payload: &[u8]) -> Option<u8> {
     super::advert::vrid(payload.get(HEADER_LEN..)?)
 }
@@ -111,7 +114,8 @@ impl AhAuthenticator {
         packet
     }
 
-    /// Verifies the digest and sequence number, and returns the VRRP message. `ip` is the raw IPv4 header.
+    /// Verifies the digest and sequence number, and returns the VRRP message. `ip` is the raw IPv4
+    /// header.
     pub fn verify<'a>(
         &mut self,
         ip: &[u8],

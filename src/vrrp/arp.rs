@@ -18,8 +18,8 @@ pub fn gratuitous(mac: Mac, vip: Ipv4Addr) -> [u8; FRAME_LEN] {
     request(mac, vip, BROADCAST, vip)
 }
 
-/// Builds a broadcast request for `target`. `source` must not be a VIP, so that the request passes a closed gate and
-/// does not change the VIP's entry in any ARP cache.
+/// Builds a broadcast request for `target`. `source` must not be a VIP, so that the request passes
+/// a closed gate and does not change the VIP's entry in any ARP cache.
 pub fn probe(mac: Mac, source: Ipv4Addr, target: Ipv4Addr) -> [u8; FRAME_LEN] {
     request(mac, source, [0; 6], target)
 }
@@ -36,7 +36,8 @@ pub fn unicast_probe(
     frame
 }
 
-/// As [`probe`], with `tag` as the target's hardware address. That field has no meaning in a request (RFC 826).
+/// As [`probe`], with `tag` as the target's hardware address. That field has no meaning in a
+/// request (RFC 826).
 pub fn tagged_probe(mac: Mac, source: Ipv4Addr, target: Ipv4Addr, tag: Tag) -> [u8; FRAME_LEN] {
     request(mac, source, tag, target)
 }

@@ -1,7 +1,7 @@
 //! The Internet checksum (RFC 1071) of an advertisement.
 //!
-//! VRRPv3 implementations disagree on whether it includes a pseudo-header for IPv4. For IPv6 it always does
-//! (RFC 8200 section 8.1), and in VRRPv2 it never does (RFC 3768 section 5.3.8).
+//! VRRPv3 implementations disagree on whether it includes a pseudo-header for IPv4. For IPv6 it
+//! always does (RFC 8200 section 8.1), and in VRRPv2 it never does (RFC 3768 section 5.3.8).
 
 use super::protocol::PROTOCOL;
 use std::net::IpAddr;
@@ -44,7 +44,8 @@ pub fn verify(message: &[u8], source: IpAddr, destination: IpAddr) -> Option<Che
         .find(|&mode| compute(mode, message, source, destination) == 0)
 }
 
-/// Computes the checksum without a pseudo-header. The result is 0 if `message` includes a valid checksum.
+/// Computes the checksum without a pseudo-header. The result is 0 if `message` includes a valid
+/// checksum.
 pub(crate) fn plain(message: &[u8]) -> u16 {
     !words(message).fold(0, add)
 }
@@ -56,7 +57,8 @@ pub(super) fn with_pseudo_header(
     source: IpAddr,
     destination: IpAddr,
 ) -> u16 {
-    // The length fits in 16 bits, so the IPv4 and IPv6 pseudo-headers differ only in zero padding and address size.
+    // The length fits in 16 bits, so the IPv4 and IPv6 pseudo-headers differ only in zero padding
+    // and address size.
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
     let body = [u16::from(protocol), length]
         .into_iter()

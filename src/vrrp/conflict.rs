@@ -1,7 +1,8 @@
 //! Address conflict detection and defence (RFC 5227 section 2.4).
 //!
-//! On a switched LAN, a MASTER does not see the ARP replies that another host sends to clients. The director therefore
-//! probes its own VIPs. A reply is a conflict, which is logged and answered with an announcement.
+//! On a switched LAN, a MASTER does not see the ARP replies that another host sends to clients. The
+//! director therefore probes its own VIPs. A reply is a conflict, which is logged and answered with
+//! an announcement.
 
 use super::log_limiter::LogLimiter;
 use super::schedule::MAX_BURST_GAP;
@@ -11,8 +12,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The gap between announcements doubles from this value up to [`MAX_BURST_GAP`], so that two hosts that defend the
-/// same address do not flood the LAN. It is reset after [`MAX_BURST_GAP`] without a conflict.
+/// The gap between announcements doubles from this value up to [`MAX_BURST_GAP`], so that two hosts
+/// that defend the same address do not flood the LAN. It is reset after [`MAX_BURST_GAP`] without a
+/// conflict.
 const INITIAL_DEFENCE_GAP: Duration = Duration::from_secs(1);
 
 /// Another host's use of a VIP.

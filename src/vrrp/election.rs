@@ -14,7 +14,8 @@ use std::time::Duration;
 /// The configuration of a router.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parameters {
-    /// False for VIPs that are announced as host routes. The router then sends nothing, and only the lease elects it.
+    /// False for VIPs that are announced as host routes. The router then sends nothing, and only
+    /// the lease elects it.
     pub advertises: bool,
     /// The VRRP version.
     pub version: Version,
@@ -26,7 +27,8 @@ pub struct Parameters {
     pub preempt: bool,
     /// The external routers that take part in the election.
     pub legacy_peers: LegacyPeers,
-    /// The source address of advertisements, link-local for IPv6. It breaks ties between equal priorities.
+    /// The source address of advertisements, link-local for IPv6. It breaks ties between equal
+    /// priorities.
     pub source: IpAddr,
     /// The delays and announcement settings.
     pub timing: Timing,
@@ -40,7 +42,8 @@ pub enum State {
     Init,
     /// Monitoring the MASTER.
     Backup {
-        /// The expiry of the master down timer (`Active_Down_Timer` in RFC 9568), or the end of the startup delay.
+        /// The expiry of the master down timer (`Active_Down_Timer` in RFC 9568), or the end of the
+        /// startup delay.
         master_down_deadline: LeaseInstant,
         /// Determines whether the lease is requested.
         substate: BackupState,
@@ -111,10 +114,11 @@ impl State {
 pub enum BackupState {
     /// The startup delay is running. Advertisements are ignored.
     StartupDelay,
-    /// Waiting to learn whether an external router is MASTER. An advertisement from a member ends the wait early.
+    /// Waiting to learn whether an external router is MASTER. An advertisement from a member ends
+    /// the wait early.
     Listening,
-    /// The external router at this address is MASTER. The lease is not requested until that router times out, or
-    /// gossip identifies it as a member.
+    /// The external router at this address is MASTER. The lease is not requested until that router
+    /// times out, or gossip identifies it as a member.
     Following(IpAddr),
     /// The lease is requested, so that this router can take over as soon as it is free.
     Candidate,
@@ -139,19 +143,21 @@ pub enum Event {
         /// Whether the sender is a cluster member.
         member: bool,
     },
-    /// A voter has confirmed that a member holds the lease. This replaces the member's next advertisement.
+    /// A voter has confirmed that a member holds the lease. This replaces the member's next
+    /// advertisement.
     HolderConfirmed {
         /// The member.
         holder: ConfirmedHolder,
         /// The source address of its advertisements, if known.
         source: Option<IpAddr>,
     },
-    /// The lease is held and the VIPs are active. A router that is not a [candidate](Status::candidate) responds with
-    /// [`Action::ReleaseLease`].
+    /// The lease is held and the VIPs are active. A router that is not a
+    /// [candidate](Status::candidate) responds with [`Action::ReleaseLease`].
     Granted,
     /// The VIPs are no longer served, because the lease ended or a kernel operation failed.
     Revoked,
-    /// The instance became ineligible, for example because its interface lost carrier or its address.
+    /// The instance became ineligible, for example because its interface lost carrier or its
+    /// address.
     LinkDown,
     /// The instance is eligible again.
     LinkUp,
@@ -174,9 +180,11 @@ pub enum Action {
     ReleaseLease,
     /// Send an advertisement with the current priority.
     SendAdvert,
-    /// Send an advertisement with priority 0, so that a BACKUP takes over without waiting for its timeout.
+    /// Send an advertisement with priority 0, so that a BACKUP takes over without waiting for its
+    /// timeout.
     SendPriorityZero,
-    /// Send this many rounds of gratuitous ARP or unsolicited neighbour advertisements for every VIP.
+    /// Send this many rounds of gratuitous ARP or unsolicited neighbour advertisements for every
+    /// VIP.
     Announce(u8),
 }
 

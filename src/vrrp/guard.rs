@@ -1,11 +1,11 @@
 //! Guard mode: an unmodified keepalived on this host runs the election, and hamesh adds the lease.
 //!
-//! The node requests the lease exactly while keepalived is MASTER. A closed gate blocks advertisements, so several
-//! keepalived processes can be MASTER at once; the cluster then chooses by priority. Once a gate opens, advertisements
-//! pass and the other processes return to BACKUP.
+//! The node requests the lease exactly while keepalived is MASTER. A closed gate blocks
+//! advertisements, so several keepalived processes can be MASTER at once; the cluster then chooses
+//! by priority. Once a gate opens, advertisements pass and the other processes return to BACKUP.
 //!
-//! A router in guard mode never advertises. It does announce the VIPs, because the closed gate dropped keepalived's own
-//! announcements.
+//! A router in guard mode never advertises. It does announce the VIPs, because the closed gate
+//! dropped keepalived's own announcements.
 
 use super::election::{Action, BackupState, Event, ExternalMaster, Parameters, State};
 use super::schedule::Schedule;

@@ -4,11 +4,11 @@
 //! advert | 1 | key id | 0 0 | seconds, 4 bytes | 1/65536 s, 2 | counter, 2 | HMAC-SHA-256, the first 16 bytes |
 //! ```
 //!
-//! The HMAC covers the address family, version, VRID, source address, advertisement and trailer, with the checksum and
-//! digest set to zero. The VRRP checksum includes the trailer only for IPv6.
+//! The HMAC covers the address family, version, VRID, source address, advertisement and trailer,
+//! with the checksum and digest set to zero. The VRRP checksum includes the trailer only for IPv6.
 //!
-//! The seconds, fraction and counter form a 64-bit sequence number that follows the wall clock. A receiver rejects
-//! numbers that do not increase or that lie outside its time window.
+//! The seconds, fraction and counter form a 64-bit sequence number that follows the wall clock. A
+//! receiver rejects numbers that do not increase or that lie outside its time window.
 
 use super::advert::{AUTH_DATA_LEN, Discard, HEADER_LEN, IpHeader};
 use super::checksum::{self, ChecksumMode};
@@ -40,7 +40,8 @@ impl fmt::Debug for Key {
     }
 }
 
-/// The three steps of enabling authentication on a running LAN. A received trailer is verified in every mode.
+/// The three steps of enabling authentication on a running LAN. A received trailer is verified in
+/// every mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// Sends and accepts unsigned advertisements.
@@ -60,7 +61,8 @@ pub struct Settings {
     pub active: u8,
     /// Whether trailers are sent and required.
     pub mode: Mode,
-    /// The maximum clock offset of a sender, in whole seconds. With `None`, sequence numbers only have to increase.
+    /// The maximum clock offset of a sender, in whole seconds. With `None`, sequence numbers only
+    /// have to increase.
     pub window: Option<Duration>,
 }
 
@@ -79,7 +81,8 @@ impl Timestamp {
 #[derive(Clone, Copy, Debug)]
 struct ReplayEntry {
     sequence: u64,
-    /// The value of [`HmacAuthenticator::accepted`] at the last update. The lowest is evicted first.
+    /// The value of [`HmacAuthenticator::accepted`] at the last update. The lowest is evicted
+    /// first.
     recency: u64,
 }
 
@@ -208,7 +211,8 @@ impl HmacAuthenticator {
         source: IpAddr,
         sequence: u64,
     ) -> Result<(), Discard> {
-        // Ignore an entry outside the window, so that a sender is accepted again after its clock is corrected.
+        // Ignore an entry outside the window, so that a sender is accepted again after its clock is
+        // corrected.
         let last = self
             .senders
             .get(&source)
@@ -235,7 +239,8 @@ impl HmacAuthenticator {
 
     fn next_sequence(&mut self, Timestamp(now): Timestamp) -> u64 {
         let next = match self.last_sent {
-            // Follow a large backward step of the clock too, or receivers would reject the timestamp.
+            // Follow a large backward step of the clock too, or receivers would reject the
+            // timestamp.
             Some(last_sent)
                 if is_after(now, last_sent) || self.is_outside_window(now, last_sent) =>
             {

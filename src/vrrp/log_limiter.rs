@@ -1,4 +1,5 @@
-//! Limits the log lines and status entries that received packets can cause. Any host on the LAN can send a flood.
+//! Limits the log lines and status entries that received packets can cause. Any host on the LAN can
+//! send a flood.
 
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::BTreeMap;

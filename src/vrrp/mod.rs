@@ -1,10 +1,12 @@
-//! VRRPv3 (RFC 9568) and VRRPv2 (RFC 3768) with keepalived's extensions, without I/O or clock reads.
+//! VRRPv3 (RFC 9568) and VRRPv2 (RFC 3768) with keepalived's extensions, without I/O or clock
+//! reads.
 //!
-//! [`advert`] validates received packets. [`router`] runs the election and decides when to request the lease that a
-//! node needs in order to become MASTER. In [`guard`] mode, a local keepalived runs the election instead.
+//! [`advert`] validates received packets. [`router`] runs the election and decides when to request
+//! the lease that a node needs in order to become MASTER. In [`guard`] mode, a local keepalived
+//! runs the election instead.
 //!
-//! MASTER and BACKUP are keepalived's names for the Active and Backup states of RFC 9568. A *member* is a node of this
-//! cluster; any other VRRP router is *external*.
+//! MASTER and BACKUP are keepalived's names for the Active and Backup states of RFC 9568. A
+//! *member* is a node of this cluster; any other VRRP router is *external*.
 
 pub mod address_lists;
 pub mod advert;

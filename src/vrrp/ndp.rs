@@ -1,4 +1,5 @@
-//! IPv6 neighbour discovery over Ethernet (RFC 4861): unsolicited advertisements, reachability probes and parsing.
+//! IPv6 neighbour discovery over Ethernet (RFC 4861): unsolicited advertisements, reachability
+//! probes and parsing.
 
 use super::neighbour::{NeighbourMessage, Tag};
 use crate::model::address::Mac;
@@ -29,7 +30,8 @@ const TAGGED_FRAME_LEN: usize = FRAME_LEN + 8;
 
 /// Builds an unsolicited neighbour advertisement for `vip`, identical to keepalived's.
 ///
-/// `is_router` sets the Router flag. Without it, hosts stop using the VIP as a default router (RFC 4861 section 7.2.5).
+/// `is_router` sets the Router flag. Without it, hosts stop using the VIP as a default router (RFC
+/// 4861 section 7.2.5).
 pub fn announcement(mac: Mac, vip: Ipv6Addr, is_router: bool) -> [u8; FRAME_LEN] {
     let flags = if is_router {
         OVERRIDE_FLAG | ROUTER_FLAG
@@ -46,7 +48,8 @@ pub fn announcement(mac: Mac, vip: Ipv6Addr, is_router: bool) -> [u8; FRAME_LEN]
     )
 }
 
-/// Builds a neighbour solicitation for `target`. `source` must not be a VIP, so that it passes a closed gate.
+/// Builds a neighbour solicitation for `target`. `source` must not be a VIP, so that it passes a
+/// closed gate.
 pub fn probe(mac: Mac, source: Ipv6Addr, target: Ipv6Addr) -> [u8; FRAME_LEN] {
     let [.., a, b, c] = target.octets();
     // The solicited-node group of RFC 4291 section 2.7.1.
@@ -80,7 +83,8 @@ pub fn unicast_probe(
     frame
 }
 
-/// As [`probe`], with `tag` as a nonce. It is sent to all nodes, because few hosts receive the target's own group.
+/// As [`probe`], with `tag` as a nonce. It is sent to all nodes, because few hosts receive the
+/// target's own group.
 pub fn tagged_probe(
     mac: Mac,
     source: Ipv6Addr,
@@ -135,8 +139,9 @@ fn frame(
     frame
 }
 
-/// Parses an Ethernet frame that holds a neighbour solicitation or advertisement. Returns `None` for other frames, for
-/// forwarded packets and for duplicate address detection, which has no source address.
+/// Parses an Ethernet frame that holds a neighbour solicitation or advertisement. Returns `None`
+/// for other frames, for forwarded packets and for duplicate address detection, which has no source
+/// address.
 pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     let nonce = frame
         .get(FRAME_LEN..TAGGED_FRAME_LEN)

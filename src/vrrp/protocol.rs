@@ -21,7 +21,8 @@ pub const fn multicast_group(family: Family) -> IpAddr {
     }
 }
 
-/// The required TTL or hop limit. It proves that a packet was not forwarded (RFC 9568 sections 5.1.1.3 and 5.1.2.3).
+/// The required TTL or hop limit. It proves that a packet was not forwarded (RFC 9568 sections
+/// 5.1.1.3 and 5.1.2.3).
 pub const TTL: u8 = 255;
 
 /// The priority of the address owner (RFC 9568 section 5.2.4).
@@ -46,7 +47,8 @@ impl Version {
     }
 }
 
-/// VRRPv2 authentication (RFC 2338 section 5.3.6). It detects misconfiguration but does not stop an attacker.
+/// VRRPv2 authentication (RFC 2338 section 5.3.6). It detects misconfiguration but does not stop an
+/// attacker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Auth {
     /// Type 0: no authentication. VRRPv3 has no other type.

@@ -1,10 +1,12 @@
 //! Detects a LAN port that keeps its carrier but has stopped forwarding, in one direction or both.
 //!
-//! Each director probes its peers with ARP or NDP. Only a reply counts, because only a reply proves both directions.
-//! If no peer replies, the fault may be at either end, so the director probes other hosts on the LAN. The leader
-//! compares the resulting reports and decides whether to move a VIP.
+//! Each director probes its peers with ARP or NDP. Only a reply counts, because only a reply proves
+//! both directions. If no peer replies, the fault may be at either end, so the director probes
+//! other hosts on the LAN. The leader compares the resulting reports and decides whether to move a
+//! VIP.
 //!
-//! Timeouts are counted in rounds of probes, so a stalled process does not mistake its own delay for packet loss.
+//! Timeouts are counted in rounds of probes, so a stalled process does not mistake its own delay
+//! for packet loss.
 
 use crate::model::address::Mac;
 use hamesh_fencing::clock::LeaseInstant;
@@ -20,7 +22,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 const IDLE_PAUSE: Duration = Duration::from_millis(400);
 /// Consecutive rounds without a reply that indicate a failure.
 const FAILURE_ROUNDS: u32 = 6;
-/// Another host must reply in this many of those rounds before the failure is attributed to the peer.
+/// Another host must reply in this many of those rounds before the failure is attributed to the
+/// peer.
 const CONFIRMATION_ROUNDS: u32 = 3;
 /// The search for a responding host backs off after this many rounds.
 const FAST_SEARCH_ROUNDS: u32 = 20;
@@ -37,7 +40,8 @@ const RECENT_ADVERT: Duration = Duration::from_millis(1250);
 pub struct PeerPort {
     /// The director.
     pub node: NodeId,
-    /// Probes go to this address, so that a second interface of the peer cannot reply for a dead one.
+    /// Probes go to this address, so that a second interface of the peer cannot reply for a dead
+    /// one.
     pub mac: Option<Mac>,
 }
 
@@ -55,7 +59,8 @@ pub struct Probe {
 pub struct ProbeTargets {
     /// Addresses on the LAN, with the most likely to reply first.
     pub hosts: Vec<IpAddr>,
-    /// This machine's interfaces and bridged guests. Their replies do not show that the LAN port works.
+    /// This machine's interfaces and bridged guests. Their replies do not show that the LAN port
+    /// works.
     pub local_macs: BTreeSet<Mac>,
 }
 
@@ -140,7 +145,8 @@ impl ReachabilityMonitor {
         (self.hosts, self.local_macs) = (hosts.into(), local_macs);
     }
 
-    /// Records an ARP or NDP packet from `address`, which must not be a VIP. `is_reply` marks a reply to this director.
+    /// Records an ARP or NDP packet from `address`, which must not be a VIP. `is_reply` marks a
+    /// reply to this director.
     pub fn receive(&mut self, address: IpAddr, mac: Mac, is_reply: bool) {
         let mut from_peer = false;
         for peer in self
@@ -251,7 +257,8 @@ impl ReachabilityMonitor {
         }
     }
 
-    /// Whether the peer has ever been seen on this link, or `None` while its first probes are outstanding.
+    /// Whether the peer has ever been seen on this link, or `None` while its first probes are
+    /// outstanding.
     pub fn shares_link(&self, port: PeerPort) -> Option<bool> {
         let peer = self.peers.get(&port)?;
         (peer.ever_seen || peer.missed_rounds >= FAILURE_ROUNDS).then_some(peer.ever_seen)

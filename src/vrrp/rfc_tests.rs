@@ -1,5 +1,5 @@
-//! One test for each mandatory requirement of RFC 9568 and RFC 3768 on the codec and the state machine.
-//! [`table`] also lists the requirements that are tested elsewhere.
+//! One test for each mandatory requirement of RFC 9568 and RFC 3768 on the codec and the state
+//! machine. [`table`] also lists the requirements that are tested elsewhere.
 
 mod table;
 
@@ -53,7 +53,8 @@ fn endpoints(codec: &AdvertCodec) -> (IpAddr, IpAddr) {
     }
 }
 
-/// Encodes an advertisement with priority 150, applies `change`, repairs the checksum and decodes the result.
+/// Encodes an advertisement with priority 150, applies `change`, repairs the checksum and decodes
+/// the result.
 fn decode_modified(
     codec: &AdvertCodec,
     change: impl FnOnce(&mut Vec<u8>),

@@ -1,8 +1,9 @@
 //! The state machine of a virtual router (RFC 9568 section 6.4), extended with a lease.
 //!
-//! A router requests the lease where the RFC would enter MASTER, and enters MASTER when the lease is granted. Between
-//! cluster members the lease decides, so a member's advertisement never displaces a MASTER. External routers, such as
-//! keepalived hosts, are treated according to the RFC.
+//! A router requests the lease where the RFC would enter MASTER, and enters MASTER when the lease
+//! is granted. Between cluster members the lease decides, so a member's advertisement never
+//! displaces a MASTER. External routers, such as keepalived hosts, are treated according to the
+//! RFC.
 
 pub use super::election::{
     Action, BackupState, Event, ExternalMaster, Parameters, State, StateKind, Status,
@@ -18,10 +19,11 @@ use hamesh_fencing::holder::ConfirmedHolder;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// A BACKUP adopts the MASTER's interval up to this multiple of its own. Without a limit, one forged advertisement
-/// with an interval of 40.95 s would delay failover by two minutes.
+/// A BACKUP adopts the MASTER's interval up to this multiple of its own. Without a limit, one
+/// forged advertisement with an interval of 40.95 s would delay failover by two minutes.
 const MAX_INTERVAL_FACTOR: u32 = 3;
-/// Intervals up to this value are always adopted, so that a fast router can follow one with the default of 1 s.
+/// Intervals up to this value are always adopted, so that a fast router can follow one with the
+/// default of 1 s.
 const MIN_INTERVAL_LIMIT: Duration = Duration::from_secs(3);
 
 /// The state machine of one virtual router.
@@ -45,7 +47,8 @@ pub struct Router {
     external_master: Option<ExternalMaster>,
 }
 
-/// The `preempt_delay` timer of a BACKUP. It starts with the first advertisement that has a lower priority.
+/// The `preempt_delay` timer of a BACKUP. It starts with the first advertisement that has a lower
+/// priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PreemptDelay {
     NotStarted,
@@ -53,8 +56,8 @@ enum PreemptDelay {
     Expired,
 }
 
-/// An [`Event`] with advertisements classified by sender and priority. The fields are the sender's advertisement
-/// interval and source address.
+/// An [`Event`] with advertisements classified by sender and priority. The fields are the sender's
+/// advertisement interval and source address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Input {
     Start,
@@ -141,8 +144,9 @@ impl Router {
         self.parameters.timing.startup_delay = Duration::ZERO;
     }
 
-    /// Lets the router enter the election without listening first, because the previous process has found no MASTER.
-    /// That knowledge lasts for a master down interval, during which the router may still be in FAULT.
+    /// Lets the router enter the election without listening first, because the previous process has
+    /// found no MASTER. That knowledge lasts for a master down interval, during which the router
+    /// may still be in FAULT.
     pub fn skip_listening(&mut self, now: LeaseInstant) {
         let Parameters {
             interval, timing, ..
@@ -187,7 +191,8 @@ impl Router {
                     Action::SendAdvert | Action::SendPriorityZero | Action::Announce(_)
                 )
             });
-            // No advertisement will start the delay, so it runs from the beginning of the candidacy.
+            // No advertisement will start the delay, so it runs from the beginning of the
+            // candidacy.
             self.update_preempt_delay(now, self.is_candidate());
         }
         if !matches!(self.state, State::Backup { .. }) {
@@ -301,7 +306,8 @@ impl Router {
         self.parameters.preempt && !(delayed && matches!(self.state, State::Backup { .. }))
     }
 
-    /// Starts the preempt delay on an advertisement with a lower priority, and resets it on any other.
+    /// Starts the preempt delay on an advertisement with a lower priority, and resets it on any
+    /// other.
     fn update_preempt_delay(&mut self, now: LeaseInstant, lower: bool) {
         let delay = self.parameters.timing.preempt_delay;
         self.preempt_delay = match (lower, self.preempt_delay) {
@@ -377,8 +383,9 @@ impl Router {
         }
     }
 
-    /// Whether this router takes precedence over the sender. With equal priorities, a BACKUP does not preempt
-    /// (RFC 9568 section 6.4.2), and of two MASTERs the higher address wins (section 6.4.3).
+    /// Whether this router takes precedence over the sender. With equal priorities, a BACKUP does
+    /// not preempt (RFC 9568 section 6.4.2), and of two MASTERs the higher address wins (section
+    /// 6.4.3).
     fn is_lower(&self, advert: &Advert, source: IpAddr) -> bool {
         let Parameters {
             priority,
@@ -418,7 +425,8 @@ impl Router {
         }
     }
 
-    /// Returns the next state and the actions. The tests list every pair of state and event as a table.
+    /// Returns the next state and the actions. The tests list every pair of state and event as a
+    /// table.
     fn transition(&self, now: LeaseInstant, input: Input) -> (State, Vec<Action>) {
         use {Action::*, BackupState::*, Input as I, State::*};
         let timing = &self.parameters.timing;
@@ -528,7 +536,8 @@ impl Router {
                 Master(schedule),
                 I::Lower(..) | I::Announce | I::Resigned(_) | I::MemberResigned(..),
             ) => self.respond(now, schedule, input),
-            // Like keepalived, yield without sending priority 0, to which the new MASTER would have to respond.
+            // Like keepalived, yield without sending priority 0, to which the new MASTER would have
+            // to respond.
             (Master(_), I::Higher(interval, source)) => {
                 let final_advert = timing.higher_prio_send_advert.then_some(SendAdvert);
                 let actions = final_advert
@@ -569,7 +578,8 @@ impl Router {
         }
     }
 
-    /// Enters the election. The router listens first, unless no external router could take precedence.
+    /// Enters the election. The router listens first, unless no external router could take
+    /// precedence.
     fn start(&self, now: LeaseInstant) -> (State, Vec<Action>) {
         if !now.reached(self.startup_deadline) {
             let substate = BackupState::StartupDelay;
@@ -594,7 +604,8 @@ impl Router {
         {
             let delayed = self.parameters.priority != OWNER_PRIORITY
                 && !self.parameters.timing.preempt_delay.is_zero();
-            // With a preempt delay, stay in BACKUP: that takes a free lease but does not displace its holder.
+            // With a preempt delay, stay in BACKUP: that takes a free lease but does not displace
+            // its holder.
             let candidate = self.backup(now, self.parameters.interval, BackupState::Candidate);
             return (
                 if delayed { candidate } else { State::Claiming },
@@ -607,7 +618,8 @@ impl Router {
         )
     }
 
-    /// BACKUP with the timer set to the master down interval. `interval` is the MASTER's advertisement interval.
+    /// BACKUP with the timer set to the master down interval. `interval` is the MASTER's
+    /// advertisement interval.
     fn backup(&self, now: LeaseInstant, interval: Duration, substate: BackupState) -> State {
         let interval = self.adopted_interval(interval);
         let missed_adverts = interval * u32::from(self.parameters.timing.down_timer_adverts);
@@ -644,7 +656,8 @@ impl Router {
         base * (256 - u32::from(self.parameters.priority)) / 256
     }
 
-    /// Reasserts MASTER with an advertisement, and with announcements if neighbour caches may be wrong.
+    /// Reasserts MASTER with an advertisement, and with announcements if neighbour caches may be
+    /// wrong.
     fn respond(
         &self,
         now: LeaseInstant,

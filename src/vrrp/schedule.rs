@@ -10,8 +10,9 @@ pub const MIN_RESPONSE_GAP: Duration = Duration::from_millis(250);
 /// The limit of the exponential backoff between response bursts.
 pub const MAX_BURST_GAP: Duration = Duration::from_secs(8);
 
-/// Deadlines are rounded down to this granularity, so that many virtual routers send in one wake-up. The rounding
-/// makes the second advertisement of a MASTER early by up to a tenth of the interval.
+/// Deadlines are rounded down to this granularity, so that many virtual routers send in one
+/// wake-up. The rounding makes the second advertisement of a MASTER early by up to a tenth of the
+/// interval.
 fn batch_granularity(interval: Duration) -> Duration {
     (interval / 10).min(Duration::from_millis(10))
 }
@@ -83,7 +84,8 @@ impl Schedule {
     pub fn take_due(&mut self, now: LeaseInstant, interval: Duration, garp: &Garp) -> Due {
         let advert = now.reached(self.advertise_at);
         if advert {
-            // Keep the phase of the previous deadline, so that a late wake-up causes no drift and no synchronisation.
+            // Keep the phase of the previous deadline, so that a late wake-up causes no drift and
+            // no synchronisation.
             let next = (now + interval).round_down(self.advertise_at, interval);
             self.advertise_at =
                 next.round_down(LeaseInstant::default(), batch_granularity(interval));
@@ -111,7 +113,8 @@ impl Schedule {
         }
     }
 
-    /// Schedules an advertisement as early as [`MIN_RESPONSE_GAP`] allows. Pending requests are merged.
+    /// Schedules an advertisement as early as [`MIN_RESPONSE_GAP`] allows. Pending requests are
+    /// merged.
     pub fn advertise_soon(&mut self, now: LeaseInstant) {
         let at = if now.reached(self.advert_holdoff) {
             now
@@ -126,7 +129,8 @@ impl Schedule {
 
     /// Schedules a burst as early as the backoff allows. A request during the backoff doubles it.
     ///
-    /// A second burst follows after `repeat_delay`. If that is zero, the previously scheduled burst follows instead.
+    /// A second burst follows after `repeat_delay`. If that is zero, the previously scheduled burst
+    /// follows instead.
     pub fn announce_soon(&mut self, now: LeaseInstant, rounds: u8, repeat_delay: Duration) {
         let (at, gap) = if now.reached(self.burst_holdoff) {
             (now, MIN_RESPONSE_GAP)

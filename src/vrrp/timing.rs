@@ -5,11 +5,11 @@ use std::time::Duration;
 /// The timing options other than the advertisement interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// The number of missed advertisements after which the MASTER is considered down: 1 to 100, and the same on all
-    /// routers. RFC 9568 section 6.1 uses 3.
+    /// The number of missed advertisements after which the MASTER is considered down: 1 to 100, and
+    /// the same on all routers. RFC 9568 section 6.1 uses 3.
     pub down_timer_adverts: u8,
-    /// Delays the election after the daemon starts, by up to 1000 s. A switch port that is not forwarding yet cannot be
-    /// distinguished from a LAN without a MASTER.
+    /// Delays the election after the daemon starts, by up to 1000 s. A switch port that is not
+    /// forwarding yet cannot be distinguished from a LAN without a MASTER.
     pub startup_delay: Duration,
     /// Delays the election until the system uptime reaches this value, up to 1000 s.
     pub delay_after_boot: Duration,
@@ -17,20 +17,23 @@ pub struct Timing {
     pub preempt_delay: Duration,
     /// Whether a MASTER sends one more advertisement before it yields to a higher priority.
     pub higher_prio_send_advert: bool,
-    /// Suppresses the advertisement that a MASTER sends in response to a lower priority. Announcements are still sent.
+    /// Suppresses the advertisement that a MASTER sends in response to a lower priority.
+    /// Announcements are still sent.
     pub lower_prio_no_advert: bool,
     /// Gratuitous ARP, and unsolicited neighbour advertisements.
     pub garp: Garp,
 }
 
-/// When to send bursts of announcements. A burst consists of rounds, and each round announces every VIP once.
+/// When to send bursts of announcements. A burst consists of rounds, and each round announces every
+/// VIP once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Garp {
     /// The rounds per burst after entering MASTER.
     pub repeat: u8,
     /// The delay of the second burst after entering MASTER. Zero disables it.
     pub delay: Duration,
-    /// The period of refresh bursts, which limits the lifetime of a wrong cache entry. Zero disables them.
+    /// The period of refresh bursts, which limits the lifetime of a wrong cache entry. Zero
+    /// disables them.
     pub refresh: Duration,
     /// The rounds per refresh burst.
     pub refresh_repeat: u8,
@@ -38,7 +41,8 @@ pub struct Garp {
     pub lower_prio_repeat: u8,
     /// The delay of the second burst after receiving a lower priority. Zero disables it.
     pub lower_prio_delay: Duration,
-    /// The minimum time between two announcements on an interface, for switches that limit the ARP rate.
+    /// The minimum time between two announcements on an interface, for switches that limit the ARP
+    /// rate.
     pub interval: Duration,
 }
 
@@ -58,7 +62,8 @@ impl Default for Timing {
 }
 
 impl Default for Garp {
-    /// keepalived's defaults, except that refresh is enabled, so that client caches recover after a partition.
+    /// keepalived's defaults, except that refresh is enabled, so that client caches recover after a
+    /// partition.
     fn default() -> Self {
         let delay = Duration::from_secs(5);
         Self {

@@ -1,6 +1,7 @@
 //! Settings for unicast VRRP, a keepalived extension for networks without multicast.
 //!
-//! Peers may be behind routers, so a TTL of 255 is not required. Packets are checked against the peer list instead.
+//! Peers may be behind routers, so a TTL of 255 is not required. Packets are checked against the
+//! peer list instead.
 
 use super::protocol::TTL;
 use std::net::IpAddr;
@@ -8,7 +9,8 @@ use std::net::IpAddr;
 /// The unicast settings of a virtual router.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unicast {
-    /// The peers. The list may include this router, so that all routers can share one configuration.
+    /// The peers. The list may include this router, so that all routers can share one
+    /// configuration.
     pub peers: Vec<Peer>,
     /// Whether to discard advertisements from addresses that are not in `peers`.
     pub check_source: bool,

@@ -1,5 +1,5 @@
-//! Loads the HTTP API of a large cluster, and verifies that the load causes no election, no lost lease and no lasting
-//! memory growth.
+//! Loads the HTTP API of a large cluster, and verifies that the load causes no election, no lost
+//! lease and no lasting memory growth.
 //!
 //! All clients use lb1, which is the Raft leader and holds a fifth of the VIPs.
 
@@ -124,7 +124,8 @@ fn print_response_times(stats: &mut BTreeMap<Route, RouteStats>) {
     }
 }
 
-/// Terms and fencing tokens only increase, so a comparison of the ends of the run detects every change in between.
+/// Terms and fencing tokens only increase, so a comparison of the ends of the run detects every
+/// change in between.
 fn verify_stability(testbed: &Testbed, before: &Snapshot, start: Instant) -> Result<()> {
     let after = testbed.snapshot()?;
     let elections = after.cluster.term - before.cluster.term;

@@ -1,7 +1,8 @@
-//! Plays faults and operator mistakes on hamesh and on keepalived, and compares the outage of their clients.
+//! Plays faults and operator mistakes on hamesh and on keepalived, and compares the outage of their
+//! clients.
 //!
-//! A row is one situation. An outage, an exit of a daemon and a failed command are results. A row ends with an error
-//! only if the situation could not be played.
+//! A row is one situation. An outage, an exit of a daemon and a failed command are results. A row
+//! ends with an error only if the situation could not be played.
 
 mod config;
 mod daemons;

@@ -1,5 +1,5 @@
-//! Benchmarks: `cargo bench --bench bench -- NAME`. They report measurements, and fail only on an error or a violated
-//! invariant.
+//! Benchmarks: `cargo bench --bench bench -- NAME`. They report measurements, and fail only on an
+//! error or a violated invariant.
 
 mod api;
 mod availability;
@@ -51,7 +51,8 @@ enum Benchmark {
     Availability(availability::Options),
     /// CPU and memory use against their targets, compared with keepalived
     Cost(cost::Options),
-    /// Verifies that memory, descriptors and disk use stay flat during failovers, reloads and scrapes
+    /// Verifies that memory, descriptors and disk use stay flat during failovers, reloads and
+    /// scrapes
     Soak(soak::Options),
     /// When the kernel closes the gate of a frozen process, and the cost of a lease renewal
     Gate(gate::Options),
@@ -59,13 +60,16 @@ enum Benchmark {
     Failover(failover::Options),
     /// Outage of routed and anycast VIPs after each fault and planned change, with FRR and BIRD
     Routed(routed::Options),
-    /// CPU, memory, advertisement jitter and failover time with many virtual routers, compared with keepalived
+    /// CPU, memory, advertisement jitter and failover time with many virtual routers, compared with
+    /// keepalived
     Scale(scale::Options),
-    /// Response times, memory and cluster stability while many clients use the HTTP API of a large cluster
+    /// Response times, memory and cluster stability while many clients use the HTTP API of a large
+    /// cluster
     Api(api::Options),
     /// Time to load, change and remove a large IPVS table, compared with keepalived (in a VM)
     IpvsTable,
-    /// Highest health check rate that hamesh and keepalived both sustain, and CPU time per check (in a VM)
+    /// Highest health check rate that hamesh and keepalived both sustain, and CPU time per check
+    /// (in a VM)
     CheckRate,
     /// Internal: the process that `gate` freezes
     #[command(hide = true, name = gate_fixture::CHILD_ARGUMENT)]
@@ -94,7 +98,8 @@ fn main() -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// keepalived and the real servers inherit this limit, and need a descriptor for each running check.
+/// keepalived and the real servers inherit this limit, and need a descriptor for each running
+/// check.
 fn raise_file_limit() -> Result<()> {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;

@@ -1,5 +1,5 @@
-//! Finds the highest health check rate that both hamesh and keepalived sustain with the same keepalived.conf, and the
-//! CPU time per check at that rate. The servers count the checks.
+//! Finds the highest health check rate that both hamesh and keepalived sustain with the same
+//! keepalived.conf, and the CPU time per check at that rate. The servers count the checks.
 
 use crate::program::Program;
 use crate::routers::vip_count;
@@ -16,13 +16,14 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Each server is checked once per second, so a rate is also a number of servers. The search doubles this rate until a
-/// program falls behind, and then bisects.
+/// Each server is checked once per second, so a rate is also a number of servers. The search
+/// doubles this rate until a program falls behind, and then bisects.
 const INITIAL_RATE: u32 = 100;
-/// The search ends when its bounds differ by at most this, or by at most a third of the lower bound.
+/// The search ends when its bounds differ by at most this, or by at most a third of the lower
+/// bound.
 const RATE_RESOLUTION: u32 = 25;
-/// The fraction of the configured rate that counts as sustained. keepalived starts each interval only after the
-/// previous reply.
+/// The fraction of the configured rate that counts as sustained. keepalived starts each interval
+/// only after the previous reply.
 const SUSTAINED_FRACTION: f64 = 0.9;
 /// Excludes the first results, which build the IPVS table.
 const WARM_UP: Duration = Duration::from_secs(8);
@@ -52,7 +53,8 @@ impl Measurement {
         self.rate >= f64::from(rate) * SUSTAINED_FRACTION
     }
 
-    /// Subtracts the CPU time of an `idle` run, because leases and VRRP do not depend on the checks.
+    /// Subtracts the CPU time of an `idle` run, because leases and VRRP do not depend on the
+    /// checks.
     pub fn micros_per_check(self, idle: Self) -> f64 {
         (self.cpu - idle.cpu) * 1e6 / self.rate
     }

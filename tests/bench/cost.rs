@@ -1,8 +1,8 @@
-//! Measures the CPU time and the memory that hamesh needs for each kind of work, and compares them with keepalived and
-//! with hamesh's targets.
+//! Measures the CPU time and the memory that hamesh needs for each kind of work, and compares them
+//! with keepalived and with hamesh's targets.
 //!
-//! A row is one experiment, and yields several figures. It fails if the work was not done, but not if it misses a
-//! target.
+//! A row is one experiment, and yields several figures. It fails if the work was not done, but not
+//! if it misses a target.
 
 mod change;
 mod chart;
@@ -53,10 +53,12 @@ pub struct Options {
     /// `sharing`: number of real servers
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(200..=100_000))]
     shared_servers: u32,
-    /// `sharing`: time between two checks of a server by one director. At 10 s, the start of 24 daemons overloads two cores
+    /// `sharing`: time between two checks of a server by one director. At 10 s, the start of 24
+    /// daemons overloads two cores
     #[arg(long, default_value = "30s")]
     check_interval: humantime::Duration,
-    /// `sharing`: lease profile. With shorter timers, 24 daemons can overload a machine with two cores
+    /// `sharing`: lease profile. With shorter timers, 24 daemons can overload a machine with two
+    /// cores
     #[arg(long, default_value = "wan")]
     profile: String,
 }
@@ -82,7 +84,8 @@ enum Row {
     Change,
     /// CPU, advertisement spacing and failback time with many virtual routers
     Routers,
-    /// CPU, memory and the time to remove a failed server, with many daemons that share their checks
+    /// CPU, memory and the time to remove a failed server, with many daemons that share their
+    /// checks
     Sharing,
 }
 

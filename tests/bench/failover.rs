@@ -1,4 +1,5 @@
-//! Measures the outage of one VIP after the MASTER of two directors stops or crashes, with hamesh and with keepalived.
+//! Measures the outage of one VIP after the MASTER of two directors stops or crashes, with hamesh
+//! and with keepalived.
 
 use crate::lan::with_profile;
 use anyhow::{Context, Result};

@@ -1,9 +1,9 @@
-//! Freezes a process during its lease with SIGSTOP, and measures when its gate lets the last reply through. A reply
-//! after the deadline is a safety violation.
+//! Freezes a process during its lease with SIGSTOP, and measures when its gate lets the last reply
+//! through. A reply after the deadline is a safety violation.
 //!
-//! A client probes the VIP every millisecond by ARP or neighbour discovery, and the kernel timestamps the replies. On
-//! Linux 6.9 and later, where the gate must survive it, every tenth trial also flushes the rule set. A trial is
-//! inconclusive if the client itself was delayed.
+//! A client probes the VIP every millisecond by ARP or neighbour discovery, and the kernel
+//! timestamps the replies. On Linux 6.9 and later, where the gate must survive it, every tenth
+//! trial also flushes the rule set. A trial is inconclusive if the client itself was delayed.
 
 use anyhow::{Context, Result, ensure};
 use hamesh::kernel::realtime;
@@ -211,7 +211,8 @@ fn measure_lease(options: &Options, vip: IpAddr, lease: Duration) -> Result<usiz
     Ok(trials.iter().filter(|trial| trial.last >= 0).count())
 }
 
-/// Prints the time to renew and to rewrite the gate, by number of VIPs (half of them IPv6) and of interfaces.
+/// Prints the time to renew and to rewrite the gate, by number of VIPs (half of them IPv6) and of
+/// interfaces.
 fn measure_updates() -> Result<()> {
     const RENEWALS: usize = 200;
     println!("\n  VIPs  interfaces     renewal: median      p99      max       rewrite");

@@ -1,5 +1,6 @@
-//! Loads, changes and removes 2,277 services with 37,205 real servers, first with keepalived and then with hamesh, from
-//! the same keepalived.conf. The kernel's whole table is verified after each step.
+//! Loads, changes and removes 2,277 services with 37,205 real servers, first with keepalived and
+//! then with hamesh, from the same keepalived.conf. The kernel's whole table is verified after each
+//! step.
 
 use crate::program::Program;
 use crate::single_node::{self, EXIT_TIMEOUT, STEP_TIMEOUT};
@@ -29,7 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// The number of one-line reloads, of which the median is reported.
 const SMALL_RELOADS: u32 = 3;
 
-/// `one` is the weight of the first server of the middle service, and `all` that of every other server.
+/// `one` is the weight of the first server of the middle service, and `all` that of every other
+/// server.
 #[derive(Clone, Copy)]
 pub struct Weights {
     pub all: u32,
@@ -166,12 +168,14 @@ impl Director {
         Ok(signalled)
     }
 
-    /// Waits until the server that [`Weights::one`] applies to has its expected weight, and returns that instant.
+    /// Waits until the server that [`Weights::one`] applies to has its expected weight, and returns
+    /// that instant.
     pub fn wait_weight(&mut self, expected: &Table, process: &Process) -> Result<Instant> {
         self.wait_service(expected, SERVICES / 2, process)
     }
 
-    /// Waits for the last service, and then verifies the whole table. Returns when the table was complete.
+    /// Waits for the last service, and then verifies the whole table. Returns when the table was
+    /// complete.
     pub fn wait_table(&mut self, expected: &Table, process: &Process) -> Result<Instant> {
         let end = Instant::now() + STEP_TIMEOUT;
         let mut seen = self.wait_service(expected, SERVICES - 1, process)?;
@@ -185,7 +189,8 @@ impl Director {
         Ok(seen)
     }
 
-    /// Without IPVS, this compares only the number of servers, and the response adds to hamesh's memory.
+    /// Without IPVS, this compares only the number of servers, and the response adds to hamesh's
+    /// memory.
     pub fn has_table(&mut self, expected: &Table) -> Result<bool> {
         Ok(match &mut self.ipvs {
             Some(ipvs) => ipvs.table(&self.scope)? == *expected,

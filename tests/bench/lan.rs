@@ -1,5 +1,5 @@
-//! Hosts on one kernel bridge. Unlike the lab's standard network, it has no probes and no user-space switch, which
-//! would compete with the programs for CPU time.
+//! Hosts on one kernel bridge. Unlike the lab's standard network, it has no probes and no
+//! user-space switch, which would compete with the programs for CPU time.
 
 use crate::HAMESH;
 use anyhow::Result;
@@ -69,8 +69,9 @@ impl Lan {
 
 /// Stops the running nodes, and starts them with another `cluster.toml`.
 ///
-/// Use this to give a large configuration to a cluster that was formed with a small one. Forming requests the complete
-/// status many times, which is slow and would add to the memory that is measured.
+/// Use this to give a large configuration to a cluster that was formed with a small one. Forming
+/// requests the complete status many times, which is slow and would add to the memory that is
+/// measured.
 pub fn restart_with(cluster: &mut Cluster, cluster_toml: &str) -> Result<()> {
     let nodes = Vec::from_iter((0..cluster.size()).filter(|node| cluster.process(*node).is_ok()));
     nodes

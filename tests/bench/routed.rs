@@ -24,7 +24,8 @@ pub struct Options {
     profile: String,
 }
 
-/// The time before and after an event. It covers a withdrawal delay, so that late losses count for their own event.
+/// The time before and after an event. It covers a withdrawal delay, so that late losses count for
+/// their own event.
 const SETTLE_TIME: Duration = Duration::from_millis(1500);
 /// The time for the last replies to arrive.
 const REPLY_TIME: Duration = Duration::from_millis(100);

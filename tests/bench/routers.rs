@@ -1,4 +1,5 @@
-//! Many virtual routers on four LANs, configured alike for hamesh and keepalived. Each LAN is one veth pair.
+//! Many virtual routers on four LANs, configured alike for hamesh and keepalived. Each LAN is one
+//! veth pair.
 
 use anyhow::{Context, Result};
 use futures_util::TryStreamExt;
@@ -132,7 +133,8 @@ pub fn vip_count(host: &Host) -> Result<usize> {
         .netlink(|handle| async move { Ok(list_vips(&handle).await?.len()) })
 }
 
-/// Uses netlink directly, because `ip` also dumps the links and then blocks while addresses are being added.
+/// Uses netlink directly, because `ip` also dumps the links and then blocks while addresses are
+/// being added.
 pub async fn list_vips(handle: &Handle) -> Result<Vec<AddressMessage>> {
     let all: Vec<_> = handle.address().get().execute().try_collect().await?;
     Ok(all

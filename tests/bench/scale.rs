@@ -1,5 +1,5 @@
-//! Measures CPU, memory, advertisement jitter and failover time of two directors with many virtual routers, with hamesh
-//! and with keepalived.
+//! Measures CPU, memory, advertisement jitter and failover time of two directors with many virtual
+//! routers, with hamesh and with keepalived.
 
 mod capture;
 mod testbed;

@@ -1,4 +1,5 @@
-//! Real servers for health checks. One listener accepts for all their addresses, and counts the connections.
+//! Real servers for health checks. One listener accepts for all their addresses, and counts the
+//! connections.
 
 use anyhow::Result;
 use hamesh_lab::host::Host;
@@ -37,7 +38,8 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Connects `interface` of each director directly to a new host. Director N, from 0, has the address 10.5.N.1.
+    /// Connects `interface` of each director directly to a new host. Director N, from 0, has the
+    /// address 10.5.N.1.
     pub fn connect<'a>(
         dir: &Path,
         directors: impl IntoIterator<Item = &'a Host>,

@@ -1,4 +1,5 @@
-//! Services with checked real servers on the lab's standard VIP, and the changes that the directors report for them.
+//! Services with checked real servers on the lab's standard VIP, and the changes that the directors
+//! report for them.
 
 use crate::servers;
 use anyhow::{Context, Result, ensure};
@@ -15,7 +16,8 @@ use std::time::{Duration, Instant};
 
 /// As in the large table of `ipvs-table`.
 const SERVERS_PER_SERVICE: u32 = 16;
-/// A check interval that outlasts a benchmark. Such servers are checked once, at [`FIRST_CHECKS_PER_SECOND`].
+/// A check interval that outlasts a benchmark. Such servers are checked once, at
+/// [`FIRST_CHECKS_PER_SECOND`].
 pub const NEVER_AGAIN: Duration = Duration::from_secs(3600);
 const FIRST_CHECKS_PER_SECOND: u32 = 2_000;
 /// In each host's `/run`.
@@ -91,7 +93,8 @@ pub struct Change {
     pub time: Instant,
 }
 
-/// Reads the notification FIFO of each director. Unlike polling the API, that costs the directors almost no CPU time.
+/// Reads the notification FIFO of each director. Unlike polling the API, that costs the directors
+/// almost no CPU time.
 pub struct ChangeReader {
     fifos: Vec<BufReader<File>>,
     received: VecDeque<Change>,

@@ -28,7 +28,8 @@ pub fn start(program: Program, host: &Host) -> Result<Process> {
     host.start("hamesh", Path::new(HAMESH), &args, &[])
 }
 
-/// Writes the configuration and runs `hamesh init`. The lease is long because the emulated machine is slow.
+/// Writes the configuration and runs `hamesh init`. The lease is long because the emulated machine
+/// is slow.
 pub fn init(host: &Host) -> Result<()> {
     let dir = host.dir().display();
     let config = host.dir().join("hamesh.toml");

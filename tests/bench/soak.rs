@@ -1,4 +1,5 @@
-//! Keeps three directors busy for a long time, and verifies that their memory, descriptors and disk use stay flat.
+//! Keeps three directors busy for a long time, and verifies that their memory, descriptors and disk
+//! use stay flat.
 
 mod samples;
 mod workload;
@@ -17,8 +18,8 @@ pub struct Options {
     minutes: u64,
 }
 
-/// The event history and the Raft log grow up to fixed limits. In a shorter run, they are still growing after the
-/// warm-up, which is its first third.
+/// The event history and the Raft log grow up to fixed limits. In a shorter run, they are still
+/// growing after the warm-up, which is its first third.
 const MIN_MINUTES_FOR_VERDICT: u64 = 30;
 const PROGRESS_LINES: u32 = 30;
 

@@ -1,7 +1,7 @@
 //! Adapts end-to-end test cases to the libtest command line, and runs each in its own sandbox.
 //!
-//! The built-in harness cannot be used because creating a user namespace requires a single-threaded process, and
-//! because prerequisites are only known at run time.
+//! The built-in harness cannot be used because creating a user namespace requires a single-threaded
+//! process, and because prerequisites are only known at run time.
 
 use anyhow::{Context, Result, bail, ensure};
 use hamesh_lab::host::find_program;
@@ -49,13 +49,15 @@ impl TestCase {
         }
     }
 
-    /// Declares the installed programs that the case starts. An absolute path names any file that must exist.
+    /// Declares the installed programs that the case starts. An absolute path names any file that
+    /// must exist.
     pub fn needs(mut self, programs: &[&'static str]) -> Self {
         self.programs.extend(programs);
         self
     }
 
-    /// Declares that a user namespace is not enough, for example because the case changes user or mounts a disk.
+    /// Declares that a user namespace is not enough, for example because the case changes user or
+    /// mounts a disk.
     pub fn needs_root(self) -> Self {
         Self {
             needs_root: true,
@@ -98,7 +100,8 @@ pub fn seed() -> Result<u64> {
     })
 }
 
-/// Prints a latency for `tests/run bench recovery` to collect. Tests report latencies and never assert them.
+/// Prints a latency for `tests/run bench recovery` to collect. Tests report latencies and never
+/// assert them.
 pub fn report_latency(label: &str, latency: Duration) {
     println!("latency: {label}: {} ms", latency.as_millis());
 }

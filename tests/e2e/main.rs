@@ -1,5 +1,5 @@
-//! End-to-end tests: the hamesh binary, real peers and the real kernel, in network namespaces and virtual machines.
-//! `tests/README.md` explains how to run and add them.
+//! End-to-end tests: the hamesh binary, real peers and the real kernel, in network namespaces and
+//! virtual machines. `tests/README.md` explains how to run and add them.
 
 mod faults;
 mod guard;

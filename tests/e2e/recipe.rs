@@ -1,4 +1,5 @@
-//! Reads the commands of a recipe in `deploy/examples/` from its page, so that tests run what a reader would.
+//! Reads the commands of a recipe in `deploy/examples/` from its page, so that tests run what a
+//! reader would.
 
 use anyhow::{Context, Result};
 use std::fs;

@@ -1,4 +1,5 @@
-//! A test network with a running cluster, and the steps that the health, members, notify and track tests share.
+//! A test network with a running cluster, and the steps that the health, members, notify and track
+//! tests share.
 
 use crate::harness::{hamesh, report_latency};
 use crate::vrrp::{ensure_owned_since, run_on};
@@ -28,7 +29,8 @@ pub const UPLINK: &str = "uplink";
 /// The other end of [`UPLINK`]. Setting it down removes the carrier.
 pub const UPLINK_PEER: &str = "provider";
 
-/// Longer than a lease and than VRRP's master down interval, so that an unwanted failover has time to happen.
+/// Longer than a lease and than VRRP's master down interval, so that an unwanted failover has time
+/// to happen.
 pub const FAILOVER_WINDOW: Duration = Duration::from_secs(4);
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -118,7 +120,8 @@ impl Testbed {
         })
     }
 
-    /// Waits until a director is in the VRRP state `state` and `hamesh status` prints all of `reasons`.
+    /// Waits until a director is in the VRRP state `state` and `hamesh status` prints all of
+    /// `reasons`.
     pub fn wait_state(&self, director: usize, state: &str, reasons: &[&str]) -> Result<()> {
         self.cluster.wait(director, state, |status| {
             status.vip().is_some_and(|vip| vip.state == state)
@@ -141,7 +144,8 @@ impl Testbed {
         Ok(())
     }
 
-    /// Asserts that only `owner` has the VIP, without an outage, from `since` until [`FAILOVER_WINDOW`] from now.
+    /// Asserts that only `owner` has the VIP, without an outage, from `since` until
+    /// [`FAILOVER_WINDOW`] from now.
     pub fn ensure_keeps_vip(&self, owner: &str, since: Instant) -> Result<()> {
         holds_for(FAILOVER_WINDOW, || {
             ensure_owned_since(&self.topology.observer, owner, since)
@@ -162,7 +166,8 @@ pub fn network(dir: &Path) -> Result<Topology> {
     Topology::with_vip(dir, 1, VIP.into(), PROBE_INTERVAL)
 }
 
-/// A `cluster.toml` that ends inside the VIP group's table. Its 3 s lease outlasts the stalls of an overloaded machine.
+/// A `cluster.toml` that ends inside the VIP group's table. Its 3 s lease outlasts the stalls of an
+/// overloaded machine.
 pub fn base_config(variant: VrrpVariant) -> String {
     cluster_toml(variant, &PRIORITIES).replace(r#"profile = "default""#, r#"profile = "wan""#)
 }

@@ -38,8 +38,8 @@ pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(hamesh_lab::ADVERT_SE
 /// With this interval VRRP tolerates about the same scheduling delay as the default lease does.
 pub const SHORT_INTERVAL: Duration = Duration::from_millis(400);
 
-/// This many advertisements span more than Active_Down_Interval (RFC 9568 section 6.1). A BACKUP that rejected them
-/// would become MASTER before the last one.
+/// This many advertisements span more than Active_Down_Interval (RFC 9568 section 6.1). A BACKUP
+/// that rejected them would become MASTER before the last one.
 pub const TAKEOVER_ADVERTS: usize = 5;
 
 /// The shortest advertisement interval that tests use with `variant`.
@@ -72,8 +72,8 @@ pub fn advert_int(interval: Duration) -> String {
     interval.as_secs_f64().to_string()
 }
 
-/// Counts the periodic advertisements of `host` since `from`. Copies for several unicast peers or address lists count
-/// once, and priority 0 does not count.
+/// Counts the periodic advertisements of `host` since `from`. Copies for several unicast peers or
+/// address lists count once, and priority 0 does not count.
 pub fn count_adverts(observer: &Observer, host: &str, from: Instant) -> usize {
     let mut adverts = observer.adverts(from, Instant::now());
     adverts.retain(|advert| advert.host == host && advert.header.priority > 0);
@@ -156,7 +156,8 @@ pub fn wait_logged<T>(
     Ok(value)
 }
 
-/// Starts keepalived with the host's `keepalived.conf`, and waits until it enters its first VRRP state.
+/// Starts keepalived with the host's `keepalived.conf`, and waits until it enters its first VRRP
+/// state.
 pub fn start_keepalived(host: &Host) -> Result<Process> {
     let program = keepalived::program()?;
     wait_logged(host, "keepalived", "Entering ", || {
@@ -173,7 +174,8 @@ pub fn stop_keepalived(mut keepalived: Process) -> Result<()> {
     Ok(())
 }
 
-/// The options of a keepalived instance that advertises from `source` to every other director by unicast.
+/// The options of a keepalived instance that advertises from `source` to every other director by
+/// unicast.
 pub fn unicast_options(source: IpAddr) -> String {
     let directors = router_addresses(source.is_ipv6()).directors;
     let peers: String = directors

@@ -10,7 +10,8 @@ pub const MAX_DRIFT_PPM: u32 = 500;
 /// The assumed maximum time from a lease's deadline until the kernel has closed the gate.
 pub const MAX_CLOSE_DELAY: Duration = Duration::from_millis(12);
 
-/// A reading of both lease clocks. Readings are comparable between processes, but not across reboots.
+/// A reading of both lease clocks. Readings are comparable between processes, but not across
+/// reboots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LeaseInstant {
     with_suspend: Duration,
@@ -39,7 +40,8 @@ impl LeaseInstant {
         remaining(deadline.with_suspend, self.with_suspend).min(remaining(deadline.raw, self.raw))
     }
 
-    /// The time that both clocks have advanced since `earlier`. Use this to wait out another node's permission.
+    /// The time that both clocks have advanced since `earlier`. Use this to wait out another node's
+    /// permission.
     pub fn since(&self, earlier: Self) -> Duration {
         let elapsed = |now: Duration, then: Duration| now.saturating_sub(then);
         elapsed(self.with_suspend, earlier.with_suspend).min(elapsed(self.raw, earlier.raw))
@@ -53,7 +55,8 @@ impl LeaseInstant {
 
     /// When the next of `timers` expires on both clocks. Expired timers are ignored.
     ///
-    /// The result is not [`Self::reached`] yet, even if a suspend has moved one clock past the timer.
+    /// The result is not [`Self::reached`] yet, even if a suspend has moved one clock past the
+    /// timer.
     pub(crate) fn next_expiry(self, timers: impl IntoIterator<Item = Self>) -> Option<Self> {
         Some(
             self + timers
@@ -72,7 +75,8 @@ impl LeaseInstant {
         }
     }
 
-    /// Rounds down to a whole number of `step`s after `origin` on the raw clock. Both clocks move by the same amount.
+    /// Rounds down to a whole number of `step`s after `origin` on the raw clock. Both clocks move
+    /// by the same amount.
     pub fn round_down(self, origin: Self, step: Duration) -> Self {
         let elapsed = self.raw.saturating_sub(origin.raw);
         let excess = elapsed
@@ -106,7 +110,8 @@ impl Add<Duration> for LeaseInstant {
     }
 }
 
-/// How long a voter must wait until a lease of `ttl` has certainly ended, if the gate closes up to `close_delay` late.
+/// How long a voter must wait until a lease of `ttl` has certainly ended, if the gate closes up to
+/// `close_delay` late.
 ///
 /// The result is `(ttl / (1 - drift) + close_delay) * (1 + drift)`, rounded up to a microsecond.
 pub fn promise_duration(ttl: Duration, close_delay: Duration) -> Duration {

@@ -4,7 +4,8 @@ use super::instant::LeaseInstant;
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 
-/// A measurement of the suspended time is repeated if it takes longer than this, because the delay distorts it.
+/// A measurement of the suspended time is repeated if it takes longer than this, because the delay
+/// distorts it.
 const MAX_READ_TIME: Duration = Duration::from_micros(20);
 const MAX_ATTEMPTS: usize = 16;
 
@@ -17,7 +18,8 @@ impl LeaseInstant {
     }
 }
 
-/// NTP slews `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC` equally, so their difference is the time spent in suspend.
+/// NTP slews `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC` equally, so their difference is the time spent
+/// in suspend.
 fn suspended_time() -> Duration {
     let mut fastest = (Duration::MAX, Duration::ZERO);
     for _ in 0..MAX_ATTEMPTS {

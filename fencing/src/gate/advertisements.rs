@@ -1,8 +1,8 @@
 //! Observes keepalived's advertisements in guard mode.
 //!
-//! An advertisement shows that keepalived is running, is MASTER, and with which priority. A configured address does
-//! not, because it outlives a killed keepalived. A packet socket would miss the advertisements that a closed gate
-//! drops, so a rule records them in a dynamic set first.
+//! An advertisement shows that keepalived is running, is MASTER, and with which priority. A
+//! configured address does not, because it outlives a killed keepalived. A packet socket would miss
+//! the advertisements that a closed gate drops, so a rule records them in a dynamic set first.
 
 use super::sets::{IFNAMSIZ, device_name};
 use crate::clock::LeaseInstant;
@@ -29,7 +29,8 @@ pub struct ObservedAdvertisement {
     pub age: Duration,
 }
 
-/// A copy of the kernel's sets, so that a flush of the ruleset does not make keepalived appear silent.
+/// A copy of the kernel's sets, so that a flush of the ruleset does not make keepalived appear
+/// silent.
 #[derive(Default)]
 pub(super) struct AdvertisementLog {
     /// The keys have an age of zero.

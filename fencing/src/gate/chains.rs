@@ -10,14 +10,15 @@
 //!              jump lease            # returns while the lease is valid, and drops otherwise
 //! ```
 //!
-//! The `arp` and `inet` tables match on every interface, because Linux answers for an address on all of them. The
-//! `netdev` table covers packet sockets, which bypass the other two.
+//! The `arp` and `inet` tables match on every interface, because Linux answers for an address on
+//! all of them. The `netdev` table covers packet sockets, which bypass the other two.
 //!
 //! # Address translation
 //!
-//! Without the lease, a host must not translate a VIP, but it must still route and bridge the holder's traffic. Only
-//! the packet's history distinguishes the two cases. A `ct` expression would reveal it, but would also turn on
-//! connection tracking for all traffic of a load balancer, and would miss IPVS and stateless NAT.
+//! Without the lease, a host must not translate a VIP, but it must still route and bridge the
+//! holder's traffic. Only the packet's history distinguishes the two cases. A `ct` expression would
+//! reveal it, but would also turn on connection tracking for all traffic of a load balancer, and
+//! would miss IPVS and stateless NAT.
 //!
 //! The gate therefore tags the packet with its VIP before any translation, and compares afterwards:
 //!
@@ -26,18 +27,20 @@
 //! | Destination | `prerouting`, `output` | The same hook | Dropped if it changed |
 //! | Source | `forward`, `input` | `postrouting` | Needs the lease, unless it is unchanged |
 //!
-//! The tag is stored in `meta priority`, because firewalls, container networks and IPVS use every bit of `meta mark`.
-//! Packets of a leased VIP are not tagged.
+//! The tag is stored in `meta priority`, because firewalls, container networks and IPVS use every
+//! bit of `meta mark`. Packets of a leased VIP are not tagged.
 //!
 //! # Cost
 //!
-//! Rules that need an element of an empty set are left out (see `usage.rs`). This is only correct if such a
-//! rule could have no effect, so every counter, assignment and verdict must follow the rule's last set lookup.
+//! Rules that need an element of an empty set are left out (see `usage.rs`). This is only correct
+//! if such a rule could have no effect, so every counter, assignment and verdict must follow the
+//! rule's last set lookup.
 //!
 //! # Saved rulesets
 //!
-//! nft must be able to print every rule and parse the result. That explains the protocol matches that repeat those of
-//! the calling chain, and why raw payload is only matched in chains without a protocol match.
+//! nft must be able to print every rule and parse the result. That explains the protocol matches
+//! that repeat those of the calling chain, and why raw payload is only matched in chains without a
+//! protocol match.
 
 use super::advertisements::RETENTION;
 use super::expression::*;
@@ -363,8 +366,8 @@ fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
     // IPVS forwards from this hook.
     input.extend([tag_source(V4), tag_source(V6)]);
     let output = vec![
-        // A packet that is already tagged has been redirected by IPVS. With a running daemon that is a synchronized
-        // connection of the holder. Otherwise it may be a stale service.
+        // A packet that is already tagged has been redirected by IPVS. With a running daemon that
+        // is a synchronized connection of the holder. Otherwise it may be a stale service.
         rule![has_tag(DESTINATION_TAG), jump(LEASE)],
         rule![has_tag(DESTINATION_TAG), set_tag(0), accept()],
         tag_destination(V4),
@@ -405,8 +408,9 @@ fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
     ]
 }
 
-/// Requires the lease for the IPVS services that the rules for VIPs do not cover: those for a firewall mark, which
-/// accept any destination, and those that belong to no VIP group. Other traffic to their addresses passes.
+/// Requires the lease for the IPVS services that the rules for VIPs do not cover: those for a
+/// firewall mark, which accept any destination, and those that belong to no VIP group. Other
+/// traffic to their addresses passes.
 fn fence_services() -> Vec<Rule> {
     let mut rules = vec![rule![
         meta(MetaKey::Mark),
@@ -547,8 +551,9 @@ fn is_from_mesh(family: Family) -> Rule {
 
 /// Keeps source NAT to a VIP from putting the mesh behind the gate.
 ///
-/// The first translated packet is dropped, which discards its NAT mapping. All later ones bypass connection tracking.
-/// They do not bypass it from the start, because a stateful output firewall may reject untracked packets.
+/// The first translated packet is dropped, which discards its NAT mapping. All later ones bypass
+/// connection tracking. They do not bypass it from the start, because a stateful output firewall
+/// may reject untracked packets.
 fn mesh_chains(features: KernelFeatures) -> [Chain; 2] {
     let (mut tag, mut verify) = (Vec::new(), Vec::new());
     if features.notrack {
@@ -610,7 +615,8 @@ fn announcement_chains() -> [Chain; 4] {
     ]
 }
 
-/// Fences an advertisement that starts `offset` bytes after the IP header. Priority 0 passes: it releases the VIP.
+/// Fences an advertisement that starts `offset` bytes after the IP header. Priority 0 passes: it
+/// releases the VIP.
 fn fence_advert(offset: u32, family: Family) -> Vec<Rule> {
     let (vrid, priority) = (transport(offset + 1, 1), transport(offset + 2, 1));
     let mut rules = vec![rule![priority, equal(&[0]), leave_chain()]];
@@ -618,7 +624,8 @@ fn fence_advert(offset: u32, family: Family) -> Vec<Rule> {
     rules
 }
 
-/// Requires the lease if `key` is guarded. Every rule loads the key, so a fragment without it passes.
+/// Requires the lease if `key` is guarded. Every rule loads the key, so a fragment without it
+/// passes.
 fn fence_payload(key: &Rule, set: impl Fn(Scope) -> Set) -> Vec<Rule> {
     let (guarded, held) = (set(Scope::Guarded).name(), set(Scope::Held).name());
     vec![

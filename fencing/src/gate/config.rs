@@ -4,24 +4,28 @@ use hamesh_raft::command::GroupDefinition;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-/// The settings that the gate needs besides the VIP groups. The named interfaces need not exist yet.
+/// The settings that the gate needs besides the VIP groups. The named interfaces need not exist
+/// yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GateConfig {
     /// The interfaces that send advertisements. Frames from packet sockets are fenced on them.
     pub vrrp_interfaces: Vec<String>,
-    /// The virtual MAC device of each instance that has one. The whole device is fenced with its instance.
+    /// The virtual MAC device of each instance that has one. The whole device is fenced with its
+    /// instance.
     pub virtual_macs: Vec<(GroupDefinition, String)>,
-    /// keepalived runs VRRP on this host. The gate then records its advertisements. keepalived also creates the virtual
-    /// MAC devices, so packet sockets are only fenced on the parent interfaces.
+    /// keepalived runs VRRP on this host. The gate then records its advertisements. keepalived also
+    /// creates the virtual MAC devices, so packet sockets are only fenced on the parent interfaces.
     pub guard_mode: bool,
     /// The local UDP endpoints of the mesh, which are exempted from source NAT to a VIP.
     pub mesh_endpoints: Vec<SocketAddr>,
-    /// The firewall marks of IPVS services. Marked packets are only delivered while the gate is armed.
+    /// The firewall marks of IPVS services. Marked packets are only delivered while the gate is
+    /// armed.
     pub service_marks: BTreeSet<u32>,
-    /// The IP protocol number, address and port of each IPVS service that belongs to no VIP group. Its packets are only
-    /// delivered while the gate is armed. Port 0 stands for all ports.
+    /// The IP protocol number, address and port of each IPVS service that belongs to no VIP group.
+    /// Its packets are only delivered while the gate is armed. Port 0 stands for all ports.
     pub service_endpoints: BTreeSet<(u8, SocketAddr)>,
-    /// The anycast addresses that are served even without a lease. The gate ignores them, whether or not they are held.
+    /// The anycast addresses that are served even without a lease. The gate ignores them, whether
+    /// or not they are held.
     pub exempt_addresses: BTreeSet<IpAddr>,
 }
 

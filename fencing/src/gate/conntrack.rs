@@ -12,8 +12,9 @@ use std::net::IpAddr;
 
 /// Deletes each tracked connection that has DNAT from one of `vips`, or SNAT to one.
 ///
-/// Call this before removing the gate. A mapping outlives the address, so its connection would otherwise resume beside
-/// the new holder. This reads the whole connection table, which can take seconds.
+/// Call this before removing the gate. A mapping outlives the address, so its connection would
+/// otherwise resume beside the new holder. This reads the whole connection table, which can take
+/// seconds.
 ///
 /// # Errors
 /// A netlink request failed. A kernel without connection tracking is not an error.

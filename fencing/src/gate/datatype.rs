@@ -1,5 +1,6 @@
-//! Describes set keys to nft. The kernel only uses their length, but nft needs the rest to print a ruleset that it can
-//! parse again. The numbers are those of libnftnl's `udata.h` and nft's `datatype.h` and `expression.h`.
+//! Describes set keys to nft. The kernel only uses their length, but nft needs the rest to print a
+//! ruleset that it can parse again. The numbers are those of libnftnl's `udata.h` and nft's
+//! `datatype.h` and `expression.h`.
 
 use hamesh_raft::command::Family;
 
@@ -58,7 +59,8 @@ impl Datatype {
     }
 }
 
-/// The type id and the length in bytes of a key. Each part of a concatenation is padded to four bytes.
+/// The type id and the length in bytes of a key. Each part of a concatenation is padded to four
+/// bytes.
 pub(super) fn key_layout(key: &[Datatype]) -> (u32, u32) {
     const TYPE_BITS: u32 = 6;
     match key {
@@ -89,7 +91,8 @@ pub(super) fn set_user_data(key: &[Datatype], value: Option<Datatype>) -> Vec<u8
     records.into_iter().flatten().flatten().collect()
 }
 
-/// Raw bytes have no type name. nft declares such a key by an example expression, as in `typeof @th,8,8`.
+/// Raw bytes have no type name. nft declares such a key by an example expression, as in
+/// `typeof @th,8,8`.
 fn type_expression(key: &[Datatype]) -> Option<Vec<u8>> {
     const EXPR_PAYLOAD: u32 = 7;
     const EXPR_META: u32 = 9;

@@ -66,7 +66,8 @@ pub(super) fn table_deletions(socket: &mut NftSocket) -> io::Result<Vec<Request>
     Ok(requests)
 }
 
-/// The request that deletes the egress chain, if it exists. The kernel may have removed it with its last interface.
+/// The request that deletes the egress chain, if it exists. The kernel may have removed it with its
+/// last interface.
 pub(super) fn egress_deletion(socket: &mut NftSocket) -> io::Result<Vec<Request>> {
     let query = NfTablesMessage::GetChain(ChainMessage {
         attributes: Vec::new(),
@@ -104,7 +105,8 @@ pub(super) fn egress_interfaces(
     names
 }
 
-/// Whether the `lease` chain has the rules of an armed or a disarmed gate. An empty chain would never close.
+/// Whether the `lease` chain has the rules of an armed or a disarmed gate. An empty chain would
+/// never close.
 pub(super) fn is_lease_chain_intact(socket: &mut NftSocket, table: Table) -> io::Result<bool> {
     let rules = rules(socket, table, Some(LEASE))?;
     let drop_all = RuleAttribute::Expressions(drop_packet().into_iter().map(Into::into).collect());
@@ -135,7 +137,8 @@ fn rules(
     Ok(replies.into_iter().filter_map(into_rule).collect())
 }
 
-/// Whether the tables contain `elements`, and `expected_rules` rules when counted as if the gate were disarmed.
+/// Whether the tables contain `elements`, and `expected_rules` rules when counted as if the gate
+/// were disarmed.
 pub(super) fn is_intact(
     socket: &mut NftSocket,
     expected_rules: usize,
@@ -263,7 +266,8 @@ pub fn flowtables() -> io::Result<Vec<String>> {
     Ok(messages.into_iter().filter_map(name).collect())
 }
 
-/// Whether source NAT to a VIP has matched a mesh packet, so that the gate exempts the mesh from connection tracking.
+/// Whether source NAT to a VIP has matched a mesh packet, so that the gate exempts the mesh from
+/// connection tracking.
 ///
 /// # Errors
 /// The ruleset cannot be read.
@@ -277,8 +281,9 @@ pub fn is_mesh_untracked() -> io::Result<bool> {
     }
 }
 
-/// Parses the set elements in one message. The parser of netlink-packet-netfilter 0.4.0 takes quadratic time (seconds
-/// for 4,000 VIPs), because it formats the whole list as error context for each element.
+/// Parses the set elements in one message. The parser of netlink-packet-netfilter 0.4.0 takes
+/// quadratic time (seconds for 4,000 VIPs), because it formats the whole list as error context for
+/// each element.
 fn parse_elements(message: &[u8]) -> Option<io::Result<Vec<Vec<SetElementAttribute>>>> {
     const NFT_MSG_NEWSETELEM: u16 = NFNL_SUBSYS_NFTABLES << 8 | 12;
     const NFGENMSG_LENGTH: usize = 4;

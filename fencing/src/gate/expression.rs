@@ -1,4 +1,5 @@
-//! The nf_tables expressions that the gate uses. Each function returns a part of a rule, and works on register 1.
+//! The nf_tables expressions that the gate uses. Each function returns a part of a rule, and works
+//! on register 1.
 
 use hamesh_raft::command::Family;
 use netlink_packet_core::DefaultNla;
@@ -134,7 +135,8 @@ pub(super) fn and_xor(mask: u32, xor: u32) -> Part {
     ])]
 }
 
-/// Loads the nanoseconds since the Unix epoch in network byte order, which [`less`] and [`at_least`] need.
+/// Loads the nanoseconds since the Unix epoch in network byte order, which [`less`] and
+/// [`at_least`] need.
 pub(super) fn wall_time() -> Part {
     const NFTA_BYTEORDER_SREG: u16 = 1;
     const NFTA_BYTEORDER_DREG: u16 = 2;
@@ -237,7 +239,8 @@ pub(super) fn update(set: &str, timeout: Option<Duration>) -> Part {
     untyped("dynset", attributes)
 }
 
-/// Exempts the packet from connection tracking and NAT. Unlike `ct`, this does not turn connection tracking on.
+/// Exempts the packet from connection tracking and NAT. Unlike `ct`, this does not turn connection
+/// tracking on.
 pub(super) fn notrack() -> Part {
     untyped("notrack", Vec::new())
 }

@@ -21,18 +21,21 @@ use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-/// The share of the remaining lease that the gate is armed for. NTP can slow the kernel's timers by 10.1 %, which
-/// leaves 1 % for [`max_arm_latency`].
+/// The share of the remaining lease that the gate is armed for. NTP can slow the kernel's timers by
+/// 10.1 %, which leaves 1 % for [`max_arm_latency`].
 const ARMED_PERCENT: u32 = 89;
-/// Subtracted from the armed time. Half covers timer granularity and queued packets, and half the arming itself.
+/// Subtracted from the armed time. Half covers timer granularity and queued packets, and half the
+/// arming itself.
 const ARM_MARGIN: Duration = Duration::from_millis(20);
-/// The gate closes if the wall clock is this far behind the last renewal. That keeps a saved copy of the rules closed
-/// on a machine that boots with its clock in the past.
+/// The gate closes if the wall clock is this far behind the last renewal. That keeps a saved copy
+/// of the rules closed on a machine that boots with its clock in the past.
 const MAX_BACKWARD_STEP: Duration = Duration::from_secs(5);
 
-/// The exclusive handle to the gate of this network namespace. Dropping it leaves the rules in place.
+/// The exclusive handle to the gate of this network namespace. Dropping it leaves the rules in
+/// place.
 ///
-/// Each [`GroupDefinition`] passed to it describes one VRRP instance, so a sync group takes several.
+/// Each [`GroupDefinition`] passed to it describes one VRRP instance, so a sync group takes
+/// several.
 ///
 /// Every method that returns a `Result` can fail with [`GateError::Rejected`] or [`GateError::Io`].
 pub struct Gate {
@@ -82,11 +85,13 @@ impl RepairTemplate {
 }
 
 impl Gate {
-    /// Takes the lock of this network namespace and finds the gate of an earlier process. Needs `CAP_NET_ADMIN`.
+    /// Takes the lock of this network namespace and finds the gate of an earlier process. Needs
+    /// `CAP_NET_ADMIN`.
     ///
     /// # Errors
-    /// [`GateError::Locked`] or [`GateError::Owned`] if another director runs here. Retry for a while, because both
-    /// also occur while the previous process is exiting or a child of it has not yet called `exec`.
+    /// [`GateError::Locked`] or [`GateError::Owned`] if another director runs here. Retry for a
+    /// while, because both also occur while the previous process is exiting or a child of it has
+    /// not yet called `exec`.
     pub fn acquire() -> Result<LockedRuleset, GateError> {
         let mut socket = NftSocket::open_if_supported()
             .map_err(|source| GateError::Io {
@@ -128,7 +133,8 @@ impl Gate {
         self.id
     }
 
-    /// Whether the tables are protected from other processes and still outlive this one (Linux 6.9).
+    /// Whether the tables are protected from other processes and still outlive this one (Linux
+    /// 6.9).
     pub fn is_persistent(&self) -> bool {
         self.features.persistent
     }
@@ -148,11 +154,12 @@ impl Gate {
         &self.held
     }
 
-    /// Opens the held groups until shortly before `deadline`. The cost does not depend on the number of VIPs.
+    /// Opens the held groups until shortly before `deadline`. The cost does not depend on the
+    /// number of VIPs.
     ///
     /// # Errors
-    /// [`GateError::Late`] if less than 23 ms remain, in which case nothing changes. Also if arming took more than
-    /// 10 ms plus 1 % of the remaining time, in which case the gate is disarmed.
+    /// [`GateError::Late`] if less than 23 ms remain, in which case nothing changes. Also if arming
+    /// took more than 10 ms plus 1 % of the remaining time, in which case the gate is disarmed.
     pub fn arm(&mut self, deadline: LeaseInstant) -> Result<(), GateError> {
         // The tables may have been replaced by a saved copy, which holds other VIPs.
         if self.is_intact()? {
@@ -197,7 +204,8 @@ impl Gate {
         })
     }
 
-    /// Atomically replaces the held groups `before` with `after`. Addresses in both are not interrupted.
+    /// Atomically replaces the held groups `before` with `after`. Addresses in both are not
+    /// interrupted.
     ///
     /// # Errors
     /// As [`Gate::hold`]. If the outcome is unknown, the whole gate is closed.
@@ -258,7 +266,8 @@ impl Gate {
         }
     }
 
-    /// Disarms the gate and releases all groups. After an error they may stay open until the deadline.
+    /// Disarms the gate and releases all groups. After an error they may stay open until the
+    /// deadline.
     pub fn close(&mut self) -> Result<(), GateError> {
         let before = (std::mem::take(&mut self.held), self.deadline.take());
         let requests = [
@@ -271,8 +280,8 @@ impl Gate {
             .inspect_err(|_| (self.held, self.deadline) = before)
     }
 
-    /// Replaces the guarded groups and the configuration. Held groups that `groups` do not cover are released in the
-    /// same transaction.
+    /// Replaces the guarded groups and the configuration. Held groups that `groups` do not cover
+    /// are released in the same transaction.
     pub fn reconfigure(
         &mut self,
         groups: &[GroupDefinition],
@@ -294,8 +303,8 @@ impl Gate {
             .inspect_err(|_| (self.groups, self.held) = before)
     }
 
-    /// Lets this host be a direct-routing real server for `addresses` without holding them. The gate passes packets
-    /// that arrive from `director_macs`, and the replies.
+    /// Lets this host be a direct-routing real server for `addresses` without holding them. The
+    /// gate passes packets that arrive from `director_macs`, and the replies.
     pub fn set_localnode(
         &mut self,
         addresses: &[IpAddr],
@@ -309,12 +318,14 @@ impl Gate {
         self.set_options(elements)
     }
 
-    /// Drops packets to `addresses` even while they are held (VRRP's Accept_Mode false). Forwarded traffic passes.
+    /// Drops packets to `addresses` even while they are held (VRRP's Accept_Mode false). Forwarded
+    /// traffic passes.
     pub fn set_no_accept(&mut self, addresses: &[IpAddr]) -> Result<(), GateError> {
         self.set_options(sets::addresses(Set::NoAccept, addresses))
     }
 
-    /// Always rewrites the rules. After a failed commit, the kernel's rules may differ from `self.usage`.
+    /// Always rewrites the rules. After a failed commit, the kernel's rules may differ from
+    /// `self.usage`.
     fn set_options(&mut self, elements: Elements) -> Result<(), GateError> {
         let before = self.options.clone();
         self.options.extend(elements.clone());
@@ -322,7 +333,8 @@ impl Gate {
             .inspect_err(|_| self.options = before)
     }
 
-    /// Replaces the contents of some sets, and adapts the `inet` table to them in the same transaction.
+    /// Replaces the contents of some sets, and adapts the `inet` table to them in the same
+    /// transaction.
     fn replace_elements(
         &mut self,
         elements: &Elements,
@@ -366,8 +378,9 @@ impl Gate {
         Ok(())
     }
 
-    /// Call this when a configured interface appears or disappears. Before Linux 6.16 the kernel does not attach the
-    /// egress chain to new interfaces. Fails if an interface disappears during the call.
+    /// Call this when a configured interface appears or disappears. Before Linux 6.16 the kernel
+    /// does not attach the egress chain to new interfaces. Fails if an interface disappears during
+    /// the call.
     pub fn interfaces_changed(&mut self) -> Result<(), GateError> {
         if self.features.missing_interfaces {
             Ok(())
@@ -376,13 +389,14 @@ impl Gate {
         }
     }
 
-    /// Becomes readable when the wall clock is stepped. Call [`Gate::rearm_wall_clock`] immediately then.
+    /// Becomes readable when the wall clock is stepped. Call [`Gate::rearm_wall_clock`] immediately
+    /// then.
     pub fn wall_clock(&self) -> BorrowedFd<'_> {
         self.wall_clock.as_fd()
     }
 
-    /// Arms the gate again for its last deadline if the wall clock was stepped. A forward step closes the gate early,
-    /// and a backward step leaves only the timeout to close it.
+    /// Arms the gate again for its last deadline if the wall clock was stepped. A forward step
+    /// closes the gate early, and a backward step leaves only the timeout to close it.
     ///
     /// # Errors
     /// As [`Gate::arm`].
@@ -396,8 +410,8 @@ impl Gate {
         Ok(())
     }
 
-    /// The advertisements that this host sent in the last ten minutes, including dropped ones. They are only recorded
-    /// in [`GateConfig::guard_mode`].
+    /// The advertisements that this host sent in the last ten minutes, including dropped ones. They
+    /// are only recorded in [`GateConfig::guard_mode`].
     pub fn observed_advertisements(&mut self) -> Result<Vec<ObservedAdvertisement>, GateError> {
         let now = LeaseInstant::now();
         for family in Family::ALL {
@@ -463,7 +477,8 @@ impl Gate {
         });
         requests.extend(sets::add(&self.expected_elements()));
         let generation = self.socket.generation().map_err(read_error)?;
-        // Arming needs its own transaction, because registering hooks takes longer than `max_arm_latency`.
+        // Arming needs its own transaction, because registering hooks takes longer than
+        // `max_arm_latency`.
         self.socket.commit(&requests)?;
         self.generation = Some(next_generation(generation));
         match self.deadline {
@@ -480,14 +495,16 @@ impl Gate {
         self.commit(&requests)
     }
 
-    /// Commits `requests` and arms the gate in one transaction. Disarms it again if that took too long.
+    /// Commits `requests` and arms the gate in one transaction. Disarms it again if that took too
+    /// long.
     pub(super) fn commit_and_arm(
         &mut self,
         deadline: LeaseInstant,
         mut requests: Vec<Request>,
     ) -> Result<(), GateError> {
         let start = LeaseInstant::now();
-        // The wall clock is read first, so that a pause between the two readings can only shorten the lease.
+        // The wall clock is read first, so that a pause between the two readings can only shorten
+        // the lease.
         let wall_time = WallClock::now();
         let timeout = arm_timeout(LeaseInstant::now(), deadline).ok_or(GateError::Late)?;
         let valid = wall_time.saturating_sub(MAX_BACKWARD_STEP)..wall_time + timeout;
@@ -505,7 +522,8 @@ impl Gate {
         Ok(())
     }
 
-    /// If the kernel rejects a valid change to unprotected tables, another process has altered them.
+    /// If the kernel rejects a valid change to unprotected tables, another process has altered
+    /// them.
     fn repair_if_rejected(&mut self, result: Result<(), GateError>) -> Result<(), GateError> {
         match result {
             Err(GateError::Rejected { .. }) if !self.is_persistent() => self.repair(),
@@ -543,7 +561,8 @@ pub(super) fn arm_timeout(now: LeaseInstant, deadline: LeaseInstant) -> Option<D
     (timeout.as_millis() > 0).then_some(timeout)
 }
 
-/// How long arming may take. The timeout starts at the commit, so a longer delay could extend it past the deadline.
+/// How long arming may take. The timeout starts at the commit, so a longer delay could extend it
+/// past the deadline.
 pub(super) fn max_arm_latency(remaining: Duration) -> Duration {
     ARM_MARGIN / 2 + remaining / 100
 }
@@ -559,7 +578,8 @@ fn read_error(source: io::Error) -> GateError {
     }
 }
 
-/// Exclusive access to the gate's tables, before the caller has decided to adopt, replace or remove them.
+/// Exclusive access to the gate's tables, before the caller has decided to adopt, replace or remove
+/// them.
 pub struct LockedRuleset {
     socket: NftSocket,
     lock: Lock,
@@ -584,13 +604,14 @@ impl Default for Adopted {
 }
 
 impl LockedRuleset {
-    /// The gate of an earlier process, if it is intact. Its held groups stay open until its lease expires.
+    /// The gate of an earlier process, if it is intact. Its held groups stay open until its lease
+    /// expires.
     pub fn existing_gate(&self) -> Option<GateId> {
         self.existing?.id
     }
 
-    /// The addresses that the existing gate guards and `groups` lack. Remove them from all interfaces before adopting
-    /// or replacing the gate, because nothing fences them afterwards.
+    /// The addresses that the existing gate guards and `groups` lack. Remove them from all
+    /// interfaces before adopting or replacing the gate, because nothing fences them afterwards.
     pub fn stale_addresses(
         &mut self,
         groups: &[GroupDefinition],
@@ -634,7 +655,8 @@ impl LockedRuleset {
     /// The gate keeps its id, its deadline, and those held groups that are in `groups`.
     ///
     /// # Errors
-    /// [`GateError::NotFound`] if there is no intact gate. After any error, acquire again and call [`Self::install`].
+    /// [`GateError::NotFound`] if there is no intact gate. After any error, acquire again and call
+    /// [`Self::install`].
     pub fn adopt(
         mut self,
         groups: &[GroupDefinition],
@@ -652,7 +674,8 @@ impl LockedRuleset {
         let is_held = |group: &&GroupDefinition| {
             current.contains(&Resources::of(std::slice::from_ref(*group), config))
         };
-        // The kernel does not show whether an exempt group is held, and a later configuration may end its exemption.
+        // The kernel does not show whether an exempt group is held, and a later configuration may
+        // end its exemption.
         let held: Vec<_> = groups
             .iter()
             .filter(is_held)
@@ -717,8 +740,8 @@ impl LockedRuleset {
         self.socket.commit(&requests)
     }
 
-    /// Commits the requests that `build` returns for the given features and egress interfaces, and fills the sets.
-    /// Retries without each feature that the kernel lacks.
+    /// Commits the requests that `build` returns for the given features and egress interfaces, and
+    /// fills the sets. Retries without each feature that the kernel lacks.
     pub(super) fn into_gate(
         mut self,
         id: GateId,

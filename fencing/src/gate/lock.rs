@@ -1,8 +1,9 @@
 //! The lock that permits one director per network namespace.
 //!
-//! It is an NFLOG group to which nothing logs. A group has one subscriber, belongs to the namespace, and is released
-//! when the process exits. Unlike an abstract socket, it needs `CAP_NET_ADMIN`. Unlike an owned table, it exists on all
-//! kernels and is not part of a saved ruleset.
+//! It is an NFLOG group to which nothing logs. A group has one subscriber, belongs to the
+//! namespace, and is released when the process exits. Unlike an abstract socket, it needs
+//! `CAP_NET_ADMIN`. Unlike an owned table, it exists on all kernels and is not part of a saved
+//! ruleset.
 
 use super::error::{GateError, LOCK_GROUP};
 use super::netlink::{encode, request};
@@ -17,7 +18,8 @@ use std::io::ErrorKind;
 pub(super) struct Lock(#[expect(dead_code, reason = "the subscribed socket is the lock")] Socket);
 
 impl Lock {
-    /// The caller must have `CAP_NET_ADMIN`, because the kernel reports a group in use as `EPERM` too.
+    /// The caller must have `CAP_NET_ADMIN`, because the kernel reports a group in use as `EPERM`
+    /// too.
     pub(super) fn take() -> Result<Self, GateError> {
         let bind = ULogMessage::Config(vec![ConfigCmd::Bind.into()]);
         let bind = encode(NetfilterProtoFamily::Unspec, LOCK_GROUP, bind, NLM_F_ACK);

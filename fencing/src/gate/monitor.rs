@@ -13,7 +13,8 @@ const NFNLGRP_NFTABLES: u32 = 7;
 /// The kernel ends the notifications of each transaction with this message, in a separate datagram.
 const NFT_MSG_NEWGEN: u16 = NFNL_SUBSYS_NFTABLES << 8 | 15;
 
-/// A non-blocking socket that becomes readable when another process changes the ruleset of this network namespace.
+/// A non-blocking socket that becomes readable when another process changes the ruleset of this
+/// network namespace.
 ///
 /// Only a gate without [`Gate::is_persistent`] needs one.
 #[derive(Debug)]
@@ -24,12 +25,14 @@ pub struct RulesetMonitor {
 }
 
 impl RulesetMonitor {
-    /// Subscribes to nftables notifications. Earlier changes are not reported. Needs `CAP_NET_ADMIN`.
+    /// Subscribes to nftables notifications. Earlier changes are not reported. Needs
+    /// `CAP_NET_ADMIN`.
     pub fn new() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         let own_port = socket.bind_auto()?.port_number();
         socket.set_non_blocking(true)?;
-        // This socket commits nothing, so all transactions pass until `drain` learns the gate's port.
+        // This socket commits nothing, so all transactions pass until `drain` learns the gate's
+        // port.
         attach_filter(&socket, own_port)?;
         socket.add_membership(NFNLGRP_NFTABLES)?;
         Ok(Self {
@@ -38,8 +41,8 @@ impl RulesetMonitor {
         })
     }
 
-    /// Reads all pending notifications. Returns true if another process changed the ruleset or notifications were
-    /// lost. Check [`Gate::is_intact`] then.
+    /// Reads all pending notifications. Returns true if another process changed the ruleset or
+    /// notifications were lost. Check [`Gate::is_intact`] then.
     ///
     /// After the first call, the transactions of `gate` no longer make the socket readable.
     pub fn drain(&mut self, gate: &Gate) -> bool {

@@ -1,7 +1,8 @@
 //! The netlink socket for nf_tables transactions and dumps.
 //!
-//! The kernel processes a request within `sendmsg`, so its replies can be read as soon as that call returns. The socket
-//! therefore never waits, and an empty receive queue marks the end of the replies.
+//! The kernel processes a request within `sendmsg`, so its replies can be read as soon as that call
+//! returns. The socket therefore never waits, and an empty receive queue marks the end of the
+//! replies.
 
 use super::error::GateError;
 use super::table::{TABLE_NAME, Table};
@@ -28,8 +29,8 @@ const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 /// A dump is repeated if another process commits during it.
 const MAX_DUMP_ATTEMPTS: usize = 16;
 
-/// One message of a transaction. It is stored encoded, because encoding a gate takes longer than committing it, and a
-/// flushed gate must be restored quickly.
+/// One message of a transaction. It is stored encoded, because encoding a gate takes longer than
+/// committing it, and a flushed gate must be restored quickly.
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) table: Table,
@@ -55,8 +56,8 @@ impl Request {
 /// Why a transaction failed.
 #[derive(Debug)]
 pub(super) enum CommitError {
-    /// Nothing was changed. Lists the index and error of each rejected request. An index past the last request refers
-    /// to the commit itself.
+    /// Nothing was changed. Lists the index and error of each rejected request. An index past the
+    /// last request refers to the commit itself.
     Rejected(Vec<(usize, Errno)>),
     /// Sending or receiving failed. The transaction may or may not have been committed.
     Io(io::Error),
@@ -85,7 +86,8 @@ impl CommitError {
     }
 }
 
-/// A socket for nf_tables. Tables with the owner flag can only be changed through the socket that owns them.
+/// A socket for nf_tables. Tables with the owner flag can only be changed through the socket that
+/// owns them.
 pub(super) struct NftSocket {
     socket: Socket,
     port: u32,
@@ -112,7 +114,8 @@ impl NftSocket {
         socket.set_non_blocking(true)?;
         // Error replies omit the request, so that they cannot overflow the receive queue.
         socket.set_cap_ack(true)?;
-        // A user namespace may not exceed the system's buffer limit, which still suffices for a few VIPs.
+        // A user namespace may not exceed the system's buffer limit, which still suffices for a few
+        // VIPs.
         if sockopt::set_socket_send_buffer_size_force(&socket, SOCKET_BUFFER_BYTES).is_err() {
             sockopt::set_socket_send_buffer_size(&socket, SOCKET_BUFFER_BYTES)?;
         }
@@ -232,7 +235,8 @@ impl NftSocket {
         Err(io::Error::from(io::ErrorKind::Interrupted))
     }
 
-    /// The ruleset's generation. Every transaction that changes anything in the namespace increments it.
+    /// The ruleset's generation. Every transaction that changes anything in the namespace
+    /// increments it.
     pub(super) fn generation(&mut self) -> io::Result<u32> {
         let query = NfTablesMessage::GetGen(GenMessage {
             attributes: Vec::new(),

@@ -58,7 +58,8 @@ pub(super) fn rewrite_rules(table: Table, features: KernelFeatures, usage: &Usag
     replace_rules(table, &chains::chains(table, features, usage), Vec::new())
 }
 
-/// As [`rewrite_rules`], but also recreates the sets that have a fixed capacity. They are empty afterwards.
+/// As [`rewrite_rules`], but also recreates the sets that have a fixed capacity. They are empty
+/// afterwards.
 pub(super) fn rewrite_table(table: Table, features: KernelFeatures, usage: &Usage) -> Vec<Request> {
     let sized = (1..)
         .zip(Set::all(table))
@@ -125,7 +126,8 @@ pub(super) fn delete_table(table: Table) -> Request {
     )
 }
 
-/// The id is a record that nft does not print. A saved and restored copy therefore lacks it, and is never adopted.
+/// The id is a record that nft does not print. A saved and restored copy therefore lacks it, and is
+/// never adopted.
 fn user_data(id: GateId) -> Vec<u8> {
     const COMMENT_RECORD: u8 = 0;
     const ID_RECORD: u8 = 112;
@@ -205,8 +207,8 @@ pub(super) fn flush_chain(table: Table, chain: &str) -> Request {
 
 /// Makes the lease valid for `timeout` from now, but only while the wall clock is within `valid`.
 ///
-/// The session set is flushed first, because adding an existing element does not restart its timeout, and deleting an
-/// expired one fails.
+/// The session set is flushed first, because adding an existing element does not restart its
+/// timeout, and deleting an expired one fails.
 pub(super) fn arm(table: Table, timeout: Duration, valid: Range<Duration>) -> Vec<Request> {
     let [start, end] =
         [valid.start, valid.end].map(|time| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));

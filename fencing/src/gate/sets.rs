@@ -25,7 +25,8 @@ pub(super) enum Scope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Set {
     Addresses(Scope, Family),
-    /// The IPv6 addresses again, as raw bytes, because nft 1.0.6 has no name for the target of neighbour discovery.
+    /// The IPv6 addresses again, as raw bytes, because nft 1.0.6 has no name for the target of
+    /// neighbour discovery.
     NdTargets(Scope),
     Vrids(Scope, Family),
     /// Devices with a virtual MAC.
@@ -179,7 +180,8 @@ impl Set {
     }
 }
 
-/// The elements of several sets, in the kernel's encoding. The element of a map is its key followed by its value.
+/// The elements of several sets, in the kernel's encoding. The element of a map is its key followed
+/// by its value.
 pub(super) type Elements = BTreeMap<Set, BTreeSet<Vec<u8>>>;
 
 /// Builds one set per family from addresses, each followed by further bytes.

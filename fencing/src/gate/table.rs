@@ -34,12 +34,14 @@ pub(super) struct KernelFeatures {
     pub(super) missing_interfaces: bool,
     /// `CONFIG_NFT_CT`: mesh packets can be exempted from source NAT.
     pub(super) notrack: bool,
-    /// `CONFIG_IP_ROUTE_CLASSID`: the egress chain can skip routed packets, which the `inet` table has checked.
+    /// `CONFIG_IP_ROUTE_CLASSID`: the egress chain can skip routed packets, which the `inet` table
+    /// has checked.
     pub(super) route_match: bool,
 }
 
 impl KernelFeatures {
-    /// The features to try first. `persistent` is a parameter, because an adopted gate keeps its setting.
+    /// The features to try first. `persistent` is a parameter, because an adopted gate keeps its
+    /// setting.
     pub(super) fn all(persistent: bool) -> Self {
         Self {
             persistent,

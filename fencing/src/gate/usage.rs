@@ -1,8 +1,8 @@
 //! Records which parts of the gate a host uses, so that packets pay only for those.
 //!
-//! A lookup costs about as much in an empty set as in a full one, and most hosts leave most sets empty. The `inet`
-//! table therefore omits the rules that need an element of an empty set. Its rules are rewritten in every transaction
-//! that changes such a set.
+//! A lookup costs about as much in an empty set as in a full one, and most hosts leave most sets
+//! empty. The `inet` table therefore omits the rules that need an element of an empty set. Its
+//! rules are rewritten in every transaction that changes such a set.
 
 use super::expression::is_in;
 use super::sets::{Elements, Scope, Set};
@@ -14,7 +14,8 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Usage {
     pub(super) guard_mode: bool,
-    /// The number of elements in each configured set. The rules assume nothing about a set that is missing here.
+    /// The number of elements in each configured set. The rules assume nothing about a set that is
+    /// missing here.
     sizes: BTreeMap<Set, usize>,
 }
 
@@ -28,7 +29,8 @@ impl Usage {
         usage
     }
 
-    /// Records the new contents of some sets. Held elements are ignored, because they change while the rules stay.
+    /// Records the new contents of some sets. Held elements are ignored, because they change while
+    /// the rules stay.
     pub(super) fn update(&mut self, elements: &Elements) {
         let configured = elements
             .iter()
@@ -46,8 +48,9 @@ impl Usage {
         empty.flat_map(|(set, _)| is_in(set.name())).collect()
     }
 
-    /// The size to declare for a set that every packet is looked up in. The kernel then uses a hash table of fixed
-    /// size, which is about twice as fast as a resizable one. `None` for all other sets.
+    /// The size to declare for a set that every packet is looked up in. The kernel then uses a hash
+    /// table of fixed size, which is about twice as fast as a resizable one. `None` for all other
+    /// sets.
     pub(super) fn capacity(&self, table: Table, set: Set) -> Option<u32> {
         let (Table::Inet, Set::Addresses(_, family)) = (table, set) else {
             return None;

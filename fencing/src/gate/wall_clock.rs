@@ -1,4 +1,5 @@
-//! Reads the wall clock and detects when it is stepped. It is the only absolute clock that nftables rules can use.
+//! Reads the wall clock and detects when it is stepped. It is the only absolute clock that nftables
+//! rules can use.
 
 use super::error::GateError;
 use rustix::io::Errno;

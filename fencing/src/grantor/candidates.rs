@@ -10,7 +10,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// The hosts that a director reaches on a group's LAN. For a group that spans several LANs, the lowest value counts.
+/// The hosts that a director reaches on a group's LAN. For a group that spans several LANs, the
+/// lowest value counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LanReachability {
@@ -45,9 +46,11 @@ pub(super) struct Candidates<'a, 's> {
 impl<'s> Candidates<'_, 's> {
     /// The candidates that can take the group at once, best first.
     ///
-    /// The pinned node comes first and isolated nodes come last. Priority and then node id order the rest.
+    /// The pinned node comes first and isolated nodes come last. Priority and then node id order
+    /// the rest.
     pub(super) fn eligible(&self) -> Vec<SessionId> {
-        // The group's own addresses cannot conflict, so a transfer does not need to collect those of all groups.
+        // The group's own addresses cannot conflict, so a transfer does not need to collect those
+        // of all groups.
         let own = self
             .state
             .holder(self.group)
@@ -103,10 +106,11 @@ impl<'s> Candidates<'_, 's> {
             .find(|sid| is_pin_target(sid) || drained)
     }
 
-    /// The best candidate that has a higher priority than the holder, has preemption enabled, reaches the holder on
-    /// the LAN and is not in hold-down.
+    /// The best candidate that has a higher priority than the holder, has preemption enabled,
+    /// reaches the holder on the LAN and is not in hold-down.
     ///
-    /// A pinned holder is not preempted. A holder with priority 0 yields regardless of pins and preemption settings.
+    /// A pinned holder is not preempted. A holder with priority 0 yields regardless of pins and
+    /// preemption settings.
     pub(super) fn preemptor(&self, now: LeaseInstant) -> Option<SessionId> {
         let holder = self.state.holder(self.group)?;
         let holder_node = self.state.holder_node(self.group)?;
@@ -143,8 +147,9 @@ impl<'s> Candidates<'_, 's> {
 
     /// The best replacement for a holder that is unreachable on the LAN.
     ///
-    /// A holder that reaches no host, or whose report is missing, loses to any candidate that reaches one. Otherwise
-    /// the LAN is split and only a majority takes the group, because equal sides would take it from each other in turn.
+    /// A holder that reaches no host, or whose report is missing, loses to any candidate that
+    /// reaches one. Otherwise the LAN is split and only a majority takes the group, because equal
+    /// sides would take it from each other in turn.
     pub(super) fn lan_replacement(&self) -> Option<SessionId> {
         let holder = self.state.holder(self.group)?;
         let standbys = || self.all().filter(|(sid, ..)| *sid != holder.sid);
@@ -165,7 +170,8 @@ impl<'s> Candidates<'_, 's> {
                 LanReachability::Majority,
                 LanReachability::AdvertsOnly,
             ]),
-            // The report is also missing during a restart, which must not move a VIP between routed directors.
+            // The report is also missing during a restart, which must not move a VIP between routed
+            // directors.
             None if no_standby_reaches_holder => {
                 reporting(&[LanReachability::SomeHosts, LanReachability::Majority])
             }

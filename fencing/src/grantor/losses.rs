@@ -1,7 +1,7 @@
 //! Flap damping: a director that keeps losing a VIP group must wait before it preempts again.
 //!
-//! Every node counts losses from the applied state, so the counts survive a change of leader. The hold-down only
-//! applies to preemption. A free group always goes to the best candidate.
+//! Every node counts losses from the applied state, so the counts survive a change of leader. The
+//! hold-down only applies to preemption. A free group always goes to the best candidate.
 
 use crate::clock::LeaseInstant;
 use hamesh_raft::command::{FencingToken, GroupName, NodeId};
@@ -14,7 +14,8 @@ const TOLERATED_LOSSES: u32 = 3;
 /// The first hold-down. It doubles with each further loss.
 const MIN_HOLD_DOWN: Duration = Duration::from_secs(2);
 
-/// The recent losses per group and node. A count is forgotten after twice `max_hold_down` without a loss.
+/// The recent losses per group and node. A count is forgotten after twice `max_hold_down` without a
+/// loss.
 #[derive(Clone, Debug, Hash)]
 pub(super) struct LossHistory {
     max_hold_down: Duration,
@@ -46,9 +47,11 @@ impl LossHistory {
         }
     }
 
-    /// Counts each ended grant as a loss, unless the cause was a pin, a drain or a candidate with a higher priority.
+    /// Counts each ended grant as a loss, unless the cause was a pin, a drain or a candidate with a
+    /// higher priority.
     ///
-    /// The comparison uses the holder's priority at the time of the grant, so a flapping priority does cause losses.
+    /// The comparison uses the holder's priority at the time of the grant, so a flapping priority
+    /// does cause losses.
     pub(super) fn update(
         &mut self,
         now: LeaseInstant,

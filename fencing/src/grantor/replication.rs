@@ -26,7 +26,8 @@ pub(super) struct Replication {
     /// The nodes that respond to heartbeats, and the leader.
     pub(super) reachable: BTreeSet<NodeId>,
     progress: LogProgress,
-    /// Since when each follower has been unreachable, or has lacked committed entries without writing any.
+    /// Since when each follower has been unreachable, or has lacked committed entries without
+    /// writing any.
     waiting_since: BTreeMap<NodeId, LeaseInstant>,
     /// The indexes of pending entries, and when they were appended.
     uncommitted: VecDeque<(u64, LeaseInstant)>,
@@ -67,8 +68,8 @@ impl Replication {
         self.progress = progress;
     }
 
-    /// Extends timeouts while commits are slow. A follower that is as slow as the quorum has not failed, and it may
-    /// have to finish one flush before it starts the next.
+    /// Extends timeouts while commits are slow. A follower that is as slow as the quorum has not
+    /// failed, and it may have to finish one flush before it starts the next.
     pub(super) fn allowance(&self, now: LeaseInstant) -> Duration {
         let pending = self
             .uncommitted
@@ -90,7 +91,8 @@ impl Replication {
             .is_some_and(|since| now.since(*since) >= timeout)
     }
 
-    /// Whether a reachable follower lacks committed entries, so that [`Self::is_replicating`] can change over time.
+    /// Whether a reachable follower lacks committed entries, so that [`Self::is_replicating`] can
+    /// change over time.
     pub(super) fn has_lagging_follower(&self) -> bool {
         self.waiting_since
             .keys()

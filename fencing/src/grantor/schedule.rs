@@ -58,7 +58,8 @@ impl Schedule {
     }
 }
 
-/// The schedule only skips work that has no effect, so the model checker must not distinguish states by it.
+/// The schedule only skips work that has no effect, so the model checker must not distinguish
+/// states by it.
 impl Hash for Schedule {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }

@@ -161,7 +161,8 @@ impl Fixture {
         )
     }
 
-    /// Ticks at `millis`, delivers `replies` to any query about the first session, and returns the proposals.
+    /// Ticks at `millis`, delivers `replies` to any query about the first session, and returns the
+    /// proposals.
     fn tick(&mut self, millis: u64, replies: &[(u64, SessionActivity)]) -> Vec<Command> {
         self.now = at(millis);
         let mut actions = self

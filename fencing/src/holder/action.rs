@@ -12,8 +12,9 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An output of the holder. Safety depends on executing actions in order, also across calls.
 ///
-/// If [`Self::WriteRecord`], [`Self::Unclaim`] or [`Self::Amend`] fails, discard the remaining actions of the same call
-/// and report `Event::FencingFailed`. A failed [`Self::Claim`] must be undone, but cancels nothing.
+/// If [`Self::WriteRecord`], [`Self::Unclaim`] or [`Self::Amend`] fails, discard the remaining
+/// actions of the same call and report `Event::FencingFailed`. A failed [`Self::Claim`] must be
+/// undone, but cancels nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
     /// Send the renewal to these voters.
@@ -26,9 +27,11 @@ pub enum Action {
     WriteRecord(Option<LeaseRecord>),
     /// Start serving the group, then report `Event::Claimed` or `Event::ClaimFailed`.
     Claim(GroupName, FencingToken, GroupDefinition),
-    /// Change the addresses of a claimed group without interrupting those that remain. Success is not reported.
+    /// Change the addresses of a claimed group without interrupting those that remain. Success is
+    /// not reported.
     Amend(GroupName, FencingToken, GroupDefinition),
-    /// Withdraw the group's routes and hand over its connections, but keep serving it. [`Self::Unclaim`] follows.
+    /// Withdraw the group's routes and hand over its connections, but keep serving it.
+    /// [`Self::Unclaim`] follows.
     Withdraw(GroupName),
     /// Stop serving the group, then report `Event::Unclaimed`.
     Unclaim(GroupName, FencingToken),

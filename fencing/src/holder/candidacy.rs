@@ -7,7 +7,8 @@ use std::time::Duration;
 
 /// The longest wait after a failed claim before the director becomes a candidate again.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// The longest wait after a failed claim before the director preempts again. Each failed preemption is an outage.
+/// The longest wait after a failed claim before the director preempts again. Each failed preemption
+/// is an outage.
 pub const MAX_PREEMPTION_BACKOFF: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug, Hash)]

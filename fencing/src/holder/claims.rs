@@ -24,17 +24,20 @@ pub(super) const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Claims {
     groups: BTreeMap<GroupName, Claim>,
-    /// The contents of the lease record. A grant is added before its claim and removed before its Release is sent.
+    /// The contents of the lease record. A grant is added before its claim and removed before its
+    /// Release is sent.
     recorded_grants: BTreeSet<(GroupName, FencingToken)>,
     /// These tokens are never claimed again, because their Release may be committed at any time.
     released: BTreeSet<FencingToken>,
     /// The sender and token of each `TransferReady` message received.
     ready_transfers: BTreeSet<(NodeId, FencingToken)>,
-    /// The previous process may have released grants up to this token. `None` until the registration is applied.
+    /// The previous process may have released grants up to this token. `None` until the
+    /// registration is applied.
     registration_token: Option<FencingToken>,
     /// The applied index in the record that the session was resumed from.
     resumed_index: u64,
-    /// Until then, a resumed group is kept without a candidacy, because its VRRP instance may still be starting.
+    /// Until then, a resumed group is kept without a candidacy, because its VRRP instance may still
+    /// be starting.
     resume_deadline: Option<LeaseInstant>,
 }
 
@@ -43,7 +46,8 @@ struct Claim {
     token: FencingToken,
     step: Step,
     amendment: Option<Amendment>,
-    /// The next holder to request in the Release. This session requests itself when it only needs a newer token.
+    /// The next holder to request in the Release. This session requests itself when it only needs a
+    /// newer token.
     to: Option<SessionId>,
     /// When the Release was last proposed.
     proposed_at: Option<LeaseInstant>,
@@ -66,13 +70,15 @@ enum Step {
 
 /// A proposed change to the addresses of a held group.
 ///
-/// Removed addresses are closed before the proposal, and added ones are opened after it is applied. The other
-/// addresses are not interrupted, and the token stays the same.
+/// Removed addresses are closed before the proposal, and added ones are opened after it is applied.
+/// The other addresses are not interrupted, and the token stays the same.
 #[derive(Clone, Debug, Hash)]
 struct Amendment {
-    /// [`Grant::since`] at the time of the proposal. Once that changes, the proposal has been applied or is obsolete.
+    /// [`Grant::since`] at the time of the proposal. Once that changes, the proposal has been
+    /// applied or is obsolete.
     since: u64,
-    /// The addresses that stay open meanwhile. The list only shrinks, because any proposal may still be committed.
+    /// The addresses that stay open meanwhile. The list only shrinks, because any proposal may
+    /// still be committed.
     open: GroupDefinition,
     proposed_at: LeaseInstant,
 }
@@ -86,10 +92,11 @@ impl Claim {
         grants.any(|grant| grant.sid == sid && grant.token == self.token)
     }
 
-    /// The definition to amend a held group to: `wanted`, without the addresses that other groups hold.
+    /// The definition to amend a held group to: `wanted`, without the addresses that other groups
+    /// hold.
     ///
-    /// Returns `None` if nothing changes, or if the group must be released because its family or VRID changes or none
-    /// of its addresses would stay open.
+    /// Returns `None` if nothing changes, or if the group must be released because its family or
+    /// VRID changes or none of its addresses would stay open.
     fn amendment_target<'a>(
         &self,
         group: &str,
@@ -148,7 +155,8 @@ impl Claim {
         };
         if self.amendment.as_ref().is_none_or(is_due) {
             let (since, group) = (grant.since, group.clone());
-            // Repeated with every retry, so that a failure to close the addresses cancels the proposal.
+            // Repeated with every retry, so that a failure to close the addresses cancels the
+            // proposal.
             actions.push(Action::Amend(group.clone(), self.token, open.clone()));
             actions.push(Action::Propose(Command::Amend {
                 group,
@@ -190,7 +198,8 @@ fn intersection(one: &GroupDefinition, other: &GroupDefinition) -> GroupDefiniti
 }
 
 impl Claims {
-    /// For a session that this process opened. No earlier process can have released any of its grants.
+    /// For a session that this process opened. No earlier process can have released any of its
+    /// grants.
     pub(super) fn new(sid: SessionId) -> Self {
         Self {
             registration_token: Some(FencingToken(sid.0)),
@@ -221,8 +230,9 @@ impl Claims {
         }
     }
 
-    /// Whether the gate may be armed. Until the registration is applied, the log may still be replaying, so a resumed
-    /// grant that is missing from `state` can be neither extended nor considered lost.
+    /// Whether the gate may be armed. Until the registration is applied, the log may still be
+    /// replaying, so a resumed grant that is missing from `state` can be neither extended nor
+    /// considered lost.
     pub(super) fn may_arm(&self, sid: SessionId, state: &State) -> bool {
         let mut open = self
             .groups
@@ -237,7 +247,8 @@ impl Claims {
         applied >= self.resumed_index
     }
 
-    /// Notes that the state at `index` includes this process's registration. No earlier process has seen later grants.
+    /// Notes that the state at `index` includes this process's registration. No earlier process has
+    /// seen later grants.
     pub(super) fn set_registered(&mut self, index: u64, state: &State) {
         self.registration_token.get_or_insert(state.token_at(index));
     }
@@ -368,7 +379,8 @@ impl Claims {
         actions
     }
 
-    /// Unclaims the groups that `state` no longer grants to this session, and forgets completed releases.
+    /// Unclaims the groups that `state` no longer grants to this session, and forgets completed
+    /// releases.
     pub(super) fn unclaim_lost(
         &mut self,
         sid: SessionId,
@@ -395,7 +407,8 @@ impl Claims {
         });
     }
 
-    /// Claims or amends the granted groups that this director wants, and unclaims and releases the others.
+    /// Claims or amends the granted groups that this director wants, and unclaims and releases the
+    /// others.
     ///
     /// `record` supplies all fields of the lease record except its grants.
     pub(super) fn reconcile(
@@ -428,8 +441,8 @@ impl Claims {
                     .is_none_or(|successor| successor.sid == sid)
                 && has_possible_successor(group, sid, &grant.definition, state)
         };
-        // Routing daemons batch updates. A batch that an anycast VIP opens early would also carry the withdrawal of a
-        // routed VIP ahead of its successor's announcement.
+        // Routing daemons batch updates. A batch that an anycast VIP opens early would also carry
+        // the withdrawal of a routed VIP ahead of its successor's announcement.
         let any_awaits_successor = grants
             .iter()
             .any(|(group, grant)| awaits_successor(group, grant));
@@ -454,14 +467,15 @@ impl Claims {
             {
                 // A successor cannot amend the group until it has become the holder.
                 if state.holder(group) == Some(grant) {
-                    // The record's index must include an applied amendment, or the next process could compare its
-                    // configuration with the old addresses and release the group.
+                    // The record's index must include an applied amendment, or the next process
+                    // could compare its configuration with the old addresses and release the group.
                     record_changed |= claim
                         .amendment
                         .as_ref()
                         .is_some_and(|pending| pending.since != grant.since);
                     claims.extend(claim.amend(now, group, grant, target));
-                    // After a crash, the next process must not resume an address that another group may hold by then.
+                    // After a crash, the next process must not resume an address that another group
+                    // may hold by then.
                     let entry = (group.clone(), token);
                     record_changed |= if claim.is_removing_addresses(grant) {
                         self.recorded_grants.remove(&entry)
@@ -487,7 +501,8 @@ impl Claims {
                 .filter(|_| is_rerouted);
             match self.groups.get_mut(group) {
                 None => {
-                    // If the registration is overdue, no grant counts as fresh, so the group is released.
+                    // If the registration is overdue, no grant counts as fresh, so the group is
+                    // released.
                     let overdue = self
                         .resume_deadline
                         .is_some_and(|until| now.reached(until))
@@ -501,7 +516,8 @@ impl Claims {
                     } else {
                         Step::Releasing
                     };
-                    // A token that may have been released is exchanged for a newer one, which preserves a pin.
+                    // A token that may have been released is exchanged for a newer one, which
+                    // preserves a pin.
                     let to = candidacy.filter(|_| !fresh).map(|_| sid);
                     if step == Step::Claiming {
                         if free_slots == 0 {
@@ -536,7 +552,8 @@ impl Claims {
                         if is_resuming && !has_successor && !candidacies.contains_key(group) => {}
                     // Only a transfer interrupts a claim, because the kernel may be slow or hang.
                     Step::Claiming if !has_successor => {}
-                    // A resource that has seen a token of the overruled epoch would reject this one.
+                    // A resource that has seen a token of the overruled epoch would reject this
+                    // one.
                     Step::Held if candidacy.is_some() && state.is_superseded(token) => {
                         claim.step = Step::Unclaiming;
                         claim.to = Some(sid);
@@ -574,7 +591,8 @@ impl Claims {
             actions.push(self.write_record(record));
         }
         actions.extend(claims);
-        // A stop releases all groups at once by closing the session, unless a withdrawal would keep the others down.
+        // A stop releases all groups at once by closing the session, unless a withdrawal would keep
+        // the others down.
         let is_withdrawing = || {
             self.groups
                 .values()
@@ -585,7 +603,8 @@ impl Claims {
         }
     }
 
-    /// The grants that this session may serve: as the holder, or as the successor after `TransferReady`.
+    /// The grants that this session may serve: as the holder, or as the successor after
+    /// `TransferReady`.
     fn usable_grants<'a>(
         &self,
         sid: SessionId,
@@ -633,7 +652,8 @@ impl Claims {
             .collect()
     }
 
-    /// The releases and priority changes of this session's groups that the applied state does not show yet.
+    /// The releases and priority changes of this session's groups that the applied state does not
+    /// show yet.
     pub(super) fn unapplied(
         &self,
         sid: SessionId,
@@ -673,7 +693,8 @@ impl Claims {
 
     /// Proposes each pending Release until it is applied.
     ///
-    /// Every attempt first writes the record without the released grants, because an earlier write may have failed.
+    /// Every attempt first writes the record without the released grants, because an earlier write
+    /// may have failed.
     fn propose_releases(
         &mut self,
         now: LeaseInstant,

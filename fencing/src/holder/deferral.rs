@@ -1,7 +1,8 @@
 //! Returns each group to its previous holder after a loss of the quorum.
 //!
-//! All leases end together then, and the first candidate to open a new session would receive every group. A director
-//! whose lease has expired therefore defers its candidacy for the groups that other directors held.
+//! All leases end together then, and the first candidate to open a new session would receive every
+//! group. A director whose lease has expired therefore defers its candidacy for the groups that
+//! other directors held.
 
 use crate::clock::LeaseInstant;
 use hamesh_raft::command::{GroupName, NodeId};
@@ -9,8 +10,8 @@ use hamesh_raft::state::State;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The delay is one lease, within these limits. If only this director had lost its lease and the holder crashes next,
-/// the failover then stays within one lease plus 0.5 s.
+/// The delay is one lease, within these limits. If only this director had lost its lease and the
+/// holder crashes next, the failover then stays within one lease plus 0.5 s.
 const MIN_DELAY: Duration = Duration::from_millis(400);
 const MAX_DELAY: Duration = Duration::from_secs(1);
 
@@ -21,12 +22,14 @@ pub(super) struct Deferral {
     has_expired: bool,
     /// `None` until the next session opens.
     until: Option<LeaseInstant>,
-    /// The applied log index when this director lost groups of its own, until the next session of any director.
+    /// The applied log index when this director lost groups of its own, until the next session of
+    /// any director.
     lost_index: Option<u64>,
 }
 
 impl Deferral {
-    /// Notes that the lease of `node` has expired. `state` is the applied state at the log index `applied`.
+    /// Notes that the lease of `node` has expired. `state` is the applied state at the log index
+    /// `applied`.
     pub(super) fn on_lease_expired(
         &mut self,
         now: LeaseInstant,
@@ -81,7 +84,8 @@ impl Deferral {
         }
     }
 
-    /// Returns true, once per loss, when another director has opened a session and is now waiting for this one.
+    /// Returns true, once per loss, when another director has opened a session and is now waiting
+    /// for this one.
     pub(super) fn take_waiting_peer(&mut self, node: NodeId, state: &State) -> bool {
         let Some(lost_index) = self.lost_index else {
             return false;

@@ -1,8 +1,8 @@
 //! Lengthens the lease of a director that keeps losing it.
 //!
-//! Some faults follow a VIP, such as a flood or a notify script that reloads the firewall. A failover does not help
-//! against them, but a lease that outlasts them does. The argument is under "Longer leases" in the
-//! [crate documentation](crate).
+//! Some faults follow a VIP, such as a flood or a notify script that reloads the firewall. A
+//! failover does not help against them, but a lease that outlasts them does. The argument is under
+//! "Longer leases" in the [crate documentation](crate).
 
 use super::renewals::LeaseTiming;
 use crate::clock::{LeaseInstant, promise_duration};
@@ -14,17 +14,19 @@ pub const MAX_LENGTHENED_TTL: Duration = Duration::from_secs(8);
 /// Every step costs another outage, so the steps are large.
 const GROWTH_FACTOR: u32 = 4;
 
-/// The longest promise that any session of the cluster can have, including a session that `state` does not show yet.
+/// The longest promise that any session of the cluster can have, including a session that `state`
+/// does not show yet.
 ///
-/// `configured_ttl` and `has_power_fencing` come from the local configuration. `close_delay` is as for
-/// [`promise_duration`].
+/// `configured_ttl` and `has_power_fencing` come from the local configuration. `close_delay` is as
+/// for [`promise_duration`].
 pub fn longest_promise(
     state: &State,
     configured_ttl: Duration,
     has_power_fencing: bool,
     close_delay: Duration,
 ) -> Duration {
-    // Only a pair that takes over by itself requires that no third member has joined without this node's knowledge.
+    // Only a pair that takes over by itself requires that no third member has joined without this
+    // node's knowledge.
     let is_fixed = (has_power_fencing || state.tie_breaker.is_some()) && has_fixed_lease(state);
     let unseen_ttl = if is_fixed {
         configured_ttl
@@ -35,7 +37,8 @@ pub fn longest_promise(
     known.fold(promise_duration(unseen_ttl, close_delay), Ord::max)
 }
 
-/// A pair's takeover waits for the longest lease. Its only voter renews without the network, so a VIP settles there.
+/// A pair's takeover waits for the longest lease. Its only voter renews without the network, so a
+/// VIP settles there.
 fn has_fixed_lease(state: &State) -> bool {
     state.members.len() <= 2
 }
@@ -44,12 +47,14 @@ fn has_fixed_lease(state: &State) -> bool {
 #[derive(Clone, Debug, Hash)]
 pub(super) struct LeaseBackoff {
     configured: LeaseTiming,
-    /// How long a long lease outlasts the last stall. Losses are remembered for twice this time. Zero disables both.
+    /// How long a long lease outlasts the last stall. Losses are remembered for twice this time.
+    /// Zero disables both.
     damping: Duration,
     next_ttl: Duration,
     /// When the lease was lost, until the next session opens.
     lost_at: Option<LeaseInstant>,
-    /// The last loss, the start of a long lease, or the last delay that the configured lease might not have survived.
+    /// The last loss, the start of a long lease, or the last delay that the configured lease might
+    /// not have survived.
     stalled_at: Option<LeaseInstant>,
 }
 
@@ -85,7 +90,8 @@ impl LeaseBackoff {
 
     /// The timing to request in an `OpenSession`.
     pub(super) fn next_timing(&mut self, now: LeaseInstant, state: &State) -> LeaseTiming {
-        // No lease would have outlasted this outage, and a longer one would only have delayed the failover.
+        // No lease would have outlasted this outage, and a longer one would only have delayed the
+        // failover.
         if self
             .lost_at
             .is_some_and(|at| now.since(at) > MAX_LENGTHENED_TTL)
@@ -138,7 +144,8 @@ impl LeaseBackoff {
     }
 }
 
-/// The longest lengthened lease among the sessions that hold groups, or zero. Their successor will need it too.
+/// The longest lengthened lease among the sessions that hold groups, or zero. Their successor will
+/// need it too.
 fn lengthened_ttl_of_holders(state: &State) -> Duration {
     let lengthened = state
         .sessions

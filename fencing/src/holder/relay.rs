@@ -1,18 +1,22 @@
-//! Paces the proposals that a holder repeats over the lease port when it is cut off from the Raft log.
+//! Paces the proposals that a holder repeats over the lease port when it is cut off from the Raft
+//! log.
 
 use crate::clock::LeaseInstant;
 use crate::message::RelayedProposal;
 use hamesh_raft::codec::{LEVELS, WIRE};
 use std::time::Duration;
 
-/// How long proposals stay unapplied before they are relayed, and the pause between two passes over them.
+/// How long proposals stay unapplied before they are relayed, and the pause between two passes over
+/// them.
 const RELAY_DELAY: Duration = Duration::from_millis(250);
 /// The time between two datagrams of one pass.
 const BATCH_INTERVAL: Duration = Duration::from_millis(40);
-/// A batch ends once it has this many bytes. A full datagram would displace a renewal from the send queue.
+/// A batch ends once it has this many bytes. A full datagram would displace a renewal from the send
+/// queue.
 const BATCH_BYTES: usize = 256;
 
-/// Cycles through the unapplied proposals, because a holder without the log cannot see which ones took effect.
+/// Cycles through the unapplied proposals, because a holder without the log cannot see which ones
+/// took effect.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct RelayTimer {
     due: Option<LeaseInstant>,

@@ -12,7 +12,8 @@ use std::time::Duration;
 pub struct LeaseTiming {
     /// How long a renewal is valid, counted from its transmission.
     pub ttl: Duration,
-    /// How long voters wait after a renewal before the session may expire. See [`crate::clock::promise_duration`].
+    /// How long voters wait after a renewal before the session may expire. See
+    /// [`crate::clock::promise_duration`].
     pub promise: Duration,
     /// The time between successful renewals.
     pub renew_interval: Duration,
@@ -67,7 +68,8 @@ impl Renewals {
         self.stopped
     }
 
-    /// Ends the lease at `limit` at the latest, so that the next renewal of a shorter lease counts as an extension.
+    /// Ends the lease at `limit` at the latest, so that the next renewal of a shorter lease counts
+    /// as an extension.
     pub(super) fn limit_deadline(&mut self, limit: LeaseInstant) {
         self.deadline = self.deadline.map(|deadline| deadline.earlier(limit));
     }
@@ -88,7 +90,8 @@ impl Renewals {
             .reduce(LeaseInstant::earlier)
     }
 
-    /// Returns the sequence number of a new renewal, if one is due. `now` must be read before it is sent.
+    /// Returns the sequence number of a new renewal, if one is due. `now` must be read before it is
+    /// sent.
     pub(super) fn poll_transmit(&mut self, now: LeaseInstant, interval: Duration) -> Option<u64> {
         if self.stopped || !now.reached(self.next_send?) {
             return None;
@@ -106,7 +109,8 @@ impl Renewals {
         Some(self.seq)
     }
 
-    /// The recipients of a renewal. The `local` membership may be older than the acknowledged one, so both are used.
+    /// The recipients of a renewal. The `local` membership may be older than the acknowledged one,
+    /// so both are used.
     pub(super) fn voters(&self, local: &Membership) -> BTreeSet<NodeId> {
         local
             .voters()
@@ -158,8 +162,9 @@ impl Renewals {
         {
             return None;
         }
-        // After the first quorum, report `acted_index` at once. The leader fences a session that does not report its
-        // grants, and the process may be restarted again before the next regular renewal.
+        // After the first quorum, report `acted_index` at once. The leader fences a session that
+        // does not report its grants, and the process may be restarted again before the next
+        // regular renewal.
         self.next_send = Some(if self.deadline.is_none() {
             now
         } else {

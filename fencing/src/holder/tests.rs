@@ -203,7 +203,8 @@ fn lease_starts_at_transmission_and_needs_a_quorum_of_one_membership() {
     );
 }
 
-/// Otherwise a holder that restarts twice in quick succession would be fenced for ignoring its grants.
+/// Otherwise a holder that restarts twice in quick succession would be fenced for ignoring its
+/// grants.
 #[test]
 fn first_quorum_triggers_renewal_with_acted_index() {
     let mut fixture = Fixture::new();

@@ -1,8 +1,10 @@
-//! The part of base2histogram's interface that openraft compiles against, without an implementation.
+//! The part of base2histogram's interface that openraft compiles against, without an
+//! implementation.
 //!
-//! openraft 0.10.0-alpha.37 fills histograms even when its `runtime-stats` feature is off and nothing can read them.
-//! base2histogram then builds 25 MiB of lookup tables, which is more than all other memory of an idle node.
-//! openraft 0.10.2 has no such histograms, so delete this crate with that upgrade.
+//! openraft 0.10.0-alpha.37 fills histograms even when its `runtime-stats` feature is off and
+//! nothing can read them. base2histogram then builds 25 MiB of lookup tables, which is more than
+//! all other memory of an idle node. openraft 0.10.2 has no such histograms, so delete this crate
+//! with that upgrade.
 
 use std::marker::PhantomData;
 

@@ -75,7 +75,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             callback.io_completed(Ok(()));
             return Ok(());
         };
-        // Notify the observer first: entries can be replicated and committed as soon as they are readable.
+        // Notify the observer first: entries can be replicated and committed as soon as they are
+        // readable.
         let generation = self.notifier.appended(&entries);
         let notifier = self.notifier.clone();
         let done = move |result: Result<(), StoreError>| {

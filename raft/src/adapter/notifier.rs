@@ -6,7 +6,8 @@ use crate::observer::{ClusterView, LogObserver};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// Serialises calls to the observer. The log, the disk writer and the state machine run on different threads.
+/// Serialises calls to the observer. The log, the disk writer and the state machine run on
+/// different threads.
 pub(crate) struct LogNotifier {
     observer: Arc<dyn LogObserver>,
     views: watch::Sender<ClusterView>,
@@ -63,8 +64,8 @@ impl LogNotifier {
         LogGeneration(inner.generation)
     }
 
-    /// Reports a flush up to `index`, unless the log has been truncated since `generation`. In that case `index` may
-    /// now refer to another entry, which is not durable yet.
+    /// Reports a flush up to `index`, unless the log has been truncated since `generation`. In that
+    /// case `index` may now refer to another entry, which is not durable yet.
     pub(crate) fn flushed(&self, generation: LogGeneration, index: u64) {
         let inner = self.inner();
         if inner.generation == generation.0 {
@@ -185,7 +186,8 @@ mod tests {
         assert_eq!(views.borrow().effective, voters(2, 2));
         notifier.truncated(2);
         assert_eq!(views.borrow().effective, applied.membership);
-        // openraft reports no truncation when a snapshot replaces a shorter log with uncommitted entries.
+        // openraft reports no truncation when a snapshot replaces a shorter log with uncommitted
+        // entries.
         notifier.appended(&[LogEntry {
             payload: EntryPayload::Membership(voters(2, 2)),
             ..blank(2)

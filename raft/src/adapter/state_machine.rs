@@ -30,8 +30,8 @@ pub(crate) struct SnapshotBuilder {
 }
 
 impl StateMachine {
-    /// Loads the last snapshot and replays the committed entries after it. Then reports to the observer the unapplied
-    /// entries, the flushed index and the state, in that order.
+    /// Loads the last snapshot and replays the committed entries after it. Then reports to the
+    /// observer the unapplied entries, the flushed index and the state, in that order.
     pub(crate) fn restore(store: Store, notifier: Arc<LogNotifier>) -> Self {
         let current = store
             .snapshot()

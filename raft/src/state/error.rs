@@ -3,7 +3,8 @@
 use crate::command::{FencingToken, GroupName, Role};
 use std::net::IpAddr;
 
-/// A precondition of a command does not hold, so the state is unchanged. Nodes and their sessions appear by node name.
+/// A precondition of a command does not hold, so the state is unchanged. Nodes and their sessions
+/// appear by node name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum CommandError {

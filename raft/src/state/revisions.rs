@@ -8,7 +8,8 @@ use std::sync::Arc;
 /// Older revisions are forgotten, except the last confirmed one.
 const MAX_REVISIONS: usize = 16;
 
-/// The most recent revisions, oldest first. Only the last one can be pending. Successive states share the list.
+/// The most recent revisions, oldest first. Only the last one can be pending. Successive states
+/// share the list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Revisions(Arc<Vec<Revision>>);
 

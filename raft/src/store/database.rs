@@ -1,7 +1,7 @@
 //! The layout of the redb file, and the functions that open, load and modify it.
 //!
-//! The file has the highest format level that any of its entries or snapshots has named. The transaction that raises it
-//! converts all records, so a later build need not read older versions.
+//! The file has the highest format level that any of its entries or snapshots has named. The
+//! transaction that raises it converts all records, so a later build need not read older versions.
 
 use super::error::StoreError;
 use crate::codec::{self, DecodeError, FIRST_LEVEL, FormatLevel, LEVELS};
@@ -141,8 +141,9 @@ pub(super) fn commit(
     transaction
         .set_durability(Durability::Immediate)
         .map_err(|error| redb::Error::Corrupted(error.to_string()))?;
-    // With a one-phase commit, redb treats a corrupt last transaction as a torn write and rolls it back. That would
-    // silently lose an acknowledged vote or entry. With two phases, it reports the corruption.
+    // With a one-phase commit, redb treats a corrupt last transaction as a torn write and rolls it
+    // back. That would silently lose an acknowledged vote or entry. With two phases, it reports the
+    // corruption.
     transaction.set_two_phase_commit(true);
     {
         let mut log = transaction.open_table(LOG)?;

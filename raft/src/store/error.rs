@@ -17,7 +17,8 @@ pub enum StoreError {
     /// Another process holds the file lock.
     #[error("{} is in use by another process", path.display())]
     InUse { path: PathBuf },
-    /// The record `key` is corrupt, so the node must not vote. The key `file` stands for the database structure.
+    /// The record `key` is corrupt, so the node must not vote. The key `file` stands for the
+    /// database structure.
     #[error("{} is corrupt at `{key}`: {reason}", path.display())]
     Corrupt {
         path: PathBuf,

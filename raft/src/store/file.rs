@@ -1,7 +1,8 @@
 //! The file that holds the database, and the space that is reserved for it.
 //!
-//! Blocks beyond the end of the file are allocated in advance, so that writes succeed on a full file system. A
-//! copy-on-write file system needs new blocks for every write, and cannot guarantee that.
+//! Blocks beyond the end of the file are allocated in advance, so that writes succeed on a full
+//! file system. A copy-on-write file system needs new blocks for every write, and cannot guarantee
+//! that.
 
 use super::database;
 use super::error::StoreError;
@@ -27,7 +28,8 @@ pub(crate) trait Medium: Send + 'static {
     fn reserve_space(&self) -> Option<DiskSpace>;
 }
 
-/// An open file with an exclusive lock. The lock lasts while the database is reopened after an error.
+/// An open file with an exclusive lock. The lock lasts while the database is reopened after an
+/// error.
 pub(super) struct StoreFile {
     path: PathBuf,
     file: Arc<File>,
@@ -71,7 +73,8 @@ impl Drop for StoreFile {
     }
 }
 
-/// Renames the file at `path` to `new_path`, and frees its reserved space for the file that replaces it.
+/// Renames the file at `path` to `new_path`, and frees its reserved space for the file that
+/// replaces it.
 pub(super) fn set_aside(path: &Path, new_path: &Path) -> Result<(), StoreError> {
     let io = |error| StoreError::io(new_path, error);
     std::fs::rename(path, new_path).map_err(io)?;
@@ -150,7 +153,8 @@ fn space(file: &File) -> Option<DiskSpace> {
 #[derive(Debug)]
 struct ReservingBackend {
     file: Arc<File>,
-    /// The length that redb has set. The file may be longer, which redb accepts when it opens the file.
+    /// The length that redb has set. The file may be longer, which redb accepts when it opens the
+    /// file.
     length: AtomicU64,
 }
 

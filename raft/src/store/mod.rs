@@ -1,7 +1,8 @@
 //! Durable storage for the Raft log, the vote, the snapshot and the node's incarnation.
 //!
-//! Snapshots keep the log small, so the whole file is loaded at startup. This also detects corruption early. Reads are
-//! then served from memory, while one thread writes the changes to disk in order.
+//! Snapshots keep the log small, so the whole file is loaded at startup. This also detects
+//! corruption early. Reads are then served from memory, while one thread writes the changes to disk
+//! in order.
 
 mod database;
 mod error;
@@ -49,7 +50,8 @@ impl Store {
         Self::load(StoreFile::lock(dir, &path)?, path)
     }
 
-    /// Moves the file in `dir` to `new_path`, so that [`Self::open`] creates an empty one. The store must not be open.
+    /// Moves the file in `dir` to `new_path`, so that [`Self::open`] creates an empty one. The
+    /// store must not be open.
     pub fn set_aside(dir: &Path, new_path: &Path) -> Result<(), StoreError> {
         file::set_aside(&dir.join(FILE), new_path)
     }
@@ -72,8 +74,8 @@ impl Store {
         })
     }
 
-    /// Atomically replaces the log with `state` at log index `index`, and blocks until that is durable. Raft must not
-    /// be running.
+    /// Atomically replaces the log with `state` at log index `index`, and blocks until that is
+    /// durable. Raft must not be running.
     ///
     /// `voter` gets the only vote, and the other members of `state` become learners.
     ///
@@ -130,9 +132,11 @@ impl Store {
         })
     }
 
-    /// Returns the index of the last entry and the state after it, for use while Raft is not running.
+    /// Returns the index of the last entry and the state after it, for use while Raft is not
+    /// running.
     ///
-    /// This includes the entries that are not known to be committed, because the leader may have committed them.
+    /// This includes the entries that are not known to be committed, because the leader may have
+    /// committed them.
     pub fn latest_state(&self) -> (u64, State) {
         let snapshot = self.snapshot().unwrap_or_default();
         let entries = self.entries(snapshot.last.map_or(0, |last| last.index + 1)..);
@@ -174,7 +178,8 @@ impl Store {
             .unwrap_or_default()
     }
 
-    /// Returns the format level of the file, including queued writes. Only a build that supports it can open the file.
+    /// Returns the format level of the file, including queued writes. Only a build that supports it
+    /// can open the file.
     pub fn format_level(&self) -> FormatLevel {
         self.contents().level
     }
@@ -211,7 +216,8 @@ impl Store {
         self.contents().status
     }
 
-    /// Stores the status, and blocks until it is durable. While Raft runs, call [`crate::Raft::abandon_log`] first.
+    /// Stores the status, and blocks until it is durable. While Raft runs, call
+    /// [`crate::Raft::abandon_log`] first.
     pub fn save_status(&self, status: LogStatus) -> Result<(), StoreError> {
         self.write_and_wait(|contents, done| {
             contents.status = status;
@@ -231,7 +237,8 @@ impl Store {
 
     /// Discards the log, and blocks until that is durable. Raft must not be running.
     ///
-    /// A [demoted](LogStatus::Demoted) node can follow the leader again afterwards. Any other node must be demoted first.
+    /// A [demoted](LogStatus::Demoted) node can follow the leader again afterwards. Any other node
+    /// must be demoted first.
     pub fn clear(&self) -> Result<(), StoreError> {
         self.write_and_wait(|contents, done| {
             let (vote, status) = match contents.status {
@@ -327,7 +334,8 @@ impl Store {
         self.inner.writer.close().await;
     }
 
-    /// Returns the state of the last snapshot and the committed entries after it, for use while Raft is not running.
+    /// Returns the state of the last snapshot and the committed entries after it, for use while
+    /// Raft is not running.
     pub fn history(&self) -> (Arc<State>, Vec<LogEntry>) {
         let (state, first) = match self.snapshot() {
             Some(snapshot) => (
@@ -441,7 +449,8 @@ impl Store {
             return self.queue(&mut contents, Write::Vote(vote, done));
         }
 
-        // Only `committed` has changed, which promises nothing. A flush of its own would prolong every election.
+        // Only `committed` has changed, which promises nothing. A flush of its own would prolong
+        // every election.
         self.queue(&mut contents, Write::Elected(vote));
         drop(contents);
         done(Ok(()));
@@ -462,7 +471,8 @@ impl Store {
         self.contents().snapshot.clone()
     }
 
-    /// Replaces the stored snapshot unless that is newer: the entries between the two may already be purged.
+    /// Replaces the stored snapshot unless that is newer: the entries between the two may already
+    /// be purged.
     pub(crate) fn save_snapshot(&self, snapshot: Arc<Snapshot>, done: FlushCallback) {
         let mut contents = self.contents();
         let index = |snapshot: &Snapshot| snapshot.last.map(|last| last.index);

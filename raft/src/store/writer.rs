@@ -1,7 +1,8 @@
 //! The thread that writes the store to disk.
 //!
-//! It commits the queued writes in one transaction and then calls their callbacks, both in queue order. If that fails,
-//! it reopens the database and repeats the transaction until it succeeds. To Raft, a failed disk is thus a slow one.
+//! It commits the queued writes in one transaction and then calls their callbacks, both in queue
+//! order. If that fails, it reopens the database and repeats the transaction until it succeeds. To
+//! Raft, a failed disk is thus a slow one.
 
 use super::database::{FlushCallback, Write, commit};
 use super::error::StoreError;
@@ -20,7 +21,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tracing::{debug, error, info};
 
-/// The maximum number of writes that are added to a transaction at once. This bounds the latency of the first one.
+/// The maximum number of writes that are added to a transaction at once. This bounds the latency of
+/// the first one.
 const MAX_BATCH: usize = 256;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -134,7 +136,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The state of the thread.
 struct Worker {
-    /// `None` after a failed write. It is declared first, so that it is closed before `medium` releases its lock.
+    /// `None` after a failed write. It is declared first, so that it is closed before `medium`
+    /// releases its lock.
     database: Option<Database>,
     medium: Box<dyn Medium>,
     path: PathBuf,
@@ -184,7 +187,8 @@ impl Worker {
         }
     }
 
-    /// Extends the batch. Waits for the first write, or after a failure for the next retry, until `deadline`.
+    /// Extends the batch. Waits for the first write, or after a failure for the next retry, until
+    /// `deadline`.
     fn receive(&mut self, writes: &Receiver<Write>, deadline: Instant) {
         let mut received = 0;
         while received < MAX_BATCH || self.database.is_none() {
@@ -225,8 +229,9 @@ impl Worker {
         result
     }
 
-    /// A failed transaction may have reached the disk. Repeating it is harmless, because each write only sets or
-    /// removes records. Opening rewrites and flushes the header, the only page whose state the failure left unknown.
+    /// A failed transaction may have reached the disk. Repeating it is harmless, because each write
+    /// only sets or removes records. Opening rewrites and flushes the header, the only page whose
+    /// state the failure left unknown.
     fn commit(&mut self) -> Result<(), StoreError> {
         let database = match self.database.take() {
             Some(database) => database,

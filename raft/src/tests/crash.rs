@@ -16,7 +16,8 @@ use std::time::Duration;
 const DIR: &str = "HAMESH_RAFT_CRASH_DIR";
 const RUNS: u64 = 30;
 
-/// The process that [`run_and_kill`] starts. It proposes commands in a loop and prints each acknowledgement.
+/// The process that [`run_and_kill`] starts. It proposes commands in a loop and prints each
+/// acknowledgement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn child() {
     let Ok(dir) = std::env::var(DIR) else { return };
@@ -62,7 +63,8 @@ async fn child() {
     tokio::time::sleep(Duration::from_secs(20)).await;
 }
 
-/// Kills the child `lifetime` after its first report. Returns its reports, each a keyword and two numbers.
+/// Kills the child `lifetime` after its first report. Returns its reports, each a keyword and two
+/// numbers.
 fn run_and_kill(dir: &Path, lifetime: Duration) -> Vec<(String, u64, u64)> {
     let mut child = Process::new(std::env::current_exe().unwrap())
         .args([

@@ -13,7 +13,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TempStoreBuil
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
-        // The suite writes logs that no real cluster produces, so the checks of `Recorder` would fail.
+        // The suite writes logs that no real cluster produces, so the checks of `Recorder` would
+        // fail.
         let notifier = Arc::new(LogNotifier::new(Arc::new(super::NoopObserver)));
         let machine = StateMachine::restore(store.clone(), notifier.clone());
         Ok((dir, LogStore { store, notifier }, machine))

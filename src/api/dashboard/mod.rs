@@ -1,10 +1,12 @@
-//! The web dashboard: static files that are embedded in the binary. `assets/app.js` is the entry point.
+//! The web dashboard: static files that are embedded in the binary. `assets/app.js` is the entry
+//! point.
 
 use axum::Router;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::routing::get;
 
-/// Allows only the daemon's own files and API. Trusted Types make the browser reject `innerHTML` and similar sinks.
+/// Allows only the daemon's own files and API. Trusted Types make the browser reject `innerHTML`
+/// and similar sinks.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 

@@ -1,7 +1,7 @@
 //! Writes metric families with the Prometheus exporter's formatter.
 //!
-//! A page can have over 100,000 samples, all taken from one snapshot. They bypass the exporter's registry, which would
-//! first allocate all series.
+//! A page can have over 100,000 samples, all taken from one snapshot. They bypass the exporter's
+//! registry, which would first allocate all series.
 
 use crate::model::histogram::Histogram;
 use metrics::{Key, Label};
@@ -17,7 +17,8 @@ type LabelValues<'a, const N: usize> = [&'a dyn Display; N];
 #[derive(Default)]
 pub(super) struct Page(String);
 
-/// A metric with `N` labels. It borrows the page, because the samples of a family must be consecutive.
+/// A metric with `N` labels. It borrows the page, because the samples of a family must be
+/// consecutive.
 pub(super) struct Family<'a, const N: usize> {
     output: &'a mut String,
     name: &'static str,

@@ -1,4 +1,5 @@
-//! Renders a [`Status`] as Prometheus metrics. All metrics are defined here, and listed in the manual's `monitoring.md`.
+//! Renders a [`Status`] as Prometheus metrics. All metrics are defined here, and listed in the
+//! manual's `monitoring.md`.
 
 mod exposition;
 

@@ -25,7 +25,8 @@ use utoipa::IntoParams;
 /// JSON escapes can double the size of a valid text. The rest leaves room for the other fields.
 const MAX_CHANGE_BYTES: usize = 3 * MAX_TEXT_BYTES;
 
-/// An operator on the admin socket. `cluster.toml` can contain secrets, and names scripts that run as root.
+/// An operator on the admin socket. `cluster.toml` can contain secrets, and names scripts that run
+/// as root.
 pub(super) struct LocalOperator(Peer);
 
 impl FromRequestParts<Api> for LocalOperator {
@@ -91,7 +92,8 @@ pub(super) async fn get_config(
     }))
 }
 
-/// Validates a `cluster.toml` on all reachable directors, and commits it as a pending revision. Not permitted over TCP.
+/// Validates a `cluster.toml` on all reachable directors, and commits it as a pending revision. Not
+/// permitted over TCP.
 #[utoipa::path(
     post,
     path = "/v1/config",

@@ -23,7 +23,8 @@ pub(in crate::api) struct Api {
     pub readiness: Renderer,
     /// Renders only the survey, which can wait for unresponsive peers. The listeners share it.
     pub surveys: Renderer,
-    /// Renders all other pages. Each listener has its own, so that TCP clients cannot delay the command line.
+    /// Renders all other pages. Each listener has its own, so that TCP clients cannot delay the
+    /// command line.
     pub summaries: Renderer,
     /// Has a permit for each event stream that can still be opened.
     pub streams: Arc<Semaphore>,
@@ -38,7 +39,8 @@ impl Api {
         &self.collector.history
     }
 
-    /// Succeeds if this node or another one has a VIP of this name. This is much cheaper than a status.
+    /// Succeeds if this node or another one has a VIP of this name. This is much cheaper than a
+    /// status.
     pub(super) fn find_vip(&self, name: &str) -> Result<(), NotFound> {
         let (config, state) = (
             self.config(),

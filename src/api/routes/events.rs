@@ -49,7 +49,8 @@ pub(super) struct EventParameters {
 }
 
 impl EventParameters {
-    /// Fails if `vip` is neither a VIP, nor a sync group, nor a removed VIP that is still in the history.
+    /// Fails if `vip` is neither a VIP, nor a sync group, nor a removed VIP that is still in the
+    /// history.
     fn into_filter(self, api: &Api) -> Result<EventFilter, ApiError> {
         let Self {
             since,
@@ -108,8 +109,8 @@ pub(super) async fn list_events(
 
 /// Sends events as they arrive, until the daemon stops or restarts.
 ///
-/// Each server-sent event has the `sequence` as its ID and an `Event` as its data. Past events are sent first if the
-/// request has `since`, `after` or `Last-Event-ID`.
+/// Each server-sent event has the `sequence` as its ID and an `Event` as its data. Past events are
+/// sent first if the request has `since`, `after` or `Last-Event-ID`.
 #[utoipa::path(
     get,
     path = "/v1/events/stream",
@@ -162,8 +163,8 @@ pub(super) async fn stream_events(
         .into_response())
 }
 
-/// Returns the sequence after which the stream starts, and the stream. A slow client needs no queue: the stream reads
-/// the history when it is polled.
+/// Returns the sequence after which the stream starts, and the stream. A slow client needs no
+/// queue: the stream reads the history when it is polled.
 fn follow(history: History, mut filter: EventFilter) -> (u64, impl Stream<Item = Arc<Event>>) {
     let mut sequences = history.subscribe();
     let newest = *sequences.borrow();

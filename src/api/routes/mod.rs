@@ -206,7 +206,8 @@ mod tests {
                 422,
                 "unknown field `now`",
             ),
-            // A form on another site can send only such types without the browser asking for permission first.
+            // A form on another site can send only such types without the browser asking for
+            // permission first.
             (
                 "POST",
                 "/command",

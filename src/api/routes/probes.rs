@@ -1,4 +1,5 @@
-//! The health URLs for load balancers and supervisors. They never wait for the pages of other clients.
+//! The health URLs for load balancers and supervisors. They never wait for the pages of other
+//! clients.
 
 use super::context::{Api, NoParameters};
 use crate::api::error::{ApiError, ErrorResponse};

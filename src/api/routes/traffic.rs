@@ -22,7 +22,8 @@ static MESH_REQUESTS: Semaphore = Semaphore::const_new(4);
 
 #[derive(Serialize, ToSchema)]
 pub(super) struct ServiceTraffic {
-    /// The nodes that hold a lease for the service's VIP. For a service without a VIP, every director.
+    /// The nodes that hold a lease for the service's VIP. For a service without a VIP, every
+    /// director.
     nodes: Vec<NodeTraffic>,
 }
 

@@ -31,7 +31,8 @@ pub struct StatusArgs {
     /// Also exit with 1 if the cluster is degraded.
     #[arg(long)]
     check: bool,
-    /// First wait until the daemon responds and all VIPs are served, or with --check until the cluster is healthy.
+    /// First wait until the daemon responds and all VIPs are served, or with --check until the
+    /// cluster is healthy.
     #[arg(long, value_name = "TIMEOUT", num_args = 0..=1, require_equals = true, default_missing_value = "60s")]
     wait: Option<humantime::Duration>,
     /// Print the status again whenever it changes, until interrupted.
@@ -60,7 +61,8 @@ impl StatusArgs {
 
     fn fetch(&self, client: &Client) -> Result<Status, Failure> {
         let summary = client.summary()?;
-        // The list of all real servers can take much longer than the summary, which has shown that the daemon runs.
+        // The list of all real servers can take much longer than the summary, which has shown that
+        // the daemon runs.
         if self.query.json && !summary.services.is_empty() {
             self.query.daemon.client()?.status()
         } else {
@@ -157,7 +159,8 @@ impl StatusArgs {
     }
 }
 
-/// Keeps the lines that fit a terminal, so that the first line does not scroll away. The cursor needs the last row.
+/// Keeps the lines that fit a terminal, so that the first line does not scroll away. The cursor
+/// needs the last row.
 fn crop(frame: &str, columns: usize, rows: usize) -> String {
     let mut used = 0;
     let lines = frame.lines().take_while(|line| {

@@ -1,4 +1,5 @@
-//! The text of `hamesh status`. Long reasons go below the tables, so that the tables fit a terminal.
+//! The text of `hamesh status`. Long reasons go below the tables, so that the tables fit a
+//! terminal.
 
 use crate::api::status::{
     ClusterFormats, ClusterStatus, Guarantee, Health, NodeStatus, Status, VipStatus,
@@ -323,7 +324,8 @@ fn with_priority(vip: &VipStatus, node: &str) -> String {
     )
 }
 
-/// Lists `shown` items and counts the others, as in `a, b, 3 more`. Returns `None` if there are no items.
+/// Lists `shown` items and counts the others, as in `a, b, 3 more`. Returns `None` if there are no
+/// items.
 fn shorten(items: &[impl ToString], shown: usize) -> Option<String> {
     let listed = Vec::from_iter(items.iter().take(shown).map(ToString::to_string)).join(", ");
     match items.len().saturating_sub(shown) {

@@ -1,6 +1,8 @@
-//! Decides when a stopping node may exit without ending the quorum. Performs no I/O and reads no clock.
+//! Decides when a stopping node may exit without ending the quorum. Performs no I/O and reads no
+//! clock.
 //!
-//! The node only announces its stop, and waits. The leader's [`Planner`](super::planner::Planner) changes the voters.
+//! The node only announces its stop, and waits. The leader's [`Planner`](super::planner::Planner)
+//! changes the voters.
 
 use super::planner::ClusterSnapshot;
 use hamesh_fencing::clock::LeaseInstant;
@@ -9,10 +11,12 @@ use std::time::Duration;
 
 /// The limit for a node that the quorum depends on. It allows for slow disks.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit for any other node. Its announcement matters only if another node stops at the same time.
+/// The limit for any other node. Its announcement matters only if another node stops at the same
+/// time.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 const ANNOUNCEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a stopping sole voter waits for another director to connect. This delays the last stop of a cluster.
+/// How long a stopping sole voter waits for another director to connect. This delays the last stop
+/// of a cluster.
 const SUCCESSOR_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long it waits for a connected director to become ready.
 const SUCCESSOR_START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,7 +48,8 @@ impl Departure {
         }
     }
 
-    /// Advances the departure. The local planner must keep running, because this node may be the leader.
+    /// Advances the departure. The local planner must keep running, because this node may be the
+    /// leader.
     pub fn next_step(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) -> DepartureStep {
         let is_needed = is_needed(cluster);
         let deadline = self.started_at
@@ -57,7 +62,8 @@ impl Departure {
             return DepartureStep::Done;
         }
 
-        // The log orders the announcements. Of two nodes that stop together, the second thus knows of the first.
+        // The log orders the announcements. Of two nodes that stop together, the second thus knows
+        // of the first.
         let is_announced = cluster
             .view
             .state
@@ -95,7 +101,8 @@ fn is_needed(cluster: &ClusterSnapshot) -> bool {
     is_changing || (has_successor && !membership.is_quorum(&others))
 }
 
-/// Returns a deadline while the local node is the only voter, and a director that could succeed it may be starting.
+/// Returns a deadline while the local node is the only voter, and a director that could succeed it
+/// may be starting.
 ///
 /// The node keeps its VIPs meanwhile. The time limits count from `stop_requested`.
 pub fn successor_deadline(

@@ -72,7 +72,8 @@ impl MembershipManager {
         }
     }
 
-    /// Announces the stop of this node, and waits until the quorum no longer depends on it. [`Self::run`] must continue.
+    /// Announces the stop of this node, and waits until the quorum no longer depends on it.
+    /// [`Self::run`] must continue.
     pub async fn depart(&mut self, proposer: &Proposer) {
         let mut departure = Departure::new(LeaseInstant::now());
         loop {
@@ -85,7 +86,8 @@ impl MembershipManager {
         }
     }
 
-    /// Uses the registered incarnation, so that it also works for a process that stops before its own registration.
+    /// Uses the registered incarnation, so that it also works for a process that stops before its
+    /// own registration.
     fn announce_stop(&self, proposer: &Proposer, cluster: &ClusterSnapshot) {
         let Some(member) = cluster.view.state.members.get(&self.node) else {
             return;
@@ -107,7 +109,8 @@ impl MembershipManager {
     }
 
     fn snapshot(&mut self) -> ClusterSnapshot {
-        // The view is read after the status, so that it contains everything that a new leader has applied.
+        // The view is read after the status, so that it contains everything that a new leader has
+        // applied.
         let is_leader = self.status.borrow_and_update().leading.is_some();
         let view = self.view.borrow_and_update().clone();
         let ReplicationStatus {

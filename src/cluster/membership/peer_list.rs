@@ -1,10 +1,12 @@
 //! Keeps the peer lists of the mesh and of gossip up to date.
 //!
-//! The list normally comes from the replicated state. A node that is new or was offline has an old state, which may not
-//! contain the current leader. It would refuse that leader and never catch up. A node without a state therefore
-//! starts with the list in `members.toml`, and any node requests a newer list when an unknown peer connects.
+//! The list normally comes from the replicated state. A node that is new or was offline has an old
+//! state, which may not contain the current leader. It would refuse that leader and never catch up.
+//! A node without a state therefore starts with the list in `members.toml`, and any node requests a
+//! newer list when an unknown peer connects.
 //!
-//! A reverted node may know none of the current members. It requests the list from a director that has joined later.
+//! A reverted node may know none of the current members. It requests the list from a director that
+//! has joined later.
 
 use super::relocation::Relocations;
 use crate::cluster::rpc::{MemberList, Reply, Request, RpcClient};
@@ -103,7 +105,8 @@ pub async fn maintain(
     }
 }
 
-/// Adds the refused directors that have joined after `last_node`, unless a member has already sent its list.
+/// Adds the refused directors that have joined after `last_node`, unless a member has already sent
+/// its list.
 fn add_later_directors(
     list: &mut MemberList,
     refused: &BTreeMap<NodeId, RefusedPeer>,

@@ -13,20 +13,26 @@ pub const REACHABLE_WINDOW: Duration = Duration::from_secs(1);
 const MAX_LAG: u64 = 100;
 /// A voter that is unavailable for this long is replaced, if another node is ready.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
-/// One of three voters loses its vote after this long, even without a replacement. A reboot takes less time.
+/// One of three voters loses its vote after this long, even without a replacement. A reboot takes
+/// less time.
 const ABSENCE_TIMEOUT: Duration = Duration::from_mins(10);
-/// After a demotion, the remaining voters keep their votes for this long, because the node is expected back.
+/// After a demotion, the remaining voters keep their votes for this long, because the node is
+/// expected back.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// An action must stay necessary for this long. This lets elections and failovers finish first, and paces retries.
+/// An action must stay necessary for this long. This lets elections and failovers finish first, and
+/// paces retries.
 const ACTION_DELAY: Duration = Duration::from_millis(250);
-/// The delay instead while a node waits to stop, or while the failure of either of two voters would end the quorum.
+/// The delay instead while a node waits to stop, or while the failure of either of two voters would
+/// end the quorum.
 const URGENT_ACTION_DELAY: Duration = Duration::from_millis(20);
 /// The minimum time before a leader yields to a better placed voter.
 const MIN_LEADERSHIP: Duration = Duration::from_secs(5);
-/// The minimum time before a leader yields because its lease port is blocked. No VIP can fail over meanwhile.
+/// The minimum time before a leader yields because its lease port is blocked. No VIP can fail over
+/// meanwhile.
 const MIN_BLOCKED_LEADERSHIP: Duration = Duration::from_secs(1);
 
-/// The cluster as seen from one node. The replication fields are empty unless that node is the leader.
+/// The cluster as seen from one node. The replication fields are empty unless that node is the
+/// leader.
 #[derive(Clone, Debug)]
 pub struct ClusterSnapshot {
     /// The local node.
@@ -37,7 +43,8 @@ pub struct ClusterSnapshot {
     pub is_leader: bool,
     /// The index of the leader's last log entry.
     pub last_log_index: u64,
-    /// The followers that responded within [`REACHABLE_WINDOW`], each with its last replicated log index.
+    /// The followers that responded within [`REACHABLE_WINDOW`], each with its last replicated log
+    /// index.
     pub reachable: BTreeMap<NodeId, u64>,
     /// The followers that responded to one of the last few heartbeats.
     pub responsive: BTreeSet<NodeId>,
@@ -47,7 +54,8 @@ pub struct ClusterSnapshot {
     pub lease_peers: BTreeSet<NodeId>,
 }
 
-/// A Raft operation for the leader. Membership changes are relative to the snapshot's effective membership.
+/// A Raft operation for the leader. Membership changes are relative to the snapshot's effective
+/// membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Start replicating to a new member.
@@ -73,7 +81,8 @@ pub fn is_demoted(view: &ClusterView, node: NodeId) -> bool {
 }
 
 impl ClusterSnapshot {
-    /// The transfer that a leader makes before it exits, so that the cluster does not wait for an election.
+    /// The transfer that a leader makes before it exits, so that the cluster does not wait for an
+    /// election.
     pub fn resignation(&self) -> Option<Action> {
         let voters = self.view.membership.voters();
         let successor = self
@@ -110,7 +119,8 @@ impl ClusterSnapshot {
             && !self.view.effective.is_quorum(&self.staying())
     }
 
-    /// The next step towards the `target` voters. A leader never demotes itself, but makes one of them the leader first.
+    /// The next step towards the `target` voters. A leader never demotes itself, but makes one of
+    /// them the leader first.
     fn approach(&self, target: BTreeSet<NodeId>) -> Option<Action> {
         let ClusterView {
             state, effective, ..
@@ -123,7 +133,8 @@ impl ClusterSnapshot {
             return change_to(target);
         }
 
-        // A new leader does not know how long a node has been away, so the other voters go before the transfer.
+        // A new leader does not know how long a node has been away, so the other voters go before
+        // the transfer.
         let successor = *target.iter().max_by_key(|node| current.contains(node))?;
         let interim = BTreeSet::from([self.node, successor]);
         if current == interim || (target.len() > 1 && current.contains(&successor)) {
@@ -153,8 +164,8 @@ impl ClusterSnapshot {
             .collect()
     }
 
-    /// A voter also acknowledges renewals, so its lease port must be open. A node that has discarded its log votes only
-    /// once it has the current membership.
+    /// A voter also acknowledges renewals, so its lease port must be open. A node that has
+    /// discarded its log votes only once it has the current membership.
     pub(super) fn ready_to_vote(&self) -> BTreeSet<NodeId> {
         let has_membership = |node| {
             self.reachable
@@ -171,8 +182,8 @@ impl ClusterSnapshot {
             .collect()
     }
 
-    /// Whether a learner shows the first signs of a lost connection. Its promotion would then end the quorum, which is
-    /// worth the risk only if a stop ends it anyway.
+    /// Whether a learner shows the first signs of a lost connection. Its promotion would then end
+    /// the quorum, which is worth the risk only if a stop ends it anyway.
     fn may_be_cut_off(&self, node: NodeId) -> bool {
         let ClusterView {
             state, effective, ..
@@ -193,10 +204,12 @@ impl ClusterSnapshot {
         lacks_grant || !self.responsive.contains(&node)
     }
 
-    /// Prefers a witness, and then the director with the fewest leases, so that a failover rarely needs an election.
+    /// Prefers a witness, and then the director with the fewest leases, so that a failover rarely
+    /// needs an election.
     fn better_leader(&self) -> Option<NodeId> {
         let state = &self.view.state;
-        // A leader whose lease port is blocked receives no renewals, so it cannot choose a successor for any VIP.
+        // A leader whose lease port is blocked receives no renewals, so it cannot choose a
+        // successor for any VIP.
         let own_port_blocked = self.lease_peers.is_empty();
         let cost = |node: NodeId| {
             let member = state.members.get(&node);
@@ -236,7 +249,8 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Returns the action that is due. Call it when the snapshot changes, after an action, and at the next deadline.
+    /// Returns the action that is due. Call it when the snapshot changes, after an action, and at
+    /// the next deadline.
     pub fn poll_action(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) -> Option<Action> {
         if !cluster.is_leader {
             *self = Self::default();

@@ -1,7 +1,8 @@
-//! Reconnects members after so many have changed their addresses that none can register its new one.
+//! Reconnects members after so many have changed their addresses that none can register its new
+//! one.
 //!
-//! An operator names one new address. The certificate there identifies the member, and the two nodes then dial each
-//! other at their new addresses until these are in the log.
+//! An operator names one new address. The certificate there identifies the member, and the two
+//! nodes then dial each other at their new addresses until these are in the log.
 
 use crate::cluster::rpc::{Reply, Request, RpcClient};
 use crate::mesh::pki::identity::Peer;
@@ -102,8 +103,8 @@ impl Relocations {
         self.0.subscribe()
     }
 
-    /// Returns `members` with their new addresses. A relocation ends when its member registers another address than in
-    /// the `previous` list.
+    /// Returns `members` with their new addresses. A relocation ends when its member registers
+    /// another address than in the `previous` list.
     pub(super) fn apply(
         &self,
         previous: &BTreeMap<NodeId, Peer>,

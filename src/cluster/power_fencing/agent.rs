@@ -5,7 +5,8 @@ use crate::kernel::process::{Completion, Job, Outcome, Output};
 use crate::privsep;
 use hamesh_fencing::power::Power;
 
-/// The exit code of `action=status` for a machine that is off. Interpreters use it for syntax errors too.
+/// The exit code of `action=status` for a machine that is off. Interpreters use it for syntax
+/// errors too.
 const OFF_EXIT_CODE: i32 = 2;
 const OFF_OUTPUT: &str = "Status: OFF";
 
@@ -17,7 +18,8 @@ pub enum AgentError {
         command: String,
         action: &'static str,
         cause: Outcome,
-        /// The end of the agent's output, without the configured secrets. Only for the log and for root.
+        /// The end of the agent's output, without the configured secrets. Only for the log and for
+        /// root.
         output: String,
     },
     #[error("{0} reports success, but the power is still on")]
@@ -63,7 +65,8 @@ pub async fn read_power(config: &PowerFencingConfig) -> Result<Power, AgentError
     }
 }
 
-/// Powers off the peer. Exit code 0 is not enough, because a program that ignores its input also returns it.
+/// Powers off the peer. Exit code 0 is not enough, because a program that ignores its input also
+/// returns it.
 pub async fn power_off(config: &PowerFencingConfig) -> Result<(), AgentError> {
     let completion = run(&config.off).await;
     if !matches!(completion.outcome, Outcome::Exited(0)) {

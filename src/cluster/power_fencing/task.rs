@@ -26,7 +26,8 @@ pub type VipCheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 /// The state of power fencing on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PowerStatus {
-    /// `None` unless power fencing is configured, and the cluster consists of this director and the configured peer.
+    /// `None` unless power fencing is configured, and the cluster consists of this director and the
+    /// configured peer.
     pub record: Option<Record>,
     /// Why the last run of the agent, or the last write of the record, has failed.
     pub error: Option<String>,
@@ -188,7 +189,8 @@ impl PowerTask {
         }
     }
 
-    /// Returns the configured peer, if it and this node are a pair. A tie-breaker replaces power fencing on both.
+    /// Returns the configured peer, if it and this node are a pair. A tie-breaker replaces power
+    /// fencing on both.
     fn find_peer(&self, settings: &PowerFencingConfig) -> Option<NodeId> {
         let state = self.view.borrow().state.clone();
         let peer = state

@@ -1,4 +1,5 @@
-//! Converts a `keepalived.conf` into an equivalent `cluster.toml`, by writing out the validated configuration.
+//! Converts a `keepalived.conf` into an equivalent `cluster.toml`, by writing out the validated
+//! configuration.
 
 mod notify;
 mod service;
@@ -29,8 +30,9 @@ const SCRIPT_DIFFERENCES: &str = "\
 
 /// Returns the text of a `cluster.toml`, with the parser's warnings as comments.
 ///
-/// Per-node values such as priorities are written for `node`, and `config_id` selects `@id` lines. Both default to the
-/// short host name. Passwords and keys are replaced by the names of files that the operator must create.
+/// Per-node values such as priorities are written for `node`, and `config_id` selects `@id` lines.
+/// Both default to the short host name. Passwords and keys are replaced by the names of files that
+/// the operator must create.
 ///
 /// # Errors
 /// The file cannot be read, is not a `keepalived.conf`, or is invalid.

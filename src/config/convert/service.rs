@@ -36,7 +36,8 @@ pub(super) fn service(config: &ServiceConfig) -> Table {
         Granularity::Netmask(mask) => mask.to_string(),
         Granularity::Prefix(length) => length.to_string(),
     });
-    // In TOML the sorry server uses the service's forwarding method, while real servers can override it.
+    // In TOML the sorry server uses the service's forwarding method, while real servers can
+    // override it.
     let (sorry_server, sorry_forwarding) = config.sorry_server.unzip();
     let first = config.servers.first();
     let forwarding = sorry_forwarding

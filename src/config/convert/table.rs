@@ -1,4 +1,5 @@
-//! A TOML table builder. Unlike the `toml` serialiser, it keeps nested tables inline and supports comments.
+//! A TOML table builder. Unlike the `toml` serialiser, it keeps nested tables inline and supports
+//! comments.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

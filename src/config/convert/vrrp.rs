@@ -59,7 +59,8 @@ pub(super) fn instance(name: &str, config: &InstanceConfig, node: &str) -> Table
         .append(authentication(name, config))
 }
 
-/// Formats an address as ip-address(8) does. If there is a peer, the prefix length follows the peer in `options`.
+/// Formats an address as ip-address(8) does. If there is a peer, the prefix length follows the peer
+/// in `options`.
 fn format_address(address: IpNet, peer: Option<IpAddr>, options: &str) -> String {
     let Some(peer) = peer else {
         return format!("{address}{options}");
@@ -194,7 +195,8 @@ fn track(
     target.set("weight", weight).set("reverse", reverse)
 }
 
-/// A `[sync.NAME]` section. Validation has already copied the group's tracked objects into its instances.
+/// A `[sync.NAME]` section. Validation has already copied the group's tracked objects into its
+/// instances.
 pub(super) fn sync_group(group: &SyncGroup) -> Table {
     Table::with("vips", &group.instances).optional("notify", notify::instance(&group.notify))
 }

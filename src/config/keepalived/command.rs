@@ -1,4 +1,5 @@
-//! Script command lines: how keepalived splits them, which user runs them, and which ones it ignores.
+//! Script command lines: how keepalived splits them, which user runs them, and which ones it
+//! ignores.
 
 use super::lexer::{Statement, Word, decode_escape, with_keyword};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span};
@@ -46,7 +47,8 @@ impl Scripts {
         scripts
     }
 
-    /// keepalived assigns users while it reads the file, so both settings affect only the lines below them.
+    /// keepalived assigns users while it reads the file, so both settings affect only the lines
+    /// below them.
     fn record_default_users(
         &mut self,
         statements: &[Statement],
@@ -215,7 +217,8 @@ pub(super) fn user_spec(words: &[Word]) -> Option<String> {
     }
 }
 
-/// Splits a command into arguments. As in keepalived, escapes are decoded a second time, after the lexer's pass.
+/// Splits a command into arguments. As in keepalived, escapes are decoded a second time, after the
+/// lexer's pass.
 ///
 /// Returns `None` if a quote is not closed.
 fn split(command: &str) -> Option<Vec<String>> {
@@ -243,7 +246,8 @@ fn split(command: &str) -> Option<Vec<String>> {
     quote.is_none().then_some(argv)
 }
 
-/// Returns the command that has the effect of `argv` under keepalived, which uses a shell only for `</PATH`.
+/// Returns the command that has the effect of `argv` under keepalived, which uses a shell only for
+/// `</PATH`.
 fn interpret(mut argv: Vec<String>, word: &Word, cx: &ParseContext) -> Vec<String> {
     if argv[0]
         .strip_prefix('<')
@@ -290,7 +294,8 @@ fn interpret(mut argv: Vec<String>, word: &Word, cx: &ParseContext) -> Vec<Strin
     argv
 }
 
-/// Applies the checks that keepalived makes when it loads the file. Returns `None` if it ignores the script.
+/// Applies the checks that keepalived makes when it loads the file. Returns `None` if it ignores
+/// the script.
 fn check_on_host(
     mut command: ScriptCommand,
     line: &Statement,

@@ -1,7 +1,8 @@
 //! Reduces `keepalived.conf` to the statements that guard mode needs.
 //!
-//! In guard mode keepalived runs the whole configuration, and hamesh only fences and announces the VIPs. Other
-//! statements are dropped before they are interpreted, so they may use features that hamesh lacks.
+//! In guard mode keepalived runs the whole configuration, and hamesh only fences and announces the
+//! VIPs. Other statements are dropped before they are interpreted, so they may use features that
+//! hamesh lacks.
 
 use super::keywords::KeywordSet;
 use super::lexer::{Statement, Word, with_keyword};
@@ -54,8 +55,8 @@ fn retain_interface_options(options: &mut Vec<Word>) {
     });
 }
 
-/// Rejects the interfaces that keepalived creates and hamesh would replace. The guard would fence the wrong interface,
-/// or announce the wrong MAC address.
+/// Rejects the interfaces that keepalived creates and hamesh would replace. The guard would fence
+/// the wrong interface, or announce the wrong MAC address.
 pub(super) fn reject_hidden_vips(statements: &[Statement], cx: &ParseContext) {
     for line in with_keyword(statements, "vrrp_instance").flat_map(Statement::children) {
         let feature = match line.keyword() {

@@ -1,4 +1,5 @@
-//! Diagnostics for unknown keywords, and the table of keepalived keywords that hamesh ignores or rejects.
+//! Diagnostics for unknown keywords, and the table of keepalived keywords that hamesh ignores or
+//! rejects.
 
 use super::lexer::Word;
 use crate::config::diagnostic::{Diagnostic, ParseContext};
@@ -106,7 +107,8 @@ static BY_KEYWORD: LazyLock<BTreeMap<&str, (Handling, &str)>> = LazyLock::new(||
     .collect()
 });
 
-/// Reports a keyword that the current block does not handle. `expected` provides spelling suggestions.
+/// Reports a keyword that the current block does not handle. `expected` provides spelling
+/// suggestions.
 pub(super) fn report_unexpected(word: &Word, expected: &[KeywordSet], cx: &ParseContext) {
     let Word {
         value: keyword,

@@ -1,15 +1,17 @@
 //! The parser for `keepalived.conf`.
 //!
-//! [`lexer`] turns the file and its includes into a tree of statements. The other modules interpret the statements
-//! with keepalived's defaults. Rules that also apply to TOML files are checked later, by [`super::validate`].
+//! [`lexer`] turns the file and its includes into a tree of statements. The other modules interpret
+//! the statements with keepalived's defaults. Rules that also apply to TOML files are checked
+//! later, by [`super::validate`].
 //!
-//! A file that keepalived 2.2.7 runs has the same effect here. The statements are interpreted within
-//! [`ParseContext::recover`], so an error becomes a warning that ends in "the line is ignored". Code that has another
-//! fallback, such as a default value or skipping a whole block, names it in a nested call. [`reconcile`] then resolves
-//! conflicts between blocks, so that validation, which is strict, accepts the result.
+//! A file that keepalived 2.2.7 runs has the same effect here. The statements are interpreted
+//! within [`ParseContext::recover`], so an error becomes a warning that ends in "the line is
+//! ignored". Code that has another fallback, such as a default value or skipping a whole block,
+//! names it in a nested call. [`reconcile`] then resolves conflicts between blocks, so that
+//! validation, which is strict, accepts the result.
 //!
-//! [`ParseContext::refuse`] reports the errors that remain: keepalived would not start, or hamesh cannot have the same
-//! effect on traffic.
+//! [`ParseContext::refuse`] reports the errors that remain: keepalived would not start, or hamesh
+//! cannot have the same effect on traffic.
 
 mod command;
 mod control;
@@ -43,8 +45,8 @@ const KEYWORDS: KeywordSet = KeywordSet(
 
 /// Parses `file` and its includes. Invalid parts are reported to `cx` and omitted from the result.
 ///
-/// `config_id` selects `@id` lines, like keepalived's `--config-id`, and defaults to the short host name. With
-/// `guard_mode`, only the statements that guard mode needs are parsed.
+/// `config_id` selects `@id` lines, like keepalived's `--config-id`, and defaults to the short host
+/// name. With `guard_mode`, only the statements that guard mode needs are parsed.
 pub(super) fn parse(
     file: &Arc<SourceFile>,
     config_id: Option<&str>,

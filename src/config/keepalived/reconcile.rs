@@ -99,8 +99,9 @@ fn encode_names(config: &mut RawConfig, cx: &ParseContext) {
     }
 }
 
-/// Only one lease can cover an address, so the instance whose name sorts first gets it. The others still advertise it.
-/// An address on two different interfaces is left for validation to reject, because one LAN would lose it.
+/// Only one lease can cover an address, so the instance whose name sorts first gets it. The others
+/// still advertise it. An address on two different interfaces is left for validation to reject,
+/// because one LAN would lose it.
 fn assign_shared_addresses(instances: &mut [RawInstance], cx: &ParseContext) {
     let mut by_name: Vec<_> = instances.iter_mut().collect();
     by_name.sort_by(|a, b| a.name.value.cmp(&b.name.value));
@@ -201,7 +202,8 @@ fn remove_vips_from_routers(instance: &mut RawInstance, cx: &ParseContext) {
     }
 }
 
-/// Removes the virtual servers and real servers that keepalived cannot add to IPVS, and merges duplicates.
+/// Removes the virtual servers and real servers that keepalived cannot add to IPVS, and merges
+/// duplicates.
 pub(super) fn services(parsed: Vec<RawService>, cx: &ParseContext) -> Vec<RawService> {
     let mut services: Vec<RawService> = Vec::new();
     let mut first_uses = BTreeMap::new();
@@ -258,8 +260,8 @@ pub(super) fn services(parsed: Vec<RawService>, cx: &ParseContext) -> Vec<RawSer
     services
 }
 
-/// IPVS keeps the options of the `first` definition, and accepts the real servers of both. This is possible only if the
-/// `second` has all addresses of the first.
+/// IPVS keeps the options of the `first` definition, and accepts the real servers of both. This is
+/// possible only if the `second` has all addresses of the first.
 fn merge_servers(
     first: &mut RawService,
     second: &RawService,

@@ -1,4 +1,5 @@
-//! VRRP timers and gratuitous ARP (GARP) settings. Most `global_defs` keywords are instance keywords after `vrrp_`.
+//! VRRP timers and gratuitous ARP (GARP) settings. Most `global_defs` keywords are instance
+//! keywords after `vrrp_`.
 
 use super::keywords::KeywordSet;
 use super::lexer::Statement;
@@ -22,7 +23,8 @@ pub(super) const INSTANCE_KEYWORDS: KeywordSet = KeywordSet(
      higher_prio_send_advert preempt_delay",
 );
 
-/// The timing keywords of `global_defs`, or of one instance. An instance starts with a copy of the global options.
+/// The timing keywords of `global_defs`, or of one instance. An instance starts with a copy of the
+/// global options.
 #[derive(Clone, Default)]
 pub(super) struct TimingOptions {
     garp_master_delay: Option<Duration>,
@@ -126,7 +128,8 @@ impl TimingOptions {
             refresh: extra
                 .filter(|extra| refresh.is_zero() || *extra < refresh)
                 .unwrap_or(refresh),
-            // The `lower_prio` settings default to the global `master` settings, not to those of the instance.
+            // The `lower_prio` settings default to the global `master` settings, not to those of
+            // the instance.
             lower_prio_repeat: self
                 .garp_lower_prio_repeat
                 .or(globals.garp_master_repeat)
@@ -167,7 +170,8 @@ fn whole_seconds(max: Duration, line: &Statement, cx: &ParseContext) -> Option<D
     value::number(line, 0..=max.as_secs(), cx).map(Duration::from_secs)
 }
 
-/// Parses `[all] SECONDS`. `all` includes addresses without a virtual MAC, which hamesh always does.
+/// Parses `[all] SECONDS`. `all` includes addresses without a virtual MAC, which hamesh always
+/// does.
 fn extra_interval(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     let mut line = line.clone();
     line.arguments.retain(|word| word.value != "all");

@@ -1,5 +1,5 @@
-//! The named objects that instances and checks refer to: `vrrp_script`, `vrrp_track_process`, `track_file` and
-//! `bfd_instance`.
+//! The named objects that instances and checks refer to: `vrrp_script`, `vrrp_track_process`,
+//! `track_file` and `bfd_instance`.
 
 use super::command::Scripts;
 use super::keywords::{KeywordSet, report_unexpected};
@@ -23,7 +23,8 @@ pub(super) const MAX_PRIORITY_WEIGHT: i32 = 254;
 const MIN_SCRIPT_INTERVAL: Duration = Duration::from_millis(10);
 const DEFAULT_BFD_INTERVAL: Duration = Duration::from_millis(10);
 const DEFAULT_BFD_MULTIPLIER: u8 = 5;
-/// keepalived's default for IPv6. RFC 5881 section 5 requires 255, so other implementations discard these packets.
+/// keepalived's default for IPv6. RFC 5881 section 5 requires 255, so other implementations discard
+/// these packets.
 const DEFAULT_BFD_HOP_LIMIT: u8 = 64;
 
 /// The value of `weight N [reverse|noreverse]`.
@@ -39,7 +40,8 @@ impl Weight {
         Self::default().overridden(&line.head, &line.arguments, max, cx)
     }
 
-    /// Parses the `arguments` after the word `weight`. `reverse` keeps its value unless they specify it.
+    /// Parses the `arguments` after the word `weight`. `reverse` keeps its value unless they
+    /// specify it.
     pub fn overridden(
         self,
         keyword: &Word,
@@ -94,7 +96,8 @@ pub(super) struct Trackers {
 }
 
 impl Trackers {
-    /// Parses the definitions, and adds the scripts, BFD sessions and initial file contents to `config`.
+    /// Parses the definitions, and adds the scripts, BFD sessions and initial file contents to
+    /// `config`.
     pub fn parse(
         statements: &[Statement],
         scripts: &Scripts,
@@ -194,7 +197,8 @@ fn parse_script(
     })
 }
 
-/// keepalived applies even a weight that is out of range, which gives the lowest or highest priority.
+/// keepalived applies even a weight that is out of range, which gives the lowest or highest
+/// priority.
 fn script_weight(line: &Statement, cx: &ParseContext) -> Option<Weight> {
     let weight = Weight::parse(line, i32::MAX, cx)?;
     let value = weight

@@ -1,6 +1,8 @@
-//! Parsers for the arguments of a statement. Those that take a context report an invalid value and return `None`.
+//! Parsers for the arguments of a statement. Those that take a context report an invalid value and
+//! return `None`.
 //!
-//! keepalived reads as much of a line as it can. It ignores surplus arguments, and usually the text after a number.
+//! keepalived reads as much of a line as it can. It ignores surplus arguments, and usually the text
+//! after a number.
 
 use super::lexer::{Statement, Word};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
@@ -95,7 +97,8 @@ pub(super) fn exact_number<T: FromStr + Ord + Display>(
     )
 }
 
-/// Parses the number at the start of `word` like strtol(3): `3s` is 3, and `x` is 0. `subject` names it in errors.
+/// Parses the number at the start of `word` like strtol(3): `3s` is 3, and `x` is 0. `subject`
+/// names it in errors.
 pub(super) fn leading_number<T: FromStr + Ord + Display>(
     Word { value: text, span }: &Word,
     subject: &str,
@@ -312,7 +315,8 @@ pub(super) fn endpoint(line: &Statement, cx: &ParseContext) -> Option<Spanned<So
     Some(address.map(|address| SocketAddr::new(address, port)))
 }
 
-/// Parses `[DIGITS][.DIGITS]` as seconds, truncated to nanoseconds. Returns `None` above `u64::MAX` nanoseconds.
+/// Parses `[DIGITS][.DIGITS]` as seconds, truncated to nanoseconds. Returns `None` above `u64::MAX`
+/// nanoseconds.
 pub(super) fn decimal_seconds(text: &str) -> Option<Duration> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let is_digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
@@ -329,7 +333,8 @@ pub(super) fn seconds(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     Some(spanned_seconds(line, cx)?.value)
 }
 
-/// Parses the interval or timeout of a check. keepalived reads `3s` as 3 microseconds, which is never intended.
+/// Parses the interval or timeout of a check. keepalived reads `3s` as 3 microseconds, which is
+/// never intended.
 pub(super) fn positive_seconds(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     let leading = |text: &str| decimal_seconds(text.trim_end_matches(['s', 'S', ';', ',']));
     let convert = |text: &str| {
@@ -359,7 +364,8 @@ pub(super) fn names(list: &Statement) -> Vec<Word> {
     list.children().iter().flat_map(Statement::words).collect()
 }
 
-/// Returns the name in `KEYWORD NAME { ... }`, unless it is missing or in `defined`, to which it is added.
+/// Returns the name in `KEYWORD NAME { ... }`, unless it is missing or in `defined`, to which it is
+/// added.
 pub(super) fn new_name(
     block: &Statement,
     defined: &mut BTreeSet<String>,
@@ -392,7 +398,8 @@ pub(super) fn lookup<'a, T>(
     })
 }
 
-/// Passes `value` through. If it is `None`, warns that `block` is ignored because it lacks `keyword`.
+/// Passes `value` through. If it is `None`, warns that `block` is ignored because it lacks
+/// `keyword`.
 pub(super) fn require<T>(
     value: Option<T>,
     keyword: &str,

@@ -25,7 +25,8 @@ pub struct AdminConfig {
 }
 
 impl AdminConfig {
-    /// The directory for the lease record and other state that a reboot must clear. It is beside the socket.
+    /// The directory for the lease record and other state that a reboot must clear. It is beside
+    /// the socket.
     pub fn runtime_dir(&self) -> PathBuf {
         self.socket.with_file_name("hamesh.state")
     }
@@ -51,7 +52,8 @@ impl ApiToken {
     /// The API does not limit the number of attempts, so a token must be too long to guess.
     pub const MIN_LEN: usize = 16;
 
-    /// Returns `None` unless `text` consists of at least [`Self::MIN_LEN`] visible ASCII characters.
+    /// Returns `None` unless `text` consists of at least [`Self::MIN_LEN`] visible ASCII
+    /// characters.
     pub fn new(text: &str) -> Option<Self> {
         let is_valid =
             text.len() >= Self::MIN_LEN && text.bytes().all(|byte| byte.is_ascii_graphic());

@@ -69,21 +69,24 @@ pub enum Probe {
     Script {
         /// The program to run.
         command: ScriptCommand,
-        /// If true, an exit status of 2 to 255 is also a success and sets the weight to the status minus 2.
+        /// If true, an exit status of 2 to 255 is also a success and sets the weight to the status
+        /// minus 2.
         dynamic: bool,
     },
     /// Reads a number from a local file. A missing number counts as 0.
     File {
         /// The file to read.
         path: PathBuf,
-        /// Multiplied by the number and added to the server's weight. If 0, a non-zero number is a failure instead.
+        /// Multiplied by the number and added to the server's weight. If 0, a non-zero number is a
+        /// failure instead.
         weight: i32,
         /// Swaps success and failure. Only set if `weight` is 0.
         reverse: bool,
     },
     /// Succeeds if a local process has this name.
     Process(String),
-    /// Succeeds if the named BFD session is up. Changes apply immediately, regardless of the interval.
+    /// Succeeds if the named BFD session is up. Changes apply immediately, regardless of the
+    /// interval.
     Bfd(String),
 }
 
@@ -227,19 +230,22 @@ pub struct ConnectOptions {
     pub timeout: Option<Duration>,
 }
 
-/// Reduces a server's weight after [`Check::fall`] consecutive slow responses, until [`Check::rise`] fast ones.
+/// Reduces a server's weight after [`Check::fall`] consecutive slow responses, until
+/// [`Check::rise`] fast ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlowPolicy {
     /// A response is slow if it takes longer than this.
     pub threshold: Duration,
-    /// The percentage of the weight that remains, 1 to 99. With 0, slow responses count as failures.
+    /// The percentage of the weight that remains, 1 to 99. With 0, slow responses count as
+    /// failures.
     pub weight_percent: u8,
 }
 
 /// Marks a server down if too many recent probes failed, consecutively or not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LossPolicy {
-    /// The number of recent probes to consider, 2 to 100. The policy applies once the window is full.
+    /// The number of recent probes to consider, 2 to 100. The policy applies once the window is
+    /// full.
     pub window: u8,
     /// The number of failures to tolerate, 1 to `window - 1`.
     pub max_failures: u8,

@@ -39,12 +39,15 @@ pub enum VipMode {
 
 /// One virtual router (`[vip.NAME]`, keepalived's `vrrp_instance`).
 ///
-/// An instance outside a sync group has its own lease, so the manual and the diagnostics call it a VIP group.
+/// An instance outside a sync group has its own lease, so the manual and the diagnostics call it a
+/// VIP group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstanceConfig {
-    /// How the VIPs are announced. The VRRP settings below have no effect except with [`VipMode::Vrrp`].
+    /// How the VIPs are announced. The VRRP settings below have no effect except with
+    /// [`VipMode::Vrrp`].
     pub mode: VipMode,
-    /// How long a director keeps serving after a planned withdrawal of its host routes. Zero with VRRP.
+    /// How long a director keeps serving after a planned withdrawal of its host routes. Zero with
+    /// VRRP.
     pub withdrawal_delay: Duration,
     /// This director's own lease group, if the mode is anycast.
     pub anycast_group: Option<GroupName>,
@@ -52,9 +55,11 @@ pub struct InstanceConfig {
     pub interface: String,
     /// The family of the advertised addresses.
     pub family: Family,
-    /// The virtual router ID, 1 to 255. Unique per interface and family. 0 in the modes without VRRP.
+    /// The virtual router ID, 1 to 255. Unique per interface and family. 0 in the modes without
+    /// VRRP.
     pub vrid: u8,
-    /// The name of the macvlan that carries the VIPs and the virtual MAC. By default the VIPs are on `interface`.
+    /// The name of the macvlan that carries the VIPs and the virtual MAC. By default the VIPs are
+    /// on `interface`.
     pub virtual_mac: Option<String>,
     /// Whether to send advertisements from `interface` instead of the macvlan.
     pub vmac_xmit_base: bool,
@@ -62,14 +67,15 @@ pub struct InstanceConfig {
     pub track_primary: bool,
     /// The VRRP version.
     pub version: Version,
-    /// The advertisement interval. Version 2: 1 to 255 whole seconds. Version 3: 10 ms to 40.95 s in steps of 10 ms.
+    /// The advertisement interval. Version 2: 1 to 255 whole seconds. Version 3: 10 ms to 40.95 s
+    /// in steps of 10 ms.
     pub interval: Duration,
     /// Up to 255 VIPs, in advertisement order. May be empty if the instance only triggers scripts.
     pub addresses: Vec<IpNet>,
     /// VIPs of either family that are not advertised.
     pub excluded: Vec<IpNet>,
-    /// Addresses that are advertised after `addresses` but not assigned, such as duplicates in a `keepalived.conf`.
-    /// keepalived discards an advertisement whose list differs from its own.
+    /// Addresses that are advertised after `addresses` but not assigned, such as duplicates in a
+    /// `keepalived.conf`. keepalived discards an advertisement whose list differs from its own.
     pub advertised_only: Vec<IpAddr>,
     /// The options of the addresses that have any.
     pub address_options: BTreeMap<IpAddr, AddressOptions>,
@@ -109,7 +115,8 @@ pub struct InstanceConfig {
     pub routing: Routing,
     /// The sync group whose lease covers this instance.
     pub sync_group: Option<GroupName>,
-    /// Whether a healthy director serves this anycast instance even without a lease. The gate ignores its addresses.
+    /// Whether a healthy director serves this anycast instance even without a lease. The gate
+    /// ignores its addresses.
     pub serves_without_quorum: bool,
 }
 
@@ -123,7 +130,8 @@ impl InstanceConfig {
                 .any(|vip| vip.network().contains(&host))
     }
 
-    /// Returns the name of the lease: that of the sync group or anycast group, or else the instance's own `name`.
+    /// Returns the name of the lease: that of the sync group or anycast group, or else the
+    /// instance's own `name`.
     pub fn group_name<'a>(&'a self, name: &'a str) -> &'a str {
         self.sync_group
             .as_deref()
@@ -149,7 +157,8 @@ impl InstanceConfig {
             .unwrap_or(&self.interface)
     }
 
-    /// Returns the VIPs on `interface`. Those on the instance's macvlan count as being on the primary interface.
+    /// Returns the VIPs on `interface`. Those on the instance's macvlan count as being on the
+    /// primary interface.
     pub fn addresses_on<'a>(&'a self, interface: &'a str) -> impl Iterator<Item = Vip> + 'a {
         self.all_addresses()
             .filter(move |net| self.interface_of(net.addr()) == interface)
@@ -184,7 +193,8 @@ impl InstanceConfig {
             .unwrap_or(crate::vrrp::multicast_group(self.family))
     }
 
-    /// Returns true if all VIPs on a secondary interface have `no_track`, so that its failure does not cause FAULT.
+    /// Returns true if all VIPs on a secondary interface have `no_track`, so that its failure does
+    /// not cause FAULT.
     pub fn is_untracked_interface(&self, interface: &str) -> bool {
         let untracked = |vip: Vip| {
             self.address_options
@@ -336,7 +346,8 @@ pub struct Macvlan<'a> {
     pub mac: [u8; 6],
 }
 
-/// Instances that fail over together under one lease (`[sync.NAME]`, keepalived's `vrrp_sync_group`).
+/// Instances that fail over together under one lease (`[sync.NAME]`, keepalived's
+/// `vrrp_sync_group`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyncGroup {
     /// The sorted member names. The first member's family and VRID identify the lease.

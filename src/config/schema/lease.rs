@@ -13,8 +13,8 @@ pub struct LeaseProfile {
     pub renew: Duration,
     /// Raft's timers.
     pub raft: RaftTiming,
-    /// For a director that loses a lease repeatedly: the maximum hold-down time, and how long its lease stays longer
-    /// after the last stall. Zero disables both.
+    /// For a director that loses a lease repeatedly: the maximum hold-down time, and how long its
+    /// lease stays longer after the last stall. Zero disables both.
     pub damping: Duration,
 }
 
@@ -40,8 +40,8 @@ impl Default for LeaseProfile {
 impl LeaseProfile {
     /// Builds a profile for a custom lease duration.
     ///
-    /// Uses the slowest named Raft timing that fits two elections and a renewal into one lease. If none fits, the
-    /// fastest is used, which works because renewals need no leader.
+    /// Uses the slowest named Raft timing that fits two elections and a renewal into one lease. If
+    /// none fits, the fastest is used, which works because renewals need no leader.
     ///
     /// # Errors
     /// Returns the minimum duration if `ttl` is below it.

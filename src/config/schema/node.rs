@@ -49,7 +49,8 @@ impl NodeConfig {
     }
 }
 
-/// Settings that a node applies at startup and that never fail over (`[static.NODE]`, keepalived's `static_*`).
+/// Settings that a node applies at startup and that never fail over (`[static.NODE]`, keepalived's
+/// `static_*`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StaticConfig {
     /// Addresses, by interface name. Removed at shutdown.

@@ -110,7 +110,8 @@ pub struct NotifyConfig {
     pub fifo_on_reload: bool,
     /// Mail delivery, if enabled.
     pub mail: Option<MailConfig>,
-    /// How long a script can delay the next one, at least 10 ms. A script that takes longer keeps running.
+    /// How long a script can delay the next one, at least 10 ms. A script that takes longer keeps
+    /// running.
     pub timeout: Duration,
     /// Runs before the director starts.
     pub startup: Option<LifecycleScript>,

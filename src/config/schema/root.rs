@@ -51,13 +51,15 @@ pub struct Config {
     pub health: HealthConfig,
     /// Global IPVS settings.
     pub ipvs: IpvsConfig,
-    /// The network namespace that the whole daemon runs in, by its name in `/run/netns`. From `keepalived.conf`.
+    /// The network namespace that the whole daemon runs in, by its name in `/run/netns`. From
+    /// `keepalived.conf`.
     pub net_namespace: Option<String>,
     /// The `cluster.toml`, if the node uses one.
     pub cluster_file: Option<ClusterFile>,
     /// Whether `node.keepalived_config` is set.
     pub uses_keepalived_conf: bool,
-    /// The files and patterns that `keepalived.conf` includes. The value is false if they are missing or empty.
+    /// The files and patterns that `keepalived.conf` includes. The value is false if they are
+    /// missing or empty.
     pub included: BTreeMap<PathBuf, bool>,
     /// Warnings from parsing and validation.
     pub warnings: Vec<Diagnostic>,
@@ -69,7 +71,8 @@ impl Config {
         self.cluster_file.as_ref()?.text.as_deref()
     }
 
-    /// Returns how long a node must wait until every lease has ended, even one that its `state` does not show.
+    /// Returns how long a node must wait until every lease has ended, even one that its `state`
+    /// does not show.
     pub fn longest_promise(&self, state: &State) -> Duration {
         holder::longest_promise(
             state,
@@ -103,7 +106,8 @@ impl Config {
             .filter(|instance| instance.priority.is_some())
     }
 
-    /// Returns the name of the group whose lease covers `instance`. An unknown name is returned unchanged.
+    /// Returns the name of the group whose lease covers `instance`. An unknown name is returned
+    /// unchanged.
     pub fn group_of<'a>(&'a self, instance: &'a str) -> &'a str {
         self.instances
             .get(instance)
@@ -122,7 +126,8 @@ impl Config {
 
     /// Returns `interface_delays`, extended to the macvlans on those interfaces.
     ///
-    /// A macvlan goes down with its parent, so it inherits the down delay. It needs no up delay beyond the parent's.
+    /// A macvlan goes down with its parent, so it inherits the down delay. It needs no up delay
+    /// beyond the parent's.
     pub fn link_delays(&self) -> BTreeMap<String, UpDownDelays> {
         let inherited = self
             .instances
@@ -138,7 +143,8 @@ impl Config {
         inherited.chain(self.interface_delays.clone()).collect()
     }
 
-    /// Lists the interfaces without which an instance is in FAULT on this node, as pairs of instance and interface.
+    /// Lists the interfaces without which an instance is in FAULT on this node, as pairs of
+    /// instance and interface.
     pub fn required_interfaces(&self) -> Vec<(&str, &str)> {
         let mut pairs = Vec::new();
         for (name, instance) in self

@@ -13,9 +13,11 @@ use std::time::Duration;
 /// A virtual service (`[service.NAME]`, keepalived's `virtual_server`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceConfig {
-    /// The instance that the service fails over with. `None` for a standalone service, which runs on every director.
+    /// The instance that the service fails over with. `None` for a standalone service, which runs
+    /// on every director.
     pub vip: Option<String>,
-    /// Whether `vip` is an anycast group. All its directors then select the same real server for a client.
+    /// Whether `vip` is an anycast group. All its directors then select the same real server for a
+    /// client.
     pub anycast: bool,
     /// One or more address and port pairs or firewall marks.
     pub listen: Vec<ServiceKey>,
@@ -47,7 +49,8 @@ pub struct ServiceConfig {
     pub mail: bool,
     /// The fallback that replaces all real servers while the quorum is lost.
     pub sorry_server: Option<(SocketAddr, Forwarding)>,
-    /// Whether the sorry server stays at weight 0, keeping its connections, when the quorum returns.
+    /// Whether the sorry server stays at weight 0, keeping its connections, when the quorum
+    /// returns.
     pub sorry_server_inhibit: bool,
     /// Whether to run `notify_down` and `quorum_down` at shutdown.
     pub omega: bool,
@@ -57,7 +60,8 @@ pub struct ServiceConfig {
     pub quorum: u32,
     /// The quorum is lost below `quorum - hysteresis` and regained at `quorum + hysteresis`.
     pub hysteresis: u32,
-    /// With fewer healthy servers than this, the check is assumed to be broken and all servers stay in the pool.
+    /// With fewer healthy servers than this, the check is assumed to be broken and all servers stay
+    /// in the pool.
     pub min_up: usize,
 }
 
@@ -93,7 +97,8 @@ pub fn keepalived_endpoint(protocol: Protocol, ip: IpAddr, port: u16) -> String 
     format!("[{ip}]:{}:{port}", protocol.to_string().to_lowercase())
 }
 
-/// A backend of a virtual service. A configuration can have tens of thousands, so large fields are behind an [`Arc`].
+/// A backend of a virtual service. A configuration can have tens of thousands, so large fields are
+/// behind an [`Arc`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RealServerConfig {
     /// The server's address and port.
@@ -104,11 +109,13 @@ pub struct RealServerConfig {
     pub forwarding: Forwarding,
     /// The server is up while all of these pass. Servers with equal checks usually share one list.
     pub checks: Arc<[Check]>,
-    /// Whether a failed server stays at weight 0, keeping its connections, instead of being removed.
+    /// Whether a failed server stays at weight 0, keeping its connections, instead of being
+    /// removed.
     pub inhibit_on_failure: bool,
     /// The connection count at which new connections stop. 0 means unlimited.
     pub upper_threshold: u32,
-    /// The connection count below which new connections resume. 0 means three quarters of `upper_threshold`.
+    /// The connection count below which new connections resume. 0 means three quarters of
+    /// `upper_threshold`.
     pub lower_threshold: u32,
     /// Whether the server starts as down until its checks pass.
     pub alpha: bool,
@@ -177,12 +184,14 @@ pub struct IpvsConfig {
     pub flush: bool,
 }
 
-/// Settings of the kernel's IPVS sync daemon, which replicates connections so that they survive a failover.
+/// Settings of the kernel's IPVS sync daemon, which replicates connections so that they survive a
+/// failover.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IpvsSyncConfig {
     /// The interface for sync messages.
     pub interface: String,
-    /// The holder of this instance sends, and the other directors receive. With `None`, all directors do both.
+    /// The holder of this instance sends, and the other directors receive. With `None`, all
+    /// directors do both.
     pub vip: Option<String>,
     /// The sync ID by which receivers filter messages.
     pub id: u8,

@@ -17,16 +17,17 @@ pub(crate) const MAX_INTERFACE_DELAY: Duration = Duration::from_secs(255);
 pub struct Track {
     /// The object to monitor.
     pub target: TrackTarget,
-    /// With 0, the instance is in FAULT while the target is down. A positive weight is added to the priority while the
-    /// target is up, a negative one while it is down. For a file, the weight is multiplied by the file's value.
+    /// With 0, the instance is in FAULT while the target is down. A positive weight is added to the
+    /// priority while the target is up, a negative one while it is down. For a file, the weight is
+    /// multiplied by the file's value.
     pub weight: i16,
     /// Negates the weight. With weight 0, swaps up and down.
     pub reverse: bool,
 }
 
 impl Track {
-    /// Applies keepalived's rules for instances that ignore weights: address owners and, by default, members of a sync
-    /// group. Returns `None` if keepalived drops the entry.
+    /// Applies keepalived's rules for instances that ignore weights: address owners and, by
+    /// default, members of a sync group. Returns `None` if keepalived drops the entry.
     pub(crate) fn unweighted(self, is_owner: bool) -> Option<Self> {
         match self.target {
             _ if self.weight == 0 => Some(self),
@@ -47,8 +48,8 @@ pub enum TrackTarget {
     Interface(String),
     /// The name of a [`TrackScript`].
     Script(String),
-    /// A file that contains a number. A missing or invalid file counts as 0. An empty file may be partly written, so it
-    /// counts as 0 only after 5 s.
+    /// A file that contains a number. A missing or invalid file counts as 0. An empty file may be
+    /// partly written, so it counts as 0 only after 5 s.
     File(PathBuf),
     /// The name of a BFD session.
     Bfd(String),

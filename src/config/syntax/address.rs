@@ -13,7 +13,8 @@ use crate::model::address::{FLAGS, Label, Vip};
 use ipnet::{IpNet, Ipv4Net};
 use std::net::{IpAddr, Ipv4Addr};
 
-/// Parses an address and its options. `on_unknown` handles any other word and returns whether to continue.
+/// Parses an address and its options. `on_unknown` handles any other word and returns whether to
+/// continue.
 pub fn parse_address(
     words: &[Spanned<String>],
     on_unknown: impl Fn(&Spanned<String>) -> bool,

@@ -428,7 +428,8 @@ fn parse_word<T>(
         .or_else(|| cx.fail(&word.span, format!("`{}` is not {expected}", word.value)))
 }
 
-/// Converts a route metric to the kernel's unit. Accepts a raw number, a time in `ms` or `s`, or a boolean.
+/// Converts a route metric to the kernel's unit. Accepts a raw number, a time in `ms` or `s`, or a
+/// boolean.
 fn parse_metric(metric: &str, text: &str) -> Option<u32> {
     let units_per_ms = lookup(&[("rtt", 8), ("rttvar", 4)], metric).unwrap_or(1);
     let scale = |number: &str, factor: u32| number.parse::<u32>().ok()?.checked_mul(factor);
@@ -504,7 +505,8 @@ fn parse_mark(text: &str) -> Option<(u32, u32)> {
     parse_integer(mark).zip(parse_integer(mask))
 }
 
-/// Parses a prefix and clears its host bits, which the kernel would reject. `family` applies to `default`.
+/// Parses a prefix and clears its host bits, which the kernel would reject. `family` applies to
+/// `default`.
 fn parse_network(word: &Spanned<String>, family: Family, cx: &ParseContext) -> Option<IpNet> {
     parse_word(word, "a network", cx, |text| match text {
         "default" | "all" | "any" => Some(default_prefix(family)),

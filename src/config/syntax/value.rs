@@ -150,7 +150,8 @@ pub fn parse_granularity(text: &Spanned<String>, cx: &ParseContext) -> Option<Gr
     })
 }
 
-/// Normalises `HOST` or `HOST:PORT` to `HOST:PORT`. A separate `port`, as in keepalived, takes precedence.
+/// Normalises `HOST` or `HOST:PORT` to `HOST:PORT`. A separate `port`, as in keepalived, takes
+/// precedence.
 pub fn smtp_server_address(text: &str, port: Option<u16>) -> String {
     let (host, inline_port) = match text.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
@@ -172,7 +173,8 @@ pub fn is_smtp_word(text: &str) -> bool {
         && !text.contains(|c: char| c.is_control() || c.is_whitespace() || matches!(c, '<' | '>'))
 }
 
-/// Parses a duration such as `200ms` or `1h`. The limit of 584 years keeps deadline arithmetic from overflowing.
+/// Parses a duration such as `200ms` or `1h`. The limit of 584 years keeps deadline arithmetic from
+/// overflowing.
 pub fn parse_duration(text: &str) -> Result<Duration, humantime::DurationError> {
     // humantime panics on "18446744073709551615s 1000ms", where the carry overflows the seconds.
     let duration = (text.len() <= 24)

@@ -121,7 +121,8 @@ const EXAMPLES: &[&str] = &[
      virtual_ipaddress { 10.0.${N}.1 } \\\n }\n~SEQ(N,1,9) $VI\n",
 ];
 
-/// Formats `value` as if its scripts had the native rules. The output of a conversion states that difference.
+/// Formats `value` as if its scripts had the native rules. The output of a conversion states that
+/// difference.
 fn with_native_rules(value: &impl std::fmt::Debug) -> String {
     let replace = |text: String, script_security| {
         text.replace(

@@ -1,4 +1,5 @@
-//! Tests of `keepalived.conf`. This file has the shared helpers and covers instances and their addresses.
+//! Tests of `keepalived.conf`. This file has the shared helpers and covers instances and their
+//! addresses.
 
 mod advertisements;
 mod control;

@@ -1,4 +1,5 @@
-//! Reads the top level of `cluster.toml`, and its `[lease]`, `[bfd.NAME]` and `[static.NODE]` sections.
+//! Reads the top level of `cluster.toml`, and its `[lease]`, `[bfd.NAME]` and `[static.NODE]`
+//! sections.
 
 use super::instance::{read_instance, read_source, read_sync_group};
 use super::notify::read_global_notify;

@@ -261,7 +261,8 @@ fn read_addresses(
         .collect()
 }
 
-/// Reads an interface name or a boolean. `true` becomes an empty string, which selects the default name.
+/// Reads an interface name or a boolean. `true` becomes an empty string, which selects the default
+/// name.
 fn read_virtual_mac(value: Value<'_>) -> Option<Spanned<String>> {
     if value.is_boolean() {
         return value

@@ -1,6 +1,7 @@
 //! Reads the `[power_fencing]` section of `hamesh.toml`, and the secrets that it refers to.
 //!
-//! A fence agent reads one `name=value` per line from its standard input (ClusterLabs, "FenceAgentAPI").
+//! A fence agent reads one `name=value` per line from its standard input (ClusterLabs,
+//! "FenceAgentAPI").
 
 use super::reader::{Section, Value};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};

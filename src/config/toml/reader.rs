@@ -1,7 +1,7 @@
 //! Typed access to TOML values. Unlike serde, it continues after an error.
 //!
-//! An accessor reports an invalid value and returns `None`. A [`Section`] records the keys that were looked up, so
-//! that it can reject all others.
+//! An accessor reports an invalid value and returns `None`. A [`Section`] records the keys that
+//! were looked up, so that it can reject all others.
 
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::source::SourceFile;
@@ -16,7 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use toml::de::{DeTable, DeValue};
 
-/// Reads the root table of a TOML document with [`Section::read`]. Returns `None` if it has syntax errors.
+/// Reads the root table of a TOML document with [`Section::read`]. Returns `None` if it has syntax
+/// errors.
 pub fn read_document<T>(
     file: &Arc<SourceFile>,
     cx: &ParseContext,
@@ -168,8 +169,9 @@ impl<'a> Section<'a> {
             .collect()
     }
 
-    /// Calls `read`, then reports every key that it did not look up as unknown. `read` must therefore look up all its
-    /// keys before it returns early, which is why required fields come last in struct literals.
+    /// Calls `read`, then reports every key that it did not look up as unknown. `read` must
+    /// therefore look up all its keys before it returns early, which is why required fields come
+    /// last in struct literals.
     pub fn read<T>(self, read: impl FnOnce(&Self) -> T) -> T {
         let result = read(&self);
         let known_keys = self.known_keys.borrow();
@@ -320,7 +322,8 @@ impl<'a> Value<'a> {
         })
     }
 
-    /// Splits a string at whitespace. A blank string yields one empty word, so that its parser reports an error.
+    /// Splits a string at whitespace. A blank string yields one empty word, so that its parser
+    /// reports an error.
     pub fn words(self) -> Option<Vec<Spanned<String>>> {
         let Spanned { value: text, span } = self.string()?;
         let words = text

@@ -204,7 +204,8 @@ fn read_inherited(
     }
 }
 
-/// Reads `"nat"`, `"direct"`, `"tunnel"`, `{ gue = { port = 6080, checksum = "full" } }` or `{ gre = {} }`.
+/// Reads `"nat"`, `"direct"`, `"tunnel"`, `{ gue = { port = 6080, checksum = "full" } }` or
+/// `{ gre = {} }`.
 fn read_forwarding(value: Value<'_>) -> Option<Forwarding> {
     if !value.is_table() {
         return Some(value.choice(&FORWARDING_METHODS)?.value);

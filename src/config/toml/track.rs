@@ -58,7 +58,8 @@ pub fn read_track_list(parent: &Section<'_>, globals: &RawConfig) -> Vec<Track> 
 
 fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
     let file = section.path("file");
-    // These are keepalived's values. A file's weight can be -254, so that the value 1 can cause FAULT.
+    // These are keepalived's values. A file's weight can be -254, so that the value 1 can cause
+    // FAULT.
     let (default_weight, max_weight) = if file.is_some() { (1, 254) } else { (0, 253) };
     let weight = section
         .integer("weight", -max_weight..=max_weight)
@@ -125,7 +126,8 @@ fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<Tr
     Some(Box::new(TrackCheck { address, check }))
 }
 
-/// Reads `process = "NAME"` or `process = ["NAME", "ARGUMENT"]`, and the keys that are only valid with it.
+/// Reads `process = "NAME"` or `process = ["NAME", "ARGUMENT"]`, and the keys that are only valid
+/// with it.
 fn read_process(section: &Section<'_>) -> Option<TrackProcess> {
     let process = section.get("process")?;
     let span = process.span.clone();

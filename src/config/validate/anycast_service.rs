@@ -1,7 +1,8 @@
 //! Validates the services of anycast VIP groups.
 //!
-//! Routers can move a flow to another director at any time. That director has no connection entry, and must select the
-//! same real server again. No option may therefore depend on the history or the counters of one director.
+//! Routers can move a flow to another director at any time. That director has no connection entry,
+//! and must select the same real server again. No option may therefore depend on the history or the
+//! counters of one director.
 
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::raw::{RawInstance, RawService};
@@ -27,7 +28,8 @@ pub fn validate(service: &mut RawService, instance: &RawInstance, cx: &ParseCont
     check_options(service, reject);
     check_servers(service, reject);
 
-    // A failed server stays in the lookup table at weight 0, so that the clients of the other servers do not move.
+    // A failed server stays in the lookup table at weight 0, so that the clients of the other
+    // servers do not move.
     service
         .servers
         .iter_mut()

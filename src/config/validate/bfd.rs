@@ -48,7 +48,8 @@ pub fn validate(sessions: Vec<RawBfd>, cx: &ParseContext) -> BTreeMap<String, Bf
         if max_hops > ttl && max_hops != ANY_HOPS {
             error("`max_hops` exceeds `ttl`");
         }
-        // Per-node sources remain if no director was selected. Such sessions cannot be compared yet.
+        // Per-node sources remain if no director was selected. Such sessions cannot be compared
+        // yet.
         if node_sources.is_empty()
             && let Some(other) =
                 names_by_endpoints.insert((neighbour, interface, source, multihop), name)

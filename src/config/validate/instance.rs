@@ -13,7 +13,8 @@ use hamesh_raft::command::Family;
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 
-/// The lease thread uses at most half a CPU, and 10,000 advertisements per second take about a third of one.
+/// The lease thread uses at most half a CPU, and 10,000 advertisements per second take about a
+/// third of one.
 const MAX_ADVERTS_PER_SECOND: u128 = 15_000;
 
 pub fn validate(instances: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &ParseContext) {
@@ -176,7 +177,8 @@ struct PlannedMacvlan<'a> {
     instance: &'a str,
 }
 
-/// Lists the macvlans of `virtual_mac` and of `dev NAME@PARENT`. One that several addresses share is repeated.
+/// Lists the macvlans of `virtual_mac` and of `dev NAME@PARENT`. One that several addresses share
+/// is repeated.
 fn planned_macvlans(instance: &RawInstance) -> Vec<(PlannedMacvlan<'_>, &Span)> {
     let (Some(vrid), Some(interface)) = (&instance.vrid, &instance.interface) else {
         return Vec::new();

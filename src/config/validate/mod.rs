@@ -17,7 +17,8 @@ use hamesh_raft::command::{GroupName, Role};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// The fields of `Config` that do not come from `hamesh.toml`. They are only valid if no error was reported.
+/// The fields of `Config` that do not come from `hamesh.toml`. They are only valid if no error was
+/// reported.
 pub struct Validated {
     pub lease: LeaseProfile,
     pub health: HealthConfig,

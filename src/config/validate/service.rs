@@ -63,7 +63,8 @@ fn instance_with_addresses(
         .map(|instance| instance.name.clone())
 }
 
-/// A standalone service is fenced until the node has a lease, so it must not match the packets that obtain the lease.
+/// A standalone service is fenced until the node has a lease, so it must not match the packets that
+/// obtain the lease.
 fn check_mesh_ports(service: &RawService, mesh: &Spanned<SocketAddr>, cx: &ParseContext) {
     let ports = [0, mesh.value.port(), mesh.value.port().wrapping_add(1)];
     let overlaps = |listen: &&Spanned<SocketAddr>| {

@@ -90,7 +90,8 @@ fn check_name(
     }
 }
 
-/// Weights cannot change an address owner's priority, so failures cause FAULT instead, as in keepalived.
+/// Weights cannot change an address owner's priority, so failures cause FAULT instead, as in
+/// keepalived.
 fn clear_weights_for_owner(group: &mut RawSyncGroup, instances: &[RawInstance], cx: &ParseContext) {
     let owner = instances
         .iter()
@@ -129,7 +130,8 @@ fn inherit_settings(member: &mut RawInstance, group: &RawSyncGroup, cx: &ParseCo
         );
     }
     for track in &group.track {
-        // As in keepalived, the group's weight replaces the member's, unless the member's entry causes FAULT.
+        // As in keepalived, the group's weight replaces the member's, unless the member's entry
+        // causes FAULT.
         match member
             .track
             .iter_mut()

@@ -82,7 +82,8 @@ impl Fixture {
         token
     }
 
-    /// Starts a planned move from lb2 to the director under test. Also returns the token that this director will hold.
+    /// Starts a planned move from lb2 to the director under test. Also returns the token that this
+    /// director will hold.
     fn incoming() -> (Self, FencingToken) {
         let mut test = Self::new(&announced("routed"));
         let peer = test.add_peer("a");
@@ -103,7 +104,8 @@ impl Fixture {
         (test, token)
     }
 
-    /// Asserts that a local route replaced the address while the gate was open, and was removed in the end.
+    /// Asserts that a local route replaced the address while the gate was open, and was removed in
+    /// the end.
     fn assert_withdrawn_before_closing(&self) {
         self.assert_order(&["AddAddresses", "RemoveAddresses", "Close", "Release"]);
         let is_local = |set: &AddressSet| {

@@ -3,7 +3,8 @@
 use super::*;
 use hamesh_raft::command::{ConfigDigest, NewRevision, Trial};
 
-/// Starts a director with the groups `a` and `b`, in a cluster that has confirmed a revision without it.
+/// Starts a director with the groups `a` and `b`, in a cluster that has confirmed a revision
+/// without it.
 fn returning_director() -> Fixture {
     let mut test = Fixture::new(&(vip("a", 1, &[1]) + &vip("b", 2, &[2])));
     test.director

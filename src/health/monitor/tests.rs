@@ -698,7 +698,8 @@ fn drained_server_is_removed_after_timeout() {
     assert_eq!(cluster.weight(1, 2), Some(1));
 }
 
-/// Reloads while server 2 is down. Returns the pool size immediately afterwards and once the checks have run.
+/// Reloads while server 2 is down. Returns the pool size immediately afterwards and once the checks
+/// have run.
 fn reload(
     change: impl Fn(&mut ServiceConfig),
     responds: impl Fn(NodeId, u8) -> bool + Copy,
@@ -1056,7 +1057,8 @@ fn page_lists_failed_servers_first_and_counts_all() {
     );
 }
 
-/// A monitor whose node holds `web`, which has `count` servers. Also returns the probes that it starts at once.
+/// A monitor whose node holds `web`, which has `count` servers. Also returns the probes that it
+/// starts at once.
 fn new_holder(count: u16) -> (HealthMonitor, Vec<TargetId>) {
     let mut services = services(1, 0);
     let servers = &mut services.get_mut("web").unwrap().servers;
@@ -1149,7 +1151,8 @@ fn failure_reported_by_a_peer_is_verified_before_the_next_interval() {
         .iter_mut()
         .for_each(|server| server.checks = [check.clone()].into());
     let mut cluster = Cluster::with_services(3, &services);
-    // The holder has just probed all servers. The warm-up has spread the probes of the other directors.
+    // The holder has just probed all servers. The warm-up has spread the probes of the other
+    // directors.
     cluster.run_for(2 * interval + SECOND / 2, |_, _| true);
     assert_eq!(cluster.pool_size(1), 8);
     cluster.run_for(interval / 3, |_, _| false);

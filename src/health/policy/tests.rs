@@ -29,7 +29,8 @@ fn pool(policy: &mut ServicePolicy, service: &ServiceConfig, down: &[u8]) -> Str
     evaluate_at(policy, 0, service, down, None).0
 }
 
-/// Returns the pool, the scripts to run and the deadline in seconds. The override applies to the first server.
+/// Returns the pool, the scripts to run and the deadline in seconds. The override applies to the
+/// first server.
 fn evaluate_at(
     policy: &mut ServicePolicy,
     second: u64,

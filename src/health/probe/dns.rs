@@ -1,4 +1,5 @@
-//! The DNS probe: one UDP query without EDNS (RFC 1035 section 4.1). Only the response code is checked.
+//! The DNS probe: one UDP query without EDNS (RFC 1035 section 4.1). Only the response code is
+//! checked.
 
 use super::error::ProbeError;
 use super::socket::connect_udp;

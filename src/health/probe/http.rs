@@ -48,7 +48,8 @@ pub(super) async fn get(
 
 /// A stream that neither requires nor performs a graceful shutdown.
 ///
-/// Many servers omit TLS's `close_notify`. hyper still detects a truncated body if its length was declared.
+/// Many servers omit TLS's `close_notify`. hyper still detects a truncated body if its length was
+/// declared.
 struct AbruptClose<S>(S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for AbruptClose<S> {
@@ -115,7 +116,8 @@ async fn send_request(
         )
         .await
     };
-    // The connection is polled here instead of in its own task, so it ends when the probe is cancelled.
+    // The connection is polled here instead of in its own task, so it ends when the probe is
+    // cancelled.
     tokio::pin!(response, connection);
     tokio::select! {
         response = &mut response => response,

@@ -16,7 +16,8 @@ use tokio::task::spawn_blocking;
 
 const MAX_FILE_LEN: u64 = 64;
 
-/// Exit status 0 is a success. With `dynamic`, statuses 2 to 255 also succeed and set the weight to 0 to 253.
+/// Exit status 0 is a success. With `dynamic`, statuses 2 to 255 also succeed and set the weight to
+/// 0 to 253.
 pub(super) async fn script(
     command: &ScriptCommand,
     time_limit: Duration,
@@ -58,7 +59,8 @@ pub(super) async fn file(
 
 /// Runs one blocking `read` at a time for each `path`.
 ///
-/// A read from a dead NFS server or a hung process cannot be cancelled. Later reads wait without occupying a thread.
+/// A read from a dead NFS server or a hung process cannot be cancelled. Later reads wait without
+/// occupying a thread.
 async fn run_serialised<T: Send + 'static>(
     path: &Path,
     read: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -94,7 +96,8 @@ fn read_number(path: &Path) -> io::Result<i64> {
         .unwrap_or(0))
 }
 
-/// Parses the leading integer like keepalived, which uses strtol(3) with base 0: `1 maintenance` is 1, `0x1e` is 30.
+/// Parses the leading integer like keepalived, which uses strtol(3) with base 0: `1 maintenance` is
+/// 1, `0x1e` is 30.
 ///
 /// Returns `None` if there is no integer or it does not fit in an `i32`.
 pub fn parse_number(text: &str) -> Option<i64> {

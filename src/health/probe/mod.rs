@@ -1,4 +1,5 @@
-//! The probes behind each check type. They have a timeout, read a bounded amount of data and follow no redirects.
+//! The probes behind each check type. They have a timeout, read a bounded amount of data and follow
+//! no redirects.
 
 pub mod dns;
 mod error;

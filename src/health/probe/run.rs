@@ -63,7 +63,8 @@ pub async fn run(address: SocketAddr, check: &Check) -> CheckReport {
         (Ok(Ok(adjustment)), _) => CheckResult::Up(adjustment),
         (Ok(Err(ProbeError::Failed(reason))), _) => CheckResult::Down(reason),
         (Ok(Err(ProbeError::Skipped(reason))), _) => CheckResult::Skipped(reason),
-        // If no reply is expected, the absence of an ICMP error is a success, and must not count as slow.
+        // If no reply is expected, the absence of an ICMP error is a success, and must not count as
+        // slow.
         (Err(_), Probe::Udp { reply: None, .. }) => {
             return CheckReport {
                 result: CheckResult::Up(WeightAdjustment::Configured),

@@ -20,15 +20,16 @@ pub(super) async fn connect_tcp(
 
 /// Connects and then resets the connection.
 ///
-/// Probes start in batches, and a server on the LAN replies while the rest of the batch starts. Such a connection is
-/// never registered with epoll, which saves two of seven system calls.
+/// Probes start in batches, and a server on the LAN replies while the rest of the batch starts.
+/// Such a connection is never registered with epoll, which saves two of seven system calls.
 pub(super) async fn test_tcp(
     address: SocketAddr,
     options: &ConnectOptions,
 ) -> Result<(), ProbeError> {
     let socket = start_connect(address, options)?;
     yield_now().await;
-    // `getpeername` succeeds only if the handshake is complete and the connection has not been reset.
+    // `getpeername` succeeds only if the handshake is complete and the connection has not been
+    // reset.
     if socket.peer_addr().is_ok() {
         Ok(())
     } else {

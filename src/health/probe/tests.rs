@@ -550,7 +550,8 @@ fn udp_probe_can_use_link_local_source() {
     });
 }
 
-/// Starts an HTTPS server that echoes the SNI name. Also returns its self-signed certificate for `lb.example.org`.
+/// Starts an HTTPS server that echoes the SNI name. Also returns its self-signed certificate for
+/// `lb.example.org`.
 async fn tls_server(
     versions: &[&'static rustls::SupportedProtocolVersion],
 ) -> (SocketAddr, String) {

@@ -6,7 +6,8 @@ use crate::config::{ConnectOptions, UdpReply};
 use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
 
-/// Sends `payload`, or 32 random bytes, and waits for a reply or an ICMP error. The caller applies the timeout.
+/// Sends `payload`, or 32 random bytes, and waits for a reply or an ICMP error. The caller applies
+/// the timeout.
 pub(super) async fn exchange(
     address: SocketAddr,
     options: &ConnectOptions,

@@ -1,4 +1,5 @@
-//! Applies real commands to a cluster of lb1 (priority 200) and lb2 (priority 100), in which lb1 holds `web`.
+//! Applies real commands to a cluster of lb1 (priority 200) and lb2 (priority 100), in which lb1
+//! holds `web`.
 
 use super::*;
 use crate::history::event::{Event, TransferPhase};

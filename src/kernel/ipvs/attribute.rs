@@ -1,4 +1,5 @@
-//! Encodes and decodes netlink attributes. Integers use native byte order, except in the `be16` methods.
+//! Encodes and decodes netlink attributes. Integers use native byte order, except in the `be16`
+//! methods.
 
 use netlink_packet_core::{NLA_F_NESTED, NLA_HEADER_SIZE, NLA_TYPE_MASK};
 use std::collections::BTreeMap;

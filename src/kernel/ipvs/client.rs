@@ -14,7 +14,8 @@ use crate::model::ipvs::{
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-/// The number of changes per system call. This amortises the call, and still completes within milliseconds.
+/// The number of changes per system call. This amortises the call, and still completes within
+/// milliseconds.
 pub const BATCH_SIZE: usize = 256;
 
 /// A client for the IPVS table of the network namespace in which it was opened.
@@ -41,7 +42,8 @@ impl Ipvs {
         services.map_err(|error| KernelError::new("list IPVS services", error))
     }
 
-    /// Lists the servers of a service, the most recently added first. The list is empty if the service does not exist.
+    /// Lists the servers of a service, the most recently added first. The list is empty if the
+    /// service does not exist.
     pub fn servers(
         &mut self,
         key: &ServiceKey,
@@ -65,7 +67,8 @@ impl Ipvs {
         Ok(table)
     }
 
-    /// Reads the services in `scope` one at a time, for as long as `visit` returns true. Returns whether it always did.
+    /// Reads the services in `scope` one at a time, for as long as `visit` returns true. Returns
+    /// whether it always did.
     pub fn visit_services(
         &mut self,
         scope: &Scope,
@@ -126,7 +129,8 @@ impl Ipvs {
         failures
     }
 
-    /// Loads a scheduler's kernel module by adding and removing a service with an unused firewall mark.
+    /// Loads a scheduler's kernel module by adding and removing a service with an unused firewall
+    /// mark.
     pub fn load_scheduler(&mut self, scheduler: &str) -> Result<(), KernelError> {
         let placeholder = ServiceKey::Mark(NonZeroU32::MAX, hamesh_raft::command::Family::V4);
         for change in [
@@ -140,11 +144,13 @@ impl Ipvs {
         Ok(())
     }
 
-    /// Makes the kernel expire the connections and UDP flows of all servers that have been removed, in the background.
+    /// Makes the kernel expire the connections and UDP flows of all servers that have been removed,
+    /// in the background.
     ///
-    /// Linux 5.9 and later start that work when a server is removed while `expire_nodest_conn` is set. The sysctl must
-    /// not stay set: connections would then no longer survive a short removal of their server or service. This sets it
-    /// only for the removal of a placeholder. `scheduler` is any loaded scheduler.
+    /// Linux 5.9 and later start that work when a server is removed while `expire_nodest_conn` is
+    /// set. The sysctl must not stay set: connections would then no longer survive a short removal
+    /// of their server or service. This sets it only for the removal of a placeholder. `scheduler`
+    /// is any loaded scheduler.
     pub fn expire_connections_of_removed_servers(
         &mut self,
         scheduler: &str,

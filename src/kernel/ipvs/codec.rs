@@ -1,4 +1,5 @@
-//! Converts IPVS objects to and from netlink attributes, as defined in Linux's `include/uapi/linux/ip_vs.h`.
+//! Converts IPVS objects to and from netlink attributes, as defined in Linux's
+//! `include/uapi/linux/ip_vs.h`.
 
 use super::attribute::{Attributes, Writer};
 use super::sync_daemon::{SyncDaemon, SyncRole};

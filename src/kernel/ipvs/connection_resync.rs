@@ -1,12 +1,13 @@
-//! Replays entries of the kernel's connection table as messages of the sync protocol, version 1 (`ip_vs_sync.c`).
+//! Replays entries of the kernel's connection table as messages of the sync protocol, version 1
+//! (`ip_vs_sync.c`).
 //!
 //! The kernel's own synchronisation has two gaps:
 //!
-//! - It binds a connection when its sync message arrives, but only if the server is in the table, and a standby has an
-//!   empty table. Unbound tunnel connections break, and unbound persistent clients move to other servers.
-//!   [`resync_connections`] binds them after a failover.
-//! - It sends a connection only when packets pass, so a director that starts later never learns of an idle one.
-//!   [`send_connections`] sends them all.
+//! - It binds a connection when its sync message arrives, but only if the server is in the table,
+//!   and a standby has an empty table. Unbound tunnel connections break, and unbound persistent
+//!   clients move to other servers. [`resync_connections`] binds them after a failover.
+//! - It sends a connection only when packets pass, so a director that starts later never learns of
+//!   an idle one. [`send_connections`] sends them all.
 
 use super::sync_daemon::SyncDaemon;
 use crate::kernel::error::KernelError;
@@ -22,12 +23,14 @@ use std::time::Duration;
 const HEADER_LEN: usize = 8;
 /// Keeps each message within the minimum IPv6 MTU.
 const MAX_MESSAGE_LEN: usize = 1200;
-/// The number of messages between pauses that let the backup daemon catch up. This limits the rate to 150 Mbit/s.
+/// The number of messages between pauses that let the backup daemon catch up. This limits the rate
+/// to 150 Mbit/s.
 const BURST_SIZE: usize = 16;
 const BURST_PAUSE: Duration = Duration::from_millis(1);
 /// The time that the local backup daemon gets to process the last messages before it is stopped.
 const LOCAL_DRAIN_DELAY: Duration = Duration::from_millis(100);
-/// The time that other directors get. It is short, because connections that open meanwhile are not replayed.
+/// The time that other directors get. It is short, because connections that open meanwhile are not
+/// replayed.
 const REMOTE_DRAIN_DELAY: Duration = Duration::from_millis(10);
 
 // The `IP_VS_CONN_F_*` flags. The value 0 selects NAT.
@@ -42,9 +45,11 @@ const TEMPLATE: u32 = 0x1000;
 /// The server port of a template that the kernel has invalidated.
 const INVALID_TEMPLATE_PORT: u16 = 0xffff;
 
-/// Replays all synchronised connections and persistence templates to `backup`, and returns their number. Blocks.
+/// Replays all synchronised connections and persistence templates to `backup`, and returns their
+/// number. Blocks.
 ///
-/// The real servers must already be in the table. `persistence` holds the timeout of each persistent service.
+/// The real servers must already be in the table. `persistence` holds the timeout of each
+/// persistent service.
 pub fn resync_connections(
     backup: &SyncDaemon,
     persistence: &BTreeMap<Endpoint, Duration>,
@@ -56,8 +61,8 @@ pub fn resync_connections(
     Ok(count)
 }
 
-/// Sends the connections and persistence templates of `services` to the backup daemons of the other directors, with the
-/// settings of `master`. Returns their number. Blocks.
+/// Sends the connections and persistence templates of `services` to the backup daemons of the other
+/// directors, with the settings of `master`. Returns their number. Blocks.
 pub fn send_connections(master: &SyncDaemon, services: &Table) -> Result<usize, KernelError> {
     let ttl = master.ttl.unwrap_or(1).max(1);
     let count =
@@ -187,8 +192,8 @@ struct Entry {
 }
 
 impl Entry {
-    /// Parses a line of `ip_vs_conn_sync`. Skips connections that are opening or closing, and the templates of
-    /// firewall-mark services.
+    /// Parses a line of `ip_vs_conn_sync`. Skips connections that are opening or closing, and the
+    /// templates of firewall-mark services.
     fn parse(line: &str) -> Option<Self> {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let [
@@ -243,7 +248,8 @@ impl Entry {
         self.flags & TEMPLATE != 0
     }
 
-    /// The kernel reuses a template's timeout whenever it renews the template, so it must be the configured one.
+    /// The kernel reuses a template's timeout whenever it renews the template, so it must be the
+    /// configured one.
     fn extend_template(&mut self, persistence: Duration) {
         if self.is_template() {
             self.timeout = self
@@ -260,7 +266,8 @@ impl Entry {
         self.is_synchronised.then_some(self)
     }
 
-    /// Adds the fields that the connection table does not show. Returns `None` if the entry is not one of `services`.
+    /// Adds the fields that the connection table does not show. Returns `None` if the entry is not
+    /// one of `services`.
     fn for_other_directors(mut self, services: &Table) -> Option<Self> {
         let (key, service, forwarding) = self.find_service(services)?;
         if let ServiceKey::Mark(mark, _) = key {
@@ -272,7 +279,8 @@ impl Entry {
             Forwarding::Tunnel(_) => TUNNEL | NO_OUTPUT,
             Forwarding::Other(_) => return None,
         };
-        // A backup keeps its own entry if an inactive one names another server. The flow may have left a failed server.
+        // A backup keeps its own entry if an inactive one names another server. The flow may have
+        // left a failed server.
         self.flags &= !INACTIVE;
 
         if let Some(persistence) = &service.settings.persistence {
@@ -285,7 +293,8 @@ impl Entry {
         Some(self)
     }
 
-    /// Finds the service by its address, or else a firewall-mark service that has the entry's server.
+    /// Finds the service by its address, or else a firewall-mark service that has the entry's
+    /// server.
     fn find_service<'a>(
         &self,
         services: &'a Table,
@@ -312,7 +321,8 @@ impl Entry {
         })
     }
 
-    /// Returns `None` if the addresses are of different families, which the protocol cannot express.
+    /// Returns `None` if the addresses are of different families, which the protocol cannot
+    /// express.
     fn encode(&self) -> Option<Vec<u8>> {
         let is_ipv6 = self.client.ip.is_ipv6();
         let size: u16 = if is_ipv6 { 72 } else { 36 };

@@ -1,7 +1,7 @@
 //! A generic netlink socket that can send many requests in one system call.
 //!
-//! The kernel handles requests inside `sendmsg`, and continues a dump inside `recvmsg`. Replies are therefore always
-//! available immediately, and the socket is never polled.
+//! The kernel handles requests inside `sendmsg`, and continues a dump inside `recvmsg`. Replies are
+//! therefore always available immediately, and the socket is never polled.
 
 use super::attribute::{Attributes, Writer};
 use netlink_packet_core::{
@@ -73,7 +73,8 @@ pub(super) struct GenlSocket {
 }
 
 impl GenlSocket {
-    /// Resolves the family `name`, which also loads its kernel module. Fails with `NotFound` if it does not exist.
+    /// Resolves the family `name`, which also loads its kernel module. Fails with `NotFound` if it
+    /// does not exist.
     pub(super) fn open(name: &str, version: u8) -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_GENERIC)?;
         socket.bind_auto()?;
@@ -102,7 +103,8 @@ impl GenlSocket {
         Ok(socket)
     }
 
-    /// Sends `requests`, each a command with its attributes. Returns the index and error of each rejected request.
+    /// Sends `requests`, each a command with its attributes. Returns the index and error of each
+    /// rejected request.
     ///
     /// # Errors
     /// A socket error. Any number of the requests may have been executed.

@@ -12,7 +12,8 @@ pub enum SyncRole {
     Backup,
 }
 
-/// A kernel thread that synchronises connections between directors. A namespace can have one for each role.
+/// A kernel thread that synchronises connections between directors. A namespace can have one for
+/// each role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyncDaemon {
     /// Whether it sends or receives.

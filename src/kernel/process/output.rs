@@ -6,7 +6,8 @@ use std::pin::pin;
 use tokio::net::unix::pipe::Receiver;
 
 const MAX_OUTPUT_BYTES: usize = 300;
-/// The default capacity of a pipe, so one read takes everything that a script wrote before it exited.
+/// The default capacity of a pipe, so one read takes everything that a script wrote before it
+/// exited.
 const READ_BYTES: usize = 64 << 10;
 
 /// Reads a pipe without ever blocking its writers, and keeps the last bytes.
@@ -32,7 +33,8 @@ impl OutputTail {
         ))
     }
 
-    /// Reads until `exit` completes. The end of the pipe is no sign of that, because children can inherit the pipe.
+    /// Reads until `exit` completes. The end of the pipe is no sign of that, because children can
+    /// inherit the pipe.
     pub(super) async fn read_until<T>(&mut self, exit: impl Future<Output = T>) -> T {
         let mut exit = pin!(exit);
         tokio::select! {
@@ -41,7 +43,8 @@ impl OutputTail {
         }
     }
 
-    /// Returns the output as one line. The pipe stays open for background processes, which would otherwise get SIGPIPE.
+    /// Returns the output as one line. The pipe stays open for background processes, which would
+    /// otherwise get SIGPIPE.
     pub(super) fn finish(mut self) -> String {
         // tokio may not have noticed yet that the pipe is readable.
         self.read_with(|pipe, buffer| {

@@ -7,7 +7,8 @@
 use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
 use tokio::process::Command;
 
-/// Makes the kernel kill the command's process, but not its children, when the thread that starts it exits.
+/// Makes the kernel kill the command's process, but not its children, when the thread that starts
+/// it exits.
 pub(super) fn kill_with_parent(command: &mut Command) {
     let parent = getpid();
     let request_signal = move || {

@@ -12,7 +12,8 @@ const TRUNCATED_COMM_LEN: usize = 15;
 /// Bounds the duration of a scan of /proc.
 const MAX_PROCESSES: usize = 100_000;
 
-/// Returns the command lines of all processes called `name`, each NUL-separated and at most 128 KiB.
+/// Returns the command lines of all processes called `name`, each NUL-separated and at most 128
+/// KiB.
 pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
     let is_process = |entry: &io::Result<fs::DirEntry>| {
         let is_numeric = |entry: &fs::DirEntry| {
@@ -37,7 +38,8 @@ pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
     .collect()
 }
 
-/// `name` must equal `argv[0]`. A name without a slash may instead match `comm`, the program's or script's file name.
+/// `name` must equal `argv[0]`. A name without a slash may instead match `comm`, the program's or
+/// script's file name.
 fn command_line_if_named(process: &Path, name: &str) -> Option<Vec<u8>> {
     // The process may have exited since the directory was listed.
     let read = |file: &str, limit: u64| {

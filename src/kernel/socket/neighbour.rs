@@ -19,7 +19,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Bounds the work on a flooded LAN.
 const MAX_MESSAGES_PER_PROBE: usize = 1024;
 
-/// Sends and receives ARP or NDP. Sending never blocks, and this host's own packets are not received.
+/// Sends and receives ARP or NDP. Sending never blocks, and this host's own packets are not
+/// received.
 #[derive(Debug)]
 pub struct NeighbourSocket {
     socket: Socket,
@@ -45,18 +46,20 @@ impl NeighbourSocket {
         if family == Family::V6 {
             socket.attach_filter(&ndp_filter())?;
         }
-        // The address from getifaddrs(3) has protocol 0, so binding to it keeps the socket's protocol.
+        // The address from getifaddrs(3) has protocol 0, so binding to it keeps the socket's
+        // protocol.
         let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
         let address = entries.find_map(|entry| entry.address?.as_link_addr().copied());
         bind(socket.as_raw_fd(), &address.ok_or(io::ErrorKind::NotFound)?)?;
         Ok(Self { socket, family })
     }
 
-    /// Sends a gratuitous ARP request or an unsolicited neighbour advertisement that maps `vip` to `mac`.
+    /// Sends a gratuitous ARP request or an unsolicited neighbour advertisement that maps `vip` to
+    /// `mac`.
     ///
     /// # Errors
-    /// `ENOBUFS` if the gate is closed for the VIP or the queue is full; `InvalidInput` for the wrong address family.
-    /// Also fails if the interface is down or was removed.
+    /// `ENOBUFS` if the gate is closed for the VIP or the queue is full; `InvalidInput` for the
+    /// wrong address family. Also fails if the interface is down or was removed.
     pub fn announce(&self, mac: Mac, vip: IpAddr, is_router: bool) -> io::Result<()> {
         match (self.family, vip) {
             (Family::V4, IpAddr::V4(vip)) => self.send(&arp::gratuitous(mac, vip)),
@@ -65,8 +68,8 @@ impl NeighbourSocket {
         }
     }
 
-    /// Sends an ARP request or neighbour solicitation for `target`, to `destination` or else to the whole LAN.
-    /// Fails as [`Self::announce`] does.
+    /// Sends an ARP request or neighbour solicitation for `target`, to `destination` or else to the
+    /// whole LAN. Fails as [`Self::announce`] does.
     pub fn probe(
         &self,
         mac: Mac,
@@ -145,7 +148,8 @@ impl NeighbourSocket {
     }
 }
 
-/// A BPF program that passes only NDP, so that load-balanced IPv6 traffic does not wake the receiver.
+/// A BPF program that passes only NDP, so that load-balanced IPv6 traffic does not wake the
+/// receiver.
 fn ndp_filter() -> [SockFilter; 7] {
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF_EQUAL: u16 = 0x15;
@@ -164,10 +168,12 @@ fn ndp_filter() -> [SockFilter; 7] {
     ]
 }
 
-/// Probes the LAN of `interface`, and returns the MAC address of each host that uses one of `targets`. Blocks for 0.3 s.
+/// Probes the LAN of `interface`, and returns the MAC address of each host that uses one of
+/// `targets`. Blocks for 0.3 s.
 ///
 /// # Errors
-/// As [`NeighbourSocket::open`] and [`NeighbourSocket::probe`]. `source` must have the family of `targets`.
+/// As [`NeighbourSocket::open`] and [`NeighbourSocket::probe`]. `source` must have the family of
+/// `targets`.
 pub fn find_users(
     interface: &str,
     source: IpAddr,

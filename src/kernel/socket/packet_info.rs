@@ -18,8 +18,9 @@ pub struct PacketInfo {
     pub length: usize,
 }
 
-/// Receives from a socket with `IP_PKTINFO` and `IP_RECVTTL`, or their IPv6 equivalents, truncating to `buffer`.
-/// Returns `None` if a control message is missing, and `WouldBlock` if no datagram is queued.
+/// Receives from a socket with `IP_PKTINFO` and `IP_RECVTTL`, or their IPv6 equivalents, truncating
+/// to `buffer`. Returns `None` if a control message is missing, and `WouldBlock` if no datagram is
+/// queued.
 pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<PacketInfo>> {
     let mut control_buffer = nix::cmsg_space!(libc::in6_pktinfo, libc::c_int);
     let mut buffers = [IoSliceMut::new(buffer)];

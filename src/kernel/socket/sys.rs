@@ -12,10 +12,11 @@ use tokio::io::unix::AsyncFd;
 
 /// Waits until a non-blocking socket is readable.
 ///
-/// The socket is registered with tokio only during the wait. A permanent registration would wake the thread for every
-/// packet, even while no task is reading.
+/// The socket is registered with tokio only during the wait. A permanent registration would wake
+/// the thread for every packet, even while no task is reading.
 pub(super) async fn readable(socket: &Socket) -> io::Result<()> {
-    // SAFETY: a `BorrowedFd` always returns the same descriptor, and the socket outlives the registration.
+    // SAFETY: a `BorrowedFd` always returns the same descriptor, and the socket outlives the
+    // registration.
     let registration =
         unsafe { AsyncFd::register_with_interest(socket.as_fd(), Interest::READABLE)? };
     registration.readable().await?.retain_ready();
@@ -24,12 +25,13 @@ pub(super) async fn readable(socket: &Socket) -> io::Result<()> {
 
 /// Registers `descriptor` with the current tokio runtime for read readiness.
 pub(crate) fn register_descriptor(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: an `OwnedFd` always returns the same descriptor, and keeps it open until it is dropped.
+    // SAFETY: an `OwnedFd` always returns the same descriptor, and keeps it open until it is
+    // dropped.
     Ok(unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE)? })
 }
 
-/// Sends `packets` in one system call, all with the same control messages, and returns the number sent.
-/// Sending stops at the first failure. The error is returned only if no packet was sent.
+/// Sends `packets` in one system call, all with the same control messages, and returns the number
+/// sent. Sending stops at the first failure. The error is returned only if no packet was sent.
 pub(super) fn send_batch(
     socket: &Socket,
     destination: &SockAddr,
@@ -56,7 +58,8 @@ pub(super) fn send_batch(
     };
     let mut headers: Vec<libc::mmsghdr> = iovecs.iter_mut().map(header).collect();
     let count = u32::try_from(headers.len()).unwrap_or(u32::MAX);
-    // SAFETY: `headers` has at least `count` elements. Their buffers outlive the call, and the kernel only reads them.
+    // SAFETY: `headers` has at least `count` elements. Their buffers outlive the call, and the
+    // kernel only reads them.
     let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), headers.as_mut_ptr(), count, 0) };
     usize::try_from(sent).map_err(|_| io::Error::last_os_error())
 }

@@ -331,7 +331,8 @@ fn ipv6_header_matches_keepalived() {
                 break &frame[..length];
             }
         };
-        // The VRRP multicast MAC; version 6, CS6; length 24, protocol 112, hop limit 255. The flow label varies.
+        // The VRRP multicast MAC; version 6, CS6; length 24, protocol 112, hop limit 255. The flow
+        // label varies.
         assert_eq!(hex(&advert[..6]), "333300000012");
         assert_eq!((advert[14], advert[15] & 0xf0), (0x6c, 0));
         assert_eq!(hex(&advert[18..22]), "001870ff");

@@ -17,7 +17,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, SocketAddrV6};
 const TRAFFIC_CLASS: u32 = 0xc0;
 /// `TC_PRIO_CONTROL`, the highest priority in the local transmit queues.
 const SOCKET_PRIORITY: u32 = 7;
-/// Holds one advertisement from each of 255 virtual routers. The kernel charges up to 2 KiB per packet.
+/// Holds one advertisement from each of 255 virtual routers. The kernel charges up to 2 KiB per
+/// packet.
 const RECEIVE_BUFFER_BYTES: usize = 512 << 10;
 
 /// Selects the IP protocol of a socket.
@@ -44,7 +45,8 @@ pub struct ReceivedPacket<'a> {
     pub ttl: u8,
 }
 
-/// Sends and receives advertisements. Sending never blocks, and this host's own multicast is not received.
+/// Sends and receives advertisements. Sending never blocks, and this host's own multicast is not
+/// received.
 #[derive(Debug)]
 pub struct VrrpSocket {
     socket: Socket,
@@ -56,7 +58,8 @@ impl VrrpSocket {
     /// Opens a socket and joins the standard VRRP multicast group.
     ///
     /// # Errors
-    /// Fails without CAP_NET_RAW and CAP_NET_ADMIN, or if the interface or address family is unavailable.
+    /// Fails without CAP_NET_RAW and CAP_NET_ADMIN, or if the interface or address family is
+    /// unavailable.
     pub fn open(
         interface: &Interface,
         family: Family,
@@ -100,7 +103,8 @@ impl VrrpSocket {
         })
     }
 
-    /// Opens a socket that sends from a virtual MAC device, using source addresses of the parent interface.
+    /// Opens a socket that sends from a virtual MAC device, using source addresses of the parent
+    /// interface.
     pub fn open_send_only(
         device: &Interface,
         family: Family,
@@ -146,8 +150,9 @@ impl VrrpSocket {
     /// Sends `packets` in order until one fails, and returns the number sent.
     ///
     /// # Errors
-    /// Fails only if the first packet does: `PermissionDenied` if the gate is closed for its virtual router,
-    /// `WouldBlock` if the queue is full, `InvalidInput` for the wrong address family, or an interface error.
+    /// Fails only if the first packet does: `PermissionDenied` if the gate is closed for its
+    /// virtual router, `WouldBlock` if the queue is full, `InvalidInput` for the wrong address
+    /// family, or an interface error.
     pub fn send(
         &self,
         source: IpAddr,
@@ -159,7 +164,8 @@ impl VrrpSocket {
         let interface = self.interface.to_ne_bytes();
         let control = match (self.family, source, destination) {
             (Family::V4, IpAddr::V4(source), IpAddr::V4(_)) => {
-                // `in_pktinfo`: interface index, source address and a field that is unused when sending.
+                // `in_pktinfo`: interface index, source address and a field that is unused when
+                // sending.
                 let info = [interface, source.octets(), [0; 4]].concat();
                 [(libc::IP_PKTINFO, &info[..]), (libc::IP_TTL, &hops[..])]
                     .map(|option| control_message(libc::IPPROTO_IP, option))
@@ -181,7 +187,8 @@ impl VrrpSocket {
         sys::send_batch(&self.socket, &to, &control.concat(), packets)
     }
 
-    /// As [`Self::send`], for a packet that includes its IPv4 header. The socket must use [`Encapsulation::Ah`].
+    /// As [`Self::send`], for a packet that includes its IPv4 header. The socket must use
+    /// [`Encapsulation::Ah`].
     pub fn send_with_ip_header(&self, destination: Ipv4Addr, packet: &[u8]) -> io::Result<()> {
         self.socket
             .send_to(packet, &SocketAddrV4::new(destination, 0).into())?;

@@ -1,7 +1,8 @@
 //! The joining node's side of `hamesh join`.
 //!
-//! The node sends its secret only to a director whose key is in the token. Meanwhile it listens on its mesh
-//! addresses, so that the director can check its reachability. A failed join leaves only `node.key`, which a retry reuses.
+//! The node sends its secret only to a director whose key is in the token. Meanwhile it listens on
+//! its mesh addresses, so that the director can check its reachability. A failed join leaves only
+//! `node.key`, which a retry reuses.
 
 use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
 use super::token::JoinToken;
@@ -35,11 +36,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The delay before contacting the same member again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// How often each member is queried for the configuration. A follower may not have applied a new invitation yet.
+/// How often each member is queried for the configuration. A follower may not have applied a new
+/// invitation yet.
 const FETCH_ATTEMPTS: usize = 4;
 /// TLS alert `unknown_ca` (RFC 8446 section 6.2).
 const UNKNOWN_CA: u8 = 48;
-/// The probes must span more than a second, because Linux limits ICMP errors to one per second and peer.
+/// The probes must span more than a second, because Linux limits ICMP errors to one per second and
+/// peer.
 const ICMP_PROBES: usize = 6;
 
 /// The settings of the joining node.
@@ -57,7 +60,8 @@ pub struct Joiner {
     pub rack: String,
     /// `[node] listen` and `advertise`.
     pub address: MeshAddress,
-    /// Whether to fail unless the cluster also reaches the lease port. Otherwise the node joins, but cannot vote.
+    /// Whether to fail unless the cluster also reaches the lease port. Otherwise the node joins,
+    /// but cannot vote.
     pub probe_lease_port: bool,
 }
 
@@ -184,7 +188,8 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
     })
 }
 
-/// Asks a director whether this node would form a pair without a tie-breaker. Stores nothing, and the token stays valid.
+/// Asks a director whether this node would form a pair without a tie-breaker. Stores nothing, and
+/// the token stays valid.
 pub async fn would_form_bare_pair(token: &JoinToken, joiner: &Joiner) -> Result<bool, JoinError> {
     let request = new_request(token, joiner, &PrivateKey::generate()?, JoinStep::Preview)?;
     let accept = |response| {
@@ -286,7 +291,8 @@ fn listen_for_probe(
     Ok(endpoint)
 }
 
-/// Closes the endpoint and waits until the daemon could bind the address. quinn releases its socket asynchronously.
+/// Closes the endpoint and waits until the daemon could bind the address. quinn releases its socket
+/// asynchronously.
 async fn close_listener(probe_listener: Endpoint, listen: SocketAddr) {
     probe_listener.close(0u32.into(), b"done");
     timeout(Duration::from_millis(200), probe_listener.wait_idle())
@@ -363,7 +369,8 @@ async fn send_request(
 ) -> Result<JoinResponse, JoinError> {
     let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
     let client = tls::pinned_client(token.director_keys.clone(), tls::ALPN_JOIN, transport)?;
-    // Use an ephemeral port. From the `listen` port, a stateful firewall would let the probe pass as a reply.
+    // Use an ephemeral port. From the `listen` port, a stateful firewall would let the probe pass
+    // as a reply.
     let any: IpAddr = if address.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
@@ -416,7 +423,8 @@ async fn send_request(
     }
 }
 
-/// QUIC ignores ICMP errors. A connected socket receives them, and so distinguishes a closed port from a filtered one.
+/// QUIC ignores ICMP errors. A connected socket receives them, and so distinguishes a closed port
+/// from a filtered one.
 async fn explain_timeout(local: IpAddr, address: SocketAddr) -> String {
     let probe = async {
         let socket = UdpSocket::bind((local, 0)).await?;

@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// The maximum difference between the clocks of the joining node and the director. Invitations expire by wall clock.
+/// The maximum difference between the clocks of the joining node and the director. Invitations
+/// expire by wall clock.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
 /// The purpose of a [`JoinRequest`].
@@ -23,7 +24,8 @@ pub enum JoinStep {
     FetchConfig,
     /// Become a member.
     Admit,
-    /// Find out whether the node would form a pair without a tie-breaker, without using up the invitation.
+    /// Find out whether the node would form a pair without a tie-breaker, without using up the
+    /// invitation.
     Preview,
 }
 

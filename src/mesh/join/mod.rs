@@ -1,4 +1,5 @@
-//! The join protocol, in which a new node exchanges a single-use token for a node ID and a certificate.
+//! The join protocol, in which a new node exchanges a single-use token for a node ID and a
+//! certificate.
 
 mod client;
 mod message;

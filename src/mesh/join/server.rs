@@ -1,10 +1,11 @@
 //! The director's side of the join protocol.
 //!
-//! A request is validated before it is proposed. The replicated state checks it again, so concurrent requests cannot
-//! exceed the count of an invitation. A request with the same invitation and key is treated as a retry.
+//! A request is validated before it is proposed. The replicated state checks it again, so
+//! concurrent requests cannot exceed the count of an invitation. A request with the same invitation
+//! and key is treated as a retry.
 //!
-//! A witness that leads can forge invitations. A director is therefore admitted only with a secret that is derived from
-//! the CA key.
+//! A witness that leads can forge invitations. A director is therefore admitted only with a secret
+//! that is derived from the CA key.
 
 use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep, MAX_CLOCK_SKEW};
 use crate::mesh::pki::authority::{Authority, KeyHash, request_key_hash};
@@ -36,7 +37,8 @@ pub trait Registrar: Send + Sync {
         address: SocketAddr,
         key: KeyHash,
     ) -> BoxFuture<'_, Result<(), ConnectError>>;
-    /// Commits and applies the join, and returns the node ID. A retry with the same invitation and key returns the same ID.
+    /// Commits and applies the join, and returns the node ID. A retry with the same invitation and
+    /// key returns the same ID.
     fn propose(
         &self,
         invitation: InvitationId,

@@ -1,6 +1,7 @@
 //! The join token, `hm1.<role>.<base64url>`, which needs no quoting in a shell or URL.
 //!
-//! The last part contains a length, the payload and a checksum, so copying mistakes are detected before connecting.
+//! The last part contains a length, the payload and a checksum, so copying mistakes are detected
+//! before connecting.
 
 use crate::mesh::pki::authority::{AuthorityError, KeyHash, random};
 use crate::model::digest::sha256;
@@ -19,7 +20,8 @@ pub struct JoinToken {
     pub role: Role,
     /// The addresses of the directors on all their links, in the order in which to try them.
     pub addresses: Vec<SocketAddr>,
-    /// SHA-256 of the public keys of these directors. The CA would not suffice, because removed directors keep its key.
+    /// SHA-256 of the public keys of these directors. The CA would not suffice, because removed
+    /// directors keep its key.
     pub director_keys: Vec<KeyHash>,
     /// The cluster that the token is for.
     pub cluster: ClusterId,
@@ -69,7 +71,8 @@ const ENGINE: GeneralPurpose = GeneralPurpose::new(
 );
 
 impl JoinToken {
-    /// Creates a token with a random invitation ID and secret. A director needs a secret that is derived from the CA key.
+    /// Creates a token with a random invitation ID and secret. A director needs a secret that is
+    /// derived from the CA key.
     pub fn generate(
         role: Role,
         cluster: ClusterId,
@@ -88,8 +91,8 @@ impl JoinToken {
         })
     }
 
-    /// The second address in the token, if any director has several. It is then the issuer's second link, or the first
-    /// link of another director.
+    /// The second address in the token, if any director has several. It is then the issuer's second
+    /// link, or the first link of another director.
     pub fn second_link(&self) -> Option<IpAddr> {
         let has_second_link = self.addresses.len() > self.director_keys.len();
         self.addresses
@@ -155,7 +158,8 @@ impl JoinToken {
         {
             return Err(JoinTokenError::Character { found, at: at + 1 });
         }
-        // Truncation can leave a single character in the last base64 group, which cannot be decoded.
+        // Truncation can leave a single character in the last base64 group, which cannot be
+        // decoded.
         let decodable = if body.len() % 4 == 1 {
             body.get(..body.len() - 1).unwrap_or_default()
         } else {

@@ -1,8 +1,9 @@
 //! The cluster's certificate authority, and helpers for keys and certificates.
 //!
-//! A node certificate has one DNS name, such as `n7.<cluster>.hamesh.internal`. A name constraint and a path length of
-//! 0 limit the CA to such certificates. The organizational unit of the subject is the node's role. Only directors have
-//! the CA key, so a witness cannot obtain a director's certificate, whatever it writes to the Raft log.
+//! A node certificate has one DNS name, such as `n7.<cluster>.hamesh.internal`. A name constraint
+//! and a path length of 0 limit the CA to such certificates. The organizational unit of the subject
+//! is the node's role. Only directors have the CA key, so a witness cannot obtain a director's
+//! certificate, whatever it writes to the Raft log.
 
 use crate::model::digest::sha256;
 use hamesh_raft::command::{ClusterId, InvitationId, NodeId, Role, WallTime};
@@ -80,7 +81,8 @@ impl PrivateKey {
         )
     }
 
-    /// Creates a signing request (PKCS #10, DER). It contains no DNS name, because the cluster assigns the node ID.
+    /// Creates a signing request (PKCS #10, DER). It contains no DNS name, because the cluster
+    /// assigns the node ID.
     pub fn signing_request(&self) -> Result<Vec<u8>, AuthorityError> {
         Ok(base_params("hamesh node")?
             .serialize_request(&self.0)?
@@ -182,7 +184,8 @@ impl Authority {
         (role == Role::Director).then(|| ExportedKey(self.key.to_pem()))
     }
 
-    /// Derives the secret of a director's join token: HMAC-SHA256 of the invitation, truncated to 128 bits.
+    /// Derives the secret of a director's join token: HMAC-SHA256 of the invitation, truncated to
+    /// 128 bits.
     pub fn director_secret(&self, invitation: InvitationId, expires_at: WallTime) -> [u8; 16] {
         let message = format!("{invitation} {}", expires_at.as_nanos());
         let tag = ring::hmac::sign(&self.key.derive("director invitation"), message.as_bytes());
@@ -191,7 +194,8 @@ impl Authority {
         secret
     }
 
-    /// Verifies a signing request (PKCS #10, DER) and issues a certificate for `node`. Uses only the request's key.
+    /// Verifies a signing request (PKCS #10, DER) and issues a certificate for `node`. Uses only
+    /// the request's key.
     pub fn sign(
         &self,
         request: &[u8],
@@ -263,7 +267,8 @@ fn domain(cluster: ClusterId) -> String {
     format!("{}.hamesh.internal", hex.get(..16).unwrap_or(&hex))
 }
 
-/// Returns the node that a DER certificate identifies. It must have exactly one name, within `cluster`.
+/// Returns the node that a DER certificate identifies. It must have exactly one name, within
+/// `cluster`.
 pub fn node_of(certificate: &[u8], cluster: ClusterId) -> Result<NodeId, AuthorityError> {
     let parsed = parse(certificate)?;
     let names: Vec<String> = match parsed.subject_alternative_name() {
@@ -323,7 +328,8 @@ pub(super) fn common_name(certificate: &[u8]) -> Option<String> {
     )
 }
 
-/// Whether a DER certificate has a valid Ed25519 signature by the key in the DER certificate `issuer`.
+/// Whether a DER certificate has a valid Ed25519 signature by the key in the DER certificate
+/// `issuer`.
 pub(super) fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
     let (Ok(certificate), Ok(issuer)) = (parse(certificate), parse(issuer)) else {
         return false;

@@ -1,11 +1,13 @@
 //! A member's side of a CA rotation. Performs no I/O.
 //!
-//! One director creates a CA and sends each [`RotationStep`] to all members. It starts a step only after every member
-//! has stored the previous one, so any two members accept each other's certificates at all times. An interrupted
-//! rotation is not resumed: the next one introduces another CA, and its last step drops all earlier ones.
+//! One director creates a CA and sends each [`RotationStep`] to all members. It starts a step only
+//! after every member has stored the previous one, so any two members accept each other's
+//! certificates at all times. An interrupted rotation is not resumed: the next one introduces
+//! another CA, and its last step drops all earlier ones.
 //!
-//! A member accepts the later steps only for the CA that it trusted last. Of two concurrent rotations that both pass
-//! [`RotationStep::Confirm`], the same one is therefore the later one on all members, and it cancels the other.
+//! A member accepts the later steps only for the CA that it trusted last. Of two concurrent
+//! rotations that both pass [`RotationStep::Confirm`], the same one is therefore the later one on
+//! all members, and it cancels the other.
 
 use super::authority::{AuthorityError, ExportedKey};
 use super::credentials::{Credentials, import_authority};
@@ -34,7 +36,8 @@ pub enum RotationStep {
 }
 
 impl RotationStep {
-    /// Applies this step of the rotation to `ca`. Fails if a later rotation has started, or if a step was skipped.
+    /// Applies this step of the rotation to `ca`. Fails if a later rotation has started, or if a
+    /// step was skipped.
     pub fn apply(
         &self,
         cluster: ClusterId,

@@ -18,7 +18,8 @@ pub struct Credentials {
     pub certificate: CertificateDer<'static>,
     /// The proof that `key` replaces the node's earlier keys, newest first.
     pub endorsements: Vec<CertificateDer<'static>>,
-    /// The certificates of the trusted CAs, oldest first. There are several only during a CA rotation.
+    /// The certificates of the trusted CAs, oldest first. There are several only during a CA
+    /// rotation.
     pub trusted: Vec<CertificateDer<'static>>,
     /// The CA that issued `certificate`, with its key. Always `None` on a witness.
     pub authority: Option<Arc<Authority>>,
@@ -68,7 +69,8 @@ impl Credentials {
         self.trusted.len() > 1
     }
 
-    /// Replaces the certificate. It must be from the same CA, because the peers may no longer trust an older one.
+    /// Replaces the certificate. It must be from the same CA, because the peers may no longer trust
+    /// an older one.
     pub fn renew(&mut self, certificate: CertificateDer<'static>) -> Result<(), AuthorityError> {
         if !self
             .issuer()
@@ -96,7 +98,8 @@ impl Credentials {
         Ok(())
     }
 
-    /// Checks that the certificate is for this node, role and key, and that a trusted CA issued it. Ignores its expiry.
+    /// Checks that the certificate is for this node, role and key, and that a trusted CA issued it.
+    /// Ignores its expiry.
     pub fn verify(
         &self,
         cluster: ClusterId,

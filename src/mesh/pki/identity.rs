@@ -9,10 +9,11 @@
 //! | `members.toml` | the members to contact while the node has no usable state |
 //! | `node.toml` | node ID, name, role, cluster, log and epoch, with a checksum |
 //!
-//! Each file is replaced atomically. `node.toml` is written last, so its presence marks a completed join.
+//! Each file is replaced atomically. `node.toml` is written last, so its presence marks a completed
+//! join.
 //!
-//! A change of the credentials takes effect when `node.pem` is replaced. Around that moment, a key file contains both
-//! the old and the new key, and the certificate determines which one is used.
+//! A change of the credentials takes effect when `node.pem` is replaced. Around that moment, a key
+//! file contains both the old and the new key, and the certificate determines which one is used.
 
 use super::authority::{
     Authority, AuthorityError, KeyHash, PrivateKey, certificate_to_pem, certificates_from_pem,
@@ -58,7 +59,8 @@ pub struct Peer {
     pub role: Role,
     /// The addresses of the mesh endpoint.
     pub address: MeshAddress,
-    /// SHA-256 of the member's public key. Any other key is refused, unless this key has endorsed it.
+    /// SHA-256 of the member's public key. Any other key is refused, unless this key has endorsed
+    /// it.
     pub key: KeyHash,
     /// The last registered incarnation.
     pub incarnation: u64,
@@ -102,7 +104,8 @@ pub struct NodeRecord {
     pub cluster_name: String,
     /// The Raft log that this node follows.
     pub log_origin: LogOrigin,
-    /// The epoch of that log when the node began to follow it. The replicated state may have a later one.
+    /// The epoch of that log when the node began to follow it. The replicated state may have a
+    /// later one.
     pub epoch: ClusterEpoch,
 }
 
@@ -176,7 +179,8 @@ pub enum IdentityError {
 }
 
 impl Identity {
-    /// Creates and stores the CA of a new cluster and the identity of its first director, which gets ID 1.
+    /// Creates and stores the CA of a new cluster and the identity of its first director, which
+    /// gets ID 1.
     pub fn bootstrap(
         data_dir: &Path,
         name: &str,
@@ -240,7 +244,8 @@ impl Identity {
             .clone()
     }
 
-    /// Changes, validates and stores the credentials, and uses them for future handshakes. Blocks on the disk.
+    /// Changes, validates and stores the credentials, and uses them for future handshakes. Blocks
+    /// on the disk.
     ///
     /// Existing connections are unaffected. After an error, the previous credentials stay in use.
     pub fn update<E: From<IdentityError>>(
@@ -266,7 +271,8 @@ impl Identity {
         Ok(())
     }
 
-    /// Stores `certificate` and uses it for future handshakes. It must match this node's ID, role, key and CA.
+    /// Stores `certificate` and uses it for future handshakes. It must match this node's ID, role,
+    /// key and CA.
     pub fn renew(
         &self,
         data_dir: &Path,
@@ -318,7 +324,8 @@ fn write_credentials(
     Ok(())
 }
 
-/// Returns the name, contents and mode of each file to write. The credentials can be loaded after any of the writes.
+/// Returns the name, contents and mode of each file to write. The credentials can be loaded after
+/// any of the writes.
 fn credential_writes(
     old: Option<&Credentials>,
     new: &Credentials,
@@ -510,7 +517,8 @@ fn corrupt<E: ToString>(path: &Path) -> impl Fn(E) -> IdentityError {
     }
 }
 
-/// The format of `node.toml`. The cluster ID is a hexadecimal string because TOML integers have only 63 bits.
+/// The format of `node.toml`. The cluster ID is a hexadecimal string because TOML integers have
+/// only 63 bits.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RecordFile {

@@ -1,15 +1,17 @@
 //! Incarnations, the numbers that identify the starts of a node.
 //!
-//! The high 32 bits count the starts. The next 16 are random, so that two copies of a disk choose different numbers.
-//! The low 16 are a MAC of the others under the node's key. A node can therefore verify a peer's claim that it has seen
-//! a later start, although a reverted disk has no trace of that start.
+//! The high 32 bits count the starts. The next 16 are random, so that two copies of a disk choose
+//! different numbers. The low 16 are a MAC of the others under the node's key. A node can therefore
+//! verify a peer's claim that it has seen a later start, although a reverted disk has no trace of
+//! that start.
 
 use super::authority::PrivateKey;
 
 const COUNT_SHIFT: u32 = 32;
 const TAG_BITS: u32 = 16;
 
-/// Returns an incarnation that follows `previous`, which is 0 before the first start. `nonce` must be random.
+/// Returns an incarnation that follows `previous`, which is 0 before the first start. `nonce` must
+/// be random.
 pub fn next(key: &PrivateKey, previous: u64, nonce: u16) -> u64 {
     let count = (previous >> COUNT_SHIFT) + 1;
     with_tag(key, count << COUNT_SHIFT | u64::from(nonce) << TAG_BITS)

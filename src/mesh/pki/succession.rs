@@ -1,9 +1,10 @@
 //! Proof that a node's key replaces its earlier keys.
 //!
-//! Members accept a peer only with its registered key. A member that was offline during a key rotation still has the
-//! old key in its state, and could not connect to learn the new one. The old key therefore signs an endorsement: a
-//! self-signed certificate whose common name is the hash of the new key. A node presents its endorsements after its
-//! certificate, newest first. The CA key alone cannot create one.
+//! Members accept a peer only with its registered key. A member that was offline during a key
+//! rotation still has the old key in its state, and could not connect to learn the new one. The old
+//! key therefore signs an endorsement: a self-signed certificate whose common name is the hash of
+//! the new key. A node presents its endorsements after its certificate, newest first. The CA key
+//! alone cannot create one.
 
 use super::authority::{AuthorityError, KeyHash, PrivateKey, common_name, is_signed_by, key_hash};
 use hamesh_raft::command::to_hex;

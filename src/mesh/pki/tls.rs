@@ -1,6 +1,7 @@
 //! TLS configurations for members and joining nodes. All require TLS 1.3.
 //!
-//! Session resumption is disabled because it skips certificate checks, and early data because it can be replayed.
+//! Session resumption is disabled because it skips certificate checks, and early data because it
+//! can be replayed.
 
 use super::authority::{AuthorityError, KeyHash, PrivateKey, key_hash};
 use super::identity::Identity;
@@ -44,8 +45,8 @@ pub enum TlsError {
 
 /// The server configuration of a member.
 ///
-/// If `alpn` includes [`ALPN_JOIN`], clients need no certificate. The caller must restrict those without one to
-/// join requests.
+/// If `alpn` includes [`ALPN_JOIN`], clients need no certificate. The caller must restrict those
+/// without one to join requests.
 pub(crate) fn server(
     identity: &Arc<Identity>,
     alpn: &[&[u8]],
@@ -88,7 +89,8 @@ pub(crate) fn joiner_server(
     quic_server(config, &[ALPN_PROBE], transport)
 }
 
-/// A client configuration that accepts only a server with one of `keys`, and presents no certificate.
+/// A client configuration that accepts only a server with one of `keys`, and presents no
+/// certificate.
 pub(crate) fn pinned_client(
     keys: Vec<KeyHash>,
     alpn: &[u8],
@@ -104,7 +106,8 @@ pub(crate) fn pinned_client(
 
 #[derive(Debug)]
 enum ServerVerifier {
-    /// Accepts a certificate for the requested name, from a CA that this node trusts at the time of the handshake.
+    /// Accepts a certificate for the requested name, from a CA that this node trusts at the time of
+    /// the handshake.
     Member(Arc<Identity>),
     /// Accepts any certificate for one of these keys, or for a key that replaces one of them.
     Pinned(Vec<KeyHash>),

@@ -53,7 +53,8 @@ impl EmulatedLink {
     }
 }
 
-/// Starts a proxy for one client to the mesh and lease ports of `to`. Returns the proxy's mesh address.
+/// Starts a proxy for one client to the mesh and lease ports of `to`. Returns the proxy's mesh
+/// address.
 pub async fn start_proxy(
     to: SocketAddr,
     forward: &Arc<EmulatedLink>,

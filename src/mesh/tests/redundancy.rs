@@ -85,7 +85,8 @@ async fn both_endpoints_connect_while_either_address_is_missing() {
         let mut addresses = [address(), second_address()];
         addresses[missing] = (MISSING.0, addresses[missing].port()).into();
         set_address(&mut cluster, 1, links(addresses));
-        // Linux sends nothing from a loopback address to another host, so no datagram leaves the machine.
+        // Linux sends nothing from a loopback address to another host, so no datagram leaves the
+        // machine.
         set_address(&mut cluster, 2, links([address(), second_address()]));
         let [(one, sender, _), (two, _, mut datagrams)] = [1, 2].map(|node| {
             let (mesh, _) = start(&cluster, node);

@@ -10,17 +10,19 @@ use std::time::Duration;
 /// The timeouts of an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionTiming {
-    /// The time limit for the first connection attempt, including the handshake. It doubles with each failure, up to
-    /// eight times this value, to allow for distant or congested links.
+    /// The time limit for the first connection attempt, including the handshake. It doubles with
+    /// each failure, up to eight times this value, to allow for distant or congested links.
     pub connect_timeout: Duration,
     /// The delay after the first failed attempt.
     pub backoff_min: Duration,
     /// The delay doubles up to this value.
     pub backoff_max: Duration,
-    /// A connection is lost after this long without a packet. An idle connection can already be silent for
-    /// `keepalive`, so it only survives a stall of the peer that is shorter than `idle_timeout - keepalive`.
+    /// A connection is lost after this long without a packet. An idle connection can already be
+    /// silent for `keepalive`, so it only survives a stall of the peer that is shorter than
+    /// `idle_timeout - keepalive`.
     pub idle_timeout: Duration,
-    /// The dialing side sends a keep-alive after this long without a packet. QUIC repeats a lost one at once.
+    /// The dialing side sends a keep-alive after this long without a packet. QUIC repeats a lost
+    /// one at once.
     pub keepalive: Duration,
 }
 

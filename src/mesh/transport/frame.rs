@@ -98,7 +98,8 @@ pub(crate) async fn write(send: &mut SendStream, kind: u8, body: &[u8]) -> Resul
     Ok(())
 }
 
-/// Reads a message's kind and body. `limit` returns the maximum size for a kind. A rejected message stops the stream.
+/// Reads a message's kind and body. `limit` returns the maximum size for a kind. A rejected message
+/// stops the stream.
 pub(crate) async fn read(
     recv: &mut RecvStream,
     limit: impl Fn(u8) -> Result<usize, FrameError>,
@@ -124,8 +125,8 @@ pub(crate) async fn read(
     Ok((kind, body))
 }
 
-/// Like [`read`], but also consumes the end of the stream. Dropping the stream would otherwise send STOP_SENDING,
-/// which costs a packet in each direction.
+/// Like [`read`], but also consumes the end of the stream. Dropping the stream would otherwise send
+/// STOP_SENDING, which costs a packet in each direction.
 pub(crate) async fn read_last(
     recv: &mut RecvStream,
     limit: impl Fn(u8) -> Result<usize, FrameError>,

@@ -1,7 +1,8 @@
 //! The membership handshake, which follows the TLS handshake on every connection between members.
 //!
-//! The client sends a [`Hello`], the server responds with its own or with a refusal, and the client confirms. In TLS
-//! 1.3 the client finishes before the server has verified its certificate, so only the response proves acceptance.
+//! The client sends a [`Hello`], the server responds with its own or with a refusal, and the client
+//! confirms. In TLS 1.3 the client finishes before the server has verified its certificate, so only
+//! the response proves acceptance.
 
 use super::frame::{self, FrameError};
 use super::quic::describe;
@@ -28,7 +29,8 @@ const CONFIRM: u8 = 3;
 /// The identity that each side sends in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The format levels that the sender supports. The connection uses the highest level that both sides support.
+    /// The format levels that the sender supports. The connection uses the highest level that both
+    /// sides support.
     pub levels: LevelRange,
     /// The sender's cluster.
     pub cluster: ClusterId,
@@ -36,7 +38,8 @@ pub struct Hello {
     pub log: LogSummary,
     /// Set while the sender is rejoining, and so takes no part in any quorum.
     pub log_fault: Option<LogFault>,
-    /// The last membership in the sender's log. `None` while that is joint, or the log is unusable or being replaced.
+    /// The last membership in the sender's log. `None` while that is joint, or the log is unusable
+    /// or being replaced.
     pub voters: Option<VoterSummary>,
     /// The sender. Must match its certificate.
     pub node: NodeId,
@@ -46,14 +49,16 @@ pub struct Hello {
     pub wall: WallTime,
 }
 
-/// A node's Raft log. When two logs of one cluster meet, these values decide which of them continues.
+/// A node's Raft log. When two logs of one cluster meet, these values decide which of them
+/// continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogSummary {
     /// Identifies the log.
     pub origin: LogOrigin,
     /// The latest epoch of the log that the node knows.
     pub epoch: ClusterEpoch,
-    /// The number of members that the node is connected to, including itself. Zero unless they are a quorum.
+    /// The number of members that the node is connected to, including itself. Zero unless they are
+    /// a quorum.
     pub supporters: u16,
 }
 
@@ -129,7 +134,8 @@ pub enum Response {
     Refused(HandshakeRefusal),
 }
 
-/// The reason for refusing a connection. Both nodes report it; `expected` is the value of the refusing node.
+/// The reason for refusing a connection. Both nodes report it; `expected` is the value of the
+/// refusing node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum HandshakeRefusal {
@@ -227,7 +233,8 @@ pub struct Admission {
     members: BTreeMap<NodeId, Peer>,
     /// The highest admitted incarnation of each member.
     seen: BTreeMap<NodeId, u64>,
-    /// The last accepted certificate of each node. Entries outlast a removal, so that a node's role can never change.
+    /// The last accepted certificate of each node. Entries outlast a removal, so that a node's role
+    /// can never change.
     certificates: BTreeMap<NodeId, PeerCertificate>,
 }
 
@@ -276,7 +283,8 @@ impl Admission {
         Ok(())
     }
 
-    /// Whether the incarnation in `hello` is registered, or has connected from the member's registered address.
+    /// Whether the incarnation in `hello` is registered, or has connected from the member's
+    /// registered address.
     pub fn is_known_process(&self, hello: &Hello) -> bool {
         self.seen.get(&hello.node) == Some(&hello.incarnation)
             || self
@@ -356,7 +364,8 @@ impl Admission {
         Ok(())
     }
 
-    /// A former sole voter is a quorum by its own log, and would replace the entries of the real one.
+    /// A former sole voter is a quorum by its own log, and would replace the entries of the real
+    /// one.
     fn check_voters(
         &self,
         certificate: PeerCertificate,
@@ -372,7 +381,8 @@ impl Admission {
             });
         }
 
-        // This refusal stops the local node. A reverted log also lacks the members that joined later.
+        // This refusal stops the local node. A reverted log also lacks the members that joined
+        // later.
         let is_member = self.is_registered(certificate) || certificate.node > self.log.last_node;
         if is_member && certificate.role == Role::Director && own.is_lost_vote(self.me, other) {
             return Err(HandshakeRefusal::FormerSoleVoter {

@@ -1,7 +1,8 @@
 //! The lease endpoint: small QUIC datagrams on the port after the mesh port.
 //!
-//! Renewals must never queue, so congestion control is disabled and a new datagram displaces older unsent ones.
-//! Datagrams may be lost, duplicated or delayed. A lost connection does not prove that the peer has failed.
+//! Renewals must never queue, so congestion control is disabled and a new datagram displaces older
+//! unsent ones. Datagrams may be lost, duplicated or delayed. A lost connection does not prove that
+//! the peer has failed.
 
 use super::connectivity::{ConnectionTiming, PeerConnectivity};
 use super::manager::{ConnectionHandler, ConnectionManager, Direction, EndpointOptions};
@@ -73,8 +74,9 @@ pub struct LeaseEndpoint {
 }
 
 impl LeaseEndpoint {
-    /// Opens the endpoint at the [`lease_address`] of each link on the current runtime, and returns it with the incoming datagrams.
-    /// It refuses all connections until [`Self::set_peers`] is called.
+    /// Opens the endpoint at the [`lease_address`] of each link on the current runtime, and returns
+    /// it with the incoming datagrams. It refuses all connections until [`Self::set_peers`] is
+    /// called.
     pub fn bind(
         address: &MeshAddress,
         identity: Arc<Identity>,
@@ -186,8 +188,8 @@ impl ConnectionHandler for DatagramHandler {
     }
 }
 
-/// A congestion controller that ignores loss. Lease traffic is a few hundred bytes per second, and delaying it can
-/// take a VIP down.
+/// A congestion controller that ignores loss. Lease traffic is a few hundred bytes per second, and
+/// delaying it can take a VIP down.
 #[derive(Clone, Copy, Debug)]
 struct ConstantWindow;
 

@@ -1,7 +1,7 @@
 //! Maintains the connections between one QUIC endpoint and all other members.
 //!
-//! Each pair of nodes has two connections, one dialed by each side. A node sends its requests on the one that it
-//! dialed, so simultaneous dials need no tie-break.
+//! Each pair of nodes has two connections, one dialed by each side. A node sends its requests on
+//! the one that it dialed, so simultaneous dials need no tie-break.
 
 use super::connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
 use super::handshake::{
@@ -93,7 +93,8 @@ pub(super) struct ConnectionManager {
     pub refused_by: watch::Sender<BTreeMap<NodeId, PeerRefusal>>,
     /// Notified when a member refuses this node as a non-member.
     pub refused_as_non_member: Notify,
-    /// The nodes that this one has refused. An entry requires a valid certificate, which bounds the size.
+    /// The nodes that this one has refused. An entry requires a valid certificate, which bounds the
+    /// size.
     pub refused: watch::Sender<BTreeMap<NodeId, RefusedPeer>>,
 }
 
@@ -118,7 +119,8 @@ struct Dialer {
     task: AbortHandle,
     /// The last connection ended because the member stopped cleanly.
     stopped: bool,
-    /// The incarnation that connects from another address, and since when the registered address has been tried.
+    /// The incarnation that connects from another address, and since when the registered address
+    /// has been tried.
     address_change: Option<(u64, Instant)>,
 }
 
@@ -133,7 +135,8 @@ const STOP_REASON: &[u8] = b"this node is stopping";
 const SUPERSEDED: VarInt = VarInt::from_u32(3);
 /// The maximum number of concurrent incoming handshakes.
 const MAX_HANDSHAKES: usize = 64;
-/// The time limit for an incoming handshake, unless [`ConnectionTiming::connect_timeout`] is longer.
+/// The time limit for an incoming handshake, unless [`ConnectionTiming::connect_timeout`] is
+/// longer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The connect timeout doubles up to this multiple of its initial value.
 const MAX_TIMEOUT_FACTOR: u32 = 8;
@@ -209,7 +212,8 @@ impl ConnectionManager {
         Ok(manager)
     }
 
-    /// Connects to new members and disconnects from removed ones. Reconnects if an address or key has changed.
+    /// Connects to new members and disconnects from removed ones. Reconnects if an address or key
+    /// has changed.
     pub fn set_members(self: &Arc<Self>, members: BTreeMap<NodeId, Peer>) {
         let me = self.identity.record.id;
         let mut state = self.state();
@@ -287,7 +291,8 @@ impl ConnectionManager {
         self.state().admission.log
     }
 
-    /// Sets the log for future handshakes. The members that follow another log learn of the change at once.
+    /// Sets the log for future handshakes. The members that follow another log learn of the change
+    /// at once.
     pub fn set_log(&self, log: LocalLog) {
         let mut state = self.state();
         if std::mem::replace(&mut state.admission.log, log) == log {
@@ -342,7 +347,8 @@ impl ConnectionManager {
         self.state().outgoing.get(&to).cloned()
     }
 
-    /// Returns the format level of the outgoing connection to a member, or the oldest level if there is none.
+    /// Returns the format level of the outgoing connection to a member, or the oldest level if
+    /// there is none.
     pub fn format_level(&self, to: NodeId) -> FormatLevel {
         let connection = self
             .connectivity
@@ -500,7 +506,8 @@ impl ConnectionManager {
                 if reason == HandshakeRefusal::Unknown {
                     self.refused_as_non_member.notify_waiters();
                 }
-                // A removed node still has a valid certificate, and must have no influence on this one.
+                // A removed node still has a valid certificate, and must have no influence on this
+                // one.
                 let is_member = self.state().admission.is_registered(certificate);
                 self.set_refusal(
                     node,
@@ -538,7 +545,8 @@ impl ConnectionManager {
                 incoming.ignore();
                 continue;
             };
-            // Half of the slots are reserved for members' addresses. A QUIC Retry rules out a spoofed address.
+            // Half of the slots are reserved for members' addresses. A QUIC Retry rules out a
+            // spoofed address.
             if handshakes.available_permits() < MAX_HANDSHAKES / 2 {
                 if !incoming.remote_address_validated() {
                     // If the attempt already had a Retry token, this fails and drops it.
@@ -640,7 +648,8 @@ impl ConnectionManager {
             if let Some(old) = state.incoming.insert(node, connection.clone()) {
                 old.close(SUPERSEDED, b"superseded by a newer connection");
             }
-            // If the member has restarted, the outgoing connection still leads to its previous process.
+            // If the member has restarted, the outgoing connection still leads to its previous
+            // process.
             let outgoing = self
                 .connectivity
                 .borrow()
@@ -682,7 +691,8 @@ impl ConnectionManager {
             .collect()
     }
 
-    /// Connects to this node's own identity at `address` until cancelled. A refusal appears in [`Self::refused_by`].
+    /// Connects to this node's own identity at `address` until cancelled. A refusal appears in
+    /// [`Self::refused_by`].
     pub async fn probe_own_identity(&self, address: SocketAddr) {
         for (limit, client) in self.attempts.iter().cycle() {
             drop(timeout(*limit, self.dial(self.identity.record.id, address, client)).await);
@@ -722,7 +732,8 @@ impl ConnectionManager {
         let source = self.network_address(source);
         let result = match origin {
             Origin::Registered => self.state().admission.admit(certificate, &hello),
-            // The original may only be unreachable from here. Recording this incarnation would lock it out.
+            // The original may only be unreachable from here. Recording this incarnation would lock
+            // it out.
             Origin::Moved => self.state().admission.check(certificate, &hello),
             Origin::Clone { original } => {
                 self.state()
@@ -740,12 +751,13 @@ impl ConnectionManager {
 
     /// Distinguishes a member that changed its address from a clone of a running member.
     ///
-    /// Both present the member's key and a new incarnation from an unregistered address, so this waits until the
-    /// registered address responds or times out. A refused clone disables itself permanently, so a refusal requires
-    /// a fresh response from the original. An open connection is not enough: it outlives a killed process.
+    /// Both present the member's key and a new incarnation from an unregistered address, so this
+    /// waits until the registered address responds or times out. A refused clone disables itself
+    /// permanently, so a refusal requires a fresh response from the original. An open connection is
+    /// not enough: it outlives a killed process.
     ///
-    /// A member behind NAT may always connect from an unregistered address. It is recognised because the process that
-    /// responds at its advertised address has the same incarnation.
+    /// A member behind NAT may always connect from an unregistered address. It is recognised
+    /// because the process that responds at its advertised address has the same incarnation.
     async fn find_origin(
         &self,
         certificate: PeerCertificate,
@@ -792,7 +804,8 @@ impl ConnectionManager {
                     }
                     // A restart in place has no time to wait: its lease is running.
                     None if dialer.stopped => return Origin::Moved,
-                    // The timeout spans handshakes, because a delay in each would make them all fail on a slow link.
+                    // The timeout spans handshakes, because a delay in each would make them all
+                    // fail on a slow link.
                     None => match dialer
                         .address_change
                         .filter(|(incarnation, _)| *incarnation == hello.incarnation)
@@ -844,8 +857,8 @@ impl ConnectionManager {
             }
         });
 
-        // Only a response to its own dial shows this node how the peer's log lists it. A former sole voter, in turn,
-        // reacts only to a dial.
+        // Only a response to its own dial shows this node how the peer's log lists it. A former
+        // sole voter, in turn, reacts only to a dial.
         if changed
             && matches!(
                 result,

@@ -1,7 +1,8 @@
 //! The two QUIC endpoints of a node.
 //!
-//! [`Mesh`] carries Raft, gossip and requests on streams. [`LeaseEndpoint`] carries lease datagrams on a separate port
-//! and thread, so that other traffic cannot delay a renewal. Both send every datagram on all of the node's links.
+//! [`Mesh`] carries Raft, gossip and requests on streams. [`LeaseEndpoint`] carries lease datagrams
+//! on a separate port and thread, so that other traffic cannot delay a renewal. Both send every
+//! datagram on all of the node's links.
 
 mod connectivity;
 pub(super) mod frame;

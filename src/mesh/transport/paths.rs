@@ -1,7 +1,8 @@
-//! Maps between a member's addresses on its links and the single address under which QUIC knows it, its alias.
+//! Maps between a member's addresses on its links and the single address under which QUIC knows it,
+//! its alias.
 //!
-//! The alias is the first advertised address. If that is a host name, the alias is a reserved address that never
-//! appears on the network, so connections are independent of name resolution.
+//! The alias is the first advertised address. If that is a host name, the alias is a reserved
+//! address that never appears on the network, so connections are independent of name resolution.
 
 use super::resolver::ResolvedNames;
 use hamesh_raft::address::{DialAddress, MeshAddress};
@@ -11,7 +12,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A link is down after this long without a datagram. Keep-alives are sent at least four times per second.
+/// A link is down after this long without a datagram. Keep-alives are sent at least four times per
+/// second.
 const LINK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of one link between this node and a member.
@@ -83,7 +85,8 @@ impl PathTable {
     }
 
     fn rebuild(&mut self) {
-        // An added link is used once it is registered. Until then, the peers would not recognise its address.
+        // An added link is used once it is registered. Until then, the peers would not recognise
+        // its address.
         let registered = self
             .members
             .get(&self.local)
@@ -99,7 +102,8 @@ impl PathTable {
                     .names
                     .address_of(link_address)
                     .map(self.endpoint_address);
-                // A source address has only one alias, and a member cannot take over the alias of another.
+                // A source address has only one alias, and a member cannot take over the alias of
+                // another.
                 let is_other_alias = |(other, address): (&NodeId, &MeshAddress)| {
                     Some(self.alias(*other, address)).filter(|other| *other != alias) == remote
                 };
@@ -135,7 +139,8 @@ impl PathTable {
         if let Some(first) = address.first().advertise.socket_address() {
             return (self.endpoint_address)(first);
         }
-        // quinn dials only the family of the first socket. The prefixes are 0.0.0.0/8 and 100::/64 (RFC 6890).
+        // quinn dials only the family of the first socket. The prefixes are 0.0.0.0/8 and 100::/64
+        // (RFC 6890).
         let [.., a, b, c] = node.0.to_be_bytes();
         let ip: IpAddr = match self.listen.first() {
             Some(SocketAddr::V6(_)) => {
@@ -146,7 +151,8 @@ impl PathTable {
         SocketAddr::new(ip, 1)
     }
 
-    /// The link and the remote address of each copy of a datagram, or `None` if `destination` is not an alias.
+    /// The link and the remote address of each copy of a datagram, or `None` if `destination` is
+    /// not an alias.
     pub fn destinations(
         &self,
         destination: SocketAddr,

@@ -21,9 +21,11 @@ pub(crate) fn transport_config(timing: &ConnectionTiming) -> Result<TransportCon
     transport
         .max_idle_timeout(Some(IdleTimeout::try_from(timing.idle_timeout)?))
         .keep_alive_interval(Some(timing.keepalive))
-        // QUIC retransmits after 3, 9 and 21 times this estimate, so an attempt sends its packets at most four times.
+        // QUIC retransmits after 3, 9 and 21 times this estimate, so an attempt sends its packets
+        // at most four times.
         .initial_rtt(timing.connect_timeout / 30)
-        // Every QUIC path carries 1200 bytes. MTU probes would saturate a slow link when all members connect at once.
+        // Every QUIC path carries 1200 bytes. MTU probes would saturate a slow link when all
+        // members connect at once.
         .mtu_discovery_config(None)
         .max_concurrent_bidi_streams(VarInt::from_u32(256))
         .max_concurrent_uni_streams(VarInt::from_u32(256))
@@ -33,10 +35,12 @@ pub(crate) fn transport_config(timing: &ConnectionTiming) -> Result<TransportCon
     Ok(transport)
 }
 
-/// Configures an endpoint to reset the connections of the previous process, so that peers detect a restart quickly.
+/// Configures an endpoint to reset the connections of the previous process, so that peers detect a
+/// restart quickly.
 ///
-/// Stateless reset tokens are derived from `key` and therefore survive restarts. quinn's default connection IDs are
-/// signed per process, which would make it drop packets for old connections without a reset.
+/// Stateless reset tokens are derived from `key` and therefore survive restarts. quinn's default
+/// connection IDs are signed per process, which would make it drop packets for old connections
+/// without a reset.
 pub(crate) fn endpoint_config(key: &PrivateKey, label: &str) -> Result<EndpointConfig, TlsError> {
     let id_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &random::<32>()?);
     let mut config = EndpointConfig::new(Arc::new(key.derive(label)));
@@ -74,7 +78,8 @@ impl ConnectionIdGenerator for OpaqueIdGenerator {
     }
 }
 
-/// Binds a UDP socket with buffers large enough for bursts. With `freebind`, the host need not have the address.
+/// Binds a UDP socket with buffers large enough for bursts. With `freebind`, the host need not have
+/// the address.
 pub(crate) fn bind_socket(listen: SocketAddr, freebind: bool) -> io::Result<std::net::UdpSocket> {
     const BUFFER_SIZE: usize = 1 << 20;
     let socket = socket2::Socket::new(

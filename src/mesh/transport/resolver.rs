@@ -85,7 +85,8 @@ async fn refresh(link: LinkAddress, names: watch::Sender<ResolvedNames>) {
     }
 }
 
-/// Returns the address to dial for `link`. For a name, this is its lowest address in the family of `link.listen`.
+/// Returns the address to dial for `link`. For a name, this is its lowest address in the family of
+/// `link.listen`.
 ///
 /// # Errors
 /// The system's resolver fails, or finds no address of that family.
@@ -94,7 +95,8 @@ pub(crate) async fn resolve(link: &LinkAddress) -> io::Result<SocketAddr> {
         DialAddress::Ip(address) => return Ok(*address),
         DialAddress::Name(host, port) => (host.clone(), *port),
     };
-    // A runtime waits for its blocking tasks when it shuts down, and getaddrinfo cannot be cancelled.
+    // A runtime waits for its blocking tasks when it shuts down, and getaddrinfo cannot be
+    // cancelled.
     let (sender, result) = oneshot::channel();
     std::thread::Builder::new()
         .name("resolve".into())

@@ -93,7 +93,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The close code for a non-member's connection that receives no response.
 const REJECTED: VarInt = VarInt::from_u32(4);
-/// A body of this many bytes fits, with its headers, into one packet on any path (RFC 9000 section 14).
+/// A body of this many bytes fits, with its headers, into one packet on any path (RFC 9000 section
+/// 14).
 const SINGLE_PACKET_SIZE: usize = 1100;
 /// The reset code for the stream of a cancelled call.
 const CANCELLED: VarInt = VarInt::from_u32(3);
@@ -102,7 +103,8 @@ const STATUS_OK: u8 = 0;
 const STATUS_ERROR: u8 = 1;
 
 impl Mesh {
-    /// Opens the endpoint on the current runtime. It accepts only join requests until [`Mesh::set_members`] is called.
+    /// Opens the endpoint on the current runtime. It accepts only join requests until
+    /// [`Mesh::set_members`] is called.
     pub fn bind(
         address: &MeshAddress,
         identity: Arc<Identity>,
@@ -138,14 +140,15 @@ impl Mesh {
         })
     }
 
-    /// Resolves host names for the node's lease endpoint, whose thread must not block, and includes that endpoint in
-    /// [`Self::links`].
+    /// Resolves host names for the node's lease endpoint, whose thread must not block, and includes
+    /// that endpoint in [`Self::links`].
     pub fn attach(&self, lease: &LeaseEndpoint) {
         lease.manager.follow_names(self.resolver.names.subscribe());
         self.lease_paths.get_or_init(|| lease.manager.paths.clone());
     }
 
-    /// The links to each other member, in the order of `node.listen`. A link is up if it works on both ports.
+    /// The links to each other member, in the order of `node.listen`. A link is up if it works on
+    /// both ports.
     pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
         let mut links = self.manager.paths.links();
         for (node, lease_links) in self
@@ -161,7 +164,8 @@ impl Mesh {
         links
     }
 
-    /// The address that a member advertises on `link`, or the address that it binds while its name is unresolved.
+    /// The address that a member advertises on `link`, or the address that it binds while its name
+    /// is unresolved.
     pub fn address_of(&self, link: &LinkAddress) -> SocketAddr {
         self.resolver
             .names
@@ -179,9 +183,11 @@ impl Mesh {
         self.manager.set_members(members);
     }
 
-    /// Returns the role and key in the certificate of a peer, or `None` if it has not connected since this node started.
+    /// Returns the role and key in the certificate of a peer, or `None` if it has not connected
+    /// since this node started.
     ///
-    /// Unlike the replicated state, these cannot be forged by a witness. The role of a peer never changes.
+    /// Unlike the replicated state, these cannot be forged by a witness. The role of a peer never
+    /// changes.
     pub fn certified(&self, peer: NodeId) -> Option<(Role, KeyHash)> {
         self.manager
             .peer_certificate(peer)
@@ -198,7 +204,8 @@ impl Mesh {
         self.manager.format_level(to)
     }
 
-    /// Sends a request and waits up to `limit` for the response. Fails immediately if the member is not connected.
+    /// Sends a request and waits up to `limit` for the response. Fails immediately if the member is
+    /// not connected.
     pub async fn call(
         &self,
         to: NodeId,
@@ -245,7 +252,8 @@ impl Mesh {
         }
     }
 
-    /// Sends a one-way message. Drops it if it is too long, the member is not connected, or too many are in flight.
+    /// Sends a one-way message. Drops it if it is too long, the member is not connected, or too
+    /// many are in flight.
     pub fn send_message(&self, to: NodeId, kind: MessageKind, body: Vec<u8>) {
         let (Some(connection), Ok(permit)) = (
             self.manager.outgoing(to),
@@ -291,11 +299,12 @@ impl Mesh {
         self.manager.recent_clones()
     }
 
-    /// Gives the members up to `limit` to refuse this process. Meanwhile it probes the `vacated` addresses, at which
-    /// this node is registered but no longer listens. Without any, it returns once every member has accepted it.
+    /// Gives the members up to `limit` to refuse this process. Meanwhile it probes the `vacated`
+    /// addresses, at which this node is registered but no longer listens. Without any, it returns
+    /// once every member has accepted it.
     ///
-    /// The refusals appear in [`Self::refused_by`]. A refusal by a process at a vacated address is stored under this
-    /// node's own ID.
+    /// The refusals appear in [`Self::refused_by`]. A refusal by a process at a vacated address is
+    /// stored under this node's own ID.
     pub async fn contact_members(&self, vacated: &[&LinkAddress], limit: Duration) {
         let mut connectivity = self.connectivity();
         let probes = vacated.iter().map(|link| async move {
@@ -307,7 +316,8 @@ impl Mesh {
             join_all(Vec::from_iter(probes)).await;
             std::future::pending::<()>().await;
         };
-        // After an address change, the members probe too. Each needs the whole time to report a clone.
+        // After an address change, the members probe too. Each needs the whole time to report a
+        // clone.
         let may_end_early = vacated.is_empty();
         tokio::select! {
             _ = connectivity.wait_for(|peers| peers.values().all(|peer| peer.outgoing.is_some())), if may_end_early => {}
@@ -330,9 +340,11 @@ impl Mesh {
         self.manager.refused.subscribe()
     }
 
-    /// Checks that a joining node with `key` is reachable at `address`, on the link with the index `link`.
+    /// Checks that a joining node with `key` is reachable at `address`, on the link with the index
+    /// `link`.
     ///
-    /// The probe uses that link's socket, so it passes the same routes and firewall rules as later traffic.
+    /// The probe uses that link's socket, so it passes the same routes and firewall rules as later
+    /// traffic.
     pub async fn probe_joiner(
         &self,
         link: usize,
@@ -371,10 +383,12 @@ impl hamesh_gossip::GossipTransport for Mesh {
     }
 }
 
-/// Discards the unsent part of a cancelled request. On a slow link it would otherwise delay all later requests.
+/// Discards the unsent part of a cancelled request. On a slow link it would otherwise delay all
+/// later requests.
 struct RequestStream {
     send: SendStream,
-    /// False for a single packet, which has already been sent and is useful even if it arrives late.
+    /// False for a single packet, which has already been sent and is useful even if it arrives
+    /// late.
     reset_on_drop: bool,
 }
 
@@ -443,7 +457,8 @@ impl ConnectionHandler for StreamHandler {
     ) -> BoxFuture<'static, ()> {
         let handler = self.handler.clone();
         Box::pin(async move {
-            // Peers open no streams on an outgoing connection, and each call reads its own response.
+            // Peers open no streams on an outgoing connection, and each call reads its own
+            // response.
             if direction == Direction::Incoming {
                 serve_member(member, &connection, &handler).await;
             }

@@ -1,7 +1,7 @@
 //! Runs quinn on tokio, with timers that wake the thread only when they expire.
 //!
-//! Every packet starts a retransmission timer, which its acknowledgement replaces with a later one. tokio postpones a
-//! timer lazily, so the thread would still wake at the original deadline.
+//! Every packet starts a retransmission timer, which its acknowledgement replaces with a later one.
+//! tokio postpones a timer lazily, so the thread would still wake at the original deadline.
 
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use std::io;
@@ -38,7 +38,8 @@ struct Timer(Pin<Box<Sleep>>);
 
 impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
-        // Dropping the old `Sleep` removes it from the timer wheel. quinn polls a timer after each reset.
+        // Dropping the old `Sleep` removes it from the timer wheel. quinn polls a timer after each
+        // reset.
         self.0.set(sleep_until(deadline.into()));
     }
 

@@ -1,10 +1,11 @@
 //! Combines one UDP socket per link into a single socket for QUIC.
 //!
-//! Every datagram to a member is sent on all links, as in the Parallel Redundancy Protocol (IEC 62439-3). QUIC discards
-//! the duplicates (RFC 9000 section 12.3) and sees one path. The failure of a link therefore loses no datagram, and
-//! needs neither detection nor failover.
+//! Every datagram to a member is sent on all links, as in the Parallel Redundancy Protocol (IEC
+//! 62439-3). QUIC discards the duplicates (RFC 9000 section 12.3) and sees one path. The failure of
+//! a link therefore loses no datagram, and needs neither detection nor failover.
 //!
-//! All datagrams are marked as network control, so that a flood of client traffic does not delay them.
+//! All datagrams are marked as network control, so that a flood of client traffic does not delay
+//! them.
 
 use super::paths::{LinkState, PathTable};
 use super::quic::bind_socket;
@@ -27,7 +28,8 @@ use std::time::Instant;
 const MAX_PROBE_ROUTES: usize = 64;
 /// DSCP CS6, the class of network control (RFC 4594 section 3.2).
 const TRAFFIC_CLASS: u32 = 0xc0;
-/// `TC_PRIO_INTERACTIVE`, the highest priority in the local transmit queues that needs no privilege.
+/// `TC_PRIO_INTERACTIVE`, the highest priority in the local transmit queues that needs no
+/// privilege.
 const SOCKET_PRIORITY: u32 = 6;
 
 /// An error while opening an endpoint.
@@ -45,10 +47,12 @@ pub enum BindError {
     Tls(#[from] TlsError),
 }
 
-/// Binds a socket to each address. A socket whose address is missing starts to work when the address is assigned.
+/// Binds a socket to each address. A socket whose address is missing starts to work when the
+/// address is assigned.
 ///
 /// # Errors
-/// Returns the address and the cause if a port is unavailable, or if the host has none of the addresses.
+/// Returns the address and the cause if a port is unavailable, or if the host has none of the
+/// addresses.
 pub fn bind_links(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, (SocketAddr, io::Error)> {
     let mut missing = 0;
     let bind = |&address: &SocketAddr| {
@@ -66,7 +70,8 @@ pub fn bind_links(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, (SocketAdd
     addresses.iter().map(bind).collect()
 }
 
-/// The [`PathTable`] of an endpoint, with its clock. Only a change of an address takes the write lock.
+/// The [`PathTable`] of an endpoint, with its clock. Only a change of an address takes the write
+/// lock.
 #[derive(Debug)]
 pub(super) struct SharedPaths {
     table: RwLock<PathTable>,
@@ -116,8 +121,8 @@ impl SharedPaths {
 struct LinkSocket {
     address: IpAddr,
     receiver: Arc<dyn AsyncUdpSocket>,
-    /// quinn overwrites the traffic class of each packet with its ECN bits, so sending bypasses it. QUIC then detects
-    /// that the path has no ECN (RFC 9000 section 13.4.2).
+    /// quinn overwrites the traffic class of each packet with its ECN bits, so sending bypasses it.
+    /// QUIC then detects that the path has no ECN (RFC 9000 section 13.4.2).
     sender: UdpSocket,
 }
 

@@ -84,11 +84,13 @@ fn apply_settings(service: &mut Service, settings: &Settings) {
 
 /// Returns the fewest changes that turn `current` into `desired`.
 ///
-/// Obsolete services are removed first, so they cannot capture packets meant for new ones. Within a service, servers
-/// are added, then updated, then removed, so the service is never temporarily empty.
+/// Obsolete services are removed first, so they cannot capture packets meant for new ones. Within a
+/// service, servers are added, then updated, then removed, so the service is never temporarily
+/// empty.
 ///
-/// A desired [`MaglevLayout`] can require that servers are removed and added again, one at a time. Their connections
-/// continue, because the kernel keeps a removed server for as long as connections refer to it.
+/// A desired [`MaglevLayout`] can require that servers are removed and added again, one at a time.
+/// Their connections continue, because the kernel keeps a removed server for as long as connections
+/// refer to it.
 pub fn diff(current: &Table, desired: &Table) -> Vec<Change> {
     let obsolete = current.keys().filter(|key| !desired.contains_key(key));
     let mut changes: Vec<Change> = obsolete.map(|key| Change::RemoveService(*key)).collect();
@@ -141,7 +143,8 @@ pub fn diff(current: &Table, desired: &Table) -> Vec<Change> {
 
 /// Adds and updates `servers` so that they end up in `layout`.
 ///
-/// The kernel can only append a server. The longest prefix of `layout` that is already in order stays in place.
+/// The kernel can only append a server. The longest prefix of `layout` that is already in order
+/// stays in place.
 fn arrange_servers(
     key: ServiceKey,
     current: Option<&Service>,

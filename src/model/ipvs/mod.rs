@@ -1,4 +1,5 @@
-//! The IPVS table, and the commands that turn one table into another. Terms and limits follow `ipvsadm(8)`.
+//! The IPVS table, and the commands that turn one table into another. Terms and limits follow
+//! `ipvsadm(8)`.
 
 mod diff;
 mod table;

@@ -76,7 +76,8 @@ impl Scope {
     Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub enum ServiceKey {
-    /// Matches protocol, address and port. Port 0 matches all remaining ports and requires persistence.
+    /// Matches protocol, address and port. Port 0 matches all remaining ports and requires
+    /// persistence.
     #[display("{_0} {_1}")]
     Address(Protocol, Endpoint),
     /// Matches a firewall mark, regardless of the destination.
@@ -127,9 +128,11 @@ pub struct Endpoint {
 pub struct Service {
     /// The scheduling options.
     pub settings: Settings,
-    /// The real servers. The desired table and the copy of the kernel's table share them while they are equal.
+    /// The real servers. The desired table and the copy of the kernel's table share them while they
+    /// are equal.
     pub servers: Arc<BTreeMap<Endpoint, RealServer>>,
-    /// In a copy of the kernel's table, this is set if the scheduler is `mh`. In a desired table, `None` accepts any layout.
+    /// In a copy of the kernel's table, this is set if the scheduler is `mh`. In a desired table,
+    /// `None` accepts any layout.
     pub layout: Option<MaglevLayout>,
     /// Only a desired table has this. The kernel does not store it.
     pub eviction: Eviction,
@@ -138,22 +141,28 @@ pub struct Service {
 /// Determines which clients must leave the servers that take no new connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Eviction {
-    /// Whether the removal of a server must also end its flows. A UDP client would otherwise keep using its flow.
+    /// Whether the removal of a server must also end its flows. A UDP client would otherwise keep
+    /// using its flow.
     pub expires_flows: bool,
-    /// In a persistent service, the servers that have weight 0 because they failed. Their clients must leave.
+    /// In a persistent service, the servers that have weight 0 because they failed. Their clients
+    /// must leave.
     pub failed_servers: BTreeSet<Endpoint>,
-    /// Whether the service is persistent and has a healthy server that was given weight 0. Its clients must stay.
+    /// Whether the service is persistent and has a healthy server that was given weight 0. Its
+    /// clients must stay.
     pub has_drained_server: bool,
 }
 
-/// The servers of an `mh` service in the order of their addition, each with its last non-zero weight.
+/// The servers of an `mh` service in the order of their addition, each with its last non-zero
+/// weight.
 ///
-/// Linux fills the Maglev lookup table (Eisenbud et al., NSDI 2016, section 3.4) by giving the servers turns in the
-/// reverse of this order. A server with weight 0 keeps the turns of its last non-zero weight. Two kernels with the same
-/// servers and weights therefore select the same server for every client only if their layouts are equal too. See
-/// `ip_vs_mh_populate` in `net/netfilter/ipvs/ip_vs_mh.c`, and `__ip_vs_update_dest` in `ip_vs_ctl.c`.
+/// Linux fills the Maglev lookup table (Eisenbud et al., NSDI 2016, section 3.4) by giving the
+/// servers turns in the reverse of this order. A server with weight 0 keeps the turns of its last
+/// non-zero weight. Two kernels with the same servers and weights therefore select the same server
+/// for every client only if their layouts are equal too. See `ip_vs_mh_populate` in
+/// `net/netfilter/ipvs/ip_vs_mh.c`, and `__ip_vs_update_dest` in `ip_vs_ctl.c`.
 ///
-/// The kernel does not report the last non-zero weight. It is 0 here if it is unknown, or if there was none.
+/// The kernel does not report the last non-zero weight. It is 0 here if it is unknown, or if there
+/// was none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MaglevLayout(pub Vec<(Endpoint, u32)>);
 
@@ -188,7 +197,8 @@ pub struct Persistence {
     pub timeout: Duration,
     /// Groups clients by network.
     pub granularity: Granularity,
-    /// A persistence engine that identifies clients by payload instead of address. Linux only has `sip`.
+    /// A persistence engine that identifies clients by payload instead of address. Linux only has
+    /// `sip`.
     pub engine: Option<String>,
 }
 
@@ -206,7 +216,8 @@ pub enum Granularity {
 pub struct RealServer {
     /// The forwarding method.
     pub forwarding: Forwarding,
-    /// At most [`MAX_WEIGHT`]. A server with weight 0 keeps its connections but receives no new ones.
+    /// At most [`MAX_WEIGHT`]. A server with weight 0 keeps its connections but receives no new
+    /// ones.
     pub weight: u32,
     /// The connection count at which the server stops receiving new connections. 0 means unlimited.
     pub upper_threshold: u32,
@@ -431,7 +442,8 @@ impl MaglevLayout {
         self.0.retain(|(other, _)| *other != endpoint);
     }
 
-    /// Completes a layout that was read from the kernel with the weights that `previous` has recorded.
+    /// Completes a layout that was read from the kernel with the weights that `previous` has
+    /// recorded.
     pub fn restore_weights(&mut self, previous: &Self) {
         for (endpoint, weight) in self.0.iter_mut().filter(|(_, weight)| *weight == 0) {
             *weight = previous

@@ -53,7 +53,8 @@ fn bytes(hex: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Label, codec, priority and message of advertisements that 10.77.0.11 sent to the multicast group.
+/// Label, codec, priority and message of advertisements that 10.77.0.11 sent to the multicast
+/// group.
 fn golden() -> Vec<(&'static str, AdvertCodec, u8, String)> {
     let zeros = "0000000000000000";
     let ten = "0a4d00640a4d00650a4d00660a4d00670a4d00680a4d00690a4d006a0a4d006b0a4d006c0a4d006d";

@@ -5,7 +5,8 @@ const STANDBY: u8 = 3;
 const CLIENT: u8 = 31;
 const GUEST: u8 = 41;
 const STEP_MS: u64 = 10;
-/// A failover may take two lease durations plus 1 s. By default, this leaves 1.9 s for gossip and the handover.
+/// A failover may take two lease durations plus 1 s. By default, this leaves 1.9 s for gossip and
+/// the handover.
 const DETECTION_MS: u64 = 1100;
 
 fn address(host: u8) -> IpAddr {

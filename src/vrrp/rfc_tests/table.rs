@@ -1,16 +1,21 @@
 //! Maps each requirement of RFC 9568 and RFC 3768 to its test.
 //!
-//! Where the RFCs differ, hamesh follows RFC 9568: a MASTER responds to a lower priority immediately (section 6.4.3),
-//! and a different address list is logged instead of discarded (section 7.1). It deviates from both as follows:
-//! - Even the address owner needs the lease to enter MASTER. It processes advertisements from a second owner.
+//! Where the RFCs differ, hamesh follows RFC 9568: a MASTER responds to a lower priority
+//! immediately (section 6.4.3), and a different address list is logged instead of discarded
+//! (section 7.1). It deviates from both as follows:
+//! - Even the address owner needs the lease to enter MASTER. It processes advertisements from a
+//!   second owner.
 //! - An advertisement that shares no address with the instance is discarded as a VRID collision.
 //! - `Accept_Mode` defaults to true, because a load balancer must accept packets sent to its VIPs.
-//! - The virtual MAC requires `virtual_mac = true`. Priority 0 is always sent from the interface's MAC, because the
-//!   gate of the virtual MAC device is already closed.
-//! - The IPv4 checksum includes a pseudo-header unless `checksum = "plain"` is set. Both modes are accepted.
+//! - The virtual MAC requires `virtual_mac = true`. Priority 0 is always sent from the interface's
+//!   MAC, because the gate of the virtual MAC device is already closed.
+//! - The IPv4 checksum includes a pseudo-header unless `checksum = "plain"` is set. Both modes are
+//!   accepted.
 //! - An instance without addresses sends and accepts an empty address list.
-//! - Proxy ARP (section 8.1.3) is left to the kernel, and must be enabled on the virtual MAC device.
-//! - An IPv6 instance needs no link-local VIP. The Router flag is set only if the host forwards IPv6.
+//! - Proxy ARP (section 8.1.3) is left to the kernel, and must be enabled on the virtual MAC
+//!   device.
+//! - An IPv6 instance needs no link-local VIP. The Router flag is set only if the host forwards
+//!   IPv6.
 //! - The target hardware address of gratuitous ARP is the broadcast address, as in keepalived.
 //! - Unicast accepts any TTL unless `min_ttl` is set.
 //! - The adopted interval is limited to 3 s or three local intervals, whichever is longer.

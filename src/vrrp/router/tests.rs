@@ -65,7 +65,8 @@ fn advert_with_interval(interval: Duration) -> Event {
     }
 }
 
-/// Drives a router into the named state at 10 s. Its next deadline is at 13.609 s in BACKUP and at 11 s in MASTER.
+/// Drives a router into the named state at 10 s. Its next deadline is at 13.609 s in BACKUP and at
+/// 11 s in MASTER.
 fn router(state: &str, parameters: Parameters) -> Router {
     let mut parameters = parameters;
     if state == "delayed" {
@@ -187,7 +188,8 @@ fn check_table(table: &str, parameters: &Parameters) -> usize {
     for row in lines {
         for (state, cell) in states.iter().zip(&row).skip(1) {
             let mut router = router(state, parameters.clone());
-            // Both times are past the response rate limit. Only "tick due" is also past the deadline.
+            // Both times are past the response rate limit. Only "tick due" is also past the
+            // deadline.
             let now = if row[0] == "tick due" {
                 at(20_000)
             } else {

@@ -63,7 +63,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Runs the clients in the network namespace of the calling thread, and adds their results to `stats`.
+    /// Runs the clients in the network namespace of the calling thread, and adds their results to
+    /// `stats`.
     pub fn run(&self, stats: &mut BTreeMap<Route, RouteStats>) -> Result<()> {
         thread::scope(|scope| {
             let clients = Vec::from_iter(
@@ -167,7 +168,8 @@ fn open_event_stream(path: &str) -> Result<(BufReader<TcpStream>, TcpStream)> {
     Ok((body, socket))
 }
 
-/// Sends a GET request and reads the response header. Returns the unread body and its `Content-Length`.
+/// Sends a GET request and reads the response header. Returns the unread body and its
+/// `Content-Length`.
 fn send_request(path: &str) -> Result<(BufReader<TcpStream>, Option<u64>)> {
     let mut stream = TcpStream::connect_timeout(&METRICS_ADDRESS, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;

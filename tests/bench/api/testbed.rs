@@ -1,7 +1,8 @@
 //! Three directors with many VIPs, services and real servers.
 //!
-//! The directors run with `--no-ipvs`. Each checks every server over TCP. The servers' addresses are local to each
-//! director, where one thread accepts all connections, so that the checks do not load the user-space switch.
+//! The directors run with `--no-ipvs`. Each checks every server over TCP. The servers' addresses
+//! are local to each director, where one thread accepts all connections, so that the checks do not
+//! load the user-space switch.
 
 use crate::HAMESH;
 use crate::lan::restart_with;
@@ -64,7 +65,8 @@ impl Size {
         format!("service{}", number % self.services)
     }
 
-    /// VIP 0 is the lab's standard VIP, which the observer probes. The others are on additional LANs.
+    /// VIP 0 is the lab's standard VIP, which the observer probes. The others are on additional
+    /// LANs.
     fn cluster_toml(self) -> Result<String> {
         let mut toml = cluster_toml(VrrpVariant::V3, &PRIORITIES);
         for vip in 1..self.vips {
@@ -101,7 +103,8 @@ impl Size {
     }
 }
 
-/// The director with the fewest leases becomes the Raft leader. lb1 therefore receives only a fifth of the VIPs.
+/// The director with the fewest leases becomes the Raft leader. lb1 therefore receives only a fifth
+/// of the VIPs.
 fn preferred_node(vip: u32) -> usize {
     match vip % 5 {
         0 => LB1,

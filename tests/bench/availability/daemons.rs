@@ -152,7 +152,8 @@ fn set_up_arbiter(cluster: &Cluster, arbiter: Arbiter) -> Result<()> {
     Ok(())
 }
 
-/// Edits keepalived's configuration and reloads it. Returns false if keepalived's own check rejects the file.
+/// Edits keepalived's configuration and reloads it. Returns false if keepalived's own check rejects
+/// the file.
 pub fn reload_keepalived(
     host: &Host,
     process: &Process,

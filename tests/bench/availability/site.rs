@@ -1,6 +1,7 @@
 //! One program in a network of its own, and the steps that situations are made of.
 //!
-//! A step that has no counterpart in keepalived, such as any step on the witness, does nothing there.
+//! A step that has no counterpart in keepalived, such as any step on the witness, does nothing
+//! there.
 
 use super::config::{Config, SCRIPT, TIE_BREAKER};
 use super::daemons::{Daemons, power_file, reload_keepalived};
@@ -39,16 +40,19 @@ const WITNESS_MAC: [u8; 6] = [2, 0, 10, 77, 0, 14];
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// The time from an advertisement until a fault.
 const FAULT_PHASE: Duration = Duration::from_millis(900 * ADVERT_SECONDS as u64);
-/// The measurement continues at least this long after the last step. Both programs have detected any fault by then.
+/// The measurement continues at least this long after the last step. Both programs have detected
+/// any fault by then.
 const AFTERMATH: Duration = Duration::from_secs(4);
 /// It then continues until one director has served the VIP for this long.
 const STABLE_TIME: Duration = Duration::from_secs(1);
-/// If lb1 is running, the measurement waits this long after the last step for the VIP to return there.
+/// If lb1 is running, the measurement waits this long after the last step for the VIP to return
+/// there.
 const FAILBACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The measurement ends this long after the last step at the latest.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `RestartSec` and `RestartPreventExitStatus` of hamesh.service. keepalived is restarted in the same way.
+/// `RestartSec` and `RestartPreventExitStatus` of hamesh.service. keepalived is restarted in the
+/// same way.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 const FINAL_EXIT_CODES: [i32; 2] = [7, 78];
 /// A daemon that takes longer to stop is killed.
@@ -240,7 +244,8 @@ impl Site {
         self.daemons.start(node)
     }
 
-    /// VRRP's timeout runs from the last advertisement, so a fault just before the next one is keepalived's best case.
+    /// VRRP's timeout runs from the last advertisement, so a fault just before the next one is
+    /// keepalived's best case.
     fn wait_until_advert_is_due(&mut self) -> Result<()> {
         let now = Instant::now();
         let adverts = self.topology.observer.adverts(now - FAULT_PHASE, now);
@@ -353,7 +358,8 @@ impl Site {
         self.start(node)
     }
 
-    /// Powers off the director that serves the VIP, if any, to show whether an earlier fault has cost the redundancy.
+    /// Powers off the director that serves the VIP, if any, to show whether an earlier fault has
+    /// cost the redundancy.
     pub fn crash_holder(&mut self) -> Result<()> {
         self.wait_until_advert_is_due()?;
         let holder = self
@@ -441,7 +447,8 @@ impl Site {
     }
 }
 
-/// All hosts share one kernel, so this changes the boot ID in the record of power fencing, if there is one.
+/// All hosts share one kernel, so this changes the boot ID in the record of power fencing, if there
+/// is one.
 fn forget_boot(record: &Path) -> Result<()> {
     let Ok(text) = fs::read_to_string(record) else {
         return Ok(());

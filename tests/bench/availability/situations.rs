@@ -1,4 +1,5 @@
-//! The rows of the benchmark. Each is a configuration and a function that runs unchanged on both programs.
+//! The rows of the benchmark. Each is a configuration and a function that runs unchanged on both
+//! programs.
 
 mod changes;
 mod disks;
@@ -12,7 +13,8 @@ use super::site::Site;
 use anyhow::Result;
 use std::time::Duration;
 
-/// The length of a fault, unless the situation states another. It exceeds the failover time of both programs.
+/// The length of a fault, unless the situation states another. It exceeds the failover time of both
+/// programs.
 const FAULT_DURATION: Duration = Duration::from_secs(4);
 
 /// The steps of a situation. They begin with lb1 as the stable holder.

@@ -35,7 +35,8 @@ impl Row {
         let mut facts = vec![self.comparison.shortfall()];
         facts.extend_from_slice(&self.comparison.hamesh.incidents);
 
-        // A known cause explains a longer outage, but not a second owner or an outage without an end.
+        // A known cause explains a longer outage, but not a second owner or an outage without an
+        // end.
         let hamesh = &self.comparison.hamesh;
         let cause = match self.situation.cause_of_miss {
             Some(cause) if hamesh.two_owners.is_zero() && !hamesh.still_down => cause,

@@ -15,7 +15,8 @@ const MAJORITY_RETURN_TIME: Duration = Duration::from_secs(2);
 pub struct Measurement {
     /// The total time without replies, for the client that had the most.
     pub outage: Duration,
-    /// Whether the service had not returned when the measurement ended. `outage` is then a lower bound.
+    /// Whether the service had not returned when the measurement ended. `outage` is then a lower
+    /// bound.
     pub still_down: bool,
     /// The total time in which both directors answered ARP probes for the VIP.
     pub two_owners: Duration,

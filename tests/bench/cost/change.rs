@@ -1,7 +1,9 @@
-//! The CPU time that one director needs when one real server changes its state, in a small and a large configuration.
+//! The CPU time that one director needs when one real server changes its state, in a small and a
+//! large configuration.
 //!
-//! One server is checked often, and the others only at the start. Periods in which that server flaps alternate with
-//! equally long periods in which it does not. The difference is the cost of the changes.
+//! One server is checked often, and the others only at the start. Periods in which that server
+//! flaps alternate with equally long periods in which it does not. The difference is the cost of
+//! the changes.
 
 use super::figure::{Figure, Target, thousands};
 use crate::ipvs;
@@ -27,10 +29,11 @@ const FLAPPING_SERVER: u32 = 0;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Longer than the time for which hamesh batches changes.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(200);
-/// An odd number, so that the server is up in one quiet period and down in the next. A failed check is cheaper than a
-/// successful one, and both kinds of period must have the same share of each.
+/// An odd number, so that the server is up in one quiet period and down in the next. A failed check
+/// is cheaper than a successful one, and both kinds of period must have the same share of each.
 const CHANGES_PER_PERIOD: u32 = 5;
-/// A change costs less than the variation of one period, so the median needs many rounds. Each lasts 4 s.
+/// A change costs less than the variation of one period, so the median needs many rounds. Each
+/// lasts 4 s.
 const ROUNDS: u32 = 25;
 
 pub fn measure(dir: &Path) -> Result<Vec<Figure>> {
@@ -66,7 +69,8 @@ fn measure_size(dir: &Path, count: u32) -> Result<f64> {
     let lan = Lan::with_directors(dir, 1)?;
     let servers = Servers::connect(dir, lan.hosts(), "backend")?;
     let listener = Some(servers.start_switchable(FLAPPING_SERVER)?);
-    // The slowest profile causes the least background work, whose variation is the noise of this measurement.
+    // The slowest profile causes the least background work, whose variation is the noise of this
+    // measurement.
     let toml = with_profile(&cluster_toml(VrrpVariant::V3, &PRIORITIES[..1]), "wan")
         + &ChangeReader::cluster_toml()
         + &services.cluster_toml();
@@ -116,7 +120,8 @@ struct Flapper<'a> {
 }
 
 impl Flapper<'_> {
-    /// Runs a period with changes and one without. Returns the extra CPU time per change in microseconds.
+    /// Runs a period with changes and one without. Returns the extra CPU time per change in
+    /// microseconds.
     fn measure_period(&mut self, director: &Process) -> Result<f64> {
         let (start, at_start) = (Instant::now(), director.cpu_time());
         (0..CHANGES_PER_PERIOD).try_for_each(|_| self.toggle())?;

@@ -13,8 +13,8 @@ const TARGET_LENGTH: u16 = 120;
 /// Longer bars are cut off at this multiple of the target, and end in a point.
 const MAX_SHARE: f64 = 2.0;
 
-/// The chart has its own background, so it is readable even if the page does not follow the reader's colour scheme.
-/// Blue and orange remain distinct with colour blindness.
+/// The chart has its own background, so it is readable even if the page does not follow the
+/// reader's colour scheme. Blue and orange remain distinct with colour blindness.
 const STYLE: &str = "\
 svg { --paper: #ffffff; --ink: #1f2328; --met: #0969da; --missed: #d4620a; font: 13px system-ui, sans-serif }
 @media (prefers-color-scheme: dark) { svg { --paper: #0d1117; --ink: #e6edf3; --met: #4493f8; --missed: #f0883e } }

@@ -1,5 +1,5 @@
-//! Measures a row in the emulated machine, whose kernel has IPVS. The guest runs the same command as the host, and
-//! prints its figures as one line of JSON.
+//! Measures a row in the emulated machine, whose kernel has IPVS. The guest runs the same command
+//! as the host, and prints its figures as one line of JSON.
 
 use super::figure::Figure;
 use super::{Options, Row};

@@ -1,4 +1,5 @@
-//! The wake-ups, CPU time and memory of the holder of one VIP, in a four-node cluster with the default lease profile.
+//! The wake-ups, CPU time and memory of the holder of one VIP, in a four-node cluster with the
+//! default lease profile.
 
 use super::figure::{Figure, Target};
 use crate::lan::Lan;
@@ -87,7 +88,8 @@ fn measure_follower(dir: &Path, window: Duration) -> Result<Usage> {
     measure_holder(&form_cluster(&lan)?, "witness", window)
 }
 
-/// The holder leads only if no other voter is better suited, so the other three nodes are drained directors.
+/// The holder leads only if no other voter is better suited, so the other three nodes are drained
+/// directors.
 fn measure_leader(dir: &Path, window: Duration) -> Result<Usage> {
     let lan = Lan::with_directors(dir, 4)?;
     let cluster = form_cluster(&lan)?;
@@ -97,7 +99,8 @@ fn measure_leader(dir: &Path, window: Duration) -> Result<Usage> {
     measure_holder(&cluster, cluster.name(HOLDER), window)
 }
 
-/// Restarts the holder at the end, because it has issued the join tokens and has been the first leader.
+/// Restarts the holder at the end, because it has issued the join tokens and has been the first
+/// leader.
 fn form_cluster(lan: &Lan) -> Result<Cluster> {
     let mut cluster = lan.configure_cluster(&cluster_toml(VrrpVariant::V3, &PRIORITIES))?;
     cluster.init_and_join(&mut |_| {})?;

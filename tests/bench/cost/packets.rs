@@ -1,8 +1,9 @@
 //! The CPU time per UDP packet on a hamesh MASTER and on a keepalived MASTER.
 //!
-//! A veth pair processes a packet within the sender's system call, up to the receiver's socket. One thread sends and
-//! receives, so its CPU time covers the whole path. Short rounds alternate between the programs on one CPU, and the
-//! result is the median ratio of adjacent rounds. That cancels changes of the machine's speed.
+//! A veth pair processes a packet within the sender's system call, up to the receiver's socket. One
+//! thread sends and receives, so its CPU time covers the whole path. Short rounds alternate between
+//! the programs on one CPU, and the result is the median ratio of adjacent rounds. That cancels
+//! changes of the machine's speed.
 
 use super::figure::{Figure, Target};
 use crate::HAMESH;
@@ -128,7 +129,8 @@ pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
     Ok(vec![vip, forwarded, local, many])
 }
 
-/// Starts both programs with these virtual routers, and measures each destination for a third of `window`.
+/// Starts both programs with these virtual routers, and measures each destination for a third of
+/// `window`.
 fn compare(dir: &Path, routers: Routers, suffix: &str, window: Duration) -> Result<[Figure; 3]> {
     let networks = [
         Network::new(&dir.join("hamesh"))?,
@@ -181,7 +183,8 @@ fn alternate(
     let end = Instant::now() + duration;
     let mut rounds = Vec::new();
     while Instant::now() < end {
-        // New sockets vary the ports and the memory layout, which would otherwise favour one program throughout.
+        // New sockets vary the ports and the memory layout, which would otherwise favour one
+        // program throughout.
         let [hamesh, keepalived] = [
             networks[0].open_flow(destination)?,
             networks[1].open_flow(destination)?,

@@ -1,4 +1,5 @@
-//! Two directors with many virtual routers, as in `scale`: CPU time, advertisement spacing and failback time.
+//! Two directors with many virtual routers, as in `scale`: CPU time, advertisement spacing and
+//! failback time.
 
 use super::Options;
 use super::figure::{Figure, Target, thousands};
@@ -13,7 +14,8 @@ const CPU_TARGET: Target = Target::Ratio(0.7);
 const SPACING_TARGET: Target = Target::Value(1.02);
 const FALSE_MASTER_TARGET: Target = Target::Value(0.0);
 const FAILBACK_TARGET: Target = Target::Value(1.0);
-/// CPU times are comparable only if both programs send about the configured number of advertisements.
+/// CPU times are comparable only if both programs send about the configured number of
+/// advertisements.
 const MAX_SPACING_FOR_CPU: f64 = 1.1;
 
 pub fn measure(dir: &Path, options: &Options) -> Result<Vec<Figure>> {

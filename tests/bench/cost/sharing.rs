@@ -1,8 +1,8 @@
-//! Many daemons that share the checks of many real servers: their CPU time and memory, and the time that they need to
-//! remove a failed server.
+//! Many daemons that share the checks of many real servers: their CPU time and memory, and the time
+//! that they need to remove a failed server.
 //!
-//! Only the holder of the VIP programs IPVS. The benchmark therefore observes each director's desired table: its
-//! notifications give the time of a removal, and its API confirms the result.
+//! Only the holder of the VIP programs IPVS. The benchmark therefore observes each director's
+//! desired table: its notifications give the time of a removal, and its API confirms the result.
 
 use super::Options;
 use super::figure::{Figure, Target, thousands};
@@ -87,7 +87,8 @@ impl Testbed {
             &mut cluster,
             &(vip + &ChangeReader::cluster_toml() + &services.cluster_toml()),
         )?;
-        // The checks are reassigned whenever a director appears, and each has its first result within an interval.
+        // The checks are reassigned whenever a director appears, and each has its first result
+        // within an interval.
         sleep(services.check_interval);
         for host in lan.hosts() {
             wait_for(
@@ -124,7 +125,8 @@ impl Testbed {
         })
     }
 
-    /// Measures for at least `window`. The checks are not spread evenly, so it measures whole check intervals.
+    /// Measures for at least `window`. The checks are not spread evenly, so it measures whole check
+    /// intervals.
     fn measure_steady_state(&self, label: &str, window: Duration) -> Result<[Figure; 2]> {
         let interval = self.services.check_interval;
         let intervals = u32::try_from(window.as_millis().div_ceil(interval.as_millis()))?;

@@ -1,4 +1,5 @@
-//! The memory of a director with the large table of `ipvs-table`, after its start and after many reloads.
+//! The memory of a director with the large table of `ipvs-table`, after its start and after many
+//! reloads.
 
 use super::figure::{Figure, Target, thousands};
 use super::{Options, Row, guest};
@@ -65,7 +66,8 @@ pub fn measure(dir: &Path, options: &Options) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// Each reload changes the weight of one server. The memory is read `settle_time` after each step has taken effect.
+/// Each reload changes the weight of one server. The memory is read `settle_time` after each step
+/// has taken effect.
 fn measure_program(
     dir: &Path,
     program: Program,

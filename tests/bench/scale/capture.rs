@@ -17,10 +17,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
-/// Only this many virtual routers are timed. Timing all would use more CPU than the programs under test.
+/// Only this many virtual routers are timed. Timing all would use more CPU than the programs under
+/// test.
 const TIMED_ROUTERS: u8 = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Holds every announcement of a failover. A dropped one would be noticed only when it is repeated, 5 s later.
+/// Holds every announcement of a failover. A dropped one would be noticed only when it is repeated,
+/// 5 s later.
 const ANNOUNCEMENT_BUFFER: usize = 64 << 20;
 /// Offsets in an advertisement whose IPv4 header has no options.
 const VRID_OFFSET: usize = 21;
@@ -177,8 +179,8 @@ impl OwnerTracker {
         *lock(&self.started) = Instant::now();
     }
 
-    /// Waits until `director` owns every address. Returns the time from the start or reset to the last change, or
-    /// `None` after `timeout`.
+    /// Waits until `director` owns every address. Returns the time from the start or reset to the
+    /// last change, or `None` after `timeout`.
     pub fn wait_owns_all(
         &self,
         director: usize,
@@ -214,8 +216,9 @@ impl OwnerTracker {
 
     /// The time from the first address that `director` announced to the last new one.
     ///
-    /// Each director has its own observer threads, so a late announcement of the previous owner can be read after
-    /// those of the next. The time of the last change would then be that of a repetition, 5 s later.
+    /// Each director has its own observer threads, so a late announcement of the previous owner can
+    /// be read after those of the next. The time of the last change would then be that of a
+    /// repetition, 5 s later.
     pub fn takeover_span(&self, director: usize) -> Option<Duration> {
         let ownership = lock(&self.ownership);
         let times = || {

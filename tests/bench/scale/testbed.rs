@@ -18,10 +18,11 @@ use std::time::{Duration, Instant};
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
 /// The pause between two phases.
 const PHASE_PAUSE: Duration = Duration::from_secs(5);
-/// A new MASTER repeats its gratuitous ARP after 5 s. During a failback, that would look like another change of owner.
+/// A new MASTER repeats its gratuitous ARP after 5 s. During a failback, that would look like
+/// another change of owner.
 const REPEAT_PAUSE: Duration = Duration::from_secs(7);
-/// The advertisement intervals at which hamesh uses the lease profile `fast`. Shorter intervals overload the machine,
-/// so that its 125 ms lease would expire.
+/// The advertisement intervals at which hamesh uses the lease profile `fast`. Shorter intervals
+/// overload the machine, so that its 125 ms lease would expire.
 const FAST_INTERVALS: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(1);
 const PRIORITIES: [u8; 2] = [150, 100];
 const MASTER: usize = 0;
@@ -39,8 +40,8 @@ pub struct SteadyState {
 pub struct Transitions {
     /// From killing the MASTER until the BACKUP has announced every address.
     pub failover: Option<Duration>,
-    /// The time between the first and the last address announcement of the killed director after its restart.
-    /// Repeated announcements of an address do not count.
+    /// The time between the first and the last address announcement of the killed director after
+    /// its restart. Repeated announcements of an address do not count.
     pub failback: Option<Duration>,
     /// The number of owner changes after that restart, counted in virtual routers.
     pub failback_changes: u64,
@@ -58,7 +59,8 @@ pub struct Testbed {
 }
 
 impl Testbed {
-    /// Returns when the first director has all addresses. `profile` overrides hamesh's lease profile.
+    /// Returns when the first director has all addresses. `profile` overrides hamesh's lease
+    /// profile.
     pub fn start(
         dir: &Path,
         program: Program,

@@ -40,7 +40,8 @@ const RESOURCES: [Resource; 4] = [
         tolerance_percent: 0.0,
         slack: 2.0,
     },
-    // The event file and the Raft log grow until they are compacted, so only their peaks are comparable.
+    // The event file and the Raft log grow until they are compacted, so only their peaks are
+    // comparable.
     Resource {
         name: "data_dir, MiB",
         measure: |cluster, node| Ok(mib(disk_use(&cluster.data_dir(node), &[]))),
@@ -49,7 +50,8 @@ const RESOURCES: [Resource; 4] = [
         tolerance_percent: 10.0,
         slack: 0.0,
     },
-    // The runtime directory is that of the admin socket. A file that is being replaced exists twice.
+    // The runtime directory is that of the admin socket. A file that is being replaced exists
+    // twice.
     Resource {
         name: "runtime dir, KiB",
         measure: |cluster, node| {

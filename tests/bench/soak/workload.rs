@@ -1,5 +1,5 @@
-//! The load of the soak test. Each step moves all VIPs, changes the state of some real servers, reloads every node and
-//! scrapes it. A step ends when all of that has taken effect.
+//! The load of the soak test. Each step moves all VIPs, changes the state of some real servers,
+//! reloads every node and scrapes it. A step ends when all of that has taken effect.
 
 use crate::ipvs;
 use crate::lan::Lan;
@@ -31,7 +31,8 @@ const SERVICES: Services = Services {
 const MIN_STEP_TIME: Duration = Duration::from_secs(1);
 /// lb1 enters FAULT while this file in its `/run` contains 1.
 const FAULT_FILE: &str = "fault";
-/// A tracking script fails on lb2, and lowers its priority below that of lb3, while this file exists in its `/run`.
+/// A tracking script fails on lb2, and lowers its priority below that of lb3, while this file
+/// exists in its `/run`.
 const UNHEALTHY_FILE: &str = "unhealthy";
 
 pub fn describe() -> String {

@@ -1,4 +1,5 @@
-//! A persistent connection to a node's admin socket, for tests that send too many requests to start the CLI for each.
+//! A persistent connection to a node's admin socket, for tests that send too many requests to start
+//! the CLI for each.
 
 use anyhow::{Context, Result};
 use hamesh_lab::wait::TIMEOUT;
@@ -6,7 +7,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-/// The connection closes when the daemon exits or restarts, so all its responses come from one run of the daemon.
+/// The connection closes when the daemon exits or restarts, so all its responses come from one run
+/// of the daemon.
 pub struct AdminConnection(BufReader<UnixStream>);
 
 impl AdminConnection {

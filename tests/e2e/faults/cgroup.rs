@@ -6,7 +6,8 @@ use hamesh_lab::wait::TIMEOUT;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-// Each controller is identified by the process list of its root group, which tests declare as a prerequisite.
+// Each controller is identified by the process list of its root group, which tests declare as a
+// prerequisite.
 pub const BLKIO: &str = "/sys/fs/cgroup/blkio/cgroup.procs";
 pub const CPU: &str = "/sys/fs/cgroup/cpu/cgroup.procs";
 pub const FREEZER: &str = "/sys/fs/cgroup/freezer/cgroup.procs";
@@ -46,8 +47,8 @@ impl Cgroup {
             .map_or(Ok(()), |id| self.set("cgroup.procs", &id.to_string()))
     }
 
-    /// Writes `blocks` blocks of 64 KiB from inside the group, and flushes each one. Unflushed pages cannot be reclaimed
-    /// and would trigger the OOM killer.
+    /// Writes `blocks` blocks of 64 KiB from inside the group, and flushes each one. Unflushed
+    /// pages cannot be reclaimed and would trigger the OOM killer.
     pub fn write_synchronously(&self, file: &Path, blocks: u32) -> Result<()> {
         let script = format!(
             "echo $$ >'{}/cgroup.procs' && exec dd if=/dev/zero of='{}' bs=64k count={blocks} oflag=dsync",

@@ -117,7 +117,8 @@ fn interrupt_key_rotation(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn interrupt_ca_rotation(fixture: &mut Fixture) -> Result<()> {
-    // This takes the place of a temporary file, so lb3 can store the new CA but not its new certificate.
+    // This takes the place of a temporary file, so lb3 can store the new CA but not its new
+    // certificate.
     let obstacle = fixture.cluster.data_dir(LB3).join(".node.pem.hamesh-tmp");
     fs::create_dir(&obstacle)?;
     ensure_fails(
@@ -142,7 +143,8 @@ fn interrupt_ca_rotation(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn kill_during_key_rotation(fixture: &mut Fixture) -> Result<()> {
-    // The first kill leaves both keys in `node.key`. The second follows the switch, and precedes the registration.
+    // The first kill leaves both keys in `node.key`. The second follows the switch, and precedes
+    // the registration.
     for switches in [false, true] {
         let old = credentials(fixture, LB3)?.key.hash();
         let (command, pause) = start_and_pause(fixture, LB3, &["cert", "rotate"], 1)?;
@@ -197,9 +199,11 @@ fn kill_during_ca_rotation(fixture: &mut Fixture) -> Result<()> {
     restart(fixture, LB2)
 }
 
-/// Starts a command, and blocks the daemon in its `update`th change of the credentials until the file is closed.
+/// Starts a command, and blocks the daemon in its `update`th change of the credentials until the
+/// file is closed.
 ///
-/// Each change reads `node.pem` after it has written the other files. A FIFO in its place blocks that read.
+/// Each change reads `node.pem` after it has written the other files. A FIFO in its place blocks
+/// that read.
 fn start_and_pause(
     fixture: &Fixture,
     node: usize,
@@ -309,7 +313,8 @@ fn revoke_and_remove(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.join(LB3, &mut |_| {})
 }
 
-/// Runs the command on `director`, and checks that every node has only the new CA, and every director its key.
+/// Runs the command on `director`, and checks that every node has only the new CA, and every
+/// director its key.
 fn rotate_ca(fixture: &Fixture, director: usize) -> Result<()> {
     let old = credentials(fixture, director)?;
     fixture.cluster.command(director, &["ca", "rotate"])?;

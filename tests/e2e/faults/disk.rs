@@ -1,4 +1,5 @@
-//! Disks that are slow, full, failed or damaged. The data directory is moved to an ext4 file system on a loop device.
+//! Disks that are slow, full, failed or damaged. The data directory is moved to an ext4 file system
+//! on a loop device.
 
 use super::cgroup::{self, Cgroup};
 use super::fixture::{
@@ -105,7 +106,8 @@ struct Disk {
 }
 
 impl Disk {
-    /// Restarts `node` with its data on a new disk, and waits until the cluster is in its initial state again.
+    /// Restarts `node` with its data on a new disk, and waits until the cluster is in its initial
+    /// state again.
     fn attach(fixture: &mut Fixture, node: usize) -> Result<Self> {
         fixture.cluster.stop(node)?;
         let mount_point = fixture.cluster.data_dir(node);
@@ -139,7 +141,8 @@ impl Disk {
         .map(drop)
     }
 
-    /// No daemon that was started after the mount may be running: its mount namespace keeps the file system in use.
+    /// No daemon that was started after the mount may be running: its mount namespace keeps the
+    /// file system in use.
     fn remount(&self, mode: &str) -> Result<()> {
         run(&["umount"], &[&self.mount_point])?;
         self.mount(mode)
@@ -187,7 +190,8 @@ impl Drop for FrozenDisk<'_> {
     }
 }
 
-/// Makes the nodes write to their Raft logs. The entry may fail to commit because of the disk fault.
+/// Makes the nodes write to their Raft logs. The entry may fail to commit because of the disk
+/// fault.
 fn propose_entry(fixture: &Fixture) {
     drop(fixture.cluster.command(LB2, &["token"]));
 }

@@ -24,7 +24,8 @@ pub const NODES: [usize; 4] = [WITNESS, LB3, LB2, LB1];
 
 /// The lease duration of [`default_config`].
 pub const DEFAULT_LEASE: Duration = Duration::from_secs(1);
-/// How long a fault is kept in place to see that nothing more happens: several times [`DEFAULT_LEASE`].
+/// How long a fault is kept in place to see that nothing more happens: several times
+/// [`DEFAULT_LEASE`].
 pub const FAULT_DURATION: Duration = Duration::from_secs(6);
 /// The same for faults whose effect is random or builds up.
 pub const SOAK_DURATION: Duration = Duration::from_secs(15);
@@ -41,7 +42,8 @@ pub fn long_lease_config() -> String {
     edit(&default_config(), "profile = \"default\"", "ttl = \"10s\"")
 }
 
-/// The section of the additional VIP group `extraN`. `priorities` is the content of its priority table.
+/// The section of the additional VIP group `extraN`. `priorities` is the content of its priority
+/// table.
 pub fn extra_group(number: u8, addresses: &[&str], priorities: &str) -> String {
     format!(
         "[vip.extra{number}]\ninterface = \"{LAN_NIC}\"\nvrid = {}\naddresses = {addresses:?}\n\
@@ -67,8 +69,8 @@ pub fn scenario_with(name: &str, config: String, body: impl Scenario) -> TestCas
     .needs(&["ip"])
 }
 
-/// Like [`scenario`], but `prepare` changes the network and the nodes' files before the cluster forms. Its result is
-/// passed to `body`.
+/// Like [`scenario`], but `prepare` changes the network and the nodes' files before the cluster
+/// forms. Its result is passed to `body`.
 pub fn prepared_scenario<T: 'static>(
     name: &str,
     prepare: fn(&Topology, &Cluster) -> Result<T>,
@@ -101,7 +103,8 @@ pub struct Grant {
     pub token: u64,
 }
 
-/// A cluster on its test network. Initially [`LB1`] holds the VIP and the witness is the Raft leader.
+/// A cluster on its test network. Initially [`LB1`] holds the VIP and the witness is the Raft
+/// leader.
 pub struct Fixture {
     pub cluster: Cluster,
     pub topology: Topology,
@@ -169,7 +172,8 @@ impl Fixture {
 
     fn check_logs(&mut self) -> Result<()> {
         let last_index = self.cluster.status(LB1)?.cluster.applied;
-        // One clean stop ensures that one log records every commit. The others are read as a crash leaves them.
+        // One clean stop ensures that one log records every commit. The others are read as a crash
+        // leaves them.
         self.cluster.stop(LB1)?;
         [LB2, LB3, WITNESS]
             .into_iter()
@@ -203,7 +207,8 @@ impl Fixture {
         self.wait_healthy()
     }
 
-    /// Waits until all nodes are connected, every director could take the VIP, and [`LB1`] serves it.
+    /// Waits until all nodes are connected, every director could take the VIP, and [`LB1`] serves
+    /// it.
     pub fn wait_healthy(&self) -> Result<()> {
         self.cluster.wait_all_connected()?;
         self.cluster
@@ -223,8 +228,8 @@ impl Fixture {
         self.topology.wait_owner(self.cluster.name(node))
     }
 
-    /// Checks that no probe sent more than `gate_timeout` from now is answered. The kernel enforces this bound, so it
-    /// holds on a slow machine too.
+    /// Checks that no probe sent more than `gate_timeout` from now is answered. The kernel enforces
+    /// this bound, so it holds on a slow machine too.
     pub fn expect_silence_after(&self, gate_timeout: Duration) -> Result<()> {
         let deadline = Instant::now() + gate_timeout;
         holds_for(gate_timeout * 2, || {
@@ -237,7 +242,8 @@ impl Fixture {
         })
     }
 
-    /// Waits until `address`, with its prefix length, is present or absent on the interfaces of `director`.
+    /// Waits until `address`, with its prefix length, is present or absent on the interfaces of
+    /// `director`.
     pub fn wait_address(&self, director: usize, address: &str, present: bool) -> Result<()> {
         wait_for(
             &format!(
@@ -276,8 +282,9 @@ impl Fixture {
         Ok(())
     }
 
-    /// Injects a fault and checks that [`LB2`] takes over, announces the VIP and keeps it while the fault lasts.
-    /// Returns the value of `inject`, which may be a guard that keeps the fault in place.
+    /// Injects a fault and checks that [`LB2`] takes over, announces the VIP and keeps it while the
+    /// fault lasts. Returns the value of `inject`, which may be a guard that keeps the fault in
+    /// place.
     pub fn expect_failover<T>(&mut self, inject: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         let (before, start) = (self.grant(LB1)?, Instant::now());
         let fault = inject(self)?;

@@ -15,14 +15,16 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// The flood comes from the director's loopback interface, because the user-space switch would limit its rate.
+/// The flood comes from the director's loopback interface, because the user-space switch would
+/// limit its rate.
 const ATTACKER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 66);
 /// The ALPN protocols of the two ports.
 const PROTOCOLS: [&str; 2] = ["hamesh/1", "hamesh-lease/1"];
 const HANDSHAKES_PER_PORT: usize = 64;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_PACKETS: u64 = 5_000_000;
-/// A QUIC Initial packet (RFC 9000 section 17.2.2) whose 1,182 bytes of payload cannot be decrypted.
+/// A QUIC Initial packet (RFC 9000 section 17.2.2) whose 1,182 bytes of payload cannot be
+/// decrypted.
 const PACKET: [u8; 1200] = {
     let mut packet = [0x5a; 1200];
     (packet[0], packet[1], packet[2], packet[3], packet[4]) = (0xc0, 0, 0, 0, 1);
@@ -69,7 +71,8 @@ fn send_packets(ports: [SocketAddr; 2]) -> Result<u64> {
     Ok(sent)
 }
 
-/// Returns the number of handshakes in which the node sent its certificate, which the client then rejected.
+/// Returns the number of handshakes in which the node sent its certificate, which the client then
+/// rejected.
 fn start_handshakes(ports: [SocketAddr; 2]) -> Result<u64> {
     let answered = Arc::new(AtomicU64::new(0));
     let runtime = tokio::runtime::Builder::new_current_thread()

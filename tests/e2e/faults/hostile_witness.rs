@@ -1,4 +1,5 @@
-//! An attacker who has the witness's key and Raft log, and runs the real mesh and Raft in its place.
+//! An attacker who has the witness's key and Raft log, and runs the real mesh and Raft in its
+//! place.
 
 use super::fixture::{FAULT_DURATION, Fixture, LB1, LB2, handover_scenario, long_lease_config};
 use super::rollout::{apply, config, wait_running, with_second_address};
@@ -358,7 +359,8 @@ impl Attacker {
             .block_on(self.rpc.request(to, request, TIMEOUT))?)
     }
 
-    /// Writes to the log without any authorisation, and waits for the attacker's own state to show it.
+    /// Writes to the log without any authorisation, and waits for the attacker's own state to show
+    /// it.
     fn commit(&self, command: Command) -> Result<Outcome> {
         let applied = self
             .runtime

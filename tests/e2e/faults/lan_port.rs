@@ -119,7 +119,8 @@ fn cut_receiving(topology: &Topology) -> Fault {
     )
 }
 
-/// After the takeover lb1 is a standby with a dead port and the higher priority. It must wait for the repair.
+/// After the takeover lb1 is a standby with a dead port and the higher priority. It must wait for
+/// the repair.
 fn expect_takeover(bed: &Testbed, inject: fn(&Topology) -> Fault) -> Result<()> {
     bed.ensure_keeps_vip("lb1", Instant::now())?;
     let fault = inject(&bed.topology);
@@ -160,7 +161,8 @@ fn bridged_guests(dir: &Path) -> Result<()> {
     )
 }
 
-/// Moves the director's address to a bridge. The guest is its default gateway, and so the first host to be probed.
+/// Moves the director's address to a bridge. The guest is its default gateway, and so the first
+/// host to be probed.
 fn add_bridge_with_guest(
     topology: &Topology,
     director: usize,

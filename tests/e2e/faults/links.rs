@@ -184,7 +184,8 @@ fn cut_each_link(fixture: &mut Fixture, lan_ports: &mut [Port; 4]) -> Result<()>
             .into_iter()
             .try_for_each(|node| wait_links(fixture, node, [true, true]))?;
 
-        // The clients use this network too, so only the mesh's ports are cut. The lease port alone is enough.
+        // The clients use this network too, so only the mesh's ports are cut. The lease port alone
+        // is enough.
         let cut = |port| {
             fixture
                 .topology
@@ -292,7 +293,8 @@ fn put_witness_behind_nat(topology: &Topology, cluster: &Cluster) -> Result<Priv
     })
 }
 
-/// Starts a NAT router with the public address 10.78.0.`number`, and points the witness's name at it.
+/// Starts a NAT router with the public address 10.78.0.`number`, and points the witness's name at
+/// it.
 fn start_router(topology: &Topology, private: &Switch, number: u8) -> Result<Host> {
     let (router, public) = (
         Host::new(&format!("router{number}"), &topology.dir)?,

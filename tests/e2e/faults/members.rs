@@ -8,7 +8,8 @@ use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::wait::{wait_for, wait_until};
 use std::{fs, thread};
 
-/// Enough for two snapshots, 1,000 entries apart. The leader keeps only 500 entries before its latest snapshot.
+/// Enough for two snapshots, 1,000 entries apart. The leader keeps only 500 entries before its
+/// latest snapshot.
 const ENTRIES_BEYOND_SNAPSHOT: u32 = 2_400;
 /// Concurrent proposals share a disk flush.
 const WRITERS: u32 = 16;

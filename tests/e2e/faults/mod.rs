@@ -1,5 +1,5 @@
-//! Faults injected into a cluster of three directors and a witness. Each scenario gets a new cluster, and [`fixture`]
-//! checks the safety properties over its whole life.
+//! Faults injected into a cluster of three directors and a witness. Each scenario gets a new
+//! cluster, and [`fixture`] checks the safety properties over its whole life.
 
 mod admin;
 mod cgroup;

@@ -87,7 +87,8 @@ fn fail_over(fixture: &mut Fixture, inject: fn(&Fixture) -> Fault) -> Result<()>
     heal(fixture.expect_failover(|fixture| Ok(inject(fixture)))?)
 }
 
-/// Checks that a director serves the VIP after `fault` has been in place for a while, and then heals it.
+/// Checks that a director serves the VIP after `fault` has been in place for a while, and then
+/// heals it.
 fn expect_service(fixture: &Fixture, fault: Fault) -> Result<()> {
     sleep(SOAK_DURATION);
     fixture
@@ -132,7 +133,8 @@ fn lose_frames(Fixture { topology, .. }: &Fixture, permille: u16) -> Fault {
     topology.mesh.lossy(&topology.mesh_ports(), permille)
 }
 
-/// The holder and one client are on one side. The other directors and the other client are on the other side.
+/// The holder and one client are on one side. The other directors and the other client are on the
+/// other side.
 fn lan_partition(fixture: &mut Fixture) -> Result<()> {
     let topology = &fixture.topology;
     let minority = [topology.directors[LB1].lan, topology.clients[0].1];

@@ -11,8 +11,8 @@ use hamesh_lab::wait::{wait_for, wait_until};
 use std::fs;
 use std::time::Instant;
 
-/// Blocks all traffic for longer than the default lease, once the file `/run/reload` exists. `/run/reloading` exists
-/// meanwhile.
+/// Blocks all traffic for longer than the default lease, once the file `/run/reload` exists.
+/// `/run/reloading` exists meanwhile.
 const FIREWALL_SCRIPT: &str = r#"[vip.web.notify]
 master = { command = ["/bin/sh", "-c", """
 [ -e /run/reload ] || exit 0
@@ -97,7 +97,8 @@ fn reload_firewall(fixture: &mut Fixture) -> Result<()> {
     })
 }
 
-/// Without preemption, so that only the return itself can put the VIP on lb3, the director with the lowest priority.
+/// Without preemption, so that only the return itself can put the VIP on lb3, the director with the
+/// lowest priority.
 fn lose_quorum(fixture: &mut Fixture) -> Result<()> {
     fixture.reload_all(&(default_config() + "nopreempt = true\n"))?;
     fixture.move_vip(LB3)?;

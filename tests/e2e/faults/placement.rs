@@ -72,14 +72,16 @@ fn preempt_delay(fixture: &mut Fixture) -> Result<()> {
     Ok(())
 }
 
-/// Waits until [`LB1`] owns the VIP again, and returns how long after `start` its new ownership began.
+/// Waits until [`LB1`] owns the VIP again, and returns how long after `start` its new ownership
+/// began.
 fn wait_failback(fixture: &Fixture, start: Instant) -> Result<Duration> {
     fixture.wait_owner(LB1)?;
     let spans = fixture.topology.observer.spans(start, Instant::now());
     Ok(spans.last().context("the VIP has no owner")?.from - start)
 }
 
-/// Takes the holder's link down until the VIP has moved, and returns the time from link down to failback.
+/// Takes the holder's link down until the VIP has moved, and returns the time from link down to
+/// failback.
 fn flap_link(fixture: &Fixture) -> Result<Duration> {
     let start = Instant::now();
     fixture.host(LB1).set_link_up(LAN_NIC, false)?;
@@ -108,7 +110,8 @@ fn set_ipv6(fixture: &Fixture, director: usize, enabled: bool) -> Result<()> {
         .run(|| Ok(fs::write(file, if enabled { "0" } else { "1" })?))
 }
 
-/// The preferred director cannot add a group's only address. It reports that and backs off, while another serves.
+/// The preferred director cannot add a group's only address. It reports that and backs off, while
+/// another serves.
 fn failed_claim(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.stop(LB1)?;
     set_ipv6(fixture, LB1, false)?;

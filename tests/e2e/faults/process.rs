@@ -108,7 +108,8 @@ pub fn cases() -> Vec<TestCase> {
     cases
 }
 
-/// Shows that the check for two owners can fail: without its gate, a frozen holder answers beside its successor.
+/// Shows that the check for two owners can fail: without its gate, a frozen holder answers beside
+/// its successor.
 fn negative_control(dir: &Path) -> Result<()> {
     let mut fixture = Fixture::start(dir, &default_config())?;
     restart_with_variable(&mut fixture, "HAMESH_UNSAFE_NO_GATE", "1")?;
@@ -120,7 +121,8 @@ fn negative_control(dir: &Path) -> Result<()> {
     })
 }
 
-/// The VRRP timeout of two minutes outlasts every wait. Without legacy peers, the cluster forms at once.
+/// The VRRP timeout of two minutes outlasts every wait. Without legacy peers, the cluster forms at
+/// once.
 fn rare_advertisements() -> String {
     edit(
         &default_config(),
@@ -258,7 +260,8 @@ fn restart_after_kill(fixture: &mut Fixture) -> Result<()> {
     })
 }
 
-/// Shows that the new process renews the lease, by watching for longer than the old process's last renewal is valid.
+/// Shows that the new process renews the lease, by watching for longer than the old process's last
+/// renewal is valid.
 fn outlast_long_lease(fixture: &Fixture) -> Result<()> {
     fixture.expect_owner_stays(LB1)?;
     fixture.expect_owner_stays(LB1)
@@ -291,7 +294,8 @@ fn kill_leader(fixture: &mut Fixture) -> Result<()> {
     fixture.wait_leader(WITNESS)
 }
 
-/// Leadership goes to the voter that is not drained and has the fewest leases, so this forces it onto the holder.
+/// Leadership goes to the voter that is not drained and has the fewest leases, so this forces it
+/// onto the holder.
 fn kill_leading_holder(fixture: &mut Fixture) -> Result<()> {
     let mut config = default_config();
     for (number, priorities) in (1..).zip(["lb2 = 100", "lb2 = 100", "lb3 = 100", "lb3 = 100"]) {

@@ -1,4 +1,5 @@
-//! Random pairs of faults. The VIP must be served while they last, whenever a quorum and a usable director remain.
+//! Random pairs of faults. The VIP must be served while they last, whenever a quorum and a usable
+//! director remain.
 
 use super::fixture::{Fixture, LB1, LB3, NODES, TRACK_FAULT, scenario};
 use crate::harness::{TestCase, seed};
@@ -65,7 +66,8 @@ pub fn cases() -> Vec<TestCase> {
     vec![scenario("random_fault_pairs_leave_exactly_one_owner", random_faults).full()]
 }
 
-/// Each round combines a mesh fault with a fault of a director, so one of the three directors stays usable.
+/// Each round combines a mesh fault with a fault of a director, so one of the three directors stays
+/// usable.
 fn random_faults(fixture: &mut Fixture) -> Result<()> {
     fixture.add_trackers()?;
     let mut random = fastrand::Rng::with_seed(seed()?);

@@ -51,7 +51,8 @@ pub fn cases() -> Vec<TestCase> {
     ]
 }
 
-/// A test in which the holder keeps serving, neither restarts nor resigns, and still advertises afterwards.
+/// A test in which the holder keeps serving, neither restarts nor resigns, and still advertises
+/// afterwards.
 fn seamless_reload(name: &str, change: fn(&mut Fixture) -> Result<()>) -> TestCase {
     handover_scenario(name, move |fixture| {
         let start = Instant::now();
@@ -201,7 +202,8 @@ fn swap_addresses(fixture: &mut Fixture) -> Result<()> {
     )
 }
 
-/// Reloads configurations that have `address` in the main group, in the extra group, and in the main group again.
+/// Reloads configurations that have `address` in the main group, in the extra group, and in the
+/// main group again.
 fn move_and_return(fixture: &Fixture, address: &str, in_main: &str, in_extra: &str) -> Result<()> {
     let ip = address.trim_end_matches("/24");
     for (config, group) in [(in_main, GROUP), (in_extra, EXTRA_GROUP), (in_main, GROUP)] {

@@ -54,7 +54,8 @@ fn cpu_quota(fixture: &mut Fixture) -> Result<()> {
     let group = Cgroup::new(cgroup::CPU)?;
     group.set("cpu.cfs_period_us", "100000")?;
     group.set("cpu.cfs_quota_us", "5000")?;
-    // Only kernels with real-time group scheduling have this file. They refuse real-time threads without a budget.
+    // Only kernels with real-time group scheduling have this file. They refuse real-time threads
+    // without a budget.
     group.set("cpu.rt_runtime_us", "50000").ok();
     let busy_loop = start_busy_loop(fixture)?;
     group.add(fixture.cluster.process(LB1)?)?;
@@ -88,7 +89,8 @@ fn frozen_cgroup(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn memory_pressure(fixture: &mut Fixture) -> Result<()> {
-    // Memory is charged to the cgroup in which it was allocated, so the daemon joins right after its start.
+    // Memory is charged to the cgroup in which it was allocated, so the daemon joins right after
+    // its start.
     let group = Cgroup::new(cgroup::MEMORY)?;
     fixture.cluster.stop(LB1)?;
     fixture.cluster.start(LB1, &[])?;

@@ -1,4 +1,5 @@
-//! A holder that renews its lease but cannot follow the Raft log must still give up its VIP when a handover is due.
+//! A holder that renews its lease but cannot follow the Raft log must still give up its VIP when a
+//! handover is due.
 
 use super::fixture::{DEFAULT_LEASE, Fixture, LB1, LB2, LB3, TRACK_FAULT, heal, scenario};
 use crate::harness::{TestCase, report_latency};
@@ -60,7 +61,8 @@ pub fn cases() -> Vec<TestCase> {
     cases
 }
 
-/// Checks that [`LB1`] keeps the VIP until `trigger`, and that [`LB2`] then takes over. Undoes the trigger.
+/// Checks that [`LB1`] keeps the VIP until `trigger`, and that [`LB2`] then takes over. Undoes the
+/// trigger.
 pub fn expect_handover(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
     let start = Instant::now();
     holds_for(DEFAULT_LEASE * 3, || fixture.check_owned_since(LB1, start))?;

@@ -107,7 +107,8 @@ fn calls(fixture: &Fixture) -> String {
     fs::read_to_string(fixture.host(LB1).dir().join("run/calls")).unwrap_or_default()
 }
 
-/// Waits until the supervisor has run the script for `state` and `token`, as root, and no later one.
+/// Waits until the supervisor has run the script for `state` and `token`, as root, and no later
+/// one.
 fn wait_last_call(fixture: &Fixture, state: &str, token: u64) -> Result<()> {
     let expected = format!("{state} {token} 0 {}\n", fixture.cluster.process(LB1)?.id());
     wait_for(&expected, || {
@@ -136,7 +137,8 @@ fn wait_effects(fixture: &Fixture, are_present: bool) -> Result<()> {
     })
 }
 
-/// Runs `fault` while a FIFO in place of `node.toml` keeps any new daemon from starting and cleaning up.
+/// Runs `fault` while a FIFO in place of `node.toml` keeps any new daemon from starting and
+/// cleaning up.
 fn expect_demotion_after(
     fixture: &mut Fixture,
     fault: impl FnOnce(&Fixture) -> Result<()>,

@@ -1,5 +1,5 @@
-//! Checks that fencing tokens only increase and that each belongs to one session, both in the status of running nodes
-//! and in the Raft logs on disk.
+//! Checks that fencing tokens only increase and that each belongs to one session, both in the
+//! status of running nodes and in the Raft logs on disk.
 
 use super::admin::AdminConnection;
 use anyhow::{Context, Result, ensure};
@@ -26,10 +26,12 @@ struct Sample {
     serving: bool,
 }
 
-/// A test that puts [`GROUP`] into a sync group must use this name, under which the log then records its grants.
+/// A test that puts [`GROUP`] into a sync group must use this name, under which the log then
+/// records its grants.
 pub const SYNC_GROUP: &str = "edge";
 
-/// The samples from one run of one daemon, in order. Runs are kept apart because a restarted node replays its log.
+/// The samples from one run of one daemon, in order. Runs are kept apart because a restarted node
+/// replays its log.
 struct DaemonRun {
     node: String,
     samples: Vec<Sample>,

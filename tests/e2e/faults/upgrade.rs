@@ -1,4 +1,5 @@
-//! A rolling upgrade to a build whose wire, log and lease record formats all differ. See `tests/formats/README.md`.
+//! A rolling upgrade to a build whose wire, log and lease record formats all differ. See
+//! `tests/formats/README.md`.
 
 use super::fixture::{Fixture, LB1, LB2, LB3, NODES, long_lease_config, scenario_with};
 use crate::harness::{TestCase, hamesh};
@@ -65,7 +66,8 @@ fn fail_over_while_mixed(fixture: &mut Fixture) -> Result<()> {
     fixture.wait_owner(LB1)?;
     fixture.recover()?;
 
-    // The old build has stored these entries of a new leader, including the registrations of new nodes.
+    // The old build has stored these entries of a new leader, including the registrations of new
+    // nodes.
     ensure!(
         !raft_log(fixture, LB2)?.contains("with version"),
         "the log has a field of the next level"
@@ -154,7 +156,8 @@ fn upgrade_and_finalize(fixture: &mut Fixture) -> Result<()> {
             fixture.cluster.incarnation(LB1)? == before,
             "the daemon restarted"
         );
-        // The holder resumes its lease from the converted files, and renews it for longer than one lease duration.
+        // The holder resumes its lease from the converted files, and renews it for longer than one
+        // lease duration.
         upgrade(fixture, LB1)?;
         fixture.expect_owner_stays(LB1)?;
         fixture.expect_owner_stays(LB1)

@@ -1,7 +1,8 @@
 //! Guard mode: three unmodified keepalived instances, each fenced by the hamesh on its host.
 //!
-//! keepalived still decides the election, but two hosts never answer for the VIP, even if several instances are MASTER.
-//! The negative control shows that the same partition produces several owners without guards.
+//! keepalived still decides the election, but two hosts never answer for the VIP, even if several
+//! instances are MASTER. The negative control shows that the same partition produces several owners
+//! without guards.
 
 use crate::harness::{TestCase, hamesh, report_latency};
 use crate::vrrp::{
@@ -28,7 +29,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 const DIRECTORS: Range<usize> = 0..PRIORITIES.len();
-/// Twice the lease time. The kernel closes the gate, so this limit does not depend on the load of the machine.
+/// Twice the lease time. The kernel closes the gate, so this limit does not depend on the load of
+/// the machine.
 const LEASE_EXPIRY: Duration = Duration::from_secs(2);
 /// How long a closed gate is probed.
 const CLOSED_GATE_WINDOW: Duration = Duration::from_secs(1);
@@ -90,7 +92,8 @@ pub fn cases() -> Vec<TestCase> {
             boot_unit_reads_file_of_other_user,
         )
         .needs_root(),
-        // keepalived calls setgroups(2) to run a script, which an unprivileged user namespace forbids.
+        // keepalived calls setgroups(2) to run a script, which an unprivileged user namespace
+        // forbids.
         TestCase::new(
             "guard::sync_group_fails_over_together",
             sync_group_fails_over_together,
@@ -364,7 +367,8 @@ fn failing_track_script_moves_lease(dir: &Path) -> Result<()> {
     fixture.finish()
 }
 
-/// With `hamesh guard --check` as a tracked script, keepalived leaves the MASTER state when its guard has no quorum.
+/// With `hamesh guard --check` as a tracked script, keepalived leaves the MASTER state when its
+/// guard has no quorum.
 fn check_script_demotes_isolated_master(dir: &Path) -> Result<()> {
     let mut fixture =
         Fixture::configure_with_blocks(dir, V3, "track_script {\nlease\n}\n", |director| {
@@ -415,7 +419,8 @@ fn health_script(director: &Director) -> String {
     )
 }
 
-/// Runs the command of the systemd unit that closes the gate at boot, with only the capabilities of that unit.
+/// Runs the command of the systemd unit that closes the gate at boot, with only the capabilities of
+/// that unit.
 fn run_boot_unit(host: &Host) -> Result<()> {
     const UNIT: &str = include_str!("../../../deploy/hamesh-guard-boot.service");
     let setting = |name: &str| {
@@ -512,7 +517,8 @@ impl Fixture {
         Ok(fixture)
     }
 
-    /// Starts the boot unit, keepalived and the guards in the order that systemd does, and waits until lb1 owns the VIP.
+    /// Starts the boot unit, keepalived and the guards in the order that systemd does, and waits
+    /// until lb1 owns the VIP.
     fn boot(&mut self) -> Result<()> {
         DIRECTORS
             .into_iter()
@@ -570,7 +576,8 @@ impl Fixture {
         self.cluster.command(director, &["guard", "--check", vip])
     }
 
-    /// Whether the VIP is assigned to an interface. A running keepalived assigns it exactly while it is MASTER.
+    /// Whether the VIP is assigned to an interface. A running keepalived assigns it exactly while
+    /// it is MASTER.
     fn has_vip(&self, director: usize) -> Result<bool> {
         Ok(run_on(self.host(director), "ip", &["-o", "address"])?
             .contains(&format!(" {}/", self.variant.vip())))
@@ -601,15 +608,16 @@ impl Fixture {
         self.wait_masters(&[director])
     }
 
-    /// Checks that `director` has owned the VIP since `from`, and keeps it for long enough that keepalived and then the
-    /// lease could have failed over.
+    /// Checks that `director` has owned the VIP since `from`, and keeps it for long enough that
+    /// keepalived and then the lease could have failed over.
     fn ensure_owner_stays(&self, director: usize, from: Instant) -> Result<()> {
         let (observer, name) = (&self.topology.observer, self.host(director).name());
         wait_adverts(observer, name, TAKEOVER_ADVERTS)?;
         holds_for(LEASE_EXPIRY, || ensure_owned_since(observer, name, from))
     }
 
-    /// Checks that none of the selected hosts answers for the VIP after `from`, which may be in the future.
+    /// Checks that none of the selected hosts answers for the VIP after `from`, which may be in the
+    /// future.
     fn ensure_fenced_from(&self, from: Instant, among: impl Fn(&str) -> bool) -> Result<()> {
         let observer = &self.topology.observer;
         holds_for(
@@ -626,7 +634,8 @@ impl Fixture {
         )
     }
 
-    /// Drops VRRP between the directors until the result is dropped, and waits until every keepalived is MASTER.
+    /// Drops VRRP between the directors until the result is dropped, and waits until every
+    /// keepalived is MASTER.
     fn partition_vrrp(&self) -> Result<Fault> {
         let ports: Vec<_> = self
             .topology

@@ -80,14 +80,16 @@ const SMTPD: &str =
 /// A query for the SOA record of example.org, with ID 0xabcd.
 const DNS_QUERY: &str = "abcd00000001000000000000076578616d706c65036f72670000060001";
 
-/// Rejects TCP connections to the DNS servers unless the check applies its `mark`, `source` and `source_port`.
+/// Rejects TCP connections to the DNS servers unless the check applies its `mark`, `source` and
+/// `source_port`.
 const FILTER: &str =
     "add table inet checks; add chain inet checks out { type filter hook output priority 0; };
     add rule inet checks out tcp dport 5310 meta mark != 7 reject with tcp reset;
     add rule inet checks out tcp dport 5300 ip saddr != 127.0.0.9 reject with tcp reset;
     add rule inet checks out tcp dport 5300 tcp sport != 3333 reject with tcp reset";
 
-/// Server address, check options, and the start of the failure reason. The reason is empty if the check must pass.
+/// Server address, check options, and the start of the failure reason. The reason is empty if the
+/// check must pass.
 const CHECKS: &[(&str, &str, &str)] = &[
     ("127.0.0.1:8080", "tcp = {}", ""),
     ("127.0.0.1:8081", "tcp = {}", "connection refused"),

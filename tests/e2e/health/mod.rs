@@ -1,7 +1,8 @@
-//! Health checks on three directors: failures of a server, of the path to the servers, and of the whole pool.
+//! Health checks on three directors: failures of a server, of the path to the servers, and of the
+//! whole pool.
 //!
-//! The directors run with `--no-ipvs`, so these tests assert the weights that each director would program. The `vm`
-//! tests cover IPVS itself.
+//! The directors run with `--no-ipvs`, so these tests assert the weights that each director would
+//! program. The `vm` tests cover IPVS itself.
 
 mod checks;
 mod metrics;
@@ -201,7 +202,8 @@ fn backup_cut_from_servers_affects_only_itself(dir: &Path) -> Result<()> {
     bed.ensure_keeps_vip("lb1", since)
 }
 
-/// The retry keeps a director's result "up" for two seconds after the first director has reported the failure.
+/// The retry keeps a director's result "up" for two seconds after the first director has reported
+/// the failure.
 fn restart_of_all_servers_moves_no_vip(dir: &Path) -> Result<()> {
     let (bed, mut pool) = start(dir)?;
     bed.reload_all(&edit(
@@ -290,7 +292,8 @@ fn pool_below_min_up_keeps_all_servers(dir: &Path) -> Result<()> {
     bed.ensure_keeps_vip("lb1", detected)
 }
 
-/// TCP servers on one host. They never call `accept`: the kernel completes the handshake, which passes a TCP check.
+/// TCP servers on one host. They never call `accept`: the kernel completes the handshake, which
+/// passes a TCP check.
 struct ServerPool {
     host: Host,
     listeners: BTreeMap<u16, Socket>,

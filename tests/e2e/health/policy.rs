@@ -120,7 +120,8 @@ fn slow_start_raises_weight_gradually(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A quorum of three servers with a hysteresis of one is lost with one server and regained with four.
+/// A quorum of three servers with a hysteresis of one is lost with one server and regained with
+/// four.
 fn quorum_changes_with_hysteresis(dir: &Path) -> Result<()> {
     let options = format!(
         "quorum = {}\nhysteresis = {WEIGHT}\nsorry_server = \"10.77.0.15:9\"\n{}",
@@ -270,7 +271,8 @@ fn notifications(bed: &Testbed, director: usize) -> String {
     fs::read_to_string(bed.host(director).dir().join("run/notifications")).unwrap_or_default()
 }
 
-/// Asserts the complete sequence of notifications about `subject`, a port or `quorum`, on every director.
+/// Asserts the complete sequence of notifications about `subject`, a port or `quorum`, on every
+/// director.
 fn ensure_notifications(bed: &Testbed, subject: &str, expected: &[&str]) -> Result<()> {
     for director in DIRECTORS {
         let log = notifications(bed, director);

@@ -1,4 +1,5 @@
-//! Two directors, each with a container and NAT rules, and a witness. This runs on the host's kernel and in the VM.
+//! Two directors, each with a container and NAT rules, and a witness. This runs on the host's
+//! kernel and in the VM.
 
 use crate::vm::daemon::{Daemon, vips_toml};
 use crate::vm::network::{
@@ -115,7 +116,8 @@ fn add_container(
                 host,
                 "link add br0 up type bridge; addr add 172.17.0.1/24 dev br0; addr add fd17::1/64 dev br0",
             )?;
-            // Only client ports. A masqueraded reply of a server would forward its port from the host's own address.
+            // Only client ports. A masqueraded reply of a server would forward its port from the
+            // host's own address.
             let chain = "type nat hook postrouting priority 110; iifname br0 oifname eth0 th sport > 9999 masquerade";
             nft(
                 host,

@@ -1,4 +1,5 @@
-//! Application traffic whose two ends the test controls, so that it can check each direction separately.
+//! Application traffic whose two ends the test controls, so that it can check each direction
+//! separately.
 
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Host;
@@ -21,7 +22,8 @@ pub struct Endpoints {
     pub server: Host,
     /// The address that the server binds.
     pub listen: SocketAddr,
-    /// False if the replies do not get a VIP as their source on the director, as with direct routing.
+    /// False if the replies do not get a VIP as their source on the director, as with direct
+    /// routing.
     pub fenced_replies: bool,
 }
 
@@ -112,7 +114,8 @@ impl Flow {
     }
 }
 
-/// Checks that the flows carry no data in either direction, and that no new flow reaches their servers.
+/// Checks that the flows carry no data in either direction, and that no new flow reaches their
+/// servers.
 pub fn check_blocked(flows: &[Flow]) -> Result<()> {
     flows.iter().for_each(Flow::send);
     let _attempts = flows

@@ -140,7 +140,8 @@ fn source_nat_to_the_vip_keeps_the_lease(dir: &Path) -> Result<()> {
     [&mut witness, &mut lb2, &mut lb1]
         .into_iter()
         .try_for_each(Daemon::stop)?;
-    // NAT only applies to new flows. Without the witness, every flow starts on a host with the rule.
+    // NAT only applies to new flows. Without the witness, every flow starts on a host with the
+    // rule.
     let chain = format!(
         "type nat hook postrouting priority 100; ip protocol != 112 snat to {}",
         VIP[V4]

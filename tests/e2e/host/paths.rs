@@ -1,4 +1,5 @@
-//! Every path by which a director can serve a VIP, checked with application traffic after it has lost its lease.
+//! Every path by which a director can serve a VIP, checked with application traffic after it has
+//! lost its lease.
 
 use super::fixture::{Attachment, Director, Fixture, ROUTED_CONTAINER, check_no_vips, config};
 use super::flow::{Endpoints, Flow, check_blocked};
@@ -110,7 +111,8 @@ pub fn install_rules(fixture: &Fixture) -> Result<()> {
     lb1.bash(
         "for v in -4 -6; do ip $v rule add fwmark 1 lookup 9; ip $v route add local default dev lo table 9; done",
     )?;
-    // Without the VIPs, lb1 routes stale clients to lb2. Its replies would end the connections under test.
+    // Without the VIPs, lb1 routes stale clients to lb2. Its replies would end the connections
+    // under test.
     let rule = format!(
         "ether saddr {} th dport 1000-1999 drop",
         mac_address(lb1, "eth0")?

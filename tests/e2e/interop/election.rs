@@ -29,7 +29,8 @@ const DEFAULT_TIER: [VrrpVariant; 4] = [
     },
     V2_AH,
 ];
-/// Configured in hamesh only. If hamesh advertised them, keepalived would discard its advertisements.
+/// Configured in hamesh only. If hamesh advertised them, keepalived would discard its
+/// advertisements.
 const EXCLUDED_ADDRESSES: [&str; 2] = ["10.77.0.101/24", "fd77::101/64"];
 /// Matches VRRP packets that are malformed, raise a tshark warning or have a bad checksum.
 const INVALID_VRRP: &str = "(vrrp || ah || ip.proto == 112 || ipv6.nxt == 112) && \
@@ -187,7 +188,8 @@ fn higher_priority_peer_is_master(fixture: &mut Fixture, kind: PeerKind) -> Resu
     fixture.wait_preemption(PEER, "lb1", from)?;
     fixture.ensure_stable_master(PEER, HIGH_PRIORITY)?;
     if fixture.protocol.variant.auth == Auth::Ah {
-        // A restarted director must accept the peer's sequence numbers, although its own start higher.
+        // A restarted director must accept the peer's sequence numbers, although its own start
+        // higher.
         fixture.cluster.restart(0)?;
         fixture
             .ensure_stable_master(PEER, HIGH_PRIORITY)
@@ -204,8 +206,8 @@ fn higher_priority_peer_is_master(fixture: &mut Fixture, kind: PeerKind) -> Resu
     ensure_takeover_after_skew_time(fixture, from)
 }
 
-/// A stopping peer sends priority 0 before it removes the VIP. hamesh avoids an overlap by waiting for Skew_Time
-/// (RFC 9568 section 6.4.2).
+/// A stopping peer sends priority 0 before it removes the VIP. hamesh avoids an overlap by waiting
+/// for Skew_Time (RFC 9568 section 6.4.2).
 fn ensure_takeover_after_skew_time(fixture: &Fixture, from: Instant) -> Result<()> {
     let observer = &fixture.topology.observer;
     let adverts = observer.adverts(from, Instant::now());
@@ -225,13 +227,14 @@ fn ensure_takeover_after_skew_time(fixture: &Fixture, from: Instant) -> Result<(
     Ok(())
 }
 
-/// A BACKUP does not preempt an equal priority (RFC 9568 section 6.4.2). Of two MASTERs with equal priority, the one with
-/// the higher address remains (section 6.4.3).
+/// A BACKUP does not preempt an equal priority (RFC 9568 section 6.4.2). Of two MASTERs with equal
+/// priority, the one with the higher address remains (section 6.4.3).
 fn higher_address_wins_tie(fixture: &Fixture, kind: PeerKind) -> Result<()> {
     let (topology, variant) = (&fixture.topology, fixture.protocol.variant);
     let peer = Peer::start(fixture, kind, PRIORITIES[0])?;
     provoke_two_masters(fixture)?;
-    // The peer has the higher address, except that FRR derives its IPv6 source from the virtual MAC.
+    // The peer has the higher address, except that FRR derives its IPv6 source from the virtual
+    // MAC.
     let either_may_win = kind == PeerKind::Frr && variant.ipv6;
     // Clients are not checked, because the peer need not announce the VIP when the partition heals.
     wait_sole_responder(&topology.observer, |owner| either_may_win || owner == PEER)?;
@@ -273,8 +276,9 @@ fn provoke_two_masters(fixture: &Fixture) -> Result<()> {
     wait_until("the isolated peer to own the VIP too", || {
         topology.observer.owners() == ["lb1", PEER]
     })?;
-    // Keep the initial announcements of the peer from the clients: they precede its next advertisement. An isolated
-    // unicast peer sends no advertisements, because it cannot resolve their destinations.
+    // Keep the initial announcements of the peer from the clients: they precede its next
+    // advertisement. An isolated unicast peer sends no advertisements, because it cannot resolve
+    // their destinations.
     if fixture.protocol.variant.unicast {
         Ok(())
     } else {

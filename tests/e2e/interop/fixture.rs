@@ -28,8 +28,8 @@ pub const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Ownership that has not changed for this long is stable.
 const STABLE_WINDOW: Duration = Duration::from_millis(500);
-/// Advertisements that a MASTER may send after it is preempted, however slowly it runs: one that crosses the winner's,
-/// and one whose timer expires before the MASTER reads its socket.
+/// Advertisements that a MASTER may send after it is preempted, however slowly it runs: one that
+/// crosses the winner's, and one whose timer expires before the MASTER reads its socket.
 const MAX_ADVERTS_AFTER_PREEMPTION: usize = 2;
 
 /// The settings that hamesh and the peer must agree on.
@@ -156,7 +156,8 @@ impl Fixture {
         Ok(())
     }
 
-    /// Checks that `master` stays the only owner and the only advertiser for longer than a takeover would take.
+    /// Checks that `master` stays the only owner and the only advertiser for longer than a takeover
+    /// would take.
     pub fn ensure_stable_master(&self, master: &str, priority: u8) -> Result<()> {
         self.ensure_stable_master_for(master, priority, TAKEOVER_ADVERTS)
     }
@@ -187,8 +188,8 @@ impl Fixture {
         Ok(())
     }
 
-    /// Waits until `winner` has preempted `loser`, and checks that `loser` yielded to the first advertisement. `from`
-    /// precedes the start of the winner.
+    /// Waits until `winner` has preempted `loser`, and checks that `loser` yielded to the first
+    /// advertisement. `from` precedes the start of the winner.
     pub fn wait_preemption(&self, winner: &str, loser: &str, from: Instant) -> Result<()> {
         self.topology.wait_owner(winner)?;
         let observer = &self.topology.observer;
@@ -217,8 +218,8 @@ pub fn new_topology(dir: &Path, protocol: Protocol) -> Result<Topology> {
     Topology::with_vip(dir, 1, protocol.variant.vip(), PROBE_INTERVAL)
 }
 
-/// Waits until exactly one host answers ARP or neighbour discovery for the VIP, and that host is `expected`. Unlike
-/// [`Topology::wait_owner`], it does not require that clients are served.
+/// Waits until exactly one host answers ARP or neighbour discovery for the VIP, and that host is
+/// `expected`. Unlike [`Topology::wait_owner`], it does not require that clients are served.
 pub fn wait_sole_responder(observer: &Observer, expected: impl Fn(&str) -> bool) -> Result<()> {
     wait_for("the expected owner of the VIP", || {
         let owner = observer.stable_owner(STABLE_WINDOW);
@@ -231,8 +232,8 @@ pub fn wait_sole_responder(observer: &Observer, expected: impl Fn(&str) -> bool)
     })
 }
 
-/// Checks with tshark that `capture` has at least `minimum` packets that match the display filter `required`, and no
-/// packet that matches `forbidden`.
+/// Checks with tshark that `capture` has at least `minimum` packets that match the display filter
+/// `required`, and no packet that matches `forbidden`.
 pub fn check_capture(
     capture: &Path,
     required: &str,

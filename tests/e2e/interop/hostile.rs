@@ -1,4 +1,5 @@
-//! Floods of forged advertisements. Invalid and untrusted packets are counted, and change no state and no timer.
+//! Floods of forged advertisements. Invalid and untrusted packets are counted, and change no state
+//! and no timer.
 
 use super::fixture::{Fixture, Protocol};
 use crate::harness::{TestCase, report_latency};
@@ -34,7 +35,8 @@ const LOW_UNUSED_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 5));
 /// The key in [`Counters`] for advertisements that passed validation.
 const VALID: &str = "valid";
 
-/// A flood is limited to 1,000 packets a second and 60,000 in total, so that other tests can run beside it.
+/// A flood is limited to 1,000 packets a second and 60,000 in total, so that other tests can run
+/// beside it.
 const BURST_PACKETS: usize = 50;
 const BURST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_BURSTS: usize = 1200;
@@ -148,7 +150,8 @@ fn unsigned_adverts_are_discarded(dir: &Path) -> Result<()> {
 
 /// A MASTER responds to a trusted router of lower priority, at a limited rate.
 fn low_priority_flood_is_not_amplified(dir: &Path) -> Result<()> {
-    /// Long enough for the exponential backoff of gratuitous ARP to bring its average below the limit.
+    /// Long enough for the exponential backoff of gratuitous ARP to bring its average below the
+    /// limit.
     const FLOOD_DURATION: Duration = Duration::from_secs(10);
     const MAX_ADVERTS_PER_SECOND: usize = 4;
     const MAX_ANNOUNCEMENTS_PER_SECOND: usize = 5;
@@ -182,8 +185,8 @@ fn low_priority_flood_is_not_amplified(dir: &Path) -> Result<()> {
     fixture.finish()
 }
 
-/// hamesh yields to one forged advertisement, but adopts at most three times its own interval. Without that cap the
-/// outage would last two minutes, twice the timeout of this test.
+/// hamesh yields to one forged advertisement, but adopts at most three times its own interval.
+/// Without that cap the outage would last two minutes, twice the timeout of this test.
 fn longest_interval_is_capped(dir: &Path) -> Result<()> {
     let fixture = Fixture::start(dir, Protocol::with_default_interval(V3), "")?;
     wait_steady_states(&fixture)?;
@@ -217,7 +220,8 @@ fn ensure_flood_is_ignored(fixture: &Fixture, forgeries: &[Forgery]) -> Result<(
             count_adverts(observer, "lb1", from) > TAKEOVER_ADVERTS
         })
         .context("waiting for lb1 to advertise during the flood")?;
-    // If they advanced it, lb1 would have finished early. The first advertisement may have been overdue.
+    // If they advanced it, lb1 would have finished early. The first advertisement may have been
+    // overdue.
     let elapsed = from.elapsed();
     let minimum = DEFAULT_INTERVAL * u32::try_from(TAKEOVER_ADVERTS - 2)?;
     ensure!(
@@ -378,7 +382,8 @@ fn advert_format(variant: VrrpVariant) -> AdvertCodec {
     }
 }
 
-/// Prepends an IP header. For IPv4 the kernel fills in the length, the identification and the checksum.
+/// Prepends an IP header. For IPv4 the kernel fills in the length, the identification and the
+/// checksum.
 fn ip_packet(source: IpAddr, to: IpAddr, ttl: u8, payload: &[u8]) -> Vec<u8> {
     match (source, to) {
         (IpAddr::V6(source), IpAddr::V6(to)) => {
@@ -453,8 +458,8 @@ impl Forger {
         }
     }
 
-    /// Packets for every discard reason, and valid packets from untrusted senders. Most have priority 255, so that
-    /// accepting one would move the VIP.
+    /// Packets for every discard reason, and valid packets from untrusted senders. Most have
+    /// priority 255, so that accepting one would move the VIP.
     fn catalogue(&self, variant: VrrpVariant) -> Vec<Forgery> {
         let (from, format) = (self.peer, advert_format(variant));
         let multicast = self.multicast;
@@ -544,7 +549,8 @@ impl Forger {
             255,
             &format.encode(255, from, self.master),
         ));
-        // Valid packets, from a router that is not in `legacy_peers` or with the source address of a member.
+        // Valid packets, from a router that is not in `legacy_peers` or with the source address of
+        // a member.
         let stop = format.encode(0, from, to);
         forgeries
             .extend([valid.clone(), stop].map(|message| forge(VALID, from, to, 255, &message)));
@@ -616,7 +622,8 @@ impl Forger {
         }
     }
 
-    /// Priority 255 with an interval of 40.95 s. A BACKUP that adopts the interval waits for more than two minutes.
+    /// Priority 255 with an interval of 40.95 s. A BACKUP that adopts the interval waits for more
+    /// than two minutes.
     fn longest_interval(&self, variant: VrrpVariant) -> Forgery {
         let valid = advert_format(variant).encode(255, self.peer, self.multicast);
         let longest = |message: &mut Vec<u8>| message[4..6].copy_from_slice(&[0x0f, 0xff]);

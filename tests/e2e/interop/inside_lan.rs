@@ -1,4 +1,5 @@
-//! A second LAN, called the inside LAN, that connects the directors and the peer and has its own VIP.
+//! A second LAN, called the inside LAN, that connects the directors and the peer and has its own
+//! VIP.
 
 use super::fixture::wait_sole_responder;
 use anyhow::{Context, Result};

@@ -1,7 +1,8 @@
 //! Address lists that differ between routers, as they do during a rolling edit.
 //!
-//! keepalived before 2.3 discards an advertisement whose list is not its own, and then becomes a second MASTER. hamesh
-//! prevents that by also advertising its previous lists and the lists that it has received.
+//! keepalived before 2.3 discards an advertisement whose list is not its own, and then becomes a
+//! second MASTER. hamesh prevents that by also advertising its previous lists and the lists that it
+//! has received.
 
 use super::fixture::{Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol};
 use crate::harness::{TestCase, report_latency};
@@ -61,7 +62,8 @@ fn hamesh_edited_first(dir: &Path, variant: VrrpVariant) -> Result<()> {
     fixture.finish()
 }
 
-/// hamesh learns the new list only when keepalived advertises it, so keepalived becomes MASTER once.
+/// hamesh learns the new list only when keepalived advertises it, so keepalived becomes MASTER
+/// once.
 fn keepalived_edited_first(dir: &Path, variant: VrrpVariant) -> Result<()> {
     let fixture = Fixture::start(dir, Protocol::fast(variant), "")?;
     let topology = &fixture.topology;
@@ -101,7 +103,8 @@ fn disjoint_list(dir: &Path, variant: VrrpVariant) -> Result<()> {
     edit_keepalived(&fixture, &keepalived, HIGH_PRIORITY, &["10.77.0.109/24"])?;
     wait_adverts(observer, PEER, 1)?;
     fixture.wait_warning("lists none of our addresses")?;
-    // keepalived 2.2.7 almost stops advertising while it discards advertisements at its own rate, so count those of lb1.
+    // keepalived 2.2.7 almost stops advertising while it discards advertisements at its own rate,
+    // so count those of lb1.
     wait_adverts(observer, "lb1", TAKEOVER_ADVERTS)?;
     ensure_owned_since(observer, "lb1", from)?;
     fixture.finish()

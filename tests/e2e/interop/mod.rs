@@ -1,7 +1,9 @@
-//! hamesh on one LAN with routers outside the cluster: keepalived, FRR, and a sender of forged advertisements.
+//! hamesh on one LAN with routers outside the cluster: keepalived, FRR, and a sender of forged
+//! advertisements.
 //!
-//! The outside router, called the peer, runs on the host `legacy`. No lease fences it, so it may briefly own the VIP
-//! together with a director. Two directors never may, and every case checks that.
+//! The outside router, called the peer, runs on the host `legacy`. No lease fences it, so it may
+//! briefly own the VIP together with a director. Two directors never may, and every case checks
+//! that.
 
 mod differential;
 mod election;

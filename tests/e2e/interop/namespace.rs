@@ -1,4 +1,5 @@
-//! `net_namespace`: hamesh starts on a host without interfaces, and serves the VIP in the namespace of a director.
+//! `net_namespace`: hamesh starts on a host without interfaces, and serves the VIP in the namespace
+//! of a director.
 
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{ensure_contains, network};
@@ -121,7 +122,8 @@ impl Node {
         )
     }
 
-    /// Uses a link instead of the mount of `ip netns attach`, because each command has its own mount namespace.
+    /// Uses a link instead of the mount of `ip netns attach`, because each command has its own
+    /// mount namespace.
     fn name_namespace(&self) -> Result<()> {
         fs::create_dir_all(self.outside.dir().join("run/netns"))?;
         let target = format!(

@@ -120,7 +120,8 @@ fn header_option_interoperates(dir: &Path, option: &HeaderOption) -> Result<()> 
     fixture.finish()
 }
 
-/// A reconnected director needs an ARP reply before it takes the VIP back, and no host replies for the source addresses.
+/// A reconnected director needs an ARP reply before it takes the VIP back, and no host replies for
+/// the source addresses.
 fn unassigned_source_allows_failback(dir: &Path) -> Result<()> {
     let fixture = Fixture::start(dir, Protocol::fast(V3), UNASSIGNED_SOURCES)?;
     let topology = &fixture.topology;
@@ -143,7 +144,8 @@ fn nopreempt_keeps_lower_priority_master(dir: &Path) -> Result<()> {
     fixture.start_directors()?;
     fixture.ensure_stable_master_for(PEER, LOW_PRIORITY, 2 * TAKEOVER_ADVERTS)?;
     stop_keepalived(keepalived)?;
-    // The first director to claim keeps the VIP. That is lb1 only if it is scheduled within its lead in Skew_Time.
+    // The first director to claim keeps the VIP. That is lb1 only if it is scheduled within its
+    // lead in Skew_Time.
     let owner = fixture
         .topology
         .wait_stable_service(fixture.protocol.interval, TIMEOUT)?;

@@ -142,7 +142,8 @@ fn moves_with_routes_and_rules(dir: &Path) -> Result<()> {
     group.finish()
 }
 
-/// A peer that claims one VIP has claimed both, so the neighbour caches on both LANs need correcting.
+/// A peer that claims one VIP has claimed both, so the neighbour caches on both LANs need
+/// correcting.
 fn announces_both_vips_after_claim(dir: &Path) -> Result<()> {
     let group = SyncGroup::start(dir)?;
     let observer = &group.inside.observer;
@@ -185,7 +186,8 @@ impl SyncGroup {
         let fifos = fifos.collect::<Result<_>>()?;
         let [lb1, lb2, lb3] = PRIORITIES;
         let interval = protocol.interval.as_millis();
-        // Timed repeats of gratuitous ARP are off, so that they cannot be mistaken for the response to a claim.
+        // Timed repeats of gratuitous ARP are off, so that they cannot be mistaken for the response
+        // to a claim.
         let tables = format!(
             r#"
 [vip.inside]
@@ -273,7 +275,8 @@ vrrp_instance inside {{
             .wait_owner_of_both(&self.fixture.topology, owner)
     }
 
-    /// Waits until each director has the route and the rule if it is `owner`, and neither otherwise.
+    /// Waits until each director has the route and the rule if it is `owner`, and neither
+    /// otherwise.
     fn wait_routes_only_on(&self, owner: &str) -> Result<()> {
         wait_for(&format!("the route and the rule to follow {owner}"), || {
             for host in self
@@ -356,8 +359,8 @@ impl NotifyFifo {
         self.pending.clear();
     }
 
-    /// Waits until the group and both instances have reported the same transitions, ending in `state`. Consumes and
-    /// returns those transitions.
+    /// Waits until the group and both instances have reported the same transitions, ending in
+    /// `state`. Consumes and returns those transitions.
     fn wait_state(&mut self, state: &str) -> Result<Vec<String>> {
         wait_for(&format!("the {state} notifications"), || {
             self.read_available();

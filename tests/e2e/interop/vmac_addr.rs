@@ -1,5 +1,5 @@
-//! keepalived's `use_vmac_addr`: a VIP on another LAN than the advertisements has a virtual MAC there too. The lease
-//! fences the device that carries it.
+//! keepalived's `use_vmac_addr`: a VIP on another LAN than the advertisements has a virtual MAC
+//! there too. The lease fences the device that carries it.
 
 use super::fixture::{Fixture, HIGH_PRIORITY, PEER, Protocol, check_capture, new_topology};
 use super::inside_lan::{INSIDE_NIC, INSIDE_VIP, InsideLan};
@@ -29,7 +29,8 @@ pub fn cases() -> Vec<TestCase> {
     ]
 }
 
-/// Runs `scenario`, and checks that all captured ARP packets for the inside VIP carry the virtual MAC.
+/// Runs `scenario`, and checks that all captured ARP packets for the inside VIP carry the virtual
+/// MAC.
 fn arp_uses_virtual_mac(dir: &Path, scenario: Scenario) -> Result<()> {
     let protocol = Protocol::fast(V3_VMAC);
     let topology = new_topology(dir, protocol)?;
@@ -58,7 +59,8 @@ fn arp_uses_virtual_mac(dir: &Path, scenario: Scenario) -> Result<()> {
     fixture.finish()
 }
 
-/// Reloads swap two priorities and add an address, then remove the outside virtual MAC, then restore it.
+/// Reloads swap two priorities and add an address, then remove the outside virtual MAC, then
+/// restore it.
 fn follows_reloads(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
     const EXTRA_ADDRESS: &str = "10.77.0.104/24";
     let swapped = [PRIORITIES[1], PRIORITIES[0], PRIORITIES[2]];

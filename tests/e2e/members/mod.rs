@@ -206,7 +206,8 @@ fn returning_node_finds_unknown_leader(dir: &Path) -> Result<()> {
     cluster.wait_all_connected()
 }
 
-/// A firewall allows the mesh port but not the lease port. If the new nodes became voters, the lease would expire.
+/// A firewall allows the mesh port but not the lease port. If the new nodes became voters, the
+/// lease would expire.
 fn blocked_lease_port_prevents_voting(dir: &Path) -> Result<()> {
     let mut bed = start_founder(dir)?;
     let (cluster, topology) = (&mut bed.cluster, &bed.topology);
@@ -297,7 +298,8 @@ fn stopped_sole_voter_hands_over(dir: &Path) -> Result<()> {
     stop_voter(&mut bed, LB2, LB1)?;
     bed.ensure_never_two_owners()?;
 
-    // After the removal, lb1 must treat advertisements from that machine like those of any other VRRP router.
+    // After the removal, lb1 must treat advertisements from that machine like those of any other
+    // VRRP router.
     bed.cluster.wait(LB1, "lb2 to be unreachable", |status| {
         !is_reachable(status, "lb2")
     })?;
@@ -307,7 +309,8 @@ fn stopped_sole_voter_hands_over(dir: &Path) -> Result<()> {
     bed.topology.wait_owner("lb2")
 }
 
-/// The second node stops while it receives the vote of the first. One of them must be able to start alone.
+/// The second node stops while it receives the vote of the first. One of them must be able to start
+/// alone.
 fn pair_stopped_together_keeps_one_voter(dir: &Path) -> Result<()> {
     /// Each round may interrupt the transfer at a different step. All must pass.
     const ROUNDS: usize = 3;

@@ -1,7 +1,7 @@
 //! Power fencing in a pair, with Debian's `fence_dummy`.
 //!
-//! The agent keeps each machine's power state in a file. When the file says `off`, the test kills the machine's
-//! processes and ends its boot. A wrapper holds back the agent's result until then.
+//! The agent keeps each machine's power state in a file. When the file says `off`, the test kills
+//! the machine's processes and ends its boot. A wrapper holds back the agent's result until then.
 
 use super::{start_pair, voters, wait_candidates, wait_pair_ready};
 use crate::harness::{TestCase, hamesh, report_latency};
@@ -121,7 +121,8 @@ impl Pair {
         )?)
     }
 
-    /// Replaces `[power_fencing]` and reloads. The agent does not know `token`, and prints it with a warning.
+    /// Replaces `[power_fencing]` and reloads. The agent does not know `token`, and prints it with
+    /// a warning.
     fn configure(&self, node: usize, status_file: &Path, device: Device) -> Result<()> {
         let (kind, timeout) = match device {
             Device::Working => ("file", "30s"),
@@ -172,7 +173,8 @@ impl Pair {
         self.cut_power(node)
     }
 
-    /// All hosts share one kernel, so this changes the boot ID that the node has recorded, and deletes its lease record.
+    /// All hosts share one kernel, so this changes the boot ID that the node has recorded, and
+    /// deletes its lease record.
     fn cut_power(&mut self, node: usize) -> Result<()> {
         if self.bed.cluster.is_running(node) {
             self.bed.cluster.kill(node)?;
@@ -238,7 +240,8 @@ impl Pair {
             .context("the node has no grant")
     }
 
-    /// Waits until `node` serves, and its script has received its token. All tokens so far must have increased.
+    /// Waits until `node` serves, and its script has received its token. All tokens so far must
+    /// have increased.
     fn wait_serving(&self, node: usize) -> Result<()> {
         self.bed.topology.wait_owner(self.bed.cluster.name(node))?;
         let tokens = wait_for("the MASTER script", || {

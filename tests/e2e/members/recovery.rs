@@ -1,4 +1,5 @@
-//! `hamesh recover`, `backup` and `restore`, judged by the owners on the wire and the tokens that scripts receive.
+//! `hamesh recover`, `backup` and `restore`, judged by the owners on the wire and the tokens that
+//! scripts receive.
 
 use super::{
     ensure_fails, grow_to_trio, is_reachable, join_token, start_founder_with, start_pair, voters,
@@ -72,7 +73,8 @@ pub(super) fn cases() -> Vec<TestCase> {
     ]
 }
 
-/// A cluster whose MASTER scripts append their tokens, each with its host's network namespace, to one file.
+/// A cluster whose MASTER scripts append their tokens, each with its host's network namespace, to
+/// one file.
 pub(super) struct TokenBed {
     pub(super) bed: Testbed,
     tokens: PathBuf,
@@ -115,7 +117,8 @@ impl TokenBed {
         Ok(test)
     }
 
-    /// Waits until `node` serves, and its script has received its token. All tokens so far must have increased.
+    /// Waits until `node` serves, and its script has received its token. All tokens so far must
+    /// have increased.
     pub(super) fn wait_serving(&self, node: usize) -> Result<()> {
         let cluster = &self.bed.cluster;
         self.bed.topology.wait_owner(cluster.name(node))?;
@@ -422,7 +425,8 @@ fn unsafe_recovery_is_refused(dir: &Path) -> Result<()> {
         cluster.command(LB3, &["recover", "--yes"]),
         &[REFUSED, "advertise vip.web"],
     )?;
-    // After a restart, lb3 does not know that the advertisements come from a member. It may even ignore them.
+    // After a restart, lb3 does not know that the advertisements come from a member. It may even
+    // ignore them.
     for setting in ["", "legacy_peers = []\n"] {
         let text = fs::read_to_string(cluster.cluster_file(LB3))?;
         fs::write(

@@ -107,7 +107,8 @@ fn wait_healthy(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The snapshot is from the running process, so its start count looks like that of an ordinary restart.
+/// The snapshot is from the running process, so its start count looks like that of an ordinary
+/// restart.
 fn reverted_standby_rejoins(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     let cluster = &mut test.bed.cluster;
@@ -178,7 +179,8 @@ fn directors_reverted_together(dir: &Path) -> Result<()> {
     test.bed.ensure_never_two_owners()
 }
 
-/// No running node knows of the lost entries, so the majority continues. The intact node returns later.
+/// No running node knows of the lost entries, so the majority continues. The intact node returns
+/// later.
 fn reverted_majority_keeps_tokens_increasing(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     let cluster = &mut test.bed.cluster;
@@ -320,7 +322,8 @@ fn damaged_node_record_stops_only_its_node(dir: &Path) -> Result<()> {
     test.bed.ensure_keeps_vip("lb1", start)
 }
 
-/// The witness claims that it knows later starts of both directors, and then that it has a newer epoch.
+/// The witness claims that it knows later starts of both directors, and then that it has a newer
+/// epoch.
 fn refusals_of_witness_stop_no_director(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     test.kill(&[WITNESS])?;

@@ -23,8 +23,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-/// Appends `<argument>... token` to `/run/calls`, in one write because keepalived runs scripts concurrently.
-/// Hangs instead, once, if `/run/hang` exists.
+/// Appends `<argument>... token` to `/run/calls`, in one write because keepalived runs scripts
+/// concurrently. Hangs instead, once, if `/run/hang` exists.
 const SCRIPT: &str = r#"#!/bin/sh
 if [ -e /run/hang ]; then rm /run/hang; sleep 600; fi
 line=$(printf '<%s>' "$@")
@@ -253,7 +253,8 @@ impl Recorder {
         self.fifo.clear()
     }
 
-    /// Waits for MASTER, lowers and restores the priority, then causes a FAULT that lasts until `during_fault` returns.
+    /// Waits for MASTER, lowers and restores the priority, then causes a FAULT that lasts until
+    /// `during_fault` returns.
     fn run_transitions(&mut self, during_fault: impl FnOnce() -> Result<()>) -> Result<()> {
         self.wait_calls("<MASTER>", 1)?;
         for (carrier, line) in [

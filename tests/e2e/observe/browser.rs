@@ -1,4 +1,5 @@
-//! Headless Chromium on a host of the test network, controlled through chromedriver (W3C WebDriver).
+//! Headless Chromium on a host of the test network, controlled through chromedriver (W3C
+//! WebDriver).
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;

@@ -1,4 +1,5 @@
-//! The web dashboard in a real browser. It is opened on lb3, so it must learn of faults from the other nodes.
+//! The web dashboard in a real browser. It is opened on lb3, so it must learn of faults from the
+//! other nodes.
 
 use super::browser::{Browser, ENTER, ESCAPE, PROGRAMS};
 use super::host_routes;
@@ -307,7 +308,8 @@ fn marks_stale_data_and_recovers(dir: &Path) -> Result<()> {
     ensure_clean(&browser, &["net::ERR_"])
 }
 
-/// One node with 1,000 VIPs, each with a service. The first service is large, and the servers of the last are down.
+/// One node with 1,000 VIPs, each with a service. The first service is large, and the servers of
+/// the last are down.
 fn pages_a_large_configuration(dir: &Path) -> Result<()> {
     const VRIDS_PER_LINK: usize = 250;
     const MAX_ELEMENTS: u64 = 2500;
@@ -392,7 +394,8 @@ fn pages_a_large_configuration(dir: &Path) -> Result<()> {
     ensure_clean(&browser, &[])
 }
 
-/// Starts a real server. Its backlog holds the connections of all TCP checks, so it need not accept them.
+/// Starts a real server. Its backlog holds the connections of all TCP checks, so it need not accept
+/// them.
 fn listen(host: &Host, port: u16) -> Result<Socket> {
     let socket = host
         .netns()
@@ -430,7 +433,8 @@ fn wait_latest_period(browser: &Browser, phrases: &[&str]) -> Result<()> {
     browser.wait_text(".period:focus .tooltip", phrases)
 }
 
-/// Checks that all requests went to the daemon, and that every console message contains one of `expected`.
+/// Checks that all requests went to the daemon, and that every console message contains one of
+/// `expected`.
 fn ensure_clean(browser: &Browser, expected: &[&str]) -> Result<()> {
     let (own, external): (Vec<_>, Vec<_>) = browser
         .take_requested_urls()?

@@ -1,4 +1,5 @@
-//! `hamesh demo`, run as a user runs it: through its standard input and output, and its dashboard ports.
+//! `hamesh demo`, run as a user runs it: through its standard input and output, and its dashboard
+//! ports.
 
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::ensure_contains;
@@ -21,7 +22,8 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 const NOBODY: u32 = 65_534;
-/// Longer than the timeouts within one step of the demo, so that the demo reports its own error first.
+/// Longer than the timeouts within one step of the demo, so that the demo reports its own error
+/// first.
 const STEP_TIMEOUT: Duration = TIMEOUT.saturating_mul(3);
 const READY: &str = "`help` lists the commands";
 const NO_OVERLAP: &str = "^At no time did two hamesh nodes answer";
@@ -59,7 +61,8 @@ fn demo_shows_gossip_failovers_and_events(dir: &Path) -> Result<()> {
     demo.wait_nothing_left()
 }
 
-/// Runs in the virtual machine. It ends the demo before the failovers, which take minutes under emulation.
+/// Runs in the virtual machine. It ends the demo before the failovers, which take minutes under
+/// emulation.
 pub fn demo_balances_with_ipvs(dir: &Path) -> Result<()> {
     let demo = Demo::start(dir, &[])?;
     demo.expect("IPVS balances 30 requests .*: web1 10, web2 10, web3 10$")?;
@@ -234,7 +237,8 @@ impl Demo {
         Self::spawn(hamesh(), None, dir, options)
     }
 
-    /// Starts the demo as `nobody`. A test without root has only one user, whose privileges end at its user namespace.
+    /// Starts the demo as `nobody`. A test without root has only one user, whose privileges end at
+    /// its user namespace.
     fn start_unprivileged(dir: &Path, options: &[&str]) -> Result<Self> {
         let has_all_users =
             fs::read_to_string("/proc/self/uid_map")?.contains(&u32::MAX.to_string());

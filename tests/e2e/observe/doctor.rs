@@ -1,4 +1,5 @@
-//! `hamesh doctor` finds real faults, its fixes repair them, and it reports nothing on a healthy cluster.
+//! `hamesh doctor` finds real faults, its fixes repair them, and it reports nothing on a healthy
+//! cluster.
 
 use super::shell::{command_line, run};
 use crate::harness::{TestCase, hamesh};

@@ -1,4 +1,5 @@
-//! `hamesh events` and `hamesh explain` name the cause of each fault, on a node that the fault did not affect.
+//! `hamesh events` and `hamesh explain` name the cause of each fault, on a node that the fault did
+//! not affect.
 
 use super::service::two_server_service;
 use crate::harness::TestCase;
@@ -82,7 +83,8 @@ fn expect_explanation(bed: &Testbed, node: usize, phrases: &[&str]) -> Result<()
     })
 }
 
-/// The changes of holder in the history of `node`, such as `lb1 -> lb2`. A short time without a holder is skipped.
+/// The changes of holder in the history of `node`, such as `lb1 -> lb2`. A short time without a
+/// holder is skipped.
 fn holders(bed: &Testbed, node: usize) -> Result<Vec<String>> {
     let events = bed.cluster.command(node, &["events", "--vip", "web"])?;
     let targets = events
@@ -94,7 +96,8 @@ fn holders(bed: &Testbed, node: usize) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Waits until each of `nodes` lists exactly these holders, so none is missing, repeated or out of order.
+/// Waits until each of `nodes` lists exactly these holders, so none is missing, repeated or out of
+/// order.
 fn expect_holders(bed: &Testbed, nodes: &[usize], expected: &[&str]) -> Result<()> {
     nodes.iter().try_for_each(|&node| {
         wait_for(

@@ -1,4 +1,5 @@
-//! The status, events and commands for routed and anycast VIPs. No router is needed to observe them.
+//! The status, events and commands for routed and anycast VIPs. No router is needed to observe
+//! them.
 
 use super::shell::{command_line, ensure_result, run, wait_result};
 use crate::harness::{TestCase, hamesh};

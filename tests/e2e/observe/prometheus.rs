@@ -1,4 +1,5 @@
-//! The metrics, their description in the manual, and the alert rules and Grafana dashboard under a real Prometheus.
+//! The metrics, their description in the manual, and the alert rules and Grafana dashboard under a
+//! real Prometheus.
 
 use super::service::two_server_service;
 use crate::harness::{TestCase, hamesh};
@@ -65,7 +66,8 @@ fn manual_lists_every_metric(dir: &Path) -> Result<()> {
     ensure_matches_manual(&metrics_page(&topology.directors[LB1].host)?)
 }
 
-/// Compares the name, type and help text of every family, and the labels of those that have samples.
+/// Compares the name, type and help text of every family, and the labels of those that have
+/// samples.
 fn ensure_matches_manual(page: &str) -> Result<()> {
     let row = Regex::new(r"(?m)^\| `(hamesh_\w+)` \| (\w+) \|(.*)\| (.*) \|$")?;
     let family = Regex::new(r"(?m)^# HELP (\w+) (.*)\.\n# TYPE \w+ (\w+)$")?;
@@ -242,7 +244,8 @@ fn set_trackers(bed: &Testbed, directors: &[usize], value: &str) -> Result<()> {
         .try_for_each(|director| Ok(fs::write(bed.host(*director).dir().join("tracked"), value)?))
 }
 
-/// A Prometheus on the witness that scrapes all nodes over the mesh network, with their names as `instance`.
+/// A Prometheus on the witness that scrapes all nodes over the mesh network, with their names as
+/// `instance`.
 struct Prometheus {
     host: Host,
     started: u64,
@@ -311,7 +314,8 @@ impl Prometheus {
         )?)
     }
 
-    /// Returns the series that have a value other than NaN at some time since the start. Fails if there is none.
+    /// Returns the series that have a value other than NaN at some time since the start. Fails if
+    /// there is none.
     fn history(&self, query: &str) -> Result<Vec<Value>> {
         let (query, start, end) = (
             &format!("({query}) >= 0"),

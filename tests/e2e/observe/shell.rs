@@ -37,7 +37,8 @@ pub fn ensure_result(host: &Host, arguments: &str, code: u8, phrases: &[&str]) -
     Ok(output)
 }
 
-/// Waits until a fault or a repair has reached `host`, so that [`ensure_result`] passes. Prints the output.
+/// Waits until a fault or a repair has reached `host`, so that [`ensure_result`] passes. Prints the
+/// output.
 pub fn wait_result(host: &Host, arguments: &str, code: u8, phrases: &[&str]) -> Result<String> {
     let output = wait_for(&format!("`hamesh {arguments}`"), || {
         ensure_result(host, arguments, code, phrases)

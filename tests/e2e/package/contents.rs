@@ -84,7 +84,8 @@ fn deb_is_complete_and_passes_lintian(dir: &Path) -> Result<()> {
     .map(drop)
 }
 
-/// Runs the image's command with nothing but the image's files, the documented capabilities and a read-only /proc.
+/// Runs the image's command with nothing but the image's files, the documented capabilities and a
+/// read-only /proc.
 fn image_serves_a_vip(dir: &Path) -> Result<()> {
     let archive = build_package("oci", &dir.join("oci"))?;
     let unpack = concat!(

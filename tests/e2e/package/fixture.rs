@@ -91,7 +91,8 @@ impl Fixture {
     }
 }
 
-/// Packages the binary under test in `format`, and returns the only file that this leaves in the new directory `output`.
+/// Packages the binary under test in `format`, and returns the only file that this leaves in the
+/// new directory `output`.
 pub fn build_package(format: &str, output: &Path) -> Result<PathBuf> {
     let cargo_home = tempfile::tempdir()?;
     fetch_locked_crates(cargo_home.path())?;
@@ -114,8 +115,9 @@ pub fn build_package(format: &str, output: &Path) -> Result<PathBuf> {
         .path())
 }
 
-/// Gives the empty `cargo_home` what cargo would download on a new machine: the index, and the archives of the registry
-/// crates in Cargo.lock. Tests have no network, so these come from the user's cargo home, which may hold other crates too.
+/// Gives the empty `cargo_home` what cargo would download on a new machine: the index, and the
+/// archives of the registry crates in Cargo.lock. Tests have no network, so these come from the
+/// user's cargo home, which may hold other crates too.
 fn fetch_locked_crates(cargo_home: &Path) -> Result<()> {
     let script = r#"
         cd "${CARGO_HOME:-$HOME/.cargo}"
@@ -133,7 +135,8 @@ fn fetch_locked_crates(cargo_home: &Path) -> Result<()> {
     .map(drop)
 }
 
-/// Copies the Debian package into `dir`. It is built again only if the binary or a file in deploy/ has changed.
+/// Copies the Debian package into `dir`. It is built again only if the binary or a file in deploy/
+/// has changed.
 pub fn cached_deb(dir: &Path) -> Result<PathBuf> {
     let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join("package");
     fs::create_dir_all(&cache)?;
@@ -157,7 +160,8 @@ pub fn cached_deb(dir: &Path) -> Result<PathBuf> {
     Ok(deb)
 }
 
-/// Runs a command on this machine and returns its standard output. Packaging tools can outlast the lab's timeout.
+/// Runs a command on this machine and returns its standard output. Packaging tools can outlast the
+/// lab's timeout.
 pub fn run(command: &mut Command) -> Result<String> {
     let output = command
         .output()
@@ -174,8 +178,8 @@ pub fn run(command: &mut Command) -> Result<String> {
     Ok(stdout.into_owned())
 }
 
-/// Writes a configuration in which the first of `lb1`, `lb2` and `lb3` that runs holds the VIP. `extra` is appended to
-/// the VIP's section of cluster.toml.
+/// Writes a configuration in which the first of `lb1`, `lb2` and `lb3` that runs holds the VIP.
+/// `extra` is appended to the VIP's section of cluster.toml.
 pub fn configure(node: &Container, role: &str, extra: &str) -> Result<()> {
     let (name, address) = (node.name(), node.address());
     let settings = format!(

@@ -1,4 +1,5 @@
-//! Installation, upgrade and removal: the maintainer scripts of the .deb and the scriptlets of the .rpm.
+//! Installation, upgrade and removal: the maintainer scripts of the .deb and the scriptlets of the
+//! .rpm.
 
 use super::fixture::{
     Fixture, build_package, case, configure, ensure_property, init_cluster, unit_property,

@@ -10,7 +10,8 @@ use hamesh_lab::{PREFIX, VIP};
 use std::net::Ipv4Addr;
 use std::time::Instant;
 
-/// The client sends 50 requests per second. Skew_Time is below 1 s, and every VRRP timeout is above it.
+/// The client sends 50 requests per second. Skew_Time is below 1 s, and every VRRP timeout is above
+/// it.
 const MAX_UNANSWERED_REQUESTS: u64 = 50;
 const KEEPALIVED_CONF: &str = "/etc/keepalived/keepalived.conf";
 const ROLLBACK: &str = "hamesh migrate --rollback";
@@ -102,7 +103,8 @@ fn start_pair(lab: &Fixture, pair: [(&Container, &str); 2]) -> Result<TcpClient>
     Ok(client)
 }
 
-/// Runs `step`, and requires that requests succeed throughout and that `server` answers them afterwards.
+/// Runs `step`, and requires that requests succeed throughout and that `server` answers them
+/// afterwards.
 fn under_traffic<T>(
     client: &TcpClient,
     label: &str,

@@ -106,7 +106,8 @@ fn crash_and_transient_error_restart_the_daemon(lab: &Fixture) -> Result<()> {
         ensure_property(&lb1, "ActiveState", "active")
     })?;
 
-    // The node's address is missing, as it can be early in a boot. systemd's default is to give up after five starts.
+    // The node's address is missing, as it can be early in a boot. systemd's default is to give up
+    // after five starts.
     let address = format!("{}/24 dev eth0", lb1.address());
     lb1.bash(&format!(
         "systemctl stop hamesh; ip address del {address}; systemctl --no-block start hamesh"
@@ -179,7 +180,8 @@ fn hung_supervisor_and_lease_thread_are_restarted(lab: &Fixture) -> Result<()> {
     })?;
     lab.wait_owner("lb1")?;
 
-    // PTRACE_SEIZE and PTRACE_INTERRUPT stop one thread. The tracer exits when that thread is killed.
+    // PTRACE_SEIZE and PTRACE_INTERRUPT stop one thread. The tracer exits when that thread is
+    // killed.
     let pid = lb1.bash("grep -slx hamesh-daemon /proc/[0-9]*/comm | cut -d / -f 3")?;
     let (pid, incarnation) = (pid.trim(), lb1.status()?.incarnation("lb1")?);
     ensure!(

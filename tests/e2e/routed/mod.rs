@@ -1,7 +1,7 @@
 //! Routed and anycast VIPs in three racks, with the files of the BGP recipe.
 //!
-//! Every test covers a routed and an anycast VIP in both address families, and ends by checking that two directors
-//! never served the routed VIP at the same time.
+//! Every test covers a routed and an anycast VIP in both address families, and ends by checking
+//! that two directors never served the routed VIP at the same time.
 
 use crate::harness::{TestCase, hamesh, report_latency};
 use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, ensure_contains};
@@ -183,7 +183,8 @@ fn routing_failure(site: &mut Site) -> Result<()> {
     site.revert(Event::RoutingFailure)
 }
 
-/// lb1 serves the anycast VIP while its route is withdrawn. A slow machine can only make that period longer.
+/// lb1 serves the anycast VIP while its route is withdrawn. A slow machine can only make that
+/// period longer.
 fn hand_over(site: &mut Site, event: Event) -> Result<()> {
     let start = Instant::now();
     withdraw_lb1(site, event)?;
@@ -341,7 +342,8 @@ fn change_modes(site: &mut Site) -> Result<()> {
     Ok(())
 }
 
-/// No request to the anycast VIP is lost, from the change of the setting until after the quorum has returned.
+/// No request to the anycast VIP is lost, from the change of the setting until after the quorum has
+/// returned.
 fn serve_without_quorum(site: &mut Site) -> Result<()> {
     site.form_cluster()?;
     let start = Instant::now();

@@ -1,4 +1,5 @@
-//! BFD against keepalived and FRR. One session is both tracked by the VIP group and used as a server's health check.
+//! BFD against keepalived and FRR. One session is both tracked by the VIP group and used as a
+//! server's health check.
 
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
@@ -54,7 +55,8 @@ fn bfd_timeout_moves_vip_and_removes_server(dir: &Path) -> Result<()> {
             ensure_contains(&log, &[&format!("({name}) Entering Up state")])
         })?;
     }
-    // keepalived does not support link-local neighbours, so lb1 and lb2 use each other. lb1 has no session for lb3.
+    // keepalived does not support link-local neighbours, so lb1 and lb2 use each other. lb1 has no
+    // session for lb3.
     wait_session(&bed, &[LB1], "lb2", true)?;
     wait_session(&bed, &[LB2], "lb1", true)?;
     wait_session(&bed, &[LB3], "lb1", false)?;

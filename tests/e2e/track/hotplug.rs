@@ -1,4 +1,5 @@
-//! A VIP group is in FAULT while its interface is missing, and recovers without a reload when the interface appears.
+//! A VIP group is in FAULT while its interface is missing, and recovers without a reload when the
+//! interface appears.
 
 use super::{wait_address, wait_address_removed};
 use crate::harness::{TestCase, hamesh, report_latency};

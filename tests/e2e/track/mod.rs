@@ -1,4 +1,5 @@
-//! Tracked scripts, files, interfaces, processes and BFD sessions: a failure moves the VIP, and recovery moves it back.
+//! Tracked scripts, files, interfaces, processes and BFD sessions: a failure moves the VIP, and
+//! recovery moves it back.
 
 mod address_device;
 mod bfd;
@@ -274,7 +275,8 @@ routes = ["{ROUTE} via 10.88.0.2 dev {UPLINK}"]
     ensure_present(false).context("after a stop")
 }
 
-/// Tracks a script that hangs if its host has `/run/hang`, and fails if it has `/run/fail`. Weight 0 means FAULT.
+/// Tracks a script that hangs if its host has `/run/hang`, and fails if it has `/run/fail`. Weight
+/// 0 means FAULT.
 fn script_config(weight: i32, timeout: &str) -> String {
     let base = base_config(VrrpVariant::V3);
     format!(

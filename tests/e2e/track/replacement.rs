@@ -1,4 +1,5 @@
-//! The replacement that `config check` advises for a script that stops keepalived releases the VIP under both daemons.
+//! The replacement that `config check` advises for a script that stops keepalived releases the VIP
+//! under both daemons.
 
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{DIRECTORS, LB1, Testbed, ensure_contains, network};
@@ -12,7 +13,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// The weight is too small for `exit 1` to cause a failover. The script belongs to another user, as many real ones do.
+/// The weight is too small for `exit 1` to cause a failover. The script belongs to another user, as
+/// many real ones do.
 const CHECK: &str = "#!/bin/sh\n[ -e /run/fail ] && kill $(cat /run/keepalived.pid)\nexit 0\n";
 const CHECK_WEIGHT: i32 = -2;
 const OTHER_USER: u32 = 65534;

@@ -1,4 +1,5 @@
-//! Active-active directors. BIRD on each director announces the anycast VIPs, and the router spreads flows by ECMP.
+//! Active-active directors. BIRD on each director announces the anycast VIPs, and the router
+//! spreads flows by ECMP.
 
 use super::daemon::{Daemon, lease_toml};
 use super::network::{
@@ -58,7 +59,8 @@ fn connections_survive_director_changes(dir: &Path, forwarding: &str) -> Result<
     })?;
     site.wait_next_hops(3)?;
 
-    // The first three directors get a history that the fourth lacks: an added server, and one that has recovered.
+    // The first three directors get a history that the fourth lacks: an added server, and one that
+    // has recovered.
     let mut connections = site.connect(CONNECTIONS / 10)?;
     site.directors
         .iter()
@@ -240,7 +242,8 @@ impl Site {
             })
     }
 
-    /// Waits until every director's kernel has the servers of [`POOL`] in that order, with these weights.
+    /// Waits until every director's kernel has the servers of [`POOL`] in that order, with these
+    /// weights.
     fn wait_weights(&self, weights: [u32; 4]) -> Result<()> {
         for (director, family) in self
             .directors

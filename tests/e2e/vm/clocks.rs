@@ -48,8 +48,8 @@ fn open_gate_and_freeze(gate: &mut GateFixture) -> Result<LeaseInstant> {
     })
 }
 
-/// Injects `fault` at the start of a lease, and checks that no probe sent after the deadline is answered. Returns the
-/// number of replies between the fault and the deadline.
+/// Injects `fault` at the start of a lease, and checks that no probe sent after the deadline is
+/// answered. Returns the number of replies between the fault and the deadline.
 fn check_gate_closes(fault: impl FnOnce() -> Result<()>) -> Result<u32> {
     let mut gate = GateFixture::start(VIP.into())?;
     let deadline = open_gate_and_freeze(&mut gate)?;
@@ -66,7 +66,8 @@ fn check_gate_closes(fault: impl FnOnce() -> Result<()>) -> Result<u32> {
     Ok(replies)
 }
 
-/// A large step in either direction closes the gate at once. After a small backward step, the element's timeout closes it.
+/// A large step in either direction closes the gate at once. After a small backward step, the
+/// element's timeout closes it.
 pub fn stepped_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
     const SMALL_STEP: i64 = -3;
     for seconds in CLOCK_STEPS.into_iter().chain([SMALL_STEP]) {
@@ -98,9 +99,11 @@ pub fn slewed_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The kernel's timers stop during suspend, so most of the set element's timeout remains after the resume.
+/// The kernel's timers stop during suspend, so most of the set element's timeout remains after the
+/// resume.
 pub fn suspend_does_not_extend_a_lease(_: &Path) -> Result<()> {
-    /// The RTC follows the host's clock. The alarm must not fire before a slow guest has finished suspending.
+    /// The RTC follows the host's clock. The alarm must not fire before a slow guest has finished
+    /// suspending.
     const ALARM_DELAY: Duration = Duration::from_secs(15);
 
     let suspend = || {
@@ -129,7 +132,8 @@ fn slew_clock(tick_micros: u32, ppm: i32) -> Result<()> {
     Ok(())
 }
 
-/// The elapsed time on the lease clock, which ignores slewing: with and without the time spent suspended.
+/// The elapsed time on the lease clock, which ignores slewing: with and without the time spent
+/// suspended.
 fn elapsed_since(start: LeaseInstant) -> (Duration, Duration) {
     let (start, now) = (start.to_parts(), LeaseInstant::now().to_parts());
     (now.0 - start.0, now.1 - start.1)

@@ -22,7 +22,8 @@ use std::process::ExitStatus;
 use std::thread::sleep;
 use std::time::Duration;
 
-/// An idle guest follows the host's clock. This lease survives a host that does not schedule QEMU for three seconds.
+/// An idle guest follows the host's clock. This lease survives a host that does not schedule QEMU
+/// for three seconds.
 pub const LEASE: Duration = Duration::from_secs(5);
 /// The VIP of a service whose real servers are the directors themselves.
 pub const LOCALNODE_VIP: &str = "10.5.0.104";
@@ -285,7 +286,8 @@ impl Daemon {
         wait_for("the IPVS table", || self.check_table(expected))
     }
 
-    /// Checks the address and weight of each real server of the main IPv4 service. `expected` is sorted by address.
+    /// Checks the address and weight of each real server of the main IPv4 service. `expected` is
+    /// sorted by address.
     pub fn check_weights(&self, expected: &[(&str, u32)]) -> Result<()> {
         let servers = open_ipvs(&self.host)?.servers(&tcp_key(service_addr(V4)))?;
         let mut weights: Vec<_> = servers

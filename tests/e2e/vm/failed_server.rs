@@ -14,7 +14,8 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::time::Duration;
 
-/// A stopped server fails this check, but still replies to datagrams and on established connections.
+/// A stopped server fails this check, but still replies to datagrams and on established
+/// connections.
 const CHECK: &str =
     "check = { tcp = {}, interval = \"1s\", timeout = \"2s\", fall = 2, rise = 1 }\n";
 const INHIBIT: &str = "inhibit_on_failure = true\n";
@@ -126,7 +127,8 @@ pub fn udp_flows_leave_a_failed_server(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Both services are persistent. Only the IPv4 service has a check, and only the IPv6 service has a drained server.
+/// Both services are persistent. Only the IPv4 service has a check, and only the IPv6 service has a
+/// drained server.
 pub fn persistent_clients_leave_a_failed_server_but_not_a_drained_one(dir: &Path) -> Result<()> {
     let persistent = |family| service_toml(family) + "persistence = \"5m\"\n" + INHIBIT;
     let config = config_without_services() + &persistent(V4) + CHECK + &persistent(V6);

@@ -24,7 +24,8 @@ const LINKS: [Link; 3] = [
         router_type: "type vlan id 7",
         subnet: 7,
     },
-    // In a VRF, incoming packets traverse the rules twice, and outgoing packets pass the VRF device first.
+    // In a VRF, incoming packets traverse the rules twice, and outgoing packets pass the VRF device
+    // first.
     Link {
         name: "bluevlan",
         director_type: "master blue type vlan id 8",

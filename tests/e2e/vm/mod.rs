@@ -1,10 +1,12 @@
-//! Tests that need a kernel of their own. Each test case boots a virtual machine, in which this executable runs a list
-//! of checks and prints a line for each.
+//! Tests that need a kernel of their own. Each test case boots a virtual machine, in which this
+//! executable runs a list of checks and prints a line for each.
 //!
-//! The guests use [`Vm::virtual_time`]. A long lease alone would not protect them from a loaded host, because hamesh
-//! closes its gate when one nftables update takes more than about 1% of the lease.
+//! The guests use [`Vm::virtual_time`]. A long lease alone would not protect them from a loaded
+//! host, because hamesh closes its gate when one nftables update takes more than about 1% of the
+//! lease.
 //!
-//! To run a single check: `tests/lab/vm boot --virtual-time target/debug/deps/e2e-HASH MODULE::CHECK`.
+//! To run a single check: `tests/lab/vm boot --virtual-time target/debug/deps/e2e-HASH
+//! MODULE::CHECK`.
 
 mod anycast;
 mod clocks;
@@ -32,7 +34,8 @@ use hamesh_lab::workdir::{fresh_dir, print_log_tails};
 use std::path::Path;
 use std::time::Instant;
 
-/// A function that runs in the guest. By default it receives an empty directory and builds its own hosts.
+/// A function that runs in the guest. By default it receives an empty directory and builds its own
+/// hosts.
 struct Check<Body = fn(&Path) -> Result<()>> {
     name: &'static str,
     body: Body,

@@ -1,4 +1,5 @@
-//! The network of the VM and host tests: a client behind a router, and a director and two real servers on the router's LAN.
+//! The network of the VM and host tests: a client behind a router, and a director and two real
+//! servers on the router's LAN.
 
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Host;
@@ -47,7 +48,8 @@ pub fn service_addr(family: usize) -> SocketAddr {
     socket_addr(VIP[family], PORT)
 }
 
-/// Runs `ip` commands, separated by `; `, in one process. Starting a process is slow under emulation.
+/// Runs `ip` commands, separated by `; `, in one process. Starting a process is slow under
+/// emulation.
 pub fn ip(host: &Host, commands: &str) -> Result<String> {
     let batch = host.dir().join("ip.batch");
     fs::write(&batch, commands.replace("; ", "\n") + "\n")?;
@@ -73,7 +75,8 @@ pub fn mac_address(host: &Host, interface: &str) -> Result<String> {
     })
 }
 
-/// Makes a host accept packets for the VIPs without answering ARP for them, as direct routing requires.
+/// Makes a host accept packets for the VIPs without answering ARP for them, as direct routing
+/// requires.
 pub fn accept_vips(host: &Host) -> Result<()> {
     set_sysctls(host, &["ipv4/conf/all/arp_ignore"], "1")?;
     set_sysctls(host, &["ipv4/conf/all/arp_announce"], "2")?;
@@ -161,7 +164,8 @@ impl Network {
     fn new(dir: &Path, server_gateway: DualStack) -> Result<Self> {
         let router = Host::new("router", dir)?;
         enable_forwarding(&router)?;
-        // Without a fixed MAC a bridge takes the lowest one of its ports, which can change when a host is added.
+        // Without a fixed MAC a bridge takes the lowest one of its ports, which can change when a
+        // host is added.
         ip(
             &router,
             "link add lan address 02:00:00:00:00:fe up type bridge; \
@@ -229,7 +233,8 @@ impl Network {
         Connection::open(&self.client, Some(source), target, TIMEOUT)
     }
 
-    /// Opens two connections to a round-robin service, and returns them in the order of [`SERVERS`].
+    /// Opens two connections to a round-robin service, and returns them in the order of
+    /// [`SERVERS`].
     pub fn connect_to_each_server(&self, target: SocketAddr) -> Result<[Connection; 2]> {
         let mut connections = [self.connect(target)?, self.connect(target)?];
         connections.sort_by(|a, b| a.server.cmp(&b.server));
@@ -246,7 +251,8 @@ impl Network {
         Ok(Connection::open(&self.client, None, target, PROBE_TIMEOUT)?.server)
     }
 
-    /// Waits until two consecutive connections to the main service of each family reach `servers`, a sorted list.
+    /// Waits until two consecutive connections to the main service of each family reach `servers`,
+    /// a sorted list.
     pub fn wait_served_by(&self, servers: [&str; 2]) -> Result<()> {
         wait_for(&format!("replies from {servers:?}"), || {
             for target in [V4, V6].map(service_addr) {
@@ -267,7 +273,8 @@ impl Network {
         Ok(counts)
     }
 
-    /// Sends `count` datagrams to the main service. Returns the server name and the source address of each reply.
+    /// Sends `count` datagrams to the main service. Returns the server name and the source address
+    /// of each reply.
     pub fn send_datagrams(
         &self,
         family: usize,
@@ -293,7 +300,8 @@ impl Network {
         (0..count).map(exchange).collect()
     }
 
-    /// Runs `body` while the router sends all packets for an IPv4 VIP to `director`, as with a stale ARP entry.
+    /// Runs `body` while the router sends all packets for an IPv4 VIP to `director`, as with a
+    /// stale ARP entry.
     pub fn with_static_arp<T>(
         &self,
         director: &Host,
@@ -310,7 +318,8 @@ impl Network {
         Ok(value)
     }
 
-    /// Whether `director` serves a connection to an IPv4 VIP that is sent straight to its MAC address.
+    /// Whether `director` serves a connection to an IPv4 VIP that is sent straight to its MAC
+    /// address.
     pub fn serves_at_mac(&self, director: &Host, vip: &str) -> Result<bool> {
         // Otherwise a director without the VIP would route the packets to the holder.
         set_sysctls(director, &["ipv4/ip_forward"], "0")?;
@@ -378,7 +387,8 @@ impl Connection {
     pub fn wait_synchronized(&mut self, backup: &Host) -> Result<()> {
         let port = format!(" {:04X} ", self.stream.get_ref().local_addr()?.port());
         wait_for("the connection to be synchronized", || {
-            // The kernel synchronizes a connection on its third packet and on every 50th after that.
+            // The kernel synchronizes a connection on its third packet and on every 50th after
+            // that.
             self.ping()?;
             let entries = synchronized_entries(backup)?;
             let found = entries
@@ -416,7 +426,8 @@ pub fn synchronized_entries(host: &Host) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Sends its name on each new connection and in reply to each line. Established connections outlive it.
+/// Sends its name on each new connection and in reply to each line. Established connections outlive
+/// it.
 pub struct TcpServer(TcpListener);
 
 impl TcpServer {

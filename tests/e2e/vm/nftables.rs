@@ -1,4 +1,5 @@
-//! The gate on a kernel without nf_tables, and on a kernel before 6.9, where any process can flush it.
+//! The gate on a kernel without nf_tables, and on a kernel before 6.9, where any process can flush
+//! it.
 
 use super::daemon::{Daemon, lease_toml};
 use super::network::{Network, SERVER_NAMES, TcpServer, V4, VIP, nft, parse_ip};
@@ -20,7 +21,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const FLUSHES: usize = 5;
-/// Logged when an nftables event triggers a repair of the gate, but not when a lease renewal repairs it.
+/// Logged when an nftables event triggers a repair of the gate, but not when a lease renewal
+/// repairs it.
 const GATE_RESTORED: &str = "gate restored";
 
 pub fn flushed_gate_is_restored(dir: &Path) -> Result<()> {
@@ -64,7 +66,8 @@ pub fn flushed_gate_is_restored(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The gate records keepalived's advertisements, and a flush erases that record until the next advertisement.
+/// The gate records keepalived's advertisements, and a flush erases that record until the next
+/// advertisement.
 pub fn guard_keeps_its_lease_across_flushes(dir: &Path) -> Result<()> {
     /// In seconds. Long enough that most flushes are not followed by an advertisement.
     const ADVERT_INTERVAL: &str = "3";
@@ -95,8 +98,9 @@ pub fn guard_keeps_its_lease_across_flushes(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Saves the rule set of a holder, and loads it before the next start and again while the daemon runs.
-/// This needs a kernel before 6.9, because later ones refuse changes to the gate of a running daemon.
+/// Saves the rule set of a holder, and loads it before the next start and again while the daemon
+/// runs. This needs a kernel before 6.9, because later ones refuse changes to the gate of a running
+/// daemon.
 pub fn saved_ruleset_is_replaced(dir: &Path) -> Result<()> {
     let network = Network::for_nat(dir)?;
     let mut daemon = Daemon::bootstrap(&network.director, "", &config_without_services())?;
@@ -166,7 +170,8 @@ fn flush_and_wait_for_gate(host: &Host) -> Result<Duration> {
         .map_err(|_| anyhow!("the event reader panicked"))?
 }
 
-/// Returns the time from the deletion of the first hamesh table until all deleted tables exist again.
+/// Returns the time from the deletion of the first hamesh table until all deleted tables exist
+/// again.
 fn wait_tables_recreated(events: &Socket) -> Result<Duration> {
     const NEW_TABLE: i32 = libc::NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_NEWTABLE;
     const DELETE_TABLE: i32 = libc::NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_DELTABLE;

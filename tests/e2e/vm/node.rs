@@ -37,8 +37,9 @@ fn start_serving(dir: &Path) -> Result<(Network, Daemon)> {
     Ok((network, daemon))
 }
 
-/// Checks that `action` makes the daemon delete the services that it has served. A single node adds them again too
-/// quickly for polling to notice, so the evidence is that the kernel's connection counters return to zero.
+/// Checks that `action` makes the daemon delete the services that it has served. A single node adds
+/// them again too quickly for polling to notice, so the evidence is that the kernel's connection
+/// counters return to zero.
 fn expect_services_deleted(
     daemon: &mut Daemon,
     action: impl FnOnce(&mut Daemon) -> Result<()>,
@@ -177,7 +178,8 @@ pub fn reload_changes_services_and_keeps_connections(dir: &Path) -> Result<()> {
     to_kept_server.ping().context("after the second reload")
 }
 
-/// A daemon that lost its health state would add the dead server again until three more checks have failed.
+/// A daemon that lost its health state would add the dead server again until three more checks have
+/// failed.
 pub fn restart_in_place_keeps_a_dead_server_out(dir: &Path) -> Result<()> {
     let mut network = Network::for_direct_routing(dir)?;
     network.stop_server(1);
@@ -264,8 +266,9 @@ pub fn start_after_kill_removes_stale_services(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The table takes longer to write than the 500 ms for which hamesh waits for an unresponsive kernel. A closed gate
-/// drops a connection attempt, whereas an open gate without the service refuses it.
+/// The table takes longer to write than the 500 ms for which hamesh waits for an unresponsive
+/// kernel. A closed gate drops a connection attempt, whereas an open gate without the service
+/// refuses it.
 pub fn large_table_is_complete_before_the_gate_opens(dir: &Path) -> Result<()> {
     const FILLER_SERVICES: u16 = 100;
     const SERVERS_PER_FILLER: u16 = 80;

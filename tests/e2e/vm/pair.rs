@@ -98,8 +98,8 @@ fn cluster_toml() -> String {
     text + OTHER_SECTIONS
 }
 
-/// Configures a virtual server group for [`EXTRA_VIPS`] in keepalived's syntax: two by an address range and the third
-/// by a firewall mark. Returns the `[node]` option that loads it.
+/// Configures a virtual server group for [`EXTRA_VIPS`] in keepalived's syntax: two by an address
+/// range and the third by a firewall mark. Returns the `[node]` option that loads it.
 fn configure_server_group(host: &Host, priority: u8) -> Result<String> {
     let config = format!(
         "vrrp_instance extra {{
@@ -179,7 +179,8 @@ impl Pair {
         self.network.wait_served_by(SERVER_NAMES)
     }
 
-    /// Waits until lb1 only sends connection state and lb2 only receives it. A new holder briefly does both.
+    /// Waits until lb1 only sends connection state and lb2 only receives it. A new holder briefly
+    /// does both.
     fn wait_sync_daemons(&self) -> Result<()> {
         for (director, role) in [(&self.lb1, "master"), (&self.lb2, "backup")] {
             wait_for(&format!("the {role} sync daemon"), || {
@@ -198,7 +199,8 @@ impl Pair {
 
 type Step = Check<fn(&mut Pair) -> Result<()>>;
 
-/// The steps share one cluster, because forming it is slow under emulation. Each starts with lb1 as the holder.
+/// The steps share one cluster, because forming it is slow under emulation. Each starts with lb1 as
+/// the holder.
 pub fn services_follow_the_lease(dir: &Path) -> Result<()> {
     let mut pair = Pair::start(dir)?;
     let steps: &[Step] = checks![
@@ -342,7 +344,8 @@ fn dead_servers_give_way_to_the_sorry_server(pair: &mut Pair) -> Result<()> {
     (0..SERVERS.len()).try_for_each(|index| pair.network.start_server(index))
 }
 
-/// The number of active connections of each server of a service, according to the director's status.
+/// The number of active connections of each server of a service, according to the director's
+/// status.
 fn active_connections(director: &Daemon, service_name: &str) -> Result<Vec<u64>> {
     let status: Value = director.status()?;
     let service = status["services"]
@@ -479,7 +482,8 @@ fn partition_moves_services_and_connections(pair: &mut Pair) -> Result<()> {
     pair.lb1.heal_partition()
 }
 
-/// The kernel's sync daemon never reports these connections to lb1, which is stopped when they open.
+/// The kernel's sync daemon never reports these connections to lb1, which is stopped when they
+/// open.
 fn idle_connections_survive_a_failback(pair: &mut Pair) -> Result<()> {
     let targets = [
         service_addr(V4),
@@ -493,7 +497,8 @@ fn idle_connections_survive_a_failback(pair: &mut Pair) -> Result<()> {
             .collect::<Result<Vec<_>>>()
     };
 
-    // These have no time to be synchronized, because the kernel holds its messages back for two seconds.
+    // These have no time to be synchronized, because the kernel holds its messages back for two
+    // seconds.
     let mut connections = connect(pair)?;
     pair.lb1.stop()?;
     pair.wait_holder(&pair.lb2)?;
@@ -513,8 +518,8 @@ fn idle_connections_survive_a_failback(pair: &mut Pair) -> Result<()> {
     connections.into_iter().try_for_each(Connection::reset)
 }
 
-/// Checks that lb2 takes over from a failed lb1, that lb1's stale services are unreachable, and that lb1 removes them
-/// after `recover`.
+/// Checks that lb2 takes over from a failed lb1, that lb1's stale services are unreachable, and
+/// that lb1 removes them after `recover`.
 fn check_fencing_and_cleanup(
     pair: &mut Pair,
     recover: impl FnOnce(&mut Daemon) -> Result<()>,

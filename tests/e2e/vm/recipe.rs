@@ -1,7 +1,8 @@
 //! The recipe for LVS direct routing, which needs a kernel with IPVS.
 //!
-//! The real servers run the page's commands and Debian's nginx. The directors load the recipe's `cluster.toml`, with the
-//! guest's longer lease. They run the binary under test directly, because the guest has no systemd.
+//! The real servers run the page's commands and Debian's nginx. The directors load the recipe's
+//! `cluster.toml`, with the guest's longer lease. They run the binary under test directly, because
+//! the guest has no systemd.
 
 use super::daemon::{Daemon, lease_toml};
 use super::network::{attach_host, ip};

@@ -1,4 +1,5 @@
-//! The effect of schedulers, weights, thresholds, persistence and one-packet scheduling on real connections.
+//! The effect of schedulers, weights, thresholds, persistence and one-packet scheduling on real
+//! connections.
 
 use super::network::{
     CLIENT, Connection, Network, SERVER_NAMES, SERVERS, V4, V6, VIP, add_addresses, ip,
@@ -52,13 +53,15 @@ fn nat_service(scheduler: &str, weights: [u32; 2]) -> Service {
     two_server_service(V4, scheduler, Forwarding::Nat, weights)
 }
 
-/// Each service gets a new port, because the kernel restores the connection counts of a recreated service's servers.
+/// Each service gets a new port, because the kernel restores the connection counts of a recreated
+/// service's servers.
 fn unused_port() -> u16 {
     static NEXT_PORT: AtomicU16 = AtomicU16::new(1001);
     NEXT_PORT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// An IPv4 service on the director, and the client's open connections to it. Servers are indexes into [`SERVERS`].
+/// An IPv4 service on the director, and the client's open connections to it. Servers are indexes
+/// into [`SERVERS`].
 struct TestService<'a> {
     network: &'a Network,
     key: ServiceKey,
@@ -197,8 +200,8 @@ fn check_weighted_round_robin(network: &Network) -> Result<()> {
 }
 
 fn check_least_connections(network: &Network) -> Result<()> {
-    // sed includes the new connection in its estimate, so the heavier server gets both of the first two.
-    // nq always prefers an idle server.
+    // sed includes the new connection in its estimate, so the heavier server gets both of the first
+    // two. nq always prefers an idle server.
     for (scheduler, weights, after_two, after_eight) in [
         ("lc", [1, 1], [1, 1], [4, 4]),
         ("wlc", [3, 1], [1, 1], [6, 2]),
@@ -293,7 +296,8 @@ fn check_locality(network: &Network) -> Result<()> {
             service.open(1)? == [second],
             "{scheduler} chose an overloaded server"
         );
-        // lblc has moved the destination to the second server, whereas lblcr has assigned it to both.
+        // lblc has moved the destination to the second server, whereas lblcr has assigned it to
+        // both.
         service.close_all(first)?;
         if scheduler == "lblc" {
             ensure!(
@@ -428,7 +432,8 @@ pub fn persistence_granularity_groups_clients(dir: &Path) -> Result<()> {
 }
 
 pub fn one_packet_schedules_each_datagram(dir: &Path) -> Result<()> {
-    // NAT could not translate the replies, because one-packet scheduling keeps no connection entries.
+    // NAT could not translate the replies, because one-packet scheduling keeps no connection
+    // entries.
     let network = Network::for_direct_routing(dir)?;
     let mut ipvs = become_director(&network.director)?;
     for (one_packet, expected) in [(false, [0, 6]), (true, [3, 3])] {

@@ -1,4 +1,5 @@
-//! Two directors and a witness with a `keepalived.conf` that has a virtual server and no VRRP instance.
+//! Two directors and a witness with a `keepalived.conf` that has a virtual server and no VRRP
+//! instance.
 
 use super::daemon::{Daemon, EMPTY_TABLE, TableSize, lease_toml};
 use super::network::{
@@ -19,7 +20,8 @@ const FULL_TABLE: TableSize = TableSize {
     servers: 2,
 };
 
-/// Gives a director the service's address, and returns the `[node]` option that loads its `keepalived.conf`.
+/// Gives a director the service's address, and returns the `[node]` option that loads its
+/// `keepalived.conf`.
 fn configure_director(host: &Host) -> Result<String> {
     accept_vips(host)?;
     let check = "TCP_CHECK {\n connect_timeout 2\n retry 0\n }";

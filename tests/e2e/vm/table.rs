@@ -380,7 +380,8 @@ pub fn timeouts_and_sync_daemons_read_back_equal(dir: &Path) -> Result<()> {
     let output = host.bash("ipvsadm -Ln --timeout")?;
     ensure!(output.contains("800 60 200"), "ipvsadm printed {output}");
     let with_defaults = |role, id| SyncDaemon {
-        // The kernel's defaults: the UDP payload of one Ethernet frame, and the values in ipvsadm(8).
+        // The kernel's defaults: the UDP payload of one Ethernet frame, and the values in
+        // ipvsadm(8).
         maxlen: Some(1472),
         group: Some([224, 0, 0, 81].into()),
         port: Some(8848),

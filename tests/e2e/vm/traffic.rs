@@ -1,4 +1,5 @@
-//! Client traffic through each forwarding method, over IPv4 and IPv6. The checks write the IPVS table themselves.
+//! Client traffic through each forwarding method, over IPv4 and IPv6. The checks write the IPVS
+//! table themselves.
 
 use super::network::{
     CLIENT, Connection, Network, PORT, SECOND_DIRECTOR, SERVER_NAMES, SERVERS, V4, V6, VIP,
@@ -247,7 +248,8 @@ fn bind_sctp(host: &Host, address: SocketAddr) -> Result<Socket> {
     Ok(socket)
 }
 
-/// The backup has no services while it receives the connections, so it must bind them to their servers afterwards.
+/// The backup has no services while it receives the connections, so it must bind them to their
+/// servers afterwards.
 pub fn synchronized_connections_survive_failover(dir: &Path) -> Result<()> {
     const CLIENTS: [&str; 6] = [
         "10.6.0.3", "10.6.0.4", "10.6.0.5", "10.6.0.6", "10.6.0.7", "10.6.0.8",

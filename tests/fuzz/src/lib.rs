@@ -1,4 +1,5 @@
-//! Fuzz targets and their seeds, shared by the libFuzzer binaries and the replay tests. See README.md.
+//! Fuzz targets and their seeds, shared by the libFuzzer binaries and the replay tests. See
+//! README.md.
 
 pub mod sandbox;
 pub mod seeds;

@@ -1,4 +1,5 @@
-//! Restricts file access with Landlock. A fuzzed configuration can name any path, such as `/dev/watchdog`.
+//! Restricts file access with Landlock. A fuzzed configuration can name any path, such as
+//! `/dev/watchdog`.
 
 use landlock::{
     ABI, Access, AccessFs, PathBeneath, PathFd, Ruleset, RulesetAttr, RulesetCreatedAttr,
@@ -6,7 +7,8 @@ use landlock::{
 use std::path::Path;
 use std::{env, fs, panic, thread};
 
-/// Runs `action` on a thread that can only read below `directory`, and cannot write or execute any file.
+/// Runs `action` on a thread that can only read below `directory`, and cannot write or execute any
+/// file.
 ///
 /// The thread is unrestricted if the kernel lacks Landlock.
 pub fn run<T: Send>(directory: &Path, action: impl FnOnce() -> T + Send) -> T {

@@ -1,4 +1,5 @@
-//! Initial inputs for each target. Most come from hamesh's own encoders, so they stay valid when a format changes.
+//! Initial inputs for each target. Most come from hamesh's own encoders, so they stay valid when a
+//! format changes.
 
 use crate::targets::{CLUSTER, ECHO_REQUEST};
 use crate::vrrp;

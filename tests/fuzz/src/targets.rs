@@ -184,7 +184,8 @@ fn decode<T: DeserializeOwned>(format: Format, input: &[u8]) {
     }
 }
 
-/// Returns `input` unchanged and with each supported version byte, so that the corpus outlasts a new version.
+/// Returns `input` unchanged and with each supported version byte, so that the corpus outlasts a
+/// new version.
 fn versions_of(format: Format, input: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let body = input.get(1..).unwrap_or_default();
     format

@@ -1,4 +1,5 @@
-//! A UDP echo server, and a client that measures outages of the VIP through its kernel's neighbour cache.
+//! A UDP echo server, and a client that measures outages of the VIP through its kernel's neighbour
+//! cache.
 
 use super::host::Host;
 use super::lateness::Lateness;
@@ -79,7 +80,8 @@ impl Drop for Worker {
     }
 }
 
-/// Binds a socket of the VIP's address family. It stays in the host's network namespace, whichever thread uses it.
+/// Binds a socket of the VIP's address family. It stays in the host's network namespace, whichever
+/// thread uses it.
 pub(crate) fn bind_udp(host: &Host, vip: IpAddr, port: u16) -> Result<UdpSocket> {
     host.netns().run(|| {
         let any = match vip {
@@ -107,7 +109,8 @@ pub(crate) fn bind_udp(host: &Host, vip: IpAddr, port: u16) -> Result<UdpSocket>
     })
 }
 
-/// Replies to each datagram with its payload and the host's name, from the address that the datagram was sent to.
+/// Replies to each datagram with its payload and the host's name, from the address that the
+/// datagram was sent to.
 #[derive(Debug)]
 pub struct EchoServer(#[expect(dead_code, reason = "held for its drop")] Worker);
 
@@ -298,7 +301,8 @@ impl Client {
         (history.last_reply_at, history.last_server.clone())
     }
 
-    /// The send times of the requests in `[from, to]` that are still unanswered, including those in flight.
+    /// The send times of the requests in `[from, to]` that are still unanswered, including those in
+    /// flight.
     #[must_use]
     pub fn unanswered(&self, from: Instant, to: Instant) -> Vec<Instant> {
         lock(&self.history)
@@ -316,7 +320,8 @@ impl Client {
     }
 }
 
-/// Receives replies until `until`. Old requests that waited for neighbour resolution do not end an outage.
+/// Receives replies until `until`. Old requests that waited for neighbour resolution do not end an
+/// outage.
 fn receive_replies(
     socket: &UdpSocket,
     until: Instant,

@@ -53,7 +53,8 @@ pub const WITNESS: usize = 3;
 /// Returns `config` with every occurrence of `old` replaced by `new`.
 ///
 /// # Panics
-/// `config` does not contain `old`, so the caller would run with a configuration that it did not intend.
+/// `config` does not contain `old`, so the caller would run with a configuration that it did not
+/// intend.
 #[must_use]
 pub fn edit(config: &str, old: &str, new: &str) -> String {
     assert!(
@@ -137,7 +138,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Forms a cluster whose nodes run with `--no-ipvs`, to test health checks on a kernel without IPVS.
+    /// Forms a cluster whose nodes run with `--no-ipvs`, to test health checks on a kernel without
+    /// IPVS.
     ///
     /// # Errors
     /// As [`Cluster::form`].
@@ -176,8 +178,8 @@ impl Cluster {
         Self::configure_hosts(&mesh_hosts(topology), program, cluster_toml)
     }
 
-    /// Like [`Cluster::configure`], for any number of hosts with their mesh addresses in any network. A host named
-    /// `witness` is a witness, and the others are directors.
+    /// Like [`Cluster::configure`], for any number of hosts with their mesh addresses in any
+    /// network. A host named `witness` is a witness, and the others are directors.
     ///
     /// # Errors
     /// A file cannot be written.
@@ -193,7 +195,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Configures every node to accept commands with this bearer token on its TCP listener, from its next start.
+    /// Configures every node to accept commands with this bearer token on its TCP listener, from
+    /// its next start.
     ///
     /// # Errors
     /// A file cannot be read or written.
@@ -253,7 +256,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Forms the cluster from configured nodes. `on_command` is called with each command before it runs.
+    /// Forms the cluster from configured nodes. `on_command` is called with each command before it
+    /// runs.
     ///
     /// # Errors
     /// As [`Cluster::form`].
@@ -321,7 +325,8 @@ impl Cluster {
             .output(&node.program(&self.program), &args, TIMEOUT)
     }
 
-    /// Prepares a hamesh command that uses a node's admin socket. It prints to the output of this process.
+    /// Prepares a hamesh command that uses a node's admin socket. It prints to the output of this
+    /// process.
     #[must_use]
     pub fn client_command(&self, node: usize, words: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
@@ -333,8 +338,8 @@ impl Cluster {
         command
     }
 
-    /// Makes `program` the node's binary for commands and later starts. A daemon that was started after the first call
-    /// also uses it for a restart in place.
+    /// Makes `program` the node's binary for commands and later starts. A daemon that was started
+    /// after the first call also uses it for a restart in place.
     ///
     /// # Errors
     /// The link cannot be created.

@@ -1,4 +1,5 @@
-//! Disks that are slow, hung, failed, full or reverted to a snapshot. These faults need no root privileges.
+//! Disks that are slow, hung, failed, full or reverted to a snapshot. These faults need no root
+//! privileges.
 
 use super::host::{Host, local_output};
 use super::wait::TIMEOUT;
@@ -46,7 +47,8 @@ pub fn build_flush_library(dir: &Path) -> Result<String> {
     Ok(library.display().to_string())
 }
 
-/// Changes the flushes of all processes on `host` that have preloaded the library of [`build_flush_library`].
+/// Changes the flushes of all processes on `host` that have preloaded the library of
+/// [`build_flush_library`].
 ///
 /// # Errors
 /// The host's directory cannot be written.
@@ -70,7 +72,8 @@ pub fn set_flush(host: &Host, flush: Flush) -> Result<()> {
     Ok(fs::rename(staged, run_dir.join("flush-fault"))?)
 }
 
-/// The number of flushes on `host` that were delayed or failed. Use it to verify that a fault took effect.
+/// The number of flushes on `host` that were delayed or failed. Use it to verify that a fault took
+/// effect.
 #[must_use]
 pub fn affected_flushes(host: &Host) -> u64 {
     fs::metadata(host.dir().join("run/flush-count")).map_or(0, |metadata| metadata.len())
@@ -83,7 +86,8 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Creates `mount_point`, and mounts an empty file system of `size_mib` MiB. Running processes do not see it.
+    /// Creates `mount_point`, and mounts an empty file system of `size_mib` MiB. Running processes
+    /// do not see it.
     ///
     /// # Errors
     /// The mount fails, for example outside the [sandbox](crate::sandbox).

@@ -12,7 +12,8 @@ pub type Mac = [u8; 6];
 const BROADCAST: Mac = [0xff; 6];
 const DSCP_CS6: u8 = 48;
 
-/// Selects the frames that a fault or a capture applies to. Only `Any` matches frames with a VLAN tag.
+/// Selects the frames that a fault or a capture applies to. Only `Any` matches frames with a VLAN
+/// tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameFilter {
     /// Every frame.
@@ -25,7 +26,8 @@ pub enum FrameFilter {
     Icmpv6,
     /// UDP over IPv4, from or to this port.
     Udp(u16),
-    /// Traffic between half of all IPv4 address pairs, as if one link of a two-link aggregate had failed.
+    /// Traffic between half of all IPv4 address pairs, as if one link of a two-link aggregate had
+    /// failed.
     EverySecondFlow,
     /// Everything except IPv4 packets that are marked as network control (DSCP CS6, RFC 4594).
     BestEffort,
@@ -64,7 +66,8 @@ impl FrameFilter {
     }
 }
 
-/// Parses leniently, because some tests send malformed packets. Tagged frames belong to another LAN.
+/// Parses leniently, because some tests send malformed packets. Tagged frames belong to another
+/// LAN.
 fn parse_untagged(frame: &[u8]) -> Option<LaxSlicedPacket<'_>> {
     LaxSlicedPacket::from_ethernet(frame)
         .ok()
@@ -126,7 +129,8 @@ pub fn neighbour_advert_target(frame: &[u8]) -> Option<Ipv6Addr> {
     matches!(icmp.icmp_type(), Icmpv6Type::NeighborAdvertisement(_)).then_some(target)
 }
 
-/// Builds a neighbour solicitation (RFC 4861 section 4.3). It includes `mac`, so the target can reply immediately.
+/// Builds a neighbour solicitation (RFC 4861 section 4.3). It includes `mac`, so the target can
+/// reply immediately.
 #[must_use]
 pub fn neighbour_solicitation(mac: Mac, source: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
     const SOURCE_LINK_ADDRESS_OPTION: [u8; 2] = [1, 1];
@@ -158,7 +162,8 @@ pub struct VrrpHeader {
 }
 
 impl VrrpHeader {
-    /// Returns the header if `frame` is a VRRP packet. Checksums and authentication are not verified.
+    /// Returns the header if `frame` is a VRRP packet. Checksums and authentication are not
+    /// verified.
     #[must_use]
     pub fn parse(frame: &[u8]) -> Option<Self> {
         let net = parse_untagged(frame)?.net?;

@@ -1,6 +1,7 @@
 //! Runs FRR on a host, as a VRRP peer or as a BGP router.
 //!
-//! vrrpd expects an existing macvlan that has the virtual MAC and the VIP. It sets `protodown` on it while in BACKUP.
+//! vrrpd expects an existing macvlan that has the virtual MAC and the VIP. It sets `protodown` on
+//! it while in BACKUP.
 
 use super::host::{Host, Process};
 use super::variant::VrrpVariant;
@@ -28,7 +29,8 @@ pub struct Frr {
 }
 
 impl Frr {
-    /// Starts FRR with one virtual router for the VIP. FRR supports neither authentication nor unicast.
+    /// Starts FRR with one virtual router for the VIP. FRR supports neither authentication nor
+    /// unicast.
     ///
     /// # Errors
     /// FRR cannot be started, or the kernel does not support `protodown` on a macvlan.
@@ -64,7 +66,8 @@ impl Frr {
     }
 }
 
-/// Starts zebra, bfdd and bgpd, and loads `configuration`, which is the text of an integrated `frr.conf`.
+/// Starts zebra, bfdd and bgpd, and loads `configuration`, which is the text of an integrated
+/// `frr.conf`.
 ///
 /// # Errors
 /// A daemon cannot be started, or rejects a line.
@@ -78,8 +81,8 @@ pub fn start_bgp(host: &Host, configuration: &str) -> Result<Vec<Process>> {
     Ok(daemons)
 }
 
-/// Starts one daemon with its own configuration file, and waits until it accepts connections. Start zebra first,
-/// because the other daemons retry a failed connection to it only after 10 s.
+/// Starts one daemon with its own configuration file, and waits until it accepts connections. Start
+/// zebra first, because the other daemons retry a failed connection to it only after 10 s.
 fn start_daemon(host: &Host, name: &str, configuration: &str) -> Result<Process> {
     let user = User::from_name(USER)?.with_context(|| format!("user {USER} does not exist"))?;
     let run = host.dir().join("run/frr");

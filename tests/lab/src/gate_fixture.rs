@@ -1,4 +1,5 @@
-//! Tests the gate without the daemon: a child process holds a VIP and can be frozen while a client probes the VIP.
+//! Tests the gate without the daemon: a child process holds a VIP and can be frozen while a client
+//! probes the VIP.
 
 use super::LAN_NIC;
 use super::frame::{self, Mac};
@@ -32,7 +33,8 @@ const LEASE_THREAD_PRIORITY: i32 = 20;
 const CLIENT_IPV4: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
 const CLIENT_IPV6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x200);
 
-/// Installs the gate for the VIP in the second argument, and arms it for each deadline on standard input.
+/// Installs the gate for the VIP in the second argument, and arms it for each deadline on standard
+/// input.
 ///
 /// # Errors
 /// The input is malformed, or a gate operation fails.
@@ -188,7 +190,8 @@ impl GateFixture {
         Ok(line.trim().to_owned())
     }
 
-    /// Opens the gate until `deadline`. Returns false if the child was delayed and left the gate closed.
+    /// Opens the gate until `deadline`. Returns false if the child was delayed and left the gate
+    /// closed.
     ///
     /// # Errors
     /// The child has exited.
@@ -234,7 +237,8 @@ impl GateFixture {
             .context("sending a probe")
     }
 
-    /// Drains the socket and returns the kernel's wall-clock timestamp of the last reply, if there was one.
+    /// Drains the socket and returns the kernel's wall-clock timestamp of the last reply, if there
+    /// was one.
     ///
     /// # Errors
     /// The socket fails.

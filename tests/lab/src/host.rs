@@ -142,12 +142,14 @@ impl Host {
         fs::create_dir_all(dir.join("run"))
             .with_context(|| format!("creating {}", dir.display()))?;
         let netns = Netns::new()?;
-        // Reverse path filtering would drop requests that arrive on a second interface to the same LAN.
+        // Reverse path filtering would drop requests that arrive on a second interface to the same
+        // LAN.
         netns.run(|| {
             for scope in ["all", "default"] {
                 fs::write(format!("/proc/sys/net/ipv4/conf/{scope}/rp_filter"), "0")
                     .context("rp_filter")?;
-                // Skip the delay of duplicate address detection. The file is missing on kernels without IPv6.
+                // Skip the delay of duplicate address detection. The file is missing on kernels
+                // without IPv6.
                 fs::write(format!("/proc/sys/net/ipv6/conf/{scope}/accept_dad"), "0").ok();
             }
             Ok(())
@@ -177,7 +179,8 @@ impl Host {
         &self.dir
     }
 
-    /// Creates a veth pair between `interface` on this host and `peer_interface` on `peer`. Both ends are down.
+    /// Creates a veth pair between `interface` on this host and `peer_interface` on `peer`. Both
+    /// ends are down.
     ///
     /// # Errors
     /// A netlink request fails.
@@ -263,7 +266,8 @@ impl Host {
         })
     }
 
-    /// Starts a long-running process on this host. Its output is appended to `NAME.log` in the host's directory.
+    /// Starts a long-running process on this host. Its output is appended to `NAME.log` in the
+    /// host's directory.
     ///
     /// # Errors
     /// It cannot be started.
@@ -296,7 +300,8 @@ impl Host {
     /// Runs a program on this host and returns its standard output.
     ///
     /// # Errors
-    /// The program cannot be started, fails, or is killed after `timeout`. The error includes its standard error.
+    /// The program cannot be started, fails, or is killed after `timeout`. The error includes its
+    /// standard error.
     pub fn output<S: AsRef<OsStr>>(
         &self,
         program: &Path,
@@ -320,7 +325,8 @@ impl Host {
         Ok(stdout)
     }
 
-    /// Runs a bash script on this host, up to its first failing command, and returns its standard output.
+    /// Runs a bash script on this host, up to its first failing command, and returns its standard
+    /// output.
     ///
     /// # Errors
     /// As [`Host::output`], with [`TIMEOUT`].
@@ -328,7 +334,8 @@ impl Host {
         self.output(Path::new("/bin/bash"), &["-ec", script], TIMEOUT)
     }
 
-    /// Spawns from a temporary thread, because a child inherits the namespaces of the thread that starts it.
+    /// Spawns from a temporary thread, because a child inherits the namespaces of the thread that
+    /// starts it.
     fn spawn(
         &self,
         program: &Path,
@@ -401,7 +408,8 @@ fn wait(child: &mut Child, timeout: Duration) -> Result<Option<ExitStatus>> {
     }
 }
 
-/// Finds an installed program on `PATH`, or in the directories for daemons that a user's `PATH` often lacks.
+/// Finds an installed program on `PATH`, or in the directories for daemons that a user's `PATH`
+/// often lacks.
 #[must_use]
 pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -476,7 +484,8 @@ impl Process {
             .with_context(|| format!("{signal} to the daemon of {}", self.label))
     }
 
-    /// Sends a signal to hamesh's supervisor and daemon, but not to their scripts. Use it for SIGSTOP and SIGCONT.
+    /// Sends a signal to hamesh's supervisor and daemon, but not to their scripts. Use it for
+    /// SIGSTOP and SIGCONT.
     ///
     /// # Errors
     /// The supervisor has exited.
@@ -489,7 +498,8 @@ impl Process {
         Ok(())
     }
 
-    /// There are two during a restart in place. A daemon that has just started is still named after `/proc/self/exe`.
+    /// There are two during a restart in place. A daemon that has just started is still named after
+    /// `/proc/self/exe`.
     fn daemon_ids(&self) -> Vec<u32> {
         let name = |id: &u32| fs::read_to_string(format!("/proc/{id}/comm")).unwrap_or_default();
         descendants(self.id())
@@ -543,7 +553,8 @@ impl Process {
     /// The process does not exit within [`TIMEOUT`].
     pub fn kill(&mut self) -> Result<()> {
         if self.wait(Duration::ZERO)?.is_none() {
-            // Stop them all first, or keepalived's child would notice its parent's death and remove the VIPs.
+            // Stop them all first, or keepalived's child would notice its parent's death and remove
+            // the VIPs.
             self.signal_all(Signal::SIGSTOP)?;
             let daemons = self.daemon_ids();
             self.signal_all(Signal::SIGKILL)?;
@@ -575,7 +586,8 @@ fn pid(id: u32) -> Result<Pid> {
     Ok(Pid::from_raw(i32::try_from(id)?))
 }
 
-/// Returns the state and parent of a process (proc_pid_stat(5)). The name may contain spaces and parentheses.
+/// Returns the state and parent of a process (proc_pid_stat(5)). The name may contain spaces and
+/// parentheses.
 fn stat(id: u32) -> Option<(char, u32)> {
     let text = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
     let mut fields = text.rsplit_once(')')?.1.split_whitespace();

@@ -1,4 +1,5 @@
-//! Scheduling delays of the observer and the clients. The demo prints them to explain inflated measurements.
+//! Scheduling delays of the observer and the clients. The demo prints them to explain inflated
+//! measurements.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,8 @@ use std::time::{Duration, Instant};
 pub(super) struct Lateness(Vec<(Instant, Duration)>);
 
 impl Lateness {
-    /// Records that an action scheduled for `due` runs at `now`, unless the delay is within `tolerance`.
+    /// Records that an action scheduled for `due` runs at `now`, unless the delay is within
+    /// `tolerance`.
     pub(super) fn record(&mut self, due: Instant, now: Instant, tolerance: Duration) {
         let delay = now.saturating_duration_since(due);
         if delay > tolerance {

@@ -1,9 +1,10 @@
 //! Test networks on one Linux machine, isolated from the machine's own network.
 //!
-//! Hosts are network namespaces ([`host`]) connected by user-space Ethernet switches ([`switch`]) that inject and count
-//! faults. An [`observer`] in the LAN switch and UDP clients ([`client`]) record which hosts answer for the VIP, so
-//! results do not depend on the logs of the system under test. The end-to-end tests, the benchmarks and the [`demo`]
-//! use this crate. It starts the hamesh binary and does not link the daemon. [`racks`] is a second, routed network.
+//! Hosts are network namespaces ([`host`]) connected by user-space Ethernet switches ([`switch`])
+//! that inject and count faults. An [`observer`] in the LAN switch and UDP clients ([`client`])
+//! record which hosts answer for the VIP, so results do not depend on the logs of the system under
+//! test. The end-to-end tests, the benchmarks and the [`demo`] use this crate. It starts the hamesh
+//! binary and does not link the daemon. [`racks`] is a second, routed network.
 
 pub mod client;
 pub mod cluster;

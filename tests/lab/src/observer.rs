@@ -1,10 +1,11 @@
 //! Records which hosts answer for the VIP, and when.
 //!
-//! The observer is a tap in the LAN switch, so its probes reach both sides of a partition. It identifies a host by its
-//! switch port, because a virtual MAC is shared.
+//! The observer is a tap in the LAN switch, so its probes reach both sides of a partition. It
+//! identifies a host by its switch port, because a virtual MAC is shared.
 //!
-//! IPv4 probes are ARP requests from 0.0.0.0 (RFC 5227), which leave ARP caches unchanged. IPv6 probes are neighbour
-//! solicitations from a few link-local addresses. The source MAC encodes the probe number, which the reply returns.
+//! IPv4 probes are ARP requests from 0.0.0.0 (RFC 5227), which leave ARP caches unchanged. IPv6
+//! probes are neighbour solicitations from a few link-local addresses. The source MAC encodes the
+//! probe number, which the reply returns.
 
 use super::frame::{self, Mac, VrrpHeader, destination, source};
 use super::lateness::Lateness;
@@ -19,8 +20,9 @@ use std::time::{Duration, Instant};
 /// The default time between probes.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Replies of one host at most this many probes apart form one span of ownership, so that a few lost frames do not
-/// split it. Probes are counted instead of milliseconds because a paused machine sends none.
+/// Replies of one host at most this many probes apart form one span of ownership, so that a few
+/// lost frames do not split it. Probes are counted instead of milliseconds because a paused machine
+/// sends none.
 const SPAN_MERGE_PROBES: u32 = 10;
 
 /// A period without replies is a gap if it is longer than this many probe intervals.
@@ -32,16 +34,17 @@ const RECENT_PROBES: u32 = 5;
 /// A longer scheduling delay of the observer or a client makes a measurement unreliable.
 pub const MAX_LATENESS: Duration = Duration::from_millis(30);
 
-/// A host that advertises the VIP must answer one of this many probes before or after the advertisement.
+/// A host that advertises the VIP must answer one of this many probes before or after the
+/// advertisement.
 const CLAIM_WINDOW_PROBES: u32 = 50;
 
 const PROBE_MAC_PREFIX: [u8; 2] = [0x02, 0x6f];
 
 /// A period in which a host definitely owned the VIP.
 ///
-/// A reply proves ownership at some instant between the probe and the reply. The span therefore runs from the arrival
-/// of the first reply to the sending of the last answered probe. The spans of a clean handover never overlap, however
-/// slow the machine is.
+/// A reply proves ownership at some instant between the probe and the reply. The span therefore
+/// runs from the arrival of the first reply to the sending of the last answered probe. The spans of
+/// a clean handover never overlap, however slow the machine is.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnershipSpan {
     /// An index into [`Observer::hosts`].
@@ -132,7 +135,8 @@ pub fn observer(vip: IpAddr, interval: Duration) -> (Observer, Box<dyn Tap>) {
 /// Replies are accepted for this many latest probes.
 const PROBE_HISTORY: usize = 1024;
 
-/// The number of source addresses that IPv6 probes rotate through. More would fill the hosts' neighbour tables.
+/// The number of source addresses that IPv6 probes rotate through. More would fill the hosts'
+/// neighbour tables.
 const IPV6_PROBE_SOURCES: u32 = 64;
 
 const ALL_NODES: Mac = [0x33, 0x33, 0, 0, 0, 1];
@@ -270,8 +274,8 @@ impl History {
         }
     }
 
-    /// Whether a reply to `probe` extends `span`. It does not if another host's whole span lies between the two.
-    /// In that case the VIP moved away and back, which is not an overlap.
+    /// Whether a reply to `probe` extends `span`. It does not if another host's whole span lies
+    /// between the two. In that case the VIP moved away and back, which is not an overlap.
     fn continues_span(&self, span: &OwnershipSpan, probe: u32) -> bool {
         let replaced = self
             .latest_spans()
@@ -312,8 +316,9 @@ impl Observer {
             .find(|host| self.owned_since(host, from))
     }
 
-    /// Whether `host` answered the probes continuously from `from` until now, and no other host answered any. Unlike
-    /// [`Observer::gaps`], the result is not affected by pauses of this machine.
+    /// Whether `host` answered the probes continuously from `from` until now, and no other host
+    /// answered any. Unlike [`Observer::gaps`], the result is not affected by pauses of this
+    /// machine.
     #[must_use]
     pub fn owned_since(&self, host: &str, from: Instant) -> bool {
         let history = lock(&self.0);
@@ -408,7 +413,8 @@ impl Observer {
             .collect()
     }
 
-    /// The advertisements of `[from, to]` that claim the VIP (priority above 0) for a host that did not answer for it.
+    /// The advertisements of `[from, to]` that claim the VIP (priority above 0) for a host that did
+    /// not answer for it.
     #[must_use]
     pub fn false_claims(&self, from: Instant, to: Instant) -> Vec<Advert> {
         let history = lock(&self.0);
@@ -433,7 +439,8 @@ impl Observer {
             .collect()
     }
 
-    /// The time and sender of each gratuitous ARP or unsolicited neighbour advertisement for the VIP in `[from, to]`.
+    /// The time and sender of each gratuitous ARP or unsolicited neighbour advertisement for the
+    /// VIP in `[from, to]`.
     #[must_use]
     pub fn announcements(&self, from: Instant, to: Instant) -> Vec<(Instant, String)> {
         let history = lock(&self.0);
@@ -503,7 +510,8 @@ mod tests {
         assert_eq!(overlap(&double, base, end), Duration::from_millis(20));
     }
 
-    /// Replays probes that are a second apart, as on a machine that pauses. Each lists the hosts that answer it.
+    /// Replays probes that are a second apart, as on a machine that pauses. Each lists the hosts
+    /// that answer it.
     fn replay(start: Instant, probes: &[&[usize]]) -> Observer {
         let (observer, mut tap) = observer(crate::VIP.into(), PROBE_INTERVAL);
         lock(&observer.0).hosts = vec!["lb1".to_owned(), "lb2".to_owned()];

@@ -20,7 +20,8 @@ impl Capture {
     /// Creates a capture of the frames that match any of `filters`.
     pub fn create(path: &Path, filters: &[FrameFilter]) -> io::Result<Self> {
         let mut file = BufWriter::new(File::create(path)?);
-        // Magic number, version 2.4, time zone offset, timestamp accuracy, snapshot length, link type.
+        // Magic number, version 2.4, time zone offset, timestamp accuracy, snapshot length, link
+        // type.
         for word in [
             0xa1b2_c3d4,
             0x0004_0002,

@@ -1,7 +1,8 @@
-//! Runs the program in its own namespaces, so that it needs no root privileges and cannot affect the host's network.
+//! Runs the program in its own namespaces, so that it needs no root privileges and cannot affect
+//! the host's network.
 //!
-//! The program starts itself again as process 1 of a new PID namespace. When that process exits, the kernel kills all
-//! other processes in the sandbox, which releases their network namespaces.
+//! The program starts itself again as process 1 of a new PID namespace. When that process exits,
+//! the kernel kills all other processes in the sandbox, which releases their network namespaces.
 
 use super::sys;
 use anyhow::{Context, Result, bail};
@@ -15,21 +16,23 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::fd::AsRawFd;
 use std::process::{Command, ExitCode, ExitStatus};
 
-/// The environment variable with the role of a process: unset outside the sandbox, then `init`, then `main`.
-/// Remove it to start a program that creates a sandbox of its own.
+/// The environment variable with the role of a process: unset outside the sandbox, then `init`,
+/// then `main`. Remove it to start a program that creates a sandbox of its own.
 pub const STAGE: &str = "HAMESH_LAB_STAGE";
 const INIT: &str = "init";
 const MAIN: &str = "main";
-/// The environment variable with the file descriptors of the listeners from outside, separated by spaces.
+/// The environment variable with the file descriptors of the listeners from outside, separated by
+/// spaces.
 const LISTENERS: &str = "HAMESH_LAB_LISTENERS";
 
-/// Returns `None` inside the sandbox. Outside, runs the program again in a new sandbox and returns its exit code.
+/// Returns `None` inside the sandbox. Outside, runs the program again in a new sandbox and returns
+/// its exit code.
 ///
 /// Call this first in `main`: only a single-threaded process can create a user namespace.
 ///
 /// # Errors
-/// Namespaces are not permitted (not root, and unprivileged user namespaces are off), or the program cannot be
-/// started again.
+/// Namespaces are not permitted (not root, and unprivileged user namespaces are off), or the
+/// program cannot be started again.
 pub fn enter() -> Result<Option<ExitCode>> {
     Ok(match enter_with_listeners(0)? {
         Side::Outside(code) => Some(code),
@@ -42,11 +45,13 @@ pub fn enter() -> Result<Option<ExitCode>> {
 pub enum Side {
     /// The sandboxed program has ended with this code.
     Outside(ExitCode),
-    /// This is the sandboxed program. The sockets listen on the loopback address outside the sandbox.
+    /// This is the sandboxed program. The sockets listen on the loopback address outside the
+    /// sandbox.
     Inside(Vec<TcpListener>),
 }
 
-/// Like [`enter`], but first binds `count` free ports of 127.0.0.1 and passes the sockets into the sandbox.
+/// Like [`enter`], but first binds `count` free ports of 127.0.0.1 and passes the sockets into the
+/// sandbox.
 ///
 /// # Errors
 /// As [`enter`], or a port cannot be bound.
@@ -124,8 +129,9 @@ fn exit_code(status: ExitStatus) -> ExitCode {
         .map_or(ExitCode::FAILURE, ExitCode::from)
 }
 
-/// Runs as process 1. It is killed when its parent exits, so Ctrl-C needs no handler. It reaps orphans, because a
-/// daemon with a PID file refuses to start while its killed predecessor is a zombie.
+/// Runs as process 1. It is killed when its parent exits, so Ctrl-C needs no handler. It reaps
+/// orphans, because a daemon with a PID file refuses to start while its killed predecessor is a
+/// zombie.
 fn init() -> Result<ExitCode> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
         .context("PR_SET_PDEATHSIG")?;

@@ -1,7 +1,8 @@
 //! A user-space Ethernet switch that injects faults and counts the affected frames.
 //!
-//! Each port is a veth pair with one end in a host and a packet socket on the other. TAP devices are avoided because
-//! unprivileged users often cannot open `/dev/net/tun`. One thread learns addresses, applies faults and forwards.
+//! Each port is a veth pair with one end in a host and a packet socket on the other. TAP devices
+//! are avoided because unprivileged users often cannot open `/dev/net/tun`. One thread learns
+//! addresses, applies faults and forwards.
 
 use super::frame::{self, FrameFilter, Mac};
 use super::host::{Host, Netns, link_index};
@@ -32,7 +33,8 @@ pub struct Port(usize);
 pub trait Tap: Send {
     /// Called when `host` is attached to a new port.
     fn port_added(&mut self, port: Port, host: &str);
-    /// Called for every frame that a host sends. Returns true to consume the frame instead of forwarding it.
+    /// Called for every frame that a host sends. Returns true to consume the frame instead of
+    /// forwarding it.
     fn handle_frame(&mut self, now: Instant, from: Port, frame: &[u8]) -> bool;
     /// The time at which [`Tap::tick`] is due.
     fn next_tick(&self) -> Instant;
@@ -160,7 +162,8 @@ impl Switch {
         })
     }
 
-    /// Creates `interface` in `host` and connects it to a new port. The interface is down and has no IP address.
+    /// Creates `interface` in `host` and connects it to a new port. The interface is down and has
+    /// no IP address.
     ///
     /// # Errors
     /// The veth pair or the packet socket cannot be set up.
@@ -194,7 +197,8 @@ impl Switch {
         host.netns()
             .run(|| sys::disable_offloads(interface).context("disabling offloads"))?;
         let socket = netns.run(|| {
-            // Keep the port from sending IPv6 packets of its own. The file is missing on kernels without IPv6.
+            // Keep the port from sending IPv6 packets of its own. The file is missing on kernels
+            // without IPv6.
             let disabled = fs::write(format!("/proc/sys/net/ipv6/conf/{near}/disable_ipv6"), "1");
             if let Err(error) = disabled
                 && error.kind() != io::ErrorKind::NotFound
@@ -223,7 +227,8 @@ impl Switch {
         Ok(Port(number))
     }
 
-    /// Connects or disconnects a port. A disconnected port keeps its carrier but passes nothing, even for the tap.
+    /// Connects or disconnects a port. A disconnected port keeps its carrier but passes nothing,
+    /// even for the tap.
     pub fn set_plugged(&self, port: Port, plugged: bool) {
         if let Some(state) = lock(&self.shared.state).ports.get_mut(port.0) {
             state.plugged = plugged;
@@ -354,7 +359,8 @@ impl Forwarder {
     const MAX_POLL_TIMEOUT: Duration = Duration::from_millis(20);
 
     fn run(mut self) {
-        // Without the privilege, continue at normal priority. The observer records any resulting lateness.
+        // Without the privilege, continue at normal priority. The observer records any resulting
+        // lateness.
         drop(sys::set_realtime_priority(sys::LAB_THREAD_PRIORITY));
         let mut buffer = vec![0; 65_536];
         while !self.shared.stopping.load(Ordering::Relaxed) {

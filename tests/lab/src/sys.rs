@@ -36,7 +36,8 @@ pub fn packet_socket(ifindex: u32) -> io::Result<Socket> {
     let index = i32::try_from(ifindex).map_err(|_| io::ErrorKind::InvalidInput)?;
     let all = u16::try_from(libc::ETH_P_ALL).map_err(|_| io::ErrorKind::InvalidInput)?;
     let family = u16::try_from(libc::AF_PACKET).map_err(|_| io::ErrorKind::InvalidInput)?;
-    // SAFETY: the storage is zeroed, larger than sockaddr_ll and aligned for every sockaddr; the length is set.
+    // SAFETY: the storage is zeroed, larger than sockaddr_ll and aligned for every sockaddr; the
+    // length is set.
     let ((), address) = unsafe {
         SockAddr::try_init(|storage, length| {
             let address = storage.cast::<libc::sockaddr_ll>();
@@ -55,10 +56,12 @@ fn socklen(size: usize) -> libc::socklen_t {
     libc::socklen_t::try_from(size).unwrap_or(libc::socklen_t::MAX)
 }
 
-/// Takes ownership of a listener that this process has inherited, and keeps its children from inheriting it.
+/// Takes ownership of a listener that this process has inherited, and keeps its children from
+/// inheriting it.
 pub(crate) fn inherit_listener(descriptor: RawFd) -> io::Result<TcpListener> {
-    // SAFETY: F_GETFD and F_SETFD access no memory. Rust opens every descriptor with FD_CLOEXEC, so an open descriptor
-    // without the flag has no owner in this process, and setting the flag makes a second call fail.
+    // SAFETY: F_GETFD and F_SETFD access no memory. Rust opens every descriptor with FD_CLOEXEC, so
+    // an open descriptor without the flag has no owner in this process, and setting the flag makes
+    // a second call fail.
     unsafe {
         if libc::fcntl(descriptor, libc::F_GETFD) != 0
             || libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC) != 0
@@ -82,8 +85,8 @@ struct EthtoolValue {
     data: u32,
 }
 
-/// Disables checksum and segmentation offloads on an interface in the calling thread's network namespace. A veth would
-/// otherwise pass oversized frames with incomplete checksums to the switch.
+/// Disables checksum and segmentation offloads on an interface in the calling thread's network
+/// namespace. A veth would otherwise pass oversized frames with incomplete checksums to the switch.
 ///
 /// # Errors
 /// SIOCETHTOOL fails, for example with ENODEV for an unknown name.
@@ -100,8 +103,8 @@ pub fn disable_offloads(interface: &str) -> io::Result<()> {
             *to = libc::c_char::from_ne_bytes([from]);
         }
         request.ifr_ifru.ifru_data = (&raw mut value).cast();
-        // SAFETY: the request and the value it points to live through the call, with the layouts of the kernel's
-        // headers.
+        // SAFETY: the request and the value it points to live through the call, with the layouts of
+        // the kernel's headers.
         if unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL, &raw mut request) } != 0 {
             return Err(io::Error::last_os_error());
         }

@@ -31,7 +31,8 @@ struct Reply {
     body: String,
 }
 
-/// Opens a connection every 20 ms, sends a request, and reads until the server closes the connection.
+/// Opens a connection every 20 ms, sends a request, and reads until the server closes the
+/// connection.
 #[derive(Debug)]
 pub struct TcpClient {
     /// In the order of arrival.
@@ -134,7 +135,8 @@ impl TcpClient {
             .unwrap_or_default()
     }
 
-    /// The largest number of requests that were sent between two consecutive replies, for replies from `since` on.
+    /// The largest number of requests that were sent between two consecutive replies, for replies
+    /// from `since` on.
     ///
     /// Unlike [`TcpClient::longest_gap`], this does not grow while the client itself is stalled.
     #[must_use]

@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The time between two requests of a client. Short overlaps are detected by the observer, which may probe faster.
+/// The time between two requests of a client. Short overlaps are detected by the observer, which
+/// may probe faster.
 const CLIENT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Ownership that has not changed for this long is stable.
@@ -38,7 +39,8 @@ pub struct Director {
     echo_server: EchoServer,
 }
 
-/// Three directors on both networks, two clients and a VRRP peer on the LAN, and a witness on the mesh network.
+/// Three directors on both networks, two clients and a VRRP peer on the LAN, and a witness on the
+/// mesh network.
 #[derive(Debug)]
 pub struct Topology {
     /// The parent of the hosts' directories.
@@ -57,7 +59,8 @@ pub struct Topology {
     pub peer: Host,
     /// Its port in the LAN's switch.
     pub peer_lan: Port,
-    /// Two machines that use the VIP, with their ports in the LAN's switch. A LAN partition puts one on each side.
+    /// Two machines that use the VIP, with their ports in the LAN's switch. A LAN partition puts
+    /// one on each side.
     pub clients: Vec<(Client, Port)>,
     vip: IpAddr,
     /// Records which hosts answer for the VIP.
@@ -111,7 +114,8 @@ fn mesh_ipv4(number: u8) -> Ipv4Addr {
 }
 
 impl Topology {
-    /// Creates the network, with the hosts' files below `dir`. `seed` determines which frames random faults affect.
+    /// Creates the network, with the hosts' files below `dir`. `seed` determines which frames
+    /// random faults affect.
     ///
     /// # Errors
     /// A namespace, interface or socket cannot be created.
@@ -119,7 +123,8 @@ impl Topology {
         Self::with_vip(dir, seed, IpAddr::V4(VIP), PROBE_INTERVAL)
     }
 
-    /// Like [`Topology::new`], with another VIP and probe interval. Longer intervals save much CPU time.
+    /// Like [`Topology::new`], with another VIP and probe interval. Longer intervals save much CPU
+    /// time.
     ///
     /// # Errors
     /// As [`Topology::new`].
@@ -146,7 +151,8 @@ impl Topology {
             let host = Host::new(&format!("lb{}", number - FIRST_DIRECTOR + 1), dir)?;
             let port = join_lan(&host, number)?;
             let second_lan = lan.attach(&host, SECOND_NIC, [2, 0, 10, 77, 1, number])?;
-            // A /32 avoids a second route to the LAN, which would make the outgoing interface ambiguous.
+            // A /32 avoids a second route to the LAN, which would make the outgoing interface
+            // ambiguous.
             host.add_address(SECOND_NIC, lan_ipv4(number + SECOND_NIC_OFFSET), 32)?;
             lan.set_plugged(second_lan, false);
             let mesh = join_mesh(&host, number)?;
@@ -255,7 +261,8 @@ impl Topology {
         delays.max().unwrap_or_default()
     }
 
-    /// Waits until the host `name` is the only, stable owner of the VIP and both clients receive its replies.
+    /// Waits until the host `name` is the only, stable owner of the VIP and both clients receive
+    /// its replies.
     ///
     /// # Errors
     /// That does not happen within [`super::wait::TIMEOUT`].
@@ -267,7 +274,8 @@ impl Topology {
         })
     }
 
-    /// Waits until one host has been the only owner of the VIP for `window` and serves both clients. Returns its name.
+    /// Waits until one host has been the only owner of the VIP for `window` and serves both
+    /// clients. Returns its name.
     ///
     /// # Errors
     /// That does not happen within `timeout`.
@@ -382,7 +390,8 @@ mod tests {
             .0
             .unanswered(start, Instant::now())
             .len();
-        // Request and reply each survive with 70 %, which gives 49 % with a standard deviation of under 2 %.
+        // Request and reply each survive with 70 %, which gives 49 % with a standard deviation of
+        // under 2 %.
         assert!(
             (39..59).contains(&(answered * 100 / (answered + lost))),
             "{answered} answered, {lost} lost"

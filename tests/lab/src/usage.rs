@@ -10,7 +10,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The bits of an entry in `/proc/PID/pagemap` for a page that is resident and belongs to a file (proc_pid_pagemap(5)).
+/// The bits of an entry in `/proc/PID/pagemap` for a page that is resident and belongs to a file
+/// (proc_pid_pagemap(5)).
 const RESIDENT_FILE_PAGE: u64 = 1 << 63 | 1 << 61;
 
 /// The memory of a program, in bytes. Shared libraries and kernel memory are excluded.
@@ -65,8 +66,8 @@ pub struct ThreadUsage {
 }
 
 impl Process {
-    /// The user and system time from the scheduler's nanosecond counters. It includes threads that have exited, but
-    /// not child processes that have exited.
+    /// The user and system time from the scheduler's nanosecond counters. It includes threads that
+    /// have exited, but not child processes that have exited.
     #[must_use]
     pub fn cpu_time(&self) -> Duration {
         self.process_tree()
@@ -75,7 +76,8 @@ impl Process {
             .sum()
     }
 
-    /// The program's memory. Descendants that run another executable, such as scripts, are excluded.
+    /// The program's memory. Descendants that run another executable, such as scripts, are
+    /// excluded.
     ///
     /// # Errors
     /// The process has exited.
@@ -97,7 +99,8 @@ impl Process {
         })
     }
 
-    /// Whether a process has its main heap locked in memory, according to `VmFlags` in proc_pid_smaps(5).
+    /// Whether a process has its main heap locked in memory, according to `VmFlags` in
+    /// proc_pid_smaps(5).
     #[must_use]
     pub fn has_locked_heap(&self) -> bool {
         let is_locked = |mapping: &str| {

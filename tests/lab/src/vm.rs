@@ -1,5 +1,6 @@
-//! Runs the current executable in an emulated machine, for tests and benchmarks that need a kernel of their own: to
-//! use IPVS, load modules, set the clock or suspend. The script `tests/lab/vm` starts QEMU.
+//! Runs the current executable in an emulated machine, for tests and benchmarks that need a kernel
+//! of their own: to use IPVS, load modules, set the clock or suspend. The script `tests/lab/vm`
+//! starts QEMU.
 
 use anyhow::{Context, Result, ensure};
 use std::process::Command;
@@ -12,21 +13,24 @@ const GUEST_MARKER: &str = "hamesh.vm";
 /// The installed programs that a boot needs. `busybox` must be statically linked.
 pub const REQUIRED_PROGRAMS: &[&str] = &["qemu-system-x86_64", "busybox", "modprobe"];
 
-/// The configuration of a guest. The default has two CPUs, follows the host's clock and can read the host's files.
+/// The configuration of a guest. The default has two CPUs, follows the host's clock and can read
+/// the host's files.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Vm {
-    /// The guest has one CPU, and its clock advances by one nanosecond per instruction, or in real time while the CPU
-    /// is idle. A computation then takes the same guest time however slow or loaded the host is.
+    /// The guest has one CPU, and its clock advances by one nanosecond per instruction, or in real
+    /// time while the CPU is idle. A computation then takes the same guest time however slow or
+    /// loaded the host is.
     pub virtual_time: bool,
-    /// The executable runs in a tmpfs that holds only its libraries and busybox. Needed for suspending, because the
-    /// host's files are unreachable after a resume.
+    /// The executable runs in a tmpfs that holds only its libraries and busybox. Needed for
+    /// suspending, because the host's files are unreachable after a resume.
     pub root_in_memory: bool,
     /// Added to the kernel command line.
     pub kernel_arguments: &'static str,
 }
 
 impl Vm {
-    /// Boots the guest, runs the current executable in it as root, and copies its output to standard output.
+    /// Boots the guest, runs the current executable in it as root, and copies its output to
+    /// standard output.
     ///
     /// # Errors
     /// `tests/lab/vm fetch` has not been run, the guest does not boot, or the executable fails.

@@ -4,16 +4,16 @@ use anyhow::{Context, Result, ensure};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// The limit for anything that must eventually happen. It is far above every expected latency, so that only a hang
-/// reaches it, even on an overloaded machine.
+/// The limit for anything that must eventually happen. It is far above every expected latency, so
+/// that only a hang reaches it, even on an overloaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Many conditions start a process, so long waits poll slowly.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Polls `check` until it succeeds, and returns its value. `check` only observes; it must not repeat the action under
-/// test. `expected` completes the phrase "waiting for ...".
+/// Polls `check` until it succeeds, and returns its value. `check` only observes; it must not
+/// repeat the action under test. `expected` completes the phrase "waiting for ...".
 ///
 /// # Errors
 /// The last error of `check`, after [`TIMEOUT`].
@@ -43,8 +43,8 @@ pub fn wait_until(expected: &str, mut condition: impl FnMut() -> bool) -> Result
     })
 }
 
-/// Polls `invariant` throughout `window`, to show that something does not happen. A slow machine makes this check less
-/// sensitive but cannot make it fail.
+/// Polls `invariant` throughout `window`, to show that something does not happen. A slow machine
+/// makes this check less sensitive but cannot make it fail.
 ///
 /// # Errors
 /// The first error of `invariant`.

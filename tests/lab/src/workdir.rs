@@ -1,4 +1,5 @@
-//! The temporary directory that holds the configuration, data and logs of every host in a test network.
+//! The temporary directory that holds the configuration, data and logs of every host in a test
+//! network.
 
 use anyhow::{Context, Result};
 use nix::mount::{MsFlags, mount};
@@ -9,8 +10,9 @@ use std::path::{Path, PathBuf};
 /// Lines printed from the end of each log after a failure.
 const LOG_TAIL_LINES: usize = 30;
 
-/// Runs `work` with a new directory. The directory is removed on success. On failure it is kept, and the end of each
-/// log is printed, because a CI machine may be gone by the time the failure is investigated.
+/// Runs `work` with a new directory. The directory is removed on success. On failure it is kept,
+/// and the end of each log is printed, because a CI machine may be gone by the time the failure is
+/// investigated.
 ///
 /// # Errors
 /// The error of `work`, or the directory cannot be created or removed.
@@ -37,12 +39,14 @@ pub fn fresh_dir(purpose: &str) -> Result<PathBuf> {
 
 /// Mounts an empty tmpfs and returns its path. It disappears with the sandbox, even after SIGKILL.
 ///
-/// Call this only inside the [sandbox](crate::sandbox), where the mount does not affect other processes.
+/// Call this only inside the [sandbox](crate::sandbox), where the mount does not affect other
+/// processes.
 ///
 /// # Errors
 /// The mount fails.
 pub fn memory_dir() -> Result<PathBuf> {
-    // A new directory would outlive the sandbox. This one always exists, and holds nothing that the hosts need.
+    // A new directory would outlive the sandbox. This one always exists, and holds nothing that the
+    // hosts need.
     let dir = "/dev/shm";
     mount(
         Some("tmpfs"),

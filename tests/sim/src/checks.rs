@@ -104,7 +104,8 @@ impl Checks {
         all.iter().for_each(|open| self.check_deadline(env, open));
     }
 
-    /// An open gate matches a committed grant. This finds a stale holder even if no other node has taken over yet.
+    /// An open gate matches a committed grant. This finds a stale holder even if no other node has
+    /// taken over yet.
     fn check_lease(&self, env: &mut Environment, open: &Open<'_>) {
         let (
             Held {
@@ -115,7 +116,8 @@ impl Checks {
             id,
             state,
         ) = (open.held, open.node.id(), &self.committed);
-        // A successor may open before the log makes it the holder. The single owner check covers that case.
+        // A successor may open before the log makes it the holder. The single owner check covers
+        // that case.
         let grant = state
             .holder(group)
             .into_iter()
@@ -236,7 +238,8 @@ impl Checks {
                 .sessions
                 .get(sid)
                 .is_some_and(|session| session.fenced.is_some());
-            // A session that is cut off from the log and misses a grant is fenced at any age (rule "stalled holder").
+            // A session that is cut off from the log and misses a grant is fenced at any age (rule
+            // "stalled holder").
             let is_cut_off = || {
                 state
                     .members

@@ -1,4 +1,5 @@
-//! The versions of `cluster.toml` that an operator applies. Each differs from a node's settings in one instance.
+//! The versions of `cluster.toml` that an operator applies. Each differs from a node's settings in
+//! one instance.
 
 use crate::settings::Settings;
 

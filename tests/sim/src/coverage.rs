@@ -1,6 +1,7 @@
 //! Counts the faults and rare situations that schedules produce.
 
-/// Events that a long run must produce while a lease is live. Otherwise the run proves nothing about them.
+/// Events that a long run must produce while a lease is live. Otherwise the run proves nothing
+/// about them.
 pub const REQUIRED_EVENTS: &[&str] = &[
     "clock: armed while drifting",
     "clock: armed while slewed",
@@ -167,7 +168,8 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "upgrade: older build elected",
 ];
 
-/// The event counts of one schedule. For speed, names are compared by address and frequent ones move to the front.
+/// The event counts of one schedule. For speed, names are compared by address and frequent ones
+/// move to the front.
 #[derive(Default)]
 pub struct Counters(Vec<(&'static str, u64)>);
 

@@ -104,7 +104,8 @@ impl Writer {
         })
     }
 
-    /// Returns whether the pending write is durable. If not, call this again after [`RETRY_INTERVAL`].
+    /// Returns whether the pending write is durable. If not, call this again after
+    /// [`RETRY_INTERVAL`].
     pub fn finish_write(&mut self, env: &Environment, host: &Host) -> bool {
         match current_fault(env, host) {
             Some(DiskFault::Hangs) => {}

@@ -57,7 +57,8 @@ pub struct Environment {
     pub loss_rate: u32,
     /// Delayed lease messages per thousand.
     pub delay_rate: u32,
-    /// If false, the planner's voter changes are ignored. This preserves clusters with few voters and many learners.
+    /// If false, the planner's voter changes are ignored. This preserves clusters with few voters
+    /// and many learners.
     pub planner_selects_voters: bool,
     /// Overrides the planner, because safety must hold for any change of voters.
     pub forced_voters: Option<BTreeSet<NodeId>>,
@@ -132,7 +133,8 @@ impl Environment {
             } else {
                 Duration::ZERO
             },
-            // The larger value exposes a promise that omits this delay. Message delays can hide the real 12 ms.
+            // The larger value exposes a promise that omits this delay. Message delays can hide the
+            // real 12 ms.
             close_delay: if rng.bool() {
                 MAX_CLOSE_DELAY
             } else {
@@ -195,7 +197,8 @@ impl Environment {
         self.rng.u32(..cases) == 0
     }
 
-    /// Decides whether a fault with this probability occurs. Always false once the faults have ended.
+    /// Decides whether a fault with this probability occurs. Always false once the faults have
+    /// ended.
     pub fn fault_occurs(&mut self, per_mille: u32) -> bool {
         self.faults_enabled && self.rng.u32(0..1000) < per_mille
     }
@@ -287,8 +290,9 @@ impl Environment {
         Some(event)
     }
 
-    /// Repairs the networks, and drops the messages that would disturb the liveness checks. For example, a very late
-    /// renewal would restart a voter's promise to a holder that has crashed since.
+    /// Repairs the networks, and drops the messages that would disturb the liveness checks. For
+    /// example, a very late renewal would restart a voter's promise to a holder that has crashed
+    /// since.
     pub fn end_faults(&mut self) {
         self.faults_enabled = false;
         self.mesh_cuts.clear();
@@ -419,7 +423,8 @@ impl Environment {
     }
 }
 
-/// A process's timer. Queued events cannot be cancelled, so it can fire early and must then be set again.
+/// A process's timer. Queued events cannot be cancelled, so it can fire early and must then be set
+/// again.
 #[derive(Default)]
 pub struct Timer(Option<Time>);
 

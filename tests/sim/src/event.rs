@@ -35,7 +35,8 @@ pub struct Delivery {
 #[derive(Clone, Debug)]
 pub enum ProcessEvent {
     ReplicaTimer,
-    /// The log is on disk up to `index`. A truncation starts a new generation and invalidates earlier flushes.
+    /// The log is on disk up to `index`. A truncation starts a new generation and invalidates
+    /// earlier flushes.
     Flushed {
         generation: u64,
         index: u64,

@@ -1,7 +1,8 @@
 //! Runs the real [`Director`] against a simulated host, in place of `src/failover`.
 //!
-//! Each action that matters for safety is a separate step. Time passes before a step, so the process can be paused or
-//! killed between any two. Slow kernel operations run on two workers and complete later.
+//! Each action that matters for safety is a separate step. Time passes before a step, so the
+//! process can be paused or killed between any two. Slow kernel operations run on two workers and
+//! complete later.
 
 use crate::environment::{Environment, Timer};
 use crate::event::{ExecutorEvent, Message, Packet, ProcessEvent, Worker};
@@ -80,7 +81,8 @@ pub struct Executor {
 
 enum Step {
     Perform(Action),
-    /// Pass the timeouts to the kernel. There is no [`FenceOp`] to complete when rearming after a wall clock step.
+    /// Pass the timeouts to the kernel. There is no [`FenceOp`] to complete when rearming after a
+    /// wall clock step.
     Arm(Arming, Option<FenceOp>),
     /// Undo the arming if it took too long.
     VerifyArming(Arming, Option<FenceOp>),

@@ -15,7 +15,8 @@ const MARGIN: Duration = Duration::from_millis(20);
 pub enum GateKind {
     /// Closes early, by a relative timeout or a wall clock limit, like the real gate.
     Nftables,
-    /// Closes this long after the deadline, the latest that the protocol allows. The real margin would hide bugs.
+    /// Closes this long after the deadline, the latest that the protocol allows. The real margin
+    /// would hide bugs.
     WorstCase(Duration),
 }
 
@@ -30,7 +31,8 @@ pub struct Gate {
     expiry: Option<Expiry>,
 }
 
-/// An instance whose traffic passes while the gate is armed. Only the checks use the group and the token.
+/// An instance whose traffic passes while the gate is armed. Only the checks use the group and the
+/// token.
 #[derive(Clone, Debug)]
 pub struct Held {
     pub definition: GroupDefinition,

@@ -34,7 +34,8 @@ pub struct Host {
     pub abandoned_gates: Vec<Gate>,
     pub paused_until: Time,
     pub faults: HostFaults,
-    /// Set when another program deletes a device or an address, until the director has had time to react.
+    /// Set when another program deletes a device or an address, until the director has had time to
+    /// react.
     pub externally_changed: bool,
     /// The `cluster.toml` that the next process starts with.
     pub stored_file: ClusterFile,
@@ -135,7 +136,8 @@ impl Host {
         self.gates().any(|gate| gate.is_open(&self.clocks, now))
     }
 
-    /// Whether clients reach all of the group: its gate is open, and its addresses and services exist.
+    /// Whether clients reach all of the group: its gate is open, and its addresses and services
+    /// exist.
     pub fn serves(&self, now: Time, group: &str) -> bool {
         let is_complete = |Held { definition, .. }: &Held| {
             let needs_service =
@@ -203,8 +205,9 @@ impl Host {
         (self.record, self.paused_until) = (None, Time::ZERO);
     }
 
-    /// Models the system calls of a start. Afterwards `record` is the session to resume, and the kernel has nothing
-    /// that belongs to other groups. Returns the interfaces that have been set up.
+    /// Models the system calls of a start. Afterwards `record` is the session to resume, and the
+    /// kernel has nothing that belongs to other groups. Returns the interfaces that have been set
+    /// up.
     pub fn recover(&mut self, env: &mut Environment) -> Vec<Link> {
         let recorded = self
             .record

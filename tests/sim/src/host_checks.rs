@@ -85,7 +85,8 @@ pub fn after_change(
     ))
 }
 
-/// Whether a group is claimed but not open yet, resumed but not confirmed yet, or withdrawn but not closed yet.
+/// Whether a group is claimed but not open yet, resumed but not confirmed yet, or withdrawn but not
+/// closed yet.
 pub fn has_unfinished_claim(director: &Director, node: NodeId, now: LeaseInstant) -> bool {
     let (holder, held) = (director.holder(), director.holder().status(now).held);
     let anycast = INSTANCES.map(|name| anycast_group(name, &node.to_string()));
@@ -98,7 +99,8 @@ pub fn has_unfinished_claim(director: &Director, node: NodeId, now: LeaseInstant
     })
 }
 
-/// Once the director has nothing left to do, the kernel and the routers agree with the gate and the configuration.
+/// Once the director has nothing left to do, the kernel and the routers agree with the gate and the
+/// configuration.
 pub fn when_settled(
     host: &Host,
     director: &Director,

@@ -34,7 +34,8 @@ pub struct Device {
     /// Whether the gate filters the frames that this device sends.
     pub gate_attached: bool,
     pub has_sockets: bool,
-    /// Each VIP and the end of its lifetime. Expired ones stay listed, so that expiry cannot hide a missing removal.
+    /// Each VIP and the end of its lifetime. Expired ones stay listed, so that expiry cannot hide a
+    /// missing removal.
     pub addresses: BTreeMap<IpAddr, Time>,
 }
 

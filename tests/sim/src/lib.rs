@@ -1,4 +1,5 @@
-//! A deterministic simulator for the director and the lease protocol, and a model checker. See README.md.
+//! A deterministic simulator for the director and the lease protocol, and a model checker. See
+//! README.md.
 
 pub mod model;
 pub mod simulator;

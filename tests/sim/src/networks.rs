@@ -1,4 +1,5 @@
-//! The two networks of the mesh. The real [`PathTable`] of each node decides where a message travels.
+//! The two networks of the mesh. The real [`PathTable`] of each node decides where a message
+//! travels.
 
 use hamesh::mesh::transport::PathTable;
 use hamesh_raft::address::{LinkAddress, MeshAddress};

@@ -1,7 +1,8 @@
 //! Simulates power fencing between two directors, with the real [`PowerFencing`] on each.
 //!
-//! The lease protocol keeps a single owner within an epoch, so this model has no leases. It has machines, boots, epochs,
-//! heartbeats, the changes of the voter, and fence agents whose commands take time.
+//! The lease protocol keeps a single owner within an epoch, so this model has no leases. It has
+//! machines, boots, epochs, heartbeats, the changes of the voter, and fence agents whose commands
+//! take time.
 
 use hamesh_fencing::power::{
     AgentTask, Answer, HEARTBEAT_INTERVAL, Power, PowerFencing, Record, Stage, takeover_epoch,
@@ -18,7 +19,8 @@ const SETTLING_TICKS: u32 = 300;
 const TAKEOVER_TICKS: u32 = 40;
 const STEPS_PER_TICK: u32 = 24;
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A power-off can take effect this long after its agent was killed. The argument requires less than [`FAILURE_TIMEOUT`].
+/// A power-off can take effect this long after its agent was killed. The argument requires less
+/// than [`FAILURE_TIMEOUT`].
 const LATE_COMMAND_TICKS: u32 = 3;
 const START_TIME: Duration = Duration::from_secs(1_800_000_000);
 
@@ -59,7 +61,8 @@ struct Pair<'a> {
     trace: &'a mut dyn FnMut(NodeId, u32, &'static str),
 }
 
-/// Runs random faults, repairs them, and then fails one node. `trace` receives the node, tick and name of each event.
+/// Runs random faults, repairs them, and then fails one node. `trace` receives the node, tick and
+/// name of each event.
 ///
 /// # Errors
 /// The violated property.
@@ -292,7 +295,8 @@ impl Pair<'_> {
                     .get_or_insert(self.tick + self.rng.u32(..20));
             }
         }
-        // The restart in place can take any time, during which the process still receives heartbeats.
+        // The restart in place can take any time, during which the process still receives
+        // heartbeats.
         if record.stage == Stage::PeerOff && self.one_in(if self.has_faults { 100 } else { 1 }) {
             self.kill(node);
         }

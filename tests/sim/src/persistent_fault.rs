@@ -61,8 +61,9 @@ impl PersistentFaults {
             .any(|(fault, victim, _)| *victim == node && faults.contains(fault))
     }
 
-    /// Whether a fault drops this message. A node that cannot receive Raft messages sends none either. This stands in
-    /// for QUIC's flow control and openraft's pre-vote, which the model lacks.
+    /// Whether a fault drops this message. A node that cannot receive Raft messages sends none
+    /// either. This stands in for QUIC's flow control and openraft's pre-vote, which the model
+    /// lacks.
     pub fn drops(&self, from: NodeId, to: NodeId, message: &Message) -> bool {
         if matches!(message, Message::Lease(_)) {
             self.has(from, &[Isolated, LeasePortCannotSend])

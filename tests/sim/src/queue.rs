@@ -5,7 +5,8 @@ use std::collections::BinaryHeap;
 
 /// Events ordered by time, then by insertion.
 pub struct EventQueue<T> {
-    /// The time in nanoseconds, and a key made of a sequence number and a slot. Events are too large for the heap.
+    /// The time in nanoseconds, and a key made of a sequence number and a slot. Events are too
+    /// large for the heap.
     heap: BinaryHeap<Reverse<(u64, u64)>>,
     slots: Vec<Option<T>>,
     free: Vec<u64>,
@@ -38,7 +39,8 @@ impl<T> EventQueue<T> {
         self.heap.push(Reverse((at, self.seq << SLOT_BITS | slot)));
     }
 
-    /// Removes the next event that is due by `end`, and returns it after its time and sequence number.
+    /// Removes the next event that is due by `end`, and returns it after its time and sequence
+    /// number.
     pub fn pop(&mut self, end: u64) -> Option<(u64, u64, T)> {
         if self.heap.peek().is_none_or(|Reverse((at, _))| *at > end) {
             return None;

@@ -1,5 +1,6 @@
-//! A model of Raft, with the behaviour that affects leases: truncation, applying before flushing, snapshots, joint
-//! consensus, and two leaders in one term as in openraft. It omits leader leases and pre-vote, which could hide bugs.
+//! A model of Raft, with the behaviour that affects leases: truncation, applying before flushing,
+//! snapshots, joint consensus, and two leaders in one term as in openraft. It omits leader leases
+//! and pre-vote, which could hide bugs.
 
 use crate::clocks::Time;
 use crate::log::{Disk, Entry, Payload, Snapshot, membership_of};
@@ -302,7 +303,8 @@ impl Raft {
                     self.outputs
                         .push(Output::Send(from, Rpc::Rejected(self.vote)));
                 } else if !self.is_leader() {
-                    // Adopt the term without voting. Otherwise a node with a better log might never catch up.
+                    // Adopt the term without voting. Otherwise a node with a better log might never
+                    // catch up.
                     self.vote = self.vote.max(Leadership {
                         term: leadership.term,
                         node: NodeId(0),
@@ -618,7 +620,8 @@ impl Raft {
         }
     }
 
-    /// Compares with earlier results of [`Self::progress`] and [`Self::responsive`], without allocating.
+    /// Compares with earlier results of [`Self::progress`] and [`Self::responsive`], without
+    /// allocating.
     pub fn is_replication_unchanged(
         &self,
         progress: &LogProgress,

@@ -1,5 +1,5 @@
-//! The part of a process that every member runs. Connects the real voter, grantor and membership planner to the Raft
-//! model.
+//! The part of a process that every member runs. Connects the real voter, grantor and membership
+//! planner to the Raft model.
 
 use crate::clocks::Time;
 use crate::disk::{self, Writer};
@@ -273,7 +273,8 @@ impl Replica {
                 index >= self.raft.applied,
             );
         }
-        // Until then, a node whose disk hangs responds to heartbeats, but it cannot vote or apply entries as a follower.
+        // Until then, a node whose disk hangs responds to heartbeats, but it cannot vote or apply
+        // entries as a follower.
         if self.is_disk_stalled {
             match &mut rpc {
                 Rpc::Append { commit, .. } => *commit = 0,
@@ -332,7 +333,8 @@ impl Replica {
         }
     }
 
-    /// Handles Raft's outputs, starts a flush and sets the timer. Must follow each of the other event handlers.
+    /// Handles Raft's outputs, starts a flush and sets the timer. Must follow each of the other
+    /// event handlers.
     pub fn finish_event(&mut self, env: &mut Environment, host: &mut Host, now: LeaseInstant) {
         self.handle_raft_outputs(env, host, now);
         self.update_grantor(env, now);
@@ -517,7 +519,8 @@ impl Replica {
         {
             return;
         }
-        // The daemon passes the reports on every node, so a new leader never has those of its last term.
+        // The daemon passes the reports on every node, so a new leader never has those of its last
+        // term.
         if leadership != last.leadership {
             self.update_lan_reports(env, now);
         }

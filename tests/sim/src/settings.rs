@@ -67,14 +67,16 @@ pub struct Settings {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct InstanceSettings {
-    /// In the sync group, anycast counts as routed. The VRID stays, because the models identify instances by it.
+    /// In the sync group, anycast counts as routed. The VRID stays, because the models identify
+    /// instances by it.
     pub mode: VipMode,
     pub priority: u8,
     pub preempt: bool,
     pub has_service: bool,
     pub has_virtual_mac: bool,
     pub has_tracker: bool,
-    /// How many of its three addresses are moved to the previous instance: 0 to 2. Those of the first are dropped.
+    /// How many of its three addresses are moved to the previous instance: 0 to 2. Those of the
+    /// first are dropped.
     pub moved_addresses: u8,
     /// Replaces all of its addresses.
     pub renumbered: bool,

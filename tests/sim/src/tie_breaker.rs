@@ -1,7 +1,8 @@
 //! Simulates two directors and a tie-breaker, with the real [`TieBreaker`] on each director.
 //!
-//! The lease protocol keeps a single owner within a log, so only a sole voter serves here, and its gate is a deadline. The
-//! model has no advertisements and no answers for a VIP. These only delay a takeover, so safety must not depend on them.
+//! The lease protocol keeps a single owner within a log, so only a sole voter serves here, and its
+//! gate is a deadline. The model has no advertisements and no answers for a VIP. These only delay a
+//! takeover, so safety must not depend on them.
 
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::power::takeover_epoch;
@@ -29,7 +30,8 @@ enum Packet {
     Answer,
 }
 
-/// The directors that reach the tie-breaker. Unless the LAN is whole, they do not reach each other there.
+/// The directors that reach the tie-breaker. Unless the LAN is whole, they do not reach each other
+/// there.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lan {
     Whole,
@@ -76,8 +78,8 @@ struct Pair<'a> {
     trace: &'a mut dyn FnMut(NodeId, Duration, &'static str),
 }
 
-/// Runs random faults, then the split that is outside the guarantee, and then fails the owner. `trace` receives the node,
-/// time and name of each event.
+/// Runs random faults, then the split that is outside the guarantee, and then fails the owner.
+/// `trace` receives the node, time and name of each event.
 ///
 /// # Errors
 /// The violated property.
@@ -385,7 +387,8 @@ impl Pair<'_> {
         }
     }
 
-    /// Replicates the epoch, or rejoins a log with a later one. A rejoining node first closes its gate.
+    /// Replicates the epoch, or rejoins a log with a later one. A rejoining node first closes its
+    /// gate.
     fn follow_peer(&mut self, node: usize) {
         let Machine {
             log,

@@ -1,7 +1,8 @@
 //! Models a rolling upgrade between two builds at one format level (see [`hamesh_raft::codec`]).
 //!
-//! The older build differs in two ways. As leader it prefers other grantees, which must be harmless because each entry
-//! names its grantee. It also cannot decode one command, and drops any message that contains it.
+//! The older build differs in two ways. As leader it prefers other grantees, which must be harmless
+//! because each entry names its grantee. It also cannot decode one command, and drops any message
+//! that contains it.
 
 use crate::event::Message;
 use crate::log::{Entry, Payload};

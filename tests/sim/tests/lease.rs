@@ -1,4 +1,5 @@
-//! The lease protocol in the simulator and the model checker. Seeds are fixed, so every machine gets the same result.
+//! The lease protocol in the simulator and the model checker. Seeds are fixed, so every machine
+//! gets the same result.
 
 use hamesh_fencing::clock::MAX_DRIFT_PPM;
 use hamesh_sim::simulator;

@@ -26,7 +26,8 @@ fn gate_of_frozen_process_closes_by_deadline() {
     }
 }
 
-/// Arms the gate for `span`, freezes the process, and asserts when ARP replies stop. Returns whether there were any.
+/// Arms the gate for `span`, freezes the process, and asserts when ARP replies stop. Returns
+/// whether there were any.
 fn probe_frozen_holder(lan: &Lan, process: &mut GateProcess, span: Duration) -> bool {
     let capture = lan.client.packet_socket("br0", ARP);
     let open_until = clock(ClockId::Realtime) + span * 89 / 100 - Duration::from_millis(120);

@@ -1,4 +1,5 @@
-//! The gate beside the host's own firewall and users. The end-to-end tests cover each forwarding path.
+//! The gate beside the host's own firewall and users. The end-to-end tests cover each forwarding
+//! path.
 
 use super::*;
 use std::process::Command;
@@ -68,7 +69,8 @@ fn saved_ruleset_loads_at_boot_and_stays_closed() {
     let lan = Lan::new();
     let mut gate = populated_gate(&lan);
     nft(&lan.director, "add table inet own");
-    // The boot happens after the deadline, or with a clock that is a day behind. The timeout restarts in both cases.
+    // The boot happens after the deadline, or with a clock that is a day behind. The timeout
+    // restarts in both cases.
     let (now, day) = (WallClock::now(), SECOND * 86_400);
     for saved_at in [now - day, now + day] {
         gate.commit(&for_all_tables(|table| {

@@ -18,7 +18,8 @@ fn authenticated(vrid: u8, priority: u8) -> Vec<u8> {
     [header, advert(vrid, priority)].concat()
 }
 
-/// Sends advertisements from a raw socket and from a packet socket. Returns those of each that reach the client.
+/// Sends advertisements from a raw socket and from a packet socket. Returns those of each that
+/// reach the client.
 pub(super) fn adverts_that_pass(lan: &Lan) -> (Adverts, Adverts) {
     let capture = lan.client.packet_socket("p0", ETH_P_ALL);
     let raw = lan.director.run(|| {

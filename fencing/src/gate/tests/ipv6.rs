@@ -170,7 +170,8 @@ fn vip_answers_only_while_held_and_armed() {
 #[ignore = "needs network namespaces"]
 fn closed_gate_blocks_vips_on_other_interfaces() {
     let lan = Lan6::new();
-    // Solicit by unicast, because multicast only reaches interfaces that have joined the address's group.
+    // Solicit by unicast, because multicast only reaches interfaces that have joined the address's
+    // group.
     let mac = lan.0.director.packet_socket("eth1", IPV6).mac;
     let is_answered = |capture: &PacketSocket| {
         let mut solicitation = discovery(SOLICITATION, capture.mac, CLIENT6, VIP6, VIP6);
@@ -244,7 +245,8 @@ fn adoption_keeps_held_groups_of_both_families() {
     assert_eq!((lan.nd_replies(VIP6), lan.nd_replies(OTHER6)), (0, 3));
 }
 
-/// Sends advertisements from a raw socket and from a packet socket. Returns those of each that reach the client.
+/// Sends advertisements from a raw socket and from a packet socket. Returns those of each that
+/// reach the client.
 fn adverts_that_pass(lan: &Lan6) -> (Adverts, Adverts) {
     let lan = &lan.0;
     let capture = lan.client.packet_socket("p0", ETH_P_ALL);
@@ -317,7 +319,8 @@ fn closed_gate_blocks_packet_and_raw_sockets() {
             .unwrap();
         socket
     });
-    // Only the solicitation may pass a closed gate, because a BACKUP must be able to resolve the VIP.
+    // Only the solicitation may pass a closed gate, because a BACKUP must be able to resolve the
+    // VIP.
     let announce = || {
         director.send(&discovery(
             ADVERTISEMENT,

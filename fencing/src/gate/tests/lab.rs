@@ -25,7 +25,8 @@ pub const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 100);
 pub const ECHO: u16 = 7;
 /// Limits the wait for an event that must happen.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-/// A packet counts as dropped after this time. Only the kernel handles it meanwhile, normally within the `send` call.
+/// A packet counts as dropped after this time. Only the kernel handles it meanwhile, normally
+/// within the `send` call.
 pub const DROP_WINDOW: Duration = Duration::from_millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -336,7 +337,8 @@ impl Lan {
         self.client.ip(&format!("route add 10.8.0.0/24 via {VIP}"));
     }
 
-    /// Whether a packet from the client reaches the network of [`Self::use_vip_as_gateway`] in time.
+    /// Whether a packet from the client reaches the network of [`Self::use_vip_as_gateway`] in
+    /// time.
     pub fn forwards(&self, within: Duration) -> bool {
         let remote = self.director.packet_socket("eth9x", ETH_P_ALL);
         self.client.run(|| {
@@ -359,12 +361,14 @@ impl Lan {
         })
     }
 
-    /// Whether the client's UDP datagram to `target` is echoed. A static neighbour entry bypasses ARP.
+    /// Whether the client's UDP datagram to `target` is echoed. A static neighbour entry bypasses
+    /// ARP.
     pub fn echoes(&self, target: Ipv4Addr) -> bool {
         self.echoes_from(CLIENT.into(), target.into())
     }
 
-    /// As [`Self::echoes`], for either family. This thread acts as both ends, so scheduling cannot affect the result.
+    /// As [`Self::echoes`], for either family. This thread acts as both ends, so scheduling cannot
+    /// affect the result.
     pub fn echoes_from(&self, source: IpAddr, target: IpAddr) -> bool {
         let mac = self
             .director

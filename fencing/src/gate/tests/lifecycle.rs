@@ -318,7 +318,8 @@ fn damage_to_unprotected_gate_is_detected_and_repaired() {
         assert!(gate.is_intact().unwrap());
         assert_eq!((lan.arp_replies(VIP), lan.arp_replies(OTHER_VIP)), (3, 0));
     }
-    // This has no effect and so adds no generation. The flush that follows must not be mistaken for it.
+    // This has no effect and so adds no generation. The flush that follows must not be mistaken for
+    // it.
     gate.set_no_accept(&[]).unwrap();
     assert!(
         lan.director

@@ -33,7 +33,8 @@ const ID: GateId = GateId(0x1234_5678_9abc_def0);
 const WEB: u8 = 51;
 const API: u8 = 52;
 const SECOND: Duration = Duration::from_secs(1);
-/// Outlasts every test. Arming may take 1 % of the lease, so a slow machine cannot make it late either.
+/// Outlasts every test. Arming may take 1 % of the lease, so a slow machine cannot make it late
+/// either.
 const LONG_LEASE: Duration = Duration::from_secs(3600);
 
 /// The VRID and priority of each advertisement.
@@ -58,8 +59,8 @@ fn config() -> GateConfig {
     }
 }
 
-/// Retries transient errors. A child that another test has forked shares the sockets of a dropped gate until it
-/// calls `exec`, and so keeps the lock and the tables.
+/// Retries transient errors. A child that another test has forked shares the sockets of a dropped
+/// gate until it calls `exec`, and so keeps the lock and the tables.
 fn acquire_retrying(is_transient: fn(&GateError) -> bool) -> Result<LockedRuleset, GateError> {
     let start = Instant::now();
     while start.elapsed() < TIMEOUT {
@@ -98,7 +99,8 @@ fn web() -> Vec<GroupDefinition> {
     vec![group(WEB, VIP)]
 }
 
-/// Returns false if arming took too long. The gate then closes itself, which is correct on a slow machine.
+/// Returns false if arming took too long. The gate then closes itself, which is correct on a slow
+/// machine.
 fn try_arm(gate: &mut Gate, deadline: LeaseInstant) -> bool {
     match gate.arm(deadline) {
         Ok(()) => true,
@@ -107,7 +109,8 @@ fn try_arm(gate: &mut Gate, deadline: LeaseInstant) -> bool {
     }
 }
 
-/// Arms the gate for one second and returns the deadline. `is_open` must hold if it finishes early in the lease.
+/// Arms the gate for one second and returns the deadline. `is_open` must hold if it finishes early
+/// in the lease.
 fn arm_briefly(gate: &mut Gate, is_open: impl FnOnce() -> bool) -> LeaseInstant {
     let start = LeaseInstant::now();
     if try_arm(gate, start + SECOND) {

@@ -58,7 +58,8 @@ impl Flapping {
         fixture.deliver_state(&voters(1, &[1, 2, 3]));
     }
 
-    /// Runs until the third director has preempted. Returns the milliseconds taken, or `None` after a minute.
+    /// Runs until the third director has preempted. Returns the milliseconds taken, or `None` after
+    /// a minute.
     fn time_to_preempt(&mut self) -> Option<u64> {
         let lost_at = self.millis;
         while self.millis < lost_at + 60_000 {

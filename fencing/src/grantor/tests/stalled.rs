@@ -14,7 +14,8 @@ impl Fixture {
         self.grantor.handle(at(millis), Event::Progress(progress));
     }
 
-    /// Names a successor at `start`, in an entry that the holder never applies. Returns the milliseconds to the Fence.
+    /// Names a successor at `start`, in an entry that the holder never applies. Returns the
+    /// milliseconds to the Fence.
     fn time_to_fence(&mut self, start: u64, stalled: bool) -> Option<u64> {
         let (sid, activity) = (self.sids[0], activity(10, self.index, false));
         self.local_activity.insert(sid, activity);

@@ -27,7 +27,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Acknowledges renewals at once, and leaves all other actions pending until a [`Step`] completes them.
+/// Acknowledges renewals at once, and leaves all other actions pending until a [`Step`] completes
+/// them.
 struct Driver {
     fixture: Fixture,
     now: LeaseInstant,

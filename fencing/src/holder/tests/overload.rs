@@ -5,7 +5,8 @@ use crate::clock::{MAX_CLOSE_DELAY, promise_duration};
 
 const STEP_MILLIS: u64 = 10;
 
-/// A holder in a cluster that commits each proposal, acknowledges each renewal and grants `web` whenever it is free.
+/// A holder in a cluster that commits each proposal, acknowledges each renewal and grants `web`
+/// whenever it is free.
 struct Cluster {
     fixture: Fixture,
     millis: u64,

@@ -510,7 +510,8 @@ fn flipped_bits_are_detected_or_harmless() {
     let closed = std::fs::read(&path).unwrap();
     let (mut refused, mut harmless) = (0, 0);
     for original in [killed, closed] {
-        // redb's header with its two commit slots, every bit of its flags, and a sample of the pages.
+        // redb's header with its two commit slots, every bit of its flags, and a sample of the
+        // pages.
         let used: Vec<usize> = (512..original.len())
             .filter(|&offset| original[offset] != 0)
             .collect();
@@ -518,7 +519,8 @@ fn flipped_bits_are_detected_or_harmless() {
             .iter()
             .step_by(used.len().div_ceil(300))
             .map(|&offset| (offset, 0x41));
-        // Bit 0 selects the commit slot. Flipping it is indistinguishable from a crash during a commit.
+        // Bit 0 selects the commit slot. Flipping it is indistinguishable from a crash during a
+        // commit.
         let flags = (1..8).map(|bit| (9, 1 << bit));
         let header = (0..320)
             .filter(|&offset| offset != 9)

@@ -56,7 +56,8 @@ impl VolatileDisk {
         disk.unflushed.push(op);
     }
 
-    /// Returns the file after a power loss. Each unflushed sector has either its old or its new contents.
+    /// Returns the file after a power loss. Each unflushed sector has either its old or its new
+    /// contents.
     fn after_loss(&self, mut random: impl FnMut() -> u64) -> Vec<u8> {
         let disk = self.0.lock().unwrap();
         let mut image = disk.flushed.clone();

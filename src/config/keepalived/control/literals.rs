@@ -42,7 +42,8 @@ pub(super) struct Literal {
     pub contents: Option<Range<usize>>,
 }
 
-/// Returns the literals of each statement, and the values of the variables. Comments and messages are omitted.
+/// Returns the literals of each statement, and the values of the variables. Comments and messages
+/// are omitted.
 pub(super) fn parse(script: &str) -> (Vec<Vec<Literal>>, BTreeMap<String, String>) {
     let (mut statements, mut variables) = (Vec::new(), BTreeMap::<String, String>::new());
     let (mut literals, mut depth, mut is_message) = (Vec::<Literal>::new(), 0_usize, false);
@@ -72,7 +73,8 @@ pub(super) fn parse(script: &str) -> (Vec<Vec<Literal>>, BTreeMap<String, String
             }
             (word, _) => {
                 name = word;
-                // The name of a variable that receives a result, such as `log`, does not make a message.
+                // The name of a variable that receives a result, such as `log`, does not make a
+                // message.
                 let is_target =
                     script[range.end..].trim_start_matches(' ').starts_with('=') && depth == 0;
                 let stem = word

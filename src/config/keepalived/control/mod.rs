@@ -1,11 +1,13 @@
 //! Finds scripts that control keepalived, and advises a replacement.
 //!
-//! Many check scripts stop keepalived to give up the VIPs. Under hamesh that has no effect, so a failed node would keep
-//! them. Stopping hamesh instead would cost the cluster a vote, and `exit 1` only lowers the priority of a weighted
-//! script and means nothing in a notify script. The replacement therefore writes to a tracked file of weight 0. That
-//! causes FAULT from any kind of script, lasts until it is undone, and works under both daemons.
+//! Many check scripts stop keepalived to give up the VIPs. Under hamesh that has no effect, so a
+//! failed node would keep them. Stopping hamesh instead would cost the cluster a vote, and `exit 1`
+//! only lowers the priority of a weighted script and means nothing in a notify script. The
+//! replacement therefore writes to a tracked file of weight 0. That causes FAULT from any kind of
+//! script, lasts until it is undone, and works under both daemons.
 //!
-//! The scripts are read, never run. The search is a heuristic, so a script can silence it with [`IGNORE_MARK`].
+//! The scripts are read, never run. The search is a heuristic, so a script can silence it with
+//! [`IGNORE_MARK`].
 
 mod literals;
 mod operation;
@@ -28,14 +30,16 @@ const FAULT_FILE: &str = "/run/vrrp-fault";
 /// Silences the warnings about the line whose comment contains it.
 const IGNORE_MARK: &str = "hamesh: ignore";
 
-/// Warns about the `scripts` that control keepalived. Each is a line of the configuration with its arguments.
+/// Warns about the `scripts` that control keepalived. Each is a line of the configuration with its
+/// arguments.
 pub(super) fn report(
     mut scripts: Vec<(Statement, Vec<String>)>,
     config: &RawConfig,
     cx: &ParseContext,
 ) {
     scripts.retain(|(line, argv)| line.keyword() != "script" || is_tracked(argv, config));
-    // A script file is scanned only once, and that must not be on behalf of a line that may stop keepalived.
+    // A script file is scanned only once, and that must not be on behalf of a line that may stop
+    // keepalived.
     scripts.sort_by_key(|(line, _)| runs_at_shutdown(line));
     let mut scanner = Scanner::new(cx);
     let (mut found, mut fault_file_user) = (Vec::new(), None);
@@ -152,7 +156,8 @@ struct Advisor {
 }
 
 impl Advisor {
-    /// `calls` were found through the configuration's `line`, whose arguments are joined in `command_line`.
+    /// `calls` were found through the configuration's `line`, whose arguments are joined in
+    /// `command_line`.
     fn warning(
         &self,
         call: &Call,
@@ -245,12 +250,14 @@ impl Advisor {
         Some(match operation {
             Operation::Stop | Operation::Computed => format!("echo 1 > {FAULT_FILE}"),
             Operation::Start => format!("echo 0 > {FAULT_FILE}"),
-            // The pause lets another node take over. It runs in the background to outlast the script's timeout.
+            // The pause lets another node take over. It runs in the background to outlast the
+            // script's timeout.
             Operation::Restart => {
                 format!("(echo 1 > {FAULT_FILE}; (sleep 5; echo 0 > {FAULT_FILE}) &)")
             }
             Operation::Reload => "systemctl try-reload-or-restart keepalived hamesh".to_owned(),
-            // keepalived creates the file with mode 0600, and a script that cannot read it must not report a failure.
+            // keepalived creates the file with mode 0600, and a script that cannot read it must not
+            // report a failure.
             Operation::Test if self.uses_fault_file => {
                 format!("test x$(cat {FAULT_FILE} 2>/dev/null) != x1")
             }

@@ -43,11 +43,13 @@ pub(super) enum Operation {
 #[derive(Clone, Copy)]
 pub(super) struct Match {
     pub operation: Operation,
-    /// False if the command has a further effect or meaning, which a replacement of the whole command would lose.
+    /// False if the command has a further effect or meaning, which a replacement of the whole
+    /// command would lose.
     pub is_replaceable: bool,
 }
 
-/// Classifies a command. `has_pids` is true if its arguments or its input contain keepalived's process IDs.
+/// Classifies a command. `has_pids` is true if its arguments or its input contain keepalived's
+/// process IDs.
 pub(super) fn classify(program: &str, arguments: &[&str], has_pids: bool) -> Option<Match> {
     let operands: Vec<_> = operands(arguments).collect();
     let count =
@@ -141,7 +143,8 @@ pub(super) fn classify(program: &str, arguments: &[&str], has_pids: bool) -> Opt
     }
 }
 
-/// Guesses the effect of a shell function from its name and arguments, as in `stop_service keepalived`.
+/// Guesses the effect of a shell function from its name and arguments, as in
+/// `stop_service keepalived`.
 pub(super) fn classify_function(name: &str, arguments: &[&str]) -> Option<Operation> {
     arguments
         .iter()
@@ -197,7 +200,8 @@ pub(super) fn is_daemon(name: &str) -> bool {
         && matches!(parts.next_back(), None | Some("service" | "daemon"))
 }
 
-/// Whether a pattern of `pkill` or `grep`, such as `[k]eepalived` or `keepalived -D`, selects the daemon.
+/// Whether a pattern of `pkill` or `grep`, such as `[k]eepalived` or `keepalived -D`, selects the
+/// daemon.
 fn matches_daemon(pattern: &str) -> bool {
     let plain = pattern.replace(['[', ']', '^', '$', '*', '\\'], "");
     let mut names = plain
@@ -239,7 +243,8 @@ fn parse_verb(verb: &str, arguments: &[&str]) -> Option<Operation> {
     })
 }
 
-/// The effect of the signal in the arguments of `kill` or a similar program. The default is SIGTERM.
+/// The effect of the signal in the arguments of `kill` or a similar program. The default is
+/// SIGTERM.
 fn parse_signal(arguments: &[&str]) -> Operation {
     let parse = |argument: &&str| {
         let name = argument

@@ -1,4 +1,5 @@
-//! Follows a command line through the scripts that it runs, and collects the commands that act on keepalived.
+//! Follows a command line through the scripts that it runs, and collects the commands that act on
+//! keepalived.
 
 use super::literals::{self, Literal};
 use super::operation::{
@@ -53,8 +54,9 @@ struct Scope<'a> {
 
 pub(super) struct Scanner<'a> {
     cx: &'a ParseContext,
-    /// The scripts that were scanned, by path and by the positions of the arguments that name keepalived. The value
-    /// holds the variables that the script leaves to a caller that sources it.
+    /// The scripts that were scanned, by path and by the positions of the arguments that name
+    /// keepalived. The value holds the variables that the script leaves to a caller that sources
+    /// it.
     visited: BTreeMap<(PathBuf, Vec<usize>), Variables>,
     variables: Variables,
     calls: Vec<Call>,
@@ -73,7 +75,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Returns the calls in `command_line`, a program with quoted arguments, and in the scripts not yet scanned.
+    /// Returns the calls in `command_line`, a program with quoted arguments, and in the scripts not
+    /// yet scanned.
     pub fn scan(&mut self, command_line: &Arc<SourceFile>) -> Vec<Call> {
         self.variables = Variables::default();
         let scope = Scope {
@@ -111,7 +114,8 @@ impl<'a> Scanner<'a> {
                 self.variables.assign_pids(&invocations);
             }
             let invocation = &invocations[index];
-            // In `ps | grep | sudo xargs kill`, a replacement from `ps` onwards would lose the privileges.
+            // In `ps | grep | sudo xargs kill`, a replacement from `ps` onwards would lose the
+            // privileges.
             let is_replaceable = is_replaceable
                 && operation != Operation::Computed
                 && !invocations[index + 1..]
@@ -270,7 +274,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// A relative or computed path, such as `$(dirname $0)/lib.sh`, is assumed to be beside the calling script.
+    /// A relative or computed path, such as `$(dirname $0)/lib.sh`, is assumed to be beside the
+    /// calling script.
     fn find_script(
         &self,
         name: &str,
@@ -297,7 +302,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Scans each string of a Python or Perl script as a command, and then the strings of each statement together.
+    /// Scans each string of a Python or Perl script as a command, and then the strings of each
+    /// statement together.
     fn scan_literals(&mut self, scope: Scope<'_>) {
         let (statements, variables) = literals::parse(&scope.file.text);
         variables
@@ -370,7 +376,8 @@ impl<'a> Scanner<'a> {
     }
 }
 
-/// The word that holds a script, as in `sh -c SCRIPT`, `eval SCRIPT`, `trap SCRIPT` and `ssh HOST SCRIPT`.
+/// The word that holds a script, as in `sh -c SCRIPT`, `eval SCRIPT`, `trap SCRIPT` and
+/// `ssh HOST SCRIPT`.
 fn inline_script<'a>(invocation: &Invocation<'a>) -> Option<&'a Word> {
     let mut words = invocation.argv.iter().map(|(_, word)| *word);
     if SHELLS.contains(&file_name(invocation.program())) {

@@ -1,4 +1,5 @@
-//! Expands the variables of a script as far as they are known, and traces keepalived's process IDs through them.
+//! Expands the variables of a script as far as they are known, and traces keepalived's process IDs
+//! through them.
 
 use super::operation::{Match, Operation, classify, file_name, is_pid_file, selects_daemon};
 use super::shell::{Command, Pipeline, Word};
@@ -13,7 +14,8 @@ const MAX_VALUE_LEN: usize = 4096;
 const RESERVED_WORDS: [&str; 10] = [
     "if", "then", "elif", "else", "while", "until", "do", "!", "{", "time",
 ];
-/// Programs that run another one: the name, the options that take a value, and the number of leading operands.
+/// Programs that run another one: the name, the options that take a value, and the number of
+/// leading operands.
 const WRAPPERS: [(&str, &[&str], usize); 14] = [
     ("sudo", &["-u", "-g"], 0),
     ("doas", &["-u"], 0),
@@ -221,7 +223,8 @@ impl Variables {
         }
     }
 
-    /// Returns the index of the first command that involves keepalived, and the effect of the pipeline from there on.
+    /// Returns the index of the first command that involves keepalived, and the effect of the
+    /// pipeline from there on.
     pub fn classify_pipeline(
         &self,
         pipeline: &Pipeline,
@@ -252,7 +255,8 @@ impl Variables {
                 (None, None) if lists_processes && selects_daemon(program, &arguments) => {
                     Some((0, test(true)))
                 }
-                // `grep -v grep` only corrects the list. Any other filter changes the meaning of the exit status.
+                // `grep -v grep` only corrects the list. Any other filter changes the meaning of
+                // the exit status.
                 (Some((first, effect)), None)
                     if effect.operation == Operation::Test && arguments != ["-v", "grep"] =>
                 {

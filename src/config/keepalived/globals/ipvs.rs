@@ -33,12 +33,14 @@ impl IpvsOptions {
                 value::warn_duplicate(line, line.keyword(), cx)
             }
             "lvs_sync_daemon" => self.parse_sync_daemon(line, cx),
-            // `lvs_flush_on_stop`: hamesh always removes its own services when it stops, and never any others.
+            // `lvs_flush_on_stop`: hamesh always removes its own services when it stops, and never
+            // any others.
             _ => {}
         }
     }
 
-    /// Applies the deprecated `lvs_sync_daemon_interface` of an instance, unless a sync daemon is already configured.
+    /// Applies the deprecated `lvs_sync_daemon_interface` of an instance, unless a sync daemon is
+    /// already configured.
     pub(super) fn parse_instance(&mut self, instance: &Statement, cx: &ParseContext) {
         for line in with_keyword(instance.children(), "lvs_sync_daemon_interface") {
             if let (Some(interface), Some(name)) =

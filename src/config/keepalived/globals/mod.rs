@@ -1,4 +1,5 @@
-//! The `global_defs` block: node-wide settings, and defaults for instances, scripts and virtual servers.
+//! The `global_defs` block: node-wide settings, and defaults for instances, scripts and virtual
+//! servers.
 
 mod ipvs;
 mod notify;

@@ -1,4 +1,5 @@
-//! Shell patterns for `include`. The `glob` crate lacks the braces and POSIX classes that keepalived accepts.
+//! Shell patterns for `include`. The `glob` crate lacks the braces and POSIX classes that
+//! keepalived accepts.
 
 use crate::config::source::FileSource;
 use std::path::{Path, PathBuf};
@@ -117,7 +118,8 @@ fn matches(pattern: &[char], text: &[char]) -> bool {
     }
 }
 
-/// Returns the length of the bracket expression at the start of `pattern` if it matches `c` (glob(7)).
+/// Returns the length of the bracket expression at the start of `pattern` if it matches `c`
+/// (glob(7)).
 fn match_bracket(pattern: &[char], c: char) -> Option<usize> {
     let negated = matches!(pattern.get(1)?, '!' | '^');
     let begin = if negated { 2 } else { 1 };

@@ -1,7 +1,7 @@
 //! The keywords that start a block.
 //!
-//! In keepalived the keyword decides whether a block follows, not the brace. A `{` after any other keyword is ignored,
-//! so its `}` ends the enclosing block.
+//! In keepalived the keyword decides whether a block follows, not the brace. A `{` after any other
+//! keyword is ignored, so its `}` ends the enclosing block.
 
 /// The contents of a block.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -12,7 +12,8 @@ pub(super) enum Block {
     List,
 }
 
-/// keepalived's processes. Each reads the whole file, and skips the top-level blocks of the others by counting braces.
+/// keepalived's processes. Each reads the whole file, and skips the top-level blocks of the others
+/// by counting braces.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Process {
     Parent,

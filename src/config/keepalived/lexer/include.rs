@@ -6,7 +6,8 @@ use crate::config::source::{FileKind, SourceFile};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The requirements set by `include_check`. There are none by default, so a missing file is not an error.
+/// The requirements set by `include_check`. There are none by default, so a missing file is not an
+/// error.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct IncludeChecks {
     /// Every match must be a regular, non-executable file.
@@ -56,7 +57,8 @@ impl IncludeChecks {
         }
     }
 
-    /// Applies `include_check OPTIONS`. Options with `+` or `-` modify the current checks, and others replace them.
+    /// Applies `include_check OPTIONS`. Options with `+` or `-` modify the current checks, and
+    /// others replace them.
     pub fn update(&mut self, options: &str, span: &Span, cx: &ParseContext) {
         if options.trim().is_empty() {
             *self = Self::ALL;
@@ -96,7 +98,8 @@ pub(super) fn read_matching(
                 cx.record_include(&path, !file.text.trim().is_empty());
                 files.push(file);
             }
-            // keepalived skips the file, but a node with a partial configuration would appear healthy.
+            // keepalived skips the file, but a node with a partial configuration would appear
+            // healthy.
             Err(error) => cx.error(span, format!("cannot read {}: {error}", path.display())),
         }
     }

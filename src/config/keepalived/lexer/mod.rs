@@ -1,4 +1,5 @@
-//! Turns the text of `keepalived.conf` into statements, in three stages: [`preprocessor`], [`token`], [`statement`].
+//! Turns the text of `keepalived.conf` into statements, in three stages: [`preprocessor`],
+//! [`token`], [`statement`].
 
 mod glob;
 mod grammar;

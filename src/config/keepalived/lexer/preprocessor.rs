@@ -1,7 +1,9 @@
-//! The preprocessor: comments, `@id` conditions, `$NAME` parameters, `~SEQ` and `~LST` repetitions, and includes.
+//! The preprocessor: comments, `@id` conditions, `$NAME` parameters, `~SEQ` and `~LST` repetitions,
+//! and includes.
 //!
-//! As in keepalived, substitution is textual, and a parameter is expanded where it is used. Each output character
-//! keeps its source position for diagnostics. Substituted text has the position of the reference.
+//! As in keepalived, substitution is textual, and a parameter is expanded where it is used. Each
+//! output character keeps its source position for diagnostics. Substituted text has the position of
+//! the reference.
 
 use super::include::{self, IncludeChecks};
 use super::repetition::{Repetition, is_parameter_name, parse_repetition};
@@ -11,7 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Total lines from repetitions, parameters and included files. keepalived's largest example generates 400,000.
+/// Total lines from repetitions, parameters and included files. keepalived's largest example
+/// generates 400,000.
 const MAX_GENERATED_LINES: usize = 500_000;
 /// A file counts each time that it is included.
 const MAX_INCLUDED_FILES: usize = 10_000;
@@ -108,7 +111,8 @@ impl<'a> Preprocessor<'a> {
         self.generated_lines <= MAX_GENERATED_LINES
     }
 
-    /// Expands a line. Returns `None` if it produces no output, or if its expansion was pushed as new input.
+    /// Expands a line. Returns `None` if it produces no output, or if its expansion was pushed as
+    /// new input.
     fn expand(&mut self, mut line: Line) -> Option<Line> {
         loop {
             trim(&mut line.text);
@@ -141,8 +145,8 @@ impl<'a> Preprocessor<'a> {
         matches.then_some(())
     }
 
-    /// Substitutes all parameters, and returns whether there were any. Returns `None` after an error, or if the result
-    /// has several lines, which are then pushed as new input.
+    /// Substitutes all parameters, and returns whether there were any. Returns `None` after an
+    /// error, or if the result has several lines, which are then pushed as new input.
     fn substitute(&mut self, line: &mut Line) -> Option<bool> {
         let (mut offset, mut replaced) = (0, 0);
         while let Some((range, name)) = find_reference(&line.text, offset) {
@@ -398,7 +402,8 @@ impl Iterator for Preprocessor<'_> {
     }
 }
 
-/// Reads one line, or a parameter definition with its continuation lines. Returns `None` at the end of the file.
+/// Reads one line, or a parameter definition with its continuation lines. Returns `None` at the end
+/// of the file.
 fn read_logical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<SourceChar>> {
     let mut text = read_physical_line(file, offset)?;
     let strip_continuation = |text: &mut Vec<SourceChar>| {
@@ -447,7 +452,8 @@ fn read_logical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Source
     }
 }
 
-/// Reads one line and strips white space and the comment. `#` and `!` are literal in double quotes or after `\`.
+/// Reads one line and strips white space and the comment. `#` and `!` are literal in double quotes
+/// or after `\`.
 fn read_physical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<SourceChar>> {
     let rest = file.text.get(*offset..).filter(|rest| !rest.is_empty())?;
     let line = rest.split_inclusive('\n').next()?;
@@ -502,7 +508,8 @@ fn parse_definition(text: &[SourceChar]) -> Option<(String, String)> {
     Some((name, value.strip_prefix('\n').unwrap_or(value).to_owned()))
 }
 
-/// Finds the next `${NAME}`, `${_ENV NAME}` or `$NAME`. The last form ends at white space, `,` or `)`.
+/// Finds the next `${NAME}`, `${_ENV NAME}` or `$NAME`. The last form ends at white space, `,` or
+/// `)`.
 fn find_reference(text: &[SourceChar], from: usize) -> Option<(std::ops::Range<usize>, String)> {
     let find = |offset: usize| {
         let braced = text.get(offset + 1)?.c == '{';

@@ -3,7 +3,8 @@
 /// Yields the parameter names and values of each iteration.
 pub(super) type Repetition = Box<dyn Iterator<Item = Vec<(String, String)>>>;
 
-/// Parses a directive without its closing parenthesis. Returns `None` if it is malformed or would not terminate.
+/// Parses a directive without its closing parenthesis. Returns `None` if it is malformed or would
+/// not terminate.
 pub(super) fn parse_repetition(text: &str) -> Option<Repetition> {
     let (kind, arguments) = text.split_once('(')?;
     match kind.trim_end() {
@@ -14,7 +15,8 @@ pub(super) fn parse_repetition(text: &str) -> Option<Repetition> {
     }
 }
 
-/// Parses `NAME, [START, [STEP,]] END`. As in strtol(3), the prefix `0x` means hexadecimal and `0` means octal.
+/// Parses `NAME, [START, [STEP,]] END`. As in strtol(3), the prefix `0x` means hexadecimal and `0`
+/// means octal.
 fn parse_sequence(arguments: &str, format: fn(i64) -> String) -> Option<Repetition> {
     let mut parts = arguments.split(',').map(str::trim);
     let name = parts

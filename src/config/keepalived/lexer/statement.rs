@@ -1,4 +1,5 @@
-//! Builds the tree of statements from tokens. Misplaced braces have the same effect as in keepalived.
+//! Builds the tree of statements from tokens. Misplaced braces have the same effect as in
+//! keepalived.
 
 use super::grammar::{Block, Process, nested_block, top_level_block};
 use super::preprocessor::Preprocessor;
@@ -108,10 +109,11 @@ struct Parser<'a, I> {
 }
 
 impl<I: Iterator<Item = Token>> Parser<'_, I> {
-    /// Reads the file once for each of keepalived's processes, which can disagree about the end of a block.
+    /// Reads the file once for each of keepalived's processes, which can disagree about the end of
+    /// a block.
     ///
-    /// The process that is furthest behind reads next. Statements are therefore found in file order, and only the
-    /// tokens of about one block are in memory.
+    /// The process that is furthest behind reads next. Statements are therefore found in file
+    /// order, and only the tokens of about one block are in memory.
     fn parse_file(mut self) -> Vec<Statement> {
         let mut readers =
             [Process::Parent, Process::Vrrp, Process::Checker].map(|process| (process, 0));

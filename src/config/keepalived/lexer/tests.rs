@@ -8,7 +8,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Returns the tokens as lines of `keyword|argument { ... }`, and the diagnostics with their positions.
+/// Returns the tokens as lines of `keyword|argument { ... }`, and the diagnostics with their
+/// positions.
 fn parse_in(directory: &Path, text: &str) -> (String, Vec<String>) {
     let cx = ParseContext::new(Disk);
     let file = Arc::new(SourceFile {
@@ -65,7 +66,8 @@ fn diagnostics(text: &str) -> Vec<String> {
 
 #[test]
 fn comments_quotes_and_braces_delimit_words() {
-    // Outside script commands, single quotes are literal and a double-quoted part is a separate word.
+    // Outside script commands, single quotes are literal and a double-quoted part is a separate
+    // word.
     assert_eq!(
         expand("a b # c\n! d\n  e'f g'\"h i\"j ! k"),
         "a|b\ne'f|g'|h i|j\n"

@@ -3,8 +3,9 @@
 use super::preprocessor::{Line, is_space};
 use crate::config::diagnostic::{ParseContext, Span, Spanned};
 
-/// The arguments of these keywords support backslash escapes and single quotes, and adjacent quoted and unquoted parts
-/// form one word. After other keywords only double quotes are special, and a quoted part is a separate word.
+/// The arguments of these keywords support backslash escapes and single quotes, and adjacent quoted
+/// and unquoted parts form one word. After other keywords only double quotes are special, and a
+/// quoted part is a separate word.
 const SHELL_QUOTED_KEYWORDS: &[&str] = &[
     "notify",
     "notify_master",
@@ -68,7 +69,8 @@ pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
     tokens
 }
 
-/// Reads the word at `index`, and advances `index` past it. Returns `None` if a quote is not closed.
+/// Reads the word at `index`, and advances `index` past it. Returns `None` if a quote is not
+/// closed.
 fn scan_word(
     line: &Line,
     index: &mut usize,
@@ -110,8 +112,8 @@ fn scan_word(
     Some(Word { value: word, span })
 }
 
-/// Decodes a C-style escape. `peek(0)` is the character after the backslash. Returns the decoded character, if any,
-/// and the number of characters consumed after the backslash.
+/// Decodes a C-style escape. `peek(0)` is the character after the backslash. Returns the decoded
+/// character, if any, and the number of characters consumed after the backslash.
 pub fn decode_escape(peek: impl Fn(usize) -> Option<char>) -> (Option<char>, usize) {
     let numeric = |skip: usize, max_digits: usize, radix: u32| {
         let digits: Vec<u32> = (skip..skip + max_digits)

@@ -1,4 +1,5 @@
-//! The addresses and firewall marks that a `virtual_server` matches, given directly or in a `virtual_server_group`.
+//! The addresses and firewall marks that a `virtual_server` matches, given directly or in a
+//! `virtual_server_group`.
 
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::config::keepalived::lexer::{Statement, Word, with_keyword};
@@ -54,8 +55,9 @@ impl ServiceAddresses {
         })
     }
 
-    /// Returns the instance of a service that matches only firewall marks. A mark identifies no instance, so there is
-    /// one only if all instances fail over together. Otherwise the service is standalone.
+    /// Returns the instance of a service that matches only firewall marks. A mark identifies no
+    /// instance, so there is one only if all instances fail over together. Otherwise the service is
+    /// standalone.
     pub fn instance_for_marks(&self, config: &RawConfig) -> Option<Word> {
         let is_member = |members: &[Word], instance: &RawInstance| {
             members
@@ -160,9 +162,9 @@ fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses>
     })
 }
 
-/// Lists the addresses of `10.0.0.3`, `10.0.0.3-10`, `10.0.0.3-10.0.1.5` or `10.0.0.8/29`. As in keepalived, a prefix
-/// must have no host bits set, and includes its network and broadcast addresses. The list stops after it
-/// exceeds [`MAX_RANGE_SIZE`].
+/// Lists the addresses of `10.0.0.3`, `10.0.0.3-10`, `10.0.0.3-10.0.1.5` or `10.0.0.8/29`. As in
+/// keepalived, a prefix must have no host bits set, and includes its network and broadcast
+/// addresses. The list stops after it exceeds [`MAX_RANGE_SIZE`].
 fn expand_range(text: &str) -> Option<Vec<IpAddr>> {
     let bounds = if let Some((first, last)) = text.split_once('-') {
         let first = first.parse().ok()?;
@@ -185,7 +187,8 @@ fn expand_range(text: &str) -> Option<Vec<IpAddr>> {
     (!addresses.is_empty()).then_some(addresses)
 }
 
-/// Replaces the last octet of an IPv4 address (decimal), or the last group of an IPv6 address (hexadecimal).
+/// Replaces the last octet of an IPv4 address (decimal), or the last group of an IPv6 address
+/// (hexadecimal).
 fn replace_last_segment(address: IpAddr, segment: &str) -> Option<IpAddr> {
     Some(match address {
         IpAddr::V4(address) => {

@@ -1,4 +1,5 @@
-//! The checker blocks of a `real_server`, such as `TCP_CHECK`, each with keepalived's defaults for its type.
+//! The checker blocks of a `real_server`, such as `TCP_CHECK`, each with keepalived's defaults for
+//! its type.
 
 use super::check_options::CheckOptions;
 use super::http_check;
@@ -26,7 +27,8 @@ pub(super) struct Definitions<'a> {
     pub tls_files: TlsFiles,
 }
 
-/// Parses a block with one of [`KEYWORDS`]. HTTP and SMTP checkers may yield several checks, which must all pass.
+/// Parses a block with one of [`KEYWORDS`]. HTTP and SMTP checkers may yield several checks, which
+/// must all pass.
 pub(super) fn parse(
     block: &Statement,
     options: CheckOptions,
@@ -133,7 +135,8 @@ fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
         }
     }
     let reply = prefix.map(|prefix| {
-        // Contrary to its manual, keepalived checks the length only if `require_reply` has a pattern.
+        // Contrary to its manual, keepalived checks the length only if `require_reply` has a
+        // pattern.
         let length = if prefix.is_empty() {
             0..=MAX_REPLY_LENGTH
         } else {
@@ -144,7 +147,8 @@ fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
     options.build(Probe::Udp { payload, reply })
 }
 
-/// Joins groups of hexadecimal digits. A group's last byte may have a single digit: `123 4` becomes `120304`.
+/// Joins groups of hexadecimal digits. A group's last byte may have a single digit: `123 4` becomes
+/// `120304`.
 fn join_hex(line: &Statement, cx: &ParseContext) -> Option<Word> {
     let Some(first) = line.arguments.first() else {
         return value::optional_argument(line, cx);

@@ -1,8 +1,9 @@
 //! The timing and connection options that all checkers share.
 //!
-//! keepalived repeats a failed check `retry` times and accepts the first success, which gives `fall = retry + 1` and
-//! `rise = 1`. It applies `connect_timeout` to the connection and again to each later step. hamesh applies it to the
-//! connection, and limits the whole check to the sum of these timeouts.
+//! keepalived repeats a failed check `retry` times and accepts the first success, which gives
+//! `fall = retry + 1` and `rise = 1`. It applies `connect_timeout` to the connection and again to
+//! each later step. hamesh applies it to the connection, and limits the whole check to the sum of
+//! these timeouts.
 
 use crate::config::diagnostic::ParseContext;
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};

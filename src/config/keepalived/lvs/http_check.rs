@@ -40,7 +40,8 @@ pub(super) fn parse(
             "virtualhost" => options.virtualhost = value::string(line, cx),
             "enable_sni" => enable_sni = value::flag(line, cx),
             "sni_name" => sni_name = value::string(line, cx),
-            // hamesh always checks URLs independently, and accepts a TLS connection that ends without close_notify.
+            // hamesh always checks URLs independently, and accepts a TLS connection that ends
+            // without close_notify.
             "fast_recovery" | "tls_compliant" => {}
             _ => options.parse_line(line, KEYWORDS, cx),
         }
@@ -140,7 +141,8 @@ fn parse_url(
     })
 }
 
-/// Converts a `path` to the form `/PATH?QUERY` (RFC 9112 section 3.2.1). keepalived sends any text unchanged.
+/// Converts a `path` to the form `/PATH?QUERY` (RFC 9112 section 3.2.1). keepalived sends any text
+/// unchanged.
 fn origin_form(path: Word, cx: &ParseContext) -> Word {
     if path.value.starts_with('/') && path.value.parse::<PathAndQuery>().is_ok() {
         return path;
@@ -221,7 +223,8 @@ impl RegexOptions {
             (0, None) => format!("{flags}{regex}"),
             (min, max) => {
                 let max = max.map(|max| max.to_string()).unwrap_or_default();
-                // The group applies the offset to every alternative. The newline ends a comment in extended mode.
+                // The group applies the offset to every alternative. The newline ends a comment in
+                // extended mode.
                 let newline = if self.flags.contains('x') { "\n" } else { "" };
                 format!(r"\A(?s-u:.{{{min},{max}}}){flags}(?:{regex}{newline})")
             }

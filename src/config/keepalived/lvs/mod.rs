@@ -14,7 +14,8 @@ use super::value::BLOCK_IGNORED;
 use crate::config::diagnostic::ParseContext;
 use crate::config::raw::{RawConfig, RawService};
 
-/// Returns one service per `virtual_server`. `config` must already contain the instances and sync groups.
+/// Returns one service per `virtual_server`. `config` must already contain the instances and sync
+/// groups.
 pub(super) fn parse(
     statements: &[Statement],
     globals: &Globals,

@@ -26,7 +26,8 @@ pub(super) struct ServerDefaults {
 }
 
 impl ServerDefaults {
-    /// Parses a keyword that has the same syntax in both blocks. Returns false for any other keyword.
+    /// Parses a keyword that has the same syntax in both blocks. Returns false for any other
+    /// keyword.
     pub fn parse_line(&mut self, line: &Statement, cx: &ParseContext) -> bool {
         let server = &mut self.server;
         match line.keyword() {
@@ -52,7 +53,8 @@ impl ServerDefaults {
     }
 }
 
-/// Parses `real_server IP [PORT] { ... }`. `service_port` is set if the virtual server listens on exactly one port.
+/// Parses `real_server IP [PORT] { ... }`. `service_port` is set if the virtual server listens on
+/// exactly one port.
 pub(super) fn parse(
     block: &Statement,
     mut settings: ServerDefaults,
@@ -130,7 +132,8 @@ pub(super) fn parse(
     }))
 }
 
-/// Substitutes the service's port if the server has none, or if the forwarding method cannot translate ports.
+/// Substitutes the service's port if the server has none, or if the forwarding method cannot
+/// translate ports.
 pub(super) fn resolve_port(
     mut server: Spanned<SocketAddr>,
     forwarding: Forwarding,

@@ -34,7 +34,8 @@ const KEYWORDS: KeywordSet = KeywordSet(
      sorry_server_lvs_method alpha omega ha_suspend smtp_alert weight inhibit_on_failure virtualhost real_server",
 );
 
-/// Parses the body of a `virtual_server`. The service gets a name such as `10.0.0.1:80/tcp` or `fwmark 7`.
+/// Parses the body of a `virtual_server`. The service gets a name such as `10.0.0.1:80/tcp` or
+/// `fwmark 7`.
 pub(super) fn parse(
     block: &Statement,
     mut addresses: ServiceAddresses,
@@ -262,8 +263,8 @@ fn granularity(word: &Word, family: Option<Family>, cx: &ParseContext) -> Option
     }
 }
 
-/// Warns and returns false if IPVS cannot forward to a server. Without a tunnel, the server must have the service's
-/// `family`, or else sets it.
+/// Warns and returns false if IPVS cannot forward to a server. Without a tunnel, the server must
+/// have the service's `family`, or else sets it.
 fn is_reachable(
     server: SocketAddr,
     method: Forwarding,

@@ -21,7 +21,8 @@ const VALUE_OPTIONS: KeywordSet = KeywordSet("dev peer scope label brd broadcast
 const FLAG_OPTIONS: KeywordSet =
     KeywordSet("use_vmac no_track home mngtmpaddr noprefixroute autojoin");
 
-/// Reduces the words of a virtual or static address to those that keepalived uses. Returns `None` if it skips the line.
+/// Reduces the words of a virtual or static address to those that keepalived uses. Returns `None`
+/// if it skips the line.
 pub(super) fn address_words(words: &[Word], cx: &ParseContext) -> Option<Vec<Word>> {
     let (first, options) = words.split_first()?;
     let address = parse_prefix(first, cx)?;
@@ -120,7 +121,8 @@ impl VirtualAddresses {
         }
     }
 
-    /// Parses the result of [`address_words`]. Returns `None` if the address is a duplicate or cannot be assigned.
+    /// Parses the result of [`address_words`]. Returns `None` if the address is a duplicate or
+    /// cannot be assigned.
     fn parse_new_address(
         &mut self,
         ip: IpAddr,
@@ -179,7 +181,8 @@ impl VirtualAddresses {
         self.advertised.is_empty() && self.advertised_only.is_empty()
     }
 
-    /// Whether any address is on an interface other than `primary`, or has its own virtual MAC interface.
+    /// Whether any address is on an interface other than `primary`, or has its own virtual MAC
+    /// interface.
     pub fn uses_other_interface(&self, primary: &str) -> bool {
         let mut options = self.options.values();
         options.any(|options| {
@@ -187,9 +190,11 @@ impl VirtualAddresses {
         })
     }
 
-    /// Sets `parent` for each address that needs a separate virtual MAC interface. The interfaces are named later.
+    /// Sets `parent` for each address that needs a separate virtual MAC interface. The interfaces
+    /// are named later.
     ///
-    /// `use_vmac_addr` selects all addresses whose interface or family differs from that of the instance.
+    /// `use_vmac_addr` selects all addresses whose interface or family differs from that of the
+    /// instance.
     pub fn assign_vmacs(
         &mut self,
         primary: &str,
@@ -213,8 +218,8 @@ impl VirtualAddresses {
         }
     }
 
-    /// Excludes the addresses that do not fit in an advertisement. The limit must equal that of keepalived peers,
-    /// because they compare the address count.
+    /// Excludes the addresses that do not fit in an advertisement. The limit must equal that of
+    /// keepalived peers, because they compare the address count.
     pub fn limit_advertised(&mut self, family: Family, cx: &ParseContext) {
         let max = if family == Family::V6 {
             MAX_IPV6_ADDRESSES

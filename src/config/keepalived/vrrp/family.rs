@@ -9,7 +9,8 @@ use std::net::IpAddr;
 pub(super) struct InstanceFamily(Option<Spanned<Family>>);
 
 impl InstanceFamily {
-    /// Returns true if `ip` has the instance's family or is the first address. Otherwise reports it.
+    /// Returns true if `ip` has the instance's family or is the first address. Otherwise reports
+    /// it.
     pub fn admit(&mut self, ip: IpAddr, span: &Span, cx: &ParseContext) -> bool {
         let first = self.0.get_or_insert_with(|| Spanned {
             value: Family::of(ip),

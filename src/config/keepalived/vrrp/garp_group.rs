@@ -1,5 +1,5 @@
-//! The `garp_group` block: interfaces on one switch that share a rate limit for gratuitous ARP and unsolicited
-//! neighbour advertisements.
+//! The `garp_group` block: interfaces on one switch that share a rate limit for gratuitous ARP and
+//! unsolicited neighbour advertisements.
 
 use crate::config::diagnostic::ParseContext;
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
@@ -19,7 +19,8 @@ struct GarpGroup {
     interfaces: Vec<Word>,
 }
 
-/// Parses the `garp_group` blocks. For instances on their interfaces, their intervals replace those of `global_defs`.
+/// Parses the `garp_group` blocks. For instances on their interfaces, their intervals replace those
+/// of `global_defs`.
 pub(super) fn apply(statements: &[Statement], instances: &mut [RawInstance], cx: &ParseContext) {
     let mut groups: Vec<_> = with_keyword(statements, "garp_group")
         .filter_map(|block| parse(block, cx))

@@ -122,7 +122,8 @@ pub(super) fn parse(
 /// The settings of one instance, before defaults are applied.
 #[derive(Default)]
 struct InstanceOptions {
-    /// Whether `state` is MASTER. This only affects other settings: every instance starts as BACKUP.
+    /// Whether `state` is MASTER. This only affects other settings: every instance starts as
+    /// BACKUP.
     state_master: Option<bool>,
     family: InstanceFamily,
     interface: Option<Word>,
@@ -269,7 +270,8 @@ impl InstanceOptions {
         let ignores_adverts =
             self.ignores_adverts(is_owner, strict || globals.owner_ignore_adverts, cx);
         let auth = self.take_auth(version, cx);
-        // With AH, keepalived discards `state MASTER` so that it first learns its peers' sequence numbers.
+        // With AH, keepalived discards `state MASTER` so that it first learns its peers' sequence
+        // numbers.
         if matches!(auth, Auth::Ah(_)) && ipv4 && !is_owner {
             self.state_master = Some(false);
         }
@@ -408,7 +410,8 @@ impl InstanceOptions {
         self.timing.enforce_strict(cx);
     }
 
-    /// Whether the instance ignores other routers' advertisements. Only the address owner may do so.
+    /// Whether the instance ignores other routers' advertisements. Only the address owner may do
+    /// so.
     fn ignores_adverts(&self, is_owner: bool, default: bool, cx: &ParseContext) -> bool {
         if let Some(option) = self.owner_ignore_adverts.as_ref().filter(|_| !is_owner) {
             cx.warn(

@@ -1,4 +1,5 @@
-//! The blocks of keepalived's VRRP subsystem: instances, their groupings, and static addresses, routes and rules.
+//! The blocks of keepalived's VRRP subsystem: instances, their groupings, and static addresses,
+//! routes and rules.
 
 mod addresses;
 mod authentication;

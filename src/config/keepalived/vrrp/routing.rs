@@ -45,7 +45,8 @@ impl RuleParser {
     }
 }
 
-/// Parses a route. An option that hamesh lacks is an error if it determines which packets take the route, or how.
+/// Parses a route. An option that hamesh lacks is an error if it determines which packets take the
+/// route, or how.
 fn route(mut words: Vec<Word>, cx: &ParseContext) -> Option<Route> {
     for (option, help) in UNSUPPORTED_ROUTE_OPTIONS {
         let Some(index) = words.iter().position(|word| word.value == option) else {
@@ -88,7 +89,8 @@ pub(super) fn parse_virtual(
     }
 }
 
-/// Parses `static_ipaddress`, `static_routes` or `static_rules`. Returns the entries that name a `track_group`.
+/// Parses `static_ipaddress`, `static_routes` or `static_rules`. Returns the entries that name a
+/// `track_group`.
 pub(super) fn parse_static(
     block: &Statement,
     globals: &Globals,

@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 pub(super) const KEYWORDS: KeywordSet =
     KeywordSet("track_interface track_script track_file track_process track_bfd");
 
-/// Parses a block with one of [`KEYWORDS`]. Its lines have the form `NAME [weight N [reverse|noreverse]]`.
+/// Parses a block with one of [`KEYWORDS`]. Its lines have the form
+/// `NAME [weight N [reverse|noreverse]]`.
 pub(super) fn parse_list(
     list: &Statement,
     trackers: &Trackers,
@@ -43,7 +44,8 @@ pub(super) fn parse_list(
         if tracks.iter().any(|track| track.target == target) {
             value::warn_duplicate(line, line.keyword(), cx);
         } else if let Some(Weight { value, reverse }) = weight {
-            // 253 already spans all priorities. Only for a file does 254 differ, because it can cause FAULT.
+            // 253 already spans all priorities. Only for a file does 254 differ, because it can
+            // cause FAULT.
             let max = if matches!(target, TrackTarget::File(_)) {
                 MAX_PRIORITY_WEIGHT
             } else {
@@ -105,7 +107,8 @@ fn resolve(
     })
 }
 
-/// Removes the references to objects that are defined further down. keepalived resolves them while it reads the file.
+/// Removes the references to objects that are defined further down. keepalived resolves them while
+/// it reads the file.
 pub fn remove_forward_references(statements: &mut [Statement], cx: &ParseContext) {
     let mut definitions = BTreeMap::new();
     for (index, block) in statements.iter().enumerate() {

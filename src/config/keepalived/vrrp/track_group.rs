@@ -1,4 +1,5 @@
-//! The `track_group` block: instances that enter FAULT when the interface of a static address, route or rule is down.
+//! The `track_group` block: instances that enter FAULT when the interface of a static address,
+//! route or rule is down.
 
 use crate::config::diagnostic::{Diagnostic, ParseContext};
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
@@ -25,8 +26,8 @@ pub(super) fn take_option(words: &mut Vec<Word>, cx: &ParseContext) -> Option<Wo
     Some(words.remove(index))
 }
 
-/// Parses the `track_group` blocks, and makes their instances track the interfaces of `entries`. As in keepalived, this
-/// replaces a weighted `track_interface` entry for the same interface.
+/// Parses the `track_group` blocks, and makes their instances track the interfaces of `entries`. As
+/// in keepalived, this replaces a weighted `track_interface` entry for the same interface.
 pub(super) fn apply(
     statements: &[Statement],
     entries: Vec<TrackedEntry>,

@@ -106,7 +106,8 @@ impl TransportOptions {
         !self.peers.is_empty()
     }
 
-    /// The multicast group, unless it is the standard one. Unicast instances do not inherit the global setting.
+    /// The multicast group, unless it is the standard one. Unicast instances do not inherit the
+    /// global setting.
     pub fn multicast_group(&self, globals: &Globals, family: Family) -> Option<Spanned<IpAddr>> {
         let inherited = globals
             .mcast_groups

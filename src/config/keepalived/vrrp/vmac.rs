@@ -8,8 +8,8 @@ use crate::config::syntax::is_interface_name;
 use hamesh_raft::command::Family;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Parses `use_vmac [[name] NAME] [MAC] [netlink_notify_msg] [group GROUP]`, with the options in any order. Returns
-/// the interface name, or an empty name that [`assign_names`] replaces.
+/// Parses `use_vmac [[name] NAME] [MAC] [netlink_notify_msg] [group GROUP]`, with the options in
+/// any order. Returns the interface name, or an empty name that [`assign_names`] replaces.
 pub(super) fn parse(line: &Statement, cx: &ParseContext) -> Word {
     let mut name = None;
     let mut words = line.arguments.iter();
@@ -92,7 +92,8 @@ pub(super) fn assign_names(instances: &mut [RawInstance], globals: &Globals, cx:
     }
 }
 
-/// Takes the first unused name of `vrrp.VRID`, `vrrp6.VRID` (IPv6 only), `vrrp1.VRID`, `vrrp2.VRID` and so on.
+/// Takes the first unused name of `vrrp.VRID`, `vrrp6.VRID` (IPv6 only), `vrrp1.VRID`, `vrrp2.VRID`
+/// and so on.
 fn allocate_name(prefix: &str, vrid: u8, family: Family, used: &mut BTreeSet<String>) -> String {
     let numbers = (family == Family::V6)
         .then_some(6)

@@ -1,4 +1,5 @@
-//! How the scripts of a `keepalived.conf` are split, which user runs them, and which ones are ignored.
+//! How the scripts of a `keepalived.conf` are split, which user runs them, and which ones are
+//! ignored.
 
 use super::*;
 use crate::kernel::process::{self, Job, Output};
@@ -37,7 +38,8 @@ virtual_server 10.0.0.100 80 {
 }
 ";
 
-/// Loads [`ALL_USES`] after the `global_defs` in `settings`. Returns the commands that remain, and the warnings.
+/// Loads [`ALL_USES`] after the `global_defs` in `settings`. Returns the commands that remain, and
+/// the warnings.
 fn load_uses(settings: &str, command: &str) -> (Vec<ScriptCommand>, String) {
     let config = load_conf(&format!(
         "global_defs {{\n{settings}\n}}\n{}",

@@ -1,4 +1,5 @@
-//! Mistakes that keepalived 2.2.7 tolerates have the same effect, and produce a warning at their line.
+//! Mistakes that keepalived 2.2.7 tolerates have the same effect, and produce a warning at their
+//! line.
 
 use super::*;
 use crate::config::diff::truncation;
@@ -150,7 +151,8 @@ fn unclosed_block_hides_the_blocks_after_it() {
         warnings(&config)[0],
         "1: unclosed block; it includes the rest of the file, as in keepalived"
     );
-    // The VRRP process of keepalived skips `global_defs` by counting braces, so it never finds the instance.
+    // The VRRP process of keepalived skips `global_defs` by counting braces, so it never finds the
+    // instance.
     assert!(
         load_conf(&format!("global_defs {{\nx {{\n}}\n{INSTANCE}}}\n"))
             .instances

@@ -8,7 +8,8 @@ use proptest::prelude::*;
 
 const INSTANCES: [&str; 3] = ["web", "mail", "dns"];
 
-/// Five services whose servers overlap. `variant` selects the services and servers that are left out.
+/// Five services whose servers overlap. `variant` selects the services and servers that are left
+/// out.
 fn mixed_config(variant: u8) -> Arc<Config> {
     let service = |n: u8| {
         let script = Probe::Script {

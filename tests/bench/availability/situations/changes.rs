@@ -1,4 +1,5 @@
-//! Commands of an operator. A change is `config apply` for hamesh, and the same edit and a reload for keepalived.
+//! Commands of an operator. A change is `config apply` for hamesh, and the same edit and a reload
+//! for keepalived.
 
 use super::super::config::{ADDRESS, Config};
 use super::super::site::{LB1, LB2, Site};

@@ -1,4 +1,5 @@
-//! Faults of the disk that holds hamesh's data. keepalived stores nothing, so only the other steps affect it.
+//! Faults of the disk that holds hamesh's data. keepalived stores nothing, so only the other steps
+//! affect it.
 
 use super::super::config::Config;
 use super::super::site::{LB1, LB2, NODES, Site, WITNESS};

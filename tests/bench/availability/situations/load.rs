@@ -47,8 +47,8 @@ pub const SITUATIONS: &[Situation] = &[
         .config(WITH_TRACKED_FILE),
 ];
 
-/// The switch serves CS6 first, as many switches do. The clients bypass the queue too: otherwise their random losses,
-/// which are the same with both programs, would hide the outages.
+/// The switch serves CS6 first, as many switches do. The clients bypass the queue too: otherwise
+/// their random losses, which are the same with both programs, would hide the outages.
 fn flood(site: &mut Site) -> Result<()> {
     let topology = &site.topology;
     let senders = [
@@ -178,7 +178,8 @@ fn restart_server(site: &mut Site) -> Result<()> {
     site.wait(SERVER_PHASE)
 }
 
-/// Both programs watch a file with inotify. With a script, the phase of its timer would decide the comparison.
+/// Both programs watch a file with inotify. With a script, the phase of its timer would decide the
+/// comparison.
 const WITH_TRACKED_FILE: Config = Config {
     cluster_toml: r#"track = [{ file = "/run/failed", weight = 0 }]"#,
     keepalived_blocks: "track_file failed {\nfile /run/failed\ninit_file 0\n}",

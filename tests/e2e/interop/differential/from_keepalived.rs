@@ -255,7 +255,8 @@ fn add_notify(effect: &mut Effect, subject: &str, owner: &Node<'_>) {
     }
 }
 
-/// Each tracked object lists its instances with their effective weights, which include those of sync groups.
+/// Each tracked object lists its instances with their effective weights, which include those of
+/// sync groups.
 fn add_tracks(effect: &mut Effect, name: &str, dump: &Node<'_>) -> Result<()> {
     let subject = format!("instance {name}");
     let mut add = |target: String, object: &Node<'_>| {

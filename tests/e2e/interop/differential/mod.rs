@@ -1,5 +1,6 @@
-//! A differential test of the `keepalived.conf` parser: if keepalived runs a file, hamesh must accept it, with the same
-//! effect. The files are mutations of those in `valid/`, or the files in the directory `HAMESH_TEST_CORPUS`.
+//! A differential test of the `keepalived.conf` parser: if keepalived runs a file, hamesh must
+//! accept it, with the same effect. The files are mutations of those in `valid/`, or the files in
+//! the directory `HAMESH_TEST_CORPUS`.
 
 mod effect;
 mod from_hamesh;
@@ -26,7 +27,8 @@ const VALID_FILES: [&str; 5] = [
 /// The interfaces of the valid files.
 const INTERFACES: [&str; 2] = ["eth0", "eth1"];
 
-/// The intended differences: a part of hamesh's warning, and a part of the lines that may then differ.
+/// The intended differences: a part of hamesh's warning, and a part of the lines that may then
+/// differ.
 const DOCUMENTED_DIFFERENCES: &[(&str, &str)] = &[
     ("must be a plain number", ": check "),
     ("is not a valid HTTP path", "_GET "),

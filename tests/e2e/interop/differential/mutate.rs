@@ -2,7 +2,8 @@
 
 use fastrand::Rng;
 
-/// Changes the line at the given index, or its surroundings. It may leave a line unchanged that it does not apply to.
+/// Changes the line at the given index, or its surroundings. It may leave a line unchanged that it
+/// does not apply to.
 type Mutation = fn(&mut Vec<String>, usize, &mut Rng);
 
 const MUTATIONS: &[(&str, Mutation)] = &[

@@ -19,8 +19,8 @@ const CHILDREN: [(&str, &str); 2] = [
     ("Healthcheck", "keepalived_check.data"),
 ];
 
-/// Arguments: keepalived, the preloaded library, the file, and the interfaces to create. The root file system is
-/// read-only, because a configuration can name files to create.
+/// Arguments: keepalived, the preloaded library, the file, and the interfaces to create. The root
+/// file system is read-only, because a configuration can name files to create.
 const START_SCRIPT: &str = r#"
     number=0
     for name in "${@:4}"; do
@@ -37,7 +37,8 @@ const START_SCRIPT: &str = r#"
 /// The result of one start of keepalived.
 pub struct Run {
     pub log: String,
-    /// The dumps of all child processes, or `None` if keepalived exited, crashed or found nothing to run.
+    /// The dumps of all child processes, or `None` if keepalived exited, crashed or found nothing
+    /// to run.
     pub dump: Option<String>,
 }
 

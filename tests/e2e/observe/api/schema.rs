@@ -29,8 +29,8 @@ pub fn schemathesis(dir: &Path) -> Result<()> {
     let host = bed.host(LB1);
     enable_token(&bed)?;
     wait_for("readiness", || expect(host, "GET /readyz", 200))?;
-    // A stream never ends, and takes the same parameters as /v1/events. Commands come last and get no names from earlier
-    // responses, because a valid one could move the VIP.
+    // A stream never ends, and takes the same parameters as /v1/events. Commands come last and get
+    // no names from earlier responses, because a valid one could move the VIP.
     for selection in [
         "--exclude-path-regex '/stream|/commands'",
         "--include-path /v1/commands",

@@ -14,7 +14,8 @@ use std::process::Command;
 /// A file of the package `python3-apt`, which Ansible's `apt` module needs.
 pub const PYTHON_APT: &str = "/usr/lib/python3/dist-packages/apt/__init__.py";
 
-/// Replaces ssh, so that the tests need no SSH server. The last two arguments are the host and the command.
+/// Replaces ssh, so that the tests need no SSH server. The last two arguments are the host and the
+/// command.
 const TRANSPORT: &str = r#"#!/bin/bash
 exec nsenter --all --target "$(<"$(dirname "$0")/${@: -2:1}.pid")" env -i PATH=/usr/sbin:/usr/bin sh -c "${@: -1}"
 "#;

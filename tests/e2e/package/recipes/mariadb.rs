@@ -54,7 +54,8 @@ pub fn primary_switch(lab: &Fixture) -> Result<()> {
     })
 }
 
-/// Freezes db2's hamesh and its running script, lets db1 take the VIP back, and then continues only the script.
+/// Freezes db2's hamesh and its running script, lets db1 take the VIP back, and then continues only
+/// the script.
 fn late_holder_is_rejected(db1: &Container, db2: &Container) -> Result<()> {
     // The lock holds db2's script in its first call.
     db1.bash("systemd-run mariadb -e \"DO GET_LOCK('failover', 60); DO SLEEP(600)\"")?;
@@ -141,7 +142,8 @@ fn planned_move_waits_for_replication(
     Ok(())
 }
 
-/// Waits until `node` holds the VIP and is writable. Returns the token, on which the status, the log and the script agree.
+/// Waits until `node` holds the VIP and is writable. Returns the token, on which the status, the
+/// log and the script agree.
 fn wait_promoted(node: &Container) -> Result<u64> {
     wait_for(&format!("the promotion of {}", node.name()), || {
         let token = token(node)?;

@@ -1,5 +1,5 @@
-//! The recipes in `deploy/examples/`: the commands of each page, run on the files that the package installs.
-//! The recipe for LVS needs IPVS, and is tested in `vm`.
+//! The recipes in `deploy/examples/`: the commands of each page, run on the files that the package
+//! installs. The recipe for LVS needs IPVS, and is tested in `vm`.
 
 mod ansible;
 mod mariadb;
@@ -36,7 +36,8 @@ pub fn cases() -> Vec<TestCase> {
     ]
 }
 
-/// Moves the client and `nodes` to the subnet of the recipes. The nodes get 10.0.0.11 and the following addresses.
+/// Moves the client and `nodes` to the subnet of the recipes. The nodes get 10.0.0.11 and the
+/// following addresses.
 fn renumber(lab: &Fixture, nodes: &[Container]) -> Result<()> {
     for (node, number) in nodes.iter().zip(11..) {
         node.bash(&format!(
@@ -47,7 +48,8 @@ fn renumber(lab: &Fixture, nodes: &[Container]) -> Result<()> {
         .add_address("eth0", Ipv4Addr::new(10, 0, 0, 250), 24)
 }
 
-/// Runs the commands under `heading` in the installed recipe's directory, after the shell assignments `variables`.
+/// Runs the commands under `heading` in the installed recipe's directory, after the shell
+/// assignments `variables`.
 fn run_section(node: &Container, recipe: &str, heading: &str, variables: &str) -> Result<()> {
     let commands = recipe::commands(recipe, heading)?;
     node.bash(&format!(

@@ -5,7 +5,8 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The hierarchies that systemd manages: the first with cgroup v2, the second with v1, the last two in hybrid mode.
+/// The hierarchies that systemd manages: the first with cgroup v2, the second with v1, the last two
+/// in hybrid mode.
 const HIERARCHIES: [&str; 3] = [
     "/sys/fs/cgroup",
     "/sys/fs/cgroup/systemd",
@@ -13,7 +14,8 @@ const HIERARCHIES: [&str; 3] = [
 ];
 const NAME_PREFIX: &str = "hamesh-container-";
 
-/// A group in each hierarchy. Its directories stay locked, which distinguishes them from those of a killed test.
+/// A group in each hierarchy. Its directories stay locked, which distinguishes them from those of a
+/// killed test.
 #[derive(Debug)]
 pub struct Cgroup(Vec<(PathBuf, File)>);
 

@@ -7,7 +7,8 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Makes a copy of this machine resemble a new installation. It runs in a chroot, so no link leads outside.
+/// Makes a copy of this machine resemble a new installation. It runs in a chroot, so no link leads
+/// outside.
 const RESET_SCRIPT: &str = r#"
     echo "$1" >/etc/hostname
     printf '127.0.0.1 localhost\n127.0.1.1 %s\n' "$1" >/etc/hosts

@@ -33,7 +33,8 @@ pub struct Output {
     pub stderr: String,
 }
 
-/// A machine on a [`Lan`](super::Lan). Dropping it cuts its power and saves its journal as `journal.log` in its directory.
+/// A machine on a [`Lan`](super::Lan). Dropping it cuts its power and saves its journal as
+/// `journal.log` in its directory.
 #[derive(Debug)]
 pub struct Container {
     name: String,
@@ -143,7 +144,8 @@ impl Container {
         )
     }
 
-    /// Disconnects the container and kills all its processes. Its files are kept for [`Container::power_on`].
+    /// Disconnects the container and kills all its processes. Its files are kept for
+    /// [`Container::power_on`].
     ///
     /// # Errors
     /// The processes do not exit within [`TIMEOUT`].
@@ -152,7 +154,8 @@ impl Container {
         let Some(mut system) = self.system.take() else {
             return Ok(());
         };
-        // The kernel kills the rest of the PID namespace. The container may have shut itself down already.
+        // The kernel kills the rest of the PID namespace. The container may have shut itself down
+        // already.
         kill(system.init, Signal::SIGKILL).ok();
         system
             .nspawn
@@ -168,7 +171,8 @@ impl Container {
         }
     }
 
-    /// Runs a bash script as root, up to its first failing command. Use `systemd-run` for background processes.
+    /// Runs a bash script as root, up to its first failing command. Use `systemd-run` for
+    /// background processes.
     ///
     /// # Errors
     /// The container is powered off, or the script is killed after [`TIMEOUT`].
@@ -225,7 +229,8 @@ impl Container {
         self.bash(&format!("cat '{path}'"))
     }
 
-    /// Copies a file or directory of this machine to the path `target` in the container, with its modes.
+    /// Copies a file or directory of this machine to the path `target` in the container, with its
+    /// modes.
     ///
     /// # Errors
     /// The container is powered off, or the copy fails.
@@ -247,9 +252,11 @@ impl Container {
         Ok(())
     }
 
-    /// Returns a path through which this process reaches `path`, also if it is on a mount of the container.
+    /// Returns a path through which this process reaches `path`, also if it is on a mount of the
+    /// container.
     fn create_parent(&self, path: &str) -> Result<PathBuf> {
-        // The container resolves the links. Here, an absolute link such as /var/run would lead to the machine's files.
+        // The container resolves the links. Here, an absolute link such as /var/run would lead to
+        // the machine's files.
         let resolved = self.bash(&format!(
             "p=$(realpath -m '{path}'); mkdir -p \"${{p%/*}}/\"; echo -n \"$p\""
         ))?;

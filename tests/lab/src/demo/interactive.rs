@@ -20,7 +20,8 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::SystemTime;
 
-/// The nodes that are preferred for queries. lb3 has the lowest priority, so it is the least likely target of a fault.
+/// The nodes that are preferred for queries. lb3 has the lowest priority, so it is the least likely
+/// target of a fault.
 const QUERY_ORDER: [usize; 4] = [2, 1, 0, WITNESS];
 
 const HELP: &str = "\
@@ -92,7 +93,8 @@ enum Network {
 
 /// Executes the commands on standard input until `quit` or the end of the input.
 ///
-/// Each of `listeners` serves the dashboard of one director. `token` authorises commands in the dashboards.
+/// Each of `listeners` serves the dashboard of one director. `token` authorises commands in the
+/// dashboards.
 pub(super) fn run(
     console: &Console,
     topology: &Topology,
@@ -319,7 +321,8 @@ impl Session<'_> {
             .map(drop)
     }
 
-    /// Prints a fault that is about to be injected. The events that it causes must come from another node.
+    /// Prints a fault that is about to be injected. The events that it causes must come from
+    /// another node.
     fn announce_fault(&mut self, node: usize, fault: &str) -> Result<()> {
         self.follow_events(Some(node))?;
         self.console
@@ -327,7 +330,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Shows the events of a responsive node other than `excluded`, if possible of a node that is not partitioned.
+    /// Shows the events of a responsive node other than `excluded`, if possible of a node that is
+    /// not partitioned.
     fn follow_events(&mut self, excluded: Option<usize>) -> Result<()> {
         let current = self.follower.as_ref().map(|follower| follower.node);
         let candidates = QUERY_ORDER.into_iter().filter(|node| {

@@ -1,8 +1,8 @@
 //! `hamesh demo`: a small cluster on this machine, with load balancing, health checks and failover.
 //!
-//! The demo creates three directors, a witness, three web servers, two clients and, if keepalived is installed, a
-//! keepalived peer, all in its own namespaces. It forms the cluster with the normal commands, injects faults and measures
-//! them on the wire.
+//! The demo creates three directors, a witness, three web servers, two clients and, if keepalived
+//! is installed, a keepalived peer, all in its own namespaces. It forms the cluster with the normal
+//! commands, injects faults and measures them on the wire.
 
 mod console;
 mod fleet;
@@ -62,7 +62,8 @@ pub type IpvsProbe = fn() -> Result<(), io::ErrorKind>;
 
 /// Runs the demo. It must be called before the process has started a second thread.
 ///
-/// The exit code is 1 when two hamesh nodes ever owned the VIP at once, or a scripted fault had no recovery.
+/// The exit code is 1 when two hamesh nodes ever owned the VIP at once, or a scripted fault had no
+/// recovery.
 ///
 /// # Errors
 /// The test network cannot be created, or the cluster cannot be formed.

@@ -9,7 +9,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A shorter outage is reported only when it has ended.
 const ONGOING_OUTAGE: Duration = Duration::from_millis(500);
 
-/// Prints a line when `client` loses or regains the VIP, or another director replies. Runs until `stop` is closed.
+/// Prints a line when `client` loses or regains the VIP, or another director replies. Runs until
+/// `stop` is closed.
 pub(super) fn report_outages(console: &Console, client: &Client, stop: &Receiver<()>) {
     let name = client.name();
     let (mut previous_reply, mut previous_server) = client.last_reply();

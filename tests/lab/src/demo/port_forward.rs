@@ -16,7 +16,8 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct PortForward(#[expect(dead_code, reason = "held for its drop")] Runtime);
 
 impl PortForward {
-    /// Connects each client of `listener` to `target` on `host`. If that fails, the client's connection is closed.
+    /// Connects each client of `listener` to `target` on `host`. If that fails, the client's
+    /// connection is closed.
     pub(super) fn start(
         listener: std::net::TcpListener,
         host: &Host,

@@ -219,7 +219,8 @@ impl Demo<'_> {
         })
     }
 
-    /// Keeps a partition up for 6 s, in which the VIP must come back to the side of client2 and stay there.
+    /// Keeps a partition up for 6 s, in which the VIP must come back to the side of client2 and
+    /// stay there.
     fn hold_partition(&mut self, cut: Fault, holder: usize) -> Result<String> {
         let at = Instant::now();
         let note = self
@@ -491,7 +492,8 @@ impl Demo<'_> {
         bail!("no takeover within {timeout:?}")
     }
 
-    /// Waits until the director with the highest priority is the only owner and serves both clients.
+    /// Waits until the director with the highest priority is the only owner and serves both
+    /// clients.
     fn wait_failback(&self) -> Result<()> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {

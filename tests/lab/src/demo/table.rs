@@ -11,7 +11,8 @@ pub(super) struct Row {
     pub(super) outage: Duration,
     /// Time with two owners among the directors.
     pub(super) overlap: Duration,
-    /// Time in which both the keepalived peer and a director were owners. `None` if the peer was not running.
+    /// Time in which both the keepalived peer and a director were owners. `None` if the peer was
+    /// not running.
     pub(super) peer_overlap: Option<Duration>,
     pub(super) note: String,
 }

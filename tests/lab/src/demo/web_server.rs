@@ -1,4 +1,5 @@
-//! A real server for direct routing: a host on the LAN with an HTTP server that replies with the host's name.
+//! A real server for direct routing: a host on the LAN with an HTTP server that replies with the
+//! host's name.
 
 use crate::host::Host;
 use crate::switch::Port;

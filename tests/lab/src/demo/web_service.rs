@@ -89,7 +89,8 @@ check = {{ http = {{ path = \"/\" }}, interval = \"500ms\", fall = 2, rise = 1 }
         )
     }
 
-    /// Sends requests from client2 to the VIP, and describes which servers replied. Without IPVS, explains that.
+    /// Sends requests from client2 to the VIP, and describes which servers replied. Without IPVS,
+    /// explains that.
     pub(super) fn send_requests(&self, topology: &Topology) -> Result<String> {
         if let Some(note) = &self.ipvs_note {
             return Ok(note.clone());
@@ -120,7 +121,8 @@ check = {{ http = {{ path = \"/\" }}, interval = \"500ms\", fall = 2, rise = 1 }
         ))
     }
 
-    /// Waits until `director` has a result in `state` for a server from all `directors`, and describes the results.
+    /// Waits until `director` has a result in `state` for a server from all `directors`, and
+    /// describes the results.
     pub(super) fn wait_agreement(
         &self,
         cluster: &Cluster,

@@ -10,9 +10,9 @@
 //!    lb1  neighbour1 ...
 //! ```
 //!
-//! The spine and the rack routers run FRR, and the directors FRR or BIRD. The mesh uses the same links as the clients.
-//! A neighbour sends its requests directly to the director in its rack, so it detects an open gate to which no route
-//! leads. FRR changes its user, so this network needs root.
+//! The spine and the rack routers run FRR, and the directors FRR or BIRD. The mesh uses the same
+//! links as the clients. A neighbour sends its requests directly to the director in its rack, so it
+//! detects an open gate to which no route leads. FRR changes its user, so this network needs root.
 
 mod network;
 mod probe;

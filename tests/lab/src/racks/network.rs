@@ -40,7 +40,8 @@ pub struct Network {
 }
 
 impl Network {
-    /// Creates the network with the hosts' files below `dir`, and waits until routing has converged.
+    /// Creates the network with the hosts' files below `dir`, and waits until routing has
+    /// converged.
     ///
     /// # Errors
     /// A host, link or daemon cannot be created, or a BGP or BFD session does not come up.
@@ -76,7 +77,8 @@ impl Network {
         Ok(network)
     }
 
-    /// Waits until all BGP and BFD sessions are up, and each rack has routes to the client and the other racks.
+    /// Waits until all BGP and BFD sessions are up, and each rack has routes to the client and the
+    /// other racks.
     ///
     /// # Errors
     /// That does not happen within [`crate::wait::TIMEOUT`].
@@ -229,7 +231,8 @@ impl Rack {
                 &format!("2001:db8:{number}::{gateway}"),
             ))?;
         }
-        // A new namespace inherits IPv4 forwarding. A director must not pass its neighbour's requests to another rack.
+        // A new namespace inherits IPv4 forwarding. A director must not pass its neighbour's
+        // requests to another rack.
         director.bash("sysctl net.ipv4.ip_forward=0")?;
         let router_daemons = recipe.start_rack_router(&router, number)?;
         Ok(Self {

@@ -11,7 +11,8 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// If the probe stalls for longer than this, the VIP may have left a director and returned unnoticed.
+/// If the probe stalls for longer than this, the VIP may have left a director and returned
+/// unnoticed.
 const MAX_STALL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
@@ -26,7 +27,8 @@ struct Reply {
     server: String,
 }
 
-/// Sends a request to an [`EchoServer`](crate::client::EchoServer) at a fixed interval, from each of its source ports in turn.
+/// Sends a request to an [`EchoServer`](crate::client::EchoServer) at a fixed interval, from each
+/// of its source ports in turn.
 #[derive(Debug)]
 pub struct Probe {
     /// Indexed by sequence number.
@@ -78,8 +80,8 @@ impl Probe {
             .collect()
     }
 
-    /// The hosts that replied to the latest request of each flow. Returns `None` if one of these requests was lost or
-    /// was sent before `since`.
+    /// The hosts that replied to the latest request of each flow. Returns `None` if one of these
+    /// requests was lost or was sent before `since`.
     #[must_use]
     pub fn current_servers(&self, since: Instant) -> Option<BTreeSet<String>> {
         let requests = lock(&self.requests);
@@ -92,7 +94,8 @@ impl Probe {
             .collect()
     }
 
-    /// The time from the first to the last lost request in `period`, or zero. Requests in flight count as lost.
+    /// The time from the first to the last lost request in `period`, or zero. Requests in flight
+    /// count as lost.
     #[must_use]
     pub fn outage(&self, period: &Range<Instant>) -> Duration {
         let requests = lock(&self.requests);
@@ -104,7 +107,8 @@ impl Probe {
         })
     }
 
-    /// The time from the start of `period` to the end of its [outage](Self::outage), or zero if there is none.
+    /// The time from the start of `period` to the end of its [outage](Self::outage), or zero if
+    /// there is none.
     #[must_use]
     pub fn recovery_time(&self, period: &Range<Instant>) -> Duration {
         let requests = lock(&self.requests);
@@ -116,8 +120,8 @@ impl Probe {
         })
     }
 
-    /// The periods in which every request was answered. Each lasts from the first reply to the last request, so that
-    /// scheduling delays can only shorten it.
+    /// The periods in which every request was answered. Each lasts from the first reply to the last
+    /// request, so that scheduling delays can only shorten it.
     #[must_use]
     pub fn served_periods(&self) -> Vec<Range<Instant>> {
         let requests = lock(&self.requests);

@@ -20,7 +20,8 @@ pub const ANYCAST_VIPS: [IpAddr; 2] = [
 ];
 
 const TRACK_SCRIPT: &str = "bgp-established";
-/// The routing daemons and the tracking script share their CPUs with all other tests, and would time out behind them.
+/// The routing daemons and the tracking script share their CPUs with all other tests, and would
+/// time out behind them.
 const ROUTING_NICENESS: i32 = -15;
 
 /// The BGP speaker on the directors.
@@ -69,7 +70,8 @@ impl Recipe {
             .replace(&format!(r#""/usr/local/sbin/{TRACK_SCRIPT}""#), &command))
     }
 
-    /// Runs the tracking script, which fails unless the director has a BGP session for both families.
+    /// Runs the tracking script, which fails unless the director has a BGP session for both
+    /// families.
     pub(super) fn check_sessions(&self, director: &Host) -> Result<()> {
         director
             .bash(&format!(
@@ -150,7 +152,8 @@ fn start_bird(host: &Host, configuration: &str) -> Result<Process> {
 fn prioritise(start: impl FnOnce() -> Result<Vec<Process>> + Send) -> Result<Vec<Process>> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
-            // Linux keeps the niceness per thread. Without CAP_SYS_NICE, the daemons run at normal priority.
+            // Linux keeps the niceness per thread. Without CAP_SYS_NICE, the daemons run at normal
+            // priority.
             rustix::process::setpriority_process(None, ROUTING_NICENESS).ok();
             start()
         });

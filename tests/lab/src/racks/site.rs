@@ -1,4 +1,5 @@
-//! A hamesh cluster in the racks, the traffic to its VIPs, and the events that the tests and the benchmark share.
+//! A hamesh cluster in the racks, the traffic to its VIPs, and the events that the tests and the
+//! benchmark share.
 
 use super::network::Network;
 use super::probe::Probe;
@@ -13,7 +14,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// The probability that ECMP sends none of this many flows to one of three directors is 2 in 100 million.
+/// The probability that ECMP sends none of this many flows to one of three directors is 2 in 100
+/// million.
 const CLIENT_FLOWS: usize = 47;
 /// The time between two requests, and thus the resolution of outages and overlaps.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
@@ -34,7 +36,8 @@ pub enum Event {
     Freeze,
     /// The rack's uplink drops all packets.
     RackPartition,
-    /// The rack's uplink drops only hamesh's packets, so that lb1 loses the quorum and keeps its BGP path.
+    /// The rack's uplink drops only hamesh's packets, so that lb1 loses the quorum and keeps its
+    /// BGP path.
     MeshPartition,
     /// SIGKILL to FRR or BIRD. hamesh continues.
     RoutingFailure,
@@ -49,7 +52,8 @@ pub enum Event {
 }
 
 impl Event {
-    /// The director that serves the routed VIP after the event, and the directors that serve the anycast VIP.
+    /// The director that serves the routed VIP after the event, and the directors that serve the
+    /// anycast VIP.
     #[must_use]
     pub fn expected_servers(self) -> (&'static str, &'static [&'static str]) {
         match self {
@@ -153,7 +157,8 @@ impl Site {
     /// The names of the directors, in order of decreasing priority.
     pub const DIRECTORS: [&str; 3] = ["lb1", "lb2", "lb3"];
 
-    /// Starts routing and traffic, and configures hamesh with the lease profile `profile` without starting it.
+    /// Starts routing and traffic, and configures hamesh with the lease profile `profile` without
+    /// starting it.
     ///
     /// # Errors
     /// As [`Network::new`], or a file or socket cannot be created.
@@ -195,7 +200,8 @@ impl Site {
         })
     }
 
-    /// Forms the cluster, and waits until lb1 serves the routed VIP and all directors serve the anycast VIP.
+    /// Forms the cluster, and waits until lb1 serves the routed VIP and all directors serve the
+    /// anycast VIP.
     ///
     /// # Errors
     /// As [`Cluster::form`] and [`Site::wait_served_by`].
@@ -204,7 +210,8 @@ impl Site {
         self.wait_served_by("lb1", &Self::DIRECTORS)
     }
 
-    /// Waits until the client reaches exactly these directors in both families, and loses no requests.
+    /// Waits until the client reaches exactly these directors in both families, and loses no
+    /// requests.
     ///
     /// # Errors
     /// That does not happen within [`crate::wait::TIMEOUT`].
@@ -218,7 +225,8 @@ impl Site {
             .try_for_each(|vip| vip.wait_served_by(anycast, since))
     }
 
-    /// Causes the event, and waits until the client reaches its [expected servers](Event::expected_servers).
+    /// Causes the event, and waits until the client reaches its [expected
+    /// servers](Event::expected_servers).
     ///
     /// # Errors
     /// A command fails, or as [`Site::wait_served_by`].

@@ -1,7 +1,8 @@
 //! Pauses, suspends and clock changes.
 //!
-//! The gate has a relative timeout, which a suspend delays, and a wall clock limit, which a backward step delays.
-//! Defeating both within one lease is a documented limit (see `fencing/src/safety.md`), so these faults avoid it.
+//! The gate has a relative timeout, which a suspend delays, and a wall clock limit, which a
+//! backward step delays. Defeating both within one lease is a documented limit (see
+//! `fencing/src/safety.md`), so these faults avoid it.
 
 use super::network::isolate;
 use crate::event::{Event, ExecutorEvent};
@@ -23,7 +24,8 @@ pub fn suspend(world: &mut World, victim: NodeId) {
     suspend_for(world, victim, 1..350);
 }
 
-/// The victim wakes before its lease ends and cannot renew it, so only its clocks can close the gate in time.
+/// The victim wakes before its lease ends and cannot renew it, so only its clocks can close the
+/// gate in time.
 pub fn suspend_in_isolation(world: &mut World, victim: NodeId) {
     isolate(world, victim);
     suspend_for(world, victim, 5..60);

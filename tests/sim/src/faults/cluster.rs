@@ -67,7 +67,8 @@ pub fn fence_healthy_holder(world: &mut World, _: NodeId) {
     }
 }
 
-/// Fences a holder that is cut off from the leader, while voters lose their promises and unflushed entries.
+/// Fences a holder that is cut off from the leader, while voters lose their promises and unflushed
+/// entries.
 pub fn fence_and_kill_voters(world: &mut World, _: NodeId) {
     let (Some(leader), Some(holder)) = (world.leader(), world.holders().first().copied()) else {
         return;
@@ -142,8 +143,9 @@ fn plan_swap(world: &mut World) -> Option<VoterSwap> {
     })
 }
 
-/// Attacks the rule "voter change wait". An isolated voter is replaced and restored, so it seems to have voted all
-/// along. It has seen no renewal for a whole lease, although the holder kept renewing through the interim voters.
+/// Attacks the rule "voter change wait". An isolated voter is replaced and restored, so it seems to
+/// have voted all along. It has seen no renewal for a whole lease, although the holder kept
+/// renewing through the interim voters.
 pub fn replace_and_restore_voter(world: &mut World, victim: NodeId) {
     // The isolated voter must still count as reachable when it is restored.
     let swap =
@@ -185,8 +187,8 @@ pub fn replace_and_restore_voter(world: &mut World, victim: NodeId) {
     }
 }
 
-/// Attacks the rule "membership in acks". The holder reaches one voter with the old membership and one with the new,
-/// but no quorum of either.
+/// Attacks the rule "membership in acks". The holder reaches one voter with the old membership and
+/// one with the new, but no quorum of either.
 pub fn partition_during_voter_change(world: &mut World, victim: NodeId) {
     let Some(VoterSwap {
         leader,

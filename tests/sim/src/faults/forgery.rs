@@ -50,7 +50,8 @@ pub fn advertise_as_legacy_peer(world: &mut World, _: NodeId) {
     lan::multicast(&mut world.env, NO_NODE, &packet);
 }
 
-/// Sends a valid packet from an unknown router, or a routed or damaged packet from a member's address.
+/// Sends a valid packet from an unknown router, or a routed or damaged packet from a member's
+/// address.
 pub fn forge_packet(world: &mut World, _: NodeId) {
     let is_damaged = world.env.rng.bool();
     let member = world.env.pick(&world.env.directors.clone());
@@ -78,7 +79,8 @@ pub fn forge_packet(world: &mut World, _: NodeId) {
     lan::multicast(&mut world.env, NO_NODE, &packet);
 }
 
-/// Sends acks for another process, renewals for another node's session, and `TransferReady` from non-holders.
+/// Sends acks for another process, renewals for another node's session, and `TransferReady` from
+/// non-holders.
 pub fn forge_lease_messages(World { env, nodes, .. }: &mut World, _: NodeId) {
     let Some(raft) = nodes.iter().find_map(|node| node.raft()) else {
         return;

@@ -46,7 +46,8 @@ const ALL: Mix = &[
     (advertise_as_legacy_peer, 2), (forge_packet, 1), (forge_lease_messages, 1),
 ];
 
-/// Many bugs need several related faults in a row, which is rare in [`ALL`]. Most schedules therefore have a theme.
+/// Many bugs need several related faults in a row, which is rare in [`ALL`]. Most schedules
+/// therefore have a theme.
 #[rustfmt::skip]
 const THEMES: &[Mix] = &[
     ALL, ALL, ALL, ALL, ALL,
@@ -92,7 +93,8 @@ const SHORTENING: Mix = &[
     (force_election, 1), (isolate_with_late_acks, 1), (suspend, 1), (transfer, 1),
 ];
 
-/// Waits for up to `damping` until a holder starts to shorten its lease, and injects faults during the remaining steps.
+/// Waits for up to `damping` until a holder starts to shorten its lease, and injects faults during
+/// the remaining steps.
 pub fn run_during_shortening(world: &mut World, damping: Duration) {
     let is_shortening = |world: &World| {
         let mut sessions = world.checks.committed.sessions.values();
@@ -107,7 +109,8 @@ pub fn run_during_shortening(world: &mut World, damping: Duration) {
     world.run_for(start + world.env.longest_ttl() * 6);
 }
 
-/// Injects faults from now on, with enough time between them for some trials to succeed. Returns the time to end them.
+/// Injects faults from now on, with enough time between them for some trials to succeed. Returns
+/// the time to end them.
 pub fn start_for_rollouts(world: &mut World) -> Time {
     let (start, max_gap) = (world.env.millis(250..600), world.env.pick(&[100, 250]));
     world.defer(start, move |world| inject_next(world, ROLLOUTS, max_gap));
@@ -121,7 +124,8 @@ pub fn run(world: &mut World) {
     let duration = env.lease_percent(150..500);
     // Some bugs need a burst of faults, and others need time between two.
     let (start, max_gap) = (env.millis(250..600), env.pick(&[15, 40, 100, 250]));
-    // Preemption requires a reachable holder, and real probes take a large part of a schedule to show that.
+    // Preemption requires a reachable holder, and real probes take a large part of a schedule to
+    // show that.
     if env.rng.bool() {
         for group in world.groups.clone() {
             force_lan_reports(world, group, LanReachability::Holder);

@@ -37,7 +37,8 @@ pub fn partition(world: &mut World, _: NodeId) {
     cut(world, links);
 }
 
-/// Disables one network, often for the victim only. A second loss soon afterwards may cut some pairs of nodes off.
+/// Disables one network, often for the victim only. A second loss soon afterwards may cut some
+/// pairs of nodes off.
 pub fn lose_link(world: &mut World, victim: NodeId) {
     let env = &mut world.env;
     env.count(if env.networks.losses.is_empty() {

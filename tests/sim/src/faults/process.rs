@@ -36,7 +36,8 @@ pub fn kill_between_steps(world: &mut World, victim: NodeId) {
     }
 }
 
-/// The next process finds a record that still lists a released group, and receives nothing from the leader.
+/// The next process finds a record that still lists a released group, and receives nothing from the
+/// leader.
 pub fn kill_after_failed_record(world: &mut World, victim: NodeId) {
     world.host(victim).faults.failing_calls = vec![Call::WriteRecord];
     disable_instance(world, victim);
@@ -65,7 +66,8 @@ pub fn replace_namespace(world: &mut World, victim: NodeId) {
     node.host.replace_namespace(env);
 }
 
-/// Restarts the victim with the other build, or with the same one if the other cannot read the disk.
+/// Restarts the victim with the other build, or with the same one if the other cannot read the
+/// disk.
 pub fn switch_version(world: &mut World, victim: NodeId) {
     let downtime = world.env.lease_percent(1..100);
     world.kill(victim, downtime);
@@ -83,7 +85,8 @@ pub fn switch_version(world: &mut World, victim: NodeId) {
     node.host.version = other;
 }
 
-/// A leader proposes a new command once gossip shows that all nodes support it. The gossip may be stale.
+/// A leader proposes a new command once gossip shows that all nodes support it. The gossip may be
+/// stale.
 pub fn propose_new_command(world: &mut World, _: NodeId) {
     let older = world.ids_where(|node| node.host.version == Version::Older);
     if let Some(leader) = world.leader().filter(|leader| !older.contains(leader))

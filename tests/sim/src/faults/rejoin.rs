@@ -6,7 +6,8 @@ use hamesh_raft::command::{ClusterEpoch, Command, FencingToken, NodeId};
 use hamesh_raft::{LogFault, LogStatus};
 use std::collections::BTreeSet;
 
-/// Takes a snapshot of the victim's disk, and reverts the machine to it later. The next start detects that.
+/// Takes a snapshot of the victim's disk, and reverts the machine to it later. The next start
+/// detects that.
 pub fn revert_disk(world: &mut World, victim: NodeId) {
     let snapshot = world.host(victim).disk.clone();
     let age = world.env.lease_percent(1..200);
@@ -24,7 +25,8 @@ pub fn revert_disk(world: &mut World, victim: NodeId) {
     });
 }
 
-/// Whether the victim can be demoted, whichever membership prevails. Otherwise only a forced recovery would help.
+/// Whether the victim can be demoted, whichever membership prevails. Otherwise only a forced
+/// recovery would help.
 fn others_have_quorum(world: &World, victim: NodeId) -> bool {
     let intact = BTreeSet::from_iter(
         world.ids_where(|node| node.id() != victim && node.host.disk.may_vote()),

@@ -1,4 +1,5 @@
-//! Configuration changes. Nodes reload at different times or not at all, so their configurations disagree.
+//! Configuration changes. Nodes reload at different times or not at all, so their configurations
+//! disagree.
 
 use crate::settings::Settings;
 use crate::world::World;
@@ -14,7 +15,8 @@ pub fn change_priority(world: &mut World, victim: NodeId) {
     });
 }
 
-/// Moves addresses between two instances, usually at the holder, and often again before the first change is committed.
+/// Moves addresses between two instances, usually at the holder, and often again before the first
+/// change is committed.
 pub fn move_addresses(world: &mut World, victim: NodeId) {
     let instance = world.random_instance();
     let holder = world
@@ -35,8 +37,8 @@ pub fn move_addresses(world: &mut World, victim: NodeId) {
     }
 }
 
-/// Toggles the sync group, the standalone service, or an instance's existence, address range, virtual MAC, service or
-/// tracker.
+/// Toggles the sync group, the standalone service, or an instance's existence, address range,
+/// virtual MAC, service or tracker.
 pub fn restructure(world: &mut World, victim: NodeId) {
     let options: [fn(&mut Settings, usize) -> &mut bool; 7] = [
         |settings, _| &mut settings.has_sync_group,

@@ -1,4 +1,5 @@
-//! Loses all nodes but one director in the middle of random faults, and runs `hamesh recover` on that director.
+//! Loses all nodes but one director in the middle of random faults, and runs `hamesh recover` on
+//! that director.
 
 use super::observe::owners;
 use super::recovery::{RECOVERY_TIMEOUT, end_faults};
@@ -20,7 +21,8 @@ pub fn run(world: &mut World) {
     world
         .env
         .record(survivor, "recovery: forced while a lease was live");
-    // Every gate stays armed until its lease ends. The survivor's log may lack any number of entries.
+    // Every gate stays armed until its lease ends. The survivor's log may lack any number of
+    // entries.
     for id in world.ids() {
         let (node, env) = world.node_and_env(id);
         node.kill(env, "process: killed");

@@ -1,4 +1,5 @@
-//! Checks that VIPs are served, and bounds their outages. The bounds are listed in the crate's README.md.
+//! Checks that VIPs are served, and bounds their outages. The bounds are listed in the crate's
+//! README.md.
 
 pub mod forced_recovery;
 mod observe;

@@ -9,7 +9,8 @@ use hamesh_fencing::holder::MAX_LENGTHENED_TTL;
 use hamesh_raft::command::Command;
 use std::time::Duration;
 
-/// Each director may need this many takeovers before its lease outlasts the stall, and preempt once more.
+/// Each director may need this many takeovers before its lease outlasts the stall, and preempt once
+/// more.
 const MAX_TAKEOVERS_PER_DIRECTOR: usize = 5;
 
 /// Long enough to count a director's losses as repeated, and short enough to simulate.
@@ -17,8 +18,9 @@ pub fn damping(env: &Environment) -> Duration {
     env.longest_ttl() * 4 + Duration::from_secs(2)
 }
 
-/// Runs a whole schedule. The group must settle on one holder, whose lease then returns to normal. In half of the
-/// schedules, random faults hit that return. In the others, it must not interrupt any group.
+/// Runs a whole schedule. The group must settle on one holder, whose lease then returns to normal.
+/// In half of the schedules, random faults hit that return. In the others, it must not interrupt
+/// any group.
 pub fn run(world: &mut World) {
     end_faults(world);
     wait_until_stable(world, RECOVERY_TIMEOUT + world.env.baseline.legacy_wait());
@@ -60,12 +62,14 @@ fn stall_each_new_holder(world: &mut World) {
                 .is_none_or(|it| it.sid.is_none())
         };
         let disruptions = watch(world, stall * 2, has_lost);
-        // The gate closes slightly before the lease ends. That pause is no takeover, and starts no script.
+        // The gate closes slightly before the lease ends. That pause is no takeover, and starts no
+        // script.
         if !has_lost(world) && !disruptions.moved.contains(&group) {
             return;
         }
 
-        // The gate closes a moment after the loss. Until then, the same takeover would be counted again.
+        // The gate closes a moment after the loss. Until then, the same takeover would be counted
+        // again.
         let has_closed = |world: &World| !has_lost(world) || owner(world, &group) != Some(holder);
         expect_within(
             world,

@@ -1,4 +1,5 @@
-//! Checks that a VIP is served within two leases plus 1 s of a fault, or a pair of faults, that is never repaired.
+//! Checks that a VIP is served within two leases plus 1 s of a fault, or a pair of faults, that is
+//! never repaired.
 
 use super::observe::*;
 use super::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};
@@ -148,7 +149,8 @@ fn check_new_standby(
         longest_ttl(world) + extra_close_delay(world),
         two_elections(world),
     );
-    // A restarted voter counts the lease from when it has replayed its log, which may need a leader.
+    // A restarted voter counts the lease from when it has replayed its log, which may need a
+    // leader.
     let bound = TAKEOVER_TIME
         + if restarts {
             ttl + elections

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 /// The cluster must be stable this long after the last fault.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(8);
-/// Stability must last for this long plus a renewal interval, which exposes a lease that is no longer renewed.
+/// Stability must last for this long plus a renewal interval, which exposes a lease that is no
+/// longer renewed.
 const STABLE_TIME: Duration = Duration::from_millis(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const OPERATOR_RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,7 +1,8 @@
 //! Checks that an OK status means that the next failure is survived.
 //!
-//! The faults may hit any number of nodes, so the cluster can lose its ability to fail over while the VIP is still
-//! served. The status uses the daemon's verdicts on disks and followers. Its other inputs come from the model.
+//! The faults may hit any number of nodes, so the cluster can lose its ability to fail over while
+//! the VIP is still served. The status uses the daemon's verdicts on disks and followers. Its other
+//! inputs come from the model.
 
 use super::observe::*;
 use super::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};
@@ -18,7 +19,8 @@ const DETECTION_TIME: Duration = Duration::from_secs(30);
 /// An election and a failover, each of which may have to wait for a pending write.
 const WRITES_PER_FAILOVER: u32 = 8;
 
-/// Runs a whole schedule: forms a healthy cluster, injects faults, reads the status and crashes the holder.
+/// Runs a whole schedule: forms a healthy cluster, injects faults, reads the status and crashes the
+/// holder.
 pub fn run(world: &mut World) {
     end_faults(world);
     wait_until_stable(world, RECOVERY_TIMEOUT + world.env.baseline.legacy_wait());

@@ -191,8 +191,8 @@ fn lose_quorum(world: &mut World) -> Option<()> {
     Some(())
 }
 
-/// The new process needs a heartbeat before it can rearm. The trial therefore excludes the leader itself, and holders
-/// whose lease is short compared with the leader's heartbeat interval.
+/// The new process needs a heartbeat before it can rearm. The trial therefore excludes the leader
+/// itself, and holders whose lease is short compared with the leader's heartbeat interval.
 fn restart_holder(world: &mut World) -> Option<()> {
     let leader = world.leader()?;
     let heartbeat = world.node(leader).host.settings().profile.raft.heartbeat;
@@ -202,7 +202,8 @@ fn restart_holder(world: &mut World) -> Option<()> {
         .find(|id| *id != leader && heartbeat * 4 <= world.node(*id).ttl())?;
     world.env.record(holder, "trial: holder restarted");
     let ttl = world.node(holder).ttl();
-    // The gate was armed with its usual margin, up to a renewal interval ago, on a timer that may run 8 % fast.
+    // The gate was armed with its usual margin, up to a renewal interval ago, on a timer that may
+    // run 8 % fast.
     let armed_for = (ttl * 89 / 100).saturating_sub(Duration::from_millis(20)) * 92 / 100;
     let slack = armed_for.saturating_sub(ttl / 5 + heartbeat + EXCHANGE_TIME);
     let downtime = slack.min(ttl / 4).mul_f64(world.env.rng.f64());
@@ -239,7 +240,8 @@ fn disrupt_holder(world: &mut World) -> Option<()> {
     Some(())
 }
 
-/// Checks the rule "final deadline". A voter is excluded, because without pre-vote it would keep forcing elections.
+/// Checks the rule "final deadline". A voter is excluded, because without pre-vote it would keep
+/// forcing elections.
 fn block_holder_input(world: &mut World) -> Option<()> {
     let Target { group, holder, .. } =
         random_target(world).filter(|target| !is_voter(world, target.holder))?;
@@ -399,7 +401,8 @@ fn reload_holder(world: &mut World) -> Option<()> {
     Some(())
 }
 
-/// The group fails over when one of its interfaces disappears, and the node is a standby again once it is back.
+/// The group fails over when one of its interfaces disappears, and the node is a standby again once
+/// it is back.
 fn recreate_holder_link(world: &mut World) -> Option<()> {
     let Target {
         group,
@@ -422,7 +425,8 @@ fn recreate_holder_link(world: &mut World) -> Option<()> {
     Some(())
 }
 
-/// Checks the dynamic quorum. Each stop begins at a random time before or after the previous one has finished.
+/// Checks the dynamic quorum. Each stop begins at a random time before or after the previous one
+/// has finished.
 fn stop_all_but_one(world: &mut World) -> Option<()> {
     if !world.env.selects_voters() || world.env.rng.bool() {
         return None;

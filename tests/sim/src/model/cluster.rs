@@ -1,7 +1,7 @@
 //! A state of the model, its transitions and its safety checks.
 //!
-//! Only lb1, the followers, their disks and their links can be slow. The leader and lb2 react within the same step,
-//! which is the worst case for safety.
+//! Only lb1, the followers, their disks and their links can be slow. The leader and lb2 react
+//! within the same step, which is the worst case for safety.
 
 use super::nodes::{Director, Entry, Failure, GROUP, LEASE, LONG_LEASE, Member, TICK, VOTERS};
 use super::nodes::{gate_id, identity, instant, lease_timing, membership, start_voter, voter_id};
@@ -40,13 +40,16 @@ pub struct Cluster {
     pub committed: usize,
     /// The log index at which the search starts. Log offsets count from here.
     pub base: u64,
-    /// The replicated state after each entry, by offset. It follows from the logs, so the digest omits it.
+    /// The replicated state after each entry, by offset. It follows from the logs, so the digest
+    /// omits it.
     pub states: Arc<Vec<Arc<State>>>,
-    /// Delayed messages and the tick at which they were sent, keyed by the fields of [`Step::Arrive`].
+    /// Delayed messages and the tick at which they were sent, keyed by the fields of
+    /// [`Step::Arrive`].
     pub delayed: BTreeMap<(usize, u64, bool), (u32, Message)>,
     /// `TransferReady` messages in flight from lb1 to lb2.
     pub transfers_ready: BTreeSet<FencingToken>,
-    /// Caches the common start of every [`Step::Run`]: the state after lb1's tick, and the renewals it sent.
+    /// Caches the common start of every [`Step::Run`]: the state after lb1's tick, and the renewals
+    /// it sent.
     pub prepared_run: Option<Arc<(Self, Vec<Renew>)>>,
     pub newest_token: Option<FencingToken>,
     pub violation: Option<String>,
@@ -176,7 +179,8 @@ impl Cluster {
         steps
     }
 
-    /// Whether the VIP can no longer move: lb1 has no session, and either cannot get one or lb2 already serves.
+    /// Whether the VIP can no longer move: lb1 has no session, and either cannot get one or lb2
+    /// already serves.
     fn is_final(&self) -> bool {
         let FaultBudget {
             catch_ups, kills, ..
@@ -365,7 +369,8 @@ impl Cluster {
     /// Advances time, and ticks lb2 and the leader's grantor.
     fn advance_time(&mut self) {
         self.tick += 1;
-        // A message older than the lease cannot extend it. It could only delay expiry, which is safe.
+        // A message older than the lease cannot extend it. It could only delay expiry, which is
+        // safe.
         let tick = self.tick;
         self.delayed.retain(|_, (sent, _)| tick - *sent < 2);
         let renews = self.run_holder(1, holder::Event::Tick);
@@ -484,7 +489,8 @@ impl Cluster {
         }
     }
 
-    /// Passes an event to a holder and performs its actions. Returns the renewals, for the caller to deliver or drop.
+    /// Passes an event to a holder and performs its actions. Returns the renewals, for the caller
+    /// to deliver or drop.
     fn run_holder(&mut self, at: usize, event: holder::Event) -> Vec<Renew> {
         let now = instant(self.tick);
         let mut events = vec![event];
@@ -559,7 +565,8 @@ impl Cluster {
         }
     }
 
-    /// Kills lb1. The new process resumes the recorded session, or closes the gate if there is none.
+    /// Kills lb1. The new process resumes the recorded session, or closes the gate if there is
+    /// none.
     fn kill(&mut self) {
         self.faults.kills -= 1;
         let now = instant(self.tick);
@@ -611,7 +618,8 @@ impl Cluster {
             match action {
                 grantor::Action::Propose(_, command) => self.append_on_leader(command),
                 grantor::Action::SendQuery(_, SessionQuery { sid, round }) => {
-                    // `Step::Fence` covers every reason for a fence, so the queries that precede one are omitted.
+                    // `Step::Fence` covers every reason for a fence, so the queries that precede
+                    // one are omitted.
                     if self
                         .committed_state()
                         .sessions
@@ -805,8 +813,8 @@ impl Cluster {
     }
 }
 
-// The Raft log, with one leader at a time. A deposed leader needs no model: each of its proposals either could have
-// preceded the election or is never committed.
+// The Raft log, with one leader at a time. A deposed leader needs no model: each of its proposals
+// either could have preceded the election or is never committed.
 impl Cluster {
     /// Converts a log offset to a Raft index.
     fn index(&self, offset: usize) -> u64 {
@@ -959,7 +967,8 @@ impl Cluster {
 
 // Safety checks. `apply` and `record_new_state` check the tokens.
 impl Cluster {
-    /// Checks that at most one gate is open, that it has a lease, and that it closes within the lease duration.
+    /// Checks that at most one gate is open, that it has a lease, and that it closes within the
+    /// lease duration.
     fn check_gates(&mut self) {
         let open = [0, 1].map(|director| self.is_open(director));
         let mut violation = None;
@@ -1058,7 +1067,8 @@ impl Cluster {
 
 // The initial state.
 impl Cluster {
-    /// A stable cluster in which lb1 holds the VIP. `None` if the protocol fails to reach that state.
+    /// A stable cluster in which lb1 holds the VIP. `None` if the protocol fails to reach that
+    /// state.
     pub fn initial(faults: FaultBudget) -> Option<Self> {
         let leadership = Leadership {
             term: 1,
@@ -1139,7 +1149,8 @@ impl Cluster {
     }
 }
 
-/// With a long lease, lb1 starts to shorten it in the last tick before the search. Otherwise its lease is fixed.
+/// With a long lease, lb1 starts to shorten it in the last tick before the search. Otherwise its
+/// lease is fixed.
 fn damping(faults: FaultBudget) -> Duration {
     if faults.long_lease {
         TICK * WARM_UP_TICKS
@@ -1163,8 +1174,8 @@ fn lengthen_lease_of_lb1(command: &mut Command) {
     }
 }
 
-/// Commands that admit both directors. The voters hold no lease, so the state need not list them. A `long_lease` needs a
-/// third member, because a pair has a fixed lease.
+/// Commands that admit both directors. The voters hold no lease, so the state need not list them. A
+/// `long_lease` needs a third member, because a pair has a fixed lease.
 fn registrations(long_lease: bool) -> Vec<Command> {
     let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 7112));
     let new_member = |node: u64| NewMember {

@@ -1,4 +1,5 @@
-//! An exhaustive search of a cluster with two directors, three voters and one VIP. See README.md in this directory.
+//! An exhaustive search of a cluster with two directors, three voters and one VIP. See README.md in
+//! this directory.
 
 mod cluster;
 mod nodes;

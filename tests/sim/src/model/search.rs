@@ -1,4 +1,5 @@
-//! Depth-first search of all reachable states. It stores the current path and 16 bytes per visited state.
+//! Depth-first search of all reachable states. It stores the current path and 16 bytes per visited
+//! state.
 
 use super::cluster::Cluster;
 use super::step::{CoveragePoint, Step};
@@ -18,7 +19,8 @@ pub struct SearchResult {
     pub incomplete: Option<String>,
 }
 
-/// Visits the states reachable from `start` up to the tick `until`. Ends early at `max_states` or when `stop` is set.
+/// Visits the states reachable from `start` up to the tick `until`. Ends early at `max_states` or
+/// when `stop` is set.
 pub fn search(start: &Cluster, until: u32, max_states: usize, stop: &AtomicBool) -> SearchResult {
     let mut result = SearchResult::default();
     let mut seen: HashSet<u128, BuildHasherDefault<DigestHasher>> = HashSet::default();
@@ -84,7 +86,8 @@ fn shorten(start: &Cluster, until: u32, mut path: Vec<Step>) -> Vec<Step> {
     }
 }
 
-/// Returns `path` up to its first violation, or `None` if it has none or contains an impossible step.
+/// Returns `path` up to its first violation, or `None` if it has none or contains an impossible
+/// step.
 fn replay(start: &Cluster, until: u32, path: &[Step]) -> Option<Vec<Step>> {
     let mut cluster = start.clone();
     for (at, step) in path.iter().enumerate() {

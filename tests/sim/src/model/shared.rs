@@ -1,4 +1,5 @@
-//! Copy-on-write values with a cached digest. Most steps change one node, so only that node is copied and hashed.
+//! Copy-on-write values with a cached digest. Most steps change one node, so only that node is
+//! copied and hashed.
 
 use std::hash::{Hash, Hasher};
 use std::ops::{Deref, DerefMut};

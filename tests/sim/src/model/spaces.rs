@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-/// The default limit on the states of one space. Two concurrent searches of this size need less than 4 GB.
+/// The default limit on the states of one space. Two concurrent searches of this size need less
+/// than 4 GB.
 pub const MAX_STATES: usize = 45_000_000;
 
 /// The number of ticks, and the faults that may occur during them.

@@ -11,7 +11,8 @@ pub enum Step {
     Freeze,
     /// A tick passes and lb1 renews its lease, with one outcome per voter.
     Run([Delivery; VOTERS]),
-    /// A delayed message arrives: the voter, the renewal's sequence number, and whether the message is the ack.
+    /// A delayed message arrives: the voter, the renewal's sequence number, and whether the message
+    /// is the ack.
     Arrive(usize, u64, bool),
     Append(usize),
     Flush(usize),
@@ -107,7 +108,8 @@ impl fmt::Debug for FaultBudget {
     }
 }
 
-/// An event that must occur in some search. All but the last three count only while lb1's gate is open.
+/// An event that must occur in some search. All but the last three count only while lb1's gate is
+/// open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CoveragePoint {
     Renewed,

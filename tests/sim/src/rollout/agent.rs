@@ -1,4 +1,5 @@
-//! Runs one node's real [`Reconciler`] and [`TrialTimer`], in place of the I/O code in `src/rollout`.
+//! Runs one node's real [`Reconciler`] and [`TrialTimer`], in place of the I/O code in
+//! `src/rollout`.
 //!
 //! A poll performs at most one operation, so the process can be paused or killed between any two.
 
@@ -114,7 +115,8 @@ impl Agent {
         None
     }
 
-    /// Performs the next operation of the job. `files` has every file that the operator has written.
+    /// Performs the next operation of the job. `files` has every file that the operator has
+    /// written.
     pub fn continue_job(&mut self, world: &mut World, store: &mut Store, files: &[ClusterFile]) {
         if self.is_reloading && !self.finish_reload(world) {
             return;

@@ -18,7 +18,8 @@ pub struct Rollouts {
     /// Only running processes have an entry.
     agents: BTreeMap<NodeId, Agent>,
     stores: BTreeMap<NodeId, Store>,
-    /// The revisions that a node has undone. For a confirmed revision, the only reason is a lost quorum.
+    /// The revisions that a node has undone. For a confirmed revision, the only reason is a lost
+    /// quorum.
     undone: BTreeSet<u64>,
     isolation_timeout: Duration,
 }
@@ -68,7 +69,8 @@ impl Rollouts {
         }
     }
 
-    /// Acts as `hamesh config apply` on a random director, and returns the number that the revision would get.
+    /// Acts as `hamesh config apply` on a random director, and returns the number that the revision
+    /// would get.
     pub fn apply(&mut self, world: &mut World, change: Change, trial: Trial) -> Option<u64> {
         let author = world.env.pick(&world.env.directors.clone());
         let revisions = world
@@ -134,8 +136,8 @@ impl Rollouts {
         })
     }
 
-    /// Whether all directors have undone a revision for lack of a quorum, just as it was confirmed. The manual tells
-    /// the operator to apply it again.
+    /// Whether all directors have undone a revision for lack of a quorum, just as it was confirmed.
+    /// The manual tells the operator to apply it again.
     pub fn has_lost_confirmed_text(&self, world: &World) -> bool {
         self.confirmed(world).is_some_and(|(number, file)| {
             self.undone.contains(&number)
