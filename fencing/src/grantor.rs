@@ -13,7 +13,7 @@ mod schedule;
 use crate::clock::{LeaseInstant, promise_duration};
 use crate::message::{GrantChange, RelayedProposal, SessionActivity, SessionQuery, SessionReport};
 use candidates::Candidates;
-use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, SessionId};
+use hamesh_raft::command::{Command, FencingToken, GroupName, Leadership, NodeId, SessionId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::{Grant, Group, Session, State};
 use losses::LossHistory;
@@ -132,6 +132,42 @@ struct Suspect {
     reports: BTreeMap<NodeId, (LeaseInstant, SessionActivity)>,
 }
 
+impl Suspect {
+    /// The voters whose latest report and its arrival time satisfy `matches`.
+    fn voters_where(
+        &self,
+        matches: impl Fn(LeaseInstant, &SessionActivity) -> bool,
+    ) -> BTreeSet<NodeId> {
+        self.reports
+            .iter()
+            .filter(|(_, (at, activity))| matches(*at, activity))
+            .map(|(node, _)| *node)
+            .collect()
+    }
+
+    /// The voters that have stored the Fence and whose `promise` has elapsed.
+    fn elapsed_voters(&self, now: LeaseInstant, promise: Duration) -> BTreeSet<NodeId> {
+        // A voter with a durable Fence never acknowledges again, so its idle time grows after the
+        // report.
+        self.voters_where(|at, activity| {
+            activity.durably_fenced && now.since(at).saturating_add(activity.idle_time) >= promise
+        })
+    }
+
+    /// The voters that have recently reported the session as idle.
+    fn idle_voters(&self, now: LeaseInstant, session: &Session) -> BTreeSet<NodeId> {
+        let limit = idle_limit(session);
+        self.voters_where(|at, activity| is_recent(now, at, session) && activity.idle_time >= limit)
+    }
+
+    /// The voters that have recently reported that the session has not acted on entry `index`.
+    fn lagging_voters(&self, now: LeaseInstant, session: &Session, index: u64) -> BTreeSet<NodeId> {
+        self.voters_where(|at, activity| {
+            is_recent(now, at, session) && activity.acted_index < index
+        })
+    }
+}
+
 /// Exponential backoff for a proposal. Every retry adds a log entry, which would further delay a
 /// slow link.
 #[derive(Clone, Copy, Debug, Default, Hash)]
@@ -183,6 +219,43 @@ impl GroupTimers {
             .into_iter()
             .filter_map(|(start, duration)| Some(start? + duration))
     }
+
+    /// Records when this leader first saw the group's current holder and successor.
+    fn observe_group(&mut self, now: LeaseInstant, group: &Group) {
+        self.successor_named = match (&group.successor, self.successor_named) {
+            (Some(successor), Some((index, at))) if index == successor.since => Some((index, at)),
+            (Some(successor), Some(_) | None) => Some((successor.since, now)),
+            (None, Some(_) | None) => None,
+        };
+
+        if let Some(holder) = &group.holder
+            && self.granted.is_none_or(|(since, _)| since != holder.since)
+        {
+            self.granted = Some((holder.since, now));
+            self.grantee = None;
+            self.transfer_proposed_at = None;
+        }
+    }
+
+    /// Restarts the preemption delay if `preemptor` differs from the previous one.
+    fn observe_preemptor(&mut self, now: LeaseInstant, preemptor: Option<SessionId>) {
+        self.preemptor = match (preemptor, self.preemptor) {
+            (Some(sid), Some((same, since))) if sid == same => Some((sid, since)),
+            (Some(sid), Some(_) | None) => Some((sid, now)),
+            (None, Some(_) | None) => None,
+        };
+    }
+
+    /// The candidate that has outranked the holder for [`PREEMPT_DELAY`].
+    fn due_preemptor(&self, now: LeaseInstant) -> Option<SessionId> {
+        let (sid, since) = self.preemptor?;
+        (now.since(since) >= PREEMPT_DELAY).then_some(sid)
+    }
+
+    fn is_transferring(&self, now: LeaseInstant) -> bool {
+        self.transfer_proposed_at
+            .is_some_and(|at| now.since(at) < TRANSFER_RETRY_INTERVAL)
+    }
 }
 
 impl Grantor {
@@ -214,9 +287,11 @@ impl Grantor {
         let is_tick = matches!(event, Event::Tick(_));
         let mut actions = Vec::new();
         let scope = self.apply_event(now, event, &mut actions);
+
         let Some(leadership) = self.leadership else {
             return actions;
         };
+
         self.update_responsive(now);
         if let Some(scope) = scope {
             let scope = if is_tick && self.schedule.is_scan_due(now) {
@@ -224,15 +299,18 @@ impl Grantor {
             } else {
                 scope
             };
+
             self.check_sessions(now, leadership, &mut actions);
             let names = self.groups_in_scope(&scope);
             self.grant_free_groups(now, leadership, &names, &mut actions);
             self.propose_transfers(now, leadership, &names, &mut actions);
+
             if scope == Scope::All {
                 self.schedule
                     .scanned(now, names.len(), self.next_group_timer(now));
             }
         }
+
         self.schedule.request_tick(self.next_session_check(now));
         actions
     }
@@ -256,13 +334,15 @@ impl Grantor {
             }
             Event::LeadershipChanged(leadership) if leadership != self.leadership => {
                 // Measurements are only valid within one leadership.
-                if std::mem::replace(&mut self.leadership, leadership).is_some() {
+                if self.leadership.is_some() {
                     self.local_activity.clear();
                 }
                 self.suspects.clear();
                 self.groups.clear();
                 self.queued_transfers.clear();
                 self.replication.reset_progress();
+
+                self.leadership = leadership;
                 self.schedule.request_tick(Some(now));
                 return Some(Scope::All);
             }
@@ -274,17 +354,13 @@ impl Grantor {
             }
             Event::LeadershipChanged(_) | Event::LanReports(_) => {}
             Event::Relayed(from, batch) => {
-                actions.extend(
-                    batch
-                        .into_iter()
-                        .filter_map(|proposal| self.propose_relayed(now, from, proposal)),
-                );
+                for proposal in batch {
+                    actions.extend(self.propose_relayed(now, from, proposal));
+                }
             }
             Event::ReportReceived(from, report) => {
-                if let Some(suspect) = self
-                    .suspects
-                    .get_mut(&report.sid)
-                    .filter(|s| s.round == report.round)
+                if let Some(suspect) = self.suspects.get_mut(&report.sid)
+                    && suspect.round == report.round
                 {
                     suspect.reports.insert(from, (now, report.activity));
                 }
@@ -296,6 +372,7 @@ impl Grantor {
                 return Some(Scope::Free);
             }
         }
+
         None
     }
 
@@ -314,6 +391,7 @@ impl Grantor {
             self.voters_since = now;
         }
         self.membership = membership;
+
         let previous = std::mem::replace(&mut self.state, state);
         for (sid, suspect) in &mut self.suspects {
             let is_fenced = |state: &State| {
@@ -327,7 +405,9 @@ impl Grantor {
                 suspect.queried_at = None;
             }
         }
+
         self.latest_grants = latest_grants(&self.state);
+
         let changed: Vec<GroupName> = self
             .state
             .changed_groups(&previous)
@@ -339,12 +419,15 @@ impl Grantor {
                 self.groups.remove(name);
             }
         }
+
         self.losses.update(now, &self.state, &changed);
         self.suspects
             .retain(|sid, _| self.state.sessions.contains_key(sid));
+
         // An entry can also affect unchanged groups, for example by freeing an address or
         // completing a transfer.
         self.schedule.request_scan(now);
+
         if previous.members == self.state.members {
             Scope::Changed(changed)
         } else {
@@ -358,6 +441,7 @@ impl Grantor {
                 && self.time_until_stale(**sid, session).is_some()
         });
         let responsive = sessions.map(|(sid, _)| *sid).collect();
+
         if self.responsive != responsive {
             self.responsive = responsive;
             self.schedule.request_scan(now);
@@ -367,11 +451,12 @@ impl Grantor {
     /// The time until the session's last renewal is two renewal intervals old. `None` if it already
     /// is, or if the session has no quorum yet.
     fn time_until_stale(&self, sid: SessionId, session: &Session) -> Option<Duration> {
-        let age = self
-            .local_activity
-            .get(&sid)
-            .filter(|activity| activity.acted_index > 0)?
-            .renewal_age?;
+        let activity = self.local_activity.get(&sid)?;
+        if activity.acted_index == 0 {
+            return None;
+        }
+
+        let age = activity.renewal_age?;
         (session.ttl * 2 / 5)
             .checked_sub(age)
             .filter(|remaining| !remaining.is_zero())
@@ -391,32 +476,36 @@ impl Grantor {
     ///
     /// The grantor only learns of renewals through ticks, so it polls while a session is lagging.
     fn next_session_check(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let mut timers = Vec::from_iter(
-            self.replication
-                .has_lagging_follower()
-                .then_some(now + LAG_CHECK_INTERVAL),
-        );
+        let mut timers = Vec::new();
+        if self.replication.has_lagging_follower() {
+            timers.push(now + LAG_CHECK_INTERVAL);
+        }
+
         for (sid, session) in &self.state.sessions {
             let until_stale = self.time_until_stale(*sid, session);
+            if let Some(delay) = until_stale {
+                timers.push(now + delay);
+            }
+            if let Some(local) = self.local_activity.get(sid) {
+                let until_idle = idle_limit(session).saturating_sub(local.idle_time);
+                timers.push(now + until_idle);
+            }
+
             let is_lagging = until_stale.is_none() || !self.has_acted(*sid);
-            let until_idle = self
-                .local_activity
-                .get(sid)
-                .map(|local| idle_limit(session).saturating_sub(local.idle_time));
-            let delays = [
-                until_stale,
-                until_idle,
-                is_lagging.then_some(LAG_CHECK_INTERVAL),
-            ];
-            timers.extend(delays.into_iter().flatten().map(|delay| now + delay));
+            if is_lagging {
+                timers.push(now + LAG_CHECK_INTERVAL);
+            }
+
             if let Some(suspect) = self.suspects.get(sid) {
-                timers.extend(suspect.queried_at.map(|at| at + QUERY_INTERVAL));
-                let reports = suspect.reports.values();
-                timers.extend(reports.map(|(at, activity)| {
-                    *at + session.promise.saturating_sub(activity.idle_time)
-                }));
+                if let Some(at) = suspect.queried_at {
+                    timers.push(at + QUERY_INTERVAL);
+                }
+                for (at, activity) in suspect.reports.values() {
+                    timers.push(*at + session.promise.saturating_sub(activity.idle_time));
+                }
             }
         }
+
         now.next_expiry(timers)
     }
 
@@ -441,6 +530,7 @@ impl Grantor {
             }
             Scope::All => true,
         };
+
         self.state
             .groups
             .iter()
@@ -454,28 +544,10 @@ impl Grantor {
     pub fn assign_successors(&self, command: Command) -> Command {
         let best_standby =
             |candidates: &Candidates<'_, '_>, holder: &Grant| candidates.standbys(holder).next();
+
         match command {
             Command::Release { group, token, to } => {
-                // A successor may release the group before it has become the holder.
-                let mut grants = self
-                    .state
-                    .holder(&group)
-                    .into_iter()
-                    .chain(self.state.successor(&group));
-                let leaving = grants
-                    .find(|holder| holder.token == token)
-                    .map(|holder| holder.sid);
-                let held_addresses = OnceCell::new();
-                let eligible = self
-                    .candidates(&group, &self.state, &held_addresses)
-                    .eligible();
-                let next = || {
-                    eligible
-                        .iter()
-                        .copied()
-                        .find(|sid| leaving.is_some_and(|leaving| *sid != leaving))
-                };
-                let to = to.filter(|sid| eligible.contains(sid)).or_else(next);
+                let to = self.choose_next_holder(&group, token, to);
                 Command::Release { group, token, to }
             }
             Command::CloseSession { sid, .. } => Command::CloseSession {
@@ -525,6 +597,38 @@ impl Grantor {
         }
     }
 
+    /// The next holder after the release of `token`: `to` if it is eligible, or else the best other
+    /// candidate.
+    fn choose_next_holder(
+        &self,
+        group: &str,
+        token: FencingToken,
+        to: Option<SessionId>,
+    ) -> Option<SessionId> {
+        let leaving = self.find_grantee(group, token);
+        let held_addresses = OnceCell::new();
+        let eligible = self
+            .candidates(group, &self.state, &held_addresses)
+            .eligible();
+
+        let next = || {
+            let leaving = leaving?;
+            eligible.iter().copied().find(|sid| *sid != leaving)
+        };
+        to.filter(|sid| eligible.contains(sid)).or_else(next)
+    }
+
+    /// The session that was granted `group` with `token`.
+    fn find_grantee(&self, group: &str, token: FencingToken) -> Option<SessionId> {
+        // A successor may release the group before it has become the holder.
+        self.state
+            .holder(group)
+            .into_iter()
+            .chain(self.state.successor(group))
+            .find(|grant| grant.token == token)
+            .map(|grant| grant.sid)
+    }
+
     /// How often each node has recently lost each group to a failure, and the time until it may
     /// preempt again.
     pub fn all_losses(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
@@ -540,95 +644,95 @@ impl Grantor {
         actions: &mut Vec<Action>,
     ) {
         for (sid, session) in &self.state.clone().sessions {
-            let local = self.local_activity.get(sid);
-            let overdue = if self.has_acted(*sid) {
-                None
-            } else {
-                self.overdue_grant(now, *sid, session.ttl)
-                    .max(self.overdue_transfer(now, *sid, session))
+            self.check_session(now, leadership, sid, session, actions);
+        }
+    }
+
+    fn check_session(
+        &mut self,
+        now: LeaseInstant,
+        leadership: Leadership,
+        sid: &SessionId,
+        session: &Session,
+        actions: &mut Vec<Action>,
+    ) {
+        let overdue = if self.has_acted(*sid) {
+            None
+        } else {
+            self.overdue_grant(now, *sid, session.ttl)
+                .max(self.overdue_transfer(now, *sid, session))
+        };
+
+        let local = self.local_activity.get(sid);
+        let is_idle = local.is_none_or(|activity| activity.idle_time >= idle_limit(session));
+        let is_lagging =
+            overdue.is_some_and(|index| local.is_none_or(|activity| activity.acted_index < index));
+        let fenced = session.fenced.is_some();
+        if !fenced && !is_idle && !is_lagging {
+            self.suspects.remove(sid);
+            return;
+        }
+
+        let round = self.round + 1;
+        let suspect = self.suspects.entry(*sid).or_insert_with(|| Suspect {
+            round,
+            ..Suspect::default()
+        });
+        self.round = self.round.max(suspect.round);
+
+        let is_query_due = suspect
+            .queried_at
+            .is_none_or(|at| now.since(at) >= QUERY_INTERVAL);
+        if is_query_due {
+            suspect.queried_at = Some(now);
+            let query = SessionQuery {
+                sid: *sid,
+                round: suspect.round,
             };
-            let idle_limit = idle_limit(session);
-            let is_idle = local.is_none_or(|activity| activity.idle_time >= idle_limit);
-            let fenced = session.fenced.is_some();
-            if !fenced
-                && !is_idle
-                && overdue
-                    .is_none_or(|index| local.is_some_and(|activity| activity.acted_index >= index))
-            {
-                self.suspects.remove(sid);
-                continue;
-            }
-            let round = self.round + 1;
-            let suspect = self.suspects.entry(*sid).or_insert_with(|| Suspect {
-                round,
-                ..Suspect::default()
-            });
-            self.round = self.round.max(suspect.round);
-            if suspect
-                .queried_at
-                .is_none_or(|at| now.since(at) >= QUERY_INTERVAL)
-            {
-                suspect.queried_at = Some(now);
-                actions.push(Action::SendQuery(
-                    self.membership.voters(),
-                    SessionQuery {
-                        sid: *sid,
-                        round: suspect.round,
-                    },
-                ));
-            }
-            let voters_where =
-                |matches: &dyn Fn(&LeaseInstant, &SessionActivity) -> bool| -> BTreeSet<NodeId> {
-                    suspect
-                        .reports
-                        .iter()
-                        .filter(|(_, (at, activity))| matches(at, activity))
-                        .map(|(node, _)| *node)
-                        .collect()
-                };
+            actions.push(Action::SendQuery(self.membership.voters(), query));
+        }
+
+        let command = if fenced {
             let promise = session.promise;
-            let verdict = if fenced {
-                // A voter with a durable Fence never acknowledges again, so its idle time grows
-                // after the report.
-                let elapsed = voters_where(&|at, activity| {
-                    activity.durably_fenced
-                        && now.since(*at).saturating_add(activity.idle_time) >= promise
-                });
-                let voters_are_stable = now.since(self.voters_since) >= promise
-                    && now.since(self.started_at) >= promise;
-                // Each voter set is checked separately, because voters may acknowledge under an
-                // uncommitted change.
-                let may_expire =
-                    voters_are_stable && self.membership.intersects_every_majority(&elapsed);
-                may_expire.then(|| Command::Expire {
-                    sid: *sid,
-                    measured_by: leadership,
-                    grants: Vec::new(),
-                })
-            } else {
-                let recent = |at: &LeaseInstant| now.since(*at) < session.ttl / 4;
-                let idle_voters =
-                    voters_where(&|at, activity| recent(at) && activity.idle_time >= idle_limit);
-                let lagging_voters = overdue.map(|index| {
-                    voters_where(&|at, activity| recent(at) && activity.acted_index < index)
-                });
-                let is_dead = is_idle && self.membership.intersects_every_quorum(&idle_voters);
-                let is_unresponsive = lagging_voters
-                    .is_some_and(|voters| self.membership.intersects_every_quorum(&voters));
-                (is_dead || is_unresponsive).then_some(Command::Fence { sid: *sid })
-            };
-            if let Some(command) = verdict
-                && (suspect.expiring != fenced || suspect.retry.is_due(now))
-            {
-                let previous = if suspect.expiring == fenced {
-                    suspect.retry
-                } else {
-                    Retry::default()
-                };
-                (suspect.retry, suspect.expiring) = (previous.attempted(now), fenced);
-                let command = self.assign_successors(command);
-                actions.push(Action::Propose(leadership, command));
+            let elapsed = suspect.elapsed_voters(now, promise);
+            let voters_are_stable =
+                now.since(self.voters_since) >= promise && now.since(self.started_at) >= promise;
+            // Each voter set is checked separately, because voters may acknowledge under an
+            // uncommitted change.
+            let may_expire =
+                voters_are_stable && self.membership.intersects_every_majority(&elapsed);
+            if !may_expire {
+                return;
             }
+
+            Command::Expire {
+                sid: *sid,
+                measured_by: leadership,
+                grants: Vec::new(),
+            }
+        } else {
+            let idle_voters = suspect.idle_voters(now, session);
+            let is_dead = is_idle && self.membership.intersects_every_quorum(&idle_voters);
+            let is_unresponsive = overdue.is_some_and(|index| {
+                let lagging_voters = suspect.lagging_voters(now, session, index);
+                self.membership.intersects_every_quorum(&lagging_voters)
+            });
+            if !is_dead && !is_unresponsive {
+                return;
+            }
+
+            Command::Fence { sid: *sid }
+        };
+
+        // The Fence and the Expire each start with a fresh backoff.
+        if suspect.expiring != fenced {
+            suspect.expiring = fenced;
+            suspect.retry = Retry::default();
+        }
+        if suspect.retry.is_due(now) {
+            suspect.retry = suspect.retry.attempted(now);
+            let command = self.assign_successors(command);
+            actions.push(Action::Propose(leadership, command));
         }
     }
 
@@ -655,16 +759,12 @@ impl Grantor {
             change,
         } = proposal;
         let leadership = self.leadership?;
-        let mut grants = self
-            .state
-            .holder(&group)
-            .into_iter()
-            .chain(self.state.successor(&group));
-        let sid = grants.find(|grant| grant.token == token)?.sid;
-        self.state
-            .sessions
-            .get(&sid)
-            .filter(|session| session.node == from)?;
+
+        let sid = self.find_grantee(&group, token)?;
+        if self.state.sessions.get(&sid)?.node != from {
+            return None;
+        }
+
         let command = match change {
             // No successor is named here. One Grant then covers all the groups that became free.
             GrantChange::Release { to } => {
@@ -672,13 +772,11 @@ impl Grantor {
                 Command::Release { group, token, to }
             }
             GrantChange::Priority(priority) => {
-                let old = self
-                    .state
-                    .groups
-                    .get(&group)?
-                    .candidates
-                    .get(&sid)
-                    .filter(|old| old.priority != priority)?;
+                let old = self.state.groups.get(&group)?.candidates.get(&sid)?;
+                if old.priority == priority {
+                    return None;
+                }
+
                 Command::DeclareCandidacy {
                     sid,
                     group,
@@ -688,6 +786,7 @@ impl Grantor {
                 }
             }
         };
+
         Some(Action::Propose(leadership, command))
     }
 
@@ -701,10 +800,10 @@ impl Grantor {
     ) -> Option<u64> {
         // A Fence costs an outage of one lease, so a long lease leaves a restarting node more time
         // to catch up.
-        let index = if self
+        let is_stalled = self
             .replication
-            .is_stalled(now, session.node, session.ttl / 2)
-        {
+            .is_stalled(now, session.node, session.ttl / 2);
+        let index = if is_stalled {
             *self.latest_grants.get(&sid)?
         } else {
             let timeout = session.ttl.max(MIN_ACT_TIMEOUT) + self.replication.allowance(now);
@@ -717,6 +816,7 @@ impl Grantor {
                 .map(|(index, _)| index)
                 .max()?
         };
+
         self.is_worth_fencing(sid).then_some(index)
     }
 
@@ -741,57 +841,38 @@ impl Grantor {
         names: &[GroupName],
         actions: &mut Vec<Action>,
     ) {
-        let (state, held_addresses) = (self.state.clone(), OnceCell::new());
+        let state = self.state.clone();
+        let held_addresses = OnceCell::new();
+
         let mut grants = Vec::new();
         for name in names {
             let Some(group) = state.groups.get(name) else {
                 continue;
             };
-            let free = group.holder.is_none();
-            let best = if free {
-                self.candidates(name, &state, &held_addresses)
-                    .eligible()
-                    .first()
-                    .copied()
+
+            let best = if group.holder.is_none() {
+                let candidates = self.candidates(name, &state, &held_addresses);
+                candidates.eligible().first().copied()
             } else {
                 None
             };
+
             let timers = self.groups.entry(name.clone()).or_default();
-            let first_seen = |index| {
-                timers
-                    .successor_named
-                    .filter(|(seen, _)| *seen == index)
-                    .unwrap_or((index, now))
+            timers.observe_group(now, group);
+            let Some(grantee) = best else {
+                continue;
             };
-            timers.successor_named = group
-                .successor
-                .as_ref()
-                .map(|successor| first_seen(successor.since));
-            match &group.holder {
-                Some(holder) => {
-                    if timers
-                        .granted
-                        .is_none_or(|(since, _)| since != holder.since)
-                    {
-                        timers.granted = Some((holder.since, now));
-                        (timers.grantee, timers.transfer_proposed_at) = (None, None);
-                    }
-                }
-                None => {
-                    if let Some(grantee) = best
-                        && (timers.grantee != best || timers.retry.is_due(now))
-                    {
-                        let previous = if timers.grantee == best {
-                            timers.retry
-                        } else {
-                            Retry::default()
-                        };
-                        (timers.retry, timers.grantee) = (previous.attempted(now), best);
-                        grants.push((name.clone(), grantee));
-                    }
-                }
+
+            if timers.grantee != Some(grantee) {
+                timers.grantee = Some(grantee);
+                timers.retry = Retry::default();
+            }
+            if timers.retry.is_due(now) {
+                timers.retry = timers.retry.attempted(now);
+                grants.push((name.clone(), grantee));
             }
         }
+
         if !grants.is_empty() {
             actions.push(Action::Propose(leadership, Command::Grant { grants }));
         }
@@ -806,54 +887,50 @@ impl Grantor {
         names: &[GroupName],
         actions: &mut Vec<Action>,
     ) {
-        let (state, held_addresses) = (self.state.clone(), OnceCell::new());
-        let is_transferring = |timers: &GroupTimers| {
-            timers
-                .transfer_proposed_at
-                .is_some_and(|at| now.since(at) < TRANSFER_RETRY_INTERVAL)
-        };
-        let mut free_slots = MAX_CONCURRENT_TRANSFERS.saturating_sub(
-            self.groups
-                .values()
-                .filter(|timers| is_transferring(timers))
-                .count(),
-        );
-        let mut successors: BTreeMap<SessionId, Vec<(GroupName, SessionId)>> = BTreeMap::new();
+        let state = self.state.clone();
+        let held_addresses = OnceCell::new();
+
+        let in_progress = self
+            .groups
+            .values()
+            .filter(|timers| timers.is_transferring(now))
+            .count();
+        let mut free_slots = MAX_CONCURRENT_TRANSFERS.saturating_sub(in_progress);
+
         // Waiting for the end of the previous batch lets the transfers share a log entry and a gate
         // transaction.
-        let batch = if free_slots == MAX_CONCURRENT_TRANSFERS {
-            free_slots
-        } else {
-            0
-        };
-        let dequeued: Vec<_> = std::iter::from_fn(|| self.queued_transfers.pop_first())
-            .take(batch)
-            .collect();
+        let mut dequeued = Vec::new();
+        if in_progress == 0 {
+            for _ in 0..MAX_CONCURRENT_TRANSFERS {
+                let Some(name) = self.queued_transfers.pop_first() else {
+                    break;
+                };
+                dequeued.push(name);
+            }
+        }
+
+        let mut successors: BTreeMap<SessionId, Vec<(GroupName, SessionId)>> = BTreeMap::new();
         for name in dequeued.iter().chain(names) {
-            let Some(holder) = state
-                .holder(name)
-                .filter(|_| state.successor(name).is_none())
-            else {
+            let Some(holder) = state.holder(name) else {
                 continue;
             };
+            if state.successor(name).is_some() {
+                continue;
+            }
+
             let candidates = self.candidates(name, &state, &held_addresses);
-            let (requested, replacement, preemptor) = (
-                candidates.requested_by_operator(),
-                candidates.lan_replacement(),
-                candidates.preemptor(now),
-            );
+            let requested = candidates.requested_by_operator();
+            let mut replacement = candidates.lan_replacement();
+            let preemptor = candidates.preemptor(now);
+
             let Some(timers) = self.groups.get_mut(name) else {
                 continue;
             };
-            timers.preemptor = match (preemptor, timers.preemptor) {
-                (Some(sid), Some((same, since))) if sid == same => Some((sid, since)),
-                (Some(sid), Some(_) | None) => Some((sid, now)),
-                (None, Some(_) | None) => None,
-            };
-            let preemptor = timers
-                .preemptor
-                .filter(|(_, since)| now.since(*since) >= PREEMPT_DELAY)
-                .map(|(sid, _)| sid);
+            timers.observe_preemptor(now, preemptor);
+            if timers.is_transferring(now) {
+                continue;
+            }
+
             let damped = timers
                 .lan_transfer_at
                 .is_some_and(|at| now.since(at) < LAN_TRANSFER_INTERVAL);
@@ -861,18 +938,18 @@ impl Grantor {
                 .losses
                 .granted_at(name)
                 .is_none_or(|since| now.since(since) < LAN_GRACE_PERIOD);
-            let replacement = replacement.filter(|_| requested.is_none() && !damped && !is_new);
-            let Some(to) = requested
-                .or(replacement)
-                .or(preemptor)
-                .filter(|_| !is_transferring(timers))
-            else {
+            if requested.is_some() || damped || is_new {
+                replacement = None;
+            }
+
+            let Some(to) = requested.or(replacement).or(timers.due_preemptor(now)) else {
                 continue;
             };
             if free_slots == 0 {
                 self.queued_transfers.insert(name.clone());
                 continue;
             }
+
             if replacement.is_some() {
                 timers.lan_transfer_at = Some(now);
             }
@@ -883,10 +960,11 @@ impl Grantor {
                 .or_default()
                 .push((name.clone(), to));
         }
-        let propose = |(sid, successors)| {
-            Action::Propose(leadership, Command::PrepareTransfer { sid, successors })
-        };
-        actions.extend(successors.into_iter().map(propose));
+
+        for (sid, successors) in successors {
+            let command = Command::PrepareTransfer { sid, successors };
+            actions.push(Action::Propose(leadership, command));
+        }
     }
 
     /// Applies `choose` to each group that `leaving` holds.
@@ -895,17 +973,15 @@ impl Grantor {
         leaving: SessionId,
         choose: impl Fn(&Candidates<'_, '_>, &Grant) -> Option<SessionId>,
     ) -> Vec<(GroupName, SessionId)> {
-        let (held, held_addresses) = (self.state.held_by(leaving), OnceCell::new());
-        let next = held.filter_map(|(group, holder)| {
-            Some((
-                group.clone(),
-                choose(
-                    &self.candidates(group, &self.state, &held_addresses),
-                    holder,
-                )?,
-            ))
-        });
-        next.collect()
+        let held_addresses = OnceCell::new();
+        self.state
+            .held_by(leaving)
+            .filter_map(|(group, holder)| {
+                let candidates = self.candidates(group, &self.state, &held_addresses);
+                let next = choose(&candidates, holder)?;
+                Some((group.clone(), next))
+            })
+            .collect()
     }
 
     fn candidates<'a, 's>(
@@ -914,12 +990,11 @@ impl Grantor {
         state: &'s State,
         held_addresses: &'a OnceCell<BTreeMap<IpAddr, &'s GroupName>>,
     ) -> Candidates<'a, 's> {
-        let (responsive, lan_reports) = (&self.responsive, self.lan_reports.get(group));
         Candidates {
             group,
             state,
-            responsive,
-            lan_reports,
+            responsive: &self.responsive,
+            lan_reports: self.lan_reports.get(group),
             held_addresses,
             losses: &self.losses,
         }
@@ -932,6 +1007,11 @@ fn idle_limit(session: &Session) -> Duration {
     promise_duration(session.ttl, Duration::ZERO)
 }
 
+/// Whether a report that arrived at `received_at` still counts towards a Fence.
+fn is_recent(now: LeaseInstant, received_at: LeaseInstant, session: &Session) -> bool {
+    now.since(received_at) < session.ttl / 4
+}
+
 /// For each session that holds groups, the latest entry that granted one or named its successor.
 fn latest_grants(state: &State) -> BTreeMap<SessionId, u64> {
     let mut latest_grants = BTreeMap::new();
@@ -939,9 +1019,11 @@ fn latest_grants(state: &State) -> BTreeMap<SessionId, u64> {
         let Some(holder) = &group.holder else {
             continue;
         };
+
         let index = latest_grants.entry(holder.sid).or_insert(holder.since);
         *index = group.successor.as_ref().unwrap_or(holder).since.max(*index);
     }
+
     latest_grants
 }
 

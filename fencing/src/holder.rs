@@ -249,6 +249,7 @@ impl Holder {
             promise: record.promise,
             ..configured
         };
+
         let mut holder = Self::new(identity, configured, damping);
         holder.timing = timing;
         holder.backoff.on_session_started(now, timing.ttl);
@@ -256,6 +257,7 @@ impl Holder {
         holder.renewals = Renewals::new(now, now + timing.ttl);
         holder.claims = Claims::resumed(record, now + timing.ttl);
         holder.catch_up_deadline = Some(now + timing.ttl.max(MIN_CATCH_UP_TIMEOUT));
+
         holder
     }
 
@@ -278,32 +280,20 @@ impl Holder {
             }
             self.apply_event(now, event, &mut actions);
         }
+
         let scan_was_due = self.scan == Scan::Due;
         self.advance(now, &mut actions);
         if scan_was_due || self.scan == Scan::Due {
             self.timer = self.next_timer(now);
         }
+
         actions
     }
 
     fn apply_event(&mut self, now: LeaseInstant, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Applied(index, state, membership) => {
-                self.detect_slow_commit(&state);
-                (self.applied, self.state, self.membership) = (index, state, membership);
-                self.claims.prune_ready_transfers(index, &self.state);
-                if self.is_registered() {
-                    self.claims.set_registered(index, &self.state);
-                }
-                // The retries have backed off during the outage, and the peer does not wait for
-                // long.
-                if let Phase::Opening { timeout, .. } = &mut self.phase
-                    && self
-                        .deferral
-                        .take_waiting_peer(self.identity.node, &self.state)
-                {
-                    *timeout = RETRY_INTERVAL;
-                }
+                self.handle_applied(index, state, membership);
             }
             Event::AckReceived(from, ack) => self.handle_ack(now, from, &ack, actions),
             Event::Tick => {}
@@ -315,7 +305,7 @@ impl Holder {
             }
             Event::SetWithdrawalDelay(group, delay) => {
                 if let Some(candidacy) = self.candidacies.get_mut(&group) {
-                    candidacy.withdrawal_delay = Some(delay).filter(|delay| !delay.is_zero());
+                    candidacy.withdrawal_delay = (!delay.is_zero()).then_some(delay);
                 }
             }
             Event::Withdrawn(group) => self.claims.end_withdrawal(now, &group),
@@ -325,9 +315,8 @@ impl Holder {
                 }
             }
             Event::Claimed(group, token) => {
-                if self.claims.claimed(&group, token)
-                    && let Some(candidacy) = self.candidacies.get_mut(&group)
-                {
+                let is_held = self.claims.claimed(&group, token);
+                if is_held && let Some(candidacy) = self.candidacies.get_mut(&group) {
                     candidacy.reset_backoff();
                 }
             }
@@ -356,18 +345,46 @@ impl Holder {
                     actions.push(self.claims.write_record(&self.empty_record(sid)));
                 }
             }
-            Event::Stop => {
-                if let Phase::Live { sid } = self.phase
-                    && self.stopping_since.is_none()
-                    && self.state.held_by(sid).next().is_some()
-                {
-                    actions.push(Action::Propose(Command::PrepareTransfer {
-                        sid,
-                        successors: Vec::new(),
-                    }));
-                }
-                self.stopping_since.get_or_insert(now);
+            Event::Stop => self.handle_stop(now, actions),
+        }
+    }
+
+    fn handle_applied(&mut self, index: u64, state: Arc<State>, membership: Membership) {
+        self.detect_slow_commit(&state);
+
+        self.applied = index;
+        self.state = state;
+        self.membership = membership;
+
+        self.claims.prune_ready_transfers(index, &self.state);
+        if self.is_registered() {
+            self.claims.set_registered(index, &self.state);
+        }
+
+        // The retries have backed off during the outage, and the peer does not wait for long.
+        if let Phase::Opening { timeout, .. } = &mut self.phase {
+            let peer_is_waiting = self
+                .deferral
+                .take_waiting_peer(self.identity.node, &self.state);
+            if peer_is_waiting {
+                *timeout = RETRY_INTERVAL;
             }
+        }
+    }
+
+    fn handle_stop(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
+        if self.stopping_since.is_some() {
+            return;
+        }
+
+        self.stopping_since = Some(now);
+        if let Phase::Live { sid } = self.phase
+            && self.state.held_by(sid).next().is_some()
+        {
+            actions.push(Action::Propose(Command::PrepareTransfer {
+                sid,
+                successors: Vec::new(),
+            }));
         }
     }
 
@@ -378,12 +395,14 @@ impl Holder {
             node, incarnation, ..
         } = self.identity;
         let applied_attempt = |state: &State| {
-            let own = state
+            state
                 .sessions
                 .values()
-                .filter(|own| own.node == node && own.incarnation == incarnation);
-            own.map(|own| own.attempt).max()
+                .filter(|own| own.node == node && own.incarnation == incarnation)
+                .map(|own| own.attempt)
+                .max()
         };
+
         if let Phase::Opening { timeout, .. } = &mut self.phase
             && *timeout >= MAX_OPEN_RETRY_INTERVAL
             && applied_attempt(next) > applied_attempt(&self.state)
@@ -394,18 +413,19 @@ impl Holder {
 
     /// When to send [`Event::Tick`], or `now` if it is overdue. Any event can change the result.
     pub fn next_deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let is_live = matches!(self.phase, Phase::Live { .. });
-        let session = [
-            self.renewals.next_deadline(),
-            self.relay.deadline(),
-            self.catch_up_deadline,
-        ];
-        let deadlines = session
-            .into_iter()
-            .flatten()
-            .filter(|_| is_live)
-            .chain(self.timer);
-        Some(deadlines.reduce(LeaseInstant::earlier)?.later(now))
+        let session = if matches!(self.phase, Phase::Live { .. }) {
+            [
+                self.renewals.next_deadline(),
+                self.relay.deadline(),
+                self.catch_up_deadline,
+            ]
+        } else {
+            [None; 3]
+        };
+
+        let deadlines = session.into_iter().flatten().chain(self.timer);
+        let earliest = deadlines.reduce(LeaseInstant::earlier)?;
+        Some(earliest.later(now))
     }
 
     fn next_timer(&self, now: LeaseInstant) -> Option<LeaseInstant> {
@@ -413,6 +433,7 @@ impl Holder {
             .stopping_since
             .into_iter()
             .flat_map(|since| [since + claims::SUCCESSOR_TIMEOUT, since + STOP_TIMEOUT]);
+
         match self.phase {
             Phase::ClosingGate { requested_at } => now.next_expiry([requested_at + RETRY_INTERVAL]),
             Phase::Opening {
@@ -422,11 +443,11 @@ impl Holder {
             Phase::Live { .. } if self.scan == Scan::Idle => None,
             Phase::Live { .. } => {
                 let candidacies = self.candidacies.values().flat_map(Candidacy::timers);
-                now.next_expiry(
-                    stop.chain(self.claims.timers())
-                        .chain(candidacies)
-                        .chain(self.deferral.deadline()),
-                )
+                let timers = stop
+                    .chain(self.claims.timers())
+                    .chain(candidacies)
+                    .chain(self.deferral.deadline());
+                now.next_expiry(timers)
             }
             // A resumed session can be stopped before the applied state contains it.
             Phase::Closing { sid, .. } if !self.state.sessions.contains_key(&sid) => Some(now),
@@ -443,11 +464,11 @@ impl Holder {
             Phase::Live { sid } | Phase::Closing { sid, .. } => Some(sid),
             Phase::ClosingGate { .. } | Phase::Opening { .. } | Phase::Stopped => None,
         };
-        let remaining = self
-            .renewals
-            .deadline()
-            .filter(|_| sid.is_some())
-            .map(|deadline| now.until(deadline));
+        let remaining = match (sid, self.renewals.deadline()) {
+            (Some(_), Some(deadline)) => Some(now.until(deadline)),
+            (None, _) | (_, None) => None,
+        };
+
         Status {
             sid,
             remaining,
@@ -496,21 +517,19 @@ impl Holder {
         &self,
         groups: impl Iterator<Item = &'a str>,
     ) -> Vec<(BTreeSet<NodeId>, SessionQuery)> {
-        let remote =
-            groups.filter(|group| self.state.holder_node(group) != Some(self.identity.node));
-        let sessions: BTreeSet<_> = remote
+        let sessions: BTreeSet<_> = groups
+            .filter(|group| self.state.holder_node(group) != Some(self.identity.node))
             .filter_map(|group| Some(self.state.holder(group)?.sid))
             .collect();
+
         sessions
             .into_iter()
             .map(|sid| {
-                (
-                    self.membership.voters(),
-                    SessionQuery {
-                        sid,
-                        round: STANDBY_ROUND,
-                    },
-                )
+                let query = SessionQuery {
+                    sid,
+                    round: STANDBY_ROUND,
+                };
+                (self.membership.voters(), query)
             })
             .collect()
     }
@@ -519,24 +538,21 @@ impl Holder {
     /// it.
     pub fn confirm_holder(&self, group: &str, report: &SessionReport) -> Option<ConfirmedHolder> {
         let SessionReport { sid, activity, .. } = report;
+
         // Zero means that the session has no quorum. A larger index may include a Release that is
         // missing here.
         let is_current = (1..=self.applied).contains(&activity.acted_index);
         if !is_current || self.state.holder(group)?.sid != *sid {
             return None;
         }
+
         let session = self.state.sessions.get(sid)?;
-        let priority = self
-            .state
-            .groups
-            .get(group)?
-            .candidates
-            .get(sid)
-            .map(|candidate| candidate.priority);
+        let candidate = self.state.groups.get(group)?.candidates.get(sid);
         let age = activity.renewal_age?.saturating_sub(session.ttl / 2);
+
         Some(ConfirmedHolder {
             node: session.node,
-            priority,
+            priority: candidate.map(|candidate| candidate.priority),
             age,
         })
     }
@@ -558,20 +574,23 @@ impl Holder {
         if ack.process != self.identity.process || self.phase != (Phase::Live { sid: ack.sid }) {
             return;
         }
+
         let previous_deadline = self.renewals.deadline();
-        if let Some(deadline) = self.renewals.handle_ack(now, from, ack, self.timing) {
-            if let Some(previous) = previous_deadline {
-                self.backoff
-                    .on_renewed(now, self.timing.ttl, now.until(previous));
-            }
-            // Arming opens every held group, so groups that the session has lost must be closed
-            // first.
-            if self.scan != Scan::Due {
-                actions.push(Action::Arm(deadline));
-            } else if self.claims.may_arm(ack.sid, &self.state) {
-                self.claims.unclaim_lost(ack.sid, &self.state, actions);
-                actions.push(Action::Arm(deadline));
-            }
+        let Some(deadline) = self.renewals.handle_ack(now, from, ack, self.timing) else {
+            return;
+        };
+
+        if let Some(previous) = previous_deadline {
+            self.backoff
+                .on_renewed(now, self.timing.ttl, now.until(previous));
+        }
+
+        // Arming opens every held group, so groups that the session has lost must be closed first.
+        if self.scan != Scan::Due {
+            actions.push(Action::Arm(deadline));
+        } else if self.claims.may_arm(ack.sid, &self.state) {
+            self.claims.unclaim_lost(ack.sid, &self.state, actions);
+            actions.push(Action::Arm(deadline));
         }
     }
 
@@ -580,9 +599,10 @@ impl Holder {
         let stop_timed_out = self
             .stopping_since
             .is_some_and(|since| now.since(since) >= STOP_TIMEOUT);
+
         match self.phase {
             Phase::Live { .. } | Phase::Closing { .. } if stop_timed_out => {
-                self.end_session(now, actions)
+                self.end_session(now, actions);
             }
             Phase::Live { sid } => self.run_session(now, sid, actions),
             Phase::ClosingGate { requested_at } => {
@@ -629,6 +649,7 @@ impl Holder {
             actions.push(Action::Stopped);
             return;
         }
+
         // Only the latest attempt since the gate was closed counts. The state may still contain the
         // ended session, or one from an earlier attempt that the latest is about to supersede.
         let opened = self.state.sessions.iter().find(|(_, session)| {
@@ -638,6 +659,7 @@ impl Holder {
                 && session.attempt == self.attempt
                 && session.fenced.is_none()
         });
+
         if let Some((sid, session)) = opened {
             let sid = *sid;
             self.timing = LeaseTiming {
@@ -645,40 +667,52 @@ impl Holder {
                 promise: session.promise,
                 ..self.timing
             };
-            self.backoff.on_session_started(now, session.ttl);
-            self.deferral.on_session_opened(
-                now,
-                self.identity.node,
-                &self.state,
-                self.backoff.configured().ttl,
-            );
-            self.phase = Phase::Live { sid };
-            self.renewals = Renewals::new(now, now + self.timing.promise * 2);
-            self.claims = Claims::new(sid);
+            self.start_session(now, sid);
             self.run_session(now, sid, actions);
         } else if self.is_registered() && proposed_at.is_none_or(|at| now.since(at) >= timeout) {
-            self.attempt += 1;
             let timeout = if proposed_at.is_some() {
                 (timeout * 2).min(MAX_OPEN_RETRY_INTERVAL).max(timeout)
             } else {
                 timeout
             };
-            self.phase = Phase::Opening {
-                proposed_at: Some(now),
-                timeout,
-            };
-            let timing = self.backoff.next_timing(now, &self.state);
-            actions.push(Action::Propose(Command::OpenSession {
-                node: self.identity.node,
-                incarnation: self.identity.incarnation,
-                attempt: self.attempt,
-                ttl: timing.ttl,
-                promise: timing.promise,
-                lengthened: timing != self.backoff.configured(),
-                gate: self.identity.gate,
-                closed_gate: Some(self.identity.gate),
-            }));
+            self.propose_session(now, timeout, actions);
         }
+    }
+
+    /// Starts the next attempt to open a session, and waits up to `timeout` for it.
+    fn propose_session(&mut self, now: LeaseInstant, timeout: Duration, actions: &mut Vec<Action>) {
+        self.attempt += 1;
+        self.phase = Phase::Opening {
+            proposed_at: Some(now),
+            timeout,
+        };
+
+        let timing = self.backoff.next_timing(now, &self.state);
+        actions.push(Action::Propose(Command::OpenSession {
+            node: self.identity.node,
+            incarnation: self.identity.incarnation,
+            attempt: self.attempt,
+            ttl: timing.ttl,
+            promise: timing.promise,
+            lengthened: timing != self.backoff.configured(),
+            gate: self.identity.gate,
+            closed_gate: Some(self.identity.gate),
+        }));
+    }
+
+    /// `self.timing` must already hold the durations of the new session.
+    fn start_session(&mut self, now: LeaseInstant, sid: SessionId) {
+        self.backoff.on_session_started(now, self.timing.ttl);
+        self.deferral.on_session_opened(
+            now,
+            self.identity.node,
+            &self.state,
+            self.backoff.configured().ttl,
+        );
+
+        self.phase = Phase::Live { sid };
+        self.renewals = Renewals::new(now, now + self.timing.promise * 2);
+        self.claims = Claims::new(sid);
     }
 
     fn run_session(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
@@ -690,57 +724,36 @@ impl Holder {
         };
         if has_ended || self.renewals.has_expired(now) {
             self.note_loss(now);
-            return self.end_session(now, actions);
-        }
-        // Further renewals would keep the groups from other nodes, although this one cannot serve
-        // them.
-        if self
-            .catch_up_deadline
-            .take_if(|deadline| now.reached(*deadline))
-            .is_some()
-            && !(self.claims.may_arm(sid, &self.state) && self.claims.has_caught_up(self.applied))
-        {
-            return self.end_session(now, actions);
-        }
-        self.shorten_lease(now, sid, actions);
-        let scan_due = self.scan == Scan::Due;
-        let may_act = scan_due
-            && self.renewals.deadline().is_some()
-            && self.claims.may_arm(sid, &self.state)
-            && self.claims.has_caught_up(self.applied);
-        if may_act {
-            let record = self.empty_record(sid);
-            self.claims.reconcile(
-                now,
-                &self.state,
-                self.stopping_since,
-                &self.candidacies,
-                &record,
-                actions,
-            );
-            // The claim may cause the next stall, during which the leader must not wait for a
-            // report of the grant.
-            if self.is_lengthened()
-                && actions
-                    .iter()
-                    .any(|action| matches!(action, Action::Claim(..)))
-            {
-                self.renewals.send_now(now);
-            }
-        }
-        if self.stopping_since.is_some() && self.claims.is_idle() {
-            actions.push(Action::WriteRecord(None));
-            actions.extend(self.claims.transfer_notifications(sid, &self.state));
-            actions.push(Action::Propose(Command::CloseSession {
-                sid,
-                grants: Vec::new(),
-            }));
-            self.phase = Phase::Closing {
-                sid,
-                proposed_at: now,
-            };
+            self.end_session(now, actions);
             return;
         }
+
+        if self
+            .catch_up_deadline
+            .is_some_and(|deadline| now.reached(deadline))
+        {
+            self.catch_up_deadline = None;
+            // Further renewals would keep the groups from other nodes, although this one cannot
+            // serve them.
+            if !self.is_state_current(sid) {
+                self.end_session(now, actions);
+                return;
+            }
+        }
+
+        self.shorten_lease(now, sid, actions);
+
+        let scan_due = self.scan == Scan::Due;
+        let may_act = scan_due && self.renewals.deadline().is_some() && self.is_state_current(sid);
+        if may_act {
+            self.reconcile_claims(now, sid, actions);
+        }
+
+        if self.stopping_since.is_some() && self.claims.is_idle() {
+            self.close_session(now, sid, actions);
+            return;
+        }
+
         if scan_due && self.stopping_since.is_none() {
             let up_to_date = self.reconcile_candidacies(now, sid, actions);
             if may_act {
@@ -751,26 +764,72 @@ impl Holder {
                 };
             }
         }
+
         if scan_due {
             self.relay_unapplied(now, sid, actions);
         }
-        if let Some(seq) = self.renewals.poll_transmit(now, self.timing.renew_interval) {
-            let voters = self.renewals.voters(&self.membership);
-            let acted_index = if self.renewals.deadline().is_some() {
-                self.applied
-            } else {
-                0
-            };
-            actions.push(Action::SendRenew(
-                voters,
-                Renew {
-                    sid,
-                    seq,
-                    process: self.identity.process,
-                    acted_index,
-                },
-            ));
+
+        self.send_due_renewal(now, sid, actions);
+    }
+
+    /// Whether the applied state is new enough to act on.
+    fn is_state_current(&self, sid: SessionId) -> bool {
+        self.claims.may_arm(sid, &self.state) && self.claims.has_caught_up(self.applied)
+    }
+
+    fn reconcile_claims(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
+        let record = self.empty_record(sid);
+        self.claims.reconcile(
+            now,
+            &self.state,
+            self.stopping_since,
+            &self.candidacies,
+            &record,
+            actions,
+        );
+
+        // The claim may cause the next stall, during which the leader must not wait for a report of
+        // the grant.
+        let is_claim = |action: &Action| matches!(action, Action::Claim(..));
+        if self.is_lengthened() && actions.iter().any(is_claim) {
+            self.renewals.send_now(now);
         }
+    }
+
+    /// Proposes the end of the session. The gate must be closed for all groups.
+    fn close_session(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
+        actions.push(Action::WriteRecord(None));
+        actions.extend(self.claims.transfer_notifications(sid, &self.state));
+        actions.push(Action::Propose(Command::CloseSession {
+            sid,
+            grants: Vec::new(),
+        }));
+
+        self.phase = Phase::Closing {
+            sid,
+            proposed_at: now,
+        };
+    }
+
+    fn send_due_renewal(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
+        let Some(seq) = self.renewals.poll_transmit(now, self.timing.renew_interval) else {
+            return;
+        };
+
+        let acted_index = if self.renewals.deadline().is_some() {
+            self.applied
+        } else {
+            0
+        };
+        let renew = Renew {
+            sid,
+            seq,
+            process: self.identity.process,
+            acted_index,
+        };
+
+        let voters = self.renewals.voters(&self.membership);
+        actions.push(Action::SendRenew(voters, renew));
     }
 
     fn is_lengthened(&self) -> bool {
@@ -779,17 +838,18 @@ impl Holder {
 
     /// Call this before ending a session that has expired or was fenced.
     fn note_loss(&mut self, now: LeaseInstant) {
-        let Some(deadline) = self
-            .renewals
-            .deadline()
-            .filter(|_| !self.renewals.is_stopped())
-        else {
+        if self.renewals.is_stopped() {
+            return;
+        }
+        let Some(deadline) = self.renewals.deadline() else {
             return;
         };
+
         if now.reached(deadline) {
             self.deferral
                 .on_lease_expired(now, self.identity.node, self.applied, &self.state);
         }
+
         if !self.claims.is_idle() {
             self.backoff
                 .on_lease_lost(now.earlier(deadline), self.timing.ttl);
@@ -802,6 +862,7 @@ impl Holder {
         if !self.claims.has_caught_up(self.applied) {
             return;
         }
+
         if self.is_lengthened() && self.backoff.may_shorten(now, &self.state) {
             self.backoff.on_shortened();
             self.timing = self.backoff.configured();
@@ -818,10 +879,12 @@ impl Holder {
             self.shortening = None;
             return;
         };
+
         let shortening = self.shortening.get_or_insert(Shortening {
             long_lease_end: now + session.ttl,
             proposed_at: None,
         });
+
         let long_lease_end = shortening.long_lease_end;
         let is_overtaken = self
             .renewals
@@ -857,10 +920,12 @@ impl Holder {
         actions.push(Action::WriteRecord(None));
         actions.push(Action::CloseGate);
         actions.extend(self.claims.unclaim_all());
+
         self.scan = Scan::Due;
         self.renewals = Renewals::default();
         self.shortening = None;
-        (self.relay, self.catch_up_deadline) = (RelayTimer::default(), None);
+        self.relay = RelayTimer::default();
+        self.catch_up_deadline = None;
         self.phase = Phase::ClosingGate { requested_at: now };
     }
 
@@ -894,6 +959,7 @@ impl Holder {
             let must_wait = candidacy.is_backing_off(now)
                 || self.claims.is_leaving(group)
                 || self.deferral.is_deferred(now, group);
+
             let Candidate {
                 definition,
                 priority,
@@ -901,6 +967,7 @@ impl Holder {
             } = &candidacy.candidate;
             let may_preempt = candidacy.may_preempt(now);
             up_to_date &= !candidacy.wanted || may_preempt == *preempt;
+
             let command = match (declared, candidacy.wanted) {
                 (Some(_), false) => Command::WithdrawCandidacy {
                     sid,
@@ -913,32 +980,32 @@ impl Holder {
                 // The pending Release withdraws the candidacy.
                 (Some(_), true) if self.claims.is_leaving(group) => continue,
                 (Some(declared), true)
-                    if (&declared.definition, declared.priority, declared.preempt)
-                        == (definition, *priority, may_preempt) =>
+                    if declared.definition == *definition
+                        && declared.priority == *priority
+                        && declared.preempt == may_preempt =>
                 {
                     continue;
                 }
-                (None | Some(_), true) => {
-                    let (group, definition) = (group.clone(), definition.clone());
-                    Command::DeclareCandidacy {
-                        sid,
-                        group,
-                        definition,
-                        priority: *priority,
-                        preempt: may_preempt,
-                    }
-                }
+                (None | Some(_), true) => Command::DeclareCandidacy {
+                    sid,
+                    group: group.clone(),
+                    definition: definition.clone(),
+                    priority: *priority,
+                    preempt: may_preempt,
+                },
                 (None, false) => continue,
             };
+
             up_to_date = false;
-            if candidacy
+            let is_due = candidacy
                 .proposed_at
-                .is_none_or(|at| now.since(at) >= RETRY_INTERVAL)
-            {
+                .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
+            if is_due {
                 candidacy.proposed_at = Some(now);
                 actions.push(Action::Propose(command));
             }
         }
+
         up_to_date
     }
 }

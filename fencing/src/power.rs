@@ -123,6 +123,7 @@ impl PowerFencing {
         } else {
             None
         };
+
         Self {
             node,
             record,
@@ -156,11 +157,13 @@ impl PowerFencing {
         if self.record.stage == Stage::PeerOff {
             return false;
         }
+
         self.missed = 0;
         self.agent_task.take_if(|task| *task != AgentTask::Test);
         if let Stage::PoweringOff { .. } = self.record.stage {
             self.record.stage = Stage::Cleared;
         }
+
         true
     }
 
@@ -170,20 +173,21 @@ impl PowerFencing {
         if !self.on_heartbeat() {
             return;
         }
+
         self.record.stage = Stage::Cleared;
         self.record.peer_waits = answer != Answer::Inactive;
         self.armed_under = (answer == Answer::Active).then_some(membership);
+
         self.answers_until_refuted = self.answers_until_refuted.map(|answers| answers - 1);
-        if self
-            .answers_until_refuted
-            .take_if(|answers| *answers == 0)
-            .is_some()
-            && self.record.agent_verified
-        {
-            self.record.agent_verified = false;
-            // The result was merely old if this process was paused while the peer rebooted.
-            self.request_test();
+        if self.answers_until_refuted == Some(0) {
+            self.answers_until_refuted = None;
+            if self.record.agent_verified {
+                self.record.agent_verified = false;
+                // The result was merely old if this process was paused while the peer rebooted.
+                self.request_test();
+            }
         }
+
         if self.answers_until_test == 0 {
             self.answers_until_test = TEST_PERIOD;
             self.agent_task = Some(AgentTask::Test);
@@ -209,8 +213,9 @@ impl PowerFencing {
         if doubted_result.is_some() || running_test.is_some() {
             self.request_test();
         }
-        if !is_useful {
-            self.agent_task.take_if(|task| *task == AgentTask::PowerOff);
+
+        if !is_useful && self.agent_task == Some(AgentTask::PowerOff) {
+            self.agent_task = None;
         }
 
         self.missed = self.missed.saturating_add(1);
@@ -245,10 +250,11 @@ impl PowerFencing {
             // The next answer may have been sent before the peer lost its power.
             (Some(AgentTask::Test), Some(Power::Off)) => self.answers_until_refuted = Some(2),
             (Some(AgentTask::Query | AgentTask::PowerOff), Some(Power::Off)) => {
-                self.record.stage = Stage::PeerOff
+                self.record.stage = Stage::PeerOff;
             }
             (Some(AgentTask::Query | AgentTask::PowerOff), _) => {
-                (self.missed, self.answers_until_test) = (0, 0)
+                self.missed = 0;
+                self.answers_until_test = 0;
             }
             (Some(AgentTask::Test), None) | (None, _) => {}
         }

@@ -62,6 +62,7 @@ impl RecordFile {
         if RECORD.version_at(previous) == RECORD.version_at(level) {
             return Ok(());
         }
+
         self.write(self.read()?.as_ref())
     }
 
@@ -83,19 +84,30 @@ impl RecordFile {
     /// The old record could not be removed.
     pub fn write(&self, record: Option<&LeaseRecord>) -> io::Result<()> {
         let Some(record) = record else {
-            return match fs::remove_file(&self.path) {
-                Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-                Ok(()) | Err(_) => Ok(()),
-            };
+            return self.remove();
         };
+
         let temporary = self.path.with_extension("new");
-        fs::write(&temporary, RECORD.encode(self.level, record))
-            .and_then(|()| fs::rename(&temporary, &self.path))
-            .or_else(|error| {
-                let path = self.path.display();
-                tracing::warn!(%path, %error, "cannot write the lease record: a restart will cause a failover");
-                self.write(None)
-            })
+        let result = fs::write(&temporary, RECORD.encode(self.level, record))
+            .and_then(|()| fs::rename(&temporary, &self.path));
+        if let Err(error) = result {
+            let path = self.path.display();
+            tracing::warn!(
+                %path,
+                %error,
+                "cannot write the lease record: a restart will cause a failover"
+            );
+            return self.remove();
+        }
+
+        Ok(())
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        match fs::remove_file(&self.path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            Ok(()) | Err(_) => Ok(()),
+        }
     }
 }
 

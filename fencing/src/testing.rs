@@ -4,17 +4,18 @@ use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::{ClusterEpoch, ClusterId, Command, NewMember, NodeId, Role};
 use std::net::Ipv4Addr;
 
-/// The commands that create a cluster with one director, and register it as node 1 with incarnation 1.
+/// The commands that create a cluster with one director, and register it as node 1 with
+/// incarnation 1.
 pub fn first_member() -> [Command; 2] {
     let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
-    let (name, rack) = ("lb1".to_owned(), String::new());
     let first_member = NewMember {
-        name,
+        name: "lb1".to_owned(),
         role: Role::Director,
-        rack,
+        rack: String::new(),
         address: address.clone(),
         key: [0; 32],
     };
+
     [
         Command::Bootstrap {
             cluster: ClusterId(1),

@@ -63,6 +63,7 @@ impl Beacon {
         let flags = flag(self.has_mandate, Self::HAS_MANDATE)
             | flag(self.is_sole_voter, Self::IS_SOLE_VOTER)
             | flag(self.has_lower_id, Self::HAS_LOWER_ID);
+
         [a, b, c, d, Self::MARKER | flags, self.epoch]
     }
 
@@ -75,6 +76,7 @@ impl Beacon {
             is_sole_voter: flags & Self::IS_SOLE_VOTER != 0,
             has_lower_id: flags & Self::HAS_LOWER_ID != 0,
         };
+
         (beacon.encode(cluster) == bytes).then_some(beacon)
     }
 }
@@ -182,6 +184,7 @@ impl TieBreaker {
             next_ping: now,
             next_idle_probe: now,
         };
+
         // The log may have reached the epoch that a stored mandate is waiting for.
         tie_breaker.set_conditions(conditions);
         tie_breaker
@@ -190,10 +193,12 @@ impl TieBreaker {
     /// Call this before each [`Self::poll`], and when the epoch has changed.
     pub fn set_conditions(&mut self, conditions: Conditions) {
         self.conditions = conditions;
-        if let Some(mandate) = &mut self.mandate {
-            mandate
-                .pending_epoch
-                .take_if(|pending| !pending.supersedes(conditions.epoch));
+
+        if let Some(mandate) = &mut self.mandate
+            && let Some(pending) = mandate.pending_epoch
+            && !pending.supersedes(conditions.epoch)
+        {
+            mandate.pending_epoch = None;
         }
     }
 
@@ -213,11 +218,10 @@ impl TieBreaker {
 
     /// The current state.
     pub fn status(&self, now: LeaseInstant) -> Status {
-        let is_recent = |time| now.since(time) < SILENCE_TIMEOUT;
-        let stage = match self
+        let mandate = self
             .serving_mandate()
-            .filter(|mandate| !self.has_lapsed(now, *mandate))
-        {
+            .filter(|mandate| !self.has_lapsed(now, *mandate));
+        let stage = match mandate {
             Some(Mandate {
                 pending_epoch: Some(epoch),
                 ..
@@ -226,6 +230,8 @@ impl TieBreaker {
             Some(_) => Stage::Alone,
             None => Stage::Waiting,
         };
+
+        let is_recent = |time| now.since(time) < SILENCE_TIMEOUT;
         Status {
             stage,
             is_answering: is_recent(self.answered_at.unwrap_or(self.started_at)),
@@ -243,6 +249,7 @@ impl TieBreaker {
         if !now.reached(self.next_round) {
             return Round::default();
         }
+
         self.next_round = now + PROBE_INTERVAL;
         self.expire(now);
 
@@ -263,12 +270,15 @@ impl TieBreaker {
             self.waiting_since = None;
         }
 
-        let probe = beacon
-            .map(Probe::Beacon)
-            .or(now.reached(self.next_idle_probe).then_some(Probe::Idle));
+        let probe = match beacon {
+            Some(beacon) => Some(Probe::Beacon(beacon)),
+            None if now.reached(self.next_idle_probe) => Some(Probe::Idle),
+            None => None,
+        };
         if probe.is_some() {
             self.next_idle_probe = now + IDLE_PROBE_INTERVAL;
         }
+
         Round {
             ping,
             probe,
@@ -302,6 +312,7 @@ impl TieBreaker {
             .map_or(sent_at, |previous| previous.later(sent_at));
         self.confirmed_by_peer_at = Some(confirmed_at);
         self.is_yielding = false;
+
         self.mandate.get_or_insert(Mandate {
             confirmed_at,
             pending_epoch: None,
@@ -312,18 +323,20 @@ impl TieBreaker {
     /// Handles any other message from the peer, its VRRP advertisement, or its answer for a VIP, as
     /// of `time`.
     pub fn on_peer_sign(&mut self, time: LeaseInstant) {
-        self.peer_sign_at = Some(
-            self.peer_sign_at
-                .map_or(time, |previous| previous.later(time)),
-        );
+        let latest = self
+            .peer_sign_at
+            .map_or(time, |previous| previous.later(time));
+        self.peer_sign_at = Some(latest);
         self.waiting_since = self.waiting_since.map(|since| since.later(time));
     }
 
     /// Handles a beacon from the peer.
     pub fn on_beacon(&mut self, now: LeaseInstant, peer: Beacon) {
         self.expire(now);
+
         let Some(own) = self.own_beacon() else {
-            return self.on_peer_sign(now);
+            self.on_peer_sign(now);
+            return;
         };
         if peer < own && self.conditions.can_serve {
             return;
@@ -337,6 +350,7 @@ impl TieBreaker {
     /// before `arrived_after`.
     pub fn on_answer(&mut self, now: LeaseInstant, arrived_after: LeaseInstant) {
         self.expire(now);
+
         let previous = self.answered_at.replace(now);
         if previous.is_none_or(|previous| now.reached(previous + MANDATE_DURATION)) {
             self.waiting_since = None;
@@ -345,6 +359,7 @@ impl TieBreaker {
         let Some((beacon, sent_at)) = self.beacon else {
             return;
         };
+
         let confirmed_at = sent_at.earlier(arrived_after);
         if self.serving_mandate().is_some() {
             if !self.is_yielding {
@@ -390,8 +405,11 @@ impl TieBreaker {
 
     /// The mandate, unless the node needs its peer's vote to make use of it.
     fn serving_mandate(&self) -> Option<Mandate> {
-        self.mandate
-            .filter(|_| self.conditions.is_sole_voter || self.is_taking_over())
+        if self.conditions.is_sole_voter || self.is_taking_over() {
+            self.mandate
+        } else {
+            None
+        }
     }
 
     fn is_taking_over(&self) -> bool {
@@ -417,6 +435,7 @@ impl TieBreaker {
         if self.is_yielding || !(has_mandate || can_serve) {
             return None;
         }
+
         Some(Beacon {
             has_mandate,
             epoch: epoch.counter.to_le_bytes()[0],

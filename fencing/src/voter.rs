@@ -124,13 +124,12 @@ impl Voter {
             }
             Event::PromisesUntil(deadline) => self.promises_until = deadline,
             Event::Received(from, message) => {
-                return self
-                    .reply(now, from, message)
-                    .map(Action::Reply)
-                    .into_iter()
-                    .collect();
+                if let Some(reply) = self.reply(now, from, message) {
+                    return vec![Action::Reply(reply)];
+                }
             }
         }
+
         Vec::new()
     }
 
@@ -144,6 +143,7 @@ impl Voter {
         let last = tracked.promised_at.map_or(tracked_since, |promised_at| {
             promised_at.later(tracked_since)
         });
+
         Some(SessionActivity {
             idle_time: now.since(last),
             renewal_age: tracked
@@ -209,11 +209,13 @@ impl Voter {
             | Command::Drain { .. }
             | Command::Remove { .. } => return,
         };
+
         self.pending_ends.insert(index, end);
     }
 
     fn apply(&mut self, now: LeaseInstant, index: u64, state: &State, membership: &Membership) {
         self.has_tie_breaker = state.active_tie_breaker().is_some();
+
         self.sessions
             .retain(|sid, _| state.sessions.contains_key(sid));
         for (sid, session) in &state.sessions {
@@ -227,13 +229,17 @@ impl Voter {
             });
             tracked.fenced = session.fenced;
         }
+
         self.pending_ends.retain(|at, _| *at > index);
+
         // This also drops uncommitted memberships that a snapshot has replaced.
         self.memberships.retain(|appended| appended.index > index);
         self.memberships.insert(0, membership.clone());
-        match self.votes_in(membership) {
-            true => self.voting_since = self.voting_since.or(Some(now)),
-            false => self.voting_since = None,
+
+        if self.votes_in(membership) {
+            self.voting_since.get_or_insert(now);
+        } else {
+            self.voting_since = None;
         }
     }
 
@@ -245,9 +251,10 @@ impl Voter {
         match message {
             Message::Renew(renew) => self.promise(now, from, renew).map(Message::Ack),
             Message::SessionQuery(SessionQuery { sid, round }) => {
-                self.memberships
-                    .last()
-                    .filter(|membership| self.votes_in(membership))?;
+                if !self.votes_in(self.memberships.last()?) {
+                    return None;
+                }
+
                 let activity = self.activity(now, *sid)?;
                 Some(Message::SessionReport(SessionReport {
                     sid: *sid,
@@ -268,10 +275,12 @@ impl Voter {
         if self.has_tie_breaker && now.reached(self.promises_until) {
             return None;
         }
-        let membership = self
-            .memberships
-            .last()
-            .filter(|membership| self.votes_in(membership))?;
+
+        let membership = self.memberships.last()?;
+        if !self.votes_in(membership) {
+            return None;
+        }
+
         let tracked = self.sessions.get_mut(&renew.sid)?;
         let is_ending = self
             .pending_ends
@@ -280,8 +289,10 @@ impl Voter {
         if tracked.node != from || tracked.fenced.is_some() || is_ending {
             return None;
         }
+
         tracked.promised_at = Some(now);
         tracked.acted_index = tracked.acted_index.max(renew.acted_index);
+
         let membership = Membership {
             learners: Default::default(),
             ..membership.clone()

@@ -58,13 +58,13 @@ impl LeaseInstant {
     /// The result is not [`Self::reached`] yet, even if a suspend has moved one clock past the
     /// timer.
     pub(crate) fn next_expiry(self, timers: impl IntoIterator<Item = Self>) -> Option<Self> {
-        Some(
-            self + timers
-                .into_iter()
-                .map(|timer| self.wait_time(timer))
-                .filter(|wait| !wait.is_zero())
-                .min()?,
-        )
+        let shortest_wait = timers
+            .into_iter()
+            .map(|timer| self.wait_time(timer))
+            .filter(|wait| !wait.is_zero())
+            .min()?;
+
+        Some(self + shortest_wait)
     }
 
     /// The maximum of each clock.
@@ -83,7 +83,9 @@ impl LeaseInstant {
             .as_nanos()
             .checked_rem(step.as_nanos())
             .unwrap_or_default();
+
         let excess = Duration::from_nanos(u64::try_from(excess).unwrap_or_default());
+
         Self {
             with_suspend: self.with_suspend.saturating_sub(excess),
             raw: self.raw - excess,
@@ -117,8 +119,10 @@ impl Add<Duration> for LeaseInstant {
 pub fn promise_duration(ttl: Duration, close_delay: Duration) -> Duration {
     let million = 1_000_000u128;
     let drift = u128::from(MAX_DRIFT_PPM);
+
     let longest_lease = (ttl.as_nanos() * million).div_ceil(million - drift);
     let nanos = ((longest_lease + close_delay.as_nanos()) * (million + drift)).div_ceil(million);
+
     Duration::from_micros(u64::try_from(nanos.div_ceil(1000)).unwrap_or(u64::MAX))
 }
 

@@ -21,17 +21,33 @@ impl LeaseInstant {
 /// NTP slews `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC` equally, so their difference is the time spent
 /// in suspend.
 fn suspended_time() -> Duration {
-    let mut fastest = (Duration::MAX, Duration::ZERO);
+    let mut fastest = Measurement {
+        read_time: Duration::MAX,
+        suspended: Duration::ZERO,
+    };
     for _ in 0..MAX_ATTEMPTS {
         let boottime = read(ClockId::Boottime);
         let monotonic = read(ClockId::Monotonic);
         let read_time = read(ClockId::Boottime).saturating_sub(boottime);
-        fastest = fastest.min((read_time, boottime.saturating_sub(monotonic)));
+
+        let suspended = boottime.saturating_sub(monotonic);
+        fastest = fastest.min(Measurement {
+            read_time,
+            suspended,
+        });
         if read_time <= MAX_READ_TIME {
             break;
         }
     }
-    fastest.1
+
+    fastest.suspended
+}
+
+/// Ordered by `read_time` first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Measurement {
+    read_time: Duration,
+    suspended: Duration,
 }
 
 fn read(clock: ClockId) -> Duration {

@@ -44,20 +44,22 @@ impl AdvertisementLog {
         family: Family,
         elements: &[Vec<SetElementAttribute>],
     ) {
-        let parsed = elements
-            .iter()
-            .filter_map(|element| parse_element(family, element));
-        self.expiry_times
-            .extend(parsed.map(|(advertisement, remaining)| (advertisement, now + remaining)));
+        for element in elements {
+            if let Some((advertisement, remaining)) = parse_element(family, element) {
+                self.expiry_times.insert(advertisement, now + remaining);
+            }
+        }
+
         self.expiry_times.retain(|_, expiry| !now.reached(*expiry));
     }
 
     pub(super) fn list(&self, now: LeaseInstant) -> Vec<ObservedAdvertisement> {
-        let ages = self
-            .expiry_times
+        self.expiry_times
             .iter()
-            .map(|(key, expiry)| (key, RETENTION.saturating_sub(now.until(*expiry))));
-        ages.map(|(key, age)| ObservedAdvertisement { age, ..key.clone() })
+            .map(|(key, expiry)| ObservedAdvertisement {
+                age: RETENTION.saturating_sub(now.until(*expiry)),
+                ..key.clone()
+            })
             .collect()
     }
 }
@@ -67,7 +69,8 @@ fn parse_element(
     family: Family,
     element: &[SetElementAttribute],
 ) -> Option<(ObservedAdvertisement, Duration)> {
-    let (mut key, mut remaining) = (None, None);
+    let mut key = None;
+    let mut remaining = None;
     for attribute in element {
         if let SetElementAttribute::Key(DataAttribute::Value(bytes)) = attribute {
             key = Some(bytes);
@@ -75,18 +78,17 @@ fn parse_element(
             remaining = Some(Duration::from_millis(*millis).min(RETENTION));
         }
     }
+
     let (name, &[vrid, priority, ..]) = key?.split_at_checked(IFNAMSIZ)? else {
         return None;
     };
-    let device = device_name(name)?;
-    Some((
-        ObservedAdvertisement {
-            device,
-            family,
-            vrid,
-            priority,
-            age: Duration::ZERO,
-        },
-        remaining?,
-    ))
+    let advertisement = ObservedAdvertisement {
+        device: device_name(name)?,
+        family,
+        vrid,
+        priority,
+        age: Duration::ZERO,
+    };
+
+    Some((advertisement, remaining?))
 }

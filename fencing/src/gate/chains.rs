@@ -127,6 +127,7 @@ pub(super) fn chains(table: Table, features: KernelFeatures, usage: &Usage) -> V
         .iter()
         .map(|field| field.fence_chain(table))
         .collect();
+
     match table {
         Table::Arp => chains.extend(arp_base_chains()),
         Table::Inet => {
@@ -141,12 +142,13 @@ pub(super) fn chains(table: Table, features: KernelFeatures, usage: &Usage) -> V
         }
         Table::Netdev => chains.extend(announcement_chains()),
     }
+
     let failing = usage.failing_lookups(table);
     for chain in &mut chains {
-        chain
-            .rules
-            .retain(|rule| !rule.iter().any(|expression| failing.contains(expression)));
+        let can_match = |rule: &Rule| !rule.iter().any(|expression| failing.contains(expression));
+        chain.rules.retain(can_match);
     }
+
     chains
 }
 
@@ -198,6 +200,7 @@ impl Field {
                 Rule::new()
             }
         };
+
         match self {
             Self::InputDevice => meta(MetaKey::Iifname),
             Self::OutputDevice => meta(MetaKey::Oifname),
@@ -239,18 +242,19 @@ impl Field {
             ]],
             Self::OutputDevice | Self::ArpSender | Self::ArpTarget => Vec::new(),
         };
+
         rules.push(rule![
             self.load(table),
             is_not_in(self.set(Scope::Held).name()),
             drop_packet()
         ]);
         rules.push(jump(LEASE));
+
         // Accept_Mode false still permits neighbour discovery (RFC 9568 section 6.1).
         if self == Self::Destination(Family::V6) {
-            rules.extend(
-                [SOLICITATION, ADVERTISEMENT]
-                    .map(|kind| rule![has_icmpv6_type(kind), leave_chain()]),
-            );
+            for kind in [SOLICITATION, ADVERTISEMENT] {
+                rules.push(rule![has_icmpv6_type(kind), leave_chain()]);
+            }
         }
         if let Self::Destination(family) = self {
             rules.push(rule![
@@ -259,6 +263,7 @@ impl Field {
                 drop_packet()
             ]);
         }
+
         regular(self.chain_name(), rules)
     }
 }
@@ -294,6 +299,7 @@ fn arp_base_chains() -> [Chain; 2] {
     const INPUT: u32 = 0;
     const OUTPUT: u32 = 1;
     const REQUEST: [u8; 2] = [0, 1];
+
     let table = Table::Arp;
     // A request from a VIP is the holder's announcement, and must update this host's cache.
     let from_client = rule![
@@ -306,27 +312,26 @@ fn arp_base_chains() -> [Chain; 2] {
         from_client,
         Field::ArpTarget.fence(table)
     ];
+    let output = vec![
+        Field::OutputDevice.fence(table),
+        Field::ArpSender.fence(table),
+    ];
+
     [
         base("input", INPUT, FIRST, vec![requests]),
-        base(
-            "output",
-            OUTPUT,
-            LAST,
-            vec![
-                Field::OutputDevice.fence(table),
-                Field::ArpSender.fence(table),
-            ],
-        ),
+        base("output", OUTPUT, LAST, output),
     ]
 }
 
 fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
     use Family::{V4, V6};
+
     const PREROUTING: u32 = 0;
     const INPUT: u32 = 1;
     const FORWARD: u32 = 2;
     const OUTPUT: u32 = 3;
     const POSTROUTING: u32 = 4;
+
     let table = Table::Inet;
     let tag_destination = |family| {
         rule![
@@ -353,6 +358,8 @@ fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
         tag_destination(V4),
         tag_destination(V6),
     ];
+    let prerouting_end = vec![verify_destination()];
+
     let mut input = vec![
         rule![
             is_family(table, V6),
@@ -365,6 +372,9 @@ fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
     input.extend(fence_services());
     // IPVS forwards from this hook.
     input.extend([tag_source(V4), tag_source(V6)]);
+
+    let forward = vec![tag_source(V4), tag_source(V6)];
+
     let output = vec![
         // A packet that is already tagged has been redirected by IPVS. With a running daemon that
         // is a synchronized connection of the holder. Otherwise it may be a stale service.
@@ -375,9 +385,14 @@ fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
         rule![is_from_mesh(V4), jump(TAG_MESH)],
         rule![is_from_mesh(V6), jump(TAG_MESH)],
     ];
-    let mut output_end = Vec::from_iter(record_adverts().into_iter().filter(|_| guard_mode));
+
+    let mut output_end = Vec::new();
+    if guard_mode {
+        output_end.extend(record_adverts());
+    }
     output_end.push(verify_destination());
     output_end.extend(fence_announcements(table));
+
     let postrouting = vec![
         Field::OutputDevice.fence(table),
         rule![has_tag(SOURCE_TAG), jump(VERIFY_SOURCE)],
@@ -385,22 +400,13 @@ fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
         Field::Source(V4).fence(table),
         Field::Source(V6).fence(table),
     ];
+
     [
         base("prerouting", PREROUTING, FIRST, prerouting),
         base("before_dnat", PREROUTING, BEFORE_DNAT, retag),
-        base(
-            "prerouting_end",
-            PREROUTING,
-            LAST,
-            vec![verify_destination()],
-        ),
+        base("prerouting_end", PREROUTING, LAST, prerouting_end),
         base("input", INPUT, BEFORE_IPVS, input),
-        base(
-            "forward",
-            FORWARD,
-            FIRST,
-            vec![tag_source(V4), tag_source(V6)],
-        ),
+        base("forward", FORWARD, FIRST, forward),
         base("output", OUTPUT, FIRST, output),
         base("local_clients", OUTPUT, BEFORE_LOCAL_IPVS, fence_services()),
         base("output_end", OUTPUT, LAST, output_end),
@@ -417,6 +423,7 @@ fn fence_services() -> Vec<Rule> {
         is_in(Set::ServiceMarks.name()),
         jump(LEASE)
     ]];
+
     for family in Family::ALL {
         let key = || {
             rule![
@@ -436,22 +443,25 @@ fn fence_services() -> Vec<Rule> {
             jump(LEASE)
         ]);
     }
+
     rules
 }
 
 /// The chain [`EGRESS`].
 pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
     const HOOK: u32 = 1;
+
     let table = Table::Netdev;
     // The comparison is always true, but loading the key fails for a packet that lacks it.
     let has = |key| rule![meta(key), at_least(&[0; 4])];
-    // A packet with a route has passed the inet table.
-    let mut rules = Vec::from_iter(
-        features
-            .route_match
-            .then(|| rule![has(MetaKey::Rtclassid), leave_chain()]),
-    );
+
+    let mut rules = Vec::new();
+    if features.route_match {
+        // A packet with a route has passed the inet table.
+        rules.push(rule![has(MetaKey::Rtclassid), leave_chain()]);
+    }
     rules.push(Field::OutputDevice.fence(table));
+
     // Frames of guests and of other namespaces have no local socket.
     let senders = [
         Field::ArpSender,
@@ -463,6 +473,7 @@ pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
         .into_iter()
         .chain(fence_announcements(table));
     rules.extend(local.map(|fence| rule![has(MetaKey::SocketUserId), fence]));
+
     base(EGRESS, HOOK, LAST, rules)
 }
 
@@ -496,10 +507,13 @@ fn translation_chains() -> Vec<Chain> {
             store_meta(MetaKey::Priority)
         ]
     };
+
     let mut chains = Vec::new();
-    let (mut verify_destination, mut verify_source) = (Vec::new(), vec![toggle_kind()]);
+    let mut verify_destination = Vec::new();
+    let mut verify_source = vec![toggle_kind()];
     for family in Family::ALL {
-        let (destination, source) = (Field::Destination(family), Field::Source(family));
+        let destination = Field::Destination(family);
+        let source = Field::Source(family);
         let skip_leased =
             |field: Field| rule![field.is(table, Scope::Held), jump(ACCEPT_IF_LEASED)];
         let tag = |field: Field| {
@@ -523,19 +537,21 @@ fn translation_chains() -> Vec<Chain> {
             tag(destination),
         ];
         chains.push(regular(destination_tagger(family), rules));
-        chains.push(regular(
-            source_tagger(family),
-            vec![skip_leased(source), rule![tag(source), toggle_kind()]],
-        ));
+
+        let rules = vec![skip_leased(source), rule![tag(source), toggle_kind()]];
+        chains.push(regular(source_tagger(family), rules));
+
         verify_destination.push(rule![is_unchanged(destination), set_tag(0), leave_chain()]);
         verify_source.push(rule![is_unchanged(source), set_tag(0), accept()]);
     }
+
     verify_destination.push(drop_packet());
     verify_source.push(set_tag(0));
     chains.extend([
         regular(VERIFY_DESTINATION, verify_destination),
         regular(VERIFY_SOURCE, verify_source),
     ]);
+
     chains
 }
 
@@ -555,20 +571,26 @@ fn is_from_mesh(family: Family) -> Rule {
 /// connection tracking. They do not bypass it from the start, because a stateful output firewall
 /// may reject untracked packets.
 fn mesh_chains(features: KernelFeatures) -> [Chain; 2] {
-    let (mut tag, mut verify) = (Vec::new(), Vec::new());
-    if features.notrack {
-        let (key, flag) = (|| meta(MetaKey::L4Proto), Set::MeshUntracked.name());
-        let translated = |family| Field::Source(family).is(Table::Inet, Scope::Guarded);
-        tag = vec![
-            rule![key(), is_in(flag), notrack(), leave_chain()],
-            set_tag(MESH_TAG),
+    if !features.notrack {
+        return [
+            regular(TAG_MESH, Vec::new()),
+            regular(VERIFY_MESH, Vec::new()),
         ];
-        verify.push(set_tag(0));
-        verify.extend(
-            Family::ALL
-                .map(|family| rule![translated(family), key(), update(flag, None), drop_packet()]),
-        );
     }
+
+    let key = || meta(MetaKey::L4Proto);
+    let flag = Set::MeshUntracked.name();
+    let tag = vec![
+        rule![key(), is_in(flag), notrack(), leave_chain()],
+        set_tag(MESH_TAG),
+    ];
+
+    let mut verify = vec![set_tag(0)];
+    for family in Family::ALL {
+        let translated = Field::Source(family).is(Table::Inet, Scope::Guarded);
+        verify.push(rule![translated, key(), update(flag, None), drop_packet()]);
+    }
+
     [regular(TAG_MESH, tag), regular(VERIFY_MESH, verify)]
 }
 
@@ -602,15 +624,15 @@ fn fence_announcements(table: Table) -> Vec<Rule> {
 fn announcement_chains() -> [Chain; 4] {
     /// The header's length field counts 32-bit words, less two.
     const AH_WORDS: u8 = 4;
+
     let other_ah = [(0, VRRP), (1, AH_WORDS)]
         .map(|(offset, value)| rule![transport(offset, 1), not_equal(&[value]), leave_chain()]);
+    let ah_rules = [other_ah.into(), fence_advert(AH_LENGTH, Family::V4)].concat();
+
     [
         regular(advert_chain(Family::V4), fence_advert(0, Family::V4)),
         regular(advert_chain(Family::V6), fence_advert(0, Family::V6)),
-        regular(
-            ADVERT_AH,
-            [other_ah.into(), fence_advert(AH_LENGTH, Family::V4)].concat(),
-        ),
+        regular(ADVERT_AH, ah_rules),
         regular(ND_TARGET, fence_payload(&transport(8, 16), Set::NdTargets)),
     ]
 }
@@ -618,7 +640,9 @@ fn announcement_chains() -> [Chain; 4] {
 /// Fences an advertisement that starts `offset` bytes after the IP header. Priority 0 passes: it
 /// releases the VIP.
 fn fence_advert(offset: u32, family: Family) -> Vec<Rule> {
-    let (vrid, priority) = (transport(offset + 1, 1), transport(offset + 2, 1));
+    let vrid = transport(offset + 1, 1);
+    let priority = transport(offset + 2, 1);
+
     let mut rules = vec![rule![priority, equal(&[0]), leave_chain()]];
     rules.extend(fence_payload(&vrid, |scope| Set::Vrids(scope, family)));
     rules
@@ -627,7 +651,9 @@ fn fence_advert(offset: u32, family: Family) -> Vec<Rule> {
 /// Requires the lease if `key` is guarded. Every rule loads the key, so a fragment without it
 /// passes.
 fn fence_payload(key: &Rule, set: impl Fn(Scope) -> Set) -> Vec<Rule> {
-    let (guarded, held) = (set(Scope::Guarded).name(), set(Scope::Held).name());
+    let guarded = set(Scope::Guarded).name();
+    let held = set(Scope::Held).name();
+
     vec![
         rule![key.clone(), is_not_in(guarded), leave_chain()],
         rule![key.clone(), is_not_in(held), drop_packet()],
@@ -660,5 +686,6 @@ fn record_chain(name: &'static str, offset: u32) -> Chain {
             update(Set::Adverts(family).name(), Some(RETENTION))
         ]
     };
+
     regular(name, Family::ALL.map(record).into())
 }

@@ -41,14 +41,11 @@ impl GateConfig {
 
     /// The interfaces of the egress chain, without duplicates, which the kernel rejects.
     pub(super) fn egress_interfaces(&self) -> Vec<String> {
-        let devices = self
-            .virtual_macs
-            .iter()
-            .filter(|_| !self.guard_mode)
-            .map(|(_, device)| device);
-        BTreeSet::from_iter(self.vrrp_interfaces.iter().chain(devices))
-            .into_iter()
-            .cloned()
-            .collect()
+        let mut names: BTreeSet<_> = self.vrrp_interfaces.iter().collect();
+        if !self.guard_mode {
+            names.extend(self.virtual_macs.iter().map(|(_, device)| device));
+        }
+
+        names.into_iter().cloned().collect()
     }
 }

@@ -19,21 +19,16 @@ use std::net::IpAddr;
 /// # Errors
 /// A netlink request failed. A kernel without connection tracking is not an error.
 pub fn delete_nat_mappings(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
-    let (reader, writer) = (
-        Socket::new(NETLINK_NETFILTER)?,
-        Socket::new(NETLINK_NETFILTER)?,
-    );
-    reader.send(
-        &encode(
-            NetfilterProtoFamily::Unspec,
-            0,
-            ConntrackMessage::Get(Vec::new()),
-            NLM_F_DUMP,
-        ),
-        0,
-    )?;
+    let reader = Socket::new(NETLINK_NETFILTER)?;
+    let writer = Socket::new(NETLINK_NETFILTER)?;
+
+    let query = ConntrackMessage::Get(Vec::new());
+    let query = encode(NetfilterProtoFamily::Unspec, 0, query, NLM_F_DUMP);
+    reader.send(&query, 0)?;
+
     loop {
-        for message in split_messages(&reader.recv_from_full()?.0)? {
+        let (datagram, _) = reader.recv_from_full()?;
+        for message in split_messages(&datagram)? {
             match deserialize(&message)?.payload {
                 NetlinkPayload::InnerMessage(entry) => delete_if_mapped(&writer, entry, vips)?,
                 NetlinkPayload::Error(error) if !is_errno(&error.to_io(), Errno::INVAL) => {
@@ -52,40 +47,48 @@ fn delete_if_mapped(
     vips: &BTreeSet<IpAddr>,
 ) -> io::Result<()> {
     const CTA_ZONE: u16 = 18;
+
     let NetfilterMessageInner::Conntrack(ConntrackMessage::New(mut attributes)) = entry.inner
     else {
         return Ok(());
     };
-    let (mut original, mut reply) = (None, None);
-    for attribute in &attributes {
+    if !maps_vip(&attributes, vips) {
+        return Ok(());
+    }
+
+    attributes
+        .retain(|key| matches!(key, ConntrackAttribute::CtaTupleOrig(_)) || key.kind() == CTA_ZONE);
+    let deletion = ConntrackMessage::Delete(attributes);
+    let deletion = encode(entry.header.family, 0, deletion, NLM_F_ACK);
+
+    match request(socket, &deletion) {
+        // The connection has ended since it was listed.
+        Err(error) if is_errno(&error, Errno::NOENT) => Ok(()),
+        result => result,
+    }
+}
+
+/// Whether a connection has DNAT from one of `vips`, or SNAT to one.
+fn maps_vip(attributes: &[ConntrackAttribute], vips: &BTreeSet<IpAddr>) -> bool {
+    let mut original = None;
+    let mut reply = None;
+    for attribute in attributes {
         if let ConntrackAttribute::CtaTupleOrig(tuple) = attribute {
             original = addresses(tuple);
         } else if let ConntrackAttribute::CtaTupleReply(tuple) = attribute {
             reply = addresses(tuple);
         }
     }
-    let Some(((client, service), (server, client_alias))) = original.zip(reply) else {
-        return Ok(());
+
+    let Some((client, service)) = original else {
+        return false;
     };
+    let Some((server, client_alias)) = reply else {
+        return false;
+    };
+
     let is_mapped = |outside, inside| outside != inside && vips.contains(&outside);
-    if !is_mapped(service, server) && !is_mapped(client_alias, client) {
-        return Ok(());
-    }
-    attributes
-        .retain(|key| matches!(key, ConntrackAttribute::CtaTupleOrig(_)) || key.kind() == CTA_ZONE);
-    match request(
-        socket,
-        &encode(
-            entry.header.family,
-            0,
-            ConntrackMessage::Delete(attributes),
-            NLM_F_ACK,
-        ),
-    ) {
-        // The connection has ended since it was listed.
-        Err(error) if is_errno(&error, Errno::NOENT) => Ok(()),
-        result => result,
-    }
+    is_mapped(service, server) || is_mapped(client_alias, client)
 }
 
 /// The source and destination of a tuple.
@@ -101,6 +104,7 @@ fn addresses(tuple: &[Tuple]) -> Option<(IpAddr, IpAddr)> {
         else {
             return None;
         };
+
         Some((source, destination))
     })
 }

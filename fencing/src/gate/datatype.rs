@@ -51,6 +51,7 @@ impl Datatype {
     fn byte_order(self) -> u32 {
         const HOST: u32 = 1;
         const NETWORK: u32 = 2;
+
         if matches!(self, Self::Mark | Self::Priority | Self::InterfaceName) {
             HOST
         } else {
@@ -63,15 +64,19 @@ impl Datatype {
 /// bytes.
 pub(super) fn key_layout(key: &[Datatype]) -> (u32, u32) {
     const TYPE_BITS: u32 = 6;
-    match key {
-        [only] => (only.id(), only.length()),
-        parts => parts.iter().fold((0, 0), |(id, length), part| {
-            (
-                id << TYPE_BITS | part.id(),
-                length + part.length().next_multiple_of(4),
-            )
-        }),
+
+    if let [only] = key {
+        return (only.id(), only.length());
     }
+
+    let mut id = 0;
+    let mut length = 0;
+    for part in key {
+        id = id << TYPE_BITS | part.id();
+        length += part.length().next_multiple_of(4);
+    }
+
+    (id, length)
 }
 
 /// The user data of a set, or of a map with a `value`.
@@ -79,16 +84,19 @@ pub(super) fn set_user_data(key: &[Datatype], value: Option<Datatype>) -> Vec<u8
     const KEY_BYTE_ORDER: u8 = 0;
     const VALUE_BYTE_ORDER: u8 = 1;
     const KEY_TYPEOF: u8 = 3;
-    let records = [
-        if let [only] = key {
-            Some(number(KEY_BYTE_ORDER, only.byte_order()))
-        } else {
-            None
-        },
-        value.map(|value| number(VALUE_BYTE_ORDER, value.byte_order())),
-        type_expression(key).map(|expression| record(KEY_TYPEOF, &expression)),
-    ];
-    records.into_iter().flatten().flatten().collect()
+
+    let mut data = Vec::new();
+    if let [only] = key {
+        data.extend(number(KEY_BYTE_ORDER, only.byte_order()));
+    }
+    if let Some(value) = value {
+        data.extend(number(VALUE_BYTE_ORDER, value.byte_order()));
+    }
+    if let Some(expression) = type_expression(key) {
+        data.extend(record(KEY_TYPEOF, &expression));
+    }
+
+    data
 }
 
 /// Raw bytes have no type name. nft declares such a key by an example expression, as in
@@ -99,25 +107,25 @@ fn type_expression(key: &[Datatype]) -> Option<Vec<u8>> {
     const EXPR_CONCAT: u32 = 13;
     const NFT_META_OIFNAME: u32 = 7;
     const PROTO_BASE_TRANSPORT_HDR: u32 = 3;
+
     let expression =
         |kind, fields: &[Vec<u8>]| [number(0, kind), record(1, &fields.concat())].concat();
+
     match *key {
         [Datatype::Raw { offset, length }] => {
             // No protocol, no named field, then the base, offset and length in bits.
-            let fields = (0..).zip([0, 0, PROTO_BASE_TRANSPORT_HDR, offset * 8, length * 8]);
-            Some(expression(
-                EXPR_PAYLOAD,
-                &fields
-                    .map(|(kind, value)| number(kind, value))
-                    .collect::<Vec<_>>(),
-            ))
+            let values = [0, 0, PROTO_BASE_TRANSPORT_HDR, offset * 8, length * 8];
+            let fields: Vec<_> = (0..)
+                .zip(values)
+                .map(|(kind, value)| number(kind, value))
+                .collect();
+            Some(expression(EXPR_PAYLOAD, &fields))
         }
         [Datatype::InterfaceName, raw] => {
             let name = expression(EXPR_META, &[number(0, NFT_META_OIFNAME)]);
-            Some(expression(
-                EXPR_CONCAT,
-                &[record(0, &name), record(1, &type_expression(&[raw])?)],
-            ))
+            let bytes = type_expression(&[raw])?;
+            let parts = [record(0, &name), record(1, &bytes)];
+            Some(expression(EXPR_CONCAT, &parts))
         }
         _ => None,
     }
@@ -129,5 +137,6 @@ fn number(kind: u8, value: u32) -> Vec<u8> {
 
 /// One type-length-value record of user data. `value` has at most 255 bytes.
 pub(super) fn record(kind: u8, value: &[u8]) -> Vec<u8> {
-    [&[kind, u8::try_from(value.len()).unwrap_or(u8::MAX)], value].concat()
+    let length = u8::try_from(value.len()).unwrap_or(u8::MAX);
+    [&[kind, length], value].concat()
 }

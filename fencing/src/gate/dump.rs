@@ -29,6 +29,7 @@ pub(super) fn table_info(socket: &mut NftSocket, table: Table) -> io::Result<Opt
     let query = NfTablesMessage::GetTable(TableMessage {
         attributes: Vec::new(),
     });
+
     for reply in socket.dump(table.family(), &query)? {
         let NfTablesMessage::NewTable(TableMessage { attributes }) = reply else {
             continue;
@@ -36,23 +37,30 @@ pub(super) fn table_info(socket: &mut NftSocket, table: Table) -> io::Result<Opt
         if !attributes.contains(&TableAttribute::Name(TABLE_NAME.into())) {
             continue;
         }
-        let mut info = TableInfo {
-            id: None,
-            persistent: false,
-            owner: None,
-        };
-        for attribute in attributes {
-            if let TableAttribute::UserData(bytes) = &attribute {
-                info.id = requests::gate_id(bytes);
-            } else if let TableAttribute::Flags(flags) = attribute {
-                info.persistent = flags.contains(TableFlags::Persisent);
-            } else if let TableAttribute::Owner(port) = attribute {
-                info.owner = Some(port);
-            }
-        }
-        return Ok(Some(info));
+
+        return Ok(Some(parse_table(attributes)));
     }
+
     Ok(None)
+}
+
+fn parse_table(attributes: Vec<TableAttribute>) -> TableInfo {
+    let mut info = TableInfo {
+        id: None,
+        persistent: false,
+        owner: None,
+    };
+    for attribute in attributes {
+        if let TableAttribute::UserData(bytes) = &attribute {
+            info.id = requests::gate_id(bytes);
+        } else if let TableAttribute::Flags(flags) = attribute {
+            info.persistent = flags.contains(TableFlags::Persisent);
+        } else if let TableAttribute::Owner(port) = attribute {
+            info.owner = Some(port);
+        }
+    }
+
+    info
 }
 
 /// The requests that delete all existing tables of the gate.
@@ -63,6 +71,7 @@ pub(super) fn table_deletions(socket: &mut NftSocket) -> io::Result<Vec<Request>
             requests.push(requests::delete_table(table));
         }
     }
+
     Ok(requests)
 }
 
@@ -84,14 +93,13 @@ pub(super) fn egress_deletion(socket: &mut NftSocket) -> io::Result<Vec<Request>
             .iter()
             .all(|attribute| chain.attributes.contains(attribute))
     };
-    let exists = socket
-        .dump(Table::Netdev.family(), &query)?
-        .iter()
-        .any(is_egress);
-    Ok(exists
-        .then(|| requests::delete_chain(Table::Netdev, EGRESS))
-        .into_iter()
-        .collect())
+
+    let chains = socket.dump(Table::Netdev.family(), &query)?;
+    if !chains.iter().any(is_egress) {
+        return Ok(Vec::new());
+    }
+
+    Ok(vec![requests::delete_chain(Table::Netdev, EGRESS)])
 }
 
 /// The configured interfaces that this kernel can attach the egress chain to.
@@ -110,10 +118,11 @@ pub(super) fn egress_interfaces(
 pub(super) fn is_lease_chain_intact(socket: &mut NftSocket, table: Table) -> io::Result<bool> {
     let rules = rules(socket, table, Some(LEASE))?;
     let drop_all = RuleAttribute::Expressions(drop_packet().into_iter().map(Into::into).collect());
-    Ok(rules.len() <= 2
-        && rules
-            .last()
-            .is_some_and(|rule| rule.attributes.contains(&drop_all)))
+    let ends_with_drop = rules
+        .last()
+        .is_some_and(|rule| rule.attributes.contains(&drop_all));
+
+    Ok(rules.len() <= 2 && ends_with_drop)
 }
 
 fn rules(
@@ -122,19 +131,19 @@ fn rules(
     chain: Option<&str>,
 ) -> io::Result<Vec<RuleMessage>> {
     let mut attributes = vec![RuleAttribute::Table(TABLE_NAME.into())];
-    attributes.extend(chain.map(|chain| RuleAttribute::Chain(chain.into())));
-    let replies = socket.dump(
-        table.family(),
-        &NfTablesMessage::GetRule(RuleMessage { attributes }),
-    )?;
-    let into_rule = |reply| {
+    if let Some(chain) = chain {
+        attributes.push(RuleAttribute::Chain(chain.into()));
+    }
+    let query = NfTablesMessage::GetRule(RuleMessage { attributes });
+
+    let mut rules = Vec::new();
+    for reply in socket.dump(table.family(), &query)? {
         if let NfTablesMessage::NewRule(rule) = reply {
-            Some(rule)
-        } else {
-            None
+            rules.push(rule);
         }
-    };
-    Ok(replies.into_iter().filter_map(into_rule).collect())
+    }
+
+    Ok(rules)
 }
 
 /// Whether the tables contain `elements`, and `expected_rules` rules when counted as if the gate
@@ -150,27 +159,29 @@ pub(super) fn is_intact(
             .iter()
             .any(|chain| rule.attributes.contains(chain))
     };
+
     let mut rule_count = 0;
     for table in Table::ALL {
-        if table_info(socket, table)?.is_none_or(|info| info.id.is_none())
-            || !is_lease_chain_intact(socket, table)?
-        {
+        let has_id = table_info(socket, table)?.is_some_and(|info| info.id.is_some());
+        if !has_id || !is_lease_chain_intact(socket, table)? {
             return Ok(false);
         }
-        rule_count += 1 + rules(socket, table, None)?
-            .iter()
-            .filter(|rule| !is_lease_rule(rule))
-            .count();
+
+        // The lease chains of a disarmed gate have one rule per table.
+        let rules = rules(socket, table, None)?;
+        rule_count += 1 + rules.iter().filter(|rule| !is_lease_rule(rule)).count();
     }
     if rule_count != expected_rules {
         return Ok(false);
     }
+
     // The sets exist, because the kernel does not delete a set that a rule refers to.
-    for (table, set, expected) in sets::in_tables(elements) {
-        if members(socket, table, set)? != *expected {
+    for expected in sets::in_tables(elements) {
+        if members(socket, expected.table, expected.set)? != *expected.members {
             return Ok(false);
         }
     }
+
     Ok(true)
 }
 
@@ -182,6 +193,7 @@ pub(super) fn resources(socket: &mut NftSocket, scope: Scope) -> io::Result<Reso
         resources
             .vrids
             .extend(vrids.iter().filter_map(|key| Some((family, *key.first()?))));
+
         let address = |key: &Vec<u8>| match family {
             Family::V4 => <[u8; 4]>::try_from(&key[..]).ok().map(IpAddr::from),
             Family::V6 => <[u8; 16]>::try_from(&key[..]).ok().map(IpAddr::from),
@@ -189,10 +201,10 @@ pub(super) fn resources(socket: &mut NftSocket, scope: Scope) -> io::Result<Reso
         let keys = members(socket, Table::Inet, Set::Addresses(scope, family))?;
         resources.addresses.extend(keys.iter().filter_map(address));
     }
-    resources.devices = members(socket, Table::Inet, Set::Devices(scope))?
-        .iter()
-        .filter_map(|key| device_name(key))
-        .collect();
+
+    let devices = members(socket, Table::Inet, Set::Devices(scope))?;
+    resources.devices = devices.iter().filter_map(|key| device_name(key)).collect();
+
     Ok(resources)
 }
 
@@ -213,10 +225,11 @@ fn members(socket: &mut NftSocket, table: Table, set: Set) -> io::Result<BTreeSe
             Vec::new()
         }
     };
-    Ok(elements(socket, table, set)?
+
+    let members = elements(socket, table, set)?
         .into_iter()
-        .map(|element| element.into_iter().flat_map(bytes).collect())
-        .collect())
+        .map(|element| element.into_iter().flat_map(bytes).collect());
+    Ok(members.collect())
 }
 
 /// The attributes of each element of a set.
@@ -230,9 +243,9 @@ pub(super) fn elements(
         SetElementList::Set(set.name().into()),
     ];
     let query = NfTablesMessage::GetSetElement(SetElementMessage { attributes });
-    Ok(socket
-        .dump_with(table.family(), &query, parse_elements)?
-        .concat())
+
+    let per_message = socket.dump_with(table.family(), &query, parse_elements)?;
+    Ok(per_message.concat())
 }
 
 /// The names of all flowtables in this network namespace. The flows in a flowtable bypass the gate.
@@ -240,30 +253,30 @@ pub(super) fn elements(
 /// # Errors
 /// The ruleset cannot be read.
 pub fn flowtables() -> io::Result<Vec<String>> {
-    const NFTA_FLOWTABLE_NAME: u16 = 2;
     let Some(mut socket) = NftSocket::open_if_supported()? else {
         return Ok(Vec::new());
     };
-    let name = |message| {
-        let NfTablesMessage::NewFlowTable(attributes) = message else {
-            return None;
-        };
-        let name = attributes
-            .iter()
-            .find(|attribute| attribute.kind() == NFTA_FLOWTABLE_NAME)?;
-        let mut bytes = vec![0; name.value_len()];
-        name.emit_value(&mut bytes);
-        Some(
-            String::from_utf8_lossy(&bytes)
-                .trim_end_matches('\0')
-                .to_owned(),
-        )
+
+    let query = NfTablesMessage::GetFlowTable(Vec::new());
+    let messages = socket.dump(NetfilterProtoFamily::Unspec, &query)?;
+    Ok(messages.into_iter().filter_map(flowtable_name).collect())
+}
+
+fn flowtable_name(message: NfTablesMessage) -> Option<String> {
+    const NFTA_FLOWTABLE_NAME: u16 = 2;
+
+    let NfTablesMessage::NewFlowTable(attributes) = message else {
+        return None;
     };
-    let messages = socket.dump(
-        NetfilterProtoFamily::Unspec,
-        &NfTablesMessage::GetFlowTable(Vec::new()),
-    )?;
-    Ok(messages.into_iter().filter_map(name).collect())
+    let attribute = attributes
+        .iter()
+        .find(|attribute| attribute.kind() == NFTA_FLOWTABLE_NAME)?;
+
+    let mut bytes = vec![0; attribute.value_len()];
+    attribute.emit_value(&mut bytes);
+
+    let name = String::from_utf8_lossy(&bytes);
+    Some(name.trim_end_matches('\0').to_owned())
 }
 
 /// Whether source NAT to a VIP has matched a mesh packet, so that the gate exempts the mesh from
@@ -275,6 +288,7 @@ pub fn is_mesh_untracked() -> io::Result<bool> {
     let Some(mut socket) = NftSocket::open_if_supported()? else {
         return Ok(false);
     };
+
     match elements(&mut socket, Table::Inet, Set::MeshUntracked) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         elements => Ok(!elements?.is_empty()),
@@ -286,29 +300,33 @@ pub fn is_mesh_untracked() -> io::Result<bool> {
 /// each element.
 fn parse_elements(message: &[u8]) -> Option<io::Result<Vec<Vec<SetElementAttribute>>>> {
     const NFT_MSG_NEWSETELEM: u16 = NFNL_SUBSYS_NFTABLES << 8 | 12;
-    const NFGENMSG_LENGTH: usize = 4;
-    const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
-    let elements = |message: &NetlinkBuffer<&[u8]>| {
-        let mut elements = Vec::new();
-        for attribute in
-            NlasIterator::new(message.payload().get(NFGENMSG_LENGTH..).unwrap_or_default())
-        {
-            let attribute = attribute?;
-            if attribute.kind() != NFTA_SET_ELEM_LIST_ELEMENTS {
-                continue;
-            }
-            for element in NlasIterator::new(attribute.value()) {
-                if let ListAttribute::Element(element) = ListAttribute::parse(&element?)? {
-                    elements.push(element);
-                }
-            }
-        }
-        Ok(elements)
-    };
+
     match NetlinkBuffer::new_checked(message) {
         Ok(message) if message.message_type() == NFT_MSG_NEWSETELEM => {
-            Some(elements(&message).map_err(|error: DecodeError| io::Error::other(error)))
+            Some(parse_element_list(message.payload()).map_err(io::Error::other))
         }
         Ok(_) | Err(_) => netlink::parse_message(message).map(|result| result.map(|_| Vec::new())),
     }
+}
+
+fn parse_element_list(payload: &[u8]) -> Result<Vec<Vec<SetElementAttribute>>, DecodeError> {
+    const NFGENMSG_LENGTH: usize = 4;
+    const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
+
+    let attributes = payload.get(NFGENMSG_LENGTH..).unwrap_or_default();
+    let mut elements = Vec::new();
+    for attribute in NlasIterator::new(attributes) {
+        let attribute = attribute?;
+        if attribute.kind() != NFTA_SET_ELEM_LIST_ELEMENTS {
+            continue;
+        }
+
+        for element in NlasIterator::new(attribute.value()) {
+            if let ListAttribute::Element(element) = ListAttribute::parse(&element?)? {
+                elements.push(element);
+            }
+        }
+    }
+
+    Ok(elements)
 }

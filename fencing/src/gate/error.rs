@@ -12,7 +12,8 @@ pub(super) const LOCK_GROUP: u16 = 7112;
 pub enum GateError {
     /// Another process holds the lock.
     #[error(
-        "another hamesh director runs in this network namespace: NFLOG group {LOCK_GROUP} is in use"
+        "another hamesh director runs in this network namespace: \
+         NFLOG group {LOCK_GROUP} is in use"
     )]
     Locked,
     /// The kernel does not provide the lock.
@@ -20,8 +21,8 @@ pub enum GateError {
     LockUnavailable(io::Error),
     /// The kernel has no nf_tables, and could not load it as a module.
     #[error(
-        "cannot fence VIPs: this kernel has no nf_tables, which every director needs. Run `modprobe nf_tables`, or \
-         boot a kernel built with CONFIG_NF_TABLES"
+        "cannot fence VIPs: this kernel has no nf_tables, which every director needs. \
+         Run `modprobe nf_tables`, or boot a kernel built with CONFIG_NF_TABLES"
     )]
     NoNfTables,
     /// A process that does not hold the lock owns the tables.

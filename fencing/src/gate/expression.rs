@@ -143,7 +143,9 @@ pub(super) fn wall_time() -> Part {
     const NFTA_BYTEORDER_OP: u16 = 3;
     const NFTA_BYTEORDER_LEN: u16 = 4;
     const NFTA_BYTEORDER_SIZE: u16 = 5;
+
     const HTON: u32 = 1;
+
     let attributes = vec![
         number(NFTA_BYTEORDER_SREG, Register::Reg1.into()),
         number(NFTA_BYTEORDER_DREG, Register::Reg1.into()),
@@ -151,6 +153,7 @@ pub(super) fn wall_time() -> Part {
         number(NFTA_BYTEORDER_LEN, 8),
         number(NFTA_BYTEORDER_SIZE, 8),
     ];
+
     [meta(MetaKey::TimeNs), untyped("byteorder", attributes)].concat()
 }
 
@@ -224,6 +227,7 @@ pub(super) fn update(set: &str, timeout: Option<Duration>) -> Part {
     const NFTA_DYNSET_SREG_KEY: u16 = 4;
     const NFTA_DYNSET_TIMEOUT: u16 = 6;
     const UPDATE: u32 = 1;
+
     let mut attributes = vec![
         DefaultNla::new(NFTA_DYNSET_SET_NAME, format!("{set}\0").into_bytes()),
         number(NFTA_DYNSET_OP, UPDATE),
@@ -236,6 +240,7 @@ pub(super) fn update(set: &str, timeout: Option<Duration>) -> Part {
             milliseconds.to_be_bytes().into(),
         ));
     }
+
     untyped("dynset", attributes)
 }
 

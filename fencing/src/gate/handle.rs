@@ -74,8 +74,11 @@ impl RepairTemplate {
         interfaces: Vec<String>,
         usage: &Usage,
     ) -> Option<Self> {
-        let requests = (!features.persistent)
-            .then(|| requests::create_gate(id, features, &interfaces, usage))?;
+        if features.persistent {
+            return None;
+        }
+
+        let requests = requests::create_gate(id, features, &interfaces, usage);
         Some(Self {
             interfaces,
             usage: usage.clone(),
@@ -100,32 +103,19 @@ impl Gate {
             })?
             .ok_or(GateError::NoNfTables)?;
         let lock = Lock::take()?;
-        let mut tables = Vec::new();
-        let mut is_intact = true;
-        for table in Table::ALL {
-            let info = dump::table_info(&mut socket, table).map_err(read_error)?;
-            if let Some(port) = info.and_then(|info| info.owner) {
-                return Err(GateError::Owned(port));
-            }
-            is_intact &= dump::is_lease_chain_intact(&mut socket, table).map_err(read_error)?;
-            is_intact &= info.is_some_and(|info| info.id.is_some());
-            tables.extend(info);
-        }
-        let existing = tables
-            .first()
-            .filter(|first| is_intact && tables.iter().all(|other| other.id == first.id));
+        let existing = find_intact_gate(&mut socket)?;
+
         Ok(LockedRuleset {
             socket,
             lock,
-            existing: existing.copied(),
+            existing,
         })
     }
 
     /// Whether the kernel has nf_tables. Needs `CAP_NET_ADMIN`.
     pub fn is_supported() -> Result<bool, GateError> {
-        Ok(NftSocket::open_if_supported()
-            .map_err(read_error)?
-            .is_some())
+        let socket = NftSocket::open_if_supported().map_err(read_error)?;
+        Ok(socket.is_some())
     }
 
     /// The random identifier that is stored in the gate's tables.
@@ -168,6 +158,7 @@ impl Gate {
                 result => return result,
             }
         }
+
         self.deadline = Some(deadline);
         self.repair()
     }
@@ -182,26 +173,26 @@ impl Gate {
         if let Some(address) = resources.addresses.difference(&guarded.addresses).next() {
             return Err(GateError::Unguarded(*address));
         }
+
         let is_already_held = Resources::of(&self.held, &self.config).contains(&resources);
         let before = self.held.clone();
-        self.held.extend(
-            groups
-                .iter()
-                .filter(|group| !before.contains(group))
-                .cloned(),
-        );
+        let added = groups.iter().filter(|group| !before.contains(group));
+        self.held.extend(added.cloned());
+
         let add = sets::add(&resources.elements(Scope::Held));
         let result = if is_already_held {
             self.commit(&add)
         } else {
             self.commit_change(&add)
         };
-        self.repair_if_rejected(result).inspect_err(|error| {
-            // After any other error the groups may be open, so they must still be released.
-            if matches!(error, GateError::Rejected { .. }) {
-                self.held = before;
-            }
-        })
+
+        let result = self.repair_if_rejected(result);
+        // After any other error the groups may be open, so they must still be released.
+        if matches!(result, Err(GateError::Rejected { .. })) {
+            self.held = before;
+        }
+
+        result
     }
 
     /// Atomically replaces the held groups `before` with `after`. Addresses in both are not
@@ -216,21 +207,24 @@ impl Gate {
     ) -> Result<(), GateError> {
         let kept = self.held.iter().filter(|group| !before.contains(group));
         let held: Vec<_> = kept.chain(after).cloned().collect();
-        let [current, wanted, guarded] =
-            [&self.held, &held, &self.groups].map(|groups| Resources::of(groups, &self.config));
+
+        let current = Resources::of(&self.held, &self.config);
+        let wanted = Resources::of(&held, &self.config);
+        let guarded = Resources::of(&self.groups, &self.config);
         if let Some(address) = wanted.addresses.difference(&guarded.addresses).next() {
             return Err(GateError::Unguarded(*address));
         }
-        let (added, removed) = (wanted.without(&current), current.without(&wanted));
-        let requests = [
-            sets::add(&added.elements(Scope::Held)),
-            sets::remove(&removed.elements(Scope::Held)),
-        ]
-        .concat();
+
+        let added = wanted.without(&current);
+        let removed = current.without(&wanted);
+        let mut requests = sets::add(&added.elements(Scope::Held));
+        requests.extend(sets::remove(&removed.elements(Scope::Held)));
+
         let before = std::mem::replace(&mut self.held, held);
         if requests.is_empty() {
             return Ok(());
         }
+
         let result = self.commit_change(&requests);
         match self.repair_if_rejected(result) {
             // `Late` means that a repair applied the change and left the gate disarmed.
@@ -250,10 +244,12 @@ impl Gate {
             .iter()
             .cloned()
             .partition(|held| groups.iter().any(|group| group.covers(held)));
+
         // Two groups on two interfaces can have the same VRID.
         let resources =
             Resources::of(&released, &self.config).without(&Resources::of(&kept, &self.config));
         let before = std::mem::replace(&mut self.held, kept);
+
         let remove = sets::remove(&resources.elements(Scope::Held));
         let result = self.commit_change(&remove);
         match self.repair_if_rejected(result) {
@@ -269,15 +265,20 @@ impl Gate {
     /// Disarms the gate and releases all groups. After an error they may stay open until the
     /// deadline.
     pub fn close(&mut self) -> Result<(), GateError> {
-        let before = (std::mem::take(&mut self.held), self.deadline.take());
-        let requests = [
-            for_all_tables(requests::disarm),
-            sets::replace(&Resources::default().elements(Scope::Held)),
-        ]
-        .concat();
+        let held_before = std::mem::take(&mut self.held);
+        let deadline_before = self.deadline.take();
+
+        let mut requests = for_all_tables(requests::disarm);
+        requests.extend(sets::replace(&Resources::default().elements(Scope::Held)));
+
         let result = self.commit_change(&requests);
-        self.repair_if_rejected(result)
-            .inspect_err(|_| (self.held, self.deadline) = before)
+        let result = self.repair_if_rejected(result);
+        if result.is_err() {
+            self.held = held_before;
+            self.deadline = deadline_before;
+        }
+
+        result
     }
 
     /// Replaces the guarded groups and the configuration. Held groups that `groups` do not cover
@@ -288,19 +289,24 @@ impl Gate {
         config: &GateConfig,
     ) -> Result<(), GateError> {
         self.attach_egress(config)?;
+
         let held: Vec<_> = self
             .held
             .iter()
             .filter(|held| groups.iter().any(|group| group.covers(held)))
             .cloned()
             .collect();
-        let before = (
-            std::mem::replace(&mut self.groups, groups.to_vec()),
-            std::mem::replace(&mut self.held, held),
-        );
+        let groups_before = std::mem::replace(&mut self.groups, groups.to_vec());
+        let held_before = std::mem::replace(&mut self.held, held);
+
         let elements = sets::group_elements(&self.groups, &self.held, config);
-        self.replace_elements(&elements, requests::rewrite_table)
-            .inspect_err(|_| (self.groups, self.held) = before)
+        let result = self.replace_elements(&elements, requests::rewrite_table);
+        if result.is_err() {
+            self.groups = groups_before;
+            self.held = held_before;
+        }
+
+        result
     }
 
     /// Lets this host be a direct-routing real server for `addresses` without holding them. The
@@ -329,8 +335,13 @@ impl Gate {
     fn set_options(&mut self, elements: Elements) -> Result<(), GateError> {
         let before = self.options.clone();
         self.options.extend(elements.clone());
-        self.replace_elements(&elements, requests::rewrite_rules)
-            .inspect_err(|_| self.options = before)
+
+        let result = self.replace_elements(&elements, requests::rewrite_rules);
+        if result.is_err() {
+            self.options = before;
+        }
+
+        result
     }
 
     /// Replaces the contents of some sets, and adapts the `inet` table to them in the same
@@ -343,12 +354,16 @@ impl Gate {
         let before = self.usage.clone();
         self.usage.guard_mode = self.config.guard_mode;
         self.usage.update(elements);
+
         let mut requests = rewrite(Table::Inet, self.features, &self.usage);
         requests.extend(sets::replace(elements));
+
         let result = self.commit(&requests);
-        let result = self
-            .repair_if_rejected(result)
-            .inspect_err(|_| self.usage = before);
+        let result = self.repair_if_rejected(result);
+        if result.is_err() {
+            self.usage = before;
+        }
+
         self.update_template();
         result
     }
@@ -356,10 +371,8 @@ impl Gate {
     /// Encodes the template again if the interfaces or the usage have changed.
     fn update_template(&mut self) {
         let interfaces = dump::egress_interfaces(&self.socket, &self.config, self.features);
-        if self
-            .template
-            .as_ref()
-            .is_some_and(|old| old.interfaces != interfaces || old.usage != self.usage)
+        if let Some(old) = &self.template
+            && (old.interfaces != interfaces || old.usage != self.usage)
         {
             self.template = RepairTemplate::new(self.id, self.features, interfaces, &self.usage);
         }
@@ -373,6 +386,7 @@ impl Gate {
         if !requests.is_empty() {
             self.commit(&requests)?;
         }
+
         self.config = config.clone();
         self.update_template();
         Ok(())
@@ -401,12 +415,14 @@ impl Gate {
     /// # Errors
     /// As [`Gate::arm`].
     pub fn rearm_wall_clock(&mut self) -> Result<(), GateError> {
-        if self.wall_clock.has_stepped()?
+        let has_stepped = self.wall_clock.has_stepped()?;
+        if has_stepped
             && let Some(deadline) = self.deadline
             && !LeaseInstant::now().reached(deadline)
         {
             return self.arm(deadline);
         }
+
         Ok(())
     }
 
@@ -419,6 +435,7 @@ impl Gate {
                 .map_err(read_error)?;
             self.advertisements.update(now, family, &elements);
         }
+
         Ok(self.advertisements.list(now))
     }
 
@@ -427,10 +444,12 @@ impl Gate {
         let Some(template) = &self.template else {
             return Ok(true);
         };
+
         let generation = self.socket.generation().map_err(read_error)?;
         if self.generation == Some(generation) {
             return Ok(true);
         }
+
         // Most changes concern other tables, and a needless repair would interrupt traffic.
         let rule_count = template
             .requests
@@ -445,6 +464,7 @@ impl Gate {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(read_error(error)),
         }
+
         Ok(true)
     }
 
@@ -459,34 +479,44 @@ impl Gate {
     /// # Errors
     /// As [`Gate::arm`].
     pub fn repair(&mut self) -> Result<(), GateError> {
-        let (id, features) = (self.id, self.features);
         self.update_template();
-        // Deleting a missing table would fail, so each one is created first.
-        let mut requests = for_all_tables(|table| {
-            vec![
-                requests::create_table(table, id, features),
-                requests::delete_table(table),
-            ]
-        });
-        requests.extend(match &self.template {
-            Some(template) => template.requests.clone(),
-            None => {
-                let interfaces = dump::egress_interfaces(&self.socket, &self.config, features);
-                requests::create_gate(id, features, &interfaces, &self.usage)
-            }
-        });
-        requests.extend(sets::add(&self.expected_elements()));
+        let requests = self.repair_requests();
+
         let generation = self.socket.generation().map_err(read_error)?;
         // Arming needs its own transaction, because registering hooks takes longer than
         // `max_arm_latency`.
         self.socket.commit(&requests)?;
         self.generation = Some(next_generation(generation));
+
         match self.deadline {
             Some(deadline) if arm_timeout(LeaseInstant::now(), deadline).is_some() => {
                 self.commit_and_arm(deadline, Vec::new())
             }
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// The transaction that replaces all tables with a disarmed gate.
+    fn repair_requests(&self) -> Vec<Request> {
+        // Deleting a missing table would fail, so each one is created first.
+        let mut requests = for_all_tables(|table| {
+            vec![
+                requests::create_table(table, self.id, self.features),
+                requests::delete_table(table),
+            ]
+        });
+
+        let empty_gate = match &self.template {
+            Some(template) => template.requests.clone(),
+            None => {
+                let interfaces = dump::egress_interfaces(&self.socket, &self.config, self.features);
+                requests::create_gate(self.id, self.features, &interfaces, &self.usage)
+            }
+        };
+        requests.extend(empty_gate);
+        requests.extend(sets::add(&self.expected_elements()));
+
+        requests
     }
 
     /// Deletes the gate's tables. Remove all VIPs first, because nothing fences them afterwards.
@@ -507,16 +537,19 @@ impl Gate {
         // the lease.
         let wall_time = WallClock::now();
         let timeout = arm_timeout(LeaseInstant::now(), deadline).ok_or(GateError::Late)?;
+
         let valid = wall_time.saturating_sub(MAX_BACKWARD_STEP)..wall_time + timeout;
         requests.extend(for_all_tables(|table| {
             requests::arm(table, timeout, valid.clone())
         }));
+
         let result = self.commit_change(&requests);
         if LeaseInstant::now().reached(start + max_arm_latency(start.until(deadline))) {
             self.deadline = None;
             self.commit_change(&for_all_tables(requests::disarm))?;
             return Err(GateError::Late);
         }
+
         result?;
         self.deadline = Some(deadline);
         Ok(())
@@ -542,10 +575,34 @@ impl Gate {
         if requests.is_empty() {
             return Ok(());
         }
+
         let before = self.generation;
         self.commit(requests)?;
         self.generation = before.map(next_generation);
         Ok(())
+    }
+}
+
+/// The first table of the existing gate, if all tables are intact and have the same id.
+fn find_intact_gate(socket: &mut NftSocket) -> Result<Option<TableInfo>, GateError> {
+    let mut tables = Vec::new();
+    let mut is_intact = true;
+    for table in Table::ALL {
+        let info = dump::table_info(socket, table).map_err(read_error)?;
+        if let Some(port) = info.and_then(|info| info.owner) {
+            return Err(GateError::Owned(port));
+        }
+
+        is_intact &= dump::is_lease_chain_intact(socket, table).map_err(read_error)?;
+        is_intact &= info.is_some_and(|info| info.id.is_some());
+        tables.extend(info);
+    }
+
+    match tables.first() {
+        Some(first) if is_intact && tables.iter().all(|other| other.id == first.id) => {
+            Ok(Some(*first))
+        }
+        Some(_) | None => Ok(None),
     }
 }
 
@@ -616,21 +673,16 @@ impl LockedRuleset {
         &mut self,
         groups: &[GroupDefinition],
     ) -> Result<Vec<IpAddr>, GateError> {
-        let stale = self
-            .existing_resources(Scope::Guarded)?
-            .without(&Resources::of(groups, &GateConfig::default()));
+        let guarded = self.existing_resources(Scope::Guarded)?;
+        let stale = guarded.without(&Resources::of(groups, &GateConfig::default()));
         Ok(stale.addresses.into_iter().collect())
     }
 
     /// As [`Self::stale_addresses`], for the virtual MAC devices that `config` lacks.
     pub fn stale_devices(&mut self, config: &GateConfig) -> Result<Vec<String>, GateError> {
+        let guarded = self.existing_resources(Scope::Guarded)?;
         let is_stale = |name: &String| config.virtual_macs.iter().all(|(_, device)| device != name);
-        Ok(self
-            .existing_resources(Scope::Guarded)?
-            .devices
-            .into_iter()
-            .filter(is_stale)
-            .collect())
+        Ok(guarded.devices.into_iter().filter(is_stale).collect())
     }
 
     /// Whether a gate exists and all its held addresses, VRIDs and devices belong to `groups`.
@@ -639,14 +691,19 @@ impl LockedRuleset {
         groups: &[GroupDefinition],
         config: &GateConfig,
     ) -> Result<bool, GateError> {
-        Ok(self.existing.is_some()
-            && Resources::of(groups, config).contains(&self.existing_resources(Scope::Held)?))
+        if self.existing.is_none() {
+            return Ok(false);
+        }
+
+        let held = self.existing_resources(Scope::Held)?;
+        Ok(Resources::of(groups, config).contains(&held))
     }
 
     fn existing_resources(&mut self, scope: Scope) -> Result<Resources, GateError> {
         if self.existing.is_none() {
             return Ok(Resources::default());
         }
+
         dump::resources(&mut self.socket, scope).map_err(read_error)
     }
 
@@ -670,6 +727,7 @@ impl LockedRuleset {
         else {
             return Err(GateError::NotFound);
         };
+
         let current = self.existing_resources(Scope::Held)?;
         let is_held = |group: &&GroupDefinition| {
             current.contains(&Resources::of(std::slice::from_ref(*group), config))
@@ -682,32 +740,28 @@ impl LockedRuleset {
             .filter(|group| !config.is_exempt(group))
             .cloned()
             .collect();
+
         let deletion = dump::egress_deletion(&mut self.socket).map_err(read_error)?;
+
         // The kernel cannot change a table's owner and its chains in the same transaction.
         let features = KernelFeatures::all(persistent);
-        self.socket
-            .commit(&Table::ALL.map(|table| requests::create_table(table, id, features)))?;
+        let takeover = Table::ALL.map(|table| requests::create_table(table, id, features));
+        self.socket.commit(&takeover)?;
+
         let adopted = Adopted {
             held,
             options: dump::options(&mut self.socket).map_err(read_error)?,
         };
-        self.into_gate(
-            id,
-            persistent,
-            groups,
-            config,
-            adopted,
-            |features, interfaces, usage| {
-                let tables =
-                    for_all_tables(|table| requests::rewrite_table(table, features, usage));
-                [
-                    deletion.clone(),
-                    tables,
-                    requests::create_egress(features, interfaces),
-                ]
-                .concat()
-            },
-        )
+        let build = |features, interfaces: &[String], usage: &Usage| {
+            let mut requests = deletion.clone();
+            requests.extend(for_all_tables(|table| {
+                requests::rewrite_table(table, features, usage)
+            }));
+            requests.extend(requests::create_egress(features, interfaces));
+            requests
+        };
+
+        self.into_gate(id, persistent, groups, config, adopted, build)
     }
 
     /// Installs a closed gate, atomically replacing any existing one.
@@ -718,20 +772,13 @@ impl LockedRuleset {
         config: &GateConfig,
     ) -> Result<Gate, GateError> {
         let deletions = dump::table_deletions(&mut self.socket).map_err(read_error)?;
-        self.into_gate(
-            id,
-            true,
-            groups,
-            config,
-            Adopted::default(),
-            |features, interfaces, usage| {
-                [
-                    deletions.clone(),
-                    requests::create_gate(id, features, interfaces, usage),
-                ]
-                .concat()
-            },
-        )
+        let build = |features, interfaces: &[String], usage: &Usage| {
+            let mut requests = deletions.clone();
+            requests.extend(requests::create_gate(id, features, interfaces, usage));
+            requests
+        };
+
+        self.into_gate(id, true, groups, config, Adopted::default(), build)
     }
 
     /// Deletes all tables of the gate, even if it is damaged or a restored copy.
@@ -755,36 +802,38 @@ impl LockedRuleset {
         elements.extend(sets::group_elements(groups, &held, config));
         let usage = Usage::new(config.guard_mode, &elements);
         let wall_clock = WallClock::watch()?;
+
         let mut features = KernelFeatures::all(persistent);
         loop {
             let generation = self.socket.generation().map_err(read_error)?;
             let interfaces = dump::egress_interfaces(&self.socket, config, features);
             let mut requests = build(features, &interfaces, &usage);
             requests.extend(sets::replace(&elements));
-            match self.socket.try_commit(&requests) {
-                Ok(()) => {
-                    return Ok(Gate {
-                        socket: self.socket,
-                        _lock: self.lock,
-                        wall_clock,
-                        id,
-                        features,
-                        groups: groups.to_vec(),
-                        config: config.clone(),
-                        held,
-                        options,
-                        deadline: None,
-                        generation: Some(next_generation(generation)),
-                        advertisements: AdvertisementLog::default(),
-                        template: RepairTemplate::new(id, features, interfaces, &usage),
-                        usage,
-                    });
-                }
-                Err(error) => match fallback_features(features, &requests, &error) {
-                    Some(fallback) => features = fallback,
-                    None => return Err(error.into_gate_error(&requests)),
-                },
+
+            if let Err(error) = self.socket.try_commit(&requests) {
+                let Some(fallback) = fallback_features(features, &requests, &error) else {
+                    return Err(error.into_gate_error(&requests));
+                };
+                features = fallback;
+                continue;
             }
+
+            return Ok(Gate {
+                socket: self.socket,
+                _lock: self.lock,
+                wall_clock,
+                id,
+                features,
+                groups: groups.to_vec(),
+                config: config.clone(),
+                held,
+                options,
+                deadline: None,
+                generation: Some(next_generation(generation)),
+                advertisements: AdvertisementLog::default(),
+                template: RepairTemplate::new(id, features, interfaces, &usage),
+                usage,
+            });
         }
     }
 }
@@ -798,42 +847,26 @@ pub(super) fn fallback_features(
     let CommitError::Rejected(rejected) = error else {
         return None;
     };
+
     let (index, errno) = rejected.iter().min_by_key(|(index, _)| *index)?;
     let request = requests.get(*index)?;
     let is_unsupported = matches!(*errno, Errno::INVAL | Errno::OPNOTSUPP | Errno::NOENT);
-    if request.kind == NfTablesMessageType::NewTable && is_unsupported && features.persistent {
-        return Some(KernelFeatures {
-            persistent: false,
-            ..features
-        });
-    }
-    if request.kind == NfTablesMessageType::NewChain
-        && request.table == Table::Netdev
-        && features.egress
-    {
-        if *errno == Errno::NOENT && features.missing_interfaces {
-            return Some(KernelFeatures {
-                missing_interfaces: false,
-                ..features
-            });
+
+    let mut fallback = features;
+    match (request.kind, request.table) {
+        (NfTablesMessageType::NewTable, _) if is_unsupported => fallback.persistent = false,
+        (NfTablesMessageType::NewChain, Table::Netdev) if features.egress => match *errno {
+            Errno::NOENT => fallback.missing_interfaces = false,
+            Errno::OPNOTSUPP => fallback.egress = false,
+            _ => {}
+        },
+        (NfTablesMessageType::NewRule, Table::Inet) if is_unsupported => fallback.notrack = false,
+        (NfTablesMessageType::NewRule, Table::Netdev) if is_unsupported => {
+            fallback.route_match = false;
         }
-        return (*errno == Errno::OPNOTSUPP).then_some(KernelFeatures {
-            egress: false,
-            ..features
-        });
+        _ => {}
     }
-    if request.kind == NfTablesMessageType::NewRule && is_unsupported {
-        return match request.table {
-            Table::Inet if features.notrack => Some(KernelFeatures {
-                notrack: false,
-                ..features
-            }),
-            Table::Netdev if features.route_match => Some(KernelFeatures {
-                route_match: false,
-                ..features
-            }),
-            Table::Arp | Table::Inet | Table::Netdev => None,
-        };
-    }
-    None
+
+    // If the feature was already off, the error has another cause.
+    (fallback != features).then_some(fallback)
 }

@@ -23,6 +23,7 @@ impl Lock {
     pub(super) fn take() -> Result<Self, GateError> {
         let bind = ULogMessage::Config(vec![ConfigCmd::Bind.into()]);
         let bind = encode(NetfilterProtoFamily::Unspec, LOCK_GROUP, bind, NLM_F_ACK);
+
         let socket = Socket::new(NETLINK_NETFILTER).map_err(GateError::LockUnavailable)?;
         match request(&socket, &bind) {
             Ok(()) => Ok(Self(socket)),

@@ -31,10 +31,12 @@ impl RulesetMonitor {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         let own_port = socket.bind_auto()?.port_number();
         socket.set_non_blocking(true)?;
+
         // This socket commits nothing, so all transactions pass until `drain` learns the gate's
         // port.
         attach_filter(&socket, own_port)?;
         socket.add_membership(NFNLGRP_NFTABLES)?;
+
         Ok(Self {
             socket,
             ignored_port: None,
@@ -47,9 +49,13 @@ impl RulesetMonitor {
     /// After the first call, the transactions of `gate` no longer make the socket readable.
     pub fn drain(&mut self, gate: &Gate) -> bool {
         let gate_port = gate.socket.port();
-        if self.ignored_port != Some(gate_port) && attach_filter(&self.socket, gate_port).is_ok() {
-            self.ignored_port = Some(gate_port);
+        if self.ignored_port != Some(gate_port) {
+            let attached = attach_filter(&self.socket, gate_port);
+            if attached.is_ok() {
+                self.ignored_port = Some(gate_port);
+            }
         }
+
         let mut changed = false;
         let mut header = [0; 16];
         loop {
@@ -70,6 +76,7 @@ fn attach_filter(socket: &Socket, ignored_port: u32) -> io::Result<()> {
     const LOAD_U16: u16 = 0x28;
     const JUMP_IF_EQUAL: u16 = 0x15;
     const RETURN: u16 = 0x06;
+
     SockRef::from(socket).attach_filter(&[
         SockFilter::new(LOAD_U16, 0, 0, 4), // nlmsg_type
         SockFilter::new(JUMP_IF_EQUAL, 0, 3, NFT_MSG_NEWGEN.to_be().into()),

@@ -86,6 +86,21 @@ impl CommitError {
     }
 }
 
+/// The netlink sequence numbers of a transaction.
+#[derive(Clone, Copy)]
+struct SequenceNumbers {
+    begin: u32,
+    last_request: u32,
+}
+
+impl SequenceNumbers {
+    /// `None` for a failure of the commit itself, which has the sequence number of `BatchBegin`.
+    fn request_index(self, sequence: u32) -> Option<usize> {
+        let position = usize::try_from(sequence.wrapping_sub(self.begin)).ok()?;
+        position.checked_sub(1)
+    }
+}
+
 /// A socket for nf_tables. Tables with the owner flag can only be changed through the socket that
 /// owns them.
 pub(super) struct NftSocket {
@@ -101,6 +116,7 @@ impl NftSocket {
             Err(error) if is_errno(&error, Errno::PROTONOSUPPORT) => return Ok(None),
             socket => socket?,
         };
+
         match socket.generation() {
             Err(error) if is_errno(&error, Errno::INVAL) => Ok(None),
             generation => generation.map(|_| Some(socket)),
@@ -114,6 +130,7 @@ impl NftSocket {
         socket.set_non_blocking(true)?;
         // Error replies omit the request, so that they cannot overflow the receive queue.
         socket.set_cap_ack(true)?;
+
         // A user namespace may not exceed the system's buffer limit, which still suffices for a few
         // VIPs.
         if sockopt::set_socket_send_buffer_size_force(&socket, SOCKET_BUFFER_BYTES).is_err() {
@@ -122,6 +139,7 @@ impl NftSocket {
         if sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_BYTES).is_err() {
             sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES)?;
         }
+
         Ok(Self {
             socket,
             port,
@@ -151,7 +169,13 @@ impl NftSocket {
             // The kernel does not acknowledge an empty transaction.
             return Ok(());
         }
-        let mut bytes = Vec::new();
+
+        let sequence_numbers = self.send_transaction(requests).map_err(CommitError::Io)?;
+        self.receive_outcome(sequence_numbers, requests.len())
+    }
+
+    /// Sends `requests` as one batch. Only the last one requests an acknowledgement.
+    fn send_transaction(&mut self, requests: &[Request]) -> io::Result<SequenceNumbers> {
         let delimiter = |delimiter| {
             encode(
                 NetfilterProtoFamily::Unspec,
@@ -160,19 +184,30 @@ impl NftSocket {
                 0,
             )
         };
+
+        let mut bytes = Vec::new();
         let begin = self.append(&mut bytes, &delimiter(ControlMessage::BatchBegin), 0);
         for (index, request) in requests.iter().enumerate() {
-            let ack = if index + 1 == requests.len() {
-                NLM_F_ACK
-            } else {
-                0
-            };
-            self.append(&mut bytes, &request.bytes, ack);
+            let is_last = index + 1 == requests.len();
+            let flags = if is_last { NLM_F_ACK } else { 0 };
+            self.append(&mut bytes, &request.bytes, flags);
         }
-        let last = self.sequence;
+        let last_request = self.sequence;
         self.append(&mut bytes, &delimiter(ControlMessage::BatchEnd), 0);
-        self.socket.send(&bytes, 0).map_err(CommitError::Io)?;
 
+        self.socket.send(&bytes, 0)?;
+        Ok(SequenceNumbers {
+            begin,
+            last_request,
+        })
+    }
+
+    /// Reads the replies to a transaction of `request_count` requests.
+    fn receive_outcome(
+        &mut self,
+        sent: SequenceNumbers,
+        request_count: usize,
+    ) -> Result<(), CommitError> {
         let mut acknowledged = false;
         let mut rejected = Vec::new();
         for reply in self.receive_all().map_err(CommitError::Io)? {
@@ -180,26 +215,26 @@ impl NftSocket {
             let NetlinkPayload::Error(error) = reply.payload else {
                 continue;
             };
-            let index = reply.header.sequence_number.wrapping_sub(begin);
+
+            let sequence = reply.header.sequence_number;
             match error.code {
-                None => acknowledged |= reply.header.sequence_number == last,
-                // A failure of the commit itself has the sequence number of `BatchBegin`.
-                Some(code) => rejected.push((
-                    usize::try_from(index)
-                        .ok()
-                        .and_then(|p| p.checked_sub(1))
-                        .unwrap_or(requests.len()),
-                    Errno::from_raw_os_error(-code.get()),
-                )),
+                None => acknowledged |= sequence == sent.last_request,
+                Some(code) => {
+                    let index = sent.request_index(sequence).unwrap_or(request_count);
+                    rejected.push((index, Errno::from_raw_os_error(-code.get())));
+                }
             }
         }
-        match (rejected.is_empty(), acknowledged) {
-            (true, true) => Ok(()),
-            (true, false) => Err(CommitError::Io(io::Error::other(
-                "the kernel did not acknowledge the transaction",
-            ))),
-            (false, _) => Err(CommitError::Rejected(rejected)),
+
+        if !rejected.is_empty() {
+            return Err(CommitError::Rejected(rejected));
         }
+        if !acknowledged {
+            let error = io::Error::other("the kernel did not acknowledge the transaction");
+            return Err(CommitError::Io(error));
+        }
+
+        Ok(())
     }
 
     /// Lists all objects that match `query`.
@@ -222,6 +257,7 @@ impl NftSocket {
             NetlinkBuffer::new_checked(message)
                 .is_ok_and(|message| message.flags() & NLM_F_DUMP_INTR != 0)
         };
+
         let query = encode(family, 0, query.clone(), NLM_F_DUMP);
         for _ in 0..MAX_DUMP_ATTEMPTS {
             let messages = self.query(&query)?;
@@ -232,6 +268,7 @@ impl NftSocket {
                     .collect();
             }
         }
+
         Err(io::Error::from(io::ErrorKind::Interrupted))
     }
 
@@ -242,6 +279,7 @@ impl NftSocket {
             attributes: Vec::new(),
         });
         let replies = self.query(&encode(NetfilterProtoFamily::Unspec, 0, query, 0))?;
+
         for reply in replies.iter().filter_map(|reply| parse_message(reply)) {
             if let NfTablesMessage::NewGen(generation) = reply?
                 && let Some(GenAttribute::Id(id)) = generation.attributes.first()
@@ -249,6 +287,7 @@ impl NftSocket {
                 return Ok(*id);
             }
         }
+
         Err(io::Error::other(
             "the kernel's reply has no ruleset generation",
         ))
@@ -259,9 +298,11 @@ impl NftSocket {
         self.sequence = self.sequence.wrapping_add(1);
         let start = bytes.len();
         bytes.extend_from_slice(message);
+
         let mut message = NetlinkBuffer::new(&mut bytes[start..]);
         message.set_flags(message.flags() | flags);
         message.set_sequence_number(self.sequence);
+
         self.sequence
     }
 
@@ -297,15 +338,17 @@ pub(super) fn split_messages(mut datagram: &[u8]) -> io::Result<Vec<Vec<u8>>> {
             .get(length.next_multiple_of(4)..)
             .unwrap_or_default();
     }
+
     Ok(messages)
 }
 
 /// Sends one message with `NLM_F_ACK` outside a transaction, and returns the kernel's result.
 pub(super) fn request(socket: &Socket, message: &[u8]) -> io::Result<()> {
     socket.send(message, 0)?;
-    parse_message(&socket.recv_from_full()?.0)
-        .transpose()
-        .map(drop)
+
+    let (reply, _) = socket.recv_from_full()?;
+    parse_message(&reply).transpose()?;
+    Ok(())
 }
 
 /// Encodes a request without a sequence number.
@@ -315,12 +358,11 @@ pub(super) fn encode<T: Into<NetfilterMessageInner>>(
     inner: T,
     flags: u16,
 ) -> Vec<u8> {
-    let mut message = NetlinkMessage::from(NetfilterMessage::new(
-        NetfilterHeader::new(family, 0, resource),
-        inner,
-    ));
+    let header = NetfilterHeader::new(family, 0, resource);
+    let mut message = NetlinkMessage::from(NetfilterMessage::new(header, inner));
     message.header.flags = NLM_F_REQUEST | flags;
     message.finalize();
+
     let mut bytes = vec![0; message.buffer_len().next_multiple_of(4)];
     message.serialize(&mut bytes);
     bytes
@@ -330,13 +372,12 @@ impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // `NewSetElement` becomes "new set element".
         for (position, letter) in format!("{:?}", self.kind).chars().enumerate() {
-            let separator = if position > 0 && letter.is_uppercase() {
-                " "
-            } else {
-                ""
-            };
-            write!(f, "{separator}{}", letter.to_ascii_lowercase())?;
+            if position > 0 && letter.is_uppercase() {
+                f.write_str(" ")?;
+            }
+            write!(f, "{}", letter.to_ascii_lowercase())?;
         }
+
         let family = match self.table {
             Table::Arp => "arp",
             Table::Inet => "inet",
@@ -360,6 +401,7 @@ pub(super) fn parse_message(message: &[u8]) -> Option<io::Result<NfTablesMessage
         Ok(reply) => reply,
         Err(error) => return Some(Err(error)),
     };
+
     match reply.payload {
         NetlinkPayload::InnerMessage(NetfilterMessage {
             inner: NetfilterMessageInner::NfTables(message),

@@ -35,10 +35,11 @@ pub(super) fn create_gate(
     let mut requests = Vec::new();
     for table in Table::ALL {
         requests.push(create_table(table, id, features));
-        let sets = (1..).zip(Set::all(table));
-        requests.extend(
-            sets.map(|(id, set)| sets::declare(table, set, id, usage.capacity(table, set))),
-        );
+        for (set_id, set) in (1..).zip(Set::all(table)) {
+            let capacity = usage.capacity(table, set);
+            requests.push(sets::declare(table, set, set_id, capacity));
+        }
+
         let mut chains = chains::chains(table, features, usage);
         chains.extend(lease_chains(table).iter().map(|name| Chain {
             name,
@@ -49,6 +50,7 @@ pub(super) fn create_gate(
         requests.extend(chains.iter().flat_map(|chain| append_rules(table, chain)));
         requests.push(rule(table, LEASE, drop_packet()));
     }
+
     requests.extend(create_egress(features, interfaces));
     requests
 }
@@ -61,29 +63,22 @@ pub(super) fn rewrite_rules(table: Table, features: KernelFeatures, usage: &Usag
 /// As [`rewrite_rules`], but also recreates the sets that have a fixed capacity. They are empty
 /// afterwards.
 pub(super) fn rewrite_table(table: Table, features: KernelFeatures, usage: &Usage) -> Vec<Request> {
-    let sized = (1..)
-        .zip(Set::all(table))
-        .filter_map(|(id, set)| Some((id, set, usage.capacity(table, set)?)));
-    let recreation = sized.flat_map(|(id, set, capacity)| {
-        [
-            sets::delete(table, set),
-            sets::declare(table, set, id, Some(capacity)),
-        ]
-    });
-    replace_rules(
-        table,
-        &chains::chains(table, features, usage),
-        recreation.collect(),
-    )
+    let mut set_changes = Vec::new();
+    for (id, set) in (1..).zip(Set::all(table)) {
+        if let Some(capacity) = usage.capacity(table, set) {
+            set_changes.push(sets::delete(table, set));
+            set_changes.push(sets::declare(table, set, id, Some(capacity)));
+        }
+    }
+
+    replace_rules(table, &chains::chains(table, features, usage), set_changes)
 }
 
 /// `set_changes` are applied while `chains` have no rules.
 fn replace_rules(table: Table, chains: &[Chain], set_changes: Vec<Request>) -> Vec<Request> {
     let flushes = chains.iter().map(|chain| flush_chain(table, chain.name));
-    flushes
-        .chain(set_changes)
-        .chain(chains.iter().flat_map(|chain| append_rules(table, chain)))
-        .collect()
+    let rules = chains.iter().flat_map(|chain| append_rules(table, chain));
+    flushes.chain(set_changes).chain(rules).collect()
 }
 
 /// Creates the egress chain, which can only exist with at least one interface.
@@ -91,11 +86,11 @@ pub(super) fn create_egress(features: KernelFeatures, interfaces: &[String]) -> 
     if interfaces.is_empty() || !features.egress {
         return Vec::new();
     }
+
     let chain = chains::egress_chain(features);
-    [create_chain(Table::Netdev, &chain, interfaces)]
-        .into_iter()
-        .chain(append_rules(Table::Netdev, &chain))
-        .collect()
+    let mut requests = vec![create_chain(Table::Netdev, &chain, interfaces)];
+    requests.extend(append_rules(Table::Netdev, &chain));
+    requests
 }
 
 /// Creates a table, or takes ownership of one that an earlier process left.
@@ -110,6 +105,7 @@ pub(super) fn create_table(table: Table, id: GateId, features: KernelFeatures) -
         TableAttribute::Flags(flags),
         TableAttribute::UserData(user_data(id)),
     ];
+
     Request::new(
         table,
         NfTablesMessage::NewTable(TableMessage { attributes }),
@@ -131,6 +127,7 @@ pub(super) fn delete_table(table: Table) -> Request {
 fn user_data(id: GateId) -> Vec<u8> {
     const COMMENT_RECORD: u8 = 0;
     const ID_RECORD: u8 = 112;
+
     [
         record(COMMENT_RECORD, COMMENT.as_bytes()),
         record(ID_RECORD, &id.0.to_be_bytes()),
@@ -140,17 +137,20 @@ fn user_data(id: GateId) -> Vec<u8> {
 
 /// The id in the user data of a table with the current layout.
 pub(super) fn gate_id(data: &[u8]) -> Option<GateId> {
-    Some(GateId(u128::from_be_bytes(*data.last_chunk()?))).filter(|id| user_data(*id) == data)
+    let id = GateId(u128::from_be_bytes(*data.last_chunk()?));
+    (user_data(id) == data).then_some(id)
 }
 
 /// `interfaces` only applies to a base chain of the `netdev` table.
 fn create_chain(table: Table, chain: &Chain, interfaces: &[String]) -> Request {
     const DEVICE_NAME: u16 = 1;
     const ACCEPT: u32 = 1;
+
     let mut attributes = vec![
         ChainAttribute::Table(TABLE_NAME.into()),
         ChainAttribute::Name(chain.name.into()),
     ];
+
     if let Some((number, priority)) = chain.hook {
         let mut hook = vec![
             Hook::Number(HookNumber::Other(number)),
@@ -161,12 +161,14 @@ fn create_chain(table: Table, chain: &Chain, interfaces: &[String]) -> Request {
                 |name: &String| DefaultNla::new(DEVICE_NAME, format!("{name}\0").into_bytes());
             hook.push(Hook::NetDevices(interfaces.iter().map(device).collect()));
         }
+
         attributes.extend([
             ChainAttribute::Type("filter".into()),
             ChainAttribute::Policy(ACCEPT),
             ChainAttribute::Hook(hook),
         ]);
     }
+
     Request::new(
         table,
         NfTablesMessage::NewChain(ChainMessage { attributes }),
@@ -210,8 +212,32 @@ pub(super) fn flush_chain(table: Table, chain: &str) -> Request {
 /// The session set is flushed first, because adding an existing element does not restart its
 /// timeout, and deleting an expired one fails.
 pub(super) fn arm(table: Table, timeout: Duration, valid: Range<Duration>) -> Vec<Request> {
-    let [start, end] =
-        [valid.start, valid.end].map(|time| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
+    let element = vec![
+        SetElementAttribute::Key(DataAttribute::Value(vec![0; 4])),
+        SetElementAttribute::Timeout(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
+    ];
+    let add_session = NfTablesMessage::NewSetElement(element_message(Set::Session, vec![element]));
+    let is_valid = is_lease_valid(valid);
+
+    let mut requests = clear_lease(table);
+    requests.extend([
+        Request::new(table, add_session, NLM_F_CREATE),
+        rule(table, LEASE, [is_valid.clone(), leave_chain()].concat()),
+        rule(table, LEASE, drop_packet()),
+    ]);
+    if table == Table::Inet {
+        requests.push(rule(table, ACCEPT_IF_LEASED, [is_valid, accept()].concat()));
+    }
+
+    requests
+}
+
+/// Matches while the wall clock is within `valid` and the session's element has not timed out.
+fn is_lease_valid(valid: Range<Duration>) -> Rule {
+    let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+    let start = nanos(valid.start);
+    let end = nanos(valid.end);
+
     // The key is always zero. nft has no syntax for looking up a constant.
     let has_session = [
         meta(MetaKey::Mark),
@@ -219,31 +245,14 @@ pub(super) fn arm(table: Table, timeout: Duration, valid: Range<Duration>) -> Ve
         is_in(Set::Session.name()),
     ]
     .concat();
-    let is_valid = [
+
+    [
         wall_time(),
         at_least(&start.to_be_bytes()),
         less(&end.to_be_bytes()),
         has_session,
     ]
-    .concat();
-    let element = vec![
-        SetElementAttribute::Key(DataAttribute::Value(vec![0; 4])),
-        SetElementAttribute::Timeout(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
-    ];
-    let mut requests = clear_lease(table);
-    requests.extend([
-        Request::new(
-            table,
-            NfTablesMessage::NewSetElement(element_message(Set::Session, vec![element])),
-            NLM_F_CREATE,
-        ),
-        rule(table, LEASE, [is_valid.clone(), leave_chain()].concat()),
-        rule(table, LEASE, drop_packet()),
-    ]);
-    if table == Table::Inet {
-        requests.push(rule(table, ACCEPT_IF_LEASED, [is_valid, accept()].concat()));
-    }
-    requests
+    .concat()
 }
 
 /// Ends the lease at once.

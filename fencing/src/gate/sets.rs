@@ -60,17 +60,22 @@ impl Set {
     /// The sets that `table` has.
     pub(super) fn all(table: Table) -> Vec<Self> {
         use Family::{V4, V6};
+
         let mut sets = vec![Self::Session];
+
         for scope in [Scope::Guarded, Scope::Held] {
             sets.extend([Self::Devices(scope), Self::Addresses(scope, V4)]);
             if table != Table::Arp {
                 sets.extend([Self::Addresses(scope, V6), Self::NdTargets(scope)]);
+
                 sets.extend([Self::Vrids(scope, V4), Self::Vrids(scope, V6)]);
             }
         }
+
         if table != Table::Arp {
             sets.extend(Family::ALL.map(Self::Localnode));
         }
+
         if table == Table::Inet {
             let per_family = [
                 Self::TagMap,
@@ -80,14 +85,11 @@ impl Set {
                 Self::Adverts,
             ];
             sets.extend(per_family.into_iter().flat_map(|set| Family::ALL.map(set)));
-            sets.extend(
-                Family::ALL
-                    .map(Self::Services)
-                    .into_iter()
-                    .chain(Family::ALL.map(Self::WildcardServices)),
-            );
+            sets.extend(Family::ALL.map(Self::Services));
+            sets.extend(Family::ALL.map(Self::WildcardServices));
             sets.extend([Self::DirectorMacs, Self::ServiceMarks, Self::MeshUntracked]);
         }
+
         sets
     }
 
@@ -172,6 +174,7 @@ impl Set {
         else {
             return None;
         };
+
         Some(scope)
     }
 
@@ -191,11 +194,11 @@ pub(super) fn per_family<const N: usize>(
 ) -> Elements {
     let mut elements = Elements::from(Family::ALL.map(|family| (set(family), BTreeSet::new())));
     for (address, suffix) in entries {
-        elements
-            .entry(set(Family::of(address)))
-            .or_default()
-            .insert([octets(address), suffix.into()].concat());
+        let element = [octets(address), suffix.into()].concat();
+        let members = elements.entry(set(Family::of(address))).or_default();
+        members.insert(element);
     }
+
     elements
 }
 
@@ -234,14 +237,13 @@ fn config_elements(config: &GateConfig) -> Elements {
         .iter()
         .map(|endpoint| (endpoint.ip(), padded(endpoint.port().to_be_bytes())));
     let mut elements = per_family(Set::Mesh, mesh);
-    elements.insert(
-        Set::ServiceMarks,
-        config
-            .service_marks
-            .iter()
-            .map(|mark| mark.to_ne_bytes().into())
-            .collect(),
-    );
+
+    let marks = config
+        .service_marks
+        .iter()
+        .map(|mark| mark.to_ne_bytes().into());
+    elements.insert(Set::ServiceMarks, marks.collect());
+
     let (wildcards, services): (Vec<_>, Vec<_>) = config
         .service_endpoints
         .iter()
@@ -252,10 +254,12 @@ fn config_elements(config: &GateConfig) -> Elements {
         (endpoint.ip(), [protocol, 0, 0, 0, high, low, 0, 0])
     });
     elements.extend(per_family(Set::Services, services));
+
     let wildcards = wildcards
         .into_iter()
         .map(|(protocol, endpoint)| (endpoint.ip(), [protocol, 0, 0, 0]));
     elements.extend(per_family(Set::WildcardServices, wildcards));
+
     elements
 }
 
@@ -276,23 +280,27 @@ pub(super) struct Resources {
 
 impl Resources {
     pub(super) fn of(groups: &[GroupDefinition], config: &GateConfig) -> Self {
-        let is_included = |(group, _): &&(GroupDefinition, String)| {
-            groups.iter().any(|included| group.covers(included))
-        };
-        let virtual_macs = config.virtual_macs.iter().filter(is_included);
         let addresses = groups
             .iter()
-            .flat_map(|group| group.addresses.iter().copied());
+            .flat_map(|group| group.addresses.iter().copied())
+            .filter(|address| !config.exempt_addresses.contains(address))
+            .collect();
+        let vrids = groups
+            .iter()
+            .filter(|group| !config.is_exempt(group))
+            .map(|group| (group.family, group.vrid))
+            .collect();
+        let devices = config
+            .virtual_macs
+            .iter()
+            .filter(|(owner, _)| groups.iter().any(|group| owner.covers(group)))
+            .map(|(_, device)| device.clone())
+            .collect();
+
         Self {
-            devices: virtual_macs.map(|(_, device)| device.clone()).collect(),
-            addresses: addresses
-                .filter(|address| !config.exempt_addresses.contains(address))
-                .collect(),
-            vrids: groups
-                .iter()
-                .filter(|group| !config.is_exempt(group))
-                .map(|group| (group.family, group.vrid))
-                .collect(),
+            addresses,
+            vrids,
+            devices,
         }
     }
 
@@ -313,12 +321,13 @@ impl Resources {
     /// Every set of `scope`, including the empty ones.
     pub(super) fn elements(&self, scope: Scope) -> Elements {
         let mut elements = addresses(|family| Set::Addresses(scope, family), &self.addresses);
+
         let ipv6 = self.addresses.iter().copied().filter(IpAddr::is_ipv6);
         elements.insert(Set::NdTargets(scope), ipv6.map(octets).collect());
-        elements.insert(
-            Set::Devices(scope),
-            self.devices.iter().map(|name| device_key(name)).collect(),
-        );
+
+        let devices = self.devices.iter().map(|name| device_key(name));
+        elements.insert(Set::Devices(scope), devices.collect());
+
         for family in Family::ALL {
             let vrids = self
                 .vrids
@@ -327,6 +336,7 @@ impl Resources {
                 .map(|(_, vrid)| vec![*vrid]);
             elements.insert(Set::Vrids(scope, family), vrids.collect());
         }
+
         if scope == Scope::Guarded {
             let tags = (1..=0xffff)
                 .cycle()
@@ -335,6 +345,7 @@ impl Resources {
             elements.extend(per_family(Set::TagMap, tagged.clone()));
             elements.extend(per_family(Set::Tags, tagged));
         }
+
         elements
     }
 }
@@ -356,17 +367,15 @@ pub(super) fn device_name(key: &[u8]) -> Option<String> {
 
 /// Creates a set. `capacity` limits the number of elements, unless it is zero.
 pub(super) fn declare(table: Table, set: Set, id: u32, capacity: Option<u32>) -> Request {
+    let has_timeout = matches!(set, Set::Session | Set::Adverts(_));
+    let is_dynamic = matches!(set, Set::MeshUntracked | Set::Adverts(_));
     let mut flags = SetFlags::empty();
     flags.set(SetFlags::Map, set.is_map());
-    flags.set(
-        SetFlags::Timeout,
-        matches!(set, Set::Session | Set::Adverts(_)),
-    );
-    flags.set(
-        SetFlags::Eval,
-        matches!(set, Set::MeshUntracked | Set::Adverts(_)),
-    );
-    let (key, value) = (set.key(), set.is_map().then_some(Datatype::Priority));
+    flags.set(SetFlags::Timeout, has_timeout);
+    flags.set(SetFlags::Eval, is_dynamic);
+
+    let key = set.key();
+    let value = set.is_map().then_some(Datatype::Priority);
     let (key_type, key_length) = key_layout(&key);
     let mut attributes = vec![
         SetAttribute::Table(TABLE_NAME.into()),
@@ -377,14 +386,17 @@ pub(super) fn declare(table: Table, set: Set, id: u32, capacity: Option<u32>) ->
         SetAttribute::Id(id),
         SetAttribute::UserData(set_user_data(&key, value)),
     ];
+
     if let Some(value) = value {
         attributes.extend([
             SetAttribute::DataType(value.id()),
             SetAttribute::DataLen(value.length()),
         ]);
     }
-    attributes
-        .extend(capacity.map(|size| SetAttribute::Description(vec![SetDescription::Size(size)])));
+    if let Some(size) = capacity {
+        attributes.push(SetAttribute::Description(vec![SetDescription::Size(size)]));
+    }
+
     Request::new(
         table,
         NfTablesMessage::NewSet(SetMessage { attributes }),
@@ -405,20 +417,31 @@ pub(super) fn delete(table: Table, set: Set) -> Request {
     )
 }
 
+/// The contents of one set in one table.
+pub(super) struct TableSet<'a> {
+    pub(super) table: Table,
+    pub(super) set: Set,
+    pub(super) members: &'a BTreeSet<Vec<u8>>,
+}
+
 /// Each set of `elements`, once for every table that has it.
-pub(super) fn in_tables(
-    elements: &Elements,
-) -> impl Iterator<Item = (Table, Set, &BTreeSet<Vec<u8>>)> {
-    let sets = Table::ALL
-        .into_iter()
-        .flat_map(|table| Set::all(table).into_iter().map(move |set| (table, set)));
-    sets.filter_map(|(table, set)| Some((table, set, elements.get(&set)?)))
+pub(super) fn in_tables(elements: &Elements) -> impl Iterator<Item = TableSet<'_>> {
+    Table::ALL.into_iter().flat_map(move |table| {
+        Set::all(table).into_iter().filter_map(move |set| {
+            let members = elements.get(&set)?;
+            Some(TableSet {
+                table,
+                set,
+                members,
+            })
+        })
+    })
 }
 
 /// Replaces the contents of the sets in `elements`.
 pub(super) fn replace(elements: &Elements) -> Vec<Request> {
     in_tables(elements)
-        .map(|(table, set, _)| flush(table, set))
+        .map(|entry| flush(entry.table, entry.set))
         .chain(add(elements))
         .collect()
 }
@@ -452,23 +475,38 @@ fn changes(
 ) -> Vec<Request> {
     /// An attribute holds 64 KiB, and an element takes up to 40 bytes.
     const PER_MESSAGE: usize = 1024;
-    let data = |bytes: &[u8]| DataAttribute::Value(bytes.into());
+
     let mut requests = Vec::new();
-    for (table, set, members) in in_tables(all) {
-        let encode =
-            |element: &Vec<u8>| match element.split_last_chunk::<4>().filter(|_| set.is_map()) {
-                Some((key, value)) => vec![
-                    SetElementAttribute::Key(data(key)),
-                    SetElementAttribute::Data(data(value)),
-                ],
-                None => vec![SetElementAttribute::Key(data(element))],
-            };
-        for chunk in Vec::from_iter(members).chunks(PER_MESSAGE) {
-            let message = element_message(set, chunk.iter().copied().map(encode).collect());
+    for TableSet {
+        table,
+        set,
+        members,
+    } in in_tables(all)
+    {
+        let members: Vec<_> = members.iter().collect();
+        for chunk in members.chunks(PER_MESSAGE) {
+            let encoded = chunk.iter().map(|element| encode_element(set, element));
+            let message = element_message(set, encoded.collect());
             requests.push(Request::new(table, operation(message), flags));
         }
     }
+
     requests
+}
+
+fn encode_element(set: Set, element: &[u8]) -> Vec<SetElementAttribute> {
+    let data = |bytes: &[u8]| DataAttribute::Value(bytes.into());
+
+    if set.is_map()
+        && let Some((key, value)) = element.split_last_chunk::<4>()
+    {
+        vec![
+            SetElementAttribute::Key(data(key)),
+            SetElementAttribute::Data(data(value)),
+        ]
+    } else {
+        vec![SetElementAttribute::Key(data(element))]
+    }
 }
 
 pub(super) fn element_message(set: Set, keys: Vec<Vec<SetElementAttribute>>) -> SetElementMessage {

@@ -32,20 +32,24 @@ impl Usage {
     /// Records the new contents of some sets. Held elements are ignored, because they change while
     /// the rules stay.
     pub(super) fn update(&mut self, elements: &Elements) {
-        let configured = elements
-            .iter()
-            .filter(|(set, _)| set.scope() != Some(Scope::Held));
-        self.sizes
-            .extend(configured.map(|(set, members)| (*set, members.len())));
+        for (set, members) in elements {
+            if set.scope() != Some(Scope::Held) {
+                self.sizes.insert(*set, members.len());
+            }
+        }
     }
 
     /// The lookups in `table` that no packet can pass.
     pub(super) fn failing_lookups(&self, table: Table) -> Vec<Expressions> {
-        let empty = self
-            .sizes
+        if table != Table::Inet {
+            return Vec::new();
+        }
+
+        self.sizes
             .iter()
-            .filter(|(_, size)| table == Table::Inet && **size == 0);
-        empty.flat_map(|(set, _)| is_in(set.name())).collect()
+            .filter(|(_, size)| **size == 0)
+            .flat_map(|(set, _)| is_in(set.name()))
+            .collect()
     }
 
     /// The size to declare for a set that every packet is looked up in. The kernel then uses a hash
@@ -55,6 +59,7 @@ impl Usage {
         let (Table::Inet, Set::Addresses(_, family)) = (table, set) else {
             return None;
         };
+
         let guarded = self.sizes.get(&Set::Addresses(Scope::Guarded, family))?;
         u32::try_from(*guarded).ok()
     }

@@ -21,6 +21,7 @@ impl WallClock {
             TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK,
         )
         .map_err(watch_error)?;
+
         let never = Itimerspec {
             it_interval: Timespec::default(),
             it_value: Timespec {
@@ -34,6 +35,7 @@ impl WallClock {
             &never,
         )
         .map_err(watch_error)?;
+
         Ok(Self(timer))
     }
 

@@ -3,7 +3,7 @@
 use super::losses::LossHistory;
 use crate::clock::LeaseInstant;
 use hamesh_raft::command::{GroupName, NodeId, SessionId};
-use hamesh_raft::state::{Candidate, Grant, Session, State};
+use hamesh_raft::state::{Candidate, Grant, State};
 use serde::{Deserialize, Serialize};
 use std::cell::OnceCell;
 use std::cmp::Reverse;
@@ -43,6 +43,22 @@ pub(super) struct Candidates<'a, 's> {
     pub(super) losses: &'a LossHistory,
 }
 
+/// A candidate together with its session.
+struct Contender<'a> {
+    sid: SessionId,
+    node: NodeId,
+    candidate: &'a Candidate,
+}
+
+/// The sort key of a candidate. The fields are in order of precedence, and the lowest rank is best.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    unpinned: bool,
+    isolated: bool,
+    priority: Reverse<u8>,
+    node: NodeId,
+}
+
 impl<'s> Candidates<'_, 's> {
     /// The candidates that can take the group at once, best first.
     ///
@@ -63,26 +79,29 @@ impl<'s> Candidates<'_, 's> {
                 .get(&address)
                 .copied(),
         };
+        let is_eligible = |sid| {
+            self.responsive.contains(&sid)
+                && self
+                    .state
+                    .ineligible_reason_with(self.group, sid, group_of)
+                    .is_none()
+        };
+
         let mut eligible: Vec<_> = self
             .all()
-            .filter(|(sid, ..)| {
-                self.responsive.contains(sid)
-                    && self
-                        .state
-                        .ineligible_reason_with(self.group, *sid, group_of)
-                        .is_none()
-            })
+            .filter(|contender| is_eligible(contender.sid))
             .collect();
-        eligible.sort_by_key(|(_, session, candidate)| {
-            let pinned = self.state.is_pinned(self.group, session.node);
-            (
-                !pinned,
-                self.is_isolated(session.node),
-                Reverse(candidate.priority),
-                session.node,
-            )
+        eligible.sort_by_key(|contender| Rank {
+            unpinned: !self.state.is_pinned(self.group, contender.node),
+            isolated: self.is_isolated(contender.node),
+            priority: Reverse(contender.candidate.priority),
+            node: contender.node,
         });
-        eligible.into_iter().map(|(sid, ..)| sid).collect()
+
+        eligible
+            .into_iter()
+            .map(|contender| contender.sid)
+            .collect()
     }
 
     /// The successor, if the group is pinned to another node or its holder is drained.
@@ -98,6 +117,7 @@ impl<'s> Candidates<'_, 's> {
         if !drained && pinned.is_none_or(|node| node == holder_node) {
             return None;
         }
+
         let is_pin_target = |sid: &SessionId| {
             let node = self.state.sessions.get(sid).map(|session| session.node);
             *sid != holder.sid && node.is_some() && node == pinned
@@ -114,34 +134,38 @@ impl<'s> Candidates<'_, 's> {
     pub(super) fn preemptor(&self, now: LeaseInstant) -> Option<SessionId> {
         let holder = self.state.holder(self.group)?;
         let holder_node = self.state.holder_node(self.group)?;
-        let holder_candidacy = self
-            .state
-            .groups
-            .get(self.group)?
-            .candidates
-            .get(&holder.sid);
+        let group = self.state.groups.get(self.group)?;
+
+        let holder_candidacy = group.candidates.get(&holder.sid);
         let is_yielding = holder_candidacy.is_some_and(|candidate| candidate.priority == 0);
         if self.state.is_pinned(self.group, holder_node) && !is_yielding {
             return None;
         }
+
         let priority = holder_candidacy.map_or(0, |candidate| candidate.priority);
-        let better = |(_, session, candidate): &(SessionId, &Session, &Candidate)| {
-            (candidate.preempt || is_yielding)
-                && candidate.priority > priority
+        let may_preempt = |contender: &Contender<'_>| {
+            (contender.candidate.preempt || is_yielding)
+                && contender.candidate.priority > priority
                 && matches!(
-                    self.reachability(session.node),
+                    self.reachability(contender.node),
                     Some(
                         LanReachability::Holder
                             | LanReachability::AdvertsOnly
                             | LanReachability::Routed
                     )
                 )
-                && self.losses.get(now, self.group, session.node).1.is_zero()
+                && self.losses.get(now, self.group, contender.node).1.is_zero()
         };
-        let better: BTreeSet<SessionId> = self.all().filter(better).map(|(sid, ..)| sid).collect();
+
+        let better: BTreeSet<SessionId> = self
+            .all()
+            .filter(may_preempt)
+            .map(|contender| contender.sid)
+            .collect();
         if better.is_empty() {
             return None;
         }
+
         self.successors(holder).find(|sid| better.contains(sid))
     }
 
@@ -152,17 +176,18 @@ impl<'s> Candidates<'_, 's> {
     /// sides would take it from each other in turn.
     pub(super) fn lan_replacement(&self) -> Option<SessionId> {
         let holder = self.state.holder(self.group)?;
-        let standbys = || self.all().filter(|(sid, ..)| *sid != holder.sid);
+        let standbys = || self.all().filter(|contender| contender.sid != holder.sid);
         let reporting = |reports: &[LanReachability]| -> BTreeSet<SessionId> {
             let matches = |node| {
                 self.reachability(node)
                     .is_some_and(|report| reports.contains(&report))
             };
             standbys()
-                .filter(|(_, session, _)| matches(session.node))
-                .map(|(sid, ..)| sid)
+                .filter(|standby| matches(standby.node))
+                .map(|standby| standby.sid)
                 .collect()
         };
+
         let no_standby_reaches_holder = reporting(&[LanReachability::Holder]).is_empty();
         let eligible = match self.reachability(self.state.holder_node(self.group)?) {
             Some(LanReachability::Isolated) if no_standby_reaches_holder => reporting(&[
@@ -175,12 +200,19 @@ impl<'s> Candidates<'_, 's> {
             None if no_standby_reaches_holder => {
                 reporting(&[LanReachability::SomeHosts, LanReachability::Majority])
             }
-            Some(_) | None => Some(reporting(&[LanReachability::Majority]))
-                .filter(|side| side.len() * 2 > standbys().count() + 1)?,
+            Some(_) | None => {
+                let side = reporting(&[LanReachability::Majority]);
+                let directors = standbys().count() + 1;
+                if side.len() * 2 <= directors {
+                    return None;
+                }
+                side
+            }
         };
         if eligible.is_empty() {
             return None;
         }
+
         self.successors(holder).find(|sid| eligible.contains(sid))
     }
 
@@ -202,19 +234,27 @@ impl<'s> Candidates<'_, 's> {
                 .and_then(|group| group.candidates.get(sid));
             candidate.is_some_and(|candidate| candidate.definition == holder.definition)
         };
+
         self.standbys(holder)
             .filter(move |sid| has_same_definition(sid))
     }
 
-    fn all(&self) -> impl Iterator<Item = (SessionId, &Session, &Candidate)> {
+    fn all(&self) -> impl Iterator<Item = Contender<'_>> {
         let candidates = self
             .state
             .groups
             .get(self.group)
             .into_iter()
             .flat_map(|group| &group.candidates);
-        candidates
-            .filter_map(|(sid, candidate)| Some((*sid, self.state.sessions.get(sid)?, candidate)))
+
+        candidates.filter_map(|(sid, candidate)| {
+            let session = self.state.sessions.get(sid)?;
+            Some(Contender {
+                sid: *sid,
+                node: session.node,
+                candidate,
+            })
+        })
     }
 
     fn reachability(&self, node: NodeId) -> Option<LanReachability> {

@@ -61,12 +61,17 @@ impl LossHistory {
         let retention = self.max_hold_down * 2;
         self.counts
             .retain(|_, count| now.since(count.last_at) < retention);
+
         for group in changed_groups {
-            let (old, new) = (self.grants.get(group), observe_grant(now, state, group));
+            let old = self.grants.get(group);
+            let new = observe_grant(now, state, group);
             if old.map(|old| old.token) == new.as_ref().map(|new| new.token) {
                 continue;
             }
-            if let Some(old) = old.filter(|old| is_loss(state, group, old, new.as_ref())) {
+
+            if let Some(old) = old
+                && is_loss(state, group, old, new.as_ref())
+            {
                 let count = self
                     .counts
                     .entry((group.clone(), old.node))
@@ -74,8 +79,10 @@ impl LossHistory {
                         losses: 0,
                         last_at: now,
                     });
-                (count.losses, count.last_at) = (count.losses.saturating_add(1), now);
+                count.losses = count.losses.saturating_add(1);
+                count.last_at = now;
             }
+
             match new {
                 Some(new) => self.grants.insert(group.clone(), new),
                 None => self.grants.remove(group),
@@ -106,14 +113,14 @@ impl LossHistory {
         let Some(count) = self.counts.get(&(group.to_owned(), node)) else {
             return (0, Duration::ZERO);
         };
+
         let elapsed = now.since(count.last_at);
         if elapsed >= self.max_hold_down * 2 {
             return (0, Duration::ZERO);
         }
-        (
-            count.losses,
-            hold_down(count.losses, self.max_hold_down).saturating_sub(elapsed),
-        )
+
+        let remaining = hold_down(count.losses, self.max_hold_down).saturating_sub(elapsed);
+        (count.losses, remaining)
     }
 }
 
@@ -123,19 +130,22 @@ fn is_loss(state: &State, group: &str, old: &ObservedGrant, new: Option<&Observe
         .members
         .get(&old.node)
         .is_none_or(|member| member.drained);
+
     new.is_none_or(|new| new.node != old.node && new.priority <= old.priority)
         && !drained
         && pinned.is_none_or(|node| node == old.node)
 }
 
 fn observe_grant(now: LeaseInstant, state: &State, group: &str) -> Option<ObservedGrant> {
-    let (holder, node) = (state.holder(group)?, state.holder_node(group)?);
+    let holder = state.holder(group)?;
+    let node = state.holder_node(group)?;
     let priority = state
         .groups
         .get(group)?
         .candidates
         .get(&holder.sid)
         .map_or(0, |candidate| candidate.priority);
+
     Some(ObservedGrant {
         token: holder.token,
         node,
@@ -148,6 +158,7 @@ fn hold_down(losses: u32, max_hold_down: Duration) -> Duration {
     let Some(doublings) = losses.checked_sub(TOLERATED_LOSSES + 1) else {
         return Duration::ZERO;
     };
+
     MIN_HOLD_DOWN
         .saturating_mul(2u32.saturating_pow(doublings))
         .min(max_hold_down)

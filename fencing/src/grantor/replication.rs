@@ -47,24 +47,30 @@ impl Replication {
         if progress.appended > self.progress.appended {
             self.uncommitted.push_back((progress.appended, now));
         }
-        while let Some((_, appended)) = self
-            .uncommitted
-            .pop_front_if(|(index, _)| *index <= progress.applied)
+
+        while let Some(&(index, appended)) = self.uncommitted.front()
+            && index <= progress.applied
         {
+            self.uncommitted.pop_front();
             self.commit_latency = now.since(appended);
         }
-        let waiting = progress.matched.iter().filter_map(|(node, matched)| {
+
+        let mut waiting_since = BTreeMap::new();
+        for (node, matched) in &progress.matched {
+            let is_waiting = *matched < progress.applied || !self.reachable.contains(node);
+            if !is_waiting {
+                continue;
+            }
+
             let unchanged = self.progress.matched.get(node) == Some(matched);
-            let since = self
-                .waiting_since
-                .get(node)
-                .copied()
-                .filter(|_| unchanged)
-                .unwrap_or(now);
-            (*matched < progress.applied || !self.reachable.contains(node))
-                .then_some((*node, since))
-        });
-        self.waiting_since = waiting.collect();
+            let since = match self.waiting_since.get(node) {
+                Some(since) if unchanged => *since,
+                Some(_) | None => now,
+            };
+            waiting_since.insert(*node, since);
+        }
+
+        self.waiting_since = waiting_since;
         self.progress = progress;
     }
 

@@ -44,15 +44,19 @@ impl Candidacy {
             // The old definition may have caused the failures.
             self.reset_backoff();
         }
-        (self.candidate, self.wanted) = (candidate, true);
+
+        self.candidate = candidate;
+        self.wanted = true;
     }
 
     pub(super) fn reset_backoff(&mut self) {
-        (self.failures, self.failed_at) = (0, None);
+        self.failures = 0;
+        self.failed_at = None;
     }
 
     pub(super) fn claim_failed(&mut self, now: LeaseInstant) {
-        (self.failures, self.failed_at) = (self.failures.saturating_add(1), Some(now));
+        self.failures = self.failures.saturating_add(1);
+        self.failed_at = Some(now);
     }
 
     pub(super) fn is_backing_off(&self, now: LeaseInstant) -> bool {
@@ -67,10 +71,9 @@ impl Candidacy {
     pub(super) fn timers(&self) -> impl Iterator<Item = LeaseInstant> {
         let backoffs = [MAX_BACKOFF, MAX_PREEMPTION_BACKOFF]
             .map(|limit| Some(self.failed_at? + self.backoff(limit)));
-        backoffs
-            .into_iter()
-            .flatten()
-            .chain(self.proposed_at.map(|at| at + RETRY_INTERVAL))
+        let retry = self.proposed_at.map(|at| at + RETRY_INTERVAL);
+
+        backoffs.into_iter().flatten().chain(retry)
     }
 
     fn is_within_backoff(&self, now: LeaseInstant, limit: Duration) -> bool {
@@ -80,7 +83,8 @@ impl Candidacy {
 
     /// Starts at one second and doubles with each failure.
     fn backoff(&self, limit: Duration) -> Duration {
-        Duration::from_secs(1 << self.failures.saturating_sub(1).min(12)).min(limit)
+        let doublings = self.failures.saturating_sub(1).min(12);
+        Duration::from_secs(1 << doublings).min(limit)
     }
 }
 

@@ -84,6 +84,16 @@ struct Amendment {
 }
 
 impl Claim {
+    fn new(token: FencingToken, step: Step) -> Self {
+        Self {
+            token,
+            step,
+            amendment: None,
+            to: None,
+            proposed_at: None,
+        }
+    }
+
     fn is_granted(&self, group: &str, sid: SessionId, state: &State) -> bool {
         let mut grants = state
             .holder(group)
@@ -97,12 +107,12 @@ impl Claim {
     ///
     /// Returns `None` if nothing changes, or if the group must be released because its family or
     /// VRID changes or none of its addresses would stay open.
-    fn amendment_target<'a>(
+    fn amendment_target(
         &self,
+        context: &Context<'_>,
         group: &str,
         grant: &Grant,
         wanted: &GroupDefinition,
-        held_addresses: impl FnOnce() -> &'a BTreeMap<IpAddr, &'a GroupName>,
     ) -> Option<GroupDefinition> {
         let held = &grant.definition;
         let differs = self.amendment.is_some() || wanted != held;
@@ -112,18 +122,21 @@ impl Claim {
         {
             return None;
         }
-        let held_addresses = held_addresses();
+
+        let held_addresses = context.held_addresses();
         let mut target = wanted.clone();
         target.addresses.retain(|address| {
             held_addresses
                 .get(address)
                 .is_none_or(|other| may_share_addresses(group, other))
         });
-        Some(target).filter(|target| {
-            !intersection(self.open_addresses(grant), target)
-                .addresses
-                .is_empty()
-        })
+
+        let open = self.open_addresses(grant);
+        if intersection(open, &target).addresses.is_empty() {
+            return None;
+        }
+
+        Some(target)
     }
 
     /// Takes the next step towards `target`.
@@ -135,41 +148,48 @@ impl Claim {
         target: GroupDefinition,
     ) -> Vec<Action> {
         let mut actions = Vec::new();
-        if self
-            .amendment
-            .take_if(|amendment| amendment.since != grant.since)
-            .is_some()
-        {
+        if self.has_finished_amendment(grant) {
+            self.amendment = None;
             actions.push(Action::Amend(
                 group.clone(),
                 self.token,
                 grant.definition.clone(),
             ));
         }
+
         if self.amendment.is_none() && target == grant.definition {
             return actions;
         }
+
         let open = intersection(self.open_addresses(grant), &target);
-        let is_due = |pending: &Amendment| {
+        let is_due = self.amendment.as_ref().is_none_or(|pending| {
             pending.open != open || now.since(pending.proposed_at) >= RETRY_INTERVAL
-        };
-        if self.amendment.as_ref().is_none_or(is_due) {
-            let (since, group) = (grant.since, group.clone());
-            // Repeated with every retry, so that a failure to close the addresses cancels the
-            // proposal.
-            actions.push(Action::Amend(group.clone(), self.token, open.clone()));
-            actions.push(Action::Propose(Command::Amend {
-                group,
-                since,
-                definition: target,
-            }));
-            self.amendment = Some(Amendment {
-                since,
-                open,
-                proposed_at: now,
-            });
+        });
+        if !is_due {
+            return actions;
         }
+
+        // Repeated with every retry, so that a failure to close the addresses cancels the proposal.
+        actions.push(Action::Amend(group.clone(), self.token, open.clone()));
+        actions.push(Action::Propose(Command::Amend {
+            group: group.clone(),
+            since: grant.since,
+            definition: target,
+        }));
+        self.amendment = Some(Amendment {
+            since: grant.since,
+            open,
+            proposed_at: now,
+        });
+
         actions
+    }
+
+    /// Whether the proposed amendment has been applied or is obsolete.
+    fn has_finished_amendment(&self, grant: &Grant) -> bool {
+        self.amendment
+            .as_ref()
+            .is_some_and(|amendment| amendment.since != grant.since)
     }
 
     /// Whether a pending amendment may free one of the grant's addresses.
@@ -178,11 +198,184 @@ impl Claim {
     }
 
     fn open_addresses<'a>(&'a self, grant: &'a Grant) -> &'a GroupDefinition {
-        let amendment = self
-            .amendment
-            .as_ref()
-            .filter(|amendment| amendment.since == grant.since);
-        amendment.map_or(&grant.definition, |amendment| &amendment.open)
+        match &self.amendment {
+            Some(amendment) if amendment.since == grant.since => &amendment.open,
+            Some(_) | None => &grant.definition,
+        }
+    }
+
+    /// Takes the next step towards holding the group if it is wanted, or else towards closing it.
+    fn advance(
+        &mut self,
+        context: &Context<'_>,
+        group: &GroupName,
+        grant: &Grant,
+        batch: &mut ClaimBatch,
+        actions: &mut Vec<Action>,
+    ) {
+        let is_wanted = context.wants_grant(group, grant);
+        let has_successor = context.has_successor(group);
+        let awaits_successor = context.awaits_successor(group, grant);
+        let withdrawal_delay = context.withdrawal_delay(group, awaits_successor);
+
+        match self.step {
+            Step::Resumed if is_wanted => {
+                if batch.has_free_slot() {
+                    self.step = Step::Claiming;
+                    batch.push_claim(group, grant);
+                }
+            }
+            Step::Resumed if !has_successor && context.awaits_candidacy(group) => {}
+            // Only a transfer interrupts a claim, because the kernel may be slow or hang.
+            Step::Claiming if !has_successor => {}
+            // A resource that has seen a token of the overruled epoch would reject this one.
+            Step::Held if is_wanted && context.state.is_superseded(self.token) => {
+                self.to = Some(context.sid);
+                self.unclaim(group, actions);
+            }
+            Step::Held if !is_wanted && let Some(delay) = withdrawal_delay => {
+                self.step = Step::Withdrawing {
+                    until: context.now + delay,
+                };
+                actions.push(Action::Withdraw(group.clone()));
+            }
+            Step::Withdrawing { until } => {
+                if context.now.reached(until) {
+                    self.unclaim(group, actions);
+                }
+            }
+            Step::Resumed | Step::Claiming | Step::Held if !is_wanted && !awaits_successor => {
+                self.unclaim(group, actions);
+            }
+            Step::Resumed | Step::Claiming | Step::Held | Step::Unclaiming | Step::Releasing => {}
+        }
+    }
+
+    fn unclaim(&mut self, group: &GroupName, actions: &mut Vec<Action>) {
+        self.step = Step::Unclaiming;
+        actions.push(Action::Unclaim(group.clone(), self.token));
+    }
+}
+
+/// The inputs of one call to [`Claims::reconcile`].
+struct Context<'a> {
+    now: LeaseInstant,
+    sid: SessionId,
+    state: &'a State,
+    stopping_since: Option<LeaseInstant>,
+    resume_deadline: Option<LeaseInstant>,
+    candidacies: &'a BTreeMap<GroupName, Candidacy>,
+    /// Whether the stop waits for the successor of any group.
+    any_expects_successor: bool,
+    /// Computed on first use, because only amendments need it.
+    held_addresses: OnceCell<BTreeMap<IpAddr, &'a GroupName>>,
+}
+
+impl<'a> Context<'a> {
+    /// The definition with which this director wants to serve `group`, unless it must give the
+    /// group up.
+    fn wanted_definition(&self, group: &str) -> Option<&'a GroupDefinition> {
+        let candidacy = self.candidacies.get(group)?;
+        if !candidacy.wanted
+            || self.stopping_since.is_some()
+            || self.has_successor(group)
+            || self.state.must_withdraw(group, self.sid)
+        {
+            return None;
+        }
+
+        Some(&candidacy.candidate.definition)
+    }
+
+    /// Whether this director wants to serve `group` with the granted definition.
+    fn wants_grant(&self, group: &str, grant: &Grant) -> bool {
+        self.wanted_definition(group) == Some(&grant.definition)
+    }
+
+    /// Whether `group` is being transferred to another session.
+    fn has_successor(&self, group: &str) -> bool {
+        self.state
+            .successor(group)
+            .is_some_and(|successor| successor.sid != self.sid)
+    }
+
+    /// Whether this holder is stopping, and the leader may yet name a successor for `group`.
+    fn expects_successor(&self, group: &str, grant: &Grant) -> bool {
+        self.stopping_since
+            .is_some_and(|since| self.now.since(since) < SUCCESSOR_TIMEOUT)
+            && !self.has_successor(group)
+            && has_possible_successor(group, self.sid, &grant.definition, self.state)
+    }
+
+    /// Whether a stopping holder keeps serving `group` until the leader has named successors.
+    fn awaits_successor(&self, group: &str, grant: &Grant) -> bool {
+        // Routing daemons batch updates. A batch that an anycast VIP opens early would also carry
+        // the withdrawal of a routed VIP ahead of its successor's announcement.
+        if split_anycast_group(group).is_some() {
+            self.any_expects_successor
+        } else {
+            self.expects_successor(group, grant)
+        }
+    }
+
+    /// Whether a resumed group has no candidacy yet, and its VRRP instance may still be starting.
+    fn awaits_candidacy(&self, group: &str) -> bool {
+        self.stopping_since.is_none()
+            && self
+                .resume_deadline
+                .is_some_and(|until| !self.now.reached(until))
+            && !self.candidacies.contains_key(group)
+    }
+
+    /// How long to keep serving `group` after its routes are withdrawn.
+    fn withdrawal_delay(&self, group: &str, awaits_successor: bool) -> Option<Duration> {
+        // Serving on only helps while routers are switching to another director.
+        let is_anycast = split_anycast_group(group).is_some();
+        let is_rerouted = self.has_successor(group) || (is_anycast && !awaits_successor);
+        if !is_rerouted {
+            return None;
+        }
+
+        self.candidacies.get(group)?.withdrawal_delay
+    }
+
+    fn held_addresses(&self) -> &BTreeMap<IpAddr, &'a GroupName> {
+        self.held_addresses
+            .get_or_init(|| self.state.held_addresses())
+    }
+}
+
+/// The claims and amendments of one call to [`Claims::reconcile`]. They are collected because the
+/// lease record must be written before them.
+struct ClaimBatch {
+    actions: Vec<Action>,
+    /// How many more claims may start.
+    free_slots: usize,
+    needs_record: bool,
+}
+
+impl ClaimBatch {
+    fn new(running_claims: usize) -> Self {
+        Self {
+            actions: Vec::new(),
+            free_slots: MAX_CONCURRENT_CLAIMS.saturating_sub(running_claims),
+            needs_record: false,
+        }
+    }
+
+    fn has_free_slot(&self) -> bool {
+        self.free_slots > 0
+    }
+
+    /// The caller must have checked [`Self::has_free_slot`].
+    fn push_claim(&mut self, group: &GroupName, grant: &Grant) {
+        self.free_slots -= 1;
+        self.needs_record = true;
+        self.actions.push(Action::Claim(
+            group.clone(),
+            grant.token,
+            grant.definition.clone(),
+        ));
     }
 }
 
@@ -209,18 +402,12 @@ impl Claims {
 
     /// For a session that the previous process opened.
     pub(super) fn resumed(record: LeaseRecord, resume_deadline: LeaseInstant) -> Self {
-        let resumed = |token| Claim {
-            token,
-            step: Step::Resumed,
-            amendment: None,
-            to: None,
-            proposed_at: None,
-        };
         let groups = record
             .grants
             .iter()
-            .map(|(group, token)| (group.clone(), resumed(*token)))
+            .map(|(group, token)| (group.clone(), Claim::new(*token, Step::Resumed)))
             .collect();
+
         Self {
             groups,
             recorded_grants: record.grants,
@@ -238,6 +425,7 @@ impl Claims {
             .groups
             .iter()
             .filter(|(_, claim)| claim.step != Step::Releasing);
+
         self.registration_token.is_some()
             || open.all(|(group, claim)| claim.is_granted(group, sid, state))
     }
@@ -265,22 +453,19 @@ impl Claims {
     }
 
     pub(super) fn end_withdrawal(&mut self, now: LeaseInstant, group: &str) {
-        if let Some(Claim {
-            step: Step::Withdrawing { until },
-            ..
-        }) = self.groups.get_mut(group)
+        if let Some(claim) = self.groups.get_mut(group)
+            && let Step::Withdrawing { until } = &mut claim.step
         {
             *until = now;
         }
     }
 
     pub(super) fn unclaimed(&mut self, group: &str, token: FencingToken) {
-        if let Some(claim) = self
-            .groups
-            .get_mut(group)
-            .filter(|claim| claim.token == token)
+        if let Some(claim) = self.groups.get_mut(group)
+            && claim.token == token
         {
-            (claim.step, claim.proposed_at) = (Step::Releasing, None);
+            claim.step = Step::Releasing;
+            claim.proposed_at = None;
         }
     }
 
@@ -291,13 +476,13 @@ impl Claims {
     /// Forgets finished transfers. A `TransferReady` that arrived before its log entry is kept.
     pub(super) fn prune_ready_transfers(&mut self, index: u64, state: &State) {
         let is_pending = |token| {
-            state.groups.values().any(|group| {
-                group
-                    .successor
-                    .as_ref()
-                    .is_some_and(|grant| grant.token == token)
-            })
+            state
+                .groups
+                .values()
+                .filter_map(|group| group.successor.as_ref())
+                .any(|successor| successor.token == token)
         };
+
         self.ready_transfers
             .retain(|(_, token)| *token > state.token_at(index) || is_pending(*token));
     }
@@ -328,28 +513,20 @@ impl Claims {
 
     /// The expiry times of all retry intervals, withdrawals and the resume period.
     pub(super) fn timers(&self) -> impl Iterator<Item = LeaseInstant> {
-        let proposals = |claim: &Claim| {
-            [
-                claim.proposed_at,
-                claim.amendment.as_ref().map(|change| change.proposed_at),
-            ]
-        };
-        let retries = self
-            .groups
-            .values()
-            .flat_map(proposals)
-            .flatten()
-            .map(|at| at + RETRY_INTERVAL);
-        let withdrawal = |claim: &Claim| {
-            if let Step::Withdrawing { until } = claim.step {
-                Some(until)
-            } else {
+        let retries = self.groups.values().flat_map(|claim| {
+            let amended_at = claim.amendment.as_ref().map(|change| change.proposed_at);
+            let proposals = claim.proposed_at.into_iter().chain(amended_at);
+            proposals.map(|at| at + RETRY_INTERVAL)
+        });
+
+        let withdrawals = self.groups.values().filter_map(|claim| match claim.step {
+            Step::Withdrawing { until } => Some(until),
+            Step::Resumed | Step::Claiming | Step::Held | Step::Unclaiming | Step::Releasing => {
                 None
             }
-        };
-        retries
-            .chain(self.groups.values().filter_map(withdrawal))
-            .chain(self.resume_deadline)
+        });
+
+        retries.chain(withdrawals).chain(self.resume_deadline)
     }
 
     /// Whether `group` is being withdrawn, unclaimed or released.
@@ -372,10 +549,10 @@ impl Claims {
         let mut actions = Vec::new();
         for (group, claim) in &mut self.groups {
             if claim.step != Step::Releasing {
-                claim.step = Step::Unclaiming;
-                actions.push(Action::Unclaim(group.clone(), claim.token));
+                claim.unclaim(group, &mut actions);
             }
         }
+
         actions
     }
 
@@ -393,8 +570,7 @@ impl Claims {
                 Step::Resumed | Step::Claiming | Step::Held | Step::Withdrawing { .. }
                     if !is_granted =>
                 {
-                    claim.step = Step::Unclaiming;
-                    actions.push(Action::Unclaim(group.clone(), claim.token));
+                    claim.unclaim(group, actions);
                     true
                 }
                 Step::Resumed
@@ -422,185 +598,140 @@ impl Claims {
     ) {
         let sid = record.sid;
         self.unclaim_lost(sid, state, actions);
-        let mut free_slots = MAX_CONCURRENT_CLAIMS.saturating_sub(
-            self.groups
-                .values()
-                .filter(|claim| claim.step == Step::Claiming)
-                .count(),
-        );
-        let (mut claims, mut record_changed, held_addresses) = (Vec::new(), false, OnceCell::new());
-        let is_resuming = stopping_since.is_none()
-            && self
-                .resume_deadline
-                .is_some_and(|until| !now.reached(until));
+
         let grants = self.usable_grants(sid, state);
-        let awaits_successor = |group: &str, grant: &Grant| {
-            stopping_since.is_some_and(|since| now.since(since) < SUCCESSOR_TIMEOUT)
-                && state
-                    .successor(group)
-                    .is_none_or(|successor| successor.sid == sid)
-                && has_possible_successor(group, sid, &grant.definition, state)
+        let mut context = Context {
+            now,
+            sid,
+            state,
+            stopping_since,
+            resume_deadline: self.resume_deadline,
+            candidacies,
+            any_expects_successor: false,
+            held_addresses: OnceCell::new(),
         };
-        // Routing daemons batch updates. A batch that an anycast VIP opens early would also carry
-        // the withdrawal of a routed VIP ahead of its successor's announcement.
-        let any_awaits_successor = grants
+        context.any_expects_successor = grants
             .iter()
-            .any(|(group, grant)| awaits_successor(group, grant));
+            .any(|(group, grant)| context.expects_successor(group, grant));
+
+        let mut batch = ClaimBatch::new(self.running_claims());
         for (group, grant) in grants {
-            let (token, definition) = (grant.token, &grant.definition);
-            let has_successor = state
-                .successor(group)
-                .is_some_and(|successor| successor.sid != sid);
-            let candidacy = candidacies
-                .get(group)
-                .filter(|candidacy| candidacy.wanted && stopping_since.is_none() && !has_successor)
-                .filter(|_| !state.must_withdraw(group, sid));
-            if let Some(candidacy) = candidacy
-                && let Some(claim) = self
-                    .groups
-                    .get_mut(group)
-                    .filter(|claim| claim.token == token)
-                && let Some(target) =
-                    claim.amendment_target(group, grant, &candidacy.candidate.definition, || {
-                        held_addresses.get_or_init(|| state.held_addresses())
-                    })
-            {
-                // A successor cannot amend the group until it has become the holder.
-                if state.holder(group) == Some(grant) {
-                    // The record's index must include an applied amendment, or the next process
-                    // could compare its configuration with the old addresses and release the group.
-                    record_changed |= claim
-                        .amendment
-                        .as_ref()
-                        .is_some_and(|pending| pending.since != grant.since);
-                    claims.extend(claim.amend(now, group, grant, target));
-                    // After a crash, the next process must not resume an address that another group
-                    // may hold by then.
-                    let entry = (group.clone(), token);
-                    record_changed |= if claim.is_removing_addresses(grant) {
-                        self.recorded_grants.remove(&entry)
-                    } else {
-                        self.recorded_grants.insert(entry)
-                    };
-                }
-                continue;
-            }
-            let candidacy =
-                candidacy.filter(|candidacy| candidacy.candidate.definition == *definition);
-            let is_anycast = split_anycast_group(group).is_some();
-            let awaits_successor = if is_anycast {
-                any_awaits_successor
-            } else {
-                awaits_successor(group, grant)
-            };
-            // Serving on only helps while routers are switching to another director.
-            let is_rerouted = has_successor || (is_anycast && !awaits_successor);
-            let withdrawal_delay = candidacies
-                .get(group)
-                .and_then(|own| own.withdrawal_delay)
-                .filter(|_| is_rerouted);
-            match self.groups.get_mut(group) {
-                None => {
-                    // If the registration is overdue, no grant counts as fresh, so the group is
-                    // released.
-                    let overdue = self
-                        .resume_deadline
-                        .is_some_and(|until| now.reached(until))
-                        .then_some(FencingToken(u64::MAX));
-                    let Some(registration_token) = self.registration_token.or(overdue) else {
-                        continue;
-                    };
-                    let fresh = token > registration_token && !self.released.contains(&token);
-                    let step = if fresh && candidacy.is_some() {
-                        Step::Claiming
-                    } else {
-                        Step::Releasing
-                    };
-                    // A token that may have been released is exchanged for a newer one, which
-                    // preserves a pin.
-                    let to = candidacy.filter(|_| !fresh).map(|_| sid);
-                    if step == Step::Claiming {
-                        if free_slots == 0 {
-                            continue;
-                        }
-                        free_slots -= 1;
-                        self.recorded_grants.insert((group.clone(), token));
-                        claims.push(Action::Claim(group.clone(), token, definition.clone()));
-                    }
-                    self.groups.insert(
-                        group.clone(),
-                        Claim {
-                            token,
-                            step,
-                            amendment: None,
-                            to,
-                            proposed_at: None,
-                        },
-                    );
-                }
-                // The claim under the old token must be undone first.
-                Some(claim) if claim.token != token => {}
-                Some(claim) => match claim.step {
-                    Step::Resumed if candidacy.is_some() => {
-                        if free_slots > 0 {
-                            free_slots -= 1;
-                            claim.step = Step::Claiming;
-                            claims.push(Action::Claim(group.clone(), token, definition.clone()));
-                        }
-                    }
-                    Step::Resumed
-                        if is_resuming && !has_successor && !candidacies.contains_key(group) => {}
-                    // Only a transfer interrupts a claim, because the kernel may be slow or hang.
-                    Step::Claiming if !has_successor => {}
-                    // A resource that has seen a token of the overruled epoch would reject this
-                    // one.
-                    Step::Held if candidacy.is_some() && state.is_superseded(token) => {
-                        claim.step = Step::Unclaiming;
-                        claim.to = Some(sid);
-                        actions.push(Action::Unclaim(group.clone(), token));
-                    }
-                    Step::Held if let (None, Some(delay)) = (candidacy, withdrawal_delay) => {
-                        claim.step = Step::Withdrawing { until: now + delay };
-                        actions.push(Action::Withdraw(group.clone()));
-                    }
-                    Step::Withdrawing { until } => {
-                        if now.reached(until) {
-                            claim.step = Step::Unclaiming;
-                            actions.push(Action::Unclaim(group.clone(), token));
-                        }
-                    }
-                    Step::Resumed | Step::Claiming | Step::Held
-                        if candidacy.is_none() && !awaits_successor =>
-                    {
-                        claim.step = Step::Unclaiming;
-                        actions.push(Action::Unclaim(group.clone(), token));
-                    }
-                    Step::Resumed
-                    | Step::Claiming
-                    | Step::Held
-                    | Step::Unclaiming
-                    | Step::Releasing => {}
-                },
-            }
+            self.reconcile_group(&context, group, grant, &mut batch, actions);
         }
-        if record_changed
-            || claims
-                .iter()
-                .any(|action| matches!(action, Action::Claim(..)))
-        {
+
+        if batch.needs_record {
             actions.push(self.write_record(record));
         }
-        actions.extend(claims);
+        actions.extend(batch.actions);
+
         // A stop releases all groups at once by closing the session, unless a withdrawal would keep
         // the others down.
-        let is_withdrawing = || {
-            self.groups
-                .values()
-                .any(|claim| matches!(claim.step, Step::Withdrawing { .. }))
-        };
-        if stopping_since.is_none() || is_withdrawing() {
+        if stopping_since.is_none() || self.is_withdrawing() {
             self.propose_releases(now, state, actions, record);
         }
+    }
+
+    /// Starts, amends or advances the claim for one grant.
+    fn reconcile_group(
+        &mut self,
+        context: &Context<'_>,
+        group: &GroupName,
+        grant: &Grant,
+        batch: &mut ClaimBatch,
+        actions: &mut Vec<Action>,
+    ) {
+        let Some(claim) = self.groups.get_mut(group) else {
+            self.add_claim(context, group, grant, batch);
+            return;
+        };
+
+        // The claim under the old token must be undone first.
+        if claim.token != grant.token {
+            return;
+        }
+
+        let target = context
+            .wanted_definition(group)
+            .and_then(|wanted| claim.amendment_target(context, group, grant, wanted));
+        let Some(target) = target else {
+            claim.advance(context, group, grant, batch, actions);
+            return;
+        };
+
+        // A successor cannot amend the group until it has become the holder.
+        if context.state.holder(group) != Some(grant) {
+            return;
+        }
+
+        // The record's index must include an applied amendment, or the next process could compare
+        // its configuration with the old addresses and release the group.
+        batch.needs_record |= claim.has_finished_amendment(grant);
+        batch
+            .actions
+            .extend(claim.amend(context.now, group, grant, target));
+
+        // After a crash, the next process must not resume an address that another group may hold by
+        // then.
+        let entry = (group.clone(), grant.token);
+        let record_changed = if claim.is_removing_addresses(grant) {
+            self.recorded_grants.remove(&entry)
+        } else {
+            self.recorded_grants.insert(entry)
+        };
+        batch.needs_record |= record_changed;
+    }
+
+    /// Starts to claim or to release a grant that has no claim yet.
+    fn add_claim(
+        &mut self,
+        context: &Context<'_>,
+        group: &GroupName,
+        grant: &Grant,
+        batch: &mut ClaimBatch,
+    ) {
+        let is_overdue = self
+            .resume_deadline
+            .is_some_and(|until| context.now.reached(until));
+        let registration_token = match self.registration_token {
+            Some(token) => token,
+            // If the registration is overdue, no grant counts as fresh, so the group is released.
+            None if is_overdue => FencingToken(u64::MAX),
+            None => return,
+        };
+
+        let token = grant.token;
+        let is_fresh = token > registration_token && !self.released.contains(&token);
+        let claim = if !context.wants_grant(group, grant) {
+            Claim::new(token, Step::Releasing)
+        } else if !is_fresh {
+            // A token that may have been released is exchanged for a newer one, which preserves a
+            // pin.
+            Claim {
+                to: Some(context.sid),
+                ..Claim::new(token, Step::Releasing)
+            }
+        } else if batch.has_free_slot() {
+            self.recorded_grants.insert((group.clone(), token));
+            batch.push_claim(group, grant);
+            Claim::new(token, Step::Claiming)
+        } else {
+            return;
+        };
+
+        self.groups.insert(group.clone(), claim);
+    }
+
+    fn running_claims(&self) -> usize {
+        self.groups
+            .values()
+            .filter(|claim| claim.step == Step::Claiming)
+            .count()
+    }
+
+    fn is_withdrawing(&self) -> bool {
+        self.groups
+            .values()
+            .any(|claim| matches!(claim.step, Step::Withdrawing { .. }))
     }
 
     /// The grants that this session may serve: as the holder, or as the successor after
@@ -610,23 +741,33 @@ impl Claims {
         sid: SessionId,
         state: &'a State,
     ) -> Vec<(&'a GroupName, &'a Grant)> {
-        let grants = state.groups.iter().filter_map(|(name, group)| {
-            let successor = group.successor.as_ref().filter(|successor| {
-                let claimed = self
-                    .groups
-                    .get(name)
-                    .is_some_and(|claim| claim.token == successor.token);
-                let is_ready = |node| self.ready_transfers.contains(&(node, successor.token));
-                claimed || state.holder_node(name).is_some_and(is_ready)
-            });
-            let grant = group
-                .holder
-                .iter()
-                .chain(successor)
-                .find(|grant| grant.sid == sid)?;
-            Some((name, grant))
-        });
-        grants.collect()
+        let mut grants = Vec::new();
+        for (name, group) in &state.groups {
+            if let Some(holder) = &group.holder
+                && holder.sid == sid
+            {
+                grants.push((name, holder));
+            } else if let Some(successor) = &group.successor
+                && successor.sid == sid
+                && self.may_take_over(name, successor, state)
+            {
+                grants.push((name, successor));
+            }
+        }
+
+        grants
+    }
+
+    /// Whether the holder of group `name` has sent `TransferReady`, or `successor` has a claim
+    /// already.
+    fn may_take_over(&self, name: &str, successor: &Grant, state: &State) -> bool {
+        let is_claimed = self
+            .groups
+            .get(name)
+            .is_some_and(|claim| claim.token == successor.token);
+        let is_ready = |node| self.ready_transfers.contains(&(node, successor.token));
+
+        is_claimed || state.holder_node(name).is_some_and(is_ready)
     }
 
     /// A `TransferReady` for each successor and token whose groups are all closed here.
@@ -639,12 +780,17 @@ impl Claims {
             let Some(session) = state.sessions.get(&successor.sid) else {
                 continue;
             };
-            let is_closed =
-                |claim: &Claim| claim.token == holder.token && claim.step == Step::Releasing;
-            *closed
+
+            let is_closed = self
+                .groups
+                .get(group)
+                .is_some_and(|claim| claim.token == holder.token && claim.step == Step::Releasing);
+            let all_closed = closed
                 .entry((session.node, successor.token))
-                .or_insert(true) &= self.groups.get(group).is_some_and(is_closed);
+                .or_insert(true);
+            *all_closed &= is_closed;
         }
+
         closed
             .into_iter()
             .filter(|(_, closed)| *closed)
@@ -662,24 +808,32 @@ impl Claims {
     ) -> Vec<RelayedProposal> {
         let unapplied = self.groups.iter().filter_map(|(group, claim)| {
             let change = match claim.step {
-                Step::Releasing => claim
-                    .proposed_at
-                    .map(|_| GrantChange::Release { to: claim.to })?,
+                Step::Releasing if claim.proposed_at.is_some() => {
+                    GrantChange::Release { to: claim.to }
+                }
                 Step::Held => {
                     let priority = candidacies.get(group)?.candidate.priority;
                     let applied = state.groups.get(group)?.candidates.get(&sid)?.priority;
-                    (priority != applied).then_some(GrantChange::Priority(priority))?
+                    if priority != applied {
+                        GrantChange::Priority(priority)
+                    } else {
+                        return None;
+                    }
                 }
-                Step::Resumed | Step::Claiming | Step::Withdrawing { .. } | Step::Unclaiming => {
-                    return None;
-                }
+                Step::Resumed
+                | Step::Claiming
+                | Step::Withdrawing { .. }
+                | Step::Unclaiming
+                | Step::Releasing => return None,
             };
+
             Some(RelayedProposal {
                 group: group.clone(),
                 token: claim.token,
                 change,
             })
         });
+
         unapplied.collect()
     }
 
@@ -710,12 +864,17 @@ impl Claims {
             if claim.step != Step::Releasing || !due {
                 continue;
             }
+
             claim.proposed_at = Some(now);
             self.released.insert(claim.token);
             self.recorded_grants.remove(&(group.clone(), claim.token));
-            let (group, token, to) = (group.clone(), claim.token, claim.to);
-            releases.push(Action::Propose(Command::Release { group, token, to }));
+            releases.push(Action::Propose(Command::Release {
+                group: group.clone(),
+                token: claim.token,
+                to: claim.to,
+            }));
         }
+
         if !releases.is_empty() {
             actions.push(self.write_record(record));
             actions.extend(self.transfer_notifications(record.sid, state));
@@ -731,10 +890,12 @@ fn has_possible_successor(
     definition: &GroupDefinition,
     state: &State,
 ) -> bool {
-    let mut candidates = state
-        .groups
-        .get(group)
-        .into_iter()
-        .flat_map(|group| &group.candidates);
-    candidates.any(|(other, candidate)| *other != sid && candidate.definition == *definition)
+    let Some(group) = state.groups.get(group) else {
+        return false;
+    };
+
+    group
+        .candidates
+        .iter()
+        .any(|(other, candidate)| *other != sid && candidate.definition == *definition)
 }

@@ -45,11 +45,12 @@ impl Deferral {
 
         self.has_expired = true;
         self.note_holders(node, state);
-        if state
+
+        let held_any = state
             .groups
             .keys()
-            .any(|group| state.holder_node(group) == Some(node))
-        {
+            .any(|group| state.holder_node(group) == Some(node));
+        if held_any {
             self.lost_index = Some(applied);
         }
     }
@@ -62,11 +63,14 @@ impl Deferral {
         ttl: Duration,
     ) {
         self.lost_index = None;
-        if std::mem::take(&mut self.has_expired) {
-            // A group may have moved while this director was cut off.
-            self.note_holders(node, state);
-            self.until = Some(now + ttl.clamp(MIN_DELAY, MAX_DELAY));
+        if !self.has_expired {
+            return;
         }
+
+        self.has_expired = false;
+        // A group may have moved while this director was cut off.
+        self.note_holders(node, state);
+        self.until = Some(now + ttl.clamp(MIN_DELAY, MAX_DELAY));
     }
 
     /// A group without a holder keeps its previous one.
@@ -90,6 +94,7 @@ impl Deferral {
         let Some(lost_index) = self.lost_index else {
             return false;
         };
+
         let is_waiting = state
             .sessions
             .iter()
@@ -97,6 +102,7 @@ impl Deferral {
         if is_waiting {
             self.lost_index = None;
         }
+
         is_waiting
     }
 

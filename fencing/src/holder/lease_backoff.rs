@@ -33,6 +33,7 @@ pub fn longest_promise(
     } else {
         configured_ttl.max(MAX_LENGTHENED_TTL)
     };
+
     let known = state.sessions.values().map(|session| session.promise);
     known.fold(promise_duration(unseen_ttl, close_delay), Ord::max)
 }
@@ -78,12 +79,14 @@ impl LeaseBackoff {
         if self.damping.is_zero() {
             return;
         }
+
         if self
             .stalled_at
             .is_some_and(|at| lost_at.since(at) < self.damping * 2)
         {
             self.next_ttl = (ttl * GROWTH_FACTOR).min(MAX_LENGTHENED_TTL);
         }
+
         self.lost_at = Some(lost_at);
         self.stalled_at = Some(lost_at);
     }
@@ -98,6 +101,7 @@ impl LeaseBackoff {
         {
             *self = Self::new(self.configured, self.damping);
         }
+
         if self.damping.is_zero() || has_fixed_lease(state) {
             return self.configured;
         }
@@ -107,6 +111,7 @@ impl LeaseBackoff {
             .max(lengthened_ttl_of_holders(state))
             .min(MAX_LENGTHENED_TTL);
         let extension = ttl.saturating_sub(self.configured.ttl);
+
         LeaseTiming {
             ttl: self.configured.ttl + extension,
             promise: self.configured.promise + promise_duration(extension, Duration::ZERO),
@@ -147,12 +152,10 @@ impl LeaseBackoff {
 /// The longest lengthened lease among the sessions that hold groups, or zero. Their successor will
 /// need it too.
 fn lengthened_ttl_of_holders(state: &State) -> Duration {
-    let lengthened = state
+    state
         .sessions
         .iter()
-        .filter(|(_, session)| session.lengthened);
-    let holders = lengthened.filter(|(sid, _)| state.held_by(**sid).next().is_some());
-    holders
+        .filter(|(sid, session)| session.lengthened && state.held_by(**sid).next().is_some())
         .map(|(_, session)| session.ttl)
         .max()
         .unwrap_or_default()

@@ -39,10 +39,14 @@ impl RelayTimer {
             *self = Self::default();
             return None;
         }
-        if !now.reached(*self.due.get_or_insert(now + RELAY_DELAY)) {
+
+        let due = *self.due.get_or_insert(now + RELAY_DELAY);
+        if !now.reached(due) {
             return None;
         }
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while bytes < BATCH_BYTES
             && let Some(proposal) = unapplied.get(self.sent)
         {
@@ -50,11 +54,14 @@ impl RelayTimer {
             batch.push(proposal.clone());
             self.sent += 1;
         }
+
         if self.sent < unapplied.len() {
             self.due = Some(now + BATCH_INTERVAL);
         } else {
-            (self.due, self.sent) = (Some(now + RELAY_DELAY), 0);
+            self.due = Some(now + RELAY_DELAY);
+            self.sent = 0;
         }
+
         (!batch.is_empty()).then_some(batch)
     }
 }

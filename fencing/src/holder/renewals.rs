@@ -40,6 +40,25 @@ struct Transmission {
     acks: Vec<(Membership, BTreeSet<NodeId>)>,
 }
 
+impl Transmission {
+    /// The voters that have acknowledged this transmission under the membership of `ack`.
+    fn matching_acks(&mut self, ack: &Ack) -> &mut BTreeSet<NodeId> {
+        let known = self
+            .acks
+            .iter()
+            .position(|(membership, _)| *membership == ack.membership);
+        let index = match known {
+            Some(index) => index,
+            None => {
+                self.acks.push((ack.membership.clone(), BTreeSet::new()));
+                self.acks.len() - 1
+            }
+        };
+
+        &mut self.acks[index].1
+    }
+}
+
 impl Renewals {
     pub(super) fn new(now: LeaseInstant, first_quorum_deadline: LeaseInstant) -> Self {
         Self {
@@ -80,13 +99,13 @@ impl Renewals {
 
     /// The next transmission or the end of the session, whichever comes first.
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        let deadlines = [
-            self.deadline.or(self.first_quorum_deadline),
-            self.next_send.filter(|_| !self.stopped),
-        ];
-        deadlines
-            .into_iter()
-            .flatten()
+        let end = self.deadline.or(self.first_quorum_deadline);
+        if self.stopped {
+            return end;
+        }
+
+        end.into_iter()
+            .chain(self.next_send)
             .reduce(LeaseInstant::earlier)
     }
 
@@ -96,6 +115,7 @@ impl Renewals {
         if self.stopped || !now.reached(self.next_send?) {
             return None;
         }
+
         self.seq += 1;
         self.in_flight.insert(
             self.seq,
@@ -104,6 +124,7 @@ impl Renewals {
                 acks: Vec::new(),
             },
         );
+
         // Retry quickly until a quorum replies.
         self.next_send = Some(now + interval / 4);
         Some(self.seq)
@@ -129,32 +150,25 @@ impl Renewals {
     ) -> Option<LeaseInstant> {
         self.in_flight
             .retain(|_, transmission| !now.reached(transmission.sent_at + timing.ttl));
+
         if ack.membership.index >= self.acked_membership.index {
             self.acked_membership = ack.membership.clone();
         }
+
         if self.stopped {
             return None;
         }
+
         let transmission = self.in_flight.get_mut(&ack.seq)?;
-        let acked = match transmission
-            .acks
-            .iter_mut()
-            .find(|(membership, _)| *membership == ack.membership)
-        {
-            Some((_, acked)) => acked,
-            None => {
-                transmission
-                    .acks
-                    .push((ack.membership.clone(), BTreeSet::new()));
-                &mut transmission.acks.last_mut()?.1
-            }
-        };
+        let acked = transmission.matching_acks(ack);
         acked.insert(from);
         if !ack.membership.is_quorum(acked) {
             return None;
         }
+
         let sent_at = transmission.sent_at;
         self.in_flight.retain(|seq, _| *seq > ack.seq);
+
         let renewed = sent_at + timing.ttl;
         if self
             .deadline
@@ -162,6 +176,7 @@ impl Renewals {
         {
             return None;
         }
+
         // After the first quorum, report `acted_index` at once. The leader fences a session that
         // does not report its grants, and the process may be restarted again before the next
         // regular renewal.
@@ -171,6 +186,7 @@ impl Renewals {
             sent_at + timing.renew_interval
         });
         self.deadline = Some(renewed);
+
         Some(renewed)
     }
 }

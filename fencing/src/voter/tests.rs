@@ -47,7 +47,10 @@ fn state() -> State {
         term: 1,
         node: NODE,
     };
-    let commands = Vec::from_iter(first_member().into_iter().chain([open(None, 1)]));
+    let commands = first_member()
+        .into_iter()
+        .chain([open(None, 1)])
+        .collect::<Vec<_>>();
     State::default().replayed(
         (1..)
             .zip(&commands)

@@ -465,7 +465,7 @@ fn reconfiguration_neither_drops_held_nor_passes_fenced_traffic() {
                 let added =
                     (0..round).map(|number| group(100 + number, Ipv4Addr::new(10, 9, 1, number)));
                 gate.reconfigure(
-                    &Vec::from_iter(groups().into_iter().chain(added)),
+                    &groups().into_iter().chain(added).collect::<Vec<_>>(),
                     &config(),
                 )
                 .unwrap();

@@ -59,7 +59,9 @@ impl Host {
             unshare(CloneFlags::CLONE_NEWNET)
                 .expect("cannot create a network namespace: run as root or in `unshare -Urnm`");
             ready.send(nix::unistd::gettid().as_raw()).unwrap();
-            queue.iter().for_each(|job| job());
+            for job in queue.iter() {
+                job();
+            }
         });
         let thread_id = thread_id
             .recv()

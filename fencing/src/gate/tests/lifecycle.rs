@@ -265,7 +265,7 @@ fn damage_to_unprotected_gate_is_detected_and_repaired() {
         assert!(
             lan.director.command("nft", command).status.success(),
             "{command}"
-        )
+        );
     };
     nft("add table ip theirs; add chain ip theirs x; add rule ip theirs x accept");
     assert!(

@@ -66,9 +66,9 @@ impl Driver {
                         round,
                         activity: self.fixture.local_activity[&sid],
                     };
-                    voters.into_iter().for_each(|voter| {
-                        self.handle(Event::ReportReceived(voter, report.clone()))
-                    });
+                    for voter in voters.into_iter() {
+                        self.handle(Event::ReportReceived(voter, report.clone()));
+                    }
                 }
             }
         }
