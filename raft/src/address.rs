@@ -54,10 +54,11 @@ impl TryFrom<Vec<LinkAddress>> for MeshAddress {
     type Error = AddressError;
 
     fn try_from(links: Vec<LinkAddress>) -> Result<Self, AddressError> {
-        (1..=MAX_LINKS)
-            .contains(&links.len())
-            .then_some(Self(links))
-            .ok_or(AddressError::LinkCount)
+        if !(1..=MAX_LINKS).contains(&links.len()) {
+            return Err(AddressError::LinkCount);
+        }
+
+        Ok(Self(links))
     }
 }
 
@@ -77,7 +78,8 @@ impl<I: Into<IpAddr>> From<(I, u16)> for MeshAddress {
 /// Lists the advertised addresses.
 impl fmt::Display for MeshAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&Vec::from_iter(self.advertised().map(DialAddress::to_string)).join(", "))
+        let addresses: Vec<_> = self.advertised().map(DialAddress::to_string).collect();
+        f.write_str(&addresses.join(", "))
     }
 }
 
@@ -138,16 +140,18 @@ impl FromStr for DialAddress {
         if let Ok(address) = text.parse() {
             return Ok(Self::Ip(address));
         }
+
         let (host, port) = text.rsplit_once(':').ok_or(AddressError::Syntax)?;
         let is_valid = host.len() <= MAX_HOST_NAME_LEN
             && host.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
             // Rejects a mistyped IPv4 address.
             && host.chars().any(|c| c.is_ascii_alphabetic());
-        port.parse()
-            .ok()
-            .filter(|_| is_valid)
-            .map(|port| Self::Name(host.to_owned(), port))
-            .ok_or(AddressError::Syntax)
+        if !is_valid {
+            return Err(AddressError::Syntax);
+        }
+
+        let port = port.parse().map_err(|_| AddressError::Syntax)?;
+        Ok(Self::Name(host.to_owned(), port))
     }
 }
 

@@ -67,8 +67,8 @@ impl LevelRange {
 
     /// Returns the highest level in both ranges.
     pub fn highest_common(self, other: Self) -> Option<FormatLevel> {
-        Some(self.newest.min(other.newest))
-            .filter(|level| self.contains(*level) && other.contains(*level))
+        let level = self.newest.min(other.newest);
+        (self.contains(level) && other.contains(level)).then_some(level)
     }
 }
 
@@ -90,7 +90,11 @@ impl fmt::Display for LevelRange {
 pub enum DecodeError {
     #[error("empty input")]
     Empty,
-    #[error("unsupported {} format version {found}, expected one of {:?}", format.name, format.versions)]
+    #[error(
+        "unsupported {} format version {found}, expected one of {:?}",
+        format.name,
+        format.versions
+    )]
     Version { format: Format, found: u8 },
     #[error("input of {length} bytes, or a length prefix in it, exceeds the limit of {limit}")]
     TooLong { length: usize, limit: usize },
@@ -129,6 +133,7 @@ impl Format {
             DefaultOptions::new().serialize_into(&mut bytes, value)
         })
         .expect("the type is serializable with bincode");
+
         bytes
     }
 
@@ -136,7 +141,8 @@ impl Format {
     ///
     /// The input may be untrusted: a forged length prefix does not cause a large allocation.
     pub fn decode<T: DeserializeOwned>(self, bytes: &[u8], limit: usize) -> Result<T, DecodeError> {
-        Ok(self.decode_request(bytes, limit)?.0)
+        let (value, _) = self.decode_request(bytes, limit)?;
+        Ok(value)
     }
 
     /// Like [`Self::decode`], but also returns the level at which the sender can read a reply.
@@ -152,10 +158,12 @@ impl Format {
                 found: version,
             });
         }
+
         let length = bytes.len();
         if length > limit {
             return Err(DecodeError::TooLong { length, limit });
         }
+
         let options = DefaultOptions::new()
             .with_limit(body.len() as u64)
             .reject_trailing_bytes();
@@ -167,6 +175,7 @@ impl Format {
                 DecodeError::Malformed(error)
             }
         })?;
+
         Ok((value, version))
     }
 }

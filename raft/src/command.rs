@@ -210,7 +210,8 @@ pub struct GroupDefinition {
 impl GroupDefinition {
     /// Whether this is the same virtual router with at least the same addresses.
     pub fn covers(&self, other: &Self) -> bool {
-        (self.family, self.vrid) == (other.family, other.vrid)
+        self.family == other.family
+            && self.vrid == other.vrid
             && other
                 .addresses
                 .iter()

@@ -36,6 +36,7 @@ impl Timing {
 
 pub(crate) fn openraft_config(timing: &Timing) -> Result<Config, ConfigError> {
     let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+
     Config {
         cluster_name: "hamesh".into(),
         heartbeat_interval: ms(timing.heartbeat),

@@ -112,6 +112,7 @@ impl DiskMonitor {
             Some(error) => Some(DiskFault::Failed(error.clone())),
             None => (pending >= HUNG_WRITE).then_some(DiskFault::Hung),
         };
+
         DiskHealth {
             write_time,
             fault,

@@ -63,11 +63,8 @@ impl Election {
 
     /// Restarts the election timer, unless `sender` is outdated.
     pub(crate) fn append_received(&self, sender: Leadership) {
-        if self
-            .store
-            .vote()
-            .is_none_or(|vote| vote.leadership <= sender)
-        {
+        let vote = self.store.vote();
+        if vote.is_none_or(|vote| vote.leadership <= sender) {
             self.contacts().leader = Some((sender.node, Instant::now()));
         }
     }
@@ -79,7 +76,13 @@ impl Election {
         update: impl FnOnce(&mut Followers),
     ) {
         let followers = &mut self.contacts().followers;
-        followers.take_if(|followers| followers.leadership() < leadership);
+        if followers
+            .as_ref()
+            .is_some_and(|followers| followers.leadership() < leadership)
+        {
+            *followers = None;
+        }
+
         let followers = followers.get_or_insert_with(|| Followers::new(leadership, Instant::now()));
         if followers.leadership() == leadership {
             update(followers);
@@ -133,11 +136,15 @@ impl Election {
     /// sending.
     pub(crate) fn pauses_heartbeats(&self) -> bool {
         let lease = self.timing.election_max;
-        let overdue = self
+        let Some(overdue) = self
             .time_without_quorum()
-            .and_then(|time| time.checked_sub(lease));
-        overdue
-            .is_some_and(|overdue| (overdue.as_nanos() / (2 * lease).as_nanos()).is_multiple_of(2))
+            .and_then(|time| time.checked_sub(lease))
+        else {
+            return false;
+        };
+
+        let phase = overdue.as_nanos() / (2 * lease).as_nanos();
+        phase.is_multiple_of(2)
     }
 
     /// Whether this node would vote for a candidate whose log ends at `last`.
@@ -147,8 +154,13 @@ impl Election {
             .store
             .voted_at()
             .is_some_and(|voted_at| voted_at.elapsed() < announcement);
+        if is_electing || self.has_leader() {
+            return false;
+        }
+
+        let (_, own_last) = self.store.log_bounds();
         let rank = |id: Option<LogId>| id.map(|id| (id.leadership, id.index));
-        !is_electing && !self.has_leader() && rank(last) >= rank(self.store.log_bounds().1)
+        rank(last) >= rank(own_last)
     }
 
     /// Starts an election whenever one is due, until Raft stops.
@@ -164,21 +176,12 @@ impl Election {
     {
         let mut server = raft.server_metrics();
         let mut last_round = Instant::now();
+
         let mut timeout = self.random_timeout();
+
         loop {
             let role = server.borrow_watched().state;
-            let due = if role == ServerState::Follower
-                && self.is_sole_voter()
-                && self.store.can_write()
-                && self.store.may_vote()
-            {
-                // No other node can lead. The delay only lets the role change after the previous
-                // round.
-                last_round + self.timing.heartbeat / 5
-            } else {
-                self.timer_start(last_round) + timeout
-            };
-
+            let due = self.next_round(role, last_round, timeout);
             if role == ServerState::Leader || Instant::now() < due {
                 tokio::select! {
                     changed = server.changed() => if changed.is_err() { return },
@@ -189,11 +192,27 @@ impl Election {
 
             last_round = Instant::now();
             timeout = self.random_timeout();
-            if self.wins_pre_vote(last_round, &request_pre_votes).await
-                && raft.trigger().elect(false).await.is_err()
-            {
+            if !self.wins_pre_vote(last_round, &request_pre_votes).await {
+                continue;
+            }
+
+            if raft.trigger().elect(false).await.is_err() {
                 return;
             }
+        }
+    }
+
+    /// The time at which the next pre-vote round is due.
+    fn next_round(&self, role: ServerState, last_round: Instant, timeout: Duration) -> Instant {
+        if role == ServerState::Follower
+            && self.is_sole_voter()
+            && self.store.can_write()
+            && self.store.may_vote()
+        {
+            // No other node can lead. The delay only lets the role change after the previous round.
+            last_round + self.timing.heartbeat / 5
+        } else {
+            self.timer_start(last_round) + timeout
         }
     }
 
@@ -210,6 +229,7 @@ impl Election {
             effective,
             ..
         } = self.view.borrow().clone();
+
         // A removed voter may be needed as the leader until its removal is committed.
         let is_voter = effective.is_voter(self.me) || membership.is_voter(self.me);
         if !is_voter || !self.store.can_write() || !self.store.may_vote() {
@@ -224,6 +244,7 @@ impl Election {
             };
             supporters.insert(supporter);
         }
+
         // A leader or another candidate may have appeared meanwhile.
         self.timer_start(started) == started
     }
@@ -247,10 +268,9 @@ impl Election {
             election_max,
             ..
         } = self.timing;
-        election_min
-            + election_max
-                .saturating_sub(election_min)
-                .mul_f64(fastrand::f64())
+
+        let spread = election_max.saturating_sub(election_min);
+        election_min + spread.mul_f64(fastrand::f64())
     }
 
     fn is_sole_voter(&self) -> bool {
@@ -284,6 +304,7 @@ pub(crate) async fn tick_while_leading(raft: OpenRaft) {
     loop {
         let is_leader = server.borrow_watched().state == ServerState::Leader;
         raft.runtime_config().tick(is_leader);
+
         if server.changed().await.is_err() {
             return;
         }

@@ -59,6 +59,7 @@ impl LogEntry {
         let EntryPayload::Command(command) = &self.payload else {
             return None;
         };
+
         Some((self.index, self.leadership, command))
     }
 
@@ -75,6 +76,7 @@ impl LogEntry {
         let EntryPayload::Command(command) = &self.payload else {
             return None;
         };
+
         if let Command::RaiseFormatLevel(level) = **command {
             Some(level)
         } else {

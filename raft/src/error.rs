@@ -55,7 +55,8 @@ pub enum ProposeError {
     TooLong(usize),
     /// The command does not exist at the cluster's format level, which this contains.
     #[error(
-        "the command is not available at format level {0}; upgrade all nodes and run `hamesh upgrade --finalize`"
+        "the command is not available at format level {0}; \
+         upgrade all nodes and run `hamesh upgrade --finalize`"
     )]
     NeedsNewerFormat(FormatLevel),
     /// Raft has stopped.

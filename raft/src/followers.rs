@@ -53,6 +53,7 @@ impl Followers {
     pub fn response_received(&mut self, sent_at: Instant, follower: NodeId, is_current: bool) {
         let accepted = self.accepted.entry(follower).or_insert(sent_at);
         *accepted = sent_at.max(*accepted);
+
         if is_current {
             self.unconfirmed_since.remove(&follower);
         }
@@ -77,11 +78,11 @@ impl Followers {
     /// The followers that are persistently behind, whatever the cause. They cannot help to commit a
     /// failover.
     pub fn lagging(&self, now: Instant) -> BTreeSet<NodeId> {
-        let overdue = self
-            .unconfirmed_since
+        self.unconfirmed_since
             .iter()
-            .filter(|(_, since)| now - **since >= LAG_TIMEOUT);
-        overdue.map(|(follower, _)| *follower).collect()
+            .filter(|(_, since)| now - **since >= LAG_TIMEOUT)
+            .map(|(follower, _)| *follower)
+            .collect()
     }
 
     /// The time since a quorum of `membership` last accepted this leader, or since its election.

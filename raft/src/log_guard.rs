@@ -41,14 +41,13 @@ impl LogGuard {
         if !matches!(self.store.status(), LogStatus::Usable { .. }) {
             return Err(ServeError::Rejoining);
         }
-        if let Some(fault) =
-            self.store
-                .follower_log()
-                .find_fault(leader, acknowledged, leader_entries)
-        {
+
+        let log = self.store.follower_log();
+        if let Some(fault) = log.find_fault(leader, acknowledged, leader_entries) {
             self.abandon_log(fault);
             return Err(ServeError::Rejoining);
         }
+
         Ok(())
     }
 

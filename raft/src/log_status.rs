@@ -95,6 +95,7 @@ impl FollowerLog {
         if self.vote.is_some_and(|own| own > leader) {
             return None;
         }
+
         if let Some(committed) = self.committed
             && leader_entries.any(|entry| !fit_in_one_log(entry, committed))
         {

@@ -51,11 +51,13 @@ impl Membership {
         let [voters] = self.voter_sets.as_slice() else {
             return None;
         };
+
         let sole_voter = if voters.len() == 1 {
             voters.first().copied()
         } else {
             None
         };
+
         Some(VoterSummary {
             leadership: self.leadership,
             index: self.index,
@@ -100,7 +102,9 @@ impl Membership {
                 .count()
                 .checked_sub(set.len() / 2 + 1)
         });
-        margins.min()?
+
+        // `None` sorts first, so one set without a majority decides the result.
+        margins.min().flatten()
     }
 
     /// Whether `nodes` intersects every majority of each voter set.

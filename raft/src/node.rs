@@ -79,8 +79,10 @@ impl Raft {
                     "the timeouts must increase: {timing:?}"
                 )));
             }
+
             let config =
                 openraft_config(&timing).map_err(|error| StartError::Timing(error.to_string()))?;
+
             let notifier = Arc::new(LogNotifier::new(observer));
             notifier.votes_from(store.status().votes_from());
             let machine = StateMachine::restore(store.clone(), notifier.clone());
@@ -88,6 +90,7 @@ impl Raft {
                 store: store.clone(),
                 notifier: notifier.clone(),
             };
+
             let election = Arc::new(Election::new(me, timing, store.clone(), notifier.views()));
             let clients = ClientFactory {
                 transport,
@@ -96,17 +99,9 @@ impl Raft {
             let inner = OpenRaft::new(me.0, Arc::new(config), clients.clone(), log, machine)
                 .await
                 .map_err(|fatal| StartError::Raft(fatal_cause(&fatal)))?;
-            let watches = StatusWatches::spawn(&inner, election.clone());
 
-            let mut timers = JoinSet::new();
-            timers.spawn(election::tick_while_leading(inner.clone()));
-            let raft = inner.clone();
-            timers.spawn(async move {
-                clients
-                    .election
-                    .run_timer(&raft, |voters| clients.request_pre_votes(voters))
-                    .await;
-            });
+            let watches = StatusWatches::spawn(&inner, election.clone());
+            let timers = spawn_timers(&inner, clients);
             let runtime = Handle::current();
             let guard = LogGuard::new(store.clone(), notifier.clone());
             Ok(Self {
@@ -171,12 +166,15 @@ impl Raft {
             if bytes.len() > MAX_COMMAND {
                 return Err(ProposeError::TooLong(bytes.len()));
             }
+
             // This resets the fields that the level lacks, so that older and newer builds apply the
             // same command.
             let command = LOG
                 .decode(&bytes, MAX_COMMAND)
                 .map_err(|_| ProposeError::NeedsNewerFormat(level))?;
+
             self.check_quorum()?;
+
             let (responder, response) =
                 ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
             let mut request = self
@@ -187,10 +185,12 @@ impl Raft {
                 request = request.with_leader(to_openraft::leader_id(leadership));
             }
             request.await.map_err(Stopped::from)?;
+
             let response = response
                 .await
                 .map_err(|_| Stopped("shut down during a proposal".into()))?;
             let written = response.map_err(write_error)?;
+
             Ok(Applied {
                 index: written.log_id.index,
                 outcome: written.data,
@@ -239,11 +239,13 @@ impl Raft {
     ) -> BoxFuture<'_, Result<Applied, MembershipChangeError>> {
         Box::pin(async move {
             self.check_quorum()?;
+
             let written = self
                 .inner
                 .add_learner(node.0, EmptyNode::new(), false)
                 .await
                 .map_err(change_error)?;
+
             Ok(Applied {
                 index: written.log_id.index,
                 outcome: written.data,
@@ -280,12 +282,9 @@ impl Raft {
         if expected.is_voter(node) {
             return Err(MembershipChangeError::Invalid("the node is a voter"));
         }
-        self.change(
-            ChangeMembers::RemoveNodes(BTreeSet::from([node.0])),
-            false,
-            expected,
-        )
-        .await
+
+        let members = ChangeMembers::RemoveNodes(BTreeSet::from([node.0]));
+        self.change(members, false, expected).await
     }
 
     fn change(
@@ -297,23 +296,26 @@ impl Raft {
         if let Err(error) = self.check_quorum() {
             return Box::pin(std::future::ready(Err(error.into())));
         }
+
         let last_membership_log_id = to_openraft::membership_log_id(expected);
         let unchanged = Precondition::LastMembershipLogId {
             last_membership_log_id,
         };
+
         let raft = self.inner.clone();
         // Spawned so that cancelling the caller cannot leave the membership joint.
         let change = self.runtime.spawn(async move {
             raft.change_membership_if(members, retain, [unchanged])
                 .await
         });
+
         Box::pin(async move {
-            let ended = |_| {
-                MembershipChangeError::Propose(
-                    Stopped("the runtime is shutting down".into()).into(),
-                )
-            };
-            let written = change.await.map_err(ended)?.map_err(change_error)?;
+            let result = change.await.map_err(|_| {
+                let stopped = Stopped("the runtime is shutting down".into());
+                MembershipChangeError::Propose(stopped.into())
+            })?;
+            let written = result.map_err(change_error)?;
+
             Ok(Applied {
                 index: written.log_id.index,
                 outcome: written.data,
@@ -391,7 +393,21 @@ impl Raft {
             if let Ok(Err(error)) = timeout(SHUTDOWN_TIMEOUT, self.inner.shutdown()).await {
                 tracing::error!(%error, "Raft shutdown failed");
             }
+
             self.store.close().await;
         })
     }
+}
+
+fn spawn_timers(raft: &OpenRaft, clients: ClientFactory) -> JoinSet<()> {
+    let mut timers = JoinSet::new();
+    timers.spawn(election::tick_while_leading(raft.clone()));
+
+    let raft = raft.clone();
+    timers.spawn(async move {
+        let request_pre_votes = |voters| clients.request_pre_votes(voters);
+        clients.election.run_timer(&raft, request_pre_votes).await;
+    });
+
+    timers
 }

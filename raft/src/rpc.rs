@@ -158,30 +158,7 @@ impl Request {
                 previous,
                 entries,
                 ..
-            } => {
-                let mut next_index = previous.map_or(0, |id| id.index.saturating_add(1));
-                let mut last_leadership = previous.map(|id| id.leadership);
-                for entry in entries {
-                    if entry.index != next_index {
-                        return Some("entries are not consecutive");
-                    }
-                    if last_leadership.is_some_and(|last| entry.leadership < last)
-                        || entry.leadership > leader.leadership
-                    {
-                        return Some("entry has an out-of-order leadership");
-                    }
-                    if let EntryPayload::Membership(membership) = &entry.payload
-                        && !(has_valid_voter_sets(membership)
-                            && (membership.leadership, membership.index)
-                                == (entry.leadership, entry.index))
-                    {
-                        return Some("membership is invalid or does not match its entry");
-                    }
-                    next_index = next_index.saturating_add(1);
-                    last_leadership = Some(entry.leadership);
-                }
-                (!leader.committed).then_some("append from an unelected node")
-            }
+            } => find_append_violation(leader, *previous, entries),
             Self::Snapshot { leader, snapshot } => {
                 let invalid_id = snapshot
                     .last
@@ -198,6 +175,39 @@ impl Request {
                 .then_some("requested vote is already committed"),
         }
     }
+}
+
+fn find_append_violation(
+    leader: &Vote,
+    previous: Option<LogId>,
+    entries: &[LogEntry],
+) -> Option<&'static str> {
+    let mut next_index = previous.map_or(0, |id| id.index.saturating_add(1));
+    let mut last_leadership = previous.map(|id| id.leadership);
+    for entry in entries {
+        if entry.index != next_index {
+            return Some("entries are not consecutive");
+        }
+
+        if last_leadership.is_some_and(|last| entry.leadership < last)
+            || entry.leadership > leader.leadership
+        {
+            return Some("entry has an out-of-order leadership");
+        }
+
+        if let EntryPayload::Membership(membership) = &entry.payload {
+            let matches_entry =
+                membership.leadership == entry.leadership && membership.index == entry.index;
+            if !has_valid_voter_sets(membership) || !matches_entry {
+                return Some("membership is invalid or does not match its entry");
+            }
+        }
+
+        next_index = next_index.saturating_add(1);
+        last_leadership = Some(entry.leadership);
+    }
+
+    (!leader.committed).then_some("append from an unelected node")
 }
 
 fn has_valid_voter_sets(membership: &Membership) -> bool {
@@ -223,22 +233,7 @@ pub(crate) async fn serve(
     let (request, level) = WIRE
         .decode_request::<Request>(request, MAX_MESSAGE)
         .map_err(ServeError::Malformed)?;
-    if request.sender() != from {
-        return Err(ServeError::Refused {
-            from,
-            reason: "the request names another node as its sender",
-        });
-    }
-    if let Some(reason) = request.find_violation() {
-        return Err(ServeError::Refused { from, reason });
-    }
-    // The entries that follow may have fields that this build would lose.
-    if let Some(level) = request
-        .required_level()
-        .filter(|level| *level > LEVELS.newest)
-    {
-        return Err(ServeError::UnsupportedLevel(level));
-    }
+    validate_request(&request, from)?;
 
     match &request {
         Request::Append {
@@ -252,10 +247,10 @@ pub(crate) async fn serve(
             election.append_received(leader.leadership);
         }
         Request::Snapshot { leader, snapshot } => {
-            guard.check_replication(*leader, None, snapshot.last.into_iter())?
+            guard.check_replication(*leader, None, snapshot.last.into_iter())?;
         }
         Request::Vote { .. } | Request::PreVote { .. } | Request::Transfer { .. } => {
-            guard.check_vote()?
+            guard.check_vote()?;
         }
     }
 
@@ -264,6 +259,37 @@ pub(crate) async fn serve(
         return Err(ServeError::Disk(fault));
     }
 
+    let response = dispatch_request(raft, election, request).await?;
+    Ok(WIRE.encode(level, &response))
+}
+
+fn validate_request(request: &Request, from: NodeId) -> Result<(), ServeError> {
+    if request.sender() != from {
+        return Err(ServeError::Refused {
+            from,
+            reason: "the request names another node as its sender",
+        });
+    }
+
+    if let Some(reason) = request.find_violation() {
+        return Err(ServeError::Refused { from, reason });
+    }
+
+    // The entries that follow may have fields that this build would lose.
+    if let Some(level) = request.required_level()
+        && level > LEVELS.newest
+    {
+        return Err(ServeError::UnsupportedLevel(level));
+    }
+
+    Ok(())
+}
+
+async fn dispatch_request(
+    raft: &OpenRaft,
+    election: &Election,
+    request: Request,
+) -> Result<Response, ServeError> {
     let response = match request {
         Request::Append {
             leader,
@@ -271,9 +297,10 @@ pub(crate) async fn serve(
             entries,
             committed,
             ..
-        } => Response::Append(
-            serve_append(raft, election, leader, previous, entries, committed).await?,
-        ),
+        } => {
+            let result = serve_append(raft, election, leader, previous, entries, committed).await?;
+            Response::Append(result)
+        }
         Request::Vote {
             candidate,
             last,
@@ -281,11 +308,8 @@ pub(crate) async fn serve(
         } => {
             // The flag makes openraft ignore its own leader lease, which is far too long.
             let ignores_lease = transfer || !election.has_leader();
-            vote_response(
-                &raft
-                    .vote(vote_request(candidate, last, ignores_lease))
-                    .await?,
-            )
+            let request = vote_request(candidate, last, ignores_lease);
+            vote_response(&raft.vote(request).await?)
         }
         Request::PreVote { candidate, last } => Response::Vote {
             vote: election.store.vote().unwrap_or(candidate),
@@ -302,29 +326,39 @@ pub(crate) async fn serve(
             }
         }
         Request::Transfer { leader, to, last } => {
-            let request = TransferLeaderRequest::new(
-                to_openraft::vote(leader),
-                to.0,
-                last.map(to_openraft::log_id),
-            );
-            Response::Transfer(match raft.handle_transfer_leader(request).await? {
-                Ok(()) => TransferResult::Done,
-                Err(TransferLeaderError::VoteChanged { expected, actual }) => {
-                    TransferResult::VoteChanged {
-                        expected: from_openraft::vote(&expected),
-                        actual: from_openraft::vote(&actual),
-                    }
-                }
-                Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
-                    TransferResult::NotFlushed {
-                        expected: expected.as_ref().map(from_openraft::log_id),
-                        actual: actual.as_ref().map(from_openraft::log_id),
-                    }
-                }
-            })
+            Response::Transfer(serve_transfer(raft, leader, to, last).await?)
         }
     };
-    Ok(WIRE.encode(level, &response))
+
+    Ok(response)
+}
+
+async fn serve_transfer(
+    raft: &OpenRaft,
+    leader: Vote,
+    to: NodeId,
+    last: Option<LogId>,
+) -> Result<TransferResult, ServeError> {
+    let request = TransferLeaderRequest::new(
+        to_openraft::vote(leader),
+        to.0,
+        last.map(to_openraft::log_id),
+    );
+    let response = raft.handle_transfer_leader(request).await?;
+
+    Ok(match response {
+        Ok(()) => TransferResult::Done,
+        Err(TransferLeaderError::VoteChanged { expected, actual }) => TransferResult::VoteChanged {
+            expected: from_openraft::vote(&expected),
+            actual: from_openraft::vote(&actual),
+        },
+        Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
+            TransferResult::NotFlushed {
+                expected: expected.as_ref().map(from_openraft::log_id),
+                actual: actual.as_ref().map(from_openraft::log_id),
+            }
+        }
+    })
 }
 
 /// The entries that an append shows to be in the leader's log.
@@ -345,15 +379,21 @@ async fn serve_append(
     entries: Vec<LogEntry>,
     committed: Option<LogId>,
 ) -> Result<AppendResult, ServeError> {
-    let ids = Vec::from_iter(log_ids(previous, &entries));
+    let ids: Vec<_> = log_ids(previous, &entries).collect();
     // A heartbeat times out after one interval.
-    let flush_timeout = election.timing.heartbeat / if entries.is_empty() { 4 } else { 1 };
+    let flush_timeout = if entries.is_empty() {
+        election.timing.heartbeat / 4
+    } else {
+        election.timing.heartbeat
+    };
+
     let rpc = AppendEntriesRequest {
         vote: to_openraft::vote(leader),
         prev_log_id: previous.map(to_openraft::log_id),
         entries: entries.into_iter().map(to_openraft::entry).collect(),
         leader_commit: committed.map(to_openraft::log_id),
     };
+
     let Ok(response) = tokio::time::timeout(flush_timeout, raft.append_entries(rpc)).await else {
         return durable_part(election, leader.leadership, &ids).ok_or(ServeError::Flushing);
     };
@@ -377,7 +417,9 @@ fn durable_part(election: &Election, leader: Leadership, ids: &[LogId]) -> Optio
     if count == ids.len() {
         return Some(AppendResult::Success);
     }
-    Some(AppendResult::Partial(Some(*ids[..count].last()?)))
+
+    let last_durable = *ids[..count].last()?;
+    Some(AppendResult::Partial(Some(last_durable)))
 }
 
 fn vote_request(candidate: Vote, last: Option<LogId>, transfer: bool) -> VoteRequest<TypeConfig> {
@@ -432,15 +474,14 @@ impl ClientFactory {
             let client = self.client(voter);
             let request = request.clone();
             async move {
-                client
-                    .request_vote(request, timeout)
-                    .await
-                    .ok()?
-                    .vote_granted
-                    .then_some(voter)
+                let response = client.request_vote(request, timeout).await.ok()?;
+                response.vote_granted.then_some(voter)
             }
         });
-        FuturesUnordered::from_iter(calls).filter_map(ready).boxed()
+        calls
+            .collect::<FuturesUnordered<_>>()
+            .filter_map(ready)
+            .boxed()
     }
 }
 
@@ -476,6 +517,7 @@ impl Client {
         // Do not rely on the transport to enforce the timeout.
         let result =
             tokio::time::timeout(timeout, self.transport.call(self.to, bytes, timeout)).await;
+
         let timed_out = Timeout {
             action: kind,
             id: self.election.me.0,
@@ -485,6 +527,7 @@ impl Client {
         let bytes = result
             .map_err(|_| timed_out)?
             .map_err(|error| openraft::error::Unreachable::new(&error))?;
+
         WIRE.decode(&bytes, MAX_MESSAGE).map_err(|error| {
             let message = format!("cannot decode the response from {}: {error}", self.to);
             RPCError::Network(NetworkError::from_string(message))
@@ -492,10 +535,8 @@ impl Client {
     }
 
     fn unexpected_response(&self) -> RPCError<TypeConfig> {
-        RPCError::Network(NetworkError::from_string(format!(
-            "unexpected response from {}",
-            self.to
-        )))
+        let message = format!("unexpected response from {}", self.to);
+        RPCError::Network(NetworkError::from_string(message))
     }
 
     async fn request_vote(
@@ -503,14 +544,16 @@ impl Client {
         request: Request,
         timeout: Duration,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
+        let response = self.call(RPCTypes::Vote, request, timeout).await?;
         let Response::Vote {
             vote,
             granted,
             last,
-        } = self.call(RPCTypes::Vote, request, timeout).await?
+        } = response
         else {
             return Err(self.unexpected_response());
         };
+
         Ok(VoteResponse::new(
             to_openraft::vote(vote),
             last.map(to_openraft::log_id),
@@ -526,12 +569,11 @@ impl Client {
         heartbeat: Duration,
     ) -> RpcResult<AppendResult> {
         let started = Instant::now();
-        let timeout = heartbeat
-            * if count > 0 {
-                APPEND_TIMEOUT_HEARTBEATS
-            } else {
-                1
-            };
+        let timeout = if count > 0 {
+            heartbeat * APPEND_TIMEOUT_HEARTBEATS
+        } else {
+            heartbeat
+        };
         let response = self.call(RPCTypes::AppendEntries, request, timeout).await;
 
         if count > 0 {
@@ -604,7 +646,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         };
         self.election
             .update_followers(leader.leadership, |followers| {
-                followers.request_sent(append.sent_at, self.to)
+                followers.request_sent(append.sent_at, self.to);
             });
 
         // Silence lets the followers elect a leader that works.
@@ -645,13 +687,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let (candidate, last) = (
-            from_openraft::vote(&rpc.vote),
-            rpc.last_log_id.as_ref().map(from_openraft::log_id),
-        );
         let request = Request::Vote {
-            candidate,
-            last,
+            candidate: from_openraft::vote(&rpc.vote),
+            last: rpc.last_log_id.as_ref().map(from_openraft::log_id),
             transfer: rpc.leadership_transfer,
         };
         self.request_vote(request, option.hard_ttl()).await
@@ -669,13 +707,16 @@ impl RaftNetworkV2<TypeConfig> for Client {
             leader: from_openraft::vote(&vote),
             snapshot,
         };
+
+        let timeout = option.hard_ttl();
         let response = tokio::select! {
-            response = self.call(RPCTypes::InstallSnapshot, request, option.hard_ttl()) => response?,
+            response = self.call(RPCTypes::InstallSnapshot, request, timeout) => response?,
             closed = cancel => return Err(closed.into()),
         };
         let Response::Snapshot { vote } = response else {
             return Err(self.unexpected_response().into());
         };
+
         Ok(SnapshotResponse::new(to_openraft::vote(vote)))
     }
 
@@ -689,12 +730,14 @@ impl RaftNetworkV2<TypeConfig> for Client {
             to: NodeId(*rpc.to_node_id()),
             last: rpc.last_log_id().map(from_openraft::log_id),
         };
+
         let response = self
             .call(RPCTypes::TransferLeader, request, option.hard_ttl())
             .await?;
         let Response::Transfer(transferred) = response else {
             return Err(self.unexpected_response());
         };
+
         Ok(match transferred {
             TransferResult::Done => Ok(()),
             TransferResult::VoteChanged { expected, actual } => {

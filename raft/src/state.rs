@@ -111,15 +111,15 @@ pub struct Member {
 }
 
 impl From<NewMember> for Member {
-    fn from(
-        NewMember {
+    fn from(member: NewMember) -> Self {
+        let NewMember {
             name,
             role,
             rack,
             address,
             key,
-        }: NewMember,
-    ) -> Self {
+        } = member;
+
         Self {
             name,
             role,
@@ -153,8 +153,8 @@ pub struct Invitation {
 impl Invitation {
     /// How many more nodes it admits.
     pub fn remaining(&self) -> u32 {
-        self.count
-            .saturating_sub(self.used_by.len().try_into().unwrap_or(u32::MAX))
+        let used = u32::try_from(self.used_by.len()).unwrap_or(u32::MAX);
+        self.count.saturating_sub(used)
     }
 }
 
@@ -234,16 +234,16 @@ impl State {
                 role,
                 expires_at,
                 count,
-            } => self.invite(
-                id,
-                Invitation {
+            } => {
+                let invitation = Invitation {
                     secret_hash,
                     role,
                     expires_at,
                     count,
                     used_by: Vec::new(),
-                },
-            ),
+                };
+                self.invite(id, invitation)
+            }
             Command::RevokeInvitation { id } => self.revoke_invitation(*id),
             Command::Join {
                 invitation,
@@ -301,15 +301,14 @@ impl State {
                 definition,
                 priority,
                 preempt,
-            } => self.declare_candidacy(
-                *sid,
-                group,
-                Candidate {
+            } => {
+                let candidate = Candidate {
                     definition: definition.clone(),
                     priority: *priority,
                     preempt: *preempt,
-                },
-            ),
+                };
+                self.declare_candidacy(*sid, group, candidate)
+            }
             Command::WithdrawCandidacy { sid, group } => self.withdraw_candidacy(*sid, group),
             Command::Release { group, token, to } => self.release(group, *token, *to, index),
             Command::PrepareTransfer { sid, successors } => {
@@ -357,6 +356,7 @@ impl State {
                 Ok(Outcome::Done)
             }
         };
+
         result.unwrap_or_else(|error| Outcome::Refused(error.to_string()))
     }
 
@@ -381,13 +381,11 @@ impl State {
     ///
     /// At the last applied index, no earlier grant has a higher token, and every later grant does.
     pub fn token_at(&self, index: u64) -> FencingToken {
-        FencingToken(
-            index.saturating_add(
-                self.cluster
-                    .as_ref()
-                    .map_or(0, |cluster| cluster.token_offset),
-            ),
-        )
+        let offset = self
+            .cluster
+            .as_ref()
+            .map_or(0, |cluster| cluster.token_offset);
+        FencingToken(index.saturating_add(offset))
     }
 
     /// Whether `token` is from an earlier epoch. Another log may then have issued higher tokens for
@@ -422,12 +420,15 @@ impl State {
         let mut state = self.continued(epoch)?;
         state.members.retain(|node, _| !excluded.contains(node));
         state.members.get_mut(&survivor)?.drained = false;
+
         // The survivor must serve even if the tie-breaker is lost too.
         state.tie_breaker = None;
+
         // The members may return from backups or snapshots of any age.
         for member in state.members.values_mut() {
             member.incarnation = 0;
         }
+
         Some(state)
     }
 
@@ -440,13 +441,10 @@ impl State {
     pub fn continued(&self, epoch: ClusterEpoch) -> Option<Self> {
         let mut revisions = self.revisions.clone();
         if let Some((pending, _)) = self.revisions.pending() {
-            revisions
-                .end_trial(
-                    pending.number,
-                    Some("the cluster was recovered during its trial"),
-                )
-                .ok()?;
+            let failure = Some("the cluster was recovered during its trial");
+            revisions.end_trial(pending.number, failure).ok()?;
         }
+
         let cluster = self.cluster.as_ref()?;
         Some(Self {
             revisions,
@@ -464,20 +462,21 @@ impl State {
     /// This compares pointers, so it is much faster than a lookup of each group. After a snapshot
     /// it returns all groups.
     pub fn changed_groups<'a>(&'a self, previous: &'a Self) -> Vec<&'a GroupName> {
-        let (mut changed, mut old) = (Vec::new(), previous.groups.iter().peekable());
+        let mut changed = Vec::new();
+        let mut old = previous.groups.iter().peekable();
+
         for (name, group) in &self.groups {
-            changed.extend(
-                std::iter::from_fn(|| old.next_if(|(removed, _)| *removed < name))
-                    .map(|(name, _)| name),
-            );
-            if old
-                .next_if(|(same, _)| *same == name)
-                .is_none_or(|(_, old)| !Arc::ptr_eq(old, group))
-            {
+            while let Some((removed, _)) = old.next_if(|(old_name, _)| *old_name < name) {
+                changed.push(removed);
+            }
+
+            let same_name = old.next_if(|(old_name, _)| *old_name == name);
+            if same_name.is_none_or(|(_, old_group)| !Arc::ptr_eq(old_group, group)) {
                 changed.push(name);
             }
         }
-        changed.extend(old.map(|(name, _)| name));
+
+        changed.extend(old.map(|(removed, _)| removed));
         changed
     }
 
@@ -520,7 +519,9 @@ impl State {
 
     /// Returns the node that holds `group`.
     pub fn holder_node(&self, group: &str) -> Option<NodeId> {
-        Some(self.sessions.get(&self.holder(group)?.sid)?.node)
+        let holder = self.holder(group)?;
+        let session = self.sessions.get(&holder.sid)?;
+        Some(session.node)
     }
 
     /// Returns the groups that `sid` holds.
@@ -541,12 +542,9 @@ impl State {
                 .get(sid)
                 .is_some_and(|session| session.node == node)
         };
-        self.groups
-            .get(group)?
-            .candidates
-            .keys()
-            .rfind(on_node)
-            .copied()
+
+        let candidates = &self.groups.get(group)?.candidates;
+        candidates.keys().rfind(on_node).copied()
     }
 
     /// Whether `group` is pinned to `node`.
@@ -570,12 +568,14 @@ impl State {
         if !self.is_pair() || !self.members.contains_key(&node) {
             return None;
         }
+
         self.members.keys().copied().find(|member| *member != node)
     }
 
     /// Returns the address that a director of a pair must reach in order to serve without its peer.
     pub fn active_tie_breaker(&self) -> Option<IpAddr> {
-        self.tie_breaker.filter(|_| self.is_pair())
+        let address = self.tie_breaker?;
+        self.is_pair().then_some(address)
     }
 
     /// Looks up a member by name.
@@ -588,17 +588,18 @@ impl State {
 
     /// The name of the node that opened `sid`, for messages.
     pub fn session_owner(&self, sid: SessionId) -> String {
-        self.sessions.get(&sid).map_or_else(
-            || "an ended session".to_owned(),
-            |session| self.node_name(session.node),
-        )
+        match self.sessions.get(&sid) {
+            Some(session) => self.node_name(session.node),
+            None => "an ended session".to_owned(),
+        }
     }
 
     /// The name of `node` for messages, or its ID if it is not a member.
     pub fn node_name(&self, node: NodeId) -> String {
-        self.members
-            .get(&node)
-            .map_or_else(|| node.to_string(), |member| member.name.clone())
+        match self.members.get(&node) {
+            Some(member) => member.name.clone(),
+            None => node.to_string(),
+        }
     }
 
     /// Returns the invitations that can admit a node at `now`.
@@ -659,27 +660,31 @@ impl State {
         let Some((vip, _)) = split_anycast_group(group) else {
             return false;
         };
-        let is_fit = |group: &Group, sid| {
-            let member = self
-                .sessions
-                .get(&sid)
-                .and_then(|session| self.members.get(&session.node));
-            member.is_some_and(|member| !member.drained)
-                && group
-                    .candidates
-                    .get(&sid)
-                    .is_some_and(|own| own.priority > 0)
+        let Some(own) = self.groups.get(group) else {
+            return false;
         };
-        let mut others = self.anycast_groups(vip).map(|(_, other)| other);
-        self.groups
-            .get(group)
-            .is_some_and(|own| own.candidates.contains_key(&sid) && !is_fit(own, sid))
-            && others.any(|other| {
-                other
-                    .holder
-                    .as_ref()
-                    .is_some_and(|holder| is_fit(other, holder.sid))
-            })
+        if !own.candidates.contains_key(&sid) || self.is_fit(own, sid) {
+            return false;
+        }
+
+        self.anycast_groups(vip).any(|(_, other)| {
+            other
+                .holder
+                .as_ref()
+                .is_some_and(|holder| self.is_fit(other, holder.sid))
+        })
+    }
+
+    /// Whether `sid` is a candidate with a priority above 0, on a node that is not drained.
+    fn is_fit(&self, group: &Group, sid: SessionId) -> bool {
+        let member = self
+            .sessions
+            .get(&sid)
+            .and_then(|session| self.members.get(&session.node));
+        let candidate = group.candidates.get(&sid);
+
+        member.is_some_and(|member| !member.drained)
+            && candidate.is_some_and(|candidate| candidate.priority > 0)
     }
 
     /// Maps each held address to its group. For an anycast address, that is any of the groups that
@@ -718,22 +723,22 @@ impl State {
         let Some(candidate) = self.groups.get(group).and_then(|g| g.candidates.get(&sid)) else {
             return Some(self.not_candidate(sid, group));
         };
-        match self.sessions.get(&sid) {
-            Some(session) if session.fenced.is_none() => {
-                if let Some(member) = self
-                    .members
-                    .get(&session.node)
-                    .filter(|member| member.drained)
-                {
-                    return Some(CommandError::Drained(member.name.clone()));
-                }
-            }
-            Some(_) => return Some(CommandError::SessionFenced(self.session_owner(sid))),
-            None => return Some(CommandError::SessionEnded),
+        let Some(session) = self.sessions.get(&sid) else {
+            return Some(CommandError::SessionEnded);
+        };
+
+        if session.fenced.is_some() {
+            return Some(CommandError::SessionFenced(self.session_owner(sid)));
+        }
+        if let Some(member) = self.members.get(&session.node)
+            && member.drained
+        {
+            return Some(CommandError::Drained(member.name.clone()));
         }
         if self.must_withdraw(group, sid) {
             return Some(CommandError::Yielding(self.session_owner(sid)));
         }
+
         address_conflict(group, &candidate.definition, group_holding)
     }
 
@@ -747,6 +752,7 @@ impl State {
         if let Some(cluster) = &self.cluster {
             return Err(CommandError::ClusterExists(cluster.name.clone()));
         }
+
         self.cluster = Some(Cluster::new(id, name.to_owned(), epoch));
         Ok(Outcome::Joined(self.add_member(first_member)))
     }
@@ -757,6 +763,7 @@ impl State {
             .invitations
             .entry(id)
             .or_insert_with(|| invitation.clone());
+
         if *stored == invitation {
             Ok(Outcome::Done)
         } else {
@@ -765,13 +772,12 @@ impl State {
     }
 
     fn revoke_invitation(&mut self, id: InvitationId) -> Result {
-        if self
-            .invitations
-            .get(&id)
-            .is_some_and(|invitation| invitation.remaining() == 0)
+        if let Some(invitation) = self.invitations.get(&id)
+            && invitation.remaining() == 0
         {
             return Err(CommandError::InvitationUsed);
         }
+
         self.invitations.remove(&id);
         Ok(Outcome::Done)
     }
@@ -781,6 +787,7 @@ impl State {
             .invitations
             .get(&id)
             .ok_or(CommandError::UnknownInvitation)?;
+
         if let Some(node) = self.admitted_with(invitation, member.key) {
             let is_retry = self.members[&node].name == member.name;
             return if is_retry {
@@ -789,6 +796,7 @@ impl State {
                 Err(CommandError::InvitationUsed)
             };
         }
+
         if invitation.remaining() == 0 {
             return Err(CommandError::InvitationUsed);
         }
@@ -807,12 +815,16 @@ impl State {
             let previous = previous.ok_or_else(|| CommandError::NameInUse(member.name.clone()))?;
             self.members.remove(&previous);
         }
+
         let node = self.add_member(member);
         if let Some(invitation) = self.invitations.get_mut(&id) {
             invitation.used_by.push(node);
         }
-        self.invitations
-            .retain(|_, i| i.expires_at.saturating_add(INVITATION_RETENTION) > at);
+
+        self.invitations.retain(|_, invitation| {
+            invitation.expires_at.saturating_add(INVITATION_RETENTION) > at
+        });
+
         Ok(Outcome::Joined(node))
     }
 
@@ -835,19 +847,20 @@ impl State {
             .get_mut(&node)
             .ok_or(CommandError::UnknownMember)?;
         if incarnation <= member.incarnation {
-            let name = member.name.clone();
             return Err(CommandError::StaleIncarnation {
-                name,
+                name: member.name.clone(),
                 incarnation,
                 registered: member.incarnation,
             });
         }
+
         member.incarnation = incarnation;
         member.attempt = 0;
         rack.clone_into(&mut member.rack);
         member.address.clone_from(address);
         member.rejoining = false;
         member.stopping = false;
+
         Ok(Outcome::Done)
     }
 
@@ -858,16 +871,17 @@ impl State {
             .get_mut(&node)
             .ok_or(CommandError::UnknownMember)?;
         if incarnation < member.incarnation {
-            let name = member.name.clone();
             return Err(CommandError::StaleIncarnation {
-                name,
+                name: member.name.clone(),
                 incarnation,
                 registered: member.incarnation,
             });
         }
+
         member.incarnation = incarnation;
         member.address.clone_from(address);
         member.rejoining = true;
+
         Ok(())
     }
 
@@ -877,13 +891,13 @@ impl State {
             .get_mut(&node)
             .ok_or(CommandError::UnknownMember)?;
         if incarnation != member.incarnation {
-            let name = member.name.clone();
             return Err(CommandError::StaleIncarnation {
-                name,
+                name: member.name.clone(),
                 incarnation,
                 registered: member.incarnation,
             });
         }
+
         member.stopping = true;
         Ok(Outcome::Done)
     }
@@ -896,21 +910,22 @@ impl State {
     ) -> Result {
         let is_needed = !self.is_superseded(foreign_token);
         let is_ahead = (self.token_at(index).0..=MAX_FIRST_TOKEN).contains(&epoch.first_token);
-        let cluster = self
-            .cluster
-            .as_mut()
-            .filter(|_| is_needed && is_ahead)
-            .ok_or(CommandError::StaleEpoch)?;
+        if !is_needed || !is_ahead {
+            return Err(CommandError::StaleEpoch);
+        }
+
+        let cluster = self.cluster.as_mut().ok_or(CommandError::StaleEpoch)?;
         cluster.epoch = epoch;
         cluster.token_offset = epoch.first_token - index;
         Ok(Outcome::Done)
     }
 
     fn replace_key(&mut self, node: NodeId, key: [u8; 32]) -> Result {
-        self.members
+        let member = self
+            .members
             .get_mut(&node)
-            .ok_or(CommandError::UnknownMember)?
-            .key = key;
+            .ok_or(CommandError::UnknownMember)?;
+        member.key = key;
         Ok(Outcome::Done)
     }
 
@@ -933,14 +948,19 @@ impl State {
         if session.promise < session.ttl || session.ttl.is_zero() {
             return Err(CommandError::InvalidLeaseTiming);
         }
+
         member.attempt = session.attempt;
-        let superseded = self
+
+        let superseded: Vec<_> = self
             .sessions
             .iter()
-            .filter(|(_, s)| s.node == session.node && Some(s.gate) == closed_gate);
-        for old in superseded.map(|(sid, _)| *sid).collect::<Vec<_>>() {
+            .filter(|(_, s)| s.node == session.node && Some(s.gate) == closed_gate)
+            .map(|(sid, _)| *sid)
+            .collect();
+        for old in superseded {
             self.end_session(old, sid.0)?;
         }
+
         self.sessions.insert(sid, session);
         Ok(Outcome::Opened(sid))
     }
@@ -956,9 +976,11 @@ impl State {
         if ttl > session.ttl || promise > session.promise {
             return Err(CommandError::LeaseNotShorter);
         }
+
         session.ttl = ttl;
         session.promise = promise;
         session.lengthened = false;
+
         Ok(Outcome::Done)
     }
 
@@ -967,6 +989,7 @@ impl State {
             .sessions
             .remove(&sid)
             .ok_or(CommandError::SessionEnded)?;
+
         let is_own =
             |holder: &Option<Grant>| holder.as_ref().is_some_and(|holder| holder.sid == sid);
         for group in self.groups.values_mut() {
@@ -978,6 +1001,7 @@ impl State {
                 promote_successor(Arc::make_mut(group), index);
             }
         }
+
         self.remove_empty_groups();
         Ok(())
     }
@@ -992,23 +1016,24 @@ impl State {
         if session.fenced.is_some() {
             return Err(CommandError::SessionFenced(self.session_owner(sid)));
         }
-        Arc::make_mut(self.groups.entry(group.clone()).or_default())
-            .candidates
-            .insert(sid, candidate);
+
+        let group = self.groups.entry(group.clone()).or_default();
+        Arc::make_mut(group).candidates.insert(sid, candidate);
         Ok(Outcome::Done)
     }
 
     fn withdraw_candidacy(&mut self, sid: SessionId, name: &str) -> Result {
-        let node = self
-            .sessions
-            .get(&sid)
-            .ok_or(CommandError::SessionEnded)?
-            .node;
+        let session = self.sessions.get(&sid).ok_or(CommandError::SessionEnded)?;
         let group = self
             .groups
             .get_mut(name)
             .ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
-        remove_candidate(group, sid, node).ok_or_else(|| self.not_candidate(sid, name))?;
+
+        let removed = remove_candidate(group, sid, session.node);
+        if removed.is_none() {
+            return Err(self.not_candidate(sid, name));
+        }
+
         self.remove_group_if_empty(name);
         Ok(Outcome::Done)
     }
@@ -1019,9 +1044,11 @@ impl State {
             .get_mut(&sid)
             .ok_or(CommandError::SessionEnded)?;
         session.fenced.get_or_insert(index);
+
         for group in self.groups.values_mut() {
             remove_candidate(group, sid, session.node);
         }
+
         self.remove_empty_groups();
         Ok(Outcome::Done)
     }
@@ -1037,6 +1064,7 @@ impl State {
         if measured_by != leadership {
             return Err(CommandError::LeadershipChanged);
         }
+
         match self.sessions.get(&sid) {
             Some(session) if session.fenced.is_some() => self
                 .end_session(sid, index)
@@ -1059,22 +1087,26 @@ impl State {
             .into_iter()
             .map(|(address, group)| (address, group.clone()))
             .collect();
+
         let mut result = Err(CommandError::NoGrants);
         for (group, sid) in grants {
-            let granted =
-                match self.ineligible_reason_with(group, *sid, |address| held.get(&address)) {
-                    Some(error) => Err(error),
-                    None => self.set_holder(group, *sid, index),
-                };
-            if granted.is_ok() {
-                let addresses = self
-                    .holder(group)
-                    .into_iter()
-                    .flat_map(|holder| &holder.definition.addresses);
-                held.extend(addresses.map(|address| (*address, group.clone())));
+            let ineligible = self.ineligible_reason_with(group, *sid, |address| held.get(&address));
+            let granted = match ineligible {
+                Some(error) => Err(error),
+                None => self.set_holder(group, *sid, index),
+            };
+
+            if granted.is_ok()
+                && let Some(holder) = self.holder(group)
+            {
+                for address in &holder.definition.addresses {
+                    held.insert(*address, group.clone());
+                }
             }
+
             result = result.or(granted);
         }
+
         result
     }
 
@@ -1091,9 +1123,11 @@ impl State {
                 self.session_owner(holder),
             ));
         }
+
         let Some(candidate) = group.candidates.get(&sid) else {
             return Err(self.not_candidate(sid, name));
         };
+
         let definition = candidate.definition.clone();
         Arc::make_mut(group).holder = Some(Grant {
             sid,
@@ -1101,6 +1135,7 @@ impl State {
             since: index,
             definition,
         });
+
         Ok(Outcome::Done)
     }
 
@@ -1111,11 +1146,11 @@ impl State {
         definition: &GroupDefinition,
         index: u64,
     ) -> Result {
-        if let Some(error) =
-            address_conflict(name, definition, |address| self.group_holding(address))
-        {
+        let conflict = address_conflict(name, definition, |address| self.group_holding(address));
+        if let Some(error) = conflict {
             return Err(error);
         }
+
         let group = self
             .groups
             .get_mut(name)
@@ -1123,9 +1158,11 @@ impl State {
         if group.successor.is_some() {
             return Err(CommandError::TransferInProgress(name.into()));
         }
+
         match &mut Arc::make_mut(group).holder {
             Some(holder) if holder.since == since => {
-                (holder.since, holder.definition) = (index, definition.clone());
+                holder.since = index;
+                holder.definition = definition.clone();
                 Ok(Outcome::Done)
             }
             Some(_) | None => Err(CommandError::StaleAmendment(name.into())),
@@ -1141,30 +1178,25 @@ impl State {
     ) -> Result {
         let token = self.token_at(index);
         let mut prepared = false;
+
         for (name, to) in successors {
             // The successor takes over the holder's addresses, so they cannot conflict with another
             // group.
             let eligible = *to != sid && self.ineligible_reason_with(name, *to, |_| None).is_none();
-            let Some(group) = self
-                .groups
-                .get_mut(name)
-                .filter(|group| eligible && group.successor.is_none())
-            else {
+            let Some(group) = self.groups.get_mut(name) else {
                 continue;
             };
-            let held = group
-                .holder
-                .as_ref()
-                .filter(|holder| holder.sid == sid)
-                .map(|holder| &holder.definition);
-            let definition = group
-                .candidates
-                .get(to)
-                .map(|candidate| &candidate.definition);
-            if let Some(definition) = definition
-                .filter(|definition| held == Some(definition))
-                .cloned()
+            let accepts_successor = eligible && group.successor.is_none();
+            if !accepts_successor {
+                continue;
+            }
+
+            if let Some(holder) = &group.holder
+                && holder.sid == sid
+                && let Some(candidate) = group.candidates.get(to)
+                && candidate.definition == holder.definition
             {
+                let definition = candidate.definition.clone();
                 Arc::make_mut(group).successor = Some(Grant {
                     sid: *to,
                     token,
@@ -1174,6 +1206,7 @@ impl State {
                 prepared = true;
             }
         }
+
         if prepared {
             Ok(Outcome::Done)
         } else {
@@ -1192,60 +1225,47 @@ impl State {
             .groups
             .get_mut(name)
             .ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
+
         let token_owner =
             |grant: &Option<Grant>| grant.as_ref().filter(|g| g.token == token).map(|g| g.sid);
-        let (holder, successor) = (token_owner(&group.holder), token_owner(&group.successor));
+        let holder = token_owner(&group.holder);
+        let successor = token_owner(&group.successor);
         let sid = holder
             .or(successor)
             .ok_or(CommandError::StaleToken(token))?;
-        let to = to.filter(|_| holder.is_some() && group.successor.is_none());
+
+        let becomes_free = holder.is_some() && group.successor.is_none();
+        let to = if becomes_free { to } else { None };
+
         if holder.is_some() {
             promote_successor(Arc::make_mut(group), index);
         } else {
             Arc::make_mut(group).successor = None;
         }
+
         if to != Some(sid)
             && let Some(session) = self.sessions.get(&sid)
         {
             remove_candidate(group, sid, session.node);
         }
+
         // If the next holder has become ineligible, the release still succeeds and the group stays
         // free.
-        if let Some(to) = to.filter(|to| self.ineligible_reason(name, *to).is_none()) {
+        if let Some(to) = to
+            && self.ineligible_reason(name, to).is_none()
+        {
             self.set_holder(name, to, index).ok();
         }
+
         self.remove_group_if_empty(name);
         Ok(Outcome::Done)
     }
 
     fn pin(&mut self, name: &GroupName, node: Option<NodeId>) -> Result {
         if let Some(node) = node {
-            let member = &self
-                .members
-                .get(&node)
-                .ok_or(CommandError::UnknownMember)?
-                .name;
-            let Some(sid) = self.candidate_on(name, node) else {
-                return Err(CommandError::NotCandidate(member.clone(), name.clone()));
-            };
-            if let Some(error) = self.ineligible_reason(name, sid) {
-                return Err(error);
-            }
-            let definition = self
-                .groups
-                .get(name)
-                .and_then(|group| group.candidates.get(&sid))
-                .map(|c| &c.definition);
-            if self
-                .holder(name)
-                .is_some_and(|holder| holder.sid != sid && Some(&holder.definition) != definition)
-            {
-                return Err(CommandError::DefinitionMismatch(
-                    member.clone(),
-                    name.clone(),
-                ));
-            }
+            self.check_pin(name, node)?;
         }
+
         let group = self
             .groups
             .get_mut(name)
@@ -1254,46 +1274,74 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    /// Fails unless `node` is an eligible candidate that holds the group or could take it over.
+    fn check_pin(&self, name: &GroupName, node: NodeId) -> Result<()> {
+        let member = self.members.get(&node).ok_or(CommandError::UnknownMember)?;
+        let Some(sid) = self.candidate_on(name, node) else {
+            return Err(CommandError::NotCandidate(
+                member.name.clone(),
+                name.clone(),
+            ));
+        };
+        if let Some(error) = self.ineligible_reason(name, sid) {
+            return Err(error);
+        }
+
+        let definition = self
+            .groups
+            .get(name)
+            .and_then(|group| group.candidates.get(&sid))
+            .map(|candidate| &candidate.definition);
+        if let Some(holder) = self.holder(name)
+            && holder.sid != sid
+            && Some(&holder.definition) != definition
+        {
+            return Err(CommandError::DefinitionMismatch(
+                member.name.clone(),
+                name.clone(),
+            ));
+        }
+
+        Ok(())
+    }
+
     fn drain(&mut self, node: NodeId, drained: bool) -> Result {
-        self.members
+        let member = self
+            .members
             .get_mut(&node)
-            .ok_or(CommandError::UnknownMember)?
-            .drained = drained;
+            .ok_or(CommandError::UnknownMember)?;
+        member.drained = drained;
+
         if drained {
-            for group in self
-                .groups
-                .values_mut()
-                .filter(|group| group.pinned == Some(node))
-            {
-                Arc::make_mut(group).pinned = None;
+            for group in self.groups.values_mut() {
+                if group.pinned == Some(node) {
+                    Arc::make_mut(group).pinned = None;
+                }
             }
         }
+
         Ok(Outcome::Done)
     }
 
     fn remove(&mut self, node: NodeId) -> Result {
-        let name = self
-            .members
-            .get(&node)
-            .ok_or(CommandError::UnknownMember)?
-            .name
-            .clone();
+        let member = self.members.get(&node).ok_or(CommandError::UnknownMember)?;
         if self.has_session(node) {
-            return Err(CommandError::SessionOpen(name));
+            return Err(CommandError::SessionOpen(member.name.clone()));
         }
         if self.members.len() == 1 {
-            return Err(CommandError::LastMember(name));
+            return Err(CommandError::LastMember(member.name.clone()));
         }
+
+        let was_director = member.role == Role::Director;
+        self.members.remove(&node);
+
         // A director keeps the CA key, from which it can derive the secret of any director's token.
         // It also receives the secret of any token that lists it.
-        if self
-            .members
-            .remove(&node)
-            .is_some_and(|member| member.role == Role::Director)
-        {
+        if was_director {
             self.invitations
                 .retain(|_, invitation| invitation.remaining() == 0);
         }
+
         Ok(Outcome::Done)
     }
 
@@ -1329,8 +1377,12 @@ fn remove_candidate(group: &mut Arc<Group>, sid: SessionId, node: NodeId) -> Opt
     if !group.candidates.contains_key(&sid) {
         return None;
     }
+
     let group = Arc::make_mut(group);
-    group.pinned = group.pinned.filter(|pinned| *pinned != node);
+    if group.pinned == Some(node) {
+        group.pinned = None;
+    }
+
     group.candidates.remove(&sid)
 }
 
@@ -1340,10 +1392,15 @@ fn address_conflict<'a>(
     definition: &GroupDefinition,
     group_holding: impl Fn(IpAddr) -> Option<&'a GroupName>,
 ) -> Option<CommandError> {
-    definition.addresses.iter().find_map(|address| {
-        let other = group_holding(*address).filter(|other| !may_share_addresses(group, other))?;
-        Some(CommandError::AddressHeld(*address, other.clone()))
-    })
+    for &address in &definition.addresses {
+        if let Some(other) = group_holding(address)
+            && !may_share_addresses(group, other)
+        {
+            return Some(CommandError::AddressHeld(address, other.clone()));
+        }
+    }
+
+    None
 }
 
 #[cfg(test)]

@@ -38,8 +38,12 @@ pub struct RaftStatus {
 
 impl RaftStatus {
     fn new(metrics: &Metrics, running: bool, election: &Election) -> Self {
-        let error = metrics.running_state.as_ref().err().map(fatal_cause);
-        let fatal = error.or_else(|| (!running).then(|| "shut down".into()));
+        let fatal = match &metrics.running_state {
+            Err(error) => Some(fatal_cause(error)),
+            Ok(()) if !running => Some("shut down".into()),
+            Ok(()) => None,
+        };
+
         if !election.store.can_write() {
             // openraft receives no requests, so its leader may be outdated.
             return Self {
@@ -54,14 +58,17 @@ impl RaftStatus {
             metrics.state == ServerState::Leader && metrics.vote.committed && fatal.is_none();
         let leadership = from_openraft::leadership(&metrics.vote.leader_id);
         let last_applied = metrics.last_applied.as_ref().map(from_openraft::log_id);
+        let has_applied_own_entry = last_applied.is_some_and(|id| id.leadership == leadership);
+        let leader = if fatal.is_none() {
+            metrics.current_leader.map(NodeId)
+        } else {
+            None
+        };
+
         Self {
-            leader: metrics
-                .current_leader
-                .map(NodeId)
-                .filter(|_| fatal.is_none()),
+            leader,
             term: metrics.current_term,
-            leading: (is_leader && last_applied.is_some_and(|id| id.leadership == leadership))
-                .then_some(leadership),
+            leading: (is_leader && has_applied_own_entry).then_some(leadership),
             fatal,
         }
     }
@@ -86,17 +93,22 @@ impl ReplicationStatus {
         let Some(replication) = &metrics.replication else {
             return Self::default();
         };
-        let followers = replication.iter().filter(|(node, _)| **node != metrics.id);
+
+        let matched = replication
+            .iter()
+            .filter(|(node, _)| **node != metrics.id)
+            .map(|(node, id)| (NodeId(*node), id.map_or(0, |id| id.index)))
+            .collect();
+        let responsive = ack_ages(metrics)
+            .filter(|(_, age)| *age < timeout)
+            .map(|(node, _)| node)
+            .collect();
+
         Self {
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied: metrics.last_applied.map_or(0, |id| id.index),
-            matched: followers
-                .map(|(node, id)| (NodeId(*node), id.map_or(0, |id| id.index)))
-                .collect(),
-            responsive: ack_ages(metrics)
-                .filter(|(_, age)| *age < timeout)
-                .map(|(node, _)| node)
-                .collect(),
+            matched,
+            responsive,
         }
     }
 }
@@ -115,17 +127,14 @@ impl StatusWatches {
         let (status_tx, status) =
             watch::channel(RaftStatus::new(&updates.borrow_watched(), true, &election));
         let (replication_tx, replication) = watch::channel(ReplicationStatus::default());
+
         tokio::spawn(async move {
             let mut running = true;
             loop {
                 // Cloned because openraft blocks while its metrics are borrowed.
                 let metrics = updates.borrow_watched().clone();
-                let next_timeout = ack_ages(&metrics)
-                    .filter_map(|(_, age)| timeout.checked_sub(age))
-                    .min();
-                let checks_disk =
-                    metrics.state == ServerState::Leader || !election.store.can_write();
-                let next_timeout = next_timeout.or(checks_disk.then_some(DISK_CHECK_INTERVAL));
+                let next_timeout = next_check(&metrics, timeout, &election);
+
                 // Replication comes first, so that it is current when a watcher sees a new
                 // leadership.
                 send_if_changed(&replication_tx, ReplicationStatus::new(&metrics, timeout));
@@ -133,19 +142,32 @@ impl StatusWatches {
                 if !running {
                     break;
                 }
+
                 tokio::select! {
-                changed = updates.changed() => running = changed.is_ok(),
-                () = sleep(next_timeout.unwrap_or_default()), if next_timeout.is_some() => {}
+                    changed = updates.changed() => running = changed.is_ok(),
+                    () = sleep(next_timeout.unwrap_or_default()), if next_timeout.is_some() => {}
                 }
             }
+
             // Watchers detect a stop through `fatal`, not through a closed channel.
             tokio::join!(status_tx.closed(), replication_tx.closed());
         });
+
         Self {
             status,
             replication,
         }
     }
+}
+
+/// The time after which the status must be computed again, even if the metrics do not change.
+fn next_check(metrics: &Metrics, timeout: Duration, election: &Election) -> Option<Duration> {
+    let until_unresponsive = ack_ages(metrics)
+        .filter_map(|(_, age)| timeout.checked_sub(age))
+        .min();
+    let checks_disk = metrics.state == ServerState::Leader || !election.store.can_write();
+
+    until_unresponsive.or(checks_disk.then_some(DISK_CHECK_INTERVAL))
 }
 
 pub(crate) fn responded_within(raft: &OpenRaft, node: NodeId, span: Duration) -> bool {
@@ -163,5 +185,9 @@ fn ack_ages(metrics: &Metrics) -> impl Iterator<Item = (NodeId, Duration)> {
 }
 
 fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
-    sender.send_if_modified(|current| std::mem::replace(current, value) != *current);
+    sender.send_if_modified(|current| {
+        let changed = *current != value;
+        *current = value;
+        changed
+    });
 }

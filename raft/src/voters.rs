@@ -53,6 +53,7 @@ pub fn next(
     } else {
         filled
     };
+
     (next != *voters).then_some(next)
 }
 
@@ -64,13 +65,10 @@ pub fn without_stopping(
     nodes: &Availability,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
-    let filled = fill(
-        state,
-        voters & &nodes.ready,
-        voters.len().max(3) | 1,
-        nodes,
-        leader,
-    );
+    let kept = voters & &nodes.ready;
+    let count = voters.len().max(3) | 1;
+    let filled = fill(state, kept, count, nodes, leader);
+
     if filled.len() >= 3 {
         Some(filled)
     } else {
@@ -84,6 +82,7 @@ pub fn may_succeed(state: &State, node: NodeId, previous: NodeId) -> bool {
     let Some(member) = state.members.get(&node) else {
         return false;
     };
+
     member.role == Role::Director && (!member.drained || !is_director(state, previous))
 }
 
@@ -107,6 +106,7 @@ fn fill(
         let demoted = followers.max_by_key(|node| (!nodes.ready.contains(node), *node));
         voters.retain(|node| Some(*node) != demoted);
     }
+
     voters
 }
 
@@ -120,10 +120,12 @@ fn grow(
     if !voters.is_subset(&nodes.ready) || voters.len() + 2 > MAX_VOTERS {
         return None;
     }
+
     let mut grown = voters.clone();
     for _ in 0..2 {
         grown.insert(best_learner(state, &grown, nodes)?);
     }
+
     Some(grown)
 }
 
@@ -134,12 +136,13 @@ fn improve_sole_voter(
     nodes: &Availability,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
-    let grown = if voters.len() == 1 {
-        grow(state, voters, nodes)
-    } else {
-        None
-    };
-    grown.or_else(|| select_sole_voter(state, voters, nodes, leader))
+    if voters.len() == 1
+        && let Some(grown) = grow(state, voters, nodes)
+    {
+        return Some(grown);
+    }
+
+    select_sole_voter(state, voters, nodes, leader)
 }
 
 /// Selects the director that holds most groups, so that losing any other machine costs no request.
@@ -155,20 +158,14 @@ fn select_sole_voter(
         }
         state.has_live_session(*node) && may_succeed(state, *node, leader)
     };
-    let rank = |node: &NodeId| {
-        (
-            !state.members[node].drained,
-            state.count_held_groups(*node),
-            *node == leader,
-        )
+    let rank = |node: &NodeId| SoleVoterRank {
+        is_in_service: !state.members[node].drained,
+        held_groups: state.count_held_groups(*node),
+        is_leader: *node == leader,
     };
-    if let Some(best) = nodes
-        .ready
-        .iter()
-        .copied()
-        .filter(is_eligible)
-        .max_by_key(rank)
-    {
+
+    let eligible = nodes.ready.iter().copied().filter(is_eligible);
+    if let Some(best) = eligible.max_by_key(rank) {
         return Some([best].into());
     }
 
@@ -177,6 +174,14 @@ fn select_sole_voter(
     let has_director = state.members.keys().any(|node| is_director(state, *node));
     let keeps_vote = (voters.len() == 2 && is_director(state, leader)) || !has_director;
     keeps_vote.then(|| [leader].into())
+}
+
+/// The director with the highest rank receives the only vote. Fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SoleVoterRank {
+    is_in_service: bool,
+    held_groups: usize,
+    is_leader: bool,
 }
 
 fn is_director(state: &State, node: NodeId) -> bool {
@@ -198,28 +203,37 @@ fn rebalance(
     let count = |member: &Member| voters_in_rack(state, voters, &member.rack);
     let promoted = best_learner(state, voters, nodes)?;
     let new = state.members.get(&promoted)?;
+
     let (demoted, old) = voters
         .iter()
         .filter(|node| **node != leader)
         .filter_map(|node| Some((node, state.members.get(node)?)))
-        .max_by_key(|(_, member)| {
-            (
-                count(member),
-                member.role != Role::Witness,
-                member.rack == new.rack,
-            )
+        .max_by_key(|(_, member)| DemotionRank {
+            voters_in_rack: count(member),
+            is_director: member.role != Role::Witness,
+            shares_rack_with_promoted: member.rack == new.rack,
         })?;
+
     let improves_spread = count(old) >= count(new) + 2;
     let keeps_spread = count(old) > count(new) || old.rack == new.rack;
     let adds_witness = new.role == Role::Witness && old.role != Role::Witness;
-    (improves_spread || (adds_witness && keeps_spread)).then(|| {
-        voters
-            .iter()
-            .filter(|node| *node != demoted)
-            .chain([&promoted])
-            .copied()
-            .collect()
-    })
+    let is_better = improves_spread || (adds_witness && keeps_spread);
+    if !is_better {
+        return None;
+    }
+
+    let mut next = voters.clone();
+    next.remove(demoted);
+    next.insert(promoted);
+    Some(next)
+}
+
+/// The voter with the highest rank is demoted. Fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct DemotionRank {
+    voters_in_rack: usize,
+    is_director: bool,
+    shares_rack_with_promoted: bool,
 }
 
 /// Explains to the operator why the remaining members are learners.
@@ -227,9 +241,14 @@ pub fn learner_reason(state: &State, voters: &BTreeSet<NodeId>) -> String {
     match voters.len() {
         MAX_VOTERS.. => format!("the cluster has the maximum of {MAX_VOTERS} voters"),
         voting if voting + 2 <= state.members.len() => {
-            "learners are promoted in pairs, once they and all voters have caught up and are reachable".to_owned()
+            "learners are promoted in pairs, once they and all voters \
+             have caught up and are reachable"
+                .to_owned()
         }
-        voting => format!("the number of voters must be odd: {voting} of {}", state.members.len()),
+        voting => format!(
+            "the number of voters must be odd: {voting} of {}",
+            state.members.len()
+        ),
     }
 }
 
@@ -244,17 +263,24 @@ fn voters_in_rack(state: &State, voters: &BTreeSet<NodeId>, rack: &str) -> usize
 /// Returns the ready learner whose rack has the fewest voters. Ties go to a witness, then to the
 /// lowest ID.
 fn best_learner(state: &State, voters: &BTreeSet<NodeId>, nodes: &Availability) -> Option<NodeId> {
-    let learners = nodes.ready.difference(voters);
-    let members = learners.filter_map(|node| Some((*node, state.members.get(node)?)));
-    members
-        .min_by_key(|(node, member)| {
-            (
-                voters_in_rack(state, voters, &member.rack),
-                member.role != Role::Witness,
-                *node,
-            )
+    nodes
+        .ready
+        .difference(voters)
+        .filter_map(|node| Some((*node, state.members.get(node)?)))
+        .min_by_key(|(node, member)| PromotionRank {
+            voters_in_rack: voters_in_rack(state, voters, &member.rack),
+            is_director: member.role != Role::Witness,
+            node: *node,
         })
         .map(|(node, _)| node)
+}
+
+/// The learner with the lowest rank is promoted. Fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PromotionRank {
+    voters_in_rack: usize,
+    is_director: bool,
+    node: NodeId,
 }
 
 #[cfg(test)]
@@ -359,7 +385,7 @@ mod tests {
 
     /// A cluster in one rack, whose directors all have a session.
     fn running(roles: &[Role]) -> State {
-        let mut state = state(&Vec::from_iter(roles.iter().map(|role| ("a", *role))));
+        let mut state = state(&roles.iter().map(|role| ("a", *role)).collect::<Vec<_>>());
         for (node, role) in (1..).zip(roles) {
             if *role == Director {
                 open_session(&mut state, node);

@@ -39,6 +39,7 @@ pub(crate) fn entry(entry: EntryOf<TypeConfig>) -> LogEntry {
             EntryPayload::Membership(membership(Some(id), &members))
         }
     };
+
     LogEntry {
         index: id.index,
         leadership: id.leadership,
@@ -58,15 +59,16 @@ pub(crate) fn snapshot(meta: &SnapshotMetaOf<TypeConfig>, state: Arc<State>) -> 
 
 /// `id` is `None` for the empty membership of a new node.
 fn membership(id: Option<LogId>, members: &openraft::Membership<u64, EmptyNode>) -> Membership {
-    let (leadership, index) = id.map_or((Leadership::default(), 0), |id| (id.leadership, id.index));
+    let voter_sets = members
+        .get_joint_config()
+        .iter()
+        .map(|set| set.iter().copied().map(NodeId).collect())
+        .collect();
+
     Membership {
-        leadership,
-        index,
-        voter_sets: members
-            .get_joint_config()
-            .iter()
-            .map(|set| set.iter().copied().map(NodeId).collect())
-            .collect(),
+        leadership: id.map(|id| id.leadership).unwrap_or_default(),
+        index: id.map_or(0, |id| id.index),
+        voter_sets,
         learners: members.learner_ids().map(NodeId).collect(),
     }
 }

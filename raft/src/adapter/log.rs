@@ -23,12 +23,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: R,
     ) -> io::Result<Vec<EntryOf<TypeConfig>>> {
-        Ok(self
-            .store
-            .entries(range)
-            .into_iter()
-            .map(to_openraft::entry)
-            .collect())
+        let entries = self.store.entries(range);
+        Ok(entries.into_iter().map(to_openraft::entry).collect())
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<VoteOf<TypeConfig>>> {
@@ -75,6 +71,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             callback.io_completed(Ok(()));
             return Ok(());
         };
+
         // Notify the observer first: entries can be replicated and committed as soon as they are
         // readable.
         let generation = self.notifier.appended(&entries);
@@ -85,6 +82,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             callback.io_completed(result.map_err(io::Error::other));
         };
+
         self.store.append(entries, Box::new(done))
     }
 
@@ -92,9 +90,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let from = kept.map_or(0, |kept| kept.index + 1);
         let generation = self.notifier.truncated(from);
         wait_for_flush(|done| self.store.truncate(from, done)).await?;
+
         if let Some(last) = from.checked_sub(1) {
             self.notifier.flushed(generation, last);
         }
+
         Ok(())
     }
 

@@ -41,15 +41,17 @@ impl LogNotifier {
 
     pub(crate) fn appended(&self, entries: &[LogEntry]) -> LogGeneration {
         let mut inner = self.inner();
-        let memberships = entries.iter().filter_map(|entry| match &entry.payload {
-            EntryPayload::Membership(membership) => Some(membership.clone()),
-            EntryPayload::Blank | EntryPayload::Command(_) => None,
-        });
-        inner.unapplied_memberships.extend(memberships);
+        for entry in entries {
+            if let EntryPayload::Membership(membership) = &entry.payload {
+                inner.unapplied_memberships.push(membership.clone());
+            }
+        }
+
         if !entries.is_empty() {
             self.observer.appended(entries);
         }
         self.publish_effective(&mut inner);
+
         LogGeneration(inner.generation)
     }
 
@@ -59,8 +61,10 @@ impl LogNotifier {
         inner
             .unapplied_memberships
             .retain(|membership| membership.index < from);
+
         self.observer.truncated(from);
         self.publish_effective(&mut inner);
+
         LogGeneration(inner.generation)
     }
 
@@ -96,6 +100,7 @@ impl LogNotifier {
             .last()
             .unwrap_or(&inner.view.membership)
             .clone();
+
         self.observer.applied(&inner.view);
         self.views.send_replace(inner.view.clone());
     }

@@ -42,25 +42,33 @@ impl StateMachine {
             notifier,
             current,
         };
-        if let Some(committed) = machine.store.committed() {
-            for entry in machine
-                .store
-                .entries(machine.next_index()..=committed.index)
-            {
-                machine.apply_one(&entry);
-            }
-        }
-        let unapplied = machine.store.entries(machine.next_index()..);
-        let last = unapplied
-            .last()
-            .map(LogEntry::log_id)
-            .or(machine.current.last);
-        let generation = machine.notifier.appended(&unapplied);
-        if let Some(last) = last {
-            machine.notifier.flushed(generation, last.index);
-        }
+
+        machine.replay_committed();
+        machine.report_unapplied();
         machine.publish();
+
         machine
+    }
+
+    fn replay_committed(&mut self) {
+        let Some(committed) = self.store.committed() else {
+            return;
+        };
+
+        for entry in self.store.entries(self.next_index()..=committed.index) {
+            self.apply_one(&entry);
+        }
+    }
+
+    /// Reports the unapplied entries to the observer, and then that the whole log is flushed.
+    fn report_unapplied(&self) {
+        let unapplied = self.store.entries(self.next_index()..);
+        let last = unapplied.last().map(LogEntry::log_id).or(self.current.last);
+
+        let generation = self.notifier.appended(&unapplied);
+        if let Some(last) = last {
+            self.notifier.flushed(generation, last.index);
+        }
     }
 
     fn next_index(&self) -> u64 {
@@ -69,6 +77,7 @@ impl StateMachine {
 
     fn apply_one(&mut self, entry: &LogEntry) -> Outcome {
         self.current.last = Some(entry.log_id());
+
         match &entry.payload {
             EntryPayload::Blank => Outcome::Done,
             EntryPayload::Command(command) => {
@@ -111,13 +120,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut responses = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             let outcome = self.apply_one(&from_openraft::entry(entry));
-            responses.extend(responder.map(|responder| (responder, outcome)));
+            if let Some(responder) = responder {
+                responses.push((responder, outcome));
+            }
         }
+
         // Publish first, so that the view contains a proposal by the time it returns.
         self.publish();
         for (responder, outcome) in responses {
             responder.send(outcome);
         }
+
         Ok(())
     }
 
@@ -135,12 +148,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> io::Result<()> {
         let snapshot = from_openraft::snapshot(meta, state);
         wait_for_flush(|done| self.store.save_snapshot(Arc::new(snapshot.clone()), done)).await?;
+
         self.current = snapshot;
         if let Some(last) = self.current.last {
             tracing::info!(index = last.index, "installed snapshot from the leader");
             self.notifier.installed(last.index);
         }
         self.publish();
+
         Ok(())
     }
 
@@ -155,11 +170,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = Arc<State>;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, Arc<State>>> {
-        wait_for_flush(|done| {
-            self.store
-                .save_snapshot(Arc::new(self.snapshot.clone()), done)
-        })
-        .await?;
+        let snapshot = Arc::new(self.snapshot.clone());
+        wait_for_flush(|done| self.store.save_snapshot(snapshot, done)).await?;
+
         Ok(to_openraft::snapshot(&self.snapshot))
     }
 }

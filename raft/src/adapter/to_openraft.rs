@@ -38,6 +38,7 @@ pub(crate) fn entry(entry: LogEntry) -> EntryOf<TypeConfig> {
             openraft::EntryPayload::Membership(membership(&members))
         }
     };
+
     EntryOf::<TypeConfig> { log_id, payload }
 }
 
@@ -47,6 +48,7 @@ pub(crate) fn snapshot(snapshot: &Snapshot) -> SnapshotOf<TypeConfig, Arc<State>
         last_log_id: snapshot.last.map(log_id),
         last_membership,
     };
+
     SnapshotOf::<TypeConfig, _> {
         meta,
         snapshot: snapshot.state.clone(),
@@ -55,12 +57,14 @@ pub(crate) fn snapshot(snapshot: &Snapshot) -> SnapshotOf<TypeConfig, Arc<State>
 
 /// Returns `None` for the empty membership of a new node.
 pub(crate) fn membership_log_id(members: &Membership) -> Option<LogIdOf<TypeConfig>> {
-    (*members != Membership::default()).then(|| {
-        log_id(LogId {
-            leadership: members.leadership,
-            index: members.index,
-        })
-    })
+    if *members == Membership::default() {
+        return None;
+    }
+
+    Some(log_id(LogId {
+        leadership: members.leadership,
+        index: members.index,
+    }))
 }
 
 pub(crate) fn stored_membership(members: &Membership) -> StoredMembershipOf<TypeConfig> {
@@ -73,5 +77,7 @@ fn membership(members: &Membership) -> openraft::Membership<u64, EmptyNode> {
         .iter()
         .map(|set| set.iter().map(|node| node.0).collect())
         .collect();
-    openraft::Membership::new_with_defaults(voter_sets, members.learners.iter().map(|node| node.0))
+    let learners = members.learners.iter().map(|node| node.0);
+
+    openraft::Membership::new_with_defaults(voter_sets, learners)
 }

@@ -25,7 +25,8 @@ pub enum CommandError {
     #[error("the node is not a member")]
     UnknownMember,
     #[error(
-        "incarnation {incarnation} of {name} is not newer than the registered {registered}: its disk is an old copy"
+        "incarnation {incarnation} of {name} is not newer than the registered {registered}: \
+         its disk is an old copy"
     )]
     StaleIncarnation {
         name: String,
@@ -77,7 +78,8 @@ pub enum CommandError {
     #[error("{0} still has a lease: stop hamesh on that node, or wait for the lease to expire")]
     SessionOpen(String),
     #[error(
-        "revision {0} is still pending; wait, or run `hamesh config confirm` or `hamesh config rollback`"
+        "revision {0} is still pending; \
+         wait, or run `hamesh config confirm` or `hamesh config rollback`"
     )]
     RevisionPending(u64),
     #[error(

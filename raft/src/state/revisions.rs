@@ -70,9 +70,8 @@ impl Revisions {
 
     /// The revision that is on trial.
     pub fn pending(&self) -> Option<(&Revision, &Trial)> {
-        self.0
-            .last()
-            .and_then(|revision| Some((revision, revision.trial()?)))
+        let revision = self.0.last()?;
+        Some((revision, revision.trial()?))
     }
 
     /// The revision that all nodes are to install: the pending one, or else the last confirmed one.
@@ -91,38 +90,46 @@ impl Revisions {
         // This is a retry after a lost response.
         if self
             .iter()
-            .any(|revision| (revision.digest, revision.time) == (new.digest, new.time))
+            .any(|revision| revision.digest == new.digest && revision.time == new.time)
         {
             return Ok(());
         }
+
         if let Some((pending, _)) = self.pending() {
             return Err(CommandError::RevisionPending(pending.number));
         }
         if new.previous != self.last_number() {
             return Err(CommandError::RevisionConflict(self.last_number()));
         }
-        let local = new.local.map(|digest| (digest, RevisionStatus::Local));
-        for (digest, status) in local
-            .into_iter()
-            .chain([(new.digest, RevisionStatus::Pending(new.trial.clone()))])
-        {
-            let (number, author) = (self.last_number() + 1, new.author.clone());
-            Arc::make_mut(&mut self.0).push(Revision {
-                number,
-                digest,
-                author,
-                time: new.time,
-                status,
-            });
+
+        if let Some(local) = new.local {
+            self.push_revision(new, local, RevisionStatus::Local);
         }
-        let (last, confirmed) = (
-            self.last_number(),
-            self.last_confirmed().map(|revision| revision.number),
-        );
+        self.push_revision(new, new.digest, RevisionStatus::Pending(new.trial.clone()));
+        self.forget_old_revisions();
+
+        Ok(())
+    }
+
+    /// Appends a revision with the author and the time of `new`.
+    fn push_revision(&mut self, new: &NewRevision, digest: ConfigDigest, status: RevisionStatus) {
+        let revision = Revision {
+            number: self.last_number() + 1,
+            digest,
+            author: new.author.clone(),
+            time: new.time,
+            status,
+        };
+        Arc::make_mut(&mut self.0).push(revision);
+    }
+
+    fn forget_old_revisions(&mut self) {
+        let last = self.last_number();
+        let confirmed = self.last_confirmed().map(|revision| revision.number);
         let is_recent = |number| last - number < MAX_REVISIONS as u64;
+
         Arc::make_mut(&mut self.0)
             .retain(|revision| is_recent(revision.number) || Some(revision.number) == confirmed);
-        Ok(())
     }
 
     pub(super) fn end_trial(
@@ -130,13 +137,15 @@ impl Revisions {
         number: u64,
         failure: Option<&str>,
     ) -> Result<(), CommandError> {
-        let status = failure.map_or(RevisionStatus::Confirmed, |reason| {
-            RevisionStatus::RolledBack(reason.to_owned())
-        });
-        match Arc::make_mut(&mut self.0)
+        let status = match failure {
+            Some(reason) => RevisionStatus::RolledBack(reason.to_owned()),
+            None => RevisionStatus::Confirmed,
+        };
+
+        let revision = Arc::make_mut(&mut self.0)
             .iter_mut()
-            .find(|revision| revision.number == number)
-        {
+            .find(|revision| revision.number == number);
+        match revision {
             Some(revision) if revision.trial().is_some() || revision.status == status => {
                 revision.status = status;
                 Ok(())

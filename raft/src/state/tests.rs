@@ -355,20 +355,20 @@ fn pin_ends_with_candidacy_or_drain() {
             drop(log.apply(&Command::CloseSession {
                 sid,
                 grants: vec![],
-            }))
+            }));
         },
         |log, sid| drop(log.apply(&Command::Fence { sid })),
         |log, sid| {
             drop(log.apply(&Command::WithdrawCandidacy {
                 sid,
                 group: "web".to_owned(),
-            }))
+            }));
         },
         |log, _| {
             drop(log.apply(&Command::Drain {
                 node: NodeId(2),
                 drained: true,
-            }))
+            }));
         },
     ];
     for ending in endings {
@@ -555,7 +555,7 @@ fn removal_of_a_director_revokes_only_unused_invitations() {
         Outcome::Done
     );
     assert_eq!(
-        Vec::from_iter(log.state.invitations.keys().copied()),
+        log.state.invitations.keys().copied().collect::<Vec<_>>(),
         [InvitationId(1)]
     );
 }
@@ -794,7 +794,10 @@ fn anycast_groups_share_an_address_only_with_each_other() {
     assert!(!log.grant("web", two) && !log.grant("web2@lb2", two));
     assert!(log.grant("web@lb2", two));
     assert_eq!(
-        Vec::from_iter(log.state.anycast_groups("web").map(|(name, _)| name)),
+        log.state
+            .anycast_groups("web")
+            .map(|(name, _)| name)
+            .collect::<Vec<_>>(),
         ["web@lb1", "web@lb2"]
     );
 

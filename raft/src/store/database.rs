@@ -10,7 +10,7 @@ use crate::log_status::LogStatus;
 use redb::backends::FileBackend;
 use redb::{
     Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend,
-    StorageError, Table, TableDefinition,
+    StorageError, Table, TableDefinition, WriteTransaction,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -53,6 +53,10 @@ pub(super) struct Contents {
 
 /// Called when a write is durable or has failed.
 pub(crate) type FlushCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
+
+/// A new value of the commit index, which is `None` if no entry is committed.
+#[derive(Clone, Copy)]
+pub(super) struct CommitUpdate(pub Option<LogId>);
 
 /// A log that consists of a snapshot.
 pub(super) struct NewLog {
@@ -111,6 +115,7 @@ impl Write {
         let Self::Append(entries, _) = self else {
             return None;
         };
+
         Some(entries.first()?.index)
     }
 
@@ -135,81 +140,102 @@ impl Write {
 pub(super) fn commit(
     database: &Database,
     batch: &[Write],
-    committed: &mut Option<Option<LogId>>,
+    committed: &mut Option<CommitUpdate>,
 ) -> Result<(), redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction
         .set_durability(Durability::Immediate)
         .map_err(|error| redb::Error::Corrupted(error.to_string()))?;
+
     // With a one-phase commit, redb treats a corrupt last transaction as a torn write and rolls it
     // back. That would silently lose an acknowledged vote or entry. With two phases, it reports the
     // corruption.
     transaction.set_two_phase_commit(true);
-    {
-        let mut log = transaction.open_table(LOG)?;
-        let mut meta = transaction.open_table(META)?;
-        let stored = read_level(&meta)?;
-        let level = batch
-            .iter()
-            .filter_map(Write::required_level)
-            .chain(stored)
-            .fold(LEVELS.oldest, Ord::max);
-        if stored != Some(level) {
-            convert(&mut log, &mut meta, level)?;
-        }
-        let mut snapshot = None;
-        for write in batch {
-            match write {
-                Write::Append(entries, _) => {
-                    for entry in entries {
-                        log.insert(entry.index, encode(level, entry).as_slice())?;
-                    }
+
+    write_batch(&transaction, batch, committed)?;
+    transaction.commit()?;
+    Ok(())
+}
+
+fn write_batch(
+    transaction: &WriteTransaction,
+    batch: &[Write],
+    committed: &mut Option<CommitUpdate>,
+) -> Result<(), redb::Error> {
+    let mut log = transaction.open_table(LOG)?;
+    let mut meta = transaction.open_table(META)?;
+
+    let stored = read_level(&meta)?;
+    let level = batch
+        .iter()
+        .filter_map(Write::required_level)
+        .chain(stored)
+        .fold(LEVELS.oldest, Ord::max);
+    if stored != Some(level) {
+        convert(&mut log, &mut meta, level)?;
+    }
+
+    let mut snapshot = None;
+    for write in batch {
+        match write {
+            Write::Append(entries, _) => {
+                for entry in entries {
+                    log.insert(entry.index, encode(level, entry).as_slice())?;
                 }
-                Write::Truncate(from, _) => log.retain_in(*from.., |_, _| false)?,
-                Write::Purge(last, _) => {
-                    log.retain_in(..=last.index, |_, _| false)?;
-                    meta.insert(PURGED, encode(level, last).as_slice())?;
-                }
-                Write::Vote(vote, _) | Write::Elected(vote) => {
-                    drop(meta.insert(VOTE, encode(level, vote).as_slice())?)
-                }
-                Write::Snapshot(newest, _) => snapshot = Some(newest),
-                Write::Incarnation(count, _) => {
-                    drop(meta.insert(INCARNATION, encode(level, count).as_slice())?)
-                }
-                Write::Status(status, _) => {
-                    drop(meta.insert(STATUS, encode(level, status).as_slice())?)
-                }
-                Write::Clear(vote, status, _) => {
-                    log.retain(|_, _| false)?;
-                    for key in [VOTE, PURGED, COMMITTED, SNAPSHOT] {
-                        meta.remove(key)?;
-                    }
-                    if let Some(vote) = vote {
-                        meta.insert(VOTE, encode(level, vote).as_slice())?;
-                    }
-                    meta.insert(STATUS, encode(level, status).as_slice())?;
-                }
-                Write::Replace(new, _) => {
-                    log.retain(|_, _| false)?;
-                    meta.insert(VOTE, encode(level, &new.vote).as_slice())?;
-                    meta.insert(PURGED, encode(level, &new.last).as_slice())?;
-                    meta.insert(INCARNATION, encode(level, &new.incarnation).as_slice())?;
-                    meta.insert(STATUS, encode(level, &LogStatus::default()).as_slice())?;
-                    snapshot = Some(&new.snapshot);
-                    *committed = Some(Some(new.last));
-                }
-                Write::Committed(_) | Write::Close(_) => {}
             }
-        }
-        if let Some(snapshot) = snapshot {
-            meta.insert(SNAPSHOT, encode(level, snapshot.as_ref()).as_slice())?;
-        }
-        if let Some(log_id) = committed.take() {
-            meta.insert(COMMITTED, encode(level, &log_id).as_slice())?;
+            Write::Truncate(from, _) => log.retain_in(*from.., |_, _| false)?,
+            Write::Purge(last, _) => {
+                log.retain_in(..=last.index, |_, _| false)?;
+                write_meta(&mut meta, PURGED, level, last)?;
+            }
+            Write::Vote(vote, _) | Write::Elected(vote) => {
+                write_meta(&mut meta, VOTE, level, vote)?;
+            }
+            Write::Snapshot(newest, _) => snapshot = Some(newest),
+            Write::Incarnation(count, _) => write_meta(&mut meta, INCARNATION, level, count)?,
+            Write::Status(status, _) => write_meta(&mut meta, STATUS, level, status)?,
+            Write::Clear(vote, status, _) => {
+                log.retain(|_, _| false)?;
+                for key in [VOTE, PURGED, COMMITTED, SNAPSHOT] {
+                    meta.remove(key)?;
+                }
+
+                if let Some(vote) = vote {
+                    write_meta(&mut meta, VOTE, level, vote)?;
+                }
+                write_meta(&mut meta, STATUS, level, status)?;
+            }
+            Write::Replace(new, _) => {
+                log.retain(|_, _| false)?;
+                write_meta(&mut meta, VOTE, level, &new.vote)?;
+                write_meta(&mut meta, PURGED, level, &new.last)?;
+                write_meta(&mut meta, INCARNATION, level, &new.incarnation)?;
+                write_meta(&mut meta, STATUS, level, &LogStatus::default())?;
+
+                snapshot = Some(&new.snapshot);
+                *committed = Some(CommitUpdate(Some(new.last)));
+            }
+            Write::Committed(_) | Write::Close(_) => {}
         }
     }
-    transaction.commit()?;
+
+    if let Some(snapshot) = snapshot {
+        write_meta(&mut meta, SNAPSHOT, level, snapshot.as_ref())?;
+    }
+    if let Some(CommitUpdate(log_id)) = committed.take() {
+        write_meta(&mut meta, COMMITTED, level, &log_id)?;
+    }
+
+    Ok(())
+}
+
+fn write_meta<T: Serialize>(
+    meta: &mut Table<'_, &'static str, &'static [u8]>,
+    key: &str,
+    level: FormatLevel,
+    value: &T,
+) -> Result<(), StorageError> {
+    meta.insert(key, encode(level, value).as_slice())?;
     Ok(())
 }
 
@@ -224,28 +250,17 @@ fn convert(
     level: FormatLevel,
 ) -> Result<(), redb::Error> {
     type Conversion = fn(&[u8], FormatLevel) -> Result<Vec<u8>, redb::Error>;
-    fn convert_record<T: Serialize + DeserializeOwned>(
-        bytes: &[u8],
-        level: FormatLevel,
-    ) -> Result<Vec<u8>, redb::Error> {
-        let value = codec::LOG.decode::<T>(bytes, MAX_RECORD_SIZE);
-        Ok(encode(
-            level,
-            &value.map_err(|error| redb::Error::Corrupted(error.to_string()))?,
-        ))
-    }
 
     let mut entries = Vec::new();
     for item in log.iter()? {
         let (index, record) = item?;
-        entries.push((
-            index.value(),
-            convert_record::<LogEntry>(record.value(), level)?,
-        ));
+        let converted = convert_record::<LogEntry>(record.value(), level)?;
+        entries.push((index.value(), converted));
     }
     for (index, record) in entries {
         log.insert(index, record.as_slice())?;
     }
+
     let conversions: [(&str, Conversion); 6] = [
         (VOTE, convert_record::<Vote>),
         (PURGED, convert_record::<LogId>),
@@ -255,24 +270,32 @@ fn convert(
         (STATUS, convert_record::<LogStatus>),
     ];
     for (key, conversion) in conversions {
-        let converted = meta
-            .get(key)?
-            .map(|record| conversion(record.value(), level))
-            .transpose()?;
-        if let Some(record) = converted {
-            meta.insert(key, record.as_slice())?;
-        }
+        let converted = match meta.get(key)? {
+            Some(record) => conversion(record.value(), level)?,
+            None => continue,
+        };
+        meta.insert(key, converted.as_slice())?;
     }
+
     meta.insert(LEVEL, [level].as_slice())?;
     Ok(())
+}
+
+fn convert_record<T: Serialize + DeserializeOwned>(
+    bytes: &[u8],
+    level: FormatLevel,
+) -> Result<Vec<u8>, redb::Error> {
+    let value = codec::LOG
+        .decode::<T>(bytes, MAX_RECORD_SIZE)
+        .map_err(|error| redb::Error::Corrupted(error.to_string()))?;
+    Ok(encode(level, &value))
 }
 
 fn read_level(
     meta: &impl ReadableTable<&'static str, &'static [u8]>,
 ) -> Result<Option<FormatLevel>, StorageError> {
-    Ok(meta
-        .get(LEVEL)?
-        .and_then(|record| record.value().first().copied()))
+    let record = meta.get(LEVEL)?;
+    Ok(record.and_then(|record| record.value().first().copied()))
 }
 
 /// Writes an empty database to the new `file`.
@@ -281,10 +304,12 @@ pub(super) fn initialize(file: File, path: &Path) -> Result<(), StoreError> {
     let database = Database::builder()
         .create_with_backend(backend)
         .map_err(|error| open_error(path, error))?;
+
     commit(&database, &[], &mut None).map_err(|error| StoreError::WriteFailed {
         path: path.to_owned(),
         reason: error.to_string(),
     })?;
+
     database.close().map_err(|error| open_error(path, error))
 }
 
@@ -308,11 +333,13 @@ fn open_error(path: &Path, error: DatabaseError) -> StoreError {
             path: path.to_owned(),
         };
     }
+
     if let DatabaseError::Storage(StorageError::Io(io)) = &error
         && !matches!(io.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
     {
         return StoreError::io(path, std::io::Error::new(io.kind(), error));
     }
+
     StoreError::corrupt(path, "file", error)
 }
 
@@ -325,6 +352,7 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
     let meta = transaction
         .open_table(META)
         .map_err(|error| corrupt_file(&error))?;
+
     let level = read_level(&meta)
         .map_err(|error| corrupt_file(&error))?
         .unwrap_or(FIRST_LEVEL);
@@ -334,6 +362,7 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
             found: level,
         });
     }
+
     let mut contents = Contents {
         level,
         vote: read_meta(&meta, path, VOTE)?,
@@ -344,49 +373,59 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
         snapshot: read_meta::<Snapshot>(&meta, path, SNAPSHOT)?.map(Arc::new),
         ..Contents::default()
     };
+
     let log = transaction
         .open_table(LOG)
         .map_err(|error| corrupt_file(&error))?;
-    for item in log.iter().map_err(|error| corrupt_file(&error))? {
-        let (index, value) = item.map_err(|error| corrupt_file(&error))?;
+    contents.log = read_entries(&log, path)?;
+
+    check_purged(&contents, path)?;
+    Ok(contents)
+}
+
+/// Reads all entries, and checks that they are consecutive.
+fn read_entries(log: &LogTable, path: &Path) -> Result<BTreeMap<u64, LogEntry>, StoreError> {
+    let corrupt_file = |error: StorageError| StoreError::corrupt(path, "file", error);
+
+    let mut entries = BTreeMap::<u64, LogEntry>::new();
+    for item in log.iter().map_err(corrupt_file)? {
+        let (index, value) = item.map_err(corrupt_file)?;
         let key = format!("log/{}", index.value());
         let entry: LogEntry = decode_record(path, &key, value.value())?;
+
         if entry.index != index.value() {
-            return Err(StoreError::corrupt(
-                path,
-                key,
-                format!("the record contains entry {}", entry.index),
-            ));
+            let reason = format!("the record contains entry {}", entry.index);
+            return Err(StoreError::corrupt(path, key, reason));
         }
-        if contents
-            .log
-            .last_key_value()
-            .is_some_and(|(last, _)| last + 1 != entry.index)
+        if let Some((last, _)) = entries.last_key_value()
+            && last + 1 != entry.index
         {
-            return Err(StoreError::corrupt(
-                path,
-                key,
-                "entries are missing before it",
-            ));
+            let reason = "entries are missing before it";
+            return Err(StoreError::corrupt(path, key, reason));
         }
-        contents.log.insert(entry.index, entry);
+
+        entries.insert(entry.index, entry);
     }
-    let index = |log_id: Option<LogId>| log_id.map(|log_id| log_id.index);
-    if index(contents.purged)
-        > index(
-            contents
-                .snapshot
-                .as_ref()
-                .and_then(|snapshot| snapshot.last),
-        )
-    {
-        return Err(StoreError::corrupt(
-            path,
-            SNAPSHOT,
-            "the snapshot does not cover the purged entries",
-        ));
+
+    Ok(entries)
+}
+
+/// Checks that the snapshot covers the purged entries, and that the log continues after them.
+fn check_purged(contents: &Contents, path: &Path) -> Result<(), StoreError> {
+    let Some(purged) = contents.purged else {
+        return Ok(());
+    };
+
+    let covered = contents
+        .snapshot
+        .as_ref()
+        .and_then(|snapshot| snapshot.last);
+    if covered.is_none_or(|covered| covered.index < purged.index) {
+        let reason = "the snapshot does not cover the purged entries";
+        return Err(StoreError::corrupt(path, SNAPSHOT, reason));
     }
-    if let (Some(purged), Some((first, _))) = (contents.purged, contents.log.first_key_value())
+
+    if let Some((first, _)) = contents.log.first_key_value()
         && *first != purged.index + 1
     {
         let reason = format!(
@@ -395,9 +434,11 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
         );
         return Err(StoreError::corrupt(path, PURGED, reason));
     }
-    Ok(contents)
+
+    Ok(())
 }
 
+type LogTable = redb::ReadOnlyTable<u64, &'static [u8]>;
 type MetaTable = redb::ReadOnlyTable<&'static str, &'static [u8]>;
 
 fn read_meta<T: DeserializeOwned>(

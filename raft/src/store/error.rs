@@ -27,7 +27,8 @@ pub enum StoreError {
     },
     /// The file is intact, but has an unsupported format. It is left unchanged.
     #[error(
-        "{} has format level {found}, but this binary supports {LEVELS}; run the version of hamesh that wrote it, or \
+        "{} has format level {found}, but this binary supports {LEVELS}; \
+         run the version of hamesh that wrote it, or \
          move the data directory away and run `hamesh join` to join as a new node",
         path.display()
     )]

@@ -81,23 +81,23 @@ pub(super) fn set_aside(path: &Path, new_path: &Path) -> Result<(), StoreError> 
 
     // Truncation also frees the blocks beyond the end.
     let file = File::options().write(true).open(new_path).map_err(io)?;
-    file.set_len(file.metadata().map_err(io)?.len()).map_err(io)
+    let length = file.metadata().map_err(io)?.len();
+    file.set_len(length).map_err(io)
 }
 
 /// The file is created atomically, so that an empty or partial one always indicates corruption.
 fn create(dir: &Path, path: &Path) -> Result<(), StoreError> {
     let temporary = path.with_extension("new");
     drop(std::fs::remove_file(&temporary)); // An interrupted start may have left one.
+
     let file = File::options()
         .read(true)
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(&temporary);
-    database::initialize(
-        file.map_err(|error| StoreError::io(&temporary, error))?,
-        &temporary,
-    )?;
+        .open(&temporary)
+        .map_err(|error| StoreError::io(&temporary, error))?;
+    database::initialize(file, &temporary)?;
 
     std::fs::rename(&temporary, path).map_err(|error| StoreError::io(path, error))?;
     File::open(dir)
@@ -116,13 +116,12 @@ impl Medium for StoreFile {
         if length == 0 {
             return Err(StoreError::corrupt(&self.path, "file", "the file is empty"));
         }
-        database::open(
-            ReservingBackend {
-                file: self.file.clone(),
-                length: length.into(),
-            },
-            &self.path,
-        )
+
+        let backend = ReservingBackend {
+            file: self.file.clone(),
+            length: length.into(),
+        };
+        database::open(backend, &self.path)
     }
 
     fn reserve_space(&self) -> Option<DiskSpace> {
@@ -135,12 +134,9 @@ impl Medium for StoreFile {
 fn reserve(file: &File) {
     let length = file.metadata().map_or(0, |metadata| metadata.len());
     // redb grows the file by doubling it.
-    if let Err(error) = fallocate(
-        file,
-        FallocateFlags::KEEP_SIZE,
-        0,
-        MIN_RESERVATION.max(2 * length),
-    ) {
+    let reservation = MIN_RESERVATION.max(2 * length);
+
+    if let Err(error) = fallocate(file, FallocateFlags::KEEP_SIZE, 0, reservation) {
         tracing::debug!(%error, "cannot reserve space for the Raft store");
     }
 }
@@ -169,12 +165,11 @@ impl StorageBackend for ReservingBackend {
 
     fn set_len(&self, length: u64) -> io::Result<()> {
         let file_length = self.file.metadata()?.len();
+
         // redb requires that new space reads as zero.
         let reused = length.min(file_length).saturating_sub(self.len()?);
-        self.file.write_all_at(
-            &vec![0; usize::try_from(reused).map_err(io::Error::other)?],
-            self.len()?,
-        )?;
+        let zeros = vec![0; usize::try_from(reused).map_err(io::Error::other)?];
+        self.file.write_all_at(&zeros, self.len()?)?;
 
         // Truncation frees the reserved blocks, and another process could take them.
         let has_room = || space(&self.file).is_some_and(|space| !space.is_nearly_full());
@@ -182,6 +177,7 @@ impl StorageBackend for ReservingBackend {
             self.file.set_len(length)?;
             reserve(&self.file);
         }
+
         self.length.store(length, Ordering::Relaxed);
         Ok(())
     }

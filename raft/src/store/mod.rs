@@ -59,12 +59,10 @@ impl Store {
     fn load(medium: impl Medium, path: PathBuf) -> Result<Self, StoreError> {
         let database = medium.open()?;
         let contents = database::load(&database, &path)?;
-        let writer = Writer::start(
-            medium,
-            database,
-            path.clone(),
-            contents.vote.map(|vote| vote.leadership),
-        )?;
+
+        let flushed_vote = contents.vote.map(|vote| vote.leadership);
+        let writer = Writer::start(medium, database, path.clone(), flushed_vote)?;
+
         Ok(Self {
             inner: Arc::new(Inner {
                 path,
@@ -120,15 +118,14 @@ impl Store {
                 level: contents.level,
                 ..Contents::default()
             };
-            Write::Replace(
-                NewLog {
-                    vote,
-                    last,
-                    snapshot,
-                    incarnation,
-                },
-                done,
-            )
+
+            let log = NewLog {
+                vote,
+                last,
+                snapshot,
+                incarnation,
+            };
+            Write::Replace(log, done)
         })
     }
 
@@ -143,16 +140,12 @@ impl Store {
         let state = snapshot
             .state
             .replayed(entries.iter().filter_map(LogEntry::command));
-        (
-            self.log_bounds()
-                .1
-                .into_iter()
-                .chain(snapshot.last)
-                .map(|last| last.index)
-                .max()
-                .unwrap_or(0),
-            state,
-        )
+
+        let (_, last_in_log) = self.log_bounds();
+        let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+        let last_index = index(last_in_log).max(index(snapshot.last));
+
+        (last_index, state)
     }
 
     /// Returns the last membership in the log, committed or not.
@@ -170,6 +163,7 @@ impl Store {
                 EntryPayload::Membership(membership) => Some(membership),
                 EntryPayload::Blank | EntryPayload::Command(_) => None,
             });
+
         in_snapshot
             .into_iter()
             .chain(in_log)
@@ -200,15 +194,14 @@ impl Store {
     /// Returns the log that the entries belong to, or `None` if there are none.
     pub fn log_origin(&self) -> Option<LogOrigin> {
         let contents = self.contents();
-        match contents
-            .snapshot
-            .as_ref()
-            .and_then(|snapshot| snapshot.state.cluster.as_ref())
+        if let Some(snapshot) = &contents.snapshot
+            && let Some(cluster) = &snapshot.state.cluster
         {
-            Some(cluster) => Some(cluster.log_origin),
-            // Every later log begins with a snapshot.
-            None => (!contents.log.is_empty()).then(|| ClusterEpoch::FIRST.log_origin()),
+            return Some(cluster.log_origin);
         }
+
+        // Every later log begins with a snapshot.
+        (!contents.log.is_empty()).then(|| ClusterEpoch::FIRST.log_origin())
     }
 
     /// Returns whether the node may rely on the log, including queued writes.
@@ -227,7 +220,8 @@ impl Store {
 
     /// Whether the log has reached [`LogStatus::votes_from`].
     pub(crate) fn may_vote(&self) -> bool {
-        self.log_bounds().1.map_or(0, |last| last.index) >= self.status().votes_from()
+        let (_, last) = self.log_bounds();
+        last.map_or(0, |last| last.index) >= self.status().votes_from()
     }
 
     /// Whether the node has discarded its log, and has not yet received the entries that it lost.
@@ -243,26 +237,25 @@ impl Store {
         self.write_and_wait(|contents, done| {
             let (vote, status) = match contents.status {
                 // The vote keeps out earlier leaders, for which this node may still be a voter.
-                LogStatus::Demoted { index, leadership } => (
-                    Some(Vote {
+                LogStatus::Demoted { index, leadership } => {
+                    let vote = Vote {
                         leadership,
                         committed: false,
-                    }),
-                    LogStatus::Usable { votes_from: index },
-                ),
+                    };
+                    (Some(vote), LogStatus::Usable { votes_from: index })
+                }
                 LogStatus::Unusable(fault) => (None, LogStatus::Unusable(fault)),
                 LogStatus::Usable { .. } => (None, LogStatus::Unusable(LogFault::Lost)),
             };
-            let Contents {
-                incarnation, level, ..
-            } = *contents;
+
             *contents = Contents {
                 vote,
                 status,
-                incarnation,
-                level,
+                incarnation: contents.incarnation,
+                level: contents.level,
                 ..Contents::default()
             };
+
             Write::Clear(vote, status, done)
         })
     }
@@ -273,14 +266,13 @@ impl Store {
         change: impl FnOnce(&mut Contents, FlushCallback) -> Write,
     ) -> Result<(), StoreError> {
         let (sender, flushed) = std::sync::mpsc::sync_channel(1);
-        {
-            let mut contents = self.contents();
-            let write = change(
-                &mut contents,
-                Box::new(move |result| drop(sender.send(result))),
-            );
-            self.queue(&mut contents, write);
-        }
+        let done: FlushCallback = Box::new(move |result| drop(sender.send(result)));
+
+        let mut contents = self.contents();
+        let write = change(&mut contents, done);
+        self.queue(&mut contents, write);
+        drop(contents);
+
         flushed.recv().map_err(|_| StoreError::Closed {
             path: self.inner.path.clone(),
         })?
@@ -300,6 +292,7 @@ impl Store {
         let contents = self.contents();
         let progress = self.inner.writer.progress();
         let is_flushed = contents.vote.map(|vote| vote.leadership) == progress.flushed_vote;
+
         if is_flushed {
             progress.voted_at
         } else {
@@ -337,17 +330,14 @@ impl Store {
     /// Returns the state of the last snapshot and the committed entries after it, for use while
     /// Raft is not running.
     pub fn history(&self) -> (Arc<State>, Vec<LogEntry>) {
-        let (state, first) = match self.snapshot() {
-            Some(snapshot) => (
-                snapshot.state.clone(),
-                snapshot.last.map_or(0, |last| last.index + 1),
-            ),
-            None => (Arc::default(), 0),
+        let snapshot = self.snapshot().unwrap_or_default();
+        let first = snapshot.last.map_or(0, |last| last.index + 1);
+        let entries = match self.committed() {
+            Some(committed) => self.entries(first..=committed.index),
+            None => Vec::new(),
         };
-        let entries = self
-            .committed()
-            .map_or_else(Vec::new, |committed| self.entries(first..=committed.index));
-        (state, entries)
+
+        (snapshot.state.clone(), entries)
     }
 
     /// Returns the IDs of the last purged entry and of the last entry, purged or not.
@@ -380,11 +370,12 @@ impl Store {
     pub(crate) fn entries(&self, range: impl RangeBounds<u64>) -> Vec<LogEntry> {
         let contents = self.contents();
         // `BTreeMap::range` would panic if the end preceded the start.
-        let found = contents
+        let from_start = (range.start_bound().cloned(), Bound::Unbounded);
+
+        contents
             .log
-            .range((range.start_bound().cloned(), Bound::Unbounded))
-            .map(|(_, entry)| entry);
-        found
+            .range(from_start)
+            .map(|(_, entry)| entry)
             .take_while(|entry| range.contains(&entry.index))
             .cloned()
             .collect()
@@ -403,16 +394,16 @@ impl Store {
         let mut next = contents.log.last_key_value().map(|(index, _)| index + 1);
         for entry in &entries {
             if next.is_some_and(|next| next != entry.index) {
-                return Err(std::io::Error::other(format!(
-                    "entry {} would leave a gap in the log",
-                    entry.index
-                )));
+                let message = format!("entry {} would leave a gap in the log", entry.index);
+                return Err(std::io::Error::other(message));
             }
             next = Some(entry.index + 1);
         }
-        contents
-            .log
-            .extend(entries.iter().map(|entry| (entry.index, entry.clone())));
+
+        for entry in &entries {
+            contents.log.insert(entry.index, entry.clone());
+        }
+
         self.queue(&mut contents, Write::Append(entries, done));
         Ok(())
     }
@@ -434,6 +425,7 @@ impl Store {
         {
             contents.purged = Some(last);
         }
+
         self.queue(&mut contents, Write::Purge(last, done));
     }
 
@@ -443,10 +435,13 @@ impl Store {
 
     pub(crate) fn save_vote(&self, vote: Vote, done: FlushCallback) {
         let mut contents = self.contents();
-        let previous = contents.vote.replace(vote).map(|vote| vote.leadership);
+        let previous = contents.vote.map(|vote| vote.leadership);
+        contents.vote = Some(vote);
+
         let flushed = self.inner.writer.progress().flushed_vote;
         if previous != Some(vote.leadership) || flushed != previous {
-            return self.queue(&mut contents, Write::Vote(vote, done));
+            self.queue(&mut contents, Write::Vote(vote, done));
+            return;
         }
 
         // Only `committed` has changed, which promises nothing. A flush of its own would prolong
@@ -483,6 +478,7 @@ impl Store {
         {
             contents.snapshot = Some(snapshot);
         }
+
         // Write even an unchanged snapshot, so that `done` is not called before it is durable.
         if let Some(newest) = contents.snapshot.clone() {
             self.queue(&mut contents, Write::Snapshot(newest, done));
@@ -491,10 +487,10 @@ impl Store {
 
     /// Takes the locked contents, so that memory and disk change in the same order.
     fn queue(&self, contents: &mut Contents, write: Write) {
-        contents.level = write
-            .required_level()
-            .into_iter()
-            .fold(contents.level, Ord::max);
+        if let Some(level) = write.required_level() {
+            contents.level = contents.level.max(level);
+        }
+
         self.inner.writer.queue(write);
     }
 

@@ -4,12 +4,11 @@
 //! order. If that fails, it reopens the database and repeats the transaction until it succeeds. To
 //! Raft, a failed disk is thus a slow one.
 
-use super::database::{FlushCallback, Write, commit};
+use super::database::{CommitUpdate, FlushCallback, Write, commit};
 use super::error::StoreError;
 use super::file::Medium;
 use crate::command::Leadership;
 use crate::disk::{DiskMonitor, PROBE_INTERVAL};
-use crate::entry::LogId;
 use redb::Database;
 use std::collections::VecDeque;
 use std::io;
@@ -30,6 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn wait_for_flush(queue_write: impl FnOnce(FlushCallback)) -> io::Result<()> {
     let (sender, flushed) = oneshot::channel();
     queue_write(Box::new(move |result| drop(sender.send(result))));
+
     flushed
         .await
         .map_err(|_| io::Error::other("the Raft store thread has exited"))?
@@ -46,6 +46,23 @@ pub(super) struct Progress {
     pub flushed_vote: Option<Leadership>,
     /// When this process last finished flushing a vote.
     pub voted_at: Option<Instant>,
+}
+
+impl Progress {
+    fn record_flush(&mut self, write: &Write) {
+        if write.first_index().is_some() {
+            self.unflushed_appends.pop_front();
+        }
+
+        if let Write::Vote(vote, _) = write {
+            self.flushed_vote = Some(vote.leadership);
+            self.voted_at = Some(Instant::now());
+        } else if let Write::Clear(vote, ..) = write {
+            self.flushed_vote = vote.map(|vote| vote.leadership);
+        } else if let Write::Replace(new, _) = write {
+            self.flushed_vote = Some(new.vote.leadership);
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -69,6 +86,7 @@ impl Writer {
             flushed_vote,
             ..Progress::default()
         }));
+
         let worker = Worker {
             database: Some(database),
             medium: Box::new(medium),
@@ -81,6 +99,7 @@ impl Writer {
             .name("raft-store".into())
             .spawn(move || worker.run(&writes))
             .map_err(|error| StoreError::io(&path, error))?;
+
         Ok(Self {
             path,
             queue,
@@ -90,9 +109,10 @@ impl Writer {
     }
 
     pub(super) fn queue(&self, write: Write) {
-        self.progress()
-            .unflushed_appends
-            .extend(write.first_index());
+        if let Some(index) = write.first_index() {
+            self.progress().unflushed_appends.push_back(index);
+        }
+
         if let Err(unsent) = self.queue.send(write) {
             unsent.0.report(Err(StoreError::Closed {
                 path: self.path.clone(),
@@ -109,15 +129,19 @@ impl Writer {
             // Either the store was already closed, or the writer thread has logged the failure.
             debug!(%error, "cannot close the Raft store");
         }
+
         self.join();
     }
 
     fn join(&self) {
-        let thread = lock(&self.thread).take();
-        if let Some(thread) = thread
-            && thread.thread().id() != std::thread::current().id()
-            && thread.join().is_err()
-        {
+        let Some(thread) = lock(&self.thread).take() else {
+            return;
+        };
+        if thread.thread().id() == std::thread::current().id() {
+            return;
+        }
+
+        if thread.join().is_err() {
             error!(path = %self.path.display(), "Raft store thread panicked");
         }
     }
@@ -145,13 +169,14 @@ struct Worker {
     /// The writes of the next transaction.
     batch: Vec<Write>,
     /// The commit index, if it has changed since the last transaction.
-    committed: Option<Option<LogId>>,
+    committed: Option<CommitUpdate>,
 }
 
 impl Worker {
     fn run(mut self, writes: &Receiver<Write>) {
         self.reserve_space();
         let mut probe_at = Instant::now() + PROBE_INTERVAL;
+
         loop {
             self.receive(writes, probe_at);
             let is_probe_due = Instant::now() >= probe_at;
@@ -170,7 +195,8 @@ impl Worker {
                 .iter()
                 .any(|write| matches!(write, Write::Incarnation(..) | Write::Replace(..)));
             if is_closing || (is_starting && result.is_err()) {
-                return self.close(&result);
+                self.close(&result);
+                return;
             }
 
             if is_probe_due || result.is_err() {
@@ -180,6 +206,7 @@ impl Worker {
                 probe_at = Instant::now() + RETRY_INTERVAL;
                 continue;
             }
+
             self.report_flushed();
             if is_probe_due {
                 probe_at = Instant::now() + PROBE_INTERVAL;
@@ -198,15 +225,21 @@ impl Worker {
             } else {
                 Duration::ZERO
             };
+
             match writes.recv_timeout(timeout) {
-                Ok(Write::Committed(log_id)) => self.committed = Some(log_id),
-                Ok(close @ Write::Close(_)) => return self.batch.push(close),
+                Ok(Write::Committed(log_id)) => self.committed = Some(CommitUpdate(log_id)),
+                Ok(close @ Write::Close(_)) => {
+                    self.batch.push(close);
+                    return;
+                }
                 Ok(write) => self.batch.push(write),
                 Err(RecvTimeoutError::Timeout) => return,
                 Err(RecvTimeoutError::Disconnected) => {
-                    return self.batch.push(Write::Close(Box::new(drop)));
+                    self.batch.push(Write::Close(Box::new(drop)));
+                    return;
                 }
             }
+
             received += 1;
         }
     }
@@ -216,16 +249,17 @@ impl Worker {
         let had_failed = self.database.is_none();
         lock(&self.progress).disk.write_started(Instant::now());
         let result = self.commit();
-        lock(&self.progress).disk.write_ended(
-            Instant::now(),
-            result.as_ref().err().map(ToString::to_string),
-        );
+        let failure = result.as_ref().err().map(ToString::to_string);
+        lock(&self.progress)
+            .disk
+            .write_ended(Instant::now(), failure);
 
         match &result {
             Ok(()) if had_failed => info!("Raft store works again"),
             Err(error) if !had_failed => error!(%error, "Raft store failed; retrying"),
             Ok(()) | Err(_) => {}
         }
+
         result
     }
 
@@ -237,6 +271,7 @@ impl Worker {
             Some(database) => database,
             None => self.medium.open()?,
         };
+
         let mut committed = self.committed;
         commit(&database, &self.batch, &mut committed).map_err(|error| {
             StoreError::WriteFailed {
@@ -244,6 +279,7 @@ impl Worker {
                 reason: error.to_string(),
             }
         })?;
+
         self.committed = None;
         self.database = Some(database);
         Ok(())
@@ -251,21 +287,7 @@ impl Worker {
 
     fn report_flushed(&mut self) {
         for write in self.batch.drain(..) {
-            let mut progress = lock(&self.progress);
-            if write.first_index().is_some() {
-                progress.unflushed_appends.pop_front();
-            }
-            if let Write::Vote(vote, _) = &write {
-                progress.flushed_vote = Some(vote.leadership);
-                progress.voted_at = Some(Instant::now());
-            }
-            if let Write::Clear(vote, ..) = &write {
-                progress.flushed_vote = vote.map(|vote| vote.leadership);
-            }
-            if let Write::Replace(new, _) = &write {
-                progress.flushed_vote = Some(new.vote.leadership);
-            }
-            drop(progress);
+            lock(&self.progress).record_flush(&write);
             write.report(Ok(()));
         }
     }

@@ -56,7 +56,7 @@ fn populated_store(dir: &Path) -> Store {
                 committed: true,
             },
             done,
-        )
+        );
     })
     .unwrap();
     write_and_wait(|done| store.append((0..40).map(entry).collect(), done)).unwrap();
@@ -283,7 +283,7 @@ fn failed_write_is_confirmed_only_when_its_retry_succeeds() {
                     committed: true,
                 },
                 done,
-            )
+            );
         })
         .unwrap();
         write_and_wait(|done| store.append(vec![entry(0)], done)).unwrap();
@@ -570,7 +570,7 @@ fn for_each_record(dir: &Path, change: impl Fn(&mut Vec<u8>)) {
             .unwrap()
             .flatten()
             .map(|(index, record)| (index.value(), record.value().to_vec()));
-        for (index, mut record) in Vec::from_iter(entries) {
+        for (index, mut record) in entries.collect::<Vec<_>>() {
             change(&mut record);
             log.insert(index, record.as_slice()).unwrap();
         }
@@ -582,7 +582,10 @@ fn for_each_record(dir: &Path, change: impl Fn(&mut Vec<u8>)) {
             .unwrap()
             .flatten()
             .map(|(key, record)| (key.value().to_owned(), record.value().to_vec()));
-        for (key, mut record) in Vec::from_iter(records.filter(|(key, _)| key != "level")) {
+        for (key, mut record) in records
+            .filter(|(key, _)| key != "level")
+            .collect::<Vec<_>>()
+        {
             change(&mut record);
             meta.insert(key.as_str(), record.as_slice()).unwrap();
         }
@@ -615,7 +618,7 @@ fn file_of_version_6_is_read_and_converted_by_the_first_write() {
         store.save_incarnation(1).unwrap();
     }
     for_each_record(dir.path(), |record| {
-        assert_eq!(record[0], LOG.version_at(FIRST_LEVEL))
+        assert_eq!(record[0], LOG.version_at(FIRST_LEVEL));
     });
 }
 

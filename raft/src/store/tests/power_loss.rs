@@ -154,7 +154,7 @@ fn acknowledged_writes_survive_power_loss() {
                 .append(
                     entries,
                     Box::new(move |done| {
-                        logged.store(done.map(|()| end).unwrap(), Ordering::SeqCst)
+                        logged.store(done.map(|()| end).unwrap(), Ordering::SeqCst);
                     }),
                 )
                 .unwrap();
@@ -171,7 +171,7 @@ fn acknowledged_writes_survive_power_loss() {
                 store.save_vote(
                     vote,
                     Box::new(move |done| {
-                        voted.store(done.map(|()| term).unwrap(), Ordering::SeqCst)
+                        voted.store(done.map(|()| term).unwrap(), Ordering::SeqCst);
                     }),
                 );
             }
