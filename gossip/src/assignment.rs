@@ -15,6 +15,7 @@ pub fn observers(target: TargetId, directors: &BTreeSet<NodeId>, count: usize) -
         .map(|node| (rank(target, *node), *node))
         .collect();
     ranked.sort_unstable();
+
     ranked
         .into_iter()
         .take(count)
@@ -48,9 +49,9 @@ mod tests {
         for target in targets() {
             let assigned = observers(target, &nodes(24), 3);
             assert_eq!(assigned.len(), 3);
-            assigned
-                .iter()
-                .for_each(|node| shares[usize::try_from(node.0).unwrap()] += 1);
+            for node in assigned.iter() {
+                shares[usize::try_from(node.0).unwrap()] += 1;
+            }
         }
         // 10,000 x 3 / 24 is 1250.
         assert!(

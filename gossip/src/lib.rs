@@ -68,8 +68,9 @@ pub struct NodeFacts {
 
 /// Selects the facts of the nodes that are alive.
 pub fn live_facts(facts: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<NodeId, Arc<Facts>> {
-    let alive = facts.iter().filter(|(_, facts)| facts.alive);
-    alive
+    facts
+        .iter()
+        .filter(|(_, facts)| facts.alive)
         .map(|(node, facts)| (*node, facts.values.clone()))
         .collect()
 }
@@ -126,35 +127,17 @@ impl Gossip {
         interval: Duration,
     ) -> Result<Self, GossipError> {
         let (inbox, incoming) = mpsc::channel(INBOX_CAPACITY);
-        let config = ChitchatConfig {
-            chitchat_id: ChitchatId::new(local.to_string(), incarnation, address_of(local)),
-            cluster_id: cluster.to_owned(),
-            gossip_interval: interval.mul_f32(IDLE_ROUNDS),
-            listen_addr: address_of(local),
-            // chitchat cannot change its seeds at run time, so the driver contacts missing members
-            // instead.
-            seed_nodes: Vec::new(),
-            failure_detector_config: FailureDetectorConfig {
-                phi_threshold: PHI_THRESHOLD,
-                initial_interval: interval.mul_f32(IDLE_ROUNDS),
-                max_interval: interval * 10,
-                dead_node_grace_period: interval * DEAD_NODE_ROUNDS,
-                ..FailureDetectorConfig::default()
-            },
-            marked_for_deletion_grace_period: TOMBSTONE_LIFETIME,
-            catchup_callback: None,
-            // Stops chitchat from cloning all node states into a watch channel that is not used
-            // here.
-            extra_liveness_predicate: Some(Box::new(|_| false)),
-        };
-        let adapter = TransportAdapter(Mutex::new(Some(SocketAdapter {
+        let config = chitchat_config(local, incarnation, cluster, interval);
+        let socket = SocketAdapter {
             transport,
             incoming,
             max_age: interval,
-        })));
+        };
+        let adapter = TransportAdapter(Mutex::new(Some(socket)));
         let chitchat = spawn_chitchat(config, Vec::new(), &adapter)
             .await
             .map_err(GossipError::Start)?;
+
         let shared = Arc::new(Shared {
             pending: Mutex::new(Pending {
                 members,
@@ -162,13 +145,14 @@ impl Gossip {
             }),
             wake: Notify::new(),
         });
-        let (output, facts) = watch::channel(BTreeMap::new());
         let subscriber = shared.clone();
         let listener = chitchat
             .chitchat()
             .lock()
             .await
             .subscribe_event("", move |_| subscriber.wake.notify_one());
+
+        let (output, facts) = watch::channel(BTreeMap::new());
         let driver = Driver {
             local,
             shared: shared.clone(),
@@ -180,6 +164,7 @@ impl Gossip {
             _listener: listener,
         };
         tokio::spawn(driver.run(interval));
+
         Ok(Self {
             shared,
             facts,
@@ -205,15 +190,12 @@ impl Gossip {
 
     /// Queues a message from an authenticated member, or drops it if the queue is full.
     pub fn receive(&self, from: NodeId, bytes: Vec<u8>) {
-        if self
-            .inbox
-            .try_send(Incoming {
-                from,
-                bytes,
-                received_at: Instant::now(),
-            })
-            .is_err()
-        {
+        let message = Incoming {
+            from,
+            bytes,
+            received_at: Instant::now(),
+        };
+        if self.inbox.try_send(message).is_err() {
             tracing::debug!(%from, "gossip message dropped: queue full");
         }
     }
@@ -229,7 +211,45 @@ impl Gossip {
     }
 }
 
+fn chitchat_config(
+    local: NodeId,
+    incarnation: u64,
+    cluster: &str,
+    interval: Duration,
+) -> ChitchatConfig {
+    ChitchatConfig {
+        chitchat_id: ChitchatId::new(local.to_string(), incarnation, address_of(local)),
+        cluster_id: cluster.to_owned(),
+        gossip_interval: interval.mul_f32(IDLE_ROUNDS),
+        listen_addr: address_of(local),
+        // chitchat cannot change its seeds at run time, so the driver contacts missing members
+        // instead.
+        seed_nodes: Vec::new(),
+        failure_detector_config: FailureDetectorConfig {
+            phi_threshold: PHI_THRESHOLD,
+            initial_interval: interval.mul_f32(IDLE_ROUNDS),
+            max_interval: interval * 10,
+            dead_node_grace_period: interval * DEAD_NODE_ROUNDS,
+            ..FailureDetectorConfig::default()
+        },
+        marked_for_deletion_grace_period: TOMBSTONE_LIFETIME,
+        catchup_callback: None,
+        // Stops chitchat from cloning all node states into a watch channel that is not used
+        // here.
+        extra_liveness_predicate: Some(Box::new(|_| false)),
+    }
+}
+
 impl Shared {
+    /// Removes the queued changes, and returns them with a copy of the members.
+    fn take_changes(&self) -> Pending {
+        let mut pending = self.pending();
+        Pending {
+            changes: std::mem::take(&mut pending.changes),
+            members: pending.members.clone(),
+        }
+    }
+
     fn pending(&self) -> MutexGuard<'_, Pending> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -255,6 +275,7 @@ impl Driver {
         // timer.
         let mut rounds = interval(round_duration);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 () = self.shared.wake.notified() => {
@@ -277,49 +298,44 @@ impl Driver {
     }
 
     fn spread_new_facts(&mut self) {
-        if self.has_new_facts && self.may_spread {
-            (self.has_new_facts, self.may_spread) = (false, false);
-            let facts = self.output.borrow();
-            let peers = facts
-                .iter()
-                .filter(|(node, facts)| facts.alive && **node != self.local);
-            for (node, _) in fastrand::choose_multiple(peers, FANOUT) {
-                self.chitchat.gossip(address_of(*node)).ok();
-            }
+        if !self.has_new_facts || !self.may_spread {
+            return;
+        }
+
+        self.has_new_facts = false;
+        self.may_spread = false;
+
+        let facts = self.output.borrow();
+        let peers = facts
+            .iter()
+            .filter(|(node, facts)| facts.alive && **node != self.local);
+        for (node, _) in fastrand::choose_multiple(peers, FANOUT) {
+            self.chitchat.gossip(address_of(*node)).ok();
         }
     }
 
     /// Returns the members that are dead or not yet known.
     async fn synchronise(&mut self, round_ended: bool) -> Vec<NodeId> {
-        let (changes, members) = {
-            let mut pending = self.shared.pending();
-            (
-                std::mem::take(&mut pending.changes),
-                pending.members.clone(),
-            )
-        };
+        let Pending { changes, members } = self.shared.take_changes();
+
         let state = self.chitchat.chitchat();
         let mut state = state.lock().await;
-        for (key, value) in changes {
-            // chitchat slices keys by byte and would panic, here and on every peer.
-            if !key.is_ascii() {
-                tracing::error!(key, "gossip fact dropped: key is not ASCII");
-                continue;
-            }
-            match value {
-                Some(value) => state.self_node_state().set(key, value),
-                None => state.self_node_state().delete(&key),
-            }
-        }
+        apply_changes(&mut state, changes);
         let facts = self.snapshot(&state, &members, round_ended);
         drop(state);
+
         let is_alive = |node: &NodeId| facts.get(node).is_some_and(|facts| facts.alive);
         let missing = members
             .into_iter()
             .filter(|node| *node != self.local && !is_alive(node))
             .collect();
-        self.output
-            .send_if_modified(|published| std::mem::replace(published, facts) != *published);
+
+        self.output.send_if_modified(|published| {
+            let changed = *published != facts;
+            *published = facts;
+            changed
+        });
+
         missing
     }
 
@@ -329,8 +345,60 @@ impl Driver {
         members: &BTreeSet<NodeId>,
         round_ended: bool,
     ) -> BTreeMap<NodeId, NodeFacts> {
-        let mut latest: BTreeMap<NodeId, (&ChitchatId, &NodeState)> = BTreeMap::new();
         let published = self.output.borrow();
+        let latest = self.latest_incarnations(state, members, &published);
+        self.detectors.retain(|node, _| latest.contains_key(node));
+
+        // Members that chitchat has forgotten keep their last facts.
+        let mut snapshot = published.clone();
+        snapshot.retain(|node, _| members.contains(node));
+        for facts in snapshot.values_mut() {
+            facts.alive = false;
+        }
+
+        for (node, (id, state)) in latest {
+            let incarnation = id.generation_id;
+            let detector = self
+                .detectors
+                .entry(node)
+                .or_insert(FailureDetector::new(incarnation, state.heartbeat()));
+            detector.update(incarnation, state.heartbeat(), round_ended);
+            let alive = node == self.local || detector.is_alive();
+
+            let version = state.max_version();
+            let known = published
+                .get(&node)
+                .filter(|known| known.incarnation == incarnation);
+            let facts = match known {
+                // The version is lower while the state of a forgotten node is being received again.
+                Some(known) if known.version >= version => NodeFacts {
+                    alive,
+                    ..known.clone()
+                },
+                Some(_) | None => {
+                    self.has_new_facts = true;
+                    NodeFacts {
+                        alive,
+                        incarnation,
+                        values: Arc::new(copy_facts(state, known)),
+                        version,
+                    }
+                }
+            };
+            snapshot.insert(node, facts);
+        }
+
+        snapshot
+    }
+
+    /// Selects the latest incarnation of this node and of each member.
+    fn latest_incarnations<'a>(
+        &self,
+        state: &'a Chitchat,
+        members: &BTreeSet<NodeId>,
+        published: &BTreeMap<NodeId, NodeFacts>,
+    ) -> BTreeMap<NodeId, (&'a ChitchatId, &'a NodeState)> {
+        let mut latest: BTreeMap<NodeId, (&ChitchatId, &NodeState)> = BTreeMap::new();
         for (id, values) in state.node_states() {
             let Some(node) = node_at(id.gossip_advertise_addr) else {
                 continue;
@@ -338,6 +406,7 @@ impl Driver {
             if node != self.local && !members.contains(&node) {
                 continue;
             }
+
             // chitchat removes dead incarnations in any order, so an older one can outlast the
             // latest.
             let superseded = published
@@ -346,6 +415,7 @@ impl Driver {
             if superseded && state.dead_nodes().any(|dead| dead == id) {
                 continue;
             }
+
             let newer = latest
                 .get(&node)
                 .is_none_or(|(known, _)| known.generation_id < id.generation_id);
@@ -353,65 +423,45 @@ impl Driver {
                 latest.insert(node, (id, values));
             }
         }
-        self.detectors.retain(|node, _| latest.contains_key(node));
-        // Members that chitchat has forgotten keep their last facts.
-        let mut snapshot = published.clone();
-        snapshot.retain(|node, _| members.contains(node));
-        snapshot.values_mut().for_each(|facts| facts.alive = false);
-        for (node, (id, state)) in latest {
-            let (incarnation, version) = (id.generation_id, state.max_version());
-            let detector = self
-                .detectors
-                .entry(node)
-                .or_insert(FailureDetector::new(incarnation, state.heartbeat()));
-            detector.update(incarnation, state.heartbeat(), round_ended);
-            let alive = node == self.local || detector.is_alive();
-            let facts = match published.get(&node) {
-                // The version is lower while the state of a forgotten node is being received again.
-                Some(known) if known.incarnation == incarnation && known.version >= version => {
-                    NodeFacts {
-                        alive,
-                        ..known.clone()
-                    }
-                }
-                known => {
-                    self.has_new_facts = true;
-                    let values = copy_facts(
-                        state,
-                        known.filter(|known| known.incarnation == incarnation),
-                    );
-                    NodeFacts {
-                        alive,
-                        incarnation,
-                        values: Arc::new(values),
-                        version,
-                    }
-                }
-            };
-            snapshot.insert(node, facts);
+
+        latest
+    }
+}
+
+fn apply_changes(state: &mut Chitchat, changes: BTreeMap<String, Option<String>>) {
+    for (key, value) in changes {
+        // chitchat slices keys by byte and would panic, here and on every peer.
+        if !key.is_ascii() {
+            tracing::error!(key, "gossip fact dropped: key is not ASCII");
+            continue;
         }
-        snapshot
+
+        match value {
+            Some(value) => state.self_node_state().set(key, value),
+            None => state.self_node_state().delete(&key),
+        }
     }
 }
 
 /// Copies the values that are newer than `known`, and shares the others with it. A director's check
 /// results can amount to hundreds of kilobytes.
 fn copy_facts(state: &NodeState, known: Option<&NodeFacts>) -> Facts {
-    let present = state
-        .key_values_including_deleted()
-        .filter(|(_, fact)| !fact.is_deleted());
-    let copy = |(key, fact): (&str, &VersionedValue)| {
-        let unchanged = known
-            .filter(|known| fact.version <= known.version)
-            .and_then(|known| known.values.get(key));
-        (
-            key.to_owned(),
-            unchanged
-                .cloned()
-                .unwrap_or_else(|| fact.value.as_str().into()),
-        )
+    let copy_value = |key: &str, fact: &VersionedValue| -> Arc<str> {
+        if let Some(known) = known
+            && fact.version <= known.version
+            && let Some(unchanged) = known.values.get(key)
+        {
+            return unchanged.clone();
+        }
+
+        fact.value.as_str().into()
     };
-    present.map(copy).collect()
+
+    state
+        .key_values_including_deleted()
+        .filter(|(_, fact)| !fact.is_deleted())
+        .map(|(key, fact)| (key.to_owned(), copy_value(key, fact)))
+        .collect()
 }
 
 #[cfg(test)]

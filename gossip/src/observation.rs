@@ -147,23 +147,27 @@ impl Encoder {
         reason: Option<&str>,
     ) {
         let bucket = Bucket::of(target);
-        if self.set_state(target, observation.map(|observation| observation.state)) {
+
+        let state = observation.map(|observation| observation.state);
+        let state_changed = self.set_state(target, state);
+        if state_changed {
             self.changed_states.insert(bucket);
         }
+
         let weight = observation
             .filter(|observation| observation.state == TargetState::Up)
-            .map(|up| up.weight);
-        if set_entry(
-            &mut self.weights,
-            target,
-            weight.filter(|weight| *weight != ObservedWeight::default()),
-        ) {
+            .map(|up| up.weight)
+            .filter(|weight| *weight != ObservedWeight::default());
+        let weight_changed = set_entry(&mut self.weights, target, weight);
+        if weight_changed {
             self.changed_weights.insert(bucket);
         }
+
         let line = reason.map(|text| {
             text[..text.floor_char_boundary(MAX_REASON_BYTES)].replace(char::is_control, " ")
         });
-        if set_entry(&mut self.reasons, target, line) {
+        let reason_changed = set_entry(&mut self.reasons, target, line);
+        if reason_changed {
             self.changed_reasons.insert(bucket);
         }
     }
@@ -172,33 +176,41 @@ impl Encoder {
     /// bucket.
     pub fn take_changes(&mut self) -> Vec<(String, Option<String>)> {
         let mut facts = Vec::new();
-        let mut add =
-            |key, fact: String| facts.push((key, Some(fact).filter(|fact| !fact.is_empty())));
+        let mut add = |key, fact: String| {
+            let value = if fact.is_empty() { None } else { Some(fact) };
+            facts.push((key, value));
+        };
+
         for bucket in mem::take(&mut self.changed_states) {
-            add(
-                bucket.key(STATE_PREFIX),
-                self.states.get(&bucket).cloned().unwrap_or_default(),
-            );
+            let states = self.states.get(&bucket).cloned().unwrap_or_default();
+            add(bucket.key(STATE_PREFIX), states);
         }
         for bucket in mem::take(&mut self.changed_weights) {
-            add(
-                bucket.key(WEIGHT_PREFIX),
-                self.weights
-                    .range(bucket.targets())
-                    .map(format_weight)
-                    .collect(),
-            );
+            add(bucket.key(WEIGHT_PREFIX), self.format_weights(bucket));
         }
         for bucket in mem::take(&mut self.changed_reasons) {
-            let mut fact = String::new();
-            for (target, reason) in self.reasons.range(bucket.targets()) {
-                if fact.len() + reason.len() < MAX_BUCKET_BYTES {
-                    fact += &format!("{target}{reason}\n");
-                }
-            }
-            add(bucket.key(REASON_PREFIX), fact);
+            add(bucket.key(REASON_PREFIX), self.format_reasons(bucket));
         }
+
         facts
+    }
+
+    fn format_weights(&self, bucket: Bucket) -> String {
+        self.weights
+            .range(bucket.targets())
+            .map(|(target, weight)| format_weight(*target, *weight))
+            .collect()
+    }
+
+    fn format_reasons(&self, bucket: Bucket) -> String {
+        let mut fact = String::new();
+        for (target, reason) in self.reasons.range(bucket.targets()) {
+            if fact.len() + reason.len() < MAX_BUCKET_BYTES {
+                fact += &format!("{target}{reason}\n");
+            }
+        }
+
+        fact
     }
 
     /// Returns whether the state has changed.
@@ -208,14 +220,16 @@ impl Encoder {
             Some(TargetState::Down) => format!("{target}d"),
             None => String::new(),
         };
+
         let fact = self.states.entry(Bucket::of(target)).or_default();
         let digits = target.to_string();
-        let range = match state_entries(fact)
-            .binary_search_by(|other| other[..TARGET_BYTES].cmp(digits.as_bytes()))
-        {
+        let position = state_entries(fact)
+            .binary_search_by(|other| other[..TARGET_BYTES].cmp(digits.as_bytes()));
+        let range = match position {
             Ok(index) => index * STATE_BYTES..(index + 1) * STATE_BYTES,
             Err(index) => index * STATE_BYTES..index * STATE_BYTES,
         };
+
         let changed = fact[range.clone()] != entry;
         fact.replace_range(range, &entry);
         changed
@@ -236,17 +250,21 @@ impl Decoder {
     /// Switches to `facts`. Returns the targets whose observation has changed, each with its
     /// previous one.
     pub fn update(&mut self, facts: Arc<Facts>) -> BTreeMap<TargetId, Option<Observation>> {
-        let (mut old_states, mut new_states) = (Vec::new(), Vec::new());
+        let mut old_states = Vec::new();
+        let mut new_states = Vec::new();
         for (old, new) in changed_buckets(STATE_PREFIX, &self.facts, &facts) {
             let (old, new) = trim_common_ends(state_entries(old), state_entries(new));
             old_states.extend(old.iter().filter_map(parse_state));
             new_states.extend(new.iter().filter_map(parse_state));
         }
-        let (mut old_weights, mut new_weights) = (Vec::new(), Vec::new());
+
+        let mut old_weights = Vec::new();
+        let mut new_weights = Vec::new();
         for (old, new) in changed_buckets(WEIGHT_PREFIX, &self.facts, &facts) {
             old_weights.extend(old.split(';').filter_map(parse_weight));
             new_weights.extend(new.split(';').filter_map(parse_weight));
         }
+
         let states = old_states
             .iter()
             .chain(&new_states)
@@ -259,9 +277,11 @@ impl Decoder {
             .chain(weights)
             .map(|target| (target, self.get(target)))
             .collect();
+
         replace_entries(&mut self.states, &old_states, new_states);
         replace_entries(&mut self.weights, &old_weights, new_weights);
         self.facts = facts;
+
         previous.retain(|target, observation| *observation != self.get(*target));
         previous
     }
@@ -270,14 +290,12 @@ impl Decoder {
     pub fn get(&self, target: TargetId) -> Option<Observation> {
         let state = *self.states.get(&target)?;
         // The state and the weight of a target can arrive in different rounds.
-        let weight = self
-            .weights
-            .get(&target)
-            .filter(|_| state == TargetState::Up);
-        Some(Observation {
-            state,
-            weight: weight.copied().unwrap_or_default(),
-        })
+        let weight = match state {
+            TargetState::Up => self.weights.get(&target).copied().unwrap_or_default(),
+            TargetState::Down => ObservedWeight::default(),
+        };
+
+        Some(Observation { state, weight })
     }
 
     /// All observations, ordered by target.
@@ -290,19 +308,18 @@ impl Decoder {
     /// The reason why `target` is down. This searches a bucket of up to 8 KiB.
     pub fn reason(&self, target: TargetId) -> Option<&str> {
         let digits = target.to_string();
-        self.facts
-            .get(&Bucket::of(target).key(REASON_PREFIX))?
-            .lines()
-            .find_map(|line| line.strip_prefix(&digits))
+        let fact = self.facts.get(&Bucket::of(target).key(REASON_PREFIX))?;
+        fact.lines().find_map(|line| line.strip_prefix(&digits))
     }
 }
 
 /// Encodes a complete set of observations. Empty buckets are omitted.
 pub fn encode(observations: &BTreeMap<TargetId, Observation>) -> Facts {
     let mut encoder = Encoder::default();
-    observations
-        .iter()
-        .for_each(|(target, observation)| encoder.set(*target, Some(*observation), None));
+    for (target, observation) in observations {
+        encoder.set(*target, Some(*observation), None);
+    }
+
     encoder
         .take_changes()
         .into_iter()
@@ -348,10 +365,12 @@ fn changed_buckets<'a>(prefix: &str, old: &'a Facts, new: &'a Facts) -> Vec<(&'a
             .range(prefix.to_owned()..)
             .take_while(|(key, _)| key.starts_with(prefix))
     };
+
     let current = buckets(new).map(|(key, fact)| (old.get(key).map_or("", AsRef::as_ref), &**fact));
     let deleted = buckets(old)
         .filter(|(key, _)| !new.contains_key(*key))
         .map(|(_, fact)| (&**fact, ""));
+
     current
         .chain(deleted)
         .filter(|(old, new)| !ptr::eq(*old, *new) && old != new)
@@ -365,13 +384,16 @@ fn trim_common_ends<'a, T: PartialEq>(old: &'a [T], new: &'a [T]) -> (&'a [T], &
         .zip(new)
         .take_while(|(old, new)| old == new)
         .count();
-    let (old, new) = (&old[start..], &new[start..]);
+    let old = &old[start..];
+    let new = &new[start..];
+
     let end = old
         .iter()
         .rev()
         .zip(new.iter().rev())
         .take_while(|(old, new)| old == new)
         .count();
+
     (&old[..old.len() - end], &new[..new.len() - end])
 }
 
@@ -385,18 +407,17 @@ fn parse_state([digits @ .., state]: &[u8; STATE_BYTES]) -> Option<(TargetId, Ta
         b'd' => TargetState::Down,
         _ => return None,
     };
-    Some((parse_target(str::from_utf8(digits).ok()?)?, state))
+    let target = parse_target(str::from_utf8(digits).ok()?)?;
+
+    Some((target, state))
 }
 
-fn format_weight(
-    (
-        target,
-        ObservedWeight {
-            adjustment,
-            percent,
-        },
-    ): (&TargetId, &ObservedWeight),
-) -> String {
+fn format_weight(target: TargetId, weight: ObservedWeight) -> String {
+    let ObservedWeight {
+        adjustment,
+        percent,
+    } = weight;
+
     match adjustment {
         WeightAdjustment::Configured => format!("{target}%{percent};"),
         WeightAdjustment::Absolute(weight) => format!("{target}={weight}%{percent};"),
@@ -412,23 +433,24 @@ fn parse_target(digits: &str) -> Option<TargetId> {
 fn parse_weight(entry: &str) -> Option<(TargetId, ObservedWeight)> {
     let (id, rest) = entry.split_at_checked(TARGET_BYTES)?;
     let (adjustment, percent) = rest.split_once('%')?;
+
     let adjustment = match adjustment.as_bytes() {
         [] => WeightAdjustment::Configured,
         [b'=', ..] => WeightAdjustment::Absolute(adjustment[1..].parse().ok()?),
         [b'+' | b'-', ..] => WeightAdjustment::Relative(adjustment.parse().ok()?),
         _ => return None,
     };
-    let percent = percent
-        .parse()
-        .ok()
-        .filter(|percent| (1..=100).contains(percent))?;
-    Some((
-        parse_target(id)?,
-        ObservedWeight {
-            adjustment,
-            percent,
-        },
-    ))
+
+    let percent = percent.parse().ok()?;
+    if !(1..=100).contains(&percent) {
+        return None;
+    }
+
+    let weight = ObservedWeight {
+        adjustment,
+        percent,
+    };
+    Some((parse_target(id)?, weight))
 }
 
 #[cfg(test)]
@@ -652,7 +674,7 @@ mod tests {
         let long = "\u{fc}".repeat(80);
         let (mut encoder, mut facts) = (Encoder::default(), Facts::new());
         (0..1_000).for_each(|n| {
-            encoder.set(TargetId(n), None, Some(if n == 0 { "a\nb" } else { &long }))
+            encoder.set(TargetId(n), None, Some(if n == 0 { "a\nb" } else { &long }));
         });
         publish(&mut encoder, &mut facts);
         let decoded = decode_reasons(facts.clone(), 0..1_000);

@@ -39,9 +39,8 @@ pub(crate) struct SocketAdapter {
 impl Transport for TransportAdapter {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        Ok(Box::new(
-            socket.ok_or_else(|| anyhow::anyhow!("socket already opened"))?,
-        ))
+        let socket = socket.ok_or_else(|| anyhow::anyhow!("socket already opened"))?;
+        Ok(Box::new(socket))
     }
 }
 
@@ -50,10 +49,16 @@ impl Socket for SocketAdapter {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         // In an idle cluster, every third message would be an empty acknowledgement, which has no
         // effect.
-        let is_empty = matches!(&message, ChitchatMessage::Ack { delta } if delta.serialized_len() == EMPTY_DELTA_LEN);
-        if let Some(node) = node_at(to).filter(|_| !is_empty) {
+        if let ChitchatMessage::Ack { delta } = &message
+            && delta.serialized_len() == EMPTY_DELTA_LEN
+        {
+            return Ok(());
+        }
+
+        if let Some(node) = node_at(to) {
             self.transport.send(node, message.serialize_to_vec());
         }
+
         Ok(())
     }
 
@@ -70,6 +75,7 @@ impl Socket for SocketAdapter {
                 tracing::debug!(%from, "stale gossip message dropped");
                 continue;
             }
+
             match decode(&bytes) {
                 Ok(message) => return Ok((address_of(from), message)),
                 Err(error) => tracing::debug!(%from, %error, "malformed gossip message dropped"),
@@ -90,10 +96,8 @@ const PREFIX: u64 = 0xfd68_616d_6573_6800;
 /// chitchat identifies peers by address. Deriving it from the node ID keeps it stable when the real
 /// address changes.
 pub(crate) fn address_of(node: NodeId) -> SocketAddr {
-    SocketAddr::new(
-        Ipv6Addr::from((u128::from(PREFIX) << 64) | u128::from(node.0)).into(),
-        1,
-    )
+    let ip = Ipv6Addr::from((u128::from(PREFIX) << 64) | u128::from(node.0));
+    SocketAddr::new(ip.into(), 1)
 }
 
 /// The inverse of [`address_of`].
@@ -101,6 +105,7 @@ pub(crate) fn node_at(address: SocketAddr) -> Option<NodeId> {
     let SocketAddr::V6(v6) = address else {
         return None;
     };
+
     let node = NodeId(u64::from_be_bytes(*v6.ip().octets().last_chunk()?));
     (address_of(node) == address).then_some(node)
 }
