@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! claim:    (lease record) -> IPVS services -> addresses -> open the gate -> advertise and announce
-//! release:  close the gate -> IPVS services -> priority-0 advertisement -> (lease record, Release) -> addresses
+//! release:  close the gate -> IPVS services -> priority-0 advertisement
+//!           -> (lease record, Release) -> addresses
 //! ```
 //!
 //! The holder performs the steps in parentheses. Only the gate decides whether a VIP answers, so it
@@ -101,10 +102,11 @@ impl Activations {
                 gate_open,
             },
         );
+
         if !instances.config().node.guard {
-            instances
-                .in_group(group)
-                .for_each(|instance| addresses.adopt(instance));
+            for instance in instances.in_group(group) {
+                addresses.adopt(instance);
+            }
         }
     }
 
@@ -120,12 +122,18 @@ impl Activations {
         granted: &GroupDefinition,
     ) {
         instances.begin_claim(group, token);
-        if merge_definitions(hold(instances, group, token).definitions).as_ref() != Some(granted) {
+        let configured = merge_definitions(hold(instances, group, token).definitions);
+        if configured.as_ref() != Some(granted) {
             return self.fail(cx, instances, group, token, ClaimError::DefinitionMismatch);
         }
+
         let services = instances.services(group);
-        let programming =
-            (!services.is_empty()).then(|| cx.start(Operation::EnableServices(services)));
+        let programming = if services.is_empty() {
+            None
+        } else {
+            Some(cx.start(Operation::EnableServices(services)))
+        };
+
         let stage = match programming {
             Some(id) if !self.is_open(group) => Stage::ProgrammingIpvs(id),
             Some(_) | None => Self::add_addresses(cx, instances, addresses, group),
@@ -143,6 +151,7 @@ impl Activations {
         if instances.config().node.guard {
             return Stage::Ready;
         }
+
         Stage::AddingAddresses(addresses.add(cx, instances.in_group(group)))
     }
 
@@ -164,6 +173,7 @@ impl Activations {
             return;
         };
         let group = &group.clone();
+
         let next = match result {
             Err(error) => {
                 return self.fail(cx, instances, group, token, ClaimError::Host(error.clone()));
@@ -179,17 +189,23 @@ impl Activations {
     /// Claim, step 3: opens the gate. A gate transaction is expensive, so groups that are adding
     /// addresses at the same time share one. The holder limits their number.
     pub(super) fn open_ready(&mut self, cx: &mut Context, instances: &Instances) {
-        let is_adding =
-            |activation: &Activation| matches!(activation.stage, Stage::AddingAddresses(_));
-        if !std::mem::take(&mut self.may_open) || self.groups.values().any(is_adding) {
+        if !std::mem::take(&mut self.may_open) {
             return;
         }
+
+        let is_adding =
+            |activation: &Activation| matches!(activation.stage, Stage::AddingAddresses(_));
+        if self.groups.values().any(is_adding) {
+            return;
+        }
+
         let ready = self
             .groups
             .iter()
             .filter(|(_, activation)| activation.stage == Stage::Ready);
         let holds = ready.map(|(group, activation)| hold(instances, group, activation.token));
         let (exempt, holds): (Vec<_>, Vec<_>) = holds.partition(bypasses_gate);
+
         for hold in exempt {
             self.on_opened(cx, instances, hold, &Ok(()));
         }
@@ -208,14 +224,10 @@ impl Activations {
     ) {
         let Hold { group, token, .. } = hold;
         if let Err(error) = result {
-            return self.fail(
-                cx,
-                instances,
-                &group,
-                token,
-                ClaimError::Host(error.clone()),
-            );
+            let error = ClaimError::Host(error.clone());
+            return self.fail(cx, instances, &group, token, error);
         }
+
         tracing::info!(%group, %token, "group claimed");
         self.groups.insert(
             group.clone(),
@@ -226,6 +238,7 @@ impl Activations {
             },
         );
         self.failures.remove(&group);
+
         for subject in subjects(instances, &group) {
             cx.emit(Action::LeaseChanged(LeaseEvent::Acquired(subject, token.0)));
         }
@@ -250,11 +263,10 @@ impl Activations {
     /// Releases the group if its claim is still in progress. The holder would wait for the claim,
     /// and the kernel may hang.
     pub(super) fn cancel_claim(&mut self, cx: &mut Context, instances: &Instances, group: &str) {
-        if let Some(&Activation { token, .. }) = self
-            .groups
-            .get(group)
-            .filter(|entry| entry.stage.is_claiming())
+        if let Some(entry) = self.groups.get(group)
+            && entry.stage.is_claiming()
         {
+            let token = entry.token;
             tracing::info!(%group, %token, "claim cancelled");
             self.release(cx, instances, group, token);
         }
@@ -286,6 +298,7 @@ impl Activations {
             }
             holds.push(hold(instances, group, *token));
         }
+
         cx.fence(FenceOp::Close(holds));
     }
 
@@ -296,27 +309,37 @@ impl Activations {
         cx: &mut Context,
         instances: &Instances,
         addresses: &mut Addresses,
-        Hold {
+        hold: &Hold,
+        result: &Result<(), HostError>,
+    ) -> ReleaseOutcome {
+        let Hold {
             group,
             token,
             definitions,
-        }: &Hold,
-        result: &Result<(), HostError>,
-    ) -> ReleaseOutcome {
+        } = hold;
         let stage = self.groups.remove(group).map(|activation| activation.stage);
+
         cx.emit(Action::DisableServices(instances.services(group)));
-        instances
-            .in_group(group)
-            .for_each(|instance| addresses.remove(instance.name()));
+        for instance in instances.in_group(group) {
+            addresses.remove(instance.name());
+        }
         instances.broadcast(cx, group, &router::Event::Revoked);
+
         if let Err(error) = result {
-            tracing::error!(%group, %token, %error, "cannot close the gate; letting the lease expire");
+            tracing::error!(
+                %group, %token, %error,
+                "cannot close the gate; letting the lease expire"
+            );
             return ReleaseOutcome::CloseFailed;
         }
         if definitions.is_empty() {
-            tracing::error!(%group, %token, "cannot close the gate for an unknown group; letting the lease expire");
+            tracing::error!(
+                %group, %token,
+                "cannot close the gate for an unknown group; letting the lease expire"
+            );
             return ReleaseOutcome::CloseFailed;
         }
+
         tracing::info!(%group, %token, "group released");
         if stage == Some(Stage::Failed) {
             ReleaseOutcome::ClaimFailed
@@ -345,16 +368,16 @@ impl Activations {
         if let Some(error) = &self.arm_error {
             return tracing::warn!(%error, "cannot extend the gate's deadline");
         }
+
         self.armed_until = deadline;
         addresses.on_renewed(cx, had_expired);
+
         if had_expired {
             // The expired gate may have dropped announcements.
-            for (group, _) in self
-                .groups
-                .iter()
-                .filter(|(_, activation)| activation.stage == Stage::Active)
-            {
-                instances.broadcast(cx, group, &router::Event::Announce);
+            for (group, activation) in &self.groups {
+                if activation.stage == Stage::Active {
+                    instances.broadcast(cx, group, &router::Event::Announce);
+                }
             }
         }
     }
@@ -410,10 +433,11 @@ impl Activations {
 
     /// The group's entry in the gate, if its claim is complete.
     pub(super) fn active_hold(&self, instances: &Instances, group: &str) -> Option<Hold> {
-        let activation = self
-            .groups
-            .get(group)
-            .filter(|activation| activation.stage == Stage::Active)?;
+        let activation = self.groups.get(group)?;
+        if activation.stage != Stage::Active {
+            return None;
+        }
+
         Some(hold(instances, group, activation.token))
     }
 
@@ -422,18 +446,19 @@ impl Activations {
         now: LeaseInstant,
         instances: &Instances,
     ) -> Vec<DirectorWarning> {
-        let recent = self.failures.iter().filter(|(group, (failed_at, _))| {
-            now.since(*failed_at) < holder::MAX_PREEMPTION_BACKOFF
-                && instances.in_group(group).next().is_some()
-        });
-        let failures = recent
-            .map(|(group, (_, error))| DirectorWarning::ClaimFailed(group.clone(), error.clone()));
-        self.arm_error
-            .clone()
-            .map(DirectorWarning::ArmFailed)
-            .into_iter()
-            .chain(failures)
-            .collect()
+        let mut warnings = Vec::new();
+        if let Some(error) = &self.arm_error {
+            warnings.push(DirectorWarning::ArmFailed(error.clone()));
+        }
+
+        for (group, (failed_at, error)) in &self.failures {
+            let is_recent = now.since(*failed_at) < holder::MAX_PREEMPTION_BACKOFF;
+            if is_recent && instances.in_group(group).next().is_some() {
+                warnings.push(DirectorWarning::ClaimFailed(group.clone(), error.clone()));
+            }
+        }
+
+        warnings
     }
 }
 

@@ -98,6 +98,7 @@ impl Addresses {
             all.placements.extend(set.placements);
             all.routing.extend(set.routing);
         }
+
         cx.start(Operation::AddAddresses(all, self.assign_lifetime(cx)))
     }
 
@@ -112,13 +113,12 @@ impl Addresses {
     /// are added before old ones are removed.
     pub(super) fn update(&mut self, cx: &mut Context, instance: &Instance) {
         let new = instance.address_set();
-        let Some(installed) = self
-            .installed
-            .get_mut(instance.name())
-            .filter(|old| **old != new)
-        else {
+        let Some(installed) = self.installed.get_mut(instance.name()) else {
             return;
         };
+        if *installed == new {
+            return;
+        }
         let mut old = std::mem::replace(installed, new.clone());
 
         // The kernel cannot change the prefix or peer of an IPv6 address, and rejects a second
@@ -130,6 +130,7 @@ impl Addresses {
             };
             old.address.is_ipv6() && find(&new, interface, old).is_some_and(differs)
         });
+
         // Deleting an address silently clears the source of its routes, so in that case all routes
         // are replaced.
         if conflicting.placements.is_empty() {
@@ -138,31 +139,25 @@ impl Addresses {
         if !conflicting.is_empty() {
             cx.start(Operation::RemoveAddresses(conflicting));
         }
+
         subtract(&mut old, &new);
         cx.start(Operation::AddAddresses(new, self.assign_lifetime(cx)));
         self.queue_removal(instance.name(), old);
     }
 
-    fn queue_removal(
-        &mut self,
-        name: &str,
-        AddressSet {
-            placements,
-            routing,
-        }: AddressSet,
-    ) {
+    fn queue_removal(&mut self, name: &str, removed: AddressSet) {
         // Routes are queued separately, because only a remaining address has to stay behind the
         // gate.
-        for set in [
-            AddressSet {
-                routing,
-                placements: Vec::new(),
-            },
-            AddressSet {
-                placements,
-                routing: Vec::new(),
-            },
-        ] {
+        let routes = AddressSet {
+            routing: removed.routing,
+            placements: Vec::new(),
+        };
+        let addresses = AddressSet {
+            placements: removed.placements,
+            routing: Vec::new(),
+        };
+
+        for set in [routes, addresses] {
             let is_retrying = |queued: &Removal| queued.retry_at.is_some() && queued.set == set;
             if !set.is_empty() && !self.removals.iter().any(is_retrying) {
                 self.removals.push(Removal {
@@ -186,10 +181,11 @@ impl Addresses {
         };
         let scaled = LIFETIME_PER_ADDRESS.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
         let lifetime = scaled.min(MAX_LIFETIME).max(self.lease_duration);
+
         self.shortest_lifetime = self.shortest_lifetime.min(lifetime);
-        self.refresh_after = self
-            .refresh_after
-            .earlier(cx.now() + (lifetime / 2).max(MIN_REFRESH_INTERVAL));
+        let refresh_interval = (lifetime / 2).max(MIN_REFRESH_INTERVAL);
+        self.refresh_after = self.refresh_after.earlier(cx.now() + refresh_interval);
+
         lifetime + self.lease_extension
     }
 
@@ -199,12 +195,14 @@ impl Addresses {
         if after_gap {
             self.refresh_after = cx.now();
         }
+
         if self.installed.is_empty()
             || self.refresh.is_some()
             || !cx.now().reached(self.refresh_after)
         {
             return;
         }
+
         let lifetime = self.assign_lifetime(cx);
         let placements = self
             .installed
@@ -212,6 +210,7 @@ impl Addresses {
             .flat_map(|set| set.placements.clone())
             .collect();
         self.refresh = Some(cx.start(Operation::RefreshAddresses(placements, lifetime)));
+
         self.refresh_after = cx.now() + (self.shortest_lifetime / 2).max(MIN_REFRESH_INTERVAL);
         self.shortest_lifetime = lifetime - self.lease_extension;
     }
@@ -229,6 +228,7 @@ impl Addresses {
     ) {
         self.refresh.take_if(|refresh| *refresh == id);
         self.restore.take_if(|restore| *restore == id);
+
         let Some(position) = self
             .removals
             .iter()
@@ -236,11 +236,16 @@ impl Addresses {
         else {
             return;
         };
+
         let mut removal = self.removals.remove(position);
         if let Err(error) = result {
-            if removal.error.replace(error.clone()).is_none() {
-                tracing::error!(instance = %removal.instance, %error, "address removal failed; retrying");
+            if removal.error.is_none() {
+                tracing::error!(
+                    instance = %removal.instance, %error,
+                    "address removal failed; retrying"
+                );
             }
+            removal.error = Some(error.clone());
             self.removals.push(Removal {
                 operation: None,
                 retry_at: Some(cx.now() + RETRY_INTERVAL),
@@ -257,11 +262,17 @@ impl Addresses {
         if !self.unverified.is_empty() && self.restore.is_none() {
             self.restore(cx);
         }
+
+        self.start_removals(cx);
+    }
+
+    fn start_removals(&mut self, cx: &mut Context) {
         let mut running = self
             .removals
             .iter()
             .filter(|removal| removal.operation.is_some())
             .count();
+
         self.removals.retain_mut(|removal| {
             cx.take_expired(&mut removal.retry_at);
             if removal.operation.is_some()
@@ -270,13 +281,15 @@ impl Addresses {
             {
                 return true;
             }
+
             // Any instance may have claimed some of the addresses since the removal was queued.
-            self.installed
-                .values()
-                .for_each(|in_use| subtract(&mut removal.set, in_use));
+            for in_use in self.installed.values() {
+                subtract(&mut removal.set, in_use);
+            }
             if removal.set.is_empty() {
                 return false;
             }
+
             removal.operation = Some(cx.start(Operation::RemoveAddresses(removal.set.clone())));
             running += 1;
             true
@@ -285,22 +298,20 @@ impl Addresses {
 
     fn restore(&mut self, cx: &mut Context) {
         let unverified = std::mem::take(&mut self.unverified);
+
         // One entry per interface, because each entry costs an address dump.
         let mut merged = BTreeMap::new();
         for Placement { interface, vips } in self.installed.values().flat_map(|set| &set.placements)
         {
             if unverified.contains(&interface.name) {
-                let empty = || Placement {
+                let placement = merged.entry(interface.index).or_insert_with(|| Placement {
                     interface: interface.clone(),
                     vips: Vec::new(),
-                };
-                merged
-                    .entry(interface.index)
-                    .or_insert_with(empty)
-                    .vips
-                    .extend(vips);
+                });
+                placement.vips.extend(vips);
             }
         }
+
         // The kernel sends no event when it drops a route together with the address that reached
         // its gateway.
         let routing = self
@@ -308,37 +319,38 @@ impl Addresses {
             .values()
             .flat_map(|set| set.routing.clone())
             .collect();
+
         let set = AddressSet {
             placements: merged.into_values().collect(),
             routing,
         };
         if !set.is_empty() {
-            self.restore =
-                Some(cx.start(Operation::RestoreAddresses(set, self.assign_lifetime(cx))));
+            let lifetime = self.assign_lifetime(cx);
+            self.restore = Some(cx.start(Operation::RestoreAddresses(set, lifetime)));
         }
     }
 
     /// Retries the failed removals immediately.
     pub(super) fn retry_removals(&mut self) {
-        self.removals
-            .iter_mut()
-            .for_each(|removal| (removal.retry_at, removal.error) = (None, None));
+        for removal in &mut self.removals {
+            removal.retry_at = None;
+            removal.error = None;
+        }
     }
 
     /// The result of removing the addresses, or `None` until each queued removal has been
     /// attempted.
     pub(super) fn removal_result(&self) -> Option<Result<(), HostError>> {
-        let addresses = self
+        if self.removals.iter().any(|removal| removal.error.is_none()) {
+            return None;
+        }
+
+        let error = self
             .removals
             .iter()
-            .find(|removal| !removal.set.placements.is_empty());
-        let result = addresses
-            .and_then(|removal| removal.error.clone())
-            .map_or(Ok(()), Err);
-        self.removals
-            .iter()
-            .all(|removal| removal.error.is_some())
-            .then_some(result)
+            .find(|removal| !removal.set.placements.is_empty())
+            .and_then(|removal| removal.error.clone());
+        Some(error.map_or(Ok(()), Err))
     }
 
     pub(super) fn failed_removals(&self, name: &str) -> usize {
@@ -378,10 +390,9 @@ fn retain_addresses(set: &mut AddressSet, keep: impl Fn(&Interface, &Vip) -> boo
 fn subtract(set: &mut AddressSet, other: &AddressSet) {
     retain_addresses(set, |interface, vip| find(other, interface, vip).is_none());
     set.routing.retain_mut(|routing| {
-        other
-            .routing
-            .iter()
-            .for_each(|other| *routing = routing.without(other));
+        for other in &other.routing {
+            *routing = routing.without(other);
+        }
         !routing.is_empty()
     });
 }

@@ -27,6 +27,7 @@ impl AdvertChannel {
         let codec = config.advert_format();
         let mut address_lists = saved_lists.unwrap_or_else(|| AddressLists::new(&codec.addresses));
         address_lists.set_local(cx.now(), &codec.addresses);
+
         let hmac = config.hmac.clone().map(HmacAuthenticator::new);
         Self {
             codec,
@@ -41,10 +42,12 @@ impl AdvertChannel {
         if config.auth != self.codec.auth {
             self.ah = ah_authenticator(cx, config);
         }
+
         match (&mut self.hmac, config.hmac.clone()) {
             (Some(hmac), Some(settings)) => hmac.reconfigure(settings),
             (hmac, settings) => *hmac = settings.map(HmacAuthenticator::new),
         }
+
         self.codec = config.advert_format();
         self.address_lists
             .set_local(cx.now(), &self.codec.addresses);
@@ -75,19 +78,22 @@ impl AdvertChannel {
         if header.destination.is_multicast() && header.destination != config.multicast_group() {
             return Err(Discard::Destination);
         }
+
         // This precedes authentication, so that a routed copy cannot use up the sequence number of
         // the original.
         self.codec.validate_header(header)?;
+
         match (&mut self.ah, &packet.ah_ip_header, &mut self.hmac) {
-            (Some(ah), Some(ip_header), _) => self
-                .codec
-                .decode(ah.verify(ip_header, payload, header)?, header),
+            (Some(ah), Some(ip_header), _) => {
+                let message = ah.verify(ip_header, payload, header)?;
+                self.codec.decode(message, header)
+            }
             (Some(_), None, _) => Err(Discard::AuthType(0)),
             (None, Some(_), _) => Err(Discard::AuthType(2)),
-            (None, None, Some(hmac)) => self.codec.decode(
-                &hmac.verify(Timestamp::at(cx.unix_time()), payload, header)?,
-                header,
-            ),
+            (None, None, Some(hmac)) => {
+                let message = hmac.verify(Timestamp::at(cx.unix_time()), payload, header)?;
+                self.codec.decode(&message, header)
+            }
             (None, None, None) => self.codec.decode(payload, header),
         }
     }
@@ -101,38 +107,28 @@ impl AdvertChannel {
     ) {
         let Some(unicast) = &config.unicast else {
             // Priority 0 is sent after the gate has closed the virtual MAC device.
-            let vmac = config
-                .virtual_mac
-                .as_ref()
-                .filter(|_| priority > 0 && !config.vmac_xmit_base);
+            let interface = match &config.virtual_mac {
+                Some(vmac) if priority > 0 && !config.vmac_xmit_base => vmac,
+                Some(_) | None => &config.interface,
+            };
             let header = IpHeader {
                 source,
                 destination: config.multicast_group(),
                 ttl: TTL,
             };
-            return self.send_to(
-                cx,
-                config,
-                vmac.unwrap_or(&config.interface),
-                header,
-                priority,
-            );
+            return self.send_to(cx, config, interface, header, priority);
         };
+
         // All peers receive the same sequence numbers.
         let ah = self.ah.clone();
         for destination in unicast.destinations(source) {
             self.ah.clone_from(&ah);
-            self.send_to(
-                cx,
-                config,
-                &config.interface,
-                IpHeader {
-                    source,
-                    destination,
-                    ttl: unicast.ttl,
-                },
-                priority,
-            );
+            let header = IpHeader {
+                source,
+                destination,
+                ttl: unicast.ttl,
+            };
+            self.send_to(cx, config, &config.interface, header, priority);
         }
     }
 
@@ -149,18 +145,19 @@ impl AdvertChannel {
             destination,
             ttl,
         } = header;
+
         // keepalived ignores an advertisement whose address list differs from its own, so each
         // known list gets a copy.
-        let alternates = self
-            .address_lists
-            .alternates(cx.now())
-            .filter(|_| !config.legacy_peers.is_empty());
-        let alternates: Vec<_> = alternates
-            .map(|list| AdvertCodec {
-                addresses: list.to_vec(),
-                ..self.codec.clone()
-            })
-            .collect();
+        let mut alternates = Vec::new();
+        if !config.legacy_peers.is_empty() {
+            for list in self.address_lists.alternates(cx.now()) {
+                alternates.push(AdvertCodec {
+                    addresses: list.to_vec(),
+                    ..self.codec.clone()
+                });
+            }
+        }
+
         for codec in std::iter::once(&self.codec).chain(&alternates) {
             let mut bytes = codec.encode(priority, source, destination);
             if let Some(hmac) = &mut self.hmac {
@@ -171,11 +168,11 @@ impl AdvertChannel {
             {
                 bytes = ah.sign(source, destination, ttl, &bytes);
             }
-            let (interface, ah) = (interface.to_owned(), self.ah.is_some());
+
             cx.emit(Action::Advertise(Advertisement {
-                interface,
+                interface: interface.to_owned(),
                 header,
-                ah,
+                ah: self.ah.is_some(),
                 bytes,
             }));
         }

@@ -105,10 +105,12 @@ impl AnycastFallback {
 
     pub(super) fn poll(&mut self, parts: &mut Parts<'_>) {
         self.release_unwanted(parts);
+
         let now = parts.cx.now();
         if parts.cx.has_actions() || self.poll_at.is_some_and(|at| !now.reached(at)) {
             return;
         }
+
         let configured = parts.instances.groups_served_without_quorum().clone();
         if configured.is_empty() && self.groups.is_empty() {
             self.poll_at = None;
@@ -126,21 +128,15 @@ impl AnycastFallback {
         }
 
         // The addresses must outlast the renewals, even before the session has ended.
-        if configured
-            .iter()
-            .any(|group| parts.activations.contains(group))
-        {
+        let is_claimed = |group: &GroupName| parts.activations.contains(group);
+        if configured.iter().any(is_claimed) {
             parts.cx.emit(Action::AllowRefresh(now + VALIDITY));
             parts.addresses.on_renewed(parts.cx, false);
         }
+
         // This deadline applies to the scripts of all groups.
-        if !self.groups.is_empty()
-            && parts
-                .activations
-                .groups()
-                .iter()
-                .all(|group| self.groups.contains(group))
-        {
+        let is_unfenced = |group: &GroupName| self.groups.contains(group);
+        if !self.groups.is_empty() && parts.activations.groups().iter().all(is_unfenced) {
             parts
                 .cx
                 .emit(Action::LeaseChanged(LeaseEvent::Renewed(now + VALIDITY)));
@@ -151,6 +147,7 @@ impl AnycastFallback {
         let Some(instance) = parts.instances.in_group(group).next() else {
             return;
         };
+
         tracing::warn!(instance = %instance.name(), "serving the anycast VIP without a lease");
         let definition = instance.definition().clone();
         self.groups.insert(group.to_owned());
@@ -166,20 +163,19 @@ impl AnycastFallback {
 }
 
 /// Whether the instance is healthy, and the last known state gives no reason to refuse it a grant.
-fn may_serve(
-    Parts {
+fn may_serve(parts: &Parts<'_>, group: &str) -> bool {
+    let Parts {
         instances,
         holder,
         cluster,
         node,
         is_stopping,
         ..
-    }: &Parts<'_>,
-    group: &str,
-) -> bool {
+    } = parts;
     let Some(instance) = instances.in_group(group).next() else {
         return false;
     };
+
     let is_ready = instance.config().serves_without_quorum
         && instance.router().status().candidate
         && !instances.retiring().contains(instance.name());
@@ -188,11 +184,12 @@ fn may_serve(
             .members
             .get(node)
             .is_some_and(|member| !member.drained);
-    if !is_ready
-        || !is_in_service
-        || holder
-            .live_session()
-            .is_some_and(|sid| cluster.must_withdraw(group, sid))
+    if !is_ready || !is_in_service {
+        return false;
+    }
+
+    if let Some(sid) = holder.live_session()
+        && cluster.must_withdraw(group, sid)
     {
         return false;
     }

@@ -36,6 +36,61 @@ struct Port {
     configured_name: String,
 }
 
+impl Port {
+    fn new(config: &InstanceConfig, name: &str, device: &Link, is_vmac: bool) -> Self {
+        let vips = config.addresses_on(name).map(|vip| {
+            if is_vmac {
+                vip
+            } else {
+                device.without_duplicate_route(vip)
+            }
+        });
+        let placement = Placement {
+            interface: device.interface.clone(),
+            vips: vips.collect(),
+        };
+
+        Self {
+            placement,
+            mac: device.mac,
+            forwards_ipv6: device.forwards_ipv6,
+            configured_name: name.to_owned(),
+        }
+    }
+
+    fn announcement(
+        &self,
+        config: &InstanceConfig,
+        family: Family,
+        rounds: u8,
+    ) -> Option<Announcement> {
+        // The loopback device has an all-zero address.
+        let mac = self.mac.filter(|mac| *mac != [0; 6])?;
+
+        let addresses: Vec<_> = self
+            .placement
+            .vips
+            .iter()
+            .map(|vip| vip.address)
+            .filter(|address| Family::of(*address) == family)
+            .collect();
+        if addresses.is_empty() {
+            return None;
+        }
+
+        let queue = config.garp_group.as_ref().unwrap_or(&self.configured_name);
+        Some(Announcement {
+            interface: self.placement.interface.name.clone(),
+            mac,
+            addresses,
+            router: self.forwards_ipv6,
+            rounds,
+            interval: config.timing.garp.interval,
+            queue: queue.clone(),
+        })
+    }
+}
+
 impl Attachment {
     pub(super) fn new(
         config: &InstanceConfig,
@@ -48,10 +103,20 @@ impl Attachment {
             up: false,
             ..last_link.clone()
         });
-        let vmac = config.virtual_mac.as_ref().filter(|_| !guard_mode);
+
+        let vmac = if guard_mode {
+            None
+        } else {
+            config.virtual_mac.as_ref()
+        };
         let device = primary.and(links.usable(vmac.unwrap_or(&config.interface)));
-        let primary_address = primary_address(config, &link).filter(|_| config.uses_vrrp());
+        let primary_address = if config.uses_vrrp() {
+            primary_address(config, &link)
+        } else {
+            None
+        };
         let has_source = primary_address.is_some() || !config.uses_vrrp();
+
         let status = match device {
             Some(device) if has_source && ((link.up && device.up) || !config.track_primary) => {
                 InterfaceStatus::Up
@@ -59,30 +124,16 @@ impl Attachment {
             Some(_) => InterfaceStatus::Down,
             None => InterfaceStatus::Absent,
         };
-        let port = |name: &str, device: &Link, is_vmac: bool| {
-            let vips = config.addresses_on(name).map(|vip| {
-                if is_vmac {
-                    vip
-                } else {
-                    device.without_duplicate_route(vip)
-                }
+
+        let mut ports = Vec::new();
+        if let Some(device) = device {
+            ports.push(Port {
+                mac: config.virtual_mac().map(|(_, mac)| mac).or(link.mac),
+                forwards_ipv6: link.forwards_ipv6,
+                ..Port::new(config, &config.interface, device, vmac.is_some())
             });
-            let placement = Placement {
-                interface: device.interface.clone(),
-                vips: vips.collect(),
-            };
-            Port {
-                placement,
-                mac: device.mac,
-                forwards_ipv6: device.forwards_ipv6,
-                configured_name: name.to_owned(),
-            }
-        };
-        let mut ports = Vec::from_iter(device.map(|device| Port {
-            mac: config.virtual_mac().map(|(_, mac)| mac).or(link.mac),
-            forwards_ipv6: link.forwards_ipv6,
-            ..port(&config.interface, device, vmac.is_some())
-        }));
+        }
+
         let mut unavailable = Vec::new();
         let is_up = |name| links.usable(name).is_some_and(|link| link.up);
         for name in config.secondary_interfaces() {
@@ -91,11 +142,10 @@ impl Attachment {
                 .into_iter()
                 .find(|device| device.name == name)
                 .map(|device| device.parent);
-            ports.extend(
-                links
-                    .usable(name)
-                    .map(|device| port(name, device, parent.is_some())),
-            );
+            if let Some(device) = links.usable(name) {
+                ports.push(Port::new(config, name, device, parent.is_some()));
+            }
+
             // Some drivers do not propagate a carrier loss to their macvlan devices.
             let up = is_up(name) && parent.is_none_or(is_up);
             if !up && !config.is_untracked_interface(name) {
@@ -103,10 +153,12 @@ impl Attachment {
             }
         }
         ports.retain(|port| !port.placement.vips.is_empty());
+
         let assigned = primary_address.filter(|address| link.own_addresses.contains(address));
         let probe_address = assigned
             .or(link.primary_address(config.family))
             .or(primary_address);
+
         Self {
             link,
             status,
@@ -142,33 +194,17 @@ impl Attachment {
 
     /// One burst per interface and address family.
     pub(super) fn announcements(&self, config: &InstanceConfig, rounds: u8) -> Vec<Announcement> {
-        let burst = |port: &Port, family| {
-            let addresses = port.placement.vips.iter().map(|vip| vip.address);
-            Some(Announcement {
-                interface: port.placement.interface.name.clone(),
-                // The loopback device has an all-zero address.
-                mac: port.mac.filter(|mac| *mac != [0; 6])?,
-                addresses: addresses
-                    .filter(|address| Family::of(*address) == family)
-                    .collect(),
-                router: port.forwards_ipv6,
-                rounds,
-                interval: config.timing.garp.interval,
-                queue: config
-                    .garp_group
-                    .as_ref()
-                    .unwrap_or(&port.configured_name)
-                    .clone(),
-            })
-        };
-        let bursts = self
-            .ports
-            .iter()
-            .flat_map(|port| [Family::V4, Family::V6].map(|family| burst(port, family)));
+        if rounds == 0 {
+            return Vec::new();
+        }
+
+        let mut bursts = Vec::new();
+        for port in &self.ports {
+            for family in [Family::V4, Family::V6] {
+                bursts.extend(port.announcement(config, family, rounds));
+            }
+        }
         bursts
-            .flatten()
-            .filter(|burst| rounds > 0 && !burst.addresses.is_empty())
-            .collect()
     }
 }
 
@@ -176,8 +212,10 @@ impl Attachment {
 /// interface's first address.
 fn primary_address(config: &InstanceConfig, link: &Link) -> Option<IpAddr> {
     if let Some(source) = config.source {
-        return (!config.track_src_ip || link.own_addresses.contains(&source)).then_some(source);
+        let is_usable = !config.track_src_ip || link.own_addresses.contains(&source);
+        return is_usable.then_some(source);
     }
+
     let mut peers = config
         .unicast
         .iter()

@@ -49,38 +49,47 @@ impl Conflicts {
         packet: &NeighbourPacket,
     ) {
         let NeighbourPacket { address, mac, .. } = *packet;
-        if let Some(instance) = instances
-            .with_vip(&packet.interface, address)
-            .filter(|instance| instance.is_master())
-            && !peers
-                .director_macs(instance)
-                .chain(instance.attachment().link.mac)
-                .any(|known| known == mac)
-        {
-            self.suspect = Some(SuspectedConflict {
-                instance: instance.name().clone(),
-                address,
-                mac,
-            });
-            self.verify_at.get_or_insert(cx.now() + MIN_INTERVAL);
+        let Some(instance) = instances.with_vip(&packet.interface, address) else {
+            return;
+        };
+        if !instance.is_master() {
+            return;
         }
+
+        let mut known_macs = peers
+            .director_macs(instance)
+            .chain(instance.attachment().link.mac);
+        if known_macs.any(|known| known == mac) {
+            return;
+        }
+
+        self.suspect = Some(SuspectedConflict {
+            instance: instance.name().clone(),
+            address,
+            mac,
+        });
+        self.verify_at.get_or_insert(cx.now() + MIN_INTERVAL);
     }
 
-    pub(super) fn defend(
-        &mut self,
-        cx: &mut Context,
-        SuspectedConflict {
+    pub(super) fn defend(&mut self, cx: &mut Context, conflict: SuspectedConflict) {
+        let SuspectedConflict {
             instance,
             address,
             mac,
-        }: SuspectedConflict,
-    ) {
-        if self.detector.record(cx.now(), &instance, address, mac) {
-            if self.detector.should_log(cx.now(), address, mac) {
-                tracing::warn!(%instance, %address, mac = %format_mac(mac), "address conflict detected; announcing the VIP");
-            }
-            cx.push_router_event(&instance, router::Event::Announce);
+        } = conflict;
+        if !self.detector.record(cx.now(), &instance, address, mac) {
+            return;
         }
+
+        if self.detector.should_log(cx.now(), address, mac) {
+            tracing::warn!(
+                %instance,
+                %address,
+                mac = %format_mac(mac),
+                "address conflict detected; announcing the VIP"
+            );
+        }
+        cx.push_router_event(&instance, router::Event::Announce);
     }
 
     pub(super) fn last_conflict(&self, instance: &str) -> Option<Conflict> {
@@ -99,37 +108,44 @@ impl Conflicts {
         {
             cx.emit(Action::VerifyConflict(suspect));
         }
+
         if cx.take_expired(&mut self.probe_at) {
             self.probe_next(cx, instances);
         }
     }
 
+    fn start_pass(&mut self, instances: &Instances) {
+        for instance in instances.iter() {
+            let config = instance.config();
+            if !instance.is_master() || !config.uses_vrrp() {
+                continue;
+            }
+
+            for vip in config.addresses_on(&config.interface) {
+                if Family::of(vip.address) == config.family {
+                    self.pass.push((instance.name().clone(), vip.address));
+                }
+            }
+        }
+
+        let count = u32::try_from(self.pass.len()).unwrap_or(u32::MAX);
+        self.interval = MIN_INTERVAL.max(PASS_DURATION / count.max(1));
+    }
+
     fn probe_next(&mut self, cx: &mut Context, instances: &Instances) {
         if self.pass.is_empty() {
-            for instance in instances
-                .iter()
-                .filter(|instance| instance.is_master() && instance.config().uses_vrrp())
-            {
-                let config = instance.config();
-                let vips = config
-                    .addresses_on(&config.interface)
-                    .map(|vip| vip.address);
-                let vips = vips.filter(|address| Family::of(*address) == config.family);
-                self.pass
-                    .extend(vips.map(|address| (instance.name().clone(), address)));
-            }
-            let count = u32::try_from(self.pass.len()).unwrap_or(u32::MAX);
-            self.interval = MIN_INTERVAL.max(PASS_DURATION / count.max(1));
+            self.start_pass(instances);
         }
+
         let Some((name, address)) = self.pass.pop() else {
             return;
         };
         self.probe_at = Some(cx.now() + self.interval);
-        if let Some(instance) = instances.get(&name).filter(|instance| instance.is_master())
-            && let (Some(mac), Some(source)) = (
-                instance.attachment().link.mac,
-                instance.attachment().probe_address,
-            )
+
+        if let Some(instance) = instances.get(&name)
+            && instance.is_master()
+            && let Some(mac) = instance.attachment().link.mac
+            && let Some(source) = instance.attachment().probe_address
         {
             let interface = instance.config().interface.clone();
             cx.emit(Action::Probe {

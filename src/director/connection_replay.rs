@@ -25,6 +25,7 @@ impl ConnectionReplays {
         if services.is_empty() {
             return;
         }
+
         let id = cx.start(Operation::ReplayConnections(services));
         // A configured delay is tuned to the routers, so the replay must not change it.
         if instances.configured_withdrawal_delay(group).is_zero() {

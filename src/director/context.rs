@@ -20,7 +20,8 @@ pub(super) struct Context {
 
 impl Context {
     pub(super) fn set_time(&mut self, now: LeaseInstant, unix_time: Duration) {
-        (self.now, self.unix_time) = (now, unix_time);
+        self.now = now;
+        self.unix_time = unix_time;
     }
 
     pub(super) fn now(&self) -> LeaseInstant {
@@ -82,15 +83,19 @@ impl Context {
     /// grant.
     pub(super) fn take_holder_batch(&mut self) -> Vec<holder::Event> {
         let mut resigned = BTreeSet::new();
-        let end = self.holder_events.iter().position(|event| {
+        let mut end = self.holder_events.len();
+        for (index, event) in self.holder_events.iter().enumerate() {
             if let holder::Event::Resign(group) = event {
                 resigned.insert(group);
+            } else if let holder::Event::Campaign(group, _) = event
+                && resigned.contains(group)
+            {
+                end = index;
+                break;
             }
-            matches!(event, holder::Event::Campaign(group, _) if resigned.contains(group))
-        });
-        self.holder_events
-            .drain(..end.unwrap_or(self.holder_events.len()))
-            .collect()
+        }
+
+        self.holder_events.drain(..end).collect()
     }
 
     pub(super) fn push_router_event(&mut self, instance: &str, event: router::Event) {

@@ -35,6 +35,12 @@ impl GateOptions {
         if !cx.take_expired(&mut self.update_at) {
             return;
         }
+
+        self.update_no_accept(cx, instances);
+        self.update_localnode(cx, instances, peers);
+    }
+
+    fn update_no_accept(&mut self, cx: &mut Context, instances: &Instances) {
         let config = instances.config();
         // During a reload both the running and the new addresses are covered.
         let configured = config
@@ -49,25 +55,28 @@ impl GateOptions {
         let no_accept: BTreeSet<_> = rejecting
             .flat_map(|config| config.definition().addresses)
             .collect();
+
         // A guarded keepalived installs its own rules.
         if !config.node.guard && self.no_accept.as_ref() != Some(&no_accept) {
             cx.fence(FenceOp::SetNoAccept(no_accept.iter().copied().collect()));
             self.no_accept = Some(no_accept);
         }
+    }
 
+    fn update_localnode(&mut self, cx: &mut Context, instances: &Instances, peers: &Peers) {
         let real_servers = instances
             .iter()
             .filter(|instance| instance.config().localnode);
         let directors: BTreeSet<_> = real_servers
             .flat_map(|instance| peers.director_macs(instance))
             .collect();
-        let localnode = (localnode_addresses(config), directors);
+        let localnode = (localnode_addresses(instances.config()), directors);
+
         // An adopted gate keeps its list of directors until gossip provides one.
         if !peers.links().groups.is_empty() && self.localnode.as_ref() != Some(&localnode) {
-            cx.fence(FenceOp::SetLocalnode(
-                localnode.0.clone(),
-                localnode.1.iter().copied().collect(),
-            ));
+            let (addresses, directors) = &localnode;
+            let directors = directors.iter().copied().collect();
+            cx.fence(FenceOp::SetLocalnode(addresses.clone(), directors));
             self.localnode = Some(localnode);
         }
     }

@@ -20,12 +20,9 @@ pub(super) fn local_instances(config: &Config, group: &str) -> Vec<InstanceName>
 /// The definition under which this node requests the lease of `group`, or `None` if it is not a
 /// candidate.
 pub fn lease_definition(config: &Config, group: &str) -> Option<GroupDefinition> {
-    merge_definitions(
-        config
-            .instances_of(group)
-            .iter()
-            .filter_map(|name| Some(config.local_instance(name)?.definition())),
-    )
+    let names = config.instances_of(group);
+    let instances = names.iter().filter_map(|name| config.local_instance(name));
+    merge_definitions(instances.map(InstanceConfig::definition))
 }
 
 /// Combines the family and VRID of the first instance with the addresses of all.
@@ -74,6 +71,7 @@ pub fn resumable(
     {
         return None;
     }
+
     groups
         .iter()
         .flatten()
@@ -92,15 +90,16 @@ pub fn resumed_addresses<'a>(
         .grants
         .iter()
         .flat_map(|(group, _)| config.instances_of(group));
+
     let mut addresses = BTreeSet::new();
     for instance in names.filter_map(|name| config.local_instance(&name)) {
         for address in instance.definition().addresses {
             let interface = instance.interface_of(address);
-            let vmac = instance
-                .virtual_mac
-                .as_deref()
-                .filter(|_| interface == instance.interface);
-            addresses.insert((vmac.unwrap_or(interface), address));
+            let device = match instance.virtual_mac.as_deref() {
+                Some(vmac) if interface == instance.interface => vmac,
+                Some(_) | None => interface,
+            };
+            addresses.insert((device, address));
         }
     }
     addresses

@@ -62,31 +62,17 @@ impl IncomingRoutes {
         state: &State,
         session: Option<SessionId>,
     ) {
-        self.tokens.retain(|name, token| {
-            let group = instances.get(name).map(|instance| instance.group());
-            if group.is_some_and(|group| activations.contains(group)) {
-                return false;
-            }
-            // The successor becomes the holder if the previous holder's session ends.
-            let mut grants = group
-                .into_iter()
-                .flat_map(|group| [state.successor(group), state.holder(group)])
-                .flatten();
-            let is_pending = grants
-                .any(|grant| grant.token == *token && may_claim(instances, name, grant, session));
-            if !is_pending {
-                addresses.remove(name);
-            }
-            is_pending
-        });
+        self.withdraw_ended(instances, addresses, activations, state, session);
+
         if !std::mem::take(&mut self.state_changed) {
             return;
         }
-        for (group, grant) in state
-            .groups
-            .iter()
-            .filter_map(|(name, group)| Some((name, group.successor.as_ref()?)))
-        {
+
+        for (group, entry) in &state.groups {
+            let Some(grant) = &entry.successor else {
+                continue;
+            };
+
             for name in instances.names_in_group(group) {
                 if !self.tokens.contains_key(&name)
                     && !activations.contains(group)
@@ -99,6 +85,36 @@ impl IncomingRoutes {
                 }
             }
         }
+    }
+
+    fn withdraw_ended(
+        &mut self,
+        instances: &Instances,
+        addresses: &mut Addresses,
+        activations: &Activations,
+        state: &State,
+        session: Option<SessionId>,
+    ) {
+        self.tokens.retain(|name, token| {
+            let Some(group) = instances.get(name).map(|instance| instance.group()) else {
+                addresses.remove(name);
+                return false;
+            };
+            if activations.contains(group) {
+                return false;
+            }
+
+            // The successor becomes the holder if the previous holder's session ends.
+            let grants = [state.successor(group), state.holder(group)];
+            let is_pending = grants
+                .into_iter()
+                .flatten()
+                .any(|grant| grant.token == *token && may_claim(instances, name, grant, session));
+            if !is_pending {
+                addresses.remove(name);
+            }
+            is_pending
+        });
     }
 }
 

@@ -18,7 +18,7 @@ use crate::model::route::{Route, Routing};
 use crate::model::track::TrackEffect;
 use crate::vrrp::OWNER_PRIORITY;
 use crate::vrrp::address_lists::{AddressLists, are_disjoint};
-use crate::vrrp::advert::Discard;
+use crate::vrrp::advert::{Advert, Discard};
 use crate::vrrp::log_limiter::{LogLimiter, RecentSenders};
 use crate::vrrp::router::{self, ExternalMaster, Parameters, Router, State};
 use hamesh_fencing::clock::LeaseInstant;
@@ -148,12 +148,14 @@ impl Instance {
             &Link::absent(&instance_config.interface),
         );
         let parameters = router_parameters(instance_config, attachment.primary_address)?;
+
         let pending = !instance_config.track.is_empty() && !inherited.resumed;
         let services_pending = !inherited.resumed
             && config
                 .services
                 .values()
                 .any(|service| service.anycast && service.vip.as_deref() == Some(name));
+
         let mut instance = Self {
             name: name.to_owned(),
             config: instance_config.clone(),
@@ -186,12 +188,14 @@ impl Instance {
             transitions: TransitionCounts::default(),
             failover_timer: FailoverTimer::Idle,
         };
+
         if inherited.mode != StartMode::Cold {
             instance.router.skip_startup_delay();
         }
         if inherited.mode == StartMode::Takeover {
             instance.router.skip_listening(cx.now());
         }
+
         if let Some(replaced) = inherited.replaced {
             instance.tracking.path_degraded = replaced.tracking.path_degraded;
             instance.router.set_priority(instance.priority());
@@ -199,6 +203,7 @@ impl Instance {
             instance.received.discard_counts = replaced.received.discard_counts;
             instance.transitions = replaced.transitions;
         }
+
         Some(instance)
     }
 
@@ -207,19 +212,24 @@ impl Instance {
         let Some(parameters) = router_parameters(&config, self.last_source) else {
             return;
         };
+
         if config.track.is_empty() || config.priority != self.config.priority {
             self.tracking.priority = parameters.priority;
         }
         if config.track.is_empty() {
-            (self.tracking.fault, self.tracking.pending) = (false, false);
+            self.tracking.fault = false;
+            self.tracking.pending = false;
         }
+
         self.router.reconfigure(Parameters {
             priority: self.priority(),
             ..parameters
         });
         self.adverts.reconfigure(cx, &config);
         self.received.log_limiter.reset();
-        (self.definition, self.config) = (config.definition(), config);
+
+        self.definition = config.definition();
+        self.config = config;
         self.rejected
             .retain(|address, _| self.definition.addresses.contains(address));
         cx.push_router_event(&self.name, router::Event::Announce);
@@ -281,8 +291,9 @@ impl Instance {
 
     /// The addresses and routes that the host needs while the instance is MASTER.
     pub(super) fn address_set(&self) -> AddressSet {
-        let (mut placements, mut routing) =
-            (self.attachment.placements(), self.config.routing.clone());
+        let mut placements = self.attachment.placements();
+        let mut routing = self.config.routing.clone();
+
         match self.stage {
             RouteStage::Incoming => routing = Routing::default(),
             RouteStage::Serving => {}
@@ -290,15 +301,19 @@ impl Instance {
             // delivers packets.
             RouteStage::Withdrawn => {
                 placements.clear();
-                routing.routes.splice(
-                    ..0,
-                    self.definition.addresses.iter().copied().map(Route::local),
-                );
+                let local_routes = self.definition.addresses.iter().copied().map(Route::local);
+                routing.routes.splice(..0, local_routes);
             }
         }
+
+        let routing = if routing.is_empty() {
+            Vec::new()
+        } else {
+            vec![routing]
+        };
         AddressSet {
             placements,
-            routing: Vec::from_iter(Some(routing).filter(|routing| !routing.is_empty())),
+            routing,
         }
     }
 
@@ -319,15 +334,18 @@ impl Instance {
         if let Some(at) = transfer_ready_at {
             self.failover_timer.on_resigned(at);
         }
+
         self.rejected.clear();
-        (self.token, self.stage, self.received.last_member_advert) =
-            (Some(token), RouteStage::Serving, None);
+        self.token = Some(token);
+        self.stage = RouteStage::Serving;
+        self.received.last_member_advert = None;
     }
 
     /// Returns true if the attachment has changed.
     pub(super) fn update_links(&mut self, cx: &mut Context, links: &Links) -> bool {
         let attachment =
             Attachment::new(&self.config, self.is_guard(), links, &self.attachment.link);
+
         if let Some(source) = attachment.primary_address {
             self.router.set_source(source);
             self.last_source = Some(source);
@@ -335,16 +353,20 @@ impl Instance {
         if attachment.is_up() && attachment.mac_differs_from(&self.attachment) {
             cx.push_router_event(&self.name, router::Event::Announce);
         }
+
+        let changed = attachment != self.attachment;
+        self.attachment = attachment;
+
         // A director that has the addresses retries them with each refresh.
-        if attachment != self.attachment
-            && matches!(
-                self.router.state(),
-                State::Backup { .. } | State::Fault { .. }
-            )
-        {
+        let is_standby = matches!(
+            self.router.state(),
+            State::Backup { .. } | State::Fault { .. }
+        );
+        if changed && is_standby {
             self.rejected.clear();
         }
-        std::mem::replace(&mut self.attachment, attachment) != self.attachment
+
+        changed
     }
 
     /// Applies those `changes` that concern this instance's addresses.
@@ -352,10 +374,16 @@ impl Instance {
         for address in &self.definition.addresses {
             match changes.get(address) {
                 Some(Some(error)) => {
-                    tracing::error!(instance = %self.name, %error, "address rejected; serving the others");
+                    tracing::error!(
+                        instance = %self.name,
+                        %error,
+                        "address rejected; serving the others"
+                    );
                     self.rejected.insert(*address, error.clone());
                 }
-                Some(None) => drop(self.rejected.remove(address)),
+                Some(None) => {
+                    self.rejected.remove(address);
+                }
                 None => {}
             }
         }
@@ -462,19 +490,27 @@ impl Instance {
         {
             return;
         }
+
         self.update_tracking(cx, |tracking| {
-            (tracking.fault, tracking.pending) = (effect == TrackEffect::Fault, false);
+            tracking.fault = effect == TrackEffect::Fault;
+            tracking.pending = false;
             if let TrackEffect::Priority(priority) | TrackEffect::Provisional(priority) = effect {
                 tracking.priority = priority;
             }
         });
-        tracing::info!(instance = %self.name, priority = self.priority(), fault = self.tracking.fault, "tracking result applied");
+        tracing::info!(
+            instance = %self.name,
+            priority = self.priority(),
+            fault = self.tracking.fault,
+            "tracking result applied"
+        );
     }
 
     fn update_tracking(&mut self, cx: &mut Context, update: impl FnOnce(&mut Tracking)) {
         let previous = self.priority();
         update(&mut self.tracking);
         self.router.set_priority(self.priority());
+
         if self.priority() != previous && self.router.state() != State::Init {
             let kind = if self.is_master() {
                 EventKind::MasterPriority
@@ -498,17 +534,19 @@ impl Instance {
                 && (advert.device == config.interface
                     || Some(&advert.device) == config.virtual_mac.as_ref())
         });
+
         // The extra interval lets another keepalived become MASTER before this host stops serving.
         let timeout = config.interval * (u32::from(config.timing.down_timer_adverts) + 1);
         let master = own
             .min_by_key(|advert| advert.age)
             .filter(|advert| advert.age < timeout && advert.priority > 0);
-        if self.tracking.keepalived_master.replace(master.is_some()) != Some(master.is_some()) {
-            cx.push_router_event(
-                &self.name,
-                router::Event::KeepalivedMaster(master.is_some()),
-            );
+
+        let is_master = master.is_some();
+        if self.tracking.keepalived_master != Some(is_master) {
+            self.tracking.keepalived_master = Some(is_master);
+            cx.push_router_event(&self.name, router::Event::KeepalivedMaster(is_master));
         }
+
         let previous = self.tracking.priority;
         self.tracking.priority = master
             .map(|advert| advert.priority)
@@ -526,64 +564,31 @@ impl Instance {
         packet: &VrrpPacket,
         from_member: bool,
     ) -> bool {
-        let (now, source) = (cx.now(), packet.header.source);
-        let decoded = self
-            .adverts
-            .decode(cx, &self.config, packet)
-            .and_then(|advert| {
-                // Yielding to a router that has none of the VIPs would leave them without an owner.
-                let unrelated =
-                    !from_member && are_disjoint(&self.definition.addresses, &advert.addresses);
-                if unrelated {
-                    Err(Discard::DisjointAddresses)
-                } else {
-                    Ok(advert)
-                }
-            });
-        let advert = match decoded {
+        let now = cx.now();
+        let source = packet.header.source;
+        let advert = match self.decode(cx, packet, from_member) {
             Ok(advert) => advert,
             Err(reason) => {
-                *self
-                    .received
-                    .discard_counts
-                    .entry(reason.name())
-                    .or_default() += 1;
-                self.received.recent_discards.record(now, source, reason);
-                if self
-                    .received
-                    .log_limiter
-                    .allow(now, (source, reason.name()))
-                {
-                    tracing::warn!(instance = %self.name, %source, reason = reason.name(), "VRRP packet discarded");
-                }
+                self.record_discard(now, source, reason);
                 return false;
             }
         };
+
         // RFC 9568 section 7.1 only requires a mismatch to be logged.
+        let log_key = (source, "address_list");
         if !self.adverts.has_same_addresses(&advert)
-            && self
-                .received
-                .log_limiter
-                .allow(now, (source, "address_list"))
+            && self.received.log_limiter.allow(now, log_key)
         {
-            tracing::warn!(instance = %self.name, %source, received = %format_addresses(&advert.addresses), configured = %format_addresses(&self.definition.addresses),
-                "advertisement has a different address list");
+            tracing::warn!(
+                instance = %self.name,
+                %source,
+                received = %format_addresses(&advert.addresses),
+                configured = %format_addresses(&self.definition.addresses),
+                "advertisement has a different address list"
+            );
         }
-        // keepalived's source address may differ from the address published in gossip.
-        if from_member || self.is_guard() {
-            self.received.last_member_advert = Some(now);
-        }
-        // A guard also receives the advertisements of its own keepalived.
-        if Some(source) != self.last_source && advert.priority > 0 {
-            self.received.last_remote_advert = Some(now);
-        }
-        if !self.is_master() && Some(source) != self.last_source {
-            match (from_member, advert.priority) {
-                (true, 0) => self.failover_timer.on_resigned(now),
-                (true, 1..) => self.failover_timer = FailoverTimer::Advertised(now),
-                (false, _) => self.failover_timer = FailoverTimer::Idle,
-            }
-        }
+
+        self.record_advert(now, source, advert.priority, from_member);
         let learned = !from_member
             && self.config.legacy_peers.accepts(source)
             && self.adverts.learn_addresses(cx, &advert);
@@ -596,6 +601,66 @@ impl Instance {
             },
         );
         learned
+    }
+
+    fn decode(
+        &mut self,
+        cx: &Context,
+        packet: &VrrpPacket,
+        from_member: bool,
+    ) -> Result<Advert, Discard> {
+        let advert = self.adverts.decode(cx, &self.config, packet)?;
+
+        // Yielding to a router that has none of the VIPs would leave them without an owner.
+        if !from_member && are_disjoint(&self.definition.addresses, &advert.addresses) {
+            return Err(Discard::DisjointAddresses);
+        }
+
+        Ok(advert)
+    }
+
+    fn record_discard(&mut self, now: LeaseInstant, source: IpAddr, reason: Discard) {
+        let received = &mut self.received;
+        *received.discard_counts.entry(reason.name()).or_default() += 1;
+        received.recent_discards.record(now, source, reason);
+
+        if received.log_limiter.allow(now, (source, reason.name())) {
+            tracing::warn!(
+                instance = %self.name,
+                %source,
+                reason = reason.name(),
+                "VRRP packet discarded"
+            );
+        }
+    }
+
+    fn record_advert(
+        &mut self,
+        now: LeaseInstant,
+        source: IpAddr,
+        priority: u8,
+        from_member: bool,
+    ) {
+        // keepalived's source address may differ from the address published in gossip.
+        if from_member || self.is_guard() {
+            self.received.last_member_advert = Some(now);
+        }
+
+        // A guard also receives the advertisements of its own keepalived.
+        if Some(source) == self.last_source {
+            return;
+        }
+
+        if priority > 0 {
+            self.received.last_remote_advert = Some(now);
+        }
+        if !self.is_master() {
+            match (from_member, priority) {
+                (true, 0) => self.failover_timer.on_resigned(now),
+                (true, 1..) => self.failover_timer = FailoverTimer::Advertised(now),
+                (false, _) => self.failover_timer = FailoverTimer::Idle,
+            }
+        }
     }
 
     /// Runs the router and sends its packets.
@@ -615,21 +680,21 @@ impl Instance {
         } else {
             None
         };
-        let (before, was_master) = (self.router.state(), self.is_master());
+
+        let before = self.router.state();
+        let was_master = self.is_master();
         let actions = self.router.handle(cx.now(), event);
         let after = self.router.state();
         if notification_kind(before) != notification_kind(after) {
-            tracing::info!(instance = %self.name, from = %before, to = %after, "VRRP state changed");
-            match after {
-                State::Init => {}
-                State::Backup { .. } | State::Claiming => self.transitions.backup += 1,
-                State::Fault { .. } => self.transitions.fault += 1,
-                State::Master(_) => {
-                    self.transitions.master += 1;
-                    self.failover_timer.finish(cx.now(), failovers);
-                }
-            }
+            tracing::info!(
+                instance = %self.name,
+                from = %before,
+                to = %after,
+                "VRRP state changed"
+            );
+            self.count_transition(cx.now(), after, failovers);
         }
+
         let started_listening = after.awaits_member() && !before.awaits_member();
         let mut effects = RouterEffects {
             started_listening,
@@ -639,14 +704,15 @@ impl Instance {
             self.record_external_master(cx, source, was_master);
             effects.defended = was_master && self.is_master();
         }
+
         for action in actions {
             match action {
                 router::Action::RequestLease => effects.campaign = true,
                 router::Action::WithdrawRequest | router::Action::ReleaseLease => {
-                    effects.release_lease = true
+                    effects.release_lease = true;
                 }
                 router::Action::SendAdvert => {
-                    self.advertise(cx, self.attachment.primary_address, self.priority())
+                    self.advertise(cx, self.attachment.primary_address, self.priority());
                 }
                 router::Action::SendPriorityZero => self.advertise(cx, self.last_source, 0),
                 router::Action::Announce(rounds) => {
@@ -656,34 +722,54 @@ impl Instance {
                 }
             }
         }
+
         effects
     }
 
+    fn count_transition(
+        &mut self,
+        now: LeaseInstant,
+        state: State,
+        failovers: &mut FailoverDurations,
+    ) {
+        match state {
+            State::Init => {}
+            State::Backup { .. } | State::Claiming => self.transitions.backup += 1,
+            State::Fault { .. } => self.transitions.fault += 1,
+            State::Master(_) => {
+                self.transitions.master += 1;
+                self.failover_timer.finish(now, failovers);
+            }
+        }
+    }
+
     fn advertise(&mut self, cx: &mut Context, source: Option<IpAddr>, priority: u8) {
-        if let Some(source) = source.filter(|_| self.attachment.link.up) {
+        if let Some(source) = source
+            && self.attachment.link.up
+        {
             self.adverts.send(cx, &self.config, source, priority);
         }
     }
 
     fn record_external_master(&mut self, cx: &mut Context, source: IpAddr, was_master: bool) {
-        let Some(external) = self
-            .router
-            .status()
-            .external_master
-            .filter(|external| external.source == source)
-        else {
+        let Some(external) = self.router.status().external_master else {
             return;
         };
+        if external.source != source {
+            return;
+        }
+
         let now = cx.now();
         self.received.external_masters.record(now, source, external);
-        if was_master
-            && self
-                .received
-                .log_limiter
-                .allow(now, (source, "second_master"))
-        {
-            tracing::warn!(instance = %self.name, %source, "a router outside the cluster also advertises as MASTER");
+        let log_key = (source, "second_master");
+        if was_master && self.received.log_limiter.allow(now, log_key) {
+            tracing::warn!(
+                instance = %self.name,
+                %source,
+                "a router outside the cluster also advertises as MASTER"
+            );
         }
+
         // A flood causes about one notification per advertisement interval.
         let last = self.received.last_lower_priority_notification;
         let due = last.is_none_or(|last| now.since(last) >= self.config.interval * 9 / 10);
@@ -703,19 +789,16 @@ impl Instance {
 
     pub(super) fn notify_state(&mut self, cx: &mut Context) {
         if let Some(kind) = notification_kind(self.router.state())
-            && self.notified_state.replace(kind) != Some(kind)
+            && self.notified_state != Some(kind)
         {
+            self.notified_state = Some(kind);
             self.notify(cx, kind);
         }
     }
 
     pub(super) fn notify(&self, cx: &mut Context, kind: EventKind) {
-        self.notify_for(
-            cx,
-            Subject::Instance(self.name.clone()),
-            kind,
-            self.priority(),
-        );
+        let subject = Subject::Instance(self.name.clone());
+        self.notify_for(cx, subject, kind, self.priority());
     }
 
     pub(super) fn notify_for(

@@ -31,7 +31,9 @@ pub(super) enum Key {
 
 impl InstanceIndex {
     pub(super) fn insert(&mut self, instance: &Instance) {
-        let (name, config) = (instance.name(), instance.config());
+        let name = instance.name();
+        let config = instance.config();
+
         let members = self.groups.entry(instance.group().to_owned()).or_default();
         // The order matters, because the first instance determines the VRID of the group's lease.
         let predecessors: BTreeSet<_> = instance
@@ -39,25 +41,22 @@ impl InstanceIndex {
             .iter()
             .take_while(|member| *member != name)
             .collect();
-        members.insert(
-            members
-                .iter()
-                .rposition(|member| predecessors.contains(member))
-                .map_or(0, |last| last + 1),
-            name.clone(),
-        );
+        let position = members
+            .iter()
+            .rposition(|member| predecessors.contains(member))
+            .map_or(0, |last| last + 1);
+        members.insert(position, name.clone());
+
         for interface in interfaces(config) {
-            self.interfaces
-                .entry(interface.to_owned())
-                .or_default()
-                .users
-                .insert(name.clone());
+            let index = self.interfaces.entry(interface.to_owned()).or_default();
+            index.users.insert(name.clone());
         }
-        self.interfaces
-            .entry(config.interface.clone())
-            .or_default()
-            .owners
-            .extend(keys(config).map(|key| (key, name.clone())));
+
+        let primary = self.interfaces.entry(config.interface.clone()).or_default();
+        for key in keys(config) {
+            primary.owners.insert(key, name.clone());
+        }
+
         if config.serves_without_quorum {
             self.served_without_quorum
                 .insert(instance.group().to_owned());
@@ -65,25 +64,32 @@ impl InstanceIndex {
     }
 
     pub(super) fn remove(&mut self, instance: &Instance) {
-        let (name, config) = (instance.name(), instance.config());
-        if let Some((group, mut members)) = self.groups.remove_entry(instance.group()) {
+        let name = instance.name();
+        let config = instance.config();
+
+        if let Some(members) = self.groups.get_mut(instance.group()) {
             members.retain(|member| member != name);
-            self.groups
-                .extend((!members.is_empty()).then_some((group, members)));
+            if members.is_empty() {
+                self.groups.remove(instance.group());
+            }
         }
+
         for interface in interfaces(config) {
-            let Some((interface, mut index)) = self.interfaces.remove_entry(interface) else {
+            let Some(index) = self.interfaces.get_mut(interface) else {
                 continue;
             };
+
             index.users.remove(name);
             for key in keys(config) {
                 if index.owners.get(&key) == Some(name) {
                     index.owners.remove(&key);
                 }
             }
-            self.interfaces
-                .extend((!index.users.is_empty()).then_some((interface, index)));
+            if index.users.is_empty() {
+                self.interfaces.remove(interface);
+            }
         }
+
         self.served_without_quorum.remove(instance.group());
     }
 
@@ -116,10 +122,14 @@ fn interfaces(config: &InstanceConfig) -> impl Iterator<Item = &str> {
         .chain(config.required_interfaces())
 }
 
-fn keys(config: &InstanceConfig) -> impl Iterator<Item = Key> {
+fn keys(config: &InstanceConfig) -> Vec<Key> {
+    if !config.uses_vrrp() {
+        return Vec::new();
+    }
+
     let vips = config
         .addresses_on(&config.interface)
         .map(|vip| Key::Vip(vip.address));
     vips.chain([Key::Vrid(config.family, config.vrid)])
-        .filter(|_| config.uses_vrrp())
+        .collect()
 }

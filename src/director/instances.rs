@@ -69,21 +69,19 @@ impl Instances {
         mode: StartMode,
         mut saved_lists: BTreeMap<InstanceName, AddressLists>,
     ) -> Self {
-        let instances = config.instances.keys().filter_map(|name| {
-            let (resumed, address_lists) =
-                (is_resumed(config.group_of(name)), saved_lists.remove(name));
+        let mut instances = BTreeMap::new();
+        for name in config.instances.keys() {
             let inherited = Inherited {
-                resumed,
+                resumed: is_resumed(config.group_of(name)),
                 mode,
-                address_lists,
+                address_lists: saved_lists.remove(name),
                 replaced: None,
             };
-            Some((
-                name.clone(),
-                Instance::new(cx, name, &config, links, inherited)?,
-            ))
-        });
-        let instances = instances.collect();
+            if let Some(instance) = Instance::new(cx, name, &config, links, inherited) {
+                instances.insert(name.clone(), instance);
+            }
+        }
+
         let mut this = Self {
             config,
             index: InstanceIndex::default(),
@@ -99,12 +97,16 @@ impl Instances {
             failovers: FailoverDurations::default(),
             transfer_ready: None,
         };
-        this.instances
-            .values()
-            .for_each(|instance| this.index.insert(instance));
-        for group in &BTreeSet::from_iter(this.iter().map(|instance| instance.group().to_owned())) {
+
+        let mut groups = BTreeSet::new();
+        for instance in this.instances.values() {
+            this.index.insert(instance);
+            groups.insert(instance.group().to_owned());
+        }
+        for group in &groups {
             this.update_availability(cx, group, is_resumed(group));
         }
+
         this
     }
 
@@ -142,9 +144,8 @@ impl Instances {
 
     /// The minimum time between two runs of a task that visits every instance.
     pub(super) fn min_pass_interval(&self) -> Duration {
-        MIN_PASS_INTERVAL.max(
-            PASS_INTERVAL_PER_INSTANCE * u32::try_from(self.instances.len()).unwrap_or(u32::MAX),
-        )
+        let count = u32::try_from(self.instances.len()).unwrap_or(u32::MAX);
+        MIN_PASS_INTERVAL.max(PASS_INTERVAL_PER_INSTANCE * count)
     }
 
     /// Returns true if an instance's configuration, attachment or availability has changed since
@@ -161,6 +162,7 @@ impl Instances {
         for name in self.timers.take_expired(cx.now()) {
             cx.push_router_event(&name, router::Event::Tick);
         }
+
         if cx.take_expired(&mut self.save_at) {
             let lists = self
                 .iter()
@@ -183,6 +185,7 @@ impl Instances {
         let Some(instance) = name.and_then(|name| self.instances.get_mut(name)) else {
             return;
         };
+
         let member = peers
             .of_instance(instance.name())
             .any(|(_, peer)| peer.address == Some(source));
@@ -201,15 +204,21 @@ impl Instances {
         let Some(instance) = self.instances.get_mut(name) else {
             return RouterEffects::default();
         };
+
         // A resumed instance is about to be MASTER again, and an unavailable one is about to enter
         // FAULT.
-        let transient = matches!(event, router::Event::Start { resumed } if resumed || !instance.is_available());
+        let transient = matches!(
+            event,
+            router::Event::Start { resumed } if resumed || !instance.is_available()
+        );
         let effects = instance.handle(cx, event, &mut self.failovers);
         self.timers.set(name, instance.router().next_deadline());
+
         let notify = instance.has_unnotified_state() && !transient;
         if !(notify || effects.campaign || effects.release_lease || effects.defended) {
             return effects;
         }
+
         let group = instance.group().to_owned();
         if notify {
             self.notify_state(cx, name, &group);
@@ -220,18 +229,21 @@ impl Instances {
                 cx.push_router_event(other.name(), router::Event::Announce);
             }
         }
+
         if effects.release_lease {
             cx.push_holder_event(holder::Event::Resign(group));
         } else if effects.campaign {
             self.campaign(cx, &group);
         }
+
         effects
     }
 
     /// Queues an event for every router of `group`.
     pub(super) fn broadcast(&self, cx: &mut Context, group: &str, event: &router::Event) {
-        self.in_group(group)
-            .for_each(|instance| cx.push_router_event(instance.name(), event.clone()));
+        for instance in self.in_group(group) {
+            cx.push_router_event(instance.name(), event.clone());
+        }
     }
 
     /// Requests the group's lease, or updates the request, if all of its instances are candidates.
@@ -241,25 +253,30 @@ impl Instances {
                 .map(|instance| instance.router().status())
         };
         let names = self.names_in_group(group);
-        if routers().all(|router| router.candidate)
+        let may_campaign = routers().all(|router| router.candidate)
             && !names.iter().any(|name| self.retiring.contains(name))
             && !self.withheld.contains(group)
-            && names == local_instances(&self.config, group)
-            && let Some(definition) = lease_definition(&self.config, group)
-            && let Some(priority) = self.in_group(group).map(Instance::candidate_priority).min()
-        {
-            let preempt = routers().any(|router| router.preempts)
-                && routers().all(|router| router.preempts || router.preempt_delay_pending);
-            cx.push_holder_event(holder::Event::Campaign(
-                group.to_owned(),
-                Candidate {
-                    definition,
-                    priority,
-                    preempt,
-                },
-            ));
-            self.update_withdrawal_delay(cx, group);
+            && names == local_instances(&self.config, group);
+        if !may_campaign {
+            return;
         }
+
+        let Some(definition) = lease_definition(&self.config, group) else {
+            return;
+        };
+        let Some(priority) = self.in_group(group).map(Instance::candidate_priority).min() else {
+            return;
+        };
+        let preempt = routers().any(|router| router.preempts)
+            && routers().all(|router| router.preempts || router.preempt_delay_pending);
+        let candidate = Candidate {
+            definition,
+            priority,
+            preempt,
+        };
+
+        cx.push_holder_event(holder::Event::Campaign(group.to_owned(), candidate));
+        self.update_withdrawal_delay(cx, group);
     }
 
     /// Sets the longest time for which the holder of `group` keeps serving after its successor has
@@ -302,15 +319,23 @@ impl Instances {
         let fault = self
             .in_group(group)
             .find_map(|instance| Some((instance.name().clone(), instance.fault_reason()?)));
+
         for name in self.names_in_group(group) {
             let Some(instance) = self.instances.get_mut(&name) else {
                 continue;
             };
-            match (instance.set_available(fault.is_none()), &fault) {
+
+            let was_available = instance.set_available(fault.is_none());
+            match (was_available, &fault) {
                 (Some(true), None) | (Some(false), Some(_)) => continue,
                 (Some(false), None) => cx.push_router_event(&name, router::Event::LinkUp),
                 (Some(true), Some((origin, reason))) => {
-                    tracing::warn!(instance = %name, %reason, %origin, "instance is entering FAULT");
+                    tracing::warn!(
+                        instance = %name,
+                        %reason,
+                        %origin,
+                        "instance is entering FAULT"
+                    );
                     cx.push_router_event(&name, router::Event::LinkDown);
                 }
                 (None, _) => {
@@ -341,7 +366,9 @@ impl Instances {
             .into_iter()
             .filter_map(|name| Some(self.get(name)?.group().to_owned()))
             .collect();
-        groups.iter().for_each(|group| self.update_group(cx, group));
+        for group in &groups {
+            self.update_group(cx, group);
+        }
     }
 
     /// Applies the new state of an interface. Returns the instances whose attachment has changed.
@@ -365,7 +392,7 @@ impl Instances {
     pub(super) fn set_track_effect(&mut self, cx: &mut Context, name: &str, effect: TrackEffect) {
         self.track_effects.insert(name.to_owned(), effect);
         self.update_tracking(cx, name, |instance, cx| {
-            instance.apply_track_effect(cx, effect)
+            instance.apply_track_effect(cx, effect);
         });
     }
 
@@ -382,14 +409,17 @@ impl Instances {
         let Some(instance) = self.instances.get_mut(name) else {
             return;
         };
-        let (was_pending, group) = (instance.is_tracking_pending(), instance.group().to_owned());
+
+        let was_pending = instance.is_tracking_pending();
+        let group = instance.group().to_owned();
         update(instance, cx);
         self.update_group(cx, &group);
+
         if was_pending && !self.in_group(&group).any(Instance::is_available) {
             // The routers are already in FAULT, so no state change will trigger the notification.
-            self.names_in_group(&group)
-                .iter()
-                .for_each(|name| self.notify_state(cx, name, &group));
+            for name in self.names_in_group(&group) {
+                self.notify_state(cx, &name, &group);
+            }
         }
     }
 
@@ -407,9 +437,9 @@ impl Instances {
         name: &InstanceName,
         director_on_lan: Option<NodeId>,
     ) {
-        self.instances
-            .entry(name.clone())
-            .and_modify(|instance| instance.set_off_lan(director_on_lan));
+        if let Some(instance) = self.instances.get_mut(name) {
+            instance.set_off_lan(director_on_lan);
+        }
         self.update_groups_of(cx, [name]);
     }
 
@@ -421,9 +451,9 @@ impl Instances {
     }
 
     pub(super) fn set_yields(&mut self, cx: &mut Context, name: &InstanceName, yields: bool) {
-        self.instances
-            .entry(name.clone())
-            .and_modify(|instance| instance.set_yields(yields));
+        if let Some(instance) = self.instances.get_mut(name) {
+            instance.set_yields(yields);
+        }
         self.update_groups_of(cx, [name]);
     }
 
@@ -438,7 +468,10 @@ impl Instances {
                 changed.insert(instance.group().to_owned());
             }
         }
-        changed.iter().for_each(|group| self.campaign(cx, group));
+
+        for group in &changed {
+            self.campaign(cx, group);
+        }
     }
 
     pub(super) fn failovers(&self) -> FailoverDurations {
@@ -446,10 +479,9 @@ impl Instances {
     }
 
     pub(super) fn on_transfer_ready(&mut self, cx: &Context, token: FencingToken) {
-        self.transfer_ready = self
-            .transfer_ready
-            .filter(|(known, _)| *known == token)
-            .or(Some((token, cx.now())));
+        if self.transfer_ready.is_none_or(|(known, _)| known != token) {
+            self.transfer_ready = Some((token, cx.now()));
+        }
     }
 
     pub(super) fn begin_claim(&mut self, group: &str, token: FencingToken) {
@@ -457,19 +489,21 @@ impl Instances {
             .transfer_ready
             .filter(|(ready, _)| *ready == token)
             .map(|(_, at)| at);
+
         for name in self.names_in_group(group) {
-            self.instances
-                .entry(name)
-                .and_modify(|instance| instance.begin_claim(token, ready_at));
+            if let Some(instance) = self.instances.get_mut(&name) {
+                instance.begin_claim(token, ready_at);
+            }
         }
     }
 
     /// Returns the instance, whose [`Instance::address_set`] has changed, unless it uses VRRP.
     pub(super) fn set_route_stage(&mut self, name: &str, stage: RouteStage) -> Option<&Instance> {
-        let instance = self
-            .instances
-            .get_mut(name)
-            .filter(|instance| !instance.config().uses_vrrp())?;
+        let instance = self.instances.get_mut(name)?;
+        if instance.config().uses_vrrp() {
+            return None;
+        }
+
         instance.set_route_stage(stage);
         Some(instance)
     }
@@ -484,19 +518,20 @@ impl Instances {
         if self.notifications_muted || self.in_group(group).any(Instance::is_tracking_pending) {
             return;
         }
-        self.instances
-            .entry(name.to_owned())
-            .and_modify(|instance| instance.notify_state(cx));
-        if let Some(instance) = self
-            .instances
-            .get(name)
-            .filter(|instance| instance.config().sync_group.is_some())
+
+        if let Some(instance) = self.instances.get_mut(name) {
+            instance.notify_state(cx);
+        }
+
+        if let Some(instance) = self.instances.get(name)
+            && instance.config().sync_group.is_some()
             && let Some(kind) = instance.notified_state()
             && self
                 .in_group(group)
                 .all(|other| other.notified_state() == Some(kind))
-            && self.notified_sync_states.insert(group.to_owned(), kind) != Some(kind)
+            && self.notified_sync_states.get(group) != Some(&kind)
         {
+            self.notified_sync_states.insert(group.to_owned(), kind);
             instance.notify_for(cx, Subject::SyncGroup(group.to_owned()), kind, 0);
         }
     }
@@ -535,6 +570,7 @@ impl Instances {
         for group in groups.difference(&self.withheld) {
             cx.push_holder_event(holder::Event::Resign(group.clone()));
         }
+
         let previous = std::mem::replace(&mut self.withheld, groups);
         for group in &previous - &self.withheld {
             self.update_group(cx, &group);
@@ -562,6 +598,7 @@ impl Instances {
                 old.notify(cx, EventKind::Deleted);
             }
         }
+
         // A legacy peer of the same virtual router may still need the lists that were learned from
         // it.
         let address_lists = replaced.as_ref().and_then(|old| {
@@ -588,12 +625,15 @@ impl Instances {
         links: &Links,
         is_claimed: impl Fn(&str) -> bool,
     ) {
-        (self.changed, self.save_at) = (true, Some(cx.now()));
+        self.changed = true;
+        self.save_at = Some(cx.now());
+
         for name in names {
             self.retiring.remove(name);
             let Some(instance) = self.instances.get_mut(name) else {
                 continue;
             };
+
             instance.update_links(cx, links);
             match self.track_effects.get(name) {
                 Some(&TrackEffect::Provisional(priority)) if !is_claimed(instance.group()) => {
@@ -603,6 +643,7 @@ impl Instances {
                 None => {}
             }
         }
+
         self.update_groups_of(cx, names);
     }
 }

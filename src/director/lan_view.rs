@@ -54,14 +54,13 @@ impl<'a> LanView<'a> {
     pub fn vip_to_probe(self, turn: usize) -> Option<(IpAddr, LanPort)> {
         let index = turn.checked_rem(self.vrrp_instances().count())?;
         let instance = self.vrrp_instances().nth(index)?;
+
         let config = instance.config();
-        let mut vips = config
+        let vip = config
             .addresses_on(&config.interface)
-            .map(|vip| vip.address);
-        Some((
-            vips.find(|vip| Family::of(*vip) == config.family)?,
-            port_of(instance)?,
-        ))
+            .map(|vip| vip.address)
+            .find(|vip| Family::of(*vip) == config.family)?;
+        Some((vip, port_of(instance)?))
     }
 
     /// Whether `packet` maps a VIP to the peer. While the peer's MAC address is unknown, any host
@@ -70,6 +69,7 @@ impl<'a> LanView<'a> {
         let Some(instance) = self.instances.with_vip(&packet.interface, packet.address) else {
             return false;
         };
+
         let is_known = self
             .peers
             .others(instance)
@@ -98,6 +98,7 @@ impl<'a> LanView<'a> {
                 instance.last_remote_advert()
             }
         };
+
         self.vrrp_instances()
             .filter_map(advertised_at)
             .reduce(LeaseInstant::later)

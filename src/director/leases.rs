@@ -61,14 +61,21 @@ impl Iterator for ActionSequence {
     fn next(&mut self) -> Option<holder::Action> {
         use holder::Action::*;
         let failed = self.record_failed || self.gate_failed;
-        std::iter::from_fn(|| self.actions.pop_front()).find(|action| match action {
-            Arm(_) | Claim(..) | Amend(..) | SendTransferReady(..) | Propose(_) | Relay(..) => {
-                !failed
+
+        while let Some(action) = self.actions.pop_front() {
+            let is_allowed = match action {
+                Arm(_) | Claim(..) | Amend(..) | SendTransferReady(..) | Propose(_) | Relay(..) => {
+                    !failed
+                }
+                CloseGate | Withdraw(_) | Unclaim(..) | WriteRecord(_) | SendRenew(..)
+                | Stopped => true,
+            };
+            if is_allowed {
+                return Some(action);
             }
-            CloseGate | Withdraw(_) | Unclaim(..) | WriteRecord(_) | SendRenew(..) | Stopped => {
-                true
-            }
-        })
+        }
+
+        None
     }
 }
 
@@ -83,12 +90,11 @@ pub(super) struct Leases {
 
 impl Leases {
     pub(super) fn new(cx: &Context, holder: Holder) -> Self {
-        let (sequence, resigned) = Default::default();
         Self {
             tick_at: holder.next_deadline(cx.now()),
             holder,
-            sequence,
-            resigned,
+            sequence: ActionSequence::default(),
+            resigned: Vec::new(),
             query_at: None,
         }
     }
@@ -115,11 +121,13 @@ impl Leases {
         if events.is_empty() {
             return;
         }
+
         for event in &events {
             if let holder::Event::Resign(group) = event {
                 self.resigned.push(group.clone());
             }
         }
+
         self.sequence = ActionSequence::new(self.holder.handle_all(cx.now(), events));
         self.tick_at = self.holder.next_deadline(cx.now());
     }
@@ -176,13 +184,12 @@ impl Leases {
         if !cx.take_expired(&mut self.query_at) {
             return;
         }
+
         let waiting = instances
             .iter()
             .filter(|instance| instance.router().state().awaits_member());
-        for (voters, query) in self
-            .holder
-            .holder_queries(waiting.map(|instance| instance.group()))
-        {
+        let groups = waiting.map(|instance| instance.group());
+        for (voters, query) in self.holder.holder_queries(groups) {
             self.query_at = Some(cx.now() + HOLDER_QUERY_INTERVAL);
             cx.emit(Action::Send(voters, Message::SessionQuery(query)));
         }
@@ -196,19 +203,19 @@ impl Leases {
         peers: &PeerLinks,
         report: &SessionReport,
     ) {
-        for instance in instances
-            .iter()
-            .filter(|instance| instance.router().state().awaits_member())
-        {
-            if let Some(holder) = self.holder.confirm_holder(instance.group(), report) {
-                let source = peers
-                    .get(instance.name(), holder.node)
-                    .and_then(|peer| peer.address);
-                cx.push_router_event(
-                    instance.name(),
-                    router::Event::HolderConfirmed { holder, source },
-                );
+        for instance in instances.iter() {
+            if !instance.router().state().awaits_member() {
+                continue;
             }
+            let Some(holder) = self.holder.confirm_holder(instance.group(), report) else {
+                continue;
+            };
+
+            let source = peers
+                .get(instance.name(), holder.node)
+                .and_then(|peer| peer.address);
+            let event = router::Event::HolderConfirmed { holder, source };
+            cx.push_router_event(instance.name(), event);
         }
     }
 }

@@ -56,14 +56,19 @@ enum Stage {
 
 impl Entry {
     fn restart(&mut self) {
-        (self.stage, self.retry_at, self.error) = (Stage::Idle, None, None);
+        self.stage = Stage::Idle;
+        self.retry_at = None;
+        self.error = None;
     }
 
     fn fail(&mut self, now: LeaseInstant, name: &str, error: &HostError) {
-        if self.error.replace(error.clone()).is_none() {
+        if self.error.is_none() {
             tracing::error!(interface = name, %error, "interface change failed; retrying");
         }
-        (self.stage, self.retry_at) = (Stage::Idle, Some(now + RETRY_INTERVAL));
+
+        self.error = Some(error.clone());
+        self.stage = Stage::Idle;
+        self.retry_at = Some(now + RETRY_INTERVAL);
     }
 }
 
@@ -72,10 +77,13 @@ impl Links {
     pub(super) fn new(cx: &mut Context, config: &Config, open: Vec<Link>) -> Self {
         let mut links = Self::default();
         links.require(cx, &[config], config.instances.values());
+
         for link in open {
             if let Some(entry) = links.entries.get_mut(&link.interface.name) {
-                (entry.link, entry.reported, entry.usable, entry.stage) =
-                    (Some(link), true, true, Stage::Open);
+                entry.link = Some(link);
+                entry.reported = true;
+                entry.usable = true;
+                entry.stage = Stage::Open;
             }
         }
         links
@@ -83,11 +91,12 @@ impl Links {
 
     /// The interface, if it exists, is attached to the gate and has sockets.
     pub(super) fn usable(&self, name: &str) -> Option<&Link> {
-        self.entries
-            .get(name)
-            .filter(|entry| entry.usable)?
-            .link
-            .as_ref()
+        let entry = self.entries.get(name)?;
+        if entry.usable {
+            entry.link.as_ref()
+        } else {
+            None
+        }
     }
 
     /// Sets the required interfaces: those that `configs` expect to exist, and the virtual MAC
@@ -125,6 +134,7 @@ impl Links {
                 .flat_map(|config| config.link_delays())
                 .collect(),
         };
+
         self.set_specs(cx, specs);
         if watched != self.watched || self.entries.values().any(|entry| !entry.reported) {
             self.watched = watched.clone();
@@ -141,11 +151,13 @@ impl Links {
         self.entries.retain(|name, entry| {
             if !specs.contains_key(name) && !entry.obsolete {
                 cx.emit(Action::CloseSockets(name.clone()));
-                (entry.obsolete, entry.usable) = (true, false);
+                entry.obsolete = true;
+                entry.usable = false;
                 entry.restart();
             }
             !entry.obsolete || entry.spec.vmac.is_some()
         });
+
         for (name, spec) in specs {
             let entry = self.entries.entry(name).or_default();
             if entry.obsolete || entry.spec.vmac != spec.vmac {
@@ -158,6 +170,7 @@ impl Links {
                 entry.restart();
             }
         }
+
         self.next_poll = Some(cx.now());
     }
 
@@ -166,24 +179,24 @@ impl Links {
         let Some(entry) = self.entries.get_mut(name).filter(|entry| !entry.obsolete) else {
             return;
         };
+
         let index = |link: &Option<Link>| link.as_ref().map(|link| link.interface.index);
         let removed = entry.link.is_some() && index(&entry.link) != index(&link);
         if removed || entry.stage != Stage::Open {
             self.next_poll = Some(cx.now());
         }
-        (entry.link, entry.reported) = (link, true);
+        entry.link = link;
+        entry.reported = true;
+
         if !removed {
             return;
         }
+
         self.gate_stale |= entry.usable;
-        for (other, entry) in self.entries.iter_mut().filter(|(_, entry)| !entry.obsolete) {
-            if other == name
-                || entry
-                    .spec
-                    .vmac
-                    .as_ref()
-                    .is_some_and(|(parent, _)| parent == name)
-            {
+        for (other, entry) in &mut self.entries {
+            let vmac = entry.spec.vmac.as_ref();
+            let is_child = vmac.is_some_and(|(parent, _)| parent == name);
+            if !entry.obsolete && (other == name || is_child) {
                 cx.emit(Action::CloseSockets(other.clone()));
                 entry.usable = false;
                 entry.restart();
@@ -200,22 +213,28 @@ impl Links {
         if !cx.take_expired(&mut self.next_poll) {
             return;
         }
+
         let waiting = self
             .entries
             .iter()
             .filter(|(_, entry)| matches!(entry.stage, Stage::Idle | Stage::Created));
-        let parent_of =
-            |entry: &Entry| Some(self.usable(&entry.spec.vmac.as_ref()?.0)?.interface.clone());
+        let parent_of = |entry: &Entry| {
+            let (parent, _) = entry.spec.vmac.as_ref()?;
+            Some(self.usable(parent)?.interface.clone())
+        };
         let waiting: Vec<_> = waiting
             .map(|(name, entry)| (name.clone(), parent_of(entry)))
             .collect();
+
         for (name, parent) in waiting {
             let Some(entry) = self.entries.get_mut(&name) else {
                 continue;
             };
+
             cx.take_expired(&mut entry.retry_at);
             if entry.stage == Stage::Created && entry.link.is_some() {
-                (entry.stage, entry.retry_at) = (Stage::AttachingGate, None);
+                entry.stage = Stage::AttachingGate;
+                entry.retry_at = None;
             } else if entry.retry_at.is_none() {
                 entry.stage = match (&entry.spec.vmac, parent) {
                     _ if entry.obsolete => Stage::Deleting(cx.start(Operation::DeleteVmac(name))),
@@ -227,31 +246,28 @@ impl Links {
                 };
             }
         }
-        if std::mem::take(&mut self.gate_stale)
-            || self
-                .entries
-                .values()
-                .any(|entry| entry.stage == Stage::AttachingGate)
-        {
+
+        let is_attaching = |entry: &Entry| entry.stage == Stage::AttachingGate;
+        if self.gate_stale || self.entries.values().any(is_attaching) {
+            self.gate_stale = false;
             cx.fence(FenceOp::RefreshInterfaces);
         }
+
         self.next_poll = earliest(self.entries.values().map(|entry| entry.retry_at));
     }
 
     pub(super) fn on_gate_refreshed(&mut self, cx: &mut Context, result: &Result<(), HostError>) {
-        for (name, entry) in self
-            .entries
-            .iter_mut()
-            .filter(|(_, entry)| entry.stage == Stage::AttachingGate)
-        {
+        for (name, entry) in &mut self.entries {
+            if entry.stage != Stage::AttachingGate {
+                continue;
+            }
+
             if let Err(error) = result {
                 entry.fail(cx.now(), name, error);
                 self.next_poll = Some(cx.now());
             } else if let Some(link) = &entry.link {
-                entry.stage = Stage::Opening(cx.start(Operation::OpenLink(
-                    link.interface.clone(),
-                    entry.spec.clone(),
-                )));
+                let open = Operation::OpenLink(link.interface.clone(), entry.spec.clone());
+                entry.stage = Stage::Opening(cx.start(open));
             }
         }
     }
@@ -270,16 +286,20 @@ impl Links {
             .find(|(_, entry)| stages.contains(&entry.stage))?;
         let name = name.clone();
         self.next_poll = Some(cx.now());
+
         if let Err(error) = result {
             entry.fail(cx.now(), &name, error);
         } else if entry.stage == Stage::Creating(id) {
             // The device may be deleted again before the link monitor sees it.
-            (entry.stage, entry.retry_at) = (Stage::Created, Some(cx.now() + RETRY_INTERVAL));
+            entry.stage = Stage::Created;
+            entry.retry_at = Some(cx.now() + RETRY_INTERVAL);
         } else if entry.stage == Stage::Deleting(id) {
             self.entries.remove(&name);
         } else {
             tracing::info!(interface = name, "sockets opened");
-            (entry.stage, entry.usable, entry.error) = (Stage::Open, true, None);
+            entry.stage = Stage::Open;
+            entry.usable = true;
+            entry.error = None;
             return Some(name);
         }
         None
@@ -306,9 +326,10 @@ impl Links {
 }
 
 fn outcome<'a>(mut unfinished: impl Iterator<Item = &'a Entry>) -> Option<Result<(), HostError>> {
-    unfinished
-        .next()
-        .map_or(Some(Ok(())), |entry| entry.error.clone().map(Err))
+    match unfinished.next() {
+        Some(entry) => entry.error.clone().map(Err),
+        None => Some(Ok(())),
+    }
 }
 
 /// The interfaces that `config` needs, by name.
@@ -328,29 +349,31 @@ fn specs_of<'a>(
         if instance.priority.is_none() || !instance.uses_vrrp() {
             continue;
         }
+
         // In guard mode keepalived creates the devices.
-        for device in instance.macvlans().into_iter().filter(|_| !guard_mode) {
-            specs.entry(device.name).or_default().vmac =
-                Some((device.parent.to_owned(), device.mac));
+        if !guard_mode {
+            for device in instance.macvlans() {
+                let spec = specs.entry(device.name).or_default();
+                spec.vmac = Some((device.parent.to_owned(), device.mac));
+            }
         }
+
         let families_on = |name| {
             instance
                 .addresses_on(name)
                 .map(|vip| Family::of(vip.address))
         };
         for name in instance.secondary_interfaces() {
-            specs
-                .entry(name)
-                .or_default()
-                .families
-                .extend(families_on(name));
+            let spec = specs.entry(name).or_default();
+            spec.families.extend(families_on(name));
         }
-        for name in instance
-            .virtual_mac
-            .iter()
-            .filter(|_| !guard_mode)
-            .chain([&instance.interface])
-        {
+
+        let vmac = if guard_mode {
+            None
+        } else {
+            instance.virtual_mac.as_ref()
+        };
+        for name in vmac.into_iter().chain([&instance.interface]) {
             let spec = specs.entry(name).or_default();
             spec.families
                 .extend(families_on(&instance.interface).chain([instance.family]));
@@ -359,6 +382,7 @@ fn specs_of<'a>(
             spec.localnode |= instance.localnode && *name == instance.interface;
         }
     }
+
     specs
         .into_iter()
         .map(|(name, spec)| (name.to_owned(), spec))

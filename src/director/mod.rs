@@ -172,6 +172,7 @@ impl Director {
         } = setup;
         let mut cx = Context::default();
         cx.set_time(now, unix_time);
+
         let grants: BTreeMap<_, _> = resumed
             .iter()
             .flat_map(|record| record.grants.clone())
@@ -181,6 +182,7 @@ impl Director {
             Some(record) => Holder::resume(now, identity, timing, config.lease.damping, record),
             None => Holder::new(identity, timing, config.lease.damping),
         };
+
         let links = Links::new(&mut cx, &config, setup.links);
         let is_resumed = |group: &str| grants.contains_key(group);
         let instances = Instances::start(
@@ -191,6 +193,7 @@ impl Director {
             setup.mode,
             setup.address_lists,
         );
+
         let mut addresses = Addresses::new(timing.ttl, setup.persistent_gate);
         let mut activations = Activations::default();
         for (group, token) in &grants {
@@ -202,6 +205,7 @@ impl Director {
                 &setup.open_definitions,
             );
         }
+
         Self {
             node: identity.node,
             cluster: Arc::default(),
@@ -253,6 +257,7 @@ impl Director {
         result: Result<(), HostError>,
     ) {
         self.cx.set_time(now, unix_time);
+
         let Self {
             cx,
             instances,
@@ -261,19 +266,22 @@ impl Director {
             addresses,
             ..
         } = self;
+
         match op {
             FenceOp::WriteRecord(_) => leases.on_record_written(cx, result),
             FenceOp::Arm(deadline) => {
-                activations.on_armed(cx, instances, addresses, deadline, result)
+                activations.on_armed(cx, instances, addresses, deadline, result);
             }
             FenceOp::Open(holds) => {
-                holds
-                    .into_iter()
-                    .for_each(|hold| activations.on_opened(cx, instances, hold, &result));
+                for hold in holds {
+                    activations.on_opened(cx, instances, hold, &result);
+                }
             }
-            FenceOp::Close(holds) => holds
-                .into_iter()
-                .for_each(|hold| self.on_closed(hold, &result)),
+            FenceOp::Close(holds) => {
+                for hold in holds {
+                    self.on_closed(hold, &result);
+                }
+            }
             FenceOp::CloseAll => leases.on_gate_closed(cx, result),
             FenceOp::Amend { after, .. } => {
                 if result.is_err() {
@@ -288,7 +296,7 @@ impl Director {
             }
             FenceOp::RefreshInterfaces => self.links.on_gate_refreshed(cx, &result),
             FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode(..) => {
-                self.gate_options.on_written(cx, result)
+                self.gate_options.on_written(cx, result);
             }
         }
     }
@@ -304,13 +312,13 @@ impl Director {
         } = self;
         match activations.on_closed(cx, instances, addresses, &hold, result) {
             outcome if bypasses_gate(&hold) => {
-                self.anycast_fallback.on_released(cx, &hold.group, outcome)
+                self.anycast_fallback.on_released(cx, &hold.group, outcome);
             }
             ReleaseOutcome::Released => {
-                cx.push_holder_event(holder::Event::Unclaimed(hold.group, hold.token))
+                cx.push_holder_event(holder::Event::Unclaimed(hold.group, hold.token));
             }
             ReleaseOutcome::ClaimFailed => {
-                cx.push_holder_event(holder::Event::ClaimFailed(hold.group, hold.token))
+                cx.push_holder_event(holder::Event::ClaimFailed(hold.group, hold.token));
             }
             ReleaseOutcome::CloseFailed => leases.on_close_failed(cx),
         }
@@ -318,6 +326,10 @@ impl Director {
 
     /// When to send [`Event::Tick`]. Valid after [`Self::poll_action`] has returned `None`.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
+        if self.shutdown == Some(Shutdown::Finished) {
+            return None;
+        }
+
         let timers = [
             self.leases.holder_deadline(),
             self.leases.query_deadline(),
@@ -333,7 +345,7 @@ impl Director {
             .into_iter()
             .chain(self.instances.next_deadlines())
             .chain(self.conflicts.next_deadlines());
-        earliest(timers).filter(|_| self.shutdown != Some(Shutdown::Finished))
+        earliest(timers)
     }
 
     /// When the lease next needs attention. A caller that limits its CPU use must still poll by
@@ -370,8 +382,10 @@ impl Director {
         let lease_valid = lease
             .remaining
             .is_some_and(|remaining| !remaining.is_zero());
+
         let instances = self.instances.iter().map(|instance| {
-            let (name, open) = (instance.name(), self.activations.is_open(instance.group()));
+            let name = instance.name();
+            let open = self.activations.is_open(instance.group());
             let status = InstanceStatus {
                 gate_open: open && (lease_valid || instance.config().serves_without_quorum),
                 conflict: self.conflicts.last_conflict(name),
@@ -380,6 +394,7 @@ impl Director {
             };
             (name.clone(), status)
         });
+
         let mut warnings = self.activations.warnings(now, &self.instances);
         warnings.extend(
             self.reconfiguration
@@ -390,6 +405,7 @@ impl Director {
                 .iter()
                 .filter_map(|instance| instance.rejection_warning()),
         );
+
         DirectorStatus {
             session: lease.sid,
             lease_remaining: lease.remaining,
@@ -413,6 +429,7 @@ impl Director {
                     self.dispatch(event);
                     return Phase::Inputs;
                 }
+
                 self.leases.run_batch(&mut self.cx);
                 Phase::Holder
             }
@@ -421,15 +438,8 @@ impl Director {
                     self.perform(action);
                     return Phase::Holder;
                 }
-                let resigned = self.leases.take_resigned();
-                for group in if self.shutdown.is_some() {
-                    self.activations.groups()
-                } else {
-                    resigned
-                } {
-                    self.activations
-                        .cancel_claim(&mut self.cx, &self.instances, &group);
-                }
+
+                self.cancel_claims();
                 Phase::OpenGate
             }
             Phase::OpenGate => {
@@ -450,12 +460,13 @@ impl Director {
             Phase::Maintenance => {
                 // Each task can create work for the others, so they repeat until none has an
                 // action.
-                for task in [
+                let tasks = [
                     Self::poll_host,
                     Self::poll_reload,
                     Self::poll_anycast,
                     Self::poll_lan,
-                ] {
+                ];
+                for task in tasks {
                     task(self);
                     if self.cx.has_actions() {
                         return Phase::Maintenance;
@@ -466,50 +477,36 @@ impl Director {
         }
     }
 
+    /// Cancels the unfinished claims of the groups that have resigned, or of all groups at a stop.
+    fn cancel_claims(&mut self) {
+        let resigned = self.leases.take_resigned();
+        let groups = if self.shutdown.is_some() {
+            self.activations.groups()
+        } else {
+            resigned
+        };
+
+        for group in groups {
+            self.activations
+                .cancel_claim(&mut self.cx, &self.instances, &group);
+        }
+    }
+
     fn dispatch(&mut self, event: Event) {
         let Self {
             cx,
             instances,
-            activations,
-            addresses,
             peers,
             ..
         } = self;
         match event {
             Event::Tick => {}
-            Event::Completed(id, result) => {
-                activations.on_completed(cx, instances, addresses, id, &result);
-                addresses.on_completed(cx, id, &result);
-                self.replays.on_completed(cx, id);
-                self.reconfiguration.on_completed(cx, id, &result);
-                if let Some(shutdown) = &mut self.shutdown {
-                    shutdown.on_completed(id);
-                }
-                if let Some(interface) = self.links.on_completed(cx, id, &result) {
-                    self.on_link_changed(interface);
-                }
-            }
+            Event::Completed(id, result) => self.on_completed(id, &result),
             Event::Rejections(changes) => instances.record_rejections(&changes),
             Event::Applied(index, state, membership) => {
-                if !self.cluster.members.keys().eq(state.members.keys()) {
-                    peers.forget_removed_nodes(&state);
-                    self.gate_options.invalidate(cx);
-                }
-                peers.invalidate();
-                self.incoming_routes.invalidate();
-                self.leases.schedule_holder_query(cx);
-                self.outdated
-                    .update(cx, instances, self.leases.holder(), &state);
-                replay_to_new_directors(
-                    cx,
-                    instances,
-                    activations,
-                    self.node,
-                    &self.cluster,
-                    &state,
-                );
-                self.cluster = state.clone();
-                cx.push_holder_event(holder::Event::Applied(index, state, membership));
+                self.on_applied(&state);
+                self.cx
+                    .push_holder_event(holder::Event::Applied(index, state, membership));
             }
             Event::Message(from, message) => self.on_message(from, message),
             Event::Peers(links) => {
@@ -546,6 +543,50 @@ impl Director {
         }
     }
 
+    fn on_completed(&mut self, id: OperationId, result: &Result<(), HostError>) {
+        let Self {
+            cx,
+            instances,
+            activations,
+            addresses,
+            ..
+        } = self;
+        activations.on_completed(cx, instances, addresses, id, result);
+        addresses.on_completed(cx, id, result);
+        self.replays.on_completed(cx, id);
+        self.reconfiguration.on_completed(cx, id, result);
+        if let Some(shutdown) = &mut self.shutdown {
+            shutdown.on_completed(id);
+        }
+
+        if let Some(interface) = self.links.on_completed(cx, id, result) {
+            self.on_link_changed(interface);
+        }
+    }
+
+    fn on_applied(&mut self, state: &Arc<State>) {
+        let Self {
+            cx,
+            instances,
+            activations,
+            peers,
+            ..
+        } = self;
+        if !self.cluster.members.keys().eq(state.members.keys()) {
+            peers.forget_removed_nodes(state);
+            self.gate_options.invalidate(cx);
+        }
+
+        peers.invalidate();
+        self.incoming_routes.invalidate();
+        self.leases.schedule_holder_query(cx);
+        self.outdated
+            .update(cx, instances, self.leases.holder(), state);
+
+        replay_to_new_directors(cx, instances, activations, self.node, &self.cluster, state);
+        self.cluster = state.clone();
+    }
+
     fn on_message(&mut self, from: NodeId, message: Message) {
         let Self { cx, instances, .. } = self;
         match message {
@@ -556,7 +597,7 @@ impl Director {
             }
             Message::SessionReport(report) => {
                 self.leases
-                    .confirm_holders(cx, instances, self.peers.links(), &report)
+                    .confirm_holders(cx, instances, self.peers.links(), &report);
             }
             Message::Renew(_)
             | Message::SessionQuery(_)
@@ -586,16 +627,14 @@ impl Director {
         } = self;
         match action {
             holder::Action::SendRenew(voters, renew) => {
-                cx.emit(Action::Send(voters, Message::Renew(renew)))
+                cx.emit(Action::Send(voters, Message::Renew(renew)));
             }
             holder::Action::Relay(voters, proposals) => {
-                cx.emit(Action::Send(voters, Message::Relay(proposals)))
+                cx.emit(Action::Send(voters, Message::Relay(proposals)));
             }
             holder::Action::SendTransferReady(successor, token) => {
-                cx.emit(Action::Send(
-                    [successor].into(),
-                    Message::TransferReady(token),
-                ));
+                let message = Message::TransferReady(token);
+                cx.emit(Action::Send([successor].into(), message));
             }
             holder::Action::Propose(command) => cx.emit(Action::Propose(command)),
             holder::Action::WriteRecord(record) => cx.fence(FenceOp::WriteRecord(record)),
@@ -616,11 +655,8 @@ impl Director {
                 self.replays.on_withdraw(cx, instances, &group);
             }
             holder::Action::Unclaim(group, token) => {
-                let groups = Vec::from_iter(
-                    [(group, token)]
-                        .into_iter()
-                        .chain(self.leases.next_unclaims()),
-                );
+                let mut groups = vec![(group, token)];
+                groups.extend(self.leases.next_unclaims());
                 self.unclaim(groups);
             }
             holder::Action::CloseGate => {
@@ -633,11 +669,8 @@ impl Director {
                 self.standalone.set_leased(cx, false);
             }
             holder::Action::Stopped => {
-                self.shutdown = Some(Shutdown::after_handover(
-                    cx,
-                    addresses,
-                    instances.config().node.guard,
-                ));
+                let guard_mode = instances.config().node.guard;
+                self.shutdown = Some(Shutdown::after_handover(cx, addresses, guard_mode));
             }
         }
     }
@@ -650,6 +683,7 @@ impl Director {
                 released.push((group, token));
             }
         }
+
         if !released.is_empty() {
             self.activations
                 .release_all(&mut self.cx, &self.instances, &released);
@@ -661,15 +695,15 @@ impl Director {
         if matches!(event, router::Event::Granted) {
             self.conflicts.start_probing(cx);
         }
+
         let effects = instances.handle(cx, name, event);
         if effects.started_listening {
             self.leases.schedule_holder_query(cx);
         }
         if effects.release_lease
-            && let Some(group) = instances
-                .get(name)
-                .map(|instance| instance.group().to_owned())
+            && let Some(instance) = instances.get(name)
         {
+            let group = instance.group().to_owned();
             self.with_anycast(|fallback, parts| fallback.release(parts, &group));
         }
     }
@@ -682,11 +716,11 @@ impl Director {
             activations,
             ..
         } = self;
-        let session = self
-            .leases
-            .holder()
-            .live_session()
-            .filter(|_| self.shutdown.is_none());
+        let session = if self.shutdown.is_none() {
+            self.leases.holder().live_session()
+        } else {
+            None
+        };
         self.incoming_routes.poll(
             cx,
             instances,
@@ -695,6 +729,7 @@ impl Director {
             &self.cluster,
             session,
         );
+
         // Queued holder events may complete a handover, which is more urgent than removing
         // addresses.
         if !self.cx.has_holder_events() {
@@ -728,10 +763,12 @@ impl Director {
             self.gate_options.invalidate(cx);
             self.leases.schedule_holder_query(cx);
         }
+
         self.gate_options.poll(cx, instances, peers);
         self.leases.poll_holder_query(cx, instances);
         peers.poll(cx, instances, &self.cluster);
         self.conflicts.poll(cx, instances);
+
         if cx.take_expired(&mut self.poll_keepalived_at) {
             self.poll_keepalived_at = Some(cx.now() + instances.min_pass_interval());
             cx.emit(Action::PollKeepalived);
@@ -756,25 +793,14 @@ impl Director {
     }
 
     fn reconfigure(&mut self, step: impl FnOnce(&mut Reconfiguration, &mut Parts<'_>)) {
-        let Self {
-            cx,
-            instances,
-            links,
-            addresses,
-            activations,
-            ..
-        } = self;
-        let holder = self.leases.holder();
-        step(
-            &mut self.reconfiguration,
-            &mut Parts {
-                cx,
-                holder,
-                instances,
-                links,
-                addresses,
-                activations,
-            },
-        );
+        let mut parts = Parts {
+            cx: &mut self.cx,
+            holder: self.leases.holder(),
+            instances: &mut self.instances,
+            links: &mut self.links,
+            addresses: &mut self.addresses,
+            activations: &mut self.activations,
+        };
+        step(&mut self.reconfiguration, &mut parts);
     }
 }

@@ -35,6 +35,7 @@ impl OutdatedGroups {
         state: &State,
     ) {
         let Some(known) = &self.known else { return };
+
         let was_behind = self.is_behind;
         self.is_behind = state
             .revisions

@@ -65,11 +65,8 @@ impl PeerLinks {
                 if let Some(instance) = key.strip_prefix(PeerLinkState::KEY_PREFIX)
                     && let Ok(state) = serde_json::from_str(value)
                 {
-                    links
-                        .groups
-                        .entry(instance.to_owned())
-                        .or_default()
-                        .insert(node, state);
+                    let states = links.groups.entry(instance.to_owned()).or_default();
+                    states.insert(node, state);
                 }
             }
         }
@@ -87,13 +84,11 @@ impl PeerLinks {
                 } else {
                     LanReachability::Isolated
                 };
-                let group = reports
-                    .entry(state.lease.as_ref().unwrap_or(instance).clone())
-                    .or_default();
-                group
-                    .entry(*node)
-                    .and_modify(|worst| *worst = report.min(*worst))
-                    .or_insert(report);
+
+                let group = state.lease.as_ref().unwrap_or(instance);
+                let nodes = reports.entry(group.clone()).or_default();
+                let worst = nodes.entry(*node).or_insert(report);
+                *worst = report.min(*worst);
             }
         }
         reports
@@ -142,8 +137,10 @@ impl PeerLinks {
                     ..old.clone()
                 };
                 let state = current.entry(*node).or_insert_with(down);
+
                 if state.address.is_none() {
-                    (state.address, state.probe_address) = (old.address, old.probe_address);
+                    state.address = old.address;
+                    state.probe_address = old.probe_address;
                 }
                 state.mac = state.mac.or(old.mac);
             }

@@ -43,16 +43,15 @@ struct Lan {
 
 impl Peers {
     pub(super) fn new(node: NodeId, off_lan: OffLanVerdicts) -> Self {
-        let (links, lans, vips, published, next_publication) = Default::default();
         Self {
             node,
-            links,
-            lans,
-            vips,
+            links: PeerLinks::default(),
+            lans: BTreeMap::new(),
+            vips: BTreeSet::new(),
             off_lan,
-            published,
+            published: BTreeMap::new(),
             stale: true,
-            next_publication,
+            next_publication: LeaseInstant::default(),
         }
     }
 
@@ -84,23 +83,24 @@ impl Peers {
                     .get(name, node)
                     .is_some_and(|old| !old.reaches_holder())
             };
-            // Hosts near a director that has been reconnected may have outdated neighbour entries.
-            if links
+            let has_reconnected = links
                 .of_instance(name)
-                .any(|(node, new)| node != self.node && new.reaches_holder() && was_cut_off(node))
-            {
+                .any(|(node, new)| node != self.node && new.reaches_holder() && was_cut_off(node));
+
+            // Hosts near a director that has been reconnected may have outdated neighbour entries.
+            if has_reconnected {
                 cx.push_router_event(name, router::Event::Announce);
             }
         }
+
         self.links = links.with_addresses_from(&self.links);
         self.forget_removed_nodes(state);
     }
 
     pub(super) fn forget_removed_nodes(&mut self, state: &State) {
-        self.links
-            .groups
-            .values_mut()
-            .for_each(|peers| peers.retain(|node, _| !state.was_removed(*node)));
+        for peers in self.links.groups.values_mut() {
+            peers.retain(|node, _| !state.was_removed(*node));
+        }
         self.invalidate();
     }
 
@@ -111,24 +111,19 @@ impl Peers {
 
     pub(super) fn set_probe_targets(&mut self, targets: BTreeMap<LanId, ProbeTargets>) {
         for (id, targets) in targets {
-            self.lans
-                .entry(id)
-                .or_default()
-                .monitor
-                .set_targets(targets);
+            let lan = self.lans.entry(id).or_default();
+            lan.monitor.set_targets(targets);
         }
     }
 
-    pub(super) fn receive(
-        &mut self,
-        NeighbourPacket {
+    pub(super) fn receive(&mut self, packet: NeighbourPacket) {
+        let NeighbourPacket {
             interface,
             address,
             mac,
             reply_to,
             ..
-        }: NeighbourPacket,
-    ) {
+        } = packet;
         if !self.vips.contains(&address)
             && let Some(lan) = self.lans.get_mut(&(interface, Family::of(address)))
         {
@@ -158,18 +153,13 @@ impl Peers {
 
     fn send_probes(&mut self, cx: &mut Context) {
         for ((interface, _), lan) in &mut self.lans {
-            if lan
-                .monitor
-                .next_deadline()
-                .is_some_and(|deadline| cx.now().reached(deadline))
-            {
-                for target in lan
-                    .monitor
-                    .poll(cx.now())
-                    .into_iter()
-                    .filter(|probe| !self.vips.contains(&probe.address))
-                {
-                    if let (Some(mac), Some(source)) = (lan.mac, lan.source) {
+            let deadline = lan.monitor.next_deadline();
+            if deadline.is_some_and(|deadline| cx.now().reached(deadline)) {
+                for target in lan.monitor.poll(cx.now()) {
+                    if !self.vips.contains(&target.address)
+                        && let Some(mac) = lan.mac
+                        && let Some(source) = lan.source
+                    {
                         cx.emit(Action::Probe {
                             interface: interface.clone(),
                             mac,
@@ -178,10 +168,12 @@ impl Peers {
                         });
                     }
                 }
-                let was_healthy =
-                    std::mem::replace(&mut lan.healthy, lan.monitor.reaches_all_peers());
+
+                let was_healthy = lan.healthy;
+                lan.healthy = lan.monitor.reaches_all_peers();
                 self.stale |= !(was_healthy && lan.healthy);
             }
+
             if lan.monitor.take_scan_request() {
                 cx.emit(Action::ScanNeighbours);
             }
@@ -192,54 +184,54 @@ impl Peers {
     fn update_monitors(&mut self, instances: &Instances, state: &State) {
         self.vips = instances.config().vips();
         let is_fixed = |address: &IpAddr| !self.vips.contains(address);
+
         let mut lans: BTreeMap<LanId, (Lan, BTreeMap<_, _>)> = BTreeMap::new();
-        for instance in instances
-            .iter()
-            .filter(|instance| instance.config().uses_vrrp())
-        {
+        for instance in instances.iter() {
+            if !instance.config().uses_vrrp() {
+                continue;
+            }
+
             let (lan, peers) = lans.entry(lan_id(instance)).or_default();
             lan.source = lan
                 .source
                 .or(instance.attachment().probe_address.filter(is_fixed));
             lan.mac = instance.attachment().link.mac;
-            for (node, peer) in self
-                .others(instance)
-                .filter(|(_, peer)| peer.address.is_some())
-            {
-                peers.insert(
-                    PeerPort {
+
+            for (node, peer) in self.others(instance) {
+                if peer.address.is_some() {
+                    let port = PeerPort {
                         node,
                         mac: peer.mac,
-                    },
-                    peer.probe_address.or(peer.address).filter(is_fixed),
-                );
+                    };
+                    peers.insert(port, peer.probe_address.or(peer.address).filter(is_fixed));
+                }
             }
             if let Some(holder) = self.remote_holder(instance, state) {
                 peers.entry(holder).or_default();
             }
         }
+
         let mut previous = std::mem::take(&mut self.lans);
         for (id, (lan, peers)) in lans {
             let mut monitor = previous.remove(&id).unwrap_or_default().monitor;
             monitor.set_peers(&peers);
-            self.lans.insert(
-                id,
-                Lan {
-                    healthy: monitor.reaches_all_peers(),
-                    monitor,
-                    ..lan
-                },
-            );
+            let lan = Lan {
+                healthy: monitor.reaches_all_peers(),
+                monitor,
+                ..lan
+            };
+            self.lans.insert(id, lan);
         }
     }
 
     fn publish(&mut self, cx: &mut Context, instances: &Instances, state: &State) {
-        for (name, _) in self
+        let removed = self
             .published
-            .extract_if(.., |name, _| instances.get(name).is_none())
-        {
+            .extract_if(.., |name, _| instances.get(name).is_none());
+        for (name, _) in removed {
             cx.emit(Action::Publish(name, None));
         }
+
         for instance in instances.iter() {
             let attachment = instance.attachment();
             let current = PeerLinkState {
@@ -256,6 +248,7 @@ impl Peers {
                 lease: instance.config().sync_group.clone(),
                 rejected: NonZeroUsize::new(instance.rejected_count()),
             };
+
             if self.published.get(instance.name()) != Some(&current) {
                 self.published
                     .insert(instance.name().clone(), current.clone());
@@ -275,6 +268,7 @@ impl Peers {
                 changes.push((instance.name().clone(), yields));
             }
         }
+
         for (name, yields) in changes {
             instances.set_yields(cx, &name, yields);
         }
@@ -299,6 +293,7 @@ impl Peers {
                 .map(NonZeroUsize::get)
                 .fold(0, usize::saturating_add)
         };
+
         let can_take_over = |node| {
             let candidate = state
                 .candidate_on(group, node)
@@ -306,26 +301,35 @@ impl Peers {
             let is_drained = state.members.get(&node).is_none_or(|member| member.drained);
             !is_drained && candidate.is_some_and(|candidate| candidate.priority > 0)
         };
+
         self.others(instance)
             .any(|(node, peer)| peer.up && can_take_over(node) && rejected_on(node) < rejected_here)
     }
 
     fn update_off_lan(&mut self, cx: &mut Context, instances: &mut Instances, state: &State) {
-        let (mut verdicts, mut changes) = (OffLanVerdicts::new(), Vec::new());
+        let mut verdicts = OffLanVerdicts::new();
+        let mut changes = Vec::new();
         for instance in instances.iter() {
             let vip = instance.definition().addresses.first().copied();
             let previous = vip
                 .and_then(|vip| self.off_lan.get(&vip).copied())
                 .filter(|node| !state.was_removed(*node));
             let verdict = self.find_director_on_vip_lan(instance, previous);
-            verdicts.extend(vip.zip(verdict));
-            changes.extend(
-                (verdict != instance.off_lan()).then(|| (instance.name().clone(), verdict)),
-            );
+
+            if let Some(vip) = vip
+                && let Some(node) = verdict
+            {
+                verdicts.insert(vip, node);
+            }
+            if verdict != instance.off_lan() {
+                changes.push((instance.name().clone(), verdict));
+            }
         }
-        changes
-            .into_iter()
-            .for_each(|(name, verdict)| instances.set_off_lan(cx, &name, verdict));
+
+        for (name, verdict) in changes {
+            instances.set_off_lan(cx, &name, verdict);
+        }
+
         if verdicts != self.off_lan {
             self.off_lan.clone_from(&verdicts);
             cx.emit(Action::SaveOffLan(verdicts));
@@ -344,13 +348,11 @@ impl Peers {
         instance: &Instance,
         previous: Option<NodeId>,
     ) -> Option<NodeId> {
-        let lan = self
-            .lans
-            .get(&lan_id(instance))
-            .filter(|_| instance.config().uses_vrrp())?;
-        if instance.is_in_vip_subnet() {
+        let lan = self.lans.get(&lan_id(instance))?;
+        if !instance.config().uses_vrrp() || instance.is_in_vip_subnet() {
             return None;
         }
+
         let has_left = |node| {
             self.links
                 .get(instance.name(), node)
@@ -358,22 +360,28 @@ impl Peers {
         };
         let mut found = previous.filter(|node| !has_left(*node));
         for (node, peer) in self.others(instance) {
-            if peer.in_vip_subnet.unwrap_or(previous == Some(node)) {
-                let same_subnet = peer
-                    .address
-                    .is_some_and(|address| instance.attachment().link.is_in_subnet(address));
-                match same_subnet
-                    .then_some(true)
-                    .or(lan.monitor.shares_link(PeerPort {
-                        node,
-                        mac: peer.mac,
-                    })) {
-                    Some(true) => return None,
-                    Some(false) => found = found.or(Some(node)),
-                    None => {}
-                }
+            if !peer.in_vip_subnet.unwrap_or(previous == Some(node)) {
+                continue;
+            }
+
+            let same_subnet = peer
+                .address
+                .is_some_and(|address| instance.attachment().link.is_in_subnet(address));
+            if same_subnet {
+                return None;
+            }
+
+            let port = PeerPort {
+                node,
+                mac: peer.mac,
+            };
+            match lan.monitor.shares_link(port) {
+                Some(true) => return None,
+                Some(false) => found = found.or(Some(node)),
+                None => {}
             }
         }
+
         found
     }
 
@@ -392,17 +400,18 @@ impl Peers {
         let Some(holder) = self.remote_holder(instance, state) else {
             return lan.monitor.own_report();
         };
-        let standbys = self
+
+        let standbys: Vec<_> = self
             .others(instance)
-            .filter(|(node, peer)| peer.up && *node != holder.node);
+            .filter(|(node, peer)| peer.up && *node != holder.node)
+            .map(|(node, peer)| PeerPort {
+                node,
+                mac: peer.mac,
+            })
+            .collect();
         lan.monitor.standby_report(StandbyView {
             holder,
-            standbys: &standbys
-                .map(|(node, peer)| PeerPort {
-                    node,
-                    mac: peer.mac,
-                })
-                .collect::<Vec<_>>(),
+            standbys: &standbys,
             advert_age: instance
                 .last_member_advert()
                 .map(|received| now.since(received)),
@@ -415,19 +424,15 @@ impl Peers {
         let node = state
             .holder_node(instance.group())
             .filter(|holder| *holder != self.node)?;
+        let peer = self.links.get(instance.name(), node);
         Some(PeerPort {
             node,
-            mac: self
-                .links
-                .get(instance.name(), node)
-                .and_then(|peer| peer.mac),
+            mac: peer.and_then(|peer| peer.mac),
         })
     }
 }
 
 fn lan_id(instance: &Instance) -> LanId {
-    (
-        instance.config().interface.clone(),
-        instance.config().family,
-    )
+    let config = instance.config();
+    (config.interface.clone(), config.family)
 }

@@ -24,6 +24,7 @@ use hamesh_raft::command::{Family, GroupDefinition, may_share_addresses};
 use hamesh_raft::state::State;
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, VecDeque};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -66,19 +67,21 @@ impl InstanceChange {
                 &config.sync_group,
             )
         }
+
         if old == new {
             return Self::Unchanged;
         }
-        let (before, after) = (old.definition().addresses, new.definition().addresses);
+
+        let before = old.definition().addresses;
+        let after = new.definition().addresses;
         let mut kept = after
             .iter()
             .filter(|address| before.binary_search(address).is_ok());
+        let has_moved = |address: &IpAddr| old.interface_of(*address) != new.interface_of(*address);
+
         if identity(old) != identity(new) {
             Self::Replace
-        } else if kept
-            .clone()
-            .any(|address| old.interface_of(*address) != new.interface_of(*address))
-        {
+        } else if kept.clone().any(has_moved) {
             Self::Readdress
         } else if before == after {
             Self::InPlace
@@ -168,28 +171,16 @@ impl Reconfiguration {
             let addresses = localnode_addresses(parts.instances.config());
             self.local_routes_update = Some(parts.cx.start(Operation::SetLocalRoutes(addresses)));
         }
-        let waiting = parts.instances.retiring().union(&self.amending);
-        let released: Vec<_> = {
-            let busy_groups = LazyCell::new(|| {
-                parts
-                    .cx
-                    .busy_routers()
-                    .filter_map(|name| Some(parts.instances.get(name)?.group()))
-                    .collect()
-            });
-            waiting
-                .filter(|name| is_released(parts, &busy_groups, name))
-                .cloned()
-                .collect()
-        };
+
+        let released = self.released_instances(parts);
         if !released.is_empty() {
             self.update_instances(parts, &released);
         }
+
         if matches!(self.stage, Stage::Draining(_)) && self.is_drained(parts) {
             self.set_stage(parts, Stage::Idle);
-            parts
-                .cx
-                .fence(FenceOp::Configure(vec![parts.instances.config().clone()]));
+            let current = parts.instances.config().clone();
+            parts.cx.fence(FenceOp::Configure(vec![current]));
         } else if !parts.cx.has_holder_events()
             && let Err(error) = self.prepare(parts)
         {
@@ -197,15 +188,31 @@ impl Reconfiguration {
         }
     }
 
+    /// The instances that wait for their new configuration and may now receive it.
+    fn released_instances(&self, parts: &Parts<'_>) -> Vec<InstanceName> {
+        let busy_groups = LazyCell::new(|| {
+            parts
+                .cx
+                .busy_routers()
+                .filter_map(|name| Some(parts.instances.get(name)?.group()))
+                .collect()
+        });
+
+        let waiting = parts.instances.retiring().union(&self.amending);
+        waiting
+            .filter(|name| is_released(parts, &busy_groups, name))
+            .cloned()
+            .collect()
+    }
+
     /// Step 1.
     fn prepare(&mut self, parts: &mut Parts<'_>) -> Result<(), ReloadError> {
         let Some(request) = self.requests.front() else {
             return Ok(());
         };
-        let (config, timed_out) = (
-            request.config.clone(),
-            parts.cx.now().reached(request.deadline),
-        );
+
+        let config = request.config.clone();
+        let timed_out = parts.cx.now().reached(request.deadline);
         match self.stage {
             Stage::Draining(_) if timed_out => return Err(ReloadError::CleanupPending),
             Stage::Draining(_) => return Ok(()),
@@ -213,14 +220,14 @@ impl Reconfiguration {
             Stage::Idle => self.set_stage(parts, Stage::Preparing(config.clone())),
             Stage::Preparing(_) => {}
         }
+
         let Some(opened) = parts.links.open_result(&config) else {
             return Ok(());
         };
         opened.map_err(ReloadError::Host)?;
-        parts.cx.fence(FenceOp::Configure(vec![
-            parts.instances.config().clone(),
-            config,
-        ]));
+
+        let current = parts.instances.config().clone();
+        parts.cx.fence(FenceOp::Configure(vec![current, config]));
         Ok(())
     }
 
@@ -228,6 +235,7 @@ impl Reconfiguration {
         if matches!(self.stage, Stage::Preparing(_)) {
             self.set_stage(parts, Stage::Idle);
         }
+
         self.requests.pop_front();
         parts.cx.emit(Action::ReloadFinished(Err(error)));
     }
@@ -241,7 +249,10 @@ impl Reconfiguration {
             (Stage::Preparing(config), Ok(())) => self.apply(parts, &config.clone()),
             (Stage::Preparing(_), Err(error)) => self.reject(parts, ReloadError::Host(error)),
             (_, Err(error)) => {
-                tracing::warn!(%error, "the gate blocks the removed addresses until the next reload")
+                tracing::warn!(
+                    %error,
+                    "the gate blocks the removed addresses until the next reload"
+                );
             }
             (_, Ok(())) => {}
         }
@@ -250,28 +261,21 @@ impl Reconfiguration {
     /// Step 2.
     fn apply(&mut self, parts: &mut Parts<'_>, config: &Arc<Config>) {
         let previous = parts.instances.set_config(config.clone());
-        for instance in parts.instances.iter() {
-            let has_services = config.uses_ipvs(instance.name());
-            // IPVS does not start until the first service is configured.
-            if has_services != previous.uses_ipvs(instance.name())
-                || (has_services && previous.services.is_empty())
-            {
-                parts
-                    .activations
-                    .update_services(parts.cx, instance, has_services);
-            }
-            if config.ipvs.sync.is_some() || previous.ipvs.sync.is_some() {
-                parts
-                    .instances
-                    .update_withdrawal_delay(parts.cx, instance.group());
-            }
-        }
+        update_services(parts, &previous, config);
         if localnode_addresses(&previous) != localnode_addresses(config) {
             self.update_local_routes_at = Some(parts.cx.now());
         }
         self.stage = Stage::Draining(previous);
 
-        let mut immediate = Vec::new();
+        self.change_instances(parts, config);
+        self.amend_open_groups(parts, config);
+
+        self.requests.pop_front();
+        parts.cx.emit(Action::ReloadFinished(Ok(())));
+    }
+
+    /// Updates, amends or retires each instance according to its [`InstanceChange`].
+    fn change_instances(&mut self, parts: &mut Parts<'_>, config: &Config) {
         let names: BTreeSet<_> = parts
             .instances
             .iter()
@@ -279,6 +283,8 @@ impl Reconfiguration {
             .chain(config.instances.keys())
             .cloned()
             .collect();
+
+        let mut immediate = Vec::new();
         for name in names {
             let group = config.group_of(&name);
             match InstanceChange::of(parts.instances, &name, config) {
@@ -302,7 +308,11 @@ impl Reconfiguration {
                 }
             }
         }
+
         self.update_instances(parts, &immediate);
+    }
+
+    fn amend_open_groups(&mut self, parts: &mut Parts<'_>, config: &Config) {
         let amended: BTreeSet<_> = self
             .amending
             .iter()
@@ -314,8 +324,6 @@ impl Reconfiguration {
                 self.amend(parts, &group, &open);
             }
         }
-        self.requests.pop_front();
-        parts.cx.emit(Action::ReloadFinished(Ok(())));
     }
 
     /// Gives the instances their full new configuration.
@@ -325,6 +333,7 @@ impl Reconfiguration {
             .iter()
             .filter_map(|name| Some(parts.instances.get(name)?.group().to_owned()))
             .collect();
+
         for name in names {
             self.amending.remove(name);
             match config.local_instance(name) {
@@ -337,13 +346,15 @@ impl Reconfiguration {
                 Some(_) | None => parts.instances.replace(parts.cx, name, parts.links),
             }
         }
+
         self.require_links(parts);
         finish_update(parts, names);
+
         // An instance that has left a sync group may have kept the remaining ones from requesting
         // the lease.
-        old_groups
-            .iter()
-            .for_each(|group| parts.instances.update_group(parts.cx, group));
+        for group in &old_groups {
+            parts.instances.update_group(parts.cx, group);
+        }
     }
 
     /// Changes an active group to those of its configured addresses that are in `allowed`. The gate
@@ -352,29 +363,29 @@ impl Reconfiguration {
         let Some(hold) = parts.activations.active_hold(parts.instances, group) else {
             return;
         };
+
         let names = parts.instances.names_in_group(group);
-        if names
-            .iter()
-            .any(|name| parts.instances.retiring().contains(name))
-        {
+        let retiring = parts.instances.retiring();
+        if names.iter().any(|name| retiring.contains(name)) {
             // The whole group is about to be released.
-            return names
-                .iter()
-                .for_each(|name| parts.instances.retire(parts.cx, name));
+            for name in &names {
+                parts.instances.retire(parts.cx, name);
+            }
+            return;
         }
+
         let configs = names
             .iter()
             .filter_map(|name| parts.instances.config().local_instance(name));
         let definitions = configs
             .map(|config| config.restricted_to(allowed).definition())
             .collect();
-        let (before, after) = (
-            hold.definitions,
-            Hold {
-                definitions,
-                ..hold
-            },
-        );
+        let before = hold.definitions;
+        let after = Hold {
+            definitions,
+            ..hold
+        };
+
         if before == after.definitions {
             self.on_amended(parts, &after, &Ok(()));
         } else {
@@ -390,11 +401,17 @@ impl Reconfiguration {
     ) {
         let names = parts.instances.names_in_group(&hold.group);
         if let Err(error) = result {
-            tracing::error!(group = %hold.group, %error, "cannot change the gate's addresses; letting the lease expire");
-            return names
-                .iter()
-                .for_each(|name| parts.instances.retire(parts.cx, name));
+            tracing::error!(
+                group = %hold.group,
+                %error,
+                "cannot change the gate's addresses; letting the lease expire"
+            );
+            for name in &names {
+                parts.instances.retire(parts.cx, name);
+            }
+            return;
         }
+
         let mut changed = Vec::new();
         for (name, open) in names.into_iter().zip(&hold.definitions) {
             let Some(running) = parts.instances.get(&name).map(Instance::config) else {
@@ -403,6 +420,7 @@ impl Reconfiguration {
             let Some(target) = parts.instances.config().local_instance(&name) else {
                 continue;
             };
+
             let mut next = target.restricted_to(open);
             if next == *target {
                 self.amending.remove(&name);
@@ -411,12 +429,18 @@ impl Reconfiguration {
                 next.routing = running.routing.clone();
                 self.amending.insert(name.clone());
             }
+
             if next != *running {
-                tracing::info!(instance = %name, addresses = %format_addresses(&open.addresses), "addresses amended");
+                tracing::info!(
+                    instance = %name,
+                    addresses = %format_addresses(&open.addresses),
+                    "addresses amended"
+                );
                 parts.instances.reconfigure(parts.cx, &name, next);
                 changed.push(name);
             }
         }
+
         if !changed.is_empty() {
             finish_update(parts, &changed);
         }
@@ -429,12 +453,12 @@ impl Reconfiguration {
         id: OperationId,
         result: &Result<(), HostError>,
     ) {
-        if self
-            .local_routes_update
-            .take_if(|update| *update == id)
-            .is_some()
-            && let Err(error) = result
-        {
+        if self.local_routes_update != Some(id) {
+            return;
+        }
+
+        self.local_routes_update = None;
+        if let Err(error) = result {
             tracing::error!(%error, "cannot update the routes for `localnode`; retrying");
             self.update_local_routes_at = Some(cx.now() + RETRY_INTERVAL);
         }
@@ -472,14 +496,13 @@ impl Reconfiguration {
         let mut warnings = Vec::new();
         let holders = LazyCell::new(|| state.held_addresses());
         for name in &self.amending {
-            for address in config
-                .local_instance(name)
-                .into_iter()
-                .flat_map(|config| config.definition().addresses)
-            {
-                if let Some(&holder) = holders
-                    .get(&address)
-                    .filter(|holder| !may_share_addresses(holder, config.group_of(name)))
+            let Some(instance) = config.local_instance(name) else {
+                continue;
+            };
+
+            for address in instance.definition().addresses {
+                if let Some(&holder) = holders.get(&address)
+                    && !may_share_addresses(holder, config.group_of(name))
                 {
                     warnings.push(DirectorWarning::AddressInUse {
                         address,
@@ -508,12 +531,32 @@ fn is_released(parts: &Parts<'_>, busy_groups: &BTreeSet<&str>, name: &str) -> b
     })
 }
 
+fn update_services(parts: &mut Parts<'_>, previous: &Config, config: &Config) {
+    for instance in parts.instances.iter() {
+        let has_services = config.uses_ipvs(instance.name());
+        // IPVS does not start until the first service is configured.
+        if has_services != previous.uses_ipvs(instance.name())
+            || (has_services && previous.services.is_empty())
+        {
+            parts
+                .activations
+                .update_services(parts.cx, instance, has_services);
+        }
+
+        if config.ipvs.sync.is_some() || previous.ipvs.sync.is_some() {
+            parts
+                .instances
+                .update_withdrawal_delay(parts.cx, instance.group());
+        }
+    }
+}
+
 fn finish_update(parts: &mut Parts<'_>, names: &[InstanceName]) {
+    let is_claimed = |group: &str| parts.holder.has_claim(group);
     parts
         .instances
-        .finish_update(parts.cx, names, parts.links, |group| {
-            parts.holder.has_claim(group)
-        });
+        .finish_update(parts.cx, names, parts.links, is_claimed);
+
     for instance in names.iter().filter_map(|name| parts.instances.get(name)) {
         parts.addresses.update(parts.cx, instance);
     }

@@ -30,6 +30,7 @@ impl Shutdown {
             cx.emit(Action::Stopped { remove_gate: false });
             return Self::Finished;
         }
+
         addresses.retry_removals();
         Self::StoppingIpvs(cx.start(Operation::ShutDownIpvs))
     }
@@ -52,6 +53,7 @@ impl Shutdown {
                 None => {}
             }
         }
+
         if *self == Self::DeletingDevices
             && let Some(result) = links.delete_result()
         {
@@ -61,8 +63,12 @@ impl Shutdown {
 
     fn finish(&mut self, cx: &mut Context, result: &Result<(), HostError>) {
         if let Err(error) = result {
-            tracing::error!(%error, "cleanup failed and the gate still blocks the VIPs; run `hamesh guard --off`");
+            tracing::error!(
+                %error,
+                "cleanup failed and the gate still blocks the VIPs; run `hamesh guard --off`"
+            );
         }
+
         cx.emit(Action::Stopped {
             remove_gate: result.is_ok(),
         });

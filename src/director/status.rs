@@ -33,19 +33,18 @@ impl DirectorStatus {
     /// Whether this director could serve an instance that no other router has advertised for two
     /// intervals.
     pub fn could_restore_vip(&self, now: LeaseInstant, config: &Config) -> bool {
-        self.instances
-            .iter()
-            .any(|(name, InstanceStatus { vrrp, .. })| {
-                let interval = config
-                    .instances
-                    .get(name)
-                    .map(|instance| instance.interval)
-                    .unwrap_or_default();
-                let is_served = vrrp
-                    .advertised_at
-                    .is_some_and(|time| now.since(time) < interval * 2);
-                matches!(vrrp.state.kind(), StateKind::Backup | StateKind::Claiming) && !is_served
-            })
+        self.instances.iter().any(|(name, status)| {
+            let vrrp = &status.vrrp;
+            let interval = config
+                .instances
+                .get(name)
+                .map(|instance| instance.interval)
+                .unwrap_or_default();
+            let is_served = vrrp
+                .advertised_at
+                .is_some_and(|time| now.since(time) < interval * 2);
+            matches!(vrrp.state.kind(), StateKind::Backup | StateKind::Claiming) && !is_served
+        })
     }
 }
 
@@ -122,8 +121,9 @@ pub enum DirectorWarning {
     ClaimFailed(GroupName, ClaimError),
     /// The kernel rejects some of an instance's addresses.
     #[error(
-        "cannot serve {count} of the addresses of vip.{instance}: {error}. It serves the others unless another director \
-         can add more. Check the interface's settings, such as disable_ipv6"
+        "cannot serve {count} of the addresses of vip.{instance}: {error}. It serves the others \
+         unless another director can add more. Check the interface's settings, such as \
+         disable_ipv6"
     )]
     AddressesRejected {
         /// The instance.
@@ -135,8 +135,8 @@ pub enum DirectorWarning {
     },
     /// A reload has moved an address between groups, and the old group still holds it.
     #[error(
-        "{address} of vip.{instance} is held as vip.{holder}. vip.{instance} cannot serve that address or fail over \
-         until it is released: reload the node that holds vip.{holder}"
+        "{address} of vip.{instance} is held as vip.{holder}. vip.{instance} cannot serve that \
+         address or fail over until it is released: reload the node that holds vip.{holder}"
     )]
     AddressInUse {
         /// The address.

@@ -239,7 +239,7 @@ impl Fixture {
                     _ if result.is_err() => {}
                     Operation::AddAddresses(set, _) => self.assigned.extend(addresses(set)),
                     Operation::RemoveAddresses(set) => {
-                        self.assigned = &self.assigned - &addresses(set).collect()
+                        self.assigned = &self.assigned - &addresses(set).collect();
                     }
                     Operation::CreateVmac { name, .. } => {
                         self.director
@@ -621,7 +621,10 @@ fn misdirected_copy_does_not_use_up_the_sequence_number() {
         }));
         (
             test.status("a").vrrp.received,
-            Vec::from_iter(test.status("a").discard_counts.into_keys()),
+            test.status("a")
+                .discard_counts
+                .into_keys()
+                .collect::<Vec<_>>(),
         )
     };
     assert_eq!(receive("eth1", 255), (0, vec![]));
@@ -655,7 +658,7 @@ fn vrid_is_scoped_to_its_interface_and_family() {
 #[test]
 fn conflict_probes_cover_all_vips_at_a_bounded_rate() {
     for (count, per_second) in [(1, 2), (5, 10), (100, 20)] {
-        let mut test = Fixture::running(&vip("a", 1, &Vec::from_iter(1..=count)));
+        let mut test = Fixture::running(&vip("a", 1, &(1..=count).collect::<Vec<_>>()));
         test.send(Event::Tick);
         let targets = test.actions.iter().filter_map(|action| {
             if let Action::Probe { target, .. } = action {
@@ -769,9 +772,9 @@ fn failover_is_timed_from_the_last_packet_of_a_member() {
     // Each event is followed by six seconds.
     let measure = |adverts: &[(u8, u8)]| {
         let durations = failovers_after(|test, advert| {
-            adverts
-                .iter()
-                .for_each(|(host, priority)| test.send(advert(*host, *priority)));
+            for (host, priority) in adverts {
+                test.send(advert(*host, *priority));
+            }
         });
         [durations.silent, durations.resigned]
             .map(|histogram| (histogram.count(), histogram.sum().as_secs()))

@@ -32,13 +32,16 @@ impl TimerQueue {
             None => self.timers.entry(name.to_owned()).or_default(),
         };
         timer.deadline = deadline;
+
         match deadline.map(LeaseInstant::to_parts) {
             Some(slot) if timer.slot.is_none_or(|current| slot < current) => {
                 timer.slot = Some(slot);
                 self.slots.entry(slot).or_default().push(name.to_owned());
             }
             Some(_) => {}
-            None => drop(self.timers.remove(name)),
+            None => {
+                self.timers.remove(name);
+            }
         }
     }
 
@@ -52,19 +55,21 @@ impl TimerQueue {
 
     pub(super) fn take_expired(&mut self, now: LeaseInstant) -> Vec<InstanceName> {
         let mut expired = Vec::new();
-        while self
-            .next_deadline()
-            .is_some_and(|deadline| now.reached(deadline))
-            && let Some((slot, names)) = self.slots.pop_first()
+        while let Some(next) = self.next_deadline()
+            && now.reached(next)
         {
+            let Some((slot, names)) = self.slots.pop_first() else {
+                break;
+            };
+
             for name in names {
-                let Some(timer) = self
-                    .timers
-                    .get_mut(&name)
-                    .filter(|timer| timer.slot == Some(slot))
-                else {
+                let Some(timer) = self.timers.get_mut(&name) else {
                     continue;
                 };
+                if timer.slot != Some(slot) {
+                    continue;
+                }
+
                 timer.slot = None;
                 match timer.deadline {
                     Some(deadline) if now.reached(deadline) => expired.push(name),

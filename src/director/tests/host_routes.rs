@@ -145,7 +145,7 @@ fn holder_sends_nothing_on_the_lan() {
 
 #[test]
 fn announced_addresses_live_for_one_lease_however_many_there_are() {
-    let addresses = Vec::from_iter((0..250).map(|host| format!("10.9.0.{host}")));
+    let addresses: Vec<_> = (0..250).map(|host| format!("10.9.0.{host}")).collect();
     let test = Fixture::running(&format!(
         "[vip.a]\nmode = 'routed'\naddresses = {addresses:?}"
     ));
@@ -191,7 +191,7 @@ fn successor_withdraws_if_it_will_not_claim() {
                 group: "a".into(),
                 token,
                 to: None,
-            })
+            });
         },
         |test, _| test.now = test.now + SECOND * 2,
         |test, _| test.director.handle_event(Event::Reload(config(""))),
@@ -246,7 +246,12 @@ fn reload_changes_the_mode_under_a_new_lease() {
             .unwrap();
         test.assert_order(&["Close", "Release", "Open"]);
         assert_eq!(
-            Vec::from_iter(test.director.holder().status(test.now).held.into_keys()),
+            test.director
+                .holder()
+                .status(test.now)
+                .held
+                .into_keys()
+                .collect::<Vec<_>>(),
             [group]
         );
         assert_eq!(test.assigned.len(), 1);
@@ -315,16 +320,16 @@ fn anycast_fallback_ends_when_a_grant_would_be_refused() {
             test.commit(&Command::Drain {
                 node: NODE,
                 drained: true,
-            })
+            });
         },
         |test| test.director.handle_event(Event::Stop),
         |test| {
             test.director
-                .handle_event(Event::Reload(config(&announced("anycast"))))
+                .handle_event(Event::Reload(config(&announced("anycast"))));
         },
         |test| {
             test.director
-                .handle_event(Event::Reload(config(&announced("routed"))))
+                .handle_event(Event::Reload(config(&announced("routed"))));
         },
         |test| test.director.handle_event(Event::Reload(config(""))),
         |test| {
