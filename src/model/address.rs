@@ -10,7 +10,8 @@ pub type Mac = [u8; 6];
 
 /// Formats addresses for a message, separated by commas.
 pub fn format_addresses(addresses: &[IpAddr]) -> String {
-    Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(",")
+    let addresses: Vec<_> = addresses.iter().map(IpAddr::to_string).collect();
+    addresses.join(",")
 }
 
 /// An address to assign to an interface.
@@ -61,11 +62,15 @@ pub struct Label([u8; 15]);
 impl Label {
     /// Returns `None` if `text` is empty, exceeds 15 bytes or contains a NUL.
     pub fn new(text: &str) -> Option<Self> {
+        if text.is_empty() || text.contains('\0') {
+            return None;
+        }
+
         let mut label = [0; 15];
         label
             .get_mut(..text.len())?
             .copy_from_slice(text.as_bytes());
-        (!text.is_empty() && !text.contains('\0')).then_some(Self(label))
+        Some(Self(label))
     }
 }
 
@@ -93,24 +98,31 @@ impl fmt::Display for AddressAttributes {
             flags,
             preferred,
         } = self;
-        peer.iter().try_for_each(|peer| write!(f, " peer {peer}"))?;
-        broadcast
-            .iter()
-            .try_for_each(|broadcast| write!(f, " brd {broadcast}"))?;
+
+        if let Some(peer) = peer {
+            write!(f, " peer {peer}")?;
+        }
+        if let Some(broadcast) = broadcast {
+            write!(f, " brd {broadcast}")?;
+        }
         if *scope > 0 {
             write!(f, " scope {scope}")?;
         }
-        label
-            .iter()
-            .try_for_each(|label| write!(f, " label {label}"))?;
-        FLAGS
-            .iter()
-            .filter(|(_, flag)| flags & flag != 0)
-            .try_for_each(|(keyword, _)| write!(f, " {keyword}"))?;
-        let lifetime = |preferred: &bool| if *preferred { "forever" } else { "0" };
-        preferred
-            .iter()
-            .try_for_each(|preferred| write!(f, " preferred_lft {}", lifetime(preferred)))
+        if let Some(label) = label {
+            write!(f, " label {label}")?;
+        }
+
+        for (keyword, flag) in FLAGS {
+            if flags & flag != 0 {
+                write!(f, " {keyword}")?;
+            }
+        }
+
+        match preferred {
+            Some(true) => f.write_str(" preferred_lft forever"),
+            Some(false) => f.write_str(" preferred_lft 0"),
+            None => Ok(()),
+        }
     }
 }
 

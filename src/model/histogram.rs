@@ -19,8 +19,8 @@ pub struct Histogram {
 impl Histogram {
     /// Adds one duration.
     pub fn record(&mut self, duration: Duration) {
-        self.counts[BOUNDS_MS.partition_point(|bound| Duration::from_millis(*bound) < duration)] +=
-            1;
+        let bucket = BOUNDS_MS.partition_point(|bound| Duration::from_millis(*bound) < duration);
+        self.counts[bucket] += 1;
         self.sum = self.sum.saturating_add(duration);
     }
 

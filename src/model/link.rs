@@ -52,12 +52,13 @@ impl Link {
     /// Whether `address` is in one of the interface's subnets. The link-local subnet, which every
     /// link has, does not count.
     pub fn is_in_subnet(&self, address: IpAddr) -> bool {
-        let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        !is_link_local
-            && self
-                .networks
-                .iter()
-                .any(|network| network.contains(&address))
+        if matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local()) {
+            return false;
+        }
+
+        self.networks
+            .iter()
+            .any(|network| network.contains(&address))
     }
 
     /// Sets `noprefixroute` on `vip` if the interface already has an address in the same IPv6

@@ -77,6 +77,7 @@ impl Routing {
             .iter()
             .filter(|rule| !rule.untracked)
             .flat_map(|rule| rule.iif.iter().chain(&rule.oif));
+
         routes.chain(rules)
     }
 
@@ -88,6 +89,7 @@ impl Routing {
             .iter()
             .filter(|route| !other.routes.contains(route));
         let rules = self.rules.iter().filter(|rule| !other.rules.contains(rule));
+
         Self {
             routes: routes.cloned().collect(),
             rules: rules.cloned().collect(),
@@ -188,16 +190,11 @@ impl Route {
     /// has the address.
     #[must_use]
     pub fn local(address: IpAddr) -> Self {
-        let (table, metric, device) = (
-            LOCAL_TABLE.into(),
-            Some(LOCAL_METRIC),
-            Some(LOOPBACK.to_owned()),
-        );
         Self {
             action: RouteAction::Local,
-            table,
-            metric,
-            device,
+            table: LOCAL_TABLE.into(),
+            metric: Some(LOCAL_METRIC),
+            device: Some(LOOPBACK.to_owned()),
             ..Self::new(address.into())
         }
     }
@@ -214,35 +211,32 @@ impl fmt::Display for Route {
         write_option(f, "metric", self.metric)?;
         write_option(f, "scope", self.scope)?;
         write_option(f, "realms", self.realms)?;
+
         for (index, value) in &self.metrics {
-            let lock = if self.locked.contains(index) {
-                "lock "
-            } else {
-                ""
-            };
-            METRICS
-                .get(*index)
-                .iter()
-                .try_for_each(|(keyword, _)| write!(f, " {keyword} {lock}{value}"))?;
+            if let Some((keyword, _)) = METRICS.get(*index) {
+                write!(f, " {keyword}")?;
+                write_flag(f, "lock", self.locked.contains(index))?;
+                write!(f, " {value}")?;
+            }
         }
-        write_option(
-            f,
-            if self.congestion_locked {
-                "congctl lock"
-            } else {
-                "congctl"
-            },
-            self.congestion.as_ref(),
-        )?;
+
+        if let Some(algorithm) = &self.congestion {
+            f.write_str(" congctl")?;
+            write_flag(f, "lock", self.congestion_locked)?;
+            write!(f, " {algorithm}")?;
+        }
+
         let preference = PREFERENCES
             .iter()
             .find(|(_, number)| Some(*number) == self.preference);
         write_option(f, "pref", preference.map(|(keyword, _)| keyword))?;
-        f.write_str(if self.onlink { " onlink" } else { "" })?;
-        f.write_str(if self.untracked { " no_track" } else { "" })?;
-        self.hops
-            .iter()
-            .try_for_each(|hop| write!(f, " nexthop{hop}"))
+        write_flag(f, "onlink", self.onlink)?;
+        write_flag(f, "no_track", self.untracked)?;
+
+        for hop in &self.hops {
+            write!(f, " nexthop{hop}")?;
+        }
+        Ok(())
     }
 }
 
@@ -251,12 +245,8 @@ impl fmt::Display for NextHop {
         write_option(f, "via", self.via)?;
         write_option(f, "dev", self.device.as_ref())?;
         write_option(f, "realms", self.realms)?;
-        write!(
-            f,
-            " weight {}{}",
-            self.weight,
-            if self.onlink { " onlink" } else { "" }
-        )
+        write!(f, " weight {}", self.weight)?;
+        write_flag(f, "onlink", self.onlink)
     }
 }
 
@@ -301,7 +291,8 @@ pub struct Rule {
     pub action: RouteAction,
     /// The table that [`RouteAction::Forward`] looks up.
     pub table: u32,
-    /// Rules are evaluated in ascending priority. The kernel's default rules use 0, 32766 and 32767.
+    /// Rules are evaluated in ascending priority. The kernel's default rules use 0, 32766 and
+    /// 32767.
     pub priority: u32,
     /// keepalived's `no_track`: the instance does not enter FAULT when `iif` or `oif` is down.
     pub untracked: bool,
@@ -320,57 +311,39 @@ impl Rule {
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all = if self.family == Family::V4 {
-            "0.0.0.0/0"
-        } else {
-            "::/0"
-        };
-        let from = self
-            .from
-            .map_or_else(|| all.to_owned(), |from| from.to_string());
-        write!(f, "{}from {from}", if self.invert { "not " } else { "" })?;
+        if self.invert {
+            f.write_str("not ")?;
+        }
+        match (self.from, self.family) {
+            (Some(from), _) => write!(f, "from {from}")?,
+            (None, Family::V4) => f.write_str("from 0.0.0.0/0")?,
+            (None, Family::V6) => f.write_str("from ::/0")?,
+        }
+
         write_option(f, "to", self.to)?;
         write_option(f, "tos", (self.tos > 0).then_some(self.tos))?;
-        write_option(
-            f,
-            "fwmark",
-            self.mark.map(|(mark, mask)| format!("{mark:#x}/{mask:#x}")),
-        )?;
+        if let Some((mark, mask)) = self.mark {
+            write!(f, " fwmark {mark:#x}/{mask:#x}")?;
+        }
         write_option(f, "iif", self.iif.as_ref())?;
         write_option(f, "oif", self.oif.as_ref())?;
         write_option(f, "ipproto", self.protocol)?;
-        write_option(
-            f,
-            "sport",
-            self.source_ports
-                .map(|(first, last)| format!("{first}-{last}")),
-        )?;
-        write_option(
-            f,
-            "dport",
-            self.destination_ports
-                .map(|(first, last)| format!("{first}-{last}")),
-        )?;
-        write_option(
-            f,
-            "uidrange",
-            self.users.map(|(first, last)| format!("{first}-{last}")),
-        )?;
+        write_range(f, "sport", self.source_ports)?;
+        write_range(f, "dport", self.destination_ports)?;
+        write_range(f, "uidrange", self.users)?;
         write_option(f, "tunnel-id", self.tunnel)?;
+
         match (self.action, self.l3mdev) {
             (RouteAction::Forward, true) => write!(f, " l3mdev")?,
             (RouteAction::Forward, false) => write!(f, " lookup {}", self.table)?,
             (action, _) => write!(f, " {action}")?,
         }
+
         write_option(f, "realms", self.realms)?;
         write_option(f, "suppress_prefixlength", self.suppress_length)?;
         write_option(f, "suppress_ifgroup", self.suppress_group)?;
-        write!(
-            f,
-            " priority {}{}",
-            self.priority,
-            if self.untracked { " no_track" } else { "" }
-        )
+        write!(f, " priority {}", self.priority)?;
+        write_flag(f, "no_track", self.untracked)
     }
 }
 
@@ -379,5 +352,26 @@ fn write_option(
     keyword: &str,
     value: Option<impl fmt::Display>,
 ) -> fmt::Result {
-    value.map_or(Ok(()), |value| write!(f, " {keyword} {value}"))
+    match value {
+        Some(value) => write!(f, " {keyword} {value}"),
+        None => Ok(()),
+    }
+}
+
+fn write_range<T: fmt::Display>(
+    f: &mut fmt::Formatter<'_>,
+    keyword: &str,
+    range: Option<(T, T)>,
+) -> fmt::Result {
+    match range {
+        Some((first, last)) => write!(f, " {keyword} {first}-{last}"),
+        None => Ok(()),
+    }
+}
+
+fn write_flag(f: &mut fmt::Formatter<'_>, keyword: &str, is_set: bool) -> fmt::Result {
+    if is_set {
+        write!(f, " {keyword}")?;
+    }
+    Ok(())
 }

@@ -14,9 +14,10 @@ pub enum SerialError {
 
 impl From<&io::Error> for SerialError {
     fn from(error: &io::Error) -> Self {
-        error
-            .raw_os_error()
-            .map_or_else(|| Self::Message(error.to_string()), Self::Errno)
+        match error.raw_os_error() {
+            Some(code) => Self::Errno(code),
+            None => Self::Message(error.to_string()),
+        }
     }
 }
 

@@ -4,7 +4,10 @@
 /// result is empty.
 pub fn list_first(shown: usize, items: impl IntoIterator<Item: ToString>) -> String {
     let mut items = items.into_iter();
-    let listed = Vec::from_iter(items.by_ref().take(shown).map(|item| item.to_string())).join(", ");
+    let first = items.by_ref().take(shown);
+    let first: Vec<_> = first.map(|item| item.to_string()).collect();
+    let listed = first.join(", ");
+
     match items.count() {
         0 => listed,
         others => format!("{listed} and {others} more"),

@@ -44,19 +44,20 @@ impl Change {
                 apply_settings(table.entry(*key).or_insert_with(new), settings);
             }
             Self::SetService(key, settings) => {
-                table
-                    .entry(*key)
-                    .and_modify(|service| apply_settings(service, settings));
+                if let Some(service) = table.get_mut(key) {
+                    apply_settings(service, settings);
+                }
             }
-            Self::RemoveService(key) => drop(table.remove(key)),
+            Self::RemoveService(key) => {
+                table.remove(key);
+            }
             Self::AddServer(key, endpoint, server) | Self::SetServer(key, endpoint, server) => {
                 let Some(service) = table.get_mut(key) else {
                     return;
                 };
-                match (
-                    service.servers_mut().insert(*endpoint, *server),
-                    &mut service.layout,
-                ) {
+
+                let previous = service.servers_mut().insert(*endpoint, *server);
+                match (previous, &mut service.layout) {
                     (None, Some(layout)) => layout.add(*endpoint, server.weight),
                     (Some(_), Some(layout)) => layout.set_weight(*endpoint, server.weight),
                     (_, None) => {}
@@ -66,6 +67,7 @@ impl Change {
                 let Some(service) = table.get_mut(key) else {
                     return;
                 };
+
                 service.servers_mut().remove(endpoint);
                 if let Some(layout) = &mut service.layout {
                     layout.remove(*endpoint);
@@ -78,8 +80,11 @@ impl Change {
 /// After a change to `mh`, the layout omits the existing servers, because their order is unknown.
 fn apply_settings(service: &mut Service, settings: &Settings) {
     service.settings.clone_from(settings);
-    service.layout =
-        (settings.scheduler == MAGLEV).then(|| service.layout.take().unwrap_or_default());
+    if settings.scheduler == MAGLEV {
+        service.layout.get_or_insert_default();
+    } else {
+        service.layout = None;
+    }
 }
 
 /// Returns the fewest changes that turn `current` into `desired`.
@@ -94,51 +99,61 @@ fn apply_settings(service: &mut Service, settings: &Settings) {
 pub fn diff(current: &Table, desired: &Table) -> Vec<Change> {
     let obsolete = current.keys().filter(|key| !desired.contains_key(key));
     let mut changes: Vec<Change> = obsolete.map(|key| Change::RemoveService(*key)).collect();
-    for (
-        &key,
-        service @ Service {
-            settings,
-            servers,
-            layout,
-            ..
-        },
-    ) in desired
-    {
+
+    for (&key, service) in desired {
         let old = current.get(&key);
         // The comparison does not visit servers that are shared.
-        if old == Some(service) {
-            continue;
+        if old != Some(service) {
+            diff_service(key, old, service, &mut changes);
         }
-        match old {
-            None => changes.push(Change::AddService(key, settings.clone())),
-            Some(old) if old.settings != *settings => {
-                changes.push(Change::SetService(key, settings.clone()))
-            }
-            Some(_) => {}
-        }
-        let no_servers = BTreeMap::new();
-        let existing = old.map_or(&no_servers, |old| &*old.servers);
-        if let Some(layout) = layout {
-            changes.extend(arrange_servers(key, old, servers, layout));
-        } else {
-            let new = servers
-                .iter()
-                .filter(|(endpoint, _)| !existing.contains_key(endpoint));
-            changes
-                .extend(new.map(|(endpoint, server)| Change::AddServer(key, *endpoint, *server)));
-            let changed = servers
-                .iter()
-                .filter(|(endpoint, new)| existing.get(endpoint).is_some_and(|old| old != *new));
-            changes.extend(
-                changed.map(|(endpoint, server)| Change::SetServer(key, *endpoint, *server)),
-            );
-        }
-        let removed = existing
-            .keys()
-            .filter(|endpoint| !servers.contains_key(endpoint));
-        changes.extend(removed.map(|endpoint| Change::RemoveServer(key, *endpoint)));
     }
+
     changes
+}
+
+/// Appends the changes that turn `current` into `desired`.
+fn diff_service(
+    key: ServiceKey,
+    current: Option<&Service>,
+    desired: &Service,
+    changes: &mut Vec<Change>,
+) {
+    let Service {
+        settings,
+        servers,
+        layout,
+        ..
+    } = desired;
+    match current {
+        None => changes.push(Change::AddService(key, settings.clone())),
+        Some(current) if current.settings != *settings => {
+            changes.push(Change::SetService(key, settings.clone()));
+        }
+        Some(_) => {}
+    }
+
+    let no_servers = BTreeMap::new();
+    let existing = current.map_or(&no_servers, |current| &*current.servers);
+    if let Some(layout) = layout {
+        changes.extend(arrange_servers(key, current, servers, layout));
+    } else {
+        for (&endpoint, &server) in servers.iter() {
+            if !existing.contains_key(&endpoint) {
+                changes.push(Change::AddServer(key, endpoint, server));
+            }
+        }
+        for (&endpoint, &server) in servers.iter() {
+            if existing.get(&endpoint).is_some_and(|old| *old != server) {
+                changes.push(Change::SetServer(key, endpoint, server));
+            }
+        }
+    }
+
+    for &endpoint in existing.keys() {
+        if !servers.contains_key(&endpoint) {
+            changes.push(Change::RemoveServer(key, endpoint));
+        }
+    }
 }
 
 /// Adds and updates `servers` so that they end up in `layout`.
@@ -156,6 +171,7 @@ fn arrange_servers(
         .and_then(|current| current.layout.as_ref())
         .into_iter()
         .flat_map(|layout| &layout.0);
+
     for &(endpoint, last_weight) in &layout.0 {
         let Some(&server) = servers.get(&endpoint) else {
             continue;
@@ -167,23 +183,28 @@ fn arrange_servers(
             weight: last_weight,
             ..server
         };
+
         // A failed search exhausts `remaining`, so all later servers are appended too.
         match remaining.find(|(other, _)| *other == endpoint) {
             Some((_, current_weight)) if *current_weight == last_weight => {}
-            Some(_) => changes.push(Change::SetServer(key, endpoint, *existing.insert(weighted))),
+            Some(_) => {
+                changes.push(Change::SetServer(key, endpoint, weighted));
+                existing = Some(weighted);
+            }
             None => {
-                changes.extend(
-                    existing
-                        .replace(weighted)
-                        .map(|_| Change::RemoveServer(key, endpoint)),
-                );
+                if existing.is_some() {
+                    changes.push(Change::RemoveServer(key, endpoint));
+                }
                 changes.push(Change::AddServer(key, endpoint, weighted));
+                existing = Some(weighted);
             }
         }
+
         if existing != Some(server) {
             changes.push(Change::SetServer(key, endpoint, server));
         }
     }
+
     changes
 }
 

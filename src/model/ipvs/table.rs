@@ -57,8 +57,14 @@ pub struct Scope {
 impl Scope {
     /// Whether the service is in this scope.
     pub fn contains(&self, key: &ServiceKey) -> bool {
-        self.keys.contains(key)
-            || matches!(key, ServiceKey::Address(_, endpoint) if self.addresses.contains(&endpoint.ip))
+        if self.keys.contains(key) {
+            return true;
+        }
+
+        match key {
+            ServiceKey::Address(_, endpoint) => self.addresses.contains(&endpoint.ip),
+            ServiceKey::Mark(..) => false,
+        }
     }
 
     /// Returns the scope that covers both.
@@ -331,9 +337,8 @@ impl ServiceStats {
             .servers
             .binary_search_by_key(&endpoint, |(endpoint, ..)| *endpoint)
             .ok()?;
-        self.servers
-            .get(index)
-            .map(|(_, connections, traffic)| (*connections, *traffic))
+        let (_, connections, traffic) = self.servers.get(index)?;
+        Some((*connections, *traffic))
     }
 
     /// The established connections of all servers.
@@ -429,11 +434,12 @@ impl MaglevLayout {
     }
 
     pub(super) fn set_weight(&mut self, endpoint: Endpoint, weight: u32) {
-        if let Some((_, last_weight)) = self
-            .0
-            .iter_mut()
-            .find(|(other, _)| *other == endpoint && weight > 0)
-        {
+        if weight == 0 {
+            return;
+        }
+
+        let entry = self.0.iter_mut().find(|(other, _)| *other == endpoint);
+        if let Some((_, last_weight)) = entry {
             *last_weight = weight;
         }
     }
@@ -458,10 +464,9 @@ impl MaglevLayout {
 impl Settings {
     /// Creates settings without flags or persistence.
     pub fn new(scheduler: &str) -> Self {
-        let flags = SchedulerFlags::default();
         Self {
             scheduler: scheduler.to_owned(),
-            flags,
+            flags: SchedulerFlags::default(),
             one_packet: false,
             persistence: None,
         }
