@@ -40,9 +40,11 @@ impl AddressLists {
         if same_addresses(&self.local, local) {
             return false;
         }
+
         let previous = std::mem::replace(&mut self.local, local.to_vec());
         self.alternates
             .retain(|(_, list)| !same_addresses(list, local));
+
         self.remember(now, previous)
     }
 
@@ -51,18 +53,24 @@ impl AddressLists {
     /// A list without any local address is ignored. It belongs to another cluster with the same
     /// VRID, which would stop serving its addresses if it received its own list.
     pub fn record_peer(&mut self, now: LeaseInstant, remote: &[IpAddr]) -> bool {
-        !same_addresses(&self.local, remote)
-            && remote.iter().any(|address| self.local.contains(address))
-            && self.remember(now, remote.to_vec())
+        let overlaps = remote.iter().any(|address| self.local.contains(address));
+        if !overlaps || same_addresses(&self.local, remote) {
+            return false;
+        }
+
+        self.remember(now, remote.to_vec())
     }
 
     fn remember(&mut self, now: LeaseInstant, list: Vec<IpAddr>) -> bool {
-        let known = self
+        let position = self
             .alternates
-            .extract_if(.., |(_, other)| same_addresses(other, &list))
-            .next();
+            .iter()
+            .position(|(_, other)| same_addresses(other, &list));
+        let known = position.map(|index| self.alternates.remove(index));
+
         self.alternates.insert(0, (now, list));
         self.alternates.truncate(MAX_ALTERNATES);
+
         known.is_none_or(|(since, _)| now.since(since) >= RETENTION)
     }
 
@@ -92,7 +100,8 @@ pub fn same_addresses(left: &[IpAddr], right: &[IpAddr]) -> bool {
         list.sort_unstable();
         list
     };
-    left == right || left.len() == right.len() && sorted(left) == sorted(right)
+
+    left == right || (left.len() == right.len() && sorted(left) == sorted(right))
 }
 
 #[cfg(test)]

@@ -164,6 +164,7 @@ impl AdvertCodec {
     pub fn encode(&self, priority: u8, source: IpAddr, destination: IpAddr) -> Vec<u8> {
         let addresses = &self.addresses[..self.addresses.len().min(MAX_ADDRESSES)];
         let count = u8::try_from(addresses.len()).unwrap_or(u8::MAX);
+
         // Enough for the header, IPv6 addresses and the authentication data of VRRPv2.
         let mut message = Vec::with_capacity(16 * (addresses.len() + 1));
         message.extend([
@@ -177,12 +178,14 @@ impl AdvertCodec {
             Version::V3 => message.extend(centiseconds(self.interval).to_be_bytes()),
         }
         message.extend([0, 0]);
+
         for address in addresses {
             match address {
                 IpAddr::V4(address) => message.extend(address.octets()),
                 IpAddr::V6(address) => message.extend(address.octets()),
             }
         }
+
         let mode = match (self.version, self.family) {
             (Version::V2, _) => {
                 message.extend(auth_data(&self.auth));
@@ -192,27 +195,36 @@ impl AdvertCodec {
             (Version::V3, Family::V6) => ChecksumMode::Pseudo,
         };
         checksum::update(mode, &mut message, source, destination);
+
         message
     }
 
     /// Validates the addresses and the TTL.
     pub fn validate_header(&self, header: &IpHeader) -> Result<(), Discard> {
-        match &self.unicast {
-            Some(_) if header.destination.is_multicast() => Err(Discard::Destination),
-            Some(unicast) => match unicast
-                .peers
-                .iter()
-                .find(|peer| peer.address == header.source)
-            {
-                None if unicast.check_source => Err(Discard::Source),
-                Some(peer) if !(peer.min_ttl..=peer.max_ttl).contains(&header.ttl) => {
-                    Err(Discard::Ttl(header.ttl))
-                }
-                Some(_) | None => Ok(()),
-            },
-            None if header.ttl != TTL => Err(Discard::Ttl(header.ttl)),
-            None if !header.destination.is_multicast() => Err(Discard::Destination),
-            None => Ok(()),
+        let Some(unicast) = &self.unicast else {
+            if header.ttl != TTL {
+                return Err(Discard::Ttl(header.ttl));
+            }
+            if !header.destination.is_multicast() {
+                return Err(Discard::Destination);
+            }
+            return Ok(());
+        };
+
+        if header.destination.is_multicast() {
+            return Err(Discard::Destination);
+        }
+
+        let peer = unicast
+            .peers
+            .iter()
+            .find(|peer| peer.address == header.source);
+        match peer {
+            None if unicast.check_source => Err(Discard::Source),
+            Some(peer) if !(peer.min_ttl..=peer.max_ttl).contains(&header.ttl) => {
+                Err(Discard::Ttl(header.ttl))
+            }
+            Some(_) | None => Ok(()),
         }
     }
 
@@ -222,6 +234,7 @@ impl AdvertCodec {
     /// reported as a configuration mismatch.
     pub fn decode(&self, message: &[u8], header: &IpHeader) -> Result<Advert, Discard> {
         self.validate_header(header)?;
+
         let (fixed, rest) = message
             .split_first_chunk::<HEADER_LEN>()
             .ok_or(Discard::Short(message.len()))?;
@@ -235,6 +248,33 @@ impl AdvertCodec {
         if vrid != self.vrid {
             return Err(Discard::Vrid(vrid));
         }
+
+        let list_len = self.validate_length(count, message.len())?;
+        let (list, tail) = rest.split_at(list_len);
+        let (interval, checksum) = match self.version {
+            Version::V2 => (
+                self.check_v2(message, high, low, tail)?,
+                ChecksumMode::Plain,
+            ),
+            Version::V3 => check_v3(message, header, u16::from_be_bytes([high & 0x0f, low]))?,
+        };
+
+        Ok(Advert {
+            priority,
+            interval,
+            addresses: decode_addresses(self.family, list),
+            checksum,
+        })
+    }
+
+    /// Whether `advert` lists exactly the configured VIPs, in any order.
+    pub fn has_same_addresses(&self, advert: &Advert) -> bool {
+        address_lists::same_addresses(&self.addresses, &advert.addresses)
+    }
+
+    /// Checks the message length against the address count, and returns the length of the address
+    /// list in bytes.
+    fn validate_length(&self, count: u8, actual: usize) -> Result<usize, Discard> {
         let address_len = match self.family {
             Family::V4 => size_of::<Ipv4Addr>(),
             Family::V6 => size_of::<Ipv6Addr>(),
@@ -244,48 +284,16 @@ impl AdvertCodec {
             Version::V2 => AUTH_DATA_LEN,
             Version::V3 => 0,
         };
-        if rest.len() != list_len + tail_len {
-            return Err(Discard::Length {
-                expected: HEADER_LEN + list_len + tail_len,
-                actual: message.len(),
-            });
+
+        let expected = HEADER_LEN + list_len + tail_len;
+        if actual != expected {
+            return Err(Discard::Length { expected, actual });
         }
         if count == 0 && self.version == Version::V3 && !self.addresses.is_empty() {
             return Err(Discard::Empty);
         }
-        let (list, tail) = rest.split_at(list_len);
-        let (interval, checksum) = match self.version {
-            Version::V2 => (
-                self.check_v2(message, high, low, tail)?,
-                ChecksumMode::Plain,
-            ),
-            Version::V3 => check_v3(message, header, u16::from_be_bytes([high & 0x0f, low]))?,
-        };
-        let addresses = match self.family {
-            Family::V4 => list
-                .as_chunks::<4>()
-                .0
-                .iter()
-                .map(|octets| IpAddr::from(*octets))
-                .collect(),
-            Family::V6 => list
-                .as_chunks::<16>()
-                .0
-                .iter()
-                .map(|octets| IpAddr::from(*octets))
-                .collect(),
-        };
-        Ok(Advert {
-            priority,
-            interval,
-            addresses,
-            checksum,
-        })
-    }
 
-    /// Whether `advert` lists exactly the configured VIPs, in any order.
-    pub fn has_same_addresses(&self, advert: &Advert) -> bool {
-        address_lists::same_addresses(&self.addresses, &advert.addresses)
+        Ok(list_len)
     }
 
     fn check_v2(
@@ -298,6 +306,7 @@ impl AdvertCodec {
         if checksum::plain(message) != 0 {
             return Err(Discard::Checksum);
         }
+
         if auth != auth_type(&self.auth) {
             return Err(Discard::AuthType(auth));
         }
@@ -306,10 +315,25 @@ impl AdvertCodec {
             // Without authentication the data is ignored on receipt (RFC 3768 section 5.3.10).
             Auth::Pass(_) | Auth::Ah(_) | Auth::None => {}
         }
+
         if interval != seconds(self.interval) {
             return Err(Discard::Interval(Duration::from_secs(interval.into())));
         }
+
         Ok(Duration::from_secs(interval.into()))
+    }
+}
+
+fn decode_addresses(family: Family, list: &[u8]) -> Vec<IpAddr> {
+    match family {
+        Family::V4 => {
+            let (addresses, _) = list.as_chunks::<4>();
+            addresses.iter().copied().map(IpAddr::from).collect()
+        }
+        Family::V6 => {
+            let (addresses, _) = list.as_chunks::<16>();
+            addresses.iter().copied().map(IpAddr::from).collect()
+        }
     }
 }
 
@@ -320,11 +344,13 @@ fn check_v3(
 ) -> Result<(Duration, ChecksumMode), Discard> {
     let mode =
         checksum::verify(message, header.source, header.destination).ok_or(Discard::Checksum)?;
+
     let interval = Duration::from_millis(10) * u32::from(centiseconds);
     // A zero interval would make the master down timer expire immediately.
     if interval.is_zero() {
         return Err(Discard::Interval(interval));
     }
+
     Ok((interval, mode))
 }
 

@@ -6,11 +6,12 @@
 //! ```
 //!
 //! All routers of a virtual router share one sequence: a new MASTER continues from the last number
-//! that it received. After a start, any received number is accepted, because keepalived counts from 1.
-//! Sent numbers start from the wall clock, so that peers do not mistake a restarted router for a
-//! replay.
+//! that it received. After a start, any received number is accepted, because keepalived counts
+//! from 1. Sent numbers start from the wall clock, so that peers do not mistake a restarted router
+//! for a replay.
 
 use super::advert::{Discard, IpHeader};
+use super::hmac::constant_time_eq;
 use super::protocol::{PROTOCOL, Password};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -36,16 +37,13 @@ pub struct AhAuthenticator {
 
 /// Derives a sequence number that exceeds all those sent before a restart.
 ///
-/// It increases by four per second, which is faster than advertisements are sent, and saturates in 2060.
+/// It increases by four per second, which is faster than advertisements are sent, and saturates in
+/// 2060.
 pub fn initial_sequence(unix_time: Duration) -> u32 {
     const START_OF_2026: u64 = 1_767_225_600;
-    u32::try_from(
-        unix_time
-            .as_secs()
-            .saturating_sub(START_OF_2026)
-            .saturating_mul(4),
-    )
-    .unwrap_or(u32::MAX)
+
+    let seconds = unix_time.as_secs().saturating_sub(START_OF_2026);
+    u32::try_from(seconds.saturating_mul(4)).unwrap_or(u32::MAX)
 }
 
 /// Reads the VRID from an IP payload that starts with an authentication header, without verifying
@@ -78,39 +76,37 @@ impl AhAuthenticator {
             .max(self.initial_sequence)
             .saturating_add(1);
         let sequence = self.last_sequence.to_be_bytes();
+
         let total_len = u16::try_from(IP_HEADER_LEN + HEADER_LEN + message.len())
             .unwrap_or(u16::MAX)
             .to_be_bytes();
         // The digest covers the IP identification, so avoid zero, which the kernel would replace.
-        let [high, low] = match [sequence[2], sequence[3]] {
+        let identification = match [sequence[2], sequence[3]] {
             [0, 0] => [0xff, 0xff],
             other => other,
         };
-        let mut packet = vec![
-            0x45,
-            TRAFFIC_CLASS,
-            total_len[0],
-            total_len[1],
-            high,
-            low,
-            0,
-            0,
-            ttl,
-            AH,
-            0,
-            0,
-        ];
+
+        // IPv4 with a header of five words.
+        let mut packet = vec![0x45, TRAFFIC_CLASS];
+        packet.extend(total_len);
+        packet.extend(identification);
+        packet.extend([0, 0]); // Flags and fragment offset
+        packet.extend([ttl, AH]);
+        packet.extend([0, 0]); // Header checksum
         packet.extend(source.octets());
         packet.extend(destination.octets());
+
         packet.extend([PROTOCOL, PAYLOAD_LEN_FIELD, 0, 0]);
         packet.extend(source.octets());
         packet.extend(sequence);
         packet.extend([0; DIGEST_LEN]);
         packet.extend(message);
+
         let (ip, payload) = packet.split_at(IP_HEADER_LEN);
         let digest = self.digest(ip, payload, !destination.is_multicast());
         let offset = IP_HEADER_LEN + HEADER_LEN - DIGEST_LEN;
         packet[offset..offset + DIGEST_LEN].copy_from_slice(&digest);
+
         packet
     }
 
@@ -125,42 +121,27 @@ impl AhAuthenticator {
         let (ah, message) = payload
             .split_first_chunk::<HEADER_LEN>()
             .ok_or(Discard::Short(payload.len()))?;
-        let [
-            next,
-            words,
-            _,
-            _,
-            i0,
-            i1,
-            i2,
-            i3,
-            s0,
-            s1,
-            s2,
-            s3,
-            digest @ ..,
-        ] = *ah;
+        let [next, words, _, _, rest @ ..] = *ah;
+        let [i0, i1, i2, i3, s0, s1, s2, s3, digest @ ..] = rest;
         let spi = IpAddr::from([i0, i1, i2, i3]);
-        if (next, words) != (PROTOCOL, PAYLOAD_LEN_FIELD)
+        if next != PROTOCOL
+            || words != PAYLOAD_LEN_FIELD
             || spi != header.source
             || ip.len() < IP_HEADER_LEN
         {
             return Err(Discard::AuthHeader);
         }
+
         let expected = self.digest(ip, payload, !header.destination.is_multicast());
-        // Compare in constant time.
-        if expected
-            .iter()
-            .zip(digest)
-            .fold(0, |differs, (a, b)| differs | (a ^ b))
-            != 0
-        {
+        if !constant_time_eq(&expected, &digest) {
             return Err(Discard::Digest);
         }
+
         let sequence = u32::from_be_bytes([s0, s1, s2, s3]);
         if sequence <= self.last_sequence {
             return Err(Discard::Replay(sequence));
         }
+
         self.last_sequence = sequence;
         Ok(message)
     }
@@ -169,13 +150,14 @@ impl AhAuthenticator {
     /// keepalived treats the TTL as mutable only for unicast.
     fn digest(&self, ip: &[u8], payload: &[u8], unicast: bool) -> [u8; DIGEST_LEN] {
         let mut ip = ip.to_vec();
-        // The type of service, flags, fragment offset, checksum and TTL.
-        for offset in [1_usize, 6, 7, 10, 11]
-            .into_iter()
-            .chain(unicast.then_some(8))
-        {
+        // The type of service, flags, fragment offset and checksum.
+        for offset in [1, 6, 7, 10, 11] {
             ip[offset] = 0;
         }
+        if unicast {
+            ip[8] = 0; // TTL
+        }
+
         let pad = |fill: u8| {
             let mut block = [fill; 64];
             for (slot, byte) in block.iter_mut().zip(self.key.bytes()) {
@@ -183,6 +165,7 @@ impl AhAuthenticator {
             }
             block
         };
+
         let (before, after) = payload.split_at(HEADER_LEN - DIGEST_LEN);
         let md5 = |parts: &[&[u8]]| md5::compute(parts.concat()).0;
         let inner = md5(&[
@@ -193,6 +176,7 @@ impl AhAuthenticator {
             &after[DIGEST_LEN..],
         ]);
         let outer = md5(&[&pad(0x5c), &inner]);
+
         let mut digest = [0; DIGEST_LEN];
         digest.copy_from_slice(&outer[..DIGEST_LEN]);
         digest

@@ -45,6 +45,7 @@ pub fn tagged_probe(mac: Mac, source: Ipv4Addr, target: Ipv4Addr, tag: Tag) -> [
 fn request(mac: Mac, sender: Ipv4Addr, target_mac: Mac, target: Ipv4Addr) -> [u8; FRAME_LEN] {
     let mut frame = [0; FRAME_LEN];
     frame[..14].copy_from_slice(&[&BROADCAST[..], &mac, &ETHERTYPE.to_be_bytes()].concat());
+
     let fields: [&[u8]; 6] = [
         &ETHERNET_IPV4,
         &REQUEST,
@@ -54,26 +55,32 @@ fn request(mac: Mac, sender: Ipv4Addr, target_mac: Mac, target: Ipv4Addr) -> [u8
         &target.octets(),
     ];
     frame[14..].copy_from_slice(&fields.concat());
+
     frame
 }
 
 /// Parses an Ethernet frame, ignoring padding. Returns `None` unless it is ARP for IPv4.
 pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     let frame = frame.get(..FRAME_LEN)?;
-    let is_arp = frame[12..14] == ETHERTYPE.to_be_bytes() && frame[14..20] == ETHERNET_IPV4;
-    let sender = <[u8; 4]>::try_from(&frame[28..32]).ok()?;
-    let target = <[u8; 4]>::try_from(&frame[38..42]).ok()?;
+    if frame[12..14] != ETHERTYPE.to_be_bytes() || frame[14..20] != ETHERNET_IPV4 {
+        return None;
+    }
+
+    let operation = &frame[20..22];
+    let mac = Mac::try_from(&frame[22..28]).ok()?;
+    let sender = IpAddr::from(<[u8; 4]>::try_from(&frame[28..32]).ok()?);
+    let target_mac = Mac::try_from(&frame[32..38]).ok()?;
+    let target = IpAddr::from(<[u8; 4]>::try_from(&frame[38..42]).ok()?);
+
     // A reply whose target is its own sender is gratuitous.
-    let reply_to = (frame[20..22] == REPLY && target != sender).then(|| IpAddr::V4(target.into()));
-    let tag = Tag::try_from(&frame[32..38])
-        .ok()
-        .filter(|tag| frame[20..22] == REQUEST && ![[0; 6], BROADCAST].contains(tag));
-    let sender = IpAddr::V4(sender.into());
-    is_arp.then_some(NeighbourMessage {
+    let is_reply = operation == REPLY && target != sender;
+    let is_tagged = operation == REQUEST && target_mac != [0; 6] && target_mac != BROADCAST;
+
+    Some(NeighbourMessage {
         sender,
         claimed: sender,
-        mac: frame[22..28].try_into().ok()?,
-        reply_to,
-        tag,
+        mac,
+        reply_to: is_reply.then_some(target),
+        tag: is_tagged.then_some(target_mac),
     })
 }

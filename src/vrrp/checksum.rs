@@ -38,6 +38,7 @@ pub fn verify(message: &[u8], source: IpAddr, destination: IpAddr) -> Option<Che
     } else {
         &[ChecksumMode::Pseudo]
     };
+
     modes
         .iter()
         .copied()
@@ -60,16 +61,15 @@ pub(super) fn with_pseudo_header(
     // The length fits in 16 bits, so the IPv4 and IPv6 pseudo-headers differ only in zero padding
     // and address size.
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
-    let body = [u16::from(protocol), length]
-        .into_iter()
-        .chain(words(message))
-        .fold(0, add);
-    ![source, destination]
-        .iter()
-        .fold(body, |sum, address| match address {
+    let mut sum = add(u16::from(protocol), length);
+    for address in [source, destination] {
+        sum = match address {
             IpAddr::V4(address) => words(&address.octets()).fold(sum, add),
             IpAddr::V6(address) => words(&address.octets()).fold(sum, add),
-        })
+        };
+    }
+
+    !words(message).fold(sum, add)
 }
 
 fn words(bytes: &[u8]) -> impl Iterator<Item = u16> {

@@ -60,19 +60,24 @@ impl ConflictDetector {
             self.conflicts.insert(instance.clone(), first);
             return true;
         };
+
         let is_new = now.since(conflict.last_seen) > MAX_BURST_GAP;
-        (conflict.address, conflict.mac, conflict.last_seen) = (address, mac, now);
+        conflict.address = address;
+        conflict.mac = mac;
+        conflict.last_seen = now;
         conflict.count += 1;
-        let should_announce = is_new || now.since(conflict.announced_at) >= conflict.gap;
-        if should_announce {
-            conflict.announced_at = now;
-            conflict.gap = if is_new {
-                INITIAL_DEFENCE_GAP
-            } else {
-                MAX_BURST_GAP.min(conflict.gap * 2)
-            };
+
+        if !is_new && now.since(conflict.announced_at) < conflict.gap {
+            return false;
         }
-        should_announce
+
+        conflict.announced_at = now;
+        conflict.gap = if is_new {
+            INITIAL_DEFENCE_GAP
+        } else {
+            MAX_BURST_GAP.min(conflict.gap * 2)
+        };
+        true
     }
 
     /// Returns whether to log this conflict, which is done once a day.

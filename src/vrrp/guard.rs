@@ -43,14 +43,17 @@ impl Guard {
         else {
             return None;
         };
+        if advert.priority == 0 || *source == parameters.source {
+            return None;
+        }
+
         // keepalived does not apply `legacy_peers`, so it may accept any sender.
-        let sender = ExternalMaster {
+        Some(ExternalMaster {
             source: *source,
             priority: advert.priority,
             accepted: true,
             received_at: now,
-        };
-        (sender.priority > 0 && sender.source != parameters.source).then_some(sender)
+        })
     }
 
     /// Returns the next state and the actions.
@@ -62,14 +65,18 @@ impl Guard {
         event: &Event,
     ) -> (State, Vec<Action>) {
         use {Action::*, Event as E, State::*};
+
         if let E::KeepalivedMaster(is_master) = event {
             self.keepalived_is_master = *is_master;
         }
+
         let garp = &parameters.timing.garp;
         let announce = |mut schedule: Schedule| {
             let due = schedule.take_due(now, parameters.interval, garp);
-            (Master(schedule), Vec::from_iter(due.burst.map(Announce)))
+            let actions = due.burst.into_iter().map(Announce).collect();
+            (Master(schedule), actions)
         };
+
         match (state, event) {
             // Keep the resumed lease until keepalived's state is known.
             (Init, E::Start { resumed: true }) => (Claiming, vec![RequestLease]),

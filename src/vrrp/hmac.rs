@@ -125,15 +125,18 @@ impl HmacAuthenticator {
         else {
             return advert;
         };
+
         let sequence = self.next_sequence(now);
         let mut message = advert;
         message.extend([TRAILER_TYPE, self.settings.active, 0, 0]);
         message.extend(sequence.to_be_bytes());
+
         let digest = digest(&key, source, &message);
         message.extend(digest);
         if source.is_ipv6() {
             checksum::update(ChecksumMode::Pseudo, &mut message, source, destination);
         }
+
         message
     }
 
@@ -150,48 +153,32 @@ impl HmacAuthenticator {
                 Mode::ReceiveOnly | Mode::Permissive => Ok(Cow::Borrowed(message)),
             };
         };
-        let [
-            kind,
-            id,
-            r0,
-            r1,
-            s0,
-            s1,
-            s2,
-            s3,
-            s4,
-            s5,
-            s6,
-            s7,
-            received @ ..,
-        ] = *trailer;
-        if (kind, r0, r1) != (TRAILER_TYPE, 0, 0) {
+
+        let [kind, id, r0, r1, rest @ ..] = *trailer;
+        if kind != TRAILER_TYPE || [r0, r1] != [0, 0] {
             return Err(Discard::AuthHeader);
         }
+        let [s0, s1, s2, s3, s4, s5, s6, s7, received @ ..] = rest;
         let sequence = u64::from_be_bytes([s0, s1, s2, s3, s4, s5, s6, s7]);
+
         // Check the window first, because the digest is more expensive.
         if self.is_outside_window(now.0, sequence) {
-            return Err(Discard::Clock(
-                seconds(now.0).wrapping_sub(seconds(sequence)).cast_signed(),
-            ));
+            return Err(Discard::Clock(age_in_seconds(now.0, sequence)));
         }
+
         let key = self.settings.keys.get(&id).ok_or(Discard::Key(id))?;
         let expected = digest(key, header.source, &message[..advert.len() + PREFIX_LEN]);
-        // Compare in constant time.
-        if expected
-            .iter()
-            .zip(received)
-            .fold(0, |differs, (a, b)| differs | (a ^ b))
-            != 0
-        {
+        if !constant_time_eq(&expected, &received) {
             return Err(Discard::Digest);
         }
+
         if header.source.is_ipv6()
             && checksum::verify(message, header.source, header.destination).is_none()
         {
             return Err(Discard::Checksum);
         }
         self.check_replay(now, header.source, sequence)?;
+
         let mut advert = Cow::Borrowed(advert);
         if header.source.is_ipv6() {
             // The received checksum includes the trailer.
@@ -202,6 +189,7 @@ impl HmacAuthenticator {
                 header.destination,
             );
         }
+
         Ok(advert)
     }
 
@@ -213,27 +201,26 @@ impl HmacAuthenticator {
     ) -> Result<(), Discard> {
         // Ignore an entry outside the window, so that a sender is accepted again after its clock is
         // corrected.
-        let last = self
-            .senders
-            .get(&source)
-            .map(|entry| entry.sequence)
-            .filter(|last| !self.is_outside_window(now.0, *last));
-        if last.is_some_and(|last| !is_after(sequence, last)) {
+        if let Some(last) = self.senders.get(&source)
+            && !self.is_outside_window(now.0, last.sequence)
+            && !is_after(sequence, last.sequence)
+        {
             return Err(Discard::Replay(seconds(sequence)));
         }
+
         self.accepted += 1;
-        self.senders.insert(
-            source,
-            ReplayEntry {
-                sequence,
-                recency: self.accepted,
-            },
-        );
+        let entry = ReplayEntry {
+            sequence,
+            recency: self.accepted,
+        };
+        self.senders.insert(source, entry);
+
         if self.senders.len() > MAX_SENDERS
             && let Some((&oldest, _)) = self.senders.iter().min_by_key(|(_, entry)| entry.recency)
         {
             self.senders.remove(&oldest);
         }
+
         Ok(())
     }
 
@@ -249,15 +236,13 @@ impl HmacAuthenticator {
             Some(last_sent) => last_sent.wrapping_add(1),
             None => now,
         };
+
         self.last_sent = Some(next);
         next
     }
 
     fn is_outside_window(&self, now: u64, sequence: u64) -> bool {
-        let offset = seconds(now)
-            .wrapping_sub(seconds(sequence))
-            .cast_signed()
-            .unsigned_abs();
+        let offset = age_in_seconds(now, sequence).unsigned_abs();
         self.settings
             .window
             .is_some_and(|window| u64::from(offset) > window.as_secs())
@@ -269,22 +254,28 @@ fn split_trailer(message: &[u8], is_ipv6: bool) -> Option<(&[u8], &[u8; TRAILER_
     let [kind, _, _, count, ..] = message else {
         return None;
     };
+
     let address_len = if is_ipv6 { 16 } else { 4 };
     let auth_len = if kind >> 4 == 2 { AUTH_DATA_LEN } else { 0 };
-    let (advert, trailer) =
-        message.split_at_checked(HEADER_LEN + address_len * usize::from(*count) + auth_len)?;
+    let advert_len = HEADER_LEN + address_len * usize::from(*count) + auth_len;
+
+    let (advert, trailer) = message.split_at_checked(advert_len)?;
     Some((advert, trailer.try_into().ok()?))
 }
 
 /// Computes the truncated HMAC. `message` ends just before the digest field.
 fn digest(Key(key): &Key, source: IpAddr, message: &[u8]) -> [u8; DIGEST_LEN] {
-    let (version, vrid) = (message[0] >> 4, message[1]);
+    let family = if source.is_ipv4() { 4 } else { 6 };
+    let version = message[0] >> 4;
+    let vrid = message[1];
+
     let mut pseudo = [0; 20];
-    pseudo[..3].copy_from_slice(&[if source.is_ipv4() { 4 } else { 6 }, version, vrid]);
+    pseudo[..3].copy_from_slice(&[family, version, vrid]);
     match source {
         IpAddr::V4(source) => pseudo[4..8].copy_from_slice(&source.octets()),
         IpAddr::V6(source) => pseudo[4..].copy_from_slice(&source.octets()),
     }
+
     let mut context = Context::with_key(&hmac::Key::new(HMAC_SHA256, key));
     for part in [
         &pseudo[..],
@@ -295,9 +286,21 @@ fn digest(Key(key): &Key, source: IpAddr, message: &[u8]) -> [u8; DIGEST_LEN] {
     ] {
         context.update(part);
     }
+
     let mut digest = [0; DIGEST_LEN];
     digest.copy_from_slice(&context.sign().as_ref()[..DIGEST_LEN]);
     digest
+}
+
+/// Compares two digests in a time that does not depend on their contents.
+pub(super) fn constant_time_eq<const N: usize>(one: &[u8; N], other: &[u8; N]) -> bool {
+    let difference = one.iter().zip(other).fold(0, |bits, (a, b)| bits | (a ^ b));
+    difference == 0
+}
+
+/// Negative if `sequence` is in the future.
+fn age_in_seconds(now: u64, sequence: u64) -> i32 {
+    seconds(now).wrapping_sub(seconds(sequence)).cast_signed()
 }
 
 /// Compares with serial number arithmetic (RFC 1982).

@@ -25,11 +25,12 @@ impl<T: Ord> LogLimiter<T> {
     pub fn allow(&mut self, now: LeaseInstant, key: T) -> bool {
         self.0
             .retain(|_, logged_at| now.since(*logged_at) < LOG_WINDOW);
-        let is_new = self.0.len() < MAX_LOGGED && !self.0.contains_key(&key);
-        if is_new {
-            self.0.insert(key, now);
+        if self.0.len() >= MAX_LOGGED || self.0.contains_key(&key) {
+            return false;
         }
-        is_new
+
+        self.0.insert(key, now);
+        true
     }
 
     /// Allows all keys again.
@@ -54,13 +55,12 @@ impl<T> RecentSenders<T> {
     /// Stores `value`, evicting the least recent sender if the table is full.
     pub fn record(&mut self, now: LeaseInstant, source: IpAddr, value: T) {
         if self.0.len() == MAX_SENDERS && !self.0.contains_key(&source) {
-            let oldest = self
-                .0
-                .iter()
-                .min_by_key(|(_, (at, _))| at.to_parts())
-                .map(|(source, _)| *source);
-            oldest.map(|oldest| self.0.remove(&oldest));
+            let oldest = self.0.iter().min_by_key(|(_, (at, _))| at.to_parts());
+            if let Some((&oldest, _)) = oldest {
+                self.0.remove(&oldest);
+            }
         }
+
         self.0.insert(source, (now, value));
     }
 
@@ -70,11 +70,10 @@ impl<T> RecentSenders<T> {
         now: LeaseInstant,
         max_age: Duration,
     ) -> impl Iterator<Item = (IpAddr, &T)> {
-        let recent = self
-            .0
+        self.0
             .iter()
-            .filter(move |(_, (at, _))| now.since(*at) < max_age);
-        recent.map(|(source, (_, value))| (*source, value))
+            .filter(move |(_, (at, _))| now.since(*at) < max_age)
+            .map(|(source, (_, value))| (*source, value))
     }
 }
 

@@ -38,6 +38,7 @@ pub fn announcement(mac: Mac, vip: Ipv6Addr, is_router: bool) -> [u8; FRAME_LEN]
     } else {
         OVERRIDE_FLAG
     };
+
     frame(
         mac,
         vip,
@@ -108,6 +109,7 @@ pub fn tagged_probe(
     message[2..4].fill(0);
     let sum = checksum::with_pseudo_header(PROTOCOL, message, source.into(), ALL_NODES.into());
     message[2..4].copy_from_slice(&sum.to_be_bytes());
+
     frame
 }
 
@@ -120,11 +122,14 @@ fn frame(
     option: u8,
 ) -> [u8; FRAME_LEN] {
     let mut message = [0; FRAME_LEN - ICMP_OFFSET];
-    (message[0], message[4]) = (kind, flags);
+    message[0] = kind;
+    message[4] = flags;
     message[8..24].copy_from_slice(&target.octets());
+    message[24] = option;
     // The option length is in units of eight bytes.
-    (message[24], message[25]) = (option, 1);
+    message[25] = 1;
     message[26..].copy_from_slice(&mac);
+
     let sum = checksum::with_pseudo_header(PROTOCOL, &message, source.into(), destination.into());
     message[2..4].copy_from_slice(&sum.to_be_bytes());
 
@@ -136,6 +141,7 @@ fn frame(
     frame[22..38].copy_from_slice(&source.octets());
     frame[38..ICMP_OFFSET].copy_from_slice(&destination.octets());
     frame[ICMP_OFFSET..].copy_from_slice(&message);
+
     frame
 }
 
@@ -143,36 +149,46 @@ fn frame(
 /// for other frames, for forwarded packets and for duplicate address detection, which has no source
 /// address.
 pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
-    let nonce = frame
-        .get(FRAME_LEN..TAGGED_FRAME_LEN)
-        .and_then(|option| option.strip_prefix(&NONCE_HEADER));
+    let nonce_option = frame.get(FRAME_LEN..TAGGED_FRAME_LEN);
     let frame = frame.get(..ICMP_OFFSET + 24)?;
     let is_ndp = frame[12..14] == ETHERTYPE.to_be_bytes()
         && frame[14] >> 4 == 6
-        && (frame[20], frame[21]) == (PROTOCOL, HOP_LIMIT)
+        && frame[20] == PROTOCOL
+        && frame[21] == HOP_LIMIT
         && matches!(frame[ICMP_OFFSET], SOLICITATION | ADVERTISEMENT);
+    if !is_ndp {
+        return None;
+    }
+
     let address_at = |offset: usize| {
         frame[offset..]
             .first_chunk::<16>()
             .map(|octets| IpAddr::from(*octets))
     };
-    let (sender, destination, target) = (
-        address_at(22)?,
-        address_at(38)?,
-        address_at(ICMP_OFFSET + 8)?,
-    );
-    let is_advertisement = frame[ICMP_OFFSET] == ADVERTISEMENT;
-    let claimed = if is_advertisement { target } else { sender };
+    let sender = address_at(22)?;
+    let destination = address_at(38)?;
+    let target = address_at(ICMP_OFFSET + 8)?;
+    if sender.is_unspecified() {
+        return None;
+    }
+
     let mac = frame[6..12].try_into().ok()?;
-    let reply_to = (is_advertisement && !destination.is_multicast()).then_some(destination);
-    let tag = nonce
-        .filter(|_| !is_advertisement)
-        .and_then(|nonce| nonce.try_into().ok());
-    (is_ndp && !sender.is_unspecified()).then_some(NeighbourMessage {
+    if frame[ICMP_OFFSET] == ADVERTISEMENT {
+        return Some(NeighbourMessage {
+            sender,
+            claimed: target,
+            mac,
+            reply_to: (!destination.is_multicast()).then_some(destination),
+            tag: None,
+        });
+    }
+
+    let nonce = nonce_option.and_then(|option| option.strip_prefix(&NONCE_HEADER));
+    Some(NeighbourMessage {
         sender,
-        claimed,
+        claimed: sender,
         mac,
-        reply_to,
-        tag,
+        reply_to: None,
+        tag: nonce.and_then(|nonce| nonce.try_into().ok()),
     })
 }

@@ -90,6 +90,16 @@ struct PeerState {
 }
 
 impl PeerState {
+    fn record_packet(&mut self, is_reply: bool) {
+        self.ever_seen = true;
+        if is_reply {
+            self.ever_replied = true;
+            self.replied_in_round = true;
+            self.missed_rounds = 0;
+            self.confirmed_rounds = 0;
+        }
+    }
+
     fn is_reachable(&self) -> bool {
         self.ever_replied && self.missed_rounds < FAILURE_ROUNDS
     }
@@ -124,50 +134,54 @@ impl ReachabilityMonitor {
         for (port, address) in peers {
             self.peers.entry(*port).or_default().address = *address;
         }
+
         if peers.is_empty() {
-            (self.round_open, self.silent_rounds) = (false, 0);
+            self.round_open = false;
+            self.silent_rounds = 0;
         }
     }
 
     /// Replaces the hosts to probe. A search in progress continues with the hosts that are new.
-    pub fn set_targets(
-        &mut self,
-        ProbeTargets {
+    pub fn set_targets(&mut self, targets: ProbeTargets) {
+        let ProbeTargets {
             mut hosts,
             local_macs,
-        }: ProbeTargets,
-    ) {
+        } = targets;
         if self.silent_rounds > 0 {
             hosts.sort_by_cached_key(|host| self.hosts.iter().position(|known| known == host));
         }
-        self.responder
-            .take_if(|host| host.mac.is_some_and(|mac| local_macs.contains(&mac)));
-        (self.hosts, self.local_macs) = (hosts.into(), local_macs);
+
+        if let Some(Probe { mac: Some(mac), .. }) = self.responder
+            && local_macs.contains(&mac)
+        {
+            self.responder = None;
+        }
+
+        self.hosts = hosts.into();
+        self.local_macs = local_macs;
     }
 
     /// Records an ARP or NDP packet from `address`, which must not be a VIP. `is_reply` marks a
     /// reply to this director.
     pub fn receive(&mut self, address: IpAddr, mac: Mac, is_reply: bool) {
         let mut from_peer = false;
-        for peer in self
-            .peers
-            .values_mut()
-            .filter(|peer| peer.address == Some(address))
-        {
-            (from_peer, peer.ever_seen) = (true, true);
-            if is_reply {
-                (peer.ever_replied, peer.replied_in_round) = (true, true);
-                (peer.missed_rounds, peer.confirmed_rounds) = (0, 0);
+        for peer in self.peers.values_mut() {
+            if peer.address == Some(address) {
+                from_peer = true;
+                peer.record_packet(is_reply);
             }
         }
+
         if !from_peer {
             if address.is_unspecified() || self.local_macs.contains(&mac) {
                 return;
             }
+
             if !self.observed_senders.contains(&address) {
                 self.observed_senders.push_front(address);
                 self.observed_senders.truncate(MAX_OBSERVED_SENDERS);
             }
+
             if is_reply && self.silent_rounds > 0 {
                 // The host may be a guest that the bridge has only just learned.
                 self.scan_requested = true;
@@ -177,8 +191,11 @@ impl ReachabilityMonitor {
                 });
             }
         }
+
         if is_reply {
-            (self.ever_replied, self.replied_in_round, self.silent_rounds) = (true, true, 0);
+            self.ever_replied = true;
+            self.replied_in_round = true;
+            self.silent_rounds = 0;
         }
     }
 
@@ -189,19 +206,22 @@ impl ReachabilityMonitor {
 
     /// Advances the timer and returns the probes to send.
     pub fn poll(&mut self, now: LeaseInstant) -> Vec<Probe> {
-        if !self
+        let is_due = self
             .next_deadline()
-            .is_some_and(|deadline| now.reached(deadline))
-        {
+            .is_some_and(|deadline| now.reached(deadline));
+        if !is_due {
             return Vec::new();
         }
-        if std::mem::take(&mut self.round_open) {
+
+        if self.round_open {
+            self.round_open = false;
             self.finish_round();
             if !self.is_result_pending() {
                 self.deadline = now + IDLE_PAUSE;
                 return Vec::new();
             }
         }
+
         self.deadline = now + REPLY_TIMEOUT;
         self.start_round()
     }
@@ -225,9 +245,11 @@ impl ReachabilityMonitor {
         let Some(holder) = self.peers.get(&group.holder) else {
             return LanReachability::Unknown;
         };
+
         let advert_within = |limit| group.advert_age.is_some_and(|age| age < limit);
         // A holder behind a router never replies to probes.
         let adverts_only = !holder.ever_replied && advert_within(group.advert_interval * 3);
+
         if self.is_silent() {
             return if adverts_only && !self.expects_replies() {
                 LanReachability::AdvertsOnly
@@ -235,6 +257,7 @@ impl ReachabilityMonitor {
                 LanReachability::Isolated
             };
         }
+
         if !holder.is_unreachable() {
             return if holder.is_reachable() {
                 LanReachability::Holder
@@ -242,14 +265,17 @@ impl ReachabilityMonitor {
                 LanReachability::Unknown
             };
         }
+
         if adverts_only {
             return LanReachability::AdvertsOnly;
         }
+
         let reached = group
             .standbys
             .iter()
             .filter(|port| self.peers.get(port).is_some_and(PeerState::is_reachable));
-        let (this_side, directors) = (reached.count() + 1, group.standbys.len() + 2);
+        let this_side = reached.count() + 1;
+        let directors = group.standbys.len() + 2;
         if this_side * 2 > directors && !advert_within(RECENT_ADVERT) {
             LanReachability::Majority
         } else {
@@ -292,12 +318,13 @@ impl ReachabilityMonitor {
         if !self.replied_in_round {
             self.silent_rounds = self.silent_rounds.saturating_add(1);
         }
+
         let silent = self.is_silent();
-        for peer in self
-            .peers
-            .values_mut()
-            .filter(|peer| !peer.replied_in_round)
-        {
+        for peer in self.peers.values_mut() {
+            if peer.replied_in_round {
+                continue;
+            }
+
             peer.missed_rounds = peer.missed_rounds.saturating_add(1);
             peer.confirmed_rounds = if silent {
                 0
@@ -309,39 +336,50 @@ impl ReachabilityMonitor {
     }
 
     fn start_round(&mut self) -> Vec<Probe> {
-        (self.round_open, self.replied_in_round) = (true, false);
+        self.round_open = true;
+        self.replied_in_round = false;
+
         let mut probes = Vec::new();
         for (port, peer) in &mut self.peers {
             peer.replied_in_round = false;
-            probes.extend(peer.address.map(|address| Probe {
-                address,
-                mac: port.mac,
-            }));
+            if let Some(address) = peer.address {
+                probes.push(Probe {
+                    address,
+                    mac: port.mac,
+                });
+            }
         }
+
         if self.peers.values().all(|peer| peer.missed_rounds > 0) {
             probes.extend(self.responder);
         }
+
         let search_due = self.silent_rounds < FAST_SEARCH_ROUNDS
             || self.silent_rounds.is_multiple_of(SLOW_SEARCH_PERIOD);
         if self.silent_rounds > 0 && search_due {
             self.scan_requested = true;
-            for (queue, limit) in [
-                (&mut self.hosts, HOSTS_PER_ROUND),
-                (&mut self.observed_senders, 1),
-            ] {
-                queue.retain(|host| self.peers.values().all(|peer| peer.address != Some(*host)));
-                let count = limit.min(queue.len());
-                probes.extend(
-                    queue
-                        .iter()
-                        .take(count)
-                        .map(|&address| Probe { address, mac: None }),
-                );
-                queue.rotate_left(count);
-            }
+            self.add_search_probes(&mut probes);
             probes.dedup();
         }
+
         probes
+    }
+
+    /// Adds probes for the next hosts and the next observed sender, in rotation.
+    fn add_search_probes(&mut self, probes: &mut Vec<Probe>) {
+        let queues = [
+            (&mut self.hosts, HOSTS_PER_ROUND),
+            (&mut self.observed_senders, 1),
+        ];
+        for (queue, limit) in queues {
+            queue.retain(|host| self.peers.values().all(|peer| peer.address != Some(*host)));
+
+            let count = limit.min(queue.len());
+            for &address in queue.iter().take(count) {
+                probes.push(Probe { address, mac: None });
+            }
+            queue.rotate_left(count);
+        }
     }
 }
 

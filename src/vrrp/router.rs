@@ -135,7 +135,8 @@ impl Router {
     /// Continues the advertisement counters of the router that this one replaces.
     pub fn inherit_counters(&mut self, previous: &Status) {
         if !self.is_guard() {
-            (self.sent, self.received) = (previous.sent, previous.received);
+            self.sent = previous.sent;
+            self.received = previous.received;
         }
     }
 
@@ -159,31 +160,29 @@ impl Router {
         if let Event::AdvertisementReceived { advert, .. } = &event {
             self.advertised_at = (advert.priority > 0).then_some(now);
         }
+
         if let Some(guard) = &mut self.guard {
             self.received += u64::from(matches!(event, Event::AdvertisementReceived { .. }));
             self.external_master =
                 Guard::external_master(now, &self.parameters, &event).or(self.external_master);
+
             let (next, actions) = guard.transition(now, &self.parameters, self.state, &event);
             self.state = next;
             return actions;
         }
+
         let before = self.requested_preemption();
         let input = self.classify(now, event);
         if input == Input::Start {
-            let Timing {
-                startup_delay,
-                delay_after_boot,
-                ..
-            } = self.parameters.timing;
-            // The clock that includes suspend is the system uptime.
-            self.startup_deadline =
-                now + startup_delay.max(delay_after_boot.saturating_sub(now.to_parts().0));
+            self.startup_deadline = now + self.startup_delay(now);
         }
+
         let (next, mut actions) = self.transition(now, input);
         if next.awaits_member() && !self.state.awaits_member() {
             self.listening_since = now;
         }
         self.state = next;
+
         if !self.parameters.advertises {
             actions.retain(|action| {
                 !matches!(
@@ -195,12 +194,8 @@ impl Router {
             // candidacy.
             self.update_preempt_delay(now, self.is_candidate());
         }
-        if !matches!(self.state, State::Backup { .. }) {
-            self.preempt_delay = PreemptDelay::NotStarted;
-        } else if matches!(self.preempt_delay, PreemptDelay::Running(deadline) if now.reached(deadline))
-        {
-            self.preempt_delay = PreemptDelay::Expired;
-        }
+        self.advance_preempt_delay(now);
+
         // The lease request includes the preemption flag, so repeat it when the flag changes.
         let after = self.requested_preemption();
         if before.is_some()
@@ -210,11 +205,13 @@ impl Router {
         {
             actions.push(Action::RequestLease);
         }
+
         let adverts = actions
             .iter()
             .filter(|action| matches!(action, Action::SendAdvert | Action::SendPriorityZero))
             .count();
         self.sent += u64::try_from(adverts).unwrap_or(0);
+
         actions
     }
 
@@ -263,9 +260,12 @@ impl Router {
             external_master,
             ..
         } = *self;
-        let (candidate, preempts) = (self.is_candidate(), self.preempts());
+
+        let candidate = self.is_candidate();
+        let preempts = self.preempts();
         let preempt_delay_pending =
             !preempts && self.parameters.preempt && self.preempt_delay == PreemptDelay::NotStarted;
+
         Status {
             state,
             candidate,
@@ -300,10 +300,32 @@ impl Router {
             // The address owner always preempts (RFC 9568 section 6.1).
             return true;
         }
+
         let delayed = self.preempt_delay != PreemptDelay::Expired
             && !self.parameters.timing.preempt_delay.is_zero();
         // The delay protects a running MASTER, so it applies only in BACKUP.
         self.parameters.preempt && !(delayed && matches!(self.state, State::Backup { .. }))
+    }
+
+    /// The time to wait after a start at `now`.
+    fn startup_delay(&self, now: LeaseInstant) -> Duration {
+        let timing = &self.parameters.timing;
+        // The clock that includes suspend is the system uptime.
+        let uptime = now.to_parts().0;
+        timing
+            .startup_delay
+            .max(timing.delay_after_boot.saturating_sub(uptime))
+    }
+
+    /// Resets the preempt delay outside BACKUP, and expires it at its deadline.
+    fn advance_preempt_delay(&mut self, now: LeaseInstant) {
+        if !matches!(self.state, State::Backup { .. }) {
+            self.preempt_delay = PreemptDelay::NotStarted;
+        } else if let PreemptDelay::Running(deadline) = self.preempt_delay
+            && now.reached(deadline)
+        {
+            self.preempt_delay = PreemptDelay::Expired;
+        }
     }
 
     /// Starts the preempt delay on an advertisement with a lower priority, and resets it on any
@@ -365,6 +387,7 @@ impl Router {
         if holder.age > now.since(self.listening_since) {
             return false;
         }
+
         let State::Backup {
             substate: BackupState::Following(master),
             ..
@@ -372,6 +395,7 @@ impl Router {
         else {
             return true;
         };
+
         match source {
             Some(source) => source == master,
             // The advertisement arrived before gossip delivered the holder's address.
@@ -392,10 +416,9 @@ impl Router {
             source: local,
             ..
         } = self.parameters;
-        advert.priority < priority
-            || advert.priority == priority
-                && source < local
-                && matches!(self.state, State::Master(_))
+        let wins_tie = source < local && matches!(self.state, State::Master(_));
+
+        advert.priority < priority || (advert.priority == priority && wins_tie)
     }
 
     fn classify_external(&mut self, now: LeaseInstant, advert: &Advert, source: IpAddr) -> Input {
@@ -408,6 +431,7 @@ impl Router {
                 received_at: now,
             });
         }
+
         // A packet with the local source address was looped back or forged.
         if !accepted || source == self.parameters.source {
             self.ignored += 1;
@@ -416,6 +440,7 @@ impl Router {
         if advert.priority == 0 {
             return Input::Resigned(advert.interval);
         }
+
         let lower = self.is_lower(advert, source);
         self.update_preempt_delay(now, lower);
         if lower {
@@ -429,6 +454,7 @@ impl Router {
     /// table.
     fn transition(&self, now: LeaseInstant, input: Input) -> (State, Vec<Action>) {
         use {Action::*, BackupState::*, Input as I, State::*};
+
         let timing = &self.parameters.timing;
         let withdraw = || {
             if self.is_candidate() {
@@ -445,6 +471,7 @@ impl Router {
             }
         };
         let unchanged = (self.state, vec![]);
+
         match (self.state, input) {
             (Init, I::Start) | (Fault { .. }, I::LinkUp) => self.start(now),
             (Init, I::Resume) if !self.parameters.advertises => (
@@ -539,11 +566,12 @@ impl Router {
             // Like keepalived, yield without sending priority 0, to which the new MASTER would have
             // to respond.
             (Master(_), I::Higher(interval, source)) => {
-                let final_advert = timing.higher_prio_send_advert.then_some(SendAdvert);
-                let actions = final_advert
-                    .into_iter()
-                    .chain([WithdrawRequest, ReleaseLease])
-                    .collect();
+                let mut actions = Vec::new();
+                if timing.higher_prio_send_advert {
+                    actions.push(SendAdvert);
+                }
+                actions.extend([WithdrawRequest, ReleaseLease]);
+
                 (self.backup(now, interval, Following(source)), actions)
             }
             (Master(_), I::Revoked) => (
@@ -582,40 +610,33 @@ impl Router {
     /// precedence.
     fn start(&self, now: LeaseInstant) -> (State, Vec<Action>) {
         if !now.reached(self.startup_deadline) {
-            let substate = BackupState::StartupDelay;
-            return (
-                State::Backup {
-                    master_down_deadline: self.startup_deadline,
-                    substate,
-                },
-                vec![],
-            );
+            let delayed = State::Backup {
+                master_down_deadline: self.startup_deadline,
+                substate: BackupState::StartupDelay,
+            };
+            return (delayed, vec![]);
         }
+
+        let backup = |substate| self.backup(now, self.parameters.interval, substate);
         if !self.parameters.advertises {
-            return (
-                self.backup(now, self.parameters.interval, BackupState::Candidate),
-                vec![Action::RequestLease],
-            );
+            return (backup(BackupState::Candidate), vec![Action::RequestLease]);
         }
+
+        let is_owner = self.parameters.priority == OWNER_PRIORITY;
         let has_listened = !now.reached(self.skips_listening_until);
-        if self.parameters.priority == OWNER_PRIORITY
-            || self.parameters.legacy_peers.is_empty()
-            || has_listened
-        {
-            let delayed = self.parameters.priority != OWNER_PRIORITY
-                && !self.parameters.timing.preempt_delay.is_zero();
-            // With a preempt delay, stay in BACKUP: that takes a free lease but does not displace
-            // its holder.
-            let candidate = self.backup(now, self.parameters.interval, BackupState::Candidate);
-            return (
-                if delayed { candidate } else { State::Claiming },
-                vec![Action::RequestLease],
-            );
+        if !is_owner && !self.parameters.legacy_peers.is_empty() && !has_listened {
+            return (backup(BackupState::Listening), vec![]);
         }
-        (
-            self.backup(now, self.parameters.interval, BackupState::Listening),
-            vec![],
-        )
+
+        // With a preempt delay, stay in BACKUP: that takes a free lease but does not displace its
+        // holder.
+        let delayed = !is_owner && !self.parameters.timing.preempt_delay.is_zero();
+        let next = if delayed {
+            backup(BackupState::Candidate)
+        } else {
+            State::Claiming
+        };
+        (next, vec![Action::RequestLease])
     }
 
     /// BACKUP with the timer set to the master down interval. `interval` is the MASTER's
@@ -669,26 +690,32 @@ impl Router {
             lower_prio_no_advert,
             ..
         } = self.parameters.timing;
+
         let lower = matches!(input, Input::Lower(..));
         if !(lower && lower_prio_no_advert) {
             schedule.advertise_soon(now);
         }
+
         if lower {
             schedule.announce_soon(now, garp.lower_prio_repeat, garp.lower_prio_delay);
         } else if input == Input::Announce {
             schedule.announce_soon(now, garp.repeat, garp.delay);
         }
+
         self.send_due(now, schedule)
     }
 
     fn send_due(&self, now: LeaseInstant, mut schedule: Schedule) -> (State, Vec<Action>) {
         let Due { advert, burst } =
             schedule.take_due(now, self.parameters.interval, &self.parameters.timing.garp);
-        let actions = advert
-            .then_some(Action::SendAdvert)
-            .into_iter()
-            .chain(burst.map(Action::Announce));
-        (State::Master(schedule), actions.collect())
+
+        let mut actions = Vec::new();
+        if advert {
+            actions.push(Action::SendAdvert);
+        }
+        actions.extend(burst.map(Action::Announce));
+
+        (State::Master(schedule), actions)
     }
 }
 

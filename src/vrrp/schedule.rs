@@ -64,6 +64,7 @@ impl Schedule {
     pub fn start(now: LeaseInstant, garp: &Garp) -> Self {
         let burst = (garp.repeat > 0).then_some(Burst::new(now, garp.repeat, garp.delay));
         let burst_holdoff = now + MIN_RESPONSE_GAP;
+
         Self {
             advertise_at: now,
             advert_holdoff: burst_holdoff,
@@ -90,27 +91,32 @@ impl Schedule {
             self.advertise_at =
                 next.round_down(LeaseInstant::default(), batch_granularity(interval));
         }
-        let Some(burst) = self.burst.filter(|burst| now.reached(burst.at)) else {
-            return Due {
-                advert,
-                burst: None,
-            };
-        };
-        let refresh =
-            (!garp.refresh.is_zero()).then_some((now + garp.refresh, garp.refresh_repeat));
-        let next = burst
-            .follow_up
-            .or(refresh)
-            .filter(|(_, rounds)| *rounds > 0);
-        self.burst = next.map(|(at, rounds)| Burst {
-            at,
-            rounds,
-            follow_up: None,
-        });
+
         Due {
             advert,
-            burst: Some(burst.rounds),
+            burst: self.take_due_burst(now, garp),
         }
+    }
+
+    /// Returns the rounds of the burst that is due, if any, and schedules the next burst.
+    fn take_due_burst(&mut self, now: LeaseInstant, garp: &Garp) -> Option<u8> {
+        let burst = self.burst?;
+        if !now.reached(burst.at) {
+            return None;
+        }
+
+        let refresh =
+            (!garp.refresh.is_zero()).then_some((now + garp.refresh, garp.refresh_repeat));
+        self.burst = match burst.follow_up.or(refresh) {
+            Some((at, rounds)) if rounds > 0 => Some(Burst {
+                at,
+                rounds,
+                follow_up: None,
+            }),
+            Some(_) | None => None,
+        };
+
+        Some(burst.rounds)
     }
 
     /// Schedules an advertisement as early as [`MIN_RESPONSE_GAP`] allows. Pending requests are
@@ -121,6 +127,7 @@ impl Schedule {
         } else {
             self.advert_holdoff
         };
+
         self.advertise_at = at.earlier(self.advertise_at);
         self.advert_holdoff = self
             .advert_holdoff
@@ -137,14 +144,18 @@ impl Schedule {
         } else {
             (self.burst_holdoff, MAX_BURST_GAP.min(self.gap * 2))
         };
-        if rounds > 0 && self.burst.is_none_or(|burst| !at.reached(burst.at)) {
-            let mut burst = Burst::new(at, rounds, repeat_delay);
-            burst.follow_up = burst
-                .follow_up
-                .or(self.burst.map(|later| (later.at, later.rounds)));
-            self.burst = Some(burst);
-            (self.burst_holdoff, self.gap) = (at + gap, gap);
+        if rounds == 0 || self.burst.is_some_and(|pending| at.reached(pending.at)) {
+            return;
         }
+
+        let mut burst = Burst::new(at, rounds, repeat_delay);
+        if burst.follow_up.is_none() {
+            burst.follow_up = self.burst.map(|later| (later.at, later.rounds));
+        }
+
+        self.burst = Some(burst);
+        self.burst_holdoff = at + gap;
+        self.gap = gap;
     }
 }
 

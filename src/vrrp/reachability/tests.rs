@@ -121,9 +121,9 @@ fn director_that_cannot_send_is_isolated_until_repaired() {
         director.run(60_000, &[]),
         [LanReachability::Unknown, LanReachability::Isolated]
     );
-    [HOLDER, CLIENT]
-        .into_iter()
-        .for_each(|host| director.monitor.receive(address(host), [host; 6], false));
+    for host in [HOLDER, CLIENT] {
+        director.monitor.receive(address(host), [host; 6], false);
+    }
     assert_eq!(
         director.run(500, &[HOLDER, CLIENT]),
         [LanReachability::Isolated, LanReachability::Holder]
