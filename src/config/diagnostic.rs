@@ -41,11 +41,8 @@ impl Span {
 
     /// Returns the line and column of the start, both counted from 1. Columns count characters.
     pub fn line_column(&self) -> (usize, usize) {
-        let before = self
-            .file
-            .text
-            .get(..self.start().unwrap_or(0))
-            .unwrap_or_default();
+        let start = self.start().unwrap_or(0);
+        let before = self.file.text.get(..start).unwrap_or_default();
         let line = before.rsplit('\n').next().unwrap_or_default();
         (before.matches('\n').count() + 1, line.chars().count() + 1)
     }
@@ -101,6 +98,7 @@ impl Diagnostic {
             Some(range) => redact_message(message.into(), &span.file.text, range),
             None => message.into(),
         };
+
         Self {
             severity: Severity::Error,
             span: span.clone(),
@@ -135,6 +133,7 @@ impl Diagnostic {
         } else {
             String::new()
         };
+
         // The replacement for a script repeats parts of that script.
         let help = if self.blocks_migration {
             Some("see `hamesh config check`")
@@ -142,6 +141,7 @@ impl Diagnostic {
             self.help.as_deref()
         };
         let help = help.map(|help| format!("; {help}")).unwrap_or_default();
+
         format!(
             "{}{position}: {}{help}",
             self.span.file.path.display(),
@@ -176,20 +176,21 @@ impl Diagnostic {
         word: &str,
         candidates: impl IntoIterator<Item = &'a str>,
     ) -> Self {
-        let (word, length) = (word.to_lowercase(), word.chars().count());
+        let length = word.chars().count();
+        let word = word.to_lowercase();
         let max_distance = length.max(3) / 3;
+
         // Compare lengths first, because the edit distance is expensive for very long words.
         let closest = candidates
             .into_iter()
             .filter(|candidate| candidate.chars().count().abs_diff(length) <= max_distance)
             .map(|candidate| {
-                (
-                    strsim::osa_distance(&word, &candidate.to_lowercase()),
-                    candidate,
-                )
+                let distance = strsim::osa_distance(&word, &candidate.to_lowercase());
+                (distance, candidate)
             })
             .filter(|(distance, _)| *distance <= max_distance)
             .min();
+
         Self {
             help: closest.map(|(_, candidate)| format!("did you mean `{candidate}`?")),
             ..self
@@ -217,14 +218,31 @@ impl Diagnostic {
     /// Whether a partly written file would explain the problem: an unclosed block, or a last line
     /// that is incomplete.
     pub(super) fn suggests_truncation(&self) -> bool {
+        if self.is_unclosed_block {
+            return true;
+        }
+
+        // A warning that blocks migration usually points into a script, not into the configuration.
+        if self.blocks_migration {
+            return false;
+        }
+
         let rest = self
             .span
             .start()
             .and_then(|start| self.span.file.text.get(start..));
-        // A warning that blocks migration usually points into a script, not into the configuration.
-        let rest = rest.filter(|_| !self.blocks_migration);
-        self.is_unclosed_block
-            || rest.is_some_and(|rest| !rest.contains('\n') && !rest.trim_end().ends_with('}'))
+        rest.is_some_and(|rest| !rest.contains('\n') && !rest.trim_end().ends_with('}'))
+    }
+
+    /// Returns the underline of the related location, unless that is a whole file.
+    fn related_underline(&self) -> Option<(&Arc<SourceFile>, Underline<'_>)> {
+        let Spanned { value: label, span } = self.related.as_ref()?;
+        let underline = Underline {
+            range: span.range.as_ref()?,
+            kind: AnnotationKind::Context,
+            label: Some(label),
+        };
+        Some((&span.file, underline))
     }
 }
 
@@ -235,6 +253,7 @@ impl fmt::Display for Diagnostic {
             Severity::Warning => Level::WARNING,
         };
         let title = level.primary_title(self.message.as_str());
+
         let mut group = match &self.span.range {
             Some(range) => {
                 let primary = Underline {
@@ -242,34 +261,23 @@ impl fmt::Display for Diagnostic {
                     kind: AnnotationKind::Primary,
                     label: self.label.as_deref(),
                 };
-                let related = self
-                    .related
-                    .as_ref()
-                    .and_then(|Spanned { value: label, span }| {
-                        let range = span.range.as_ref()?;
-                        Some((
-                            &span.file,
-                            Underline {
-                                range,
-                                kind: AnnotationKind::Context,
-                                label: Some(label),
-                            },
-                        ))
-                    });
-                match related {
+                match self.related_underline() {
                     Some((file, related)) if Arc::ptr_eq(file, &self.span.file) => {
                         title.element(excerpt(file, &[primary, related]))
                     }
-                    related => title
+                    Some((file, related)) => title
                         .element(excerpt(&self.span.file, &[primary]))
-                        .elements(related.map(|(file, related)| excerpt(file, &[related]))),
+                        .element(excerpt(file, &[related])),
+                    None => title.element(excerpt(&self.span.file, &[primary])),
                 }
             }
             None => title.element(Origin::path(self.span.file.path.to_string_lossy())),
         };
+
         if let Some(help) = &self.help {
             group = group.element(Level::HELP.message(help.as_str()));
         }
+
         f.write_str(&Renderer::plain().render(&[group]))
     }
 }
@@ -295,10 +303,12 @@ fn excerpt<'a>(file: &'a SourceFile, underlines: &[Underline<'a>]) -> Snippet<'a
         .max()
         .unwrap_or_default();
     let Range { start, end } = enclosing_lines(text, &(first..last));
+
     let annotations = underlines.iter().map(|Underline { range, kind, label }| {
         kind.span(range.start - start..range.end - start)
             .label(*label)
     });
+
     Snippet::source(redact_lines(text, start..end))
         .path(file.path.to_string_lossy())
         .line_start(text[..start].matches('\n').count() + 1)
@@ -318,7 +328,8 @@ impl ConfigErrors {
 
     /// Returns the [`Diagnostic::summary`] of each error, one per line.
     pub fn summary(&self) -> String {
-        Vec::from_iter(self.iter().map(Diagnostic::summary)).join("\n")
+        let lines: Vec<_> = self.iter().map(Diagnostic::summary).collect();
+        lines.join("\n")
     }
 }
 
@@ -338,13 +349,12 @@ pub struct ParseContext {
 
 impl ParseContext {
     pub fn new(files: impl FileSource + 'static) -> Self {
-        let (diagnostics, included, fallback) = Default::default();
         Self {
             files: Box::new(files),
             is_converting: false,
-            diagnostics,
-            included,
-            fallback,
+            diagnostics: RefCell::default(),
+            included: RefCell::default(),
+            fallback: RefCell::default(),
         }
     }
 
@@ -355,32 +365,36 @@ impl ParseContext {
     /// Reads up to `limit` bytes of a script. Returns `None` for a binary, or anything but a
     /// readable regular file.
     pub fn read_script(&self, path: &Path, limit: usize) -> Option<Arc<SourceFile>> {
-        self.files
-            .kind(path)
-            .filter(|kind| matches!(kind, FileKind::File | FileKind::Executable))?;
-        let bytes = self
-            .files
-            .read_start(path, limit)
-            .ok()
-            .filter(|bytes| !bytes.contains(&0))?;
+        let kind = self.files.kind(path)?;
+        if !matches!(kind, FileKind::File | FileKind::Executable) {
+            return None;
+        }
+
+        let bytes = self.files.read_start(path, limit).ok()?;
+        if bytes.contains(&0) {
+            return None;
+        }
+
         Some(Arc::new(SourceFile::decode(path, &bytes)))
     }
 
     /// Reads a top-level file, and reports an error if that fails.
     pub fn open(&self, path: &Path) -> Option<Arc<SourceFile>> {
         let span = Span::whole_file(&Arc::new(SourceFile::decode(path, &[])));
-        self.read(path)
-            .inspect_err(|error| self.error(&span, format!("cannot read the file: {error}")))
-            .ok()
+        match self.read(path) {
+            Ok(file) => Some(file),
+            Err(error) => self.fail(&span, format!("cannot read the file: {error}")),
+        }
     }
 
     pub fn report(&self, mut diagnostic: Diagnostic) {
-        if let (Severity::Error, Some(fallback)) =
-            (diagnostic.severity, self.fallback.borrow().as_ref())
+        if diagnostic.severity == Severity::Error
+            && let Some(fallback) = self.fallback.borrow().as_ref()
         {
             diagnostic.severity = Severity::Warning;
             diagnostic.message = format!("{}; {fallback}", diagnostic.message);
         }
+
         self.diagnostics.borrow_mut().push(diagnostic);
     }
 
@@ -456,6 +470,7 @@ impl ParseContext {
         build: impl FnOnce(Vec<Diagnostic>) -> Option<T>,
     ) -> Result<T, ConfigErrors> {
         let mut diagnostics = self.diagnostics.into_inner();
+
         // Files are ordered by their first diagnostic.
         let mut file_order = BTreeMap::new();
         for (index, diagnostic) in diagnostics.iter().enumerate() {
@@ -466,13 +481,16 @@ impl ParseContext {
         diagnostics.sort_by_key(|Diagnostic { span, .. }| {
             (file_order[&Arc::as_ptr(&span.file)], span.start())
         });
+
         // Report a line only once even if `~SEQ` repeats it.
         diagnostics.dedup_by(|a, b| a.span == b.span && a.message == b.message);
+
         let (errors, warnings): (Vec<_>, Vec<_>) = diagnostics
             .into_iter()
             .partition(|d| d.severity == Severity::Error);
-        build(warnings)
-            .filter(|_| errors.is_empty())
-            .ok_or(ConfigErrors(errors))
+        match build(warnings) {
+            Some(value) if errors.is_empty() => Ok(value),
+            Some(_) | None => Err(ConfigErrors(errors)),
+        }
     }
 }

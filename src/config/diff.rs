@@ -13,8 +13,8 @@ const MAX_LISTED_NAMES: usize = 8;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DisruptiveChange {
     #[error(
-        "{} cannot change after a node has joined. Undo the change, or stop the node, run `hamesh node remove`, erase \
-         its data directory and join it again",
+        "{} cannot change after a node has joined. Undo the change, or stop the node, run `hamesh \
+         node remove`, erase its data directory and join it again",
         .0.join(", ")
     )]
     Rejoin(Vec<&'static str>),
@@ -23,10 +23,14 @@ pub enum DisruptiveChange {
     Stop(Vec<&'static str>),
     /// A restart in place applies this change only on a node that holds no VIP.
     #[error(
-        "the lease duration (lease.ttl or lease.profile) cannot be reloaded. Use `systemctl restart hamesh`"
+        "the lease duration (lease.ttl or lease.profile) cannot be reloaded. \
+         Use `systemctl restart hamesh`"
     )]
     LeaseTtl,
-    #[error("{} cannot be reloaded. Restart hamesh, or run `hamesh upgrade` to restart it in place", .0.join(", "))]
+    #[error(
+        "{} cannot be reloaded. Restart hamesh, or run `hamesh upgrade` to restart it in place",
+        .0.join(", ")
+    )]
     Restart(Vec<&'static str>),
 }
 
@@ -38,6 +42,7 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
         ("node.name", same_identity && old.node.name != new.node.name),
         ("node.role", same_identity && old.node.role != new.node.role),
     ]);
+
     let stop = changed_names([
         ("node.data_dir", !same_identity),
         ("node.guard", old.node.guard != new.node.guard),
@@ -48,6 +53,7 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
             old.admin.socket.parent() != new.admin.socket.parent(),
         ),
     ]);
+
     let same_listen = old.node.address.listen().eq(new.node.address.listen());
     let restart = changed_names([
         ("node.rack", old.node.rack != new.node.rack),
@@ -61,33 +67,30 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
         ("[lease]", old.lease != new.lease),
         ("ipvs.flush", old.ipvs.flush != new.ipvs.flush),
     ]);
+
     if !rejoin.is_empty() {
         Some(DisruptiveChange::Rejoin(rejoin))
     } else if !stop.is_empty() {
         Some(DisruptiveChange::Stop(stop))
     } else if old.lease.ttl != new.lease.ttl {
         Some(DisruptiveChange::LeaseTtl)
+    } else if !restart.is_empty() {
+        Some(DisruptiveChange::Restart(restart))
     } else {
-        (!restart.is_empty()).then_some(DisruptiveChange::Restart(restart))
+        None
     }
 }
 
 /// Finds a file that had content and is now empty or missing.
 pub fn emptied_file<'a>(old: &Config, new: &'a Config) -> Option<&'a Path> {
     let is_empty = |config: &Config| {
-        Some(
-            config
-                .cluster_file
-                .as_ref()?
-                .text
-                .as_ref()?
-                .trim()
-                .is_empty(),
-        )
+        let text = config.cluster_file.as_ref()?.text.as_ref()?;
+        Some(text.trim().is_empty())
     };
     if is_empty(old) == Some(false) && is_empty(new) == Some(true) {
         return new.cluster_file.as_ref().map(|file| file.path.as_path());
     }
+
     let empty_includes = new
         .included
         .iter()
@@ -101,9 +104,11 @@ pub fn emptied_file<'a>(old: &Config, new: &'a Config) -> Option<&'a Path> {
 /// a warning may still be edited, as long as it does not become shorter.
 pub fn truncation<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
     let is_shorter = |new: &str, old: &str| {
-        let (new, old) = (new.trim_end(), old.trim_end());
-        new.lines().count() < old.lines().count() || new != old && old.starts_with(new)
+        let new = new.trim_end();
+        let old = old.trim_end();
+        new.lines().count() < old.lines().count() || (new != old && old.starts_with(new))
     };
+
     let was_accepted = |file: &SourceFile| {
         let earlier = old
             .warnings
@@ -113,12 +118,14 @@ pub fn truncation<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
             .map(|warning| &warning.span.file)
             .any(|old| old.path == file.path && !is_shorter(&file.text, &old.text))
     };
+
     // A truncated TOML file has syntax errors instead.
     let is_toml = |file: &SourceFile| {
         new.cluster_file
             .as_ref()
             .is_some_and(|cluster| cluster.path == file.path)
     };
+
     let mut suspects = new
         .warnings
         .iter()
@@ -145,6 +152,7 @@ pub fn summary(old: &Config, new: &Config) -> String {
         ("[health]", old.health != new.health),
         ("[static]", old.statics != new.statics),
     ]);
+
     let changes = [
         table_changes("vip", &old.instances, &new.instances),
         table_changes("sync", &old.sync_groups, &new.sync_groups),
@@ -158,6 +166,7 @@ pub fn summary(old: &Config, new: &Config) -> String {
             .collect(),
     ]
     .concat();
+
     if changes.is_empty() {
         "no changes".to_owned()
     } else {
@@ -170,12 +179,13 @@ fn table_changes<T: PartialEq>(
     old: &BTreeMap<String, T>,
     new: &BTreeMap<String, T>,
 ) -> Vec<String> {
-    let added = Vec::from_iter(new.keys().filter(|name| !old.contains_key(*name)));
-    let changed = Vec::from_iter(
-        new.keys()
-            .filter(|name| old.get(*name).is_some_and(|entry| *entry != new[*name])),
-    );
-    let removed = Vec::from_iter(old.keys().filter(|name| !new.contains_key(*name)));
+    let added = new.keys().filter(|name| !old.contains_key(*name)).collect();
+    let changed = new
+        .keys()
+        .filter(|name| old.get(*name).is_some_and(|entry| *entry != new[*name]))
+        .collect();
+    let removed = old.keys().filter(|name| !new.contains_key(*name)).collect();
+
     let describe = |names: Vec<&String>, verb| match names.len() {
         0..=MAX_LISTED_NAMES => names
             .iter()

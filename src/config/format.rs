@@ -21,16 +21,14 @@ impl FileFormat {
         let Some(first) = lines.clone().next() else {
             return Self::Node;
         };
+
         // TOML starts with a section or an assignment. keepalived uses `=` only in preprocessor
         // lines and in blocks.
         let is_assignment = first.split('{').next().unwrap_or_default().contains('=');
         // keepalived skips stray text before its first block, such as a pasted shell prompt.
         let starts_block = |line: &str| {
-            !line.contains('=')
-                && line
-                    .split([' ', '\t', '{'])
-                    .next()
-                    .is_some_and(is_top_level_block)
+            let keyword = line.split([' ', '\t', '{']).next();
+            !line.contains('=') && keyword.is_some_and(is_top_level_block)
         };
         if lines.clone().any(starts_block)
             || first.starts_with(['$', '@', '~'])
@@ -38,13 +36,13 @@ impl FileFormat {
         {
             return Self::Keepalived;
         }
+
         let is_node_key = |line: &str| {
-            matches!(
-                line.trim_start_matches('[')
-                    .split(['.', ']', '=', ' '])
-                    .next(),
-                Some("node" | "admin")
-            )
+            let key = line
+                .trim_start_matches('[')
+                .split(['.', ']', '=', ' '])
+                .next();
+            matches!(key, Some("node" | "admin"))
         };
         if lines.any(is_node_key) {
             Self::Node

@@ -34,21 +34,21 @@ pub(super) fn list_addresses() -> Vec<InterfaceAddress> {
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
         v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
     };
-    let entries = nix::ifaddrs::getifaddrs()
-        .into_iter()
-        .flatten()
-        .filter_map(|entry| {
-            let address = IpNet::with_netmask(ip(entry.address?)?, ip(entry.netmask?)?).ok()?;
-            // An IPv4 address is listed under its label, such as `eth0:1`.
-            Some(InterfaceAddress {
-                interface: entry.interface_name.split(':').next()?.to_owned(),
-                address,
-            })
-        });
+    let Ok(entries) = nix::ifaddrs::getifaddrs() else {
+        return Vec::new();
+    };
+
+    let addresses = entries.filter_map(|entry| {
+        let address = IpNet::with_netmask(ip(entry.address?)?, ip(entry.netmask?)?).ok()?;
+        // An IPv4 address is listed under its label, such as `eth0:1`.
+        let interface = entry.interface_name.split(':').next()?.to_owned();
+        Some(InterfaceAddress { interface, address })
+    });
+
     let is_routable = |ip: IpAddr| {
         !ip.is_loopback() && !matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local())
     };
-    entries
+    addresses
         .filter(|own| is_routable(own.address.addr()))
         .collect()
 }

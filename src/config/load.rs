@@ -3,7 +3,7 @@
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span, Spanned};
 use super::format::FileFormat;
 use super::keepalived;
-use super::raw::RawConfig;
+use super::raw::{RawConfig, RawNode};
 use super::schema::{AdminConfig, ClusterFile, Config, NodeConfig};
 use super::select_node::select_node;
 use super::source::{Disk, FileSource, MemoryFiles, SourceFile};
@@ -35,6 +35,7 @@ impl ClusterConfig {
             .map(|file| Self::from_file(&file, &cx))
             .unwrap_or_default();
         cluster.warnings = cx.diagnostics();
+
         validate(select_node(cluster.raw.clone(), None, &cx), &[], &cx);
         cx.finish(|_| Some(cluster))
     }
@@ -53,10 +54,12 @@ impl ClusterConfig {
         let cx = ParseContext::new(MemoryFiles::default());
         // The node was not read from a file, so diagnostics have no line to point to.
         let span = Span::whole_file(&Arc::new(SourceFile::decode(Path::new("hamesh.toml"), &[])));
-        let listen = Vec::from_iter(node.address.listen().map(|value| Spanned {
+        let with_span = |value| Spanned {
             value,
             span: span.clone(),
-        }));
+        };
+        let listen: Vec<_> = node.address.listen().map(with_span).collect();
+
         self.clone()
             .into_config(Some(node.clone()), AdminConfig::default(), &listen, cx)
     }
@@ -82,12 +85,14 @@ impl ClusterConfig {
         listen: &[Spanned<SocketAddr>],
         cx: ParseContext,
     ) -> Result<Config, ConfigErrors> {
-        self.warnings
-            .into_iter()
-            .for_each(|warning| cx.report(warning));
+        for warning in self.warnings {
+            cx.report(warning);
+        }
+
         let net_namespace = self.raw.net_namespace.clone();
         let validated = validate(select_node(self.raw, node.as_ref(), &cx), listen, &cx);
         let included = cx.included();
+
         cx.finish(|warnings| {
             Some(Config {
                 node: node?,
@@ -133,11 +138,9 @@ pub fn load_for_join(path: &Path) -> Result<Config, ConfigErrors> {
 
 /// Like [`load_for_join`], for a `hamesh.toml` that has not been written to `path` yet.
 pub fn load_draft(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
-    load_node(
-        Some(Arc::new(SourceFile::decode(path, text.as_bytes()))),
-        ClusterSource::OptionalFile,
-        ParseContext::new(Disk),
-    )
+    let file = Arc::new(SourceFile::decode(path, text.as_bytes()));
+    let cx = ParseContext::new(Disk);
+    load_node(Some(file), ClusterSource::OptionalFile, cx)
 }
 
 /// Like [`load_from`], but takes the text of `cluster.toml` from `source`.
@@ -174,6 +177,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, Co
         };
         validate(raw, &[], &cx);
     }
+
     cx.finish(Some)
 }
 
@@ -183,10 +187,8 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, Co
 /// A witness may write only to its data directory. The digest in the name lets a later edit take
 /// precedence.
 pub fn witness_copy(node: &NodeConfig, replaced: &str) -> PathBuf {
-    node.data_dir.join(format!(
-        "cluster-{}.toml",
-        digest_of(replaced).abbreviated()
-    ))
+    let digest = digest_of(replaced).abbreviated();
+    node.data_dir.join(format!("cluster-{digest}.toml"))
 }
 
 /// The origin of the text of `cluster.toml`.
@@ -217,6 +219,7 @@ fn read_cluster(
             cx.read(path)?
         }
     };
+
     let copy = witness.and_then(|node| cx.files.read(&witness_copy(node, &file.text)).ok());
     Ok(copy.map_or(file, |bytes| Arc::new(SourceFile::decode(path, &bytes))))
 }
@@ -229,17 +232,35 @@ fn load_node(
     let Some(node) = file.and_then(|file| toml::parse_node(&file, &cx)) else {
         return cx.finish(|_| None);
     };
-    let report_unreadable = |path: &Spanned<PathBuf>, error: io::Error| {
-        cx.error(
-            &path.span,
-            format!("cannot read {}: {error}", path.value.display()),
-        );
-    };
+
     validate_node(&node, &cx);
+    let cluster = load_cluster(&node, source, &cx);
+
+    validate_power_fencing(&node, &cx);
+    let power_fencing = node
+        .power_fencing
+        .map(|raw| toml::load_power_fencing(raw, &cx));
+    let admin = toml::load_credentials(node.admin, &cx);
+
+    let config = cluster.into_config(node.config, admin, &node.listen, cx)?;
+    Ok(Config {
+        power_fencing,
+        uses_keepalived_conf: node.keepalived_config.is_some(),
+        ..config
+    })
+}
+
+/// Parses and merges the `cluster.toml` and the `keepalived.conf` that `node` refers to.
+fn load_cluster(node: &RawNode, source: ClusterSource<'_>, cx: &ParseContext) -> ClusterConfig {
+    let report_unreadable = |path: &Spanned<PathBuf>, error: io::Error| {
+        let message = format!("cannot read {}: {error}", path.value.display());
+        cx.error(&path.span, message);
+    };
+
     let mut cluster = ClusterConfig::default();
     if let Some(path) = &node.cluster {
-        match read_cluster(&path.value, node.config.as_ref(), source, &cx) {
-            Ok(file) => cluster = ClusterConfig::from_file(&file, &cx),
+        match read_cluster(&path.value, node.config.as_ref(), source, cx) {
+            Ok(file) => cluster = ClusterConfig::from_file(&file, cx),
             Err(error)
                 if source == ClusterSource::OptionalFile && error.kind() == ErrorKind::NotFound =>
             {
@@ -251,33 +272,27 @@ fn load_node(
             Err(error) => report_unreadable(path, error),
         }
     }
-    if let Some(instance) = cluster.raw.instances.first().filter(|_| node.guard) {
+
+    if node.guard
+        && let Some(instance) = cluster.raw.instances.first()
+    {
         let error = Diagnostic::error(
             &instance.name.span,
             "guard mode does not support VIP groups in cluster.toml",
         );
         cx.report(error.help("keep only `[lease]` in cluster.toml"));
     }
+
     if let Some(path) = &node.keepalived_config {
         let config_id = node.keepalived_id.as_deref();
         match cx.read(&path.value) {
-            Ok(file) => cluster.raw.merge(
-                keepalived::parse(&file, config_id, node.guard, &cx),
-                &path.span,
-                &cx,
-            ),
+            Ok(file) => {
+                let raw = keepalived::parse(&file, config_id, node.guard, cx);
+                cluster.raw.merge(raw, &path.span, cx);
+            }
             Err(error) => report_unreadable(path, error),
         }
     }
-    validate_power_fencing(&node, &cx);
-    let power_fencing = node
-        .power_fencing
-        .map(|raw| toml::load_power_fencing(raw, &cx));
-    let admin = toml::load_credentials(node.admin, &cx);
-    let uses_keepalived_conf = node.keepalived_config.is_some();
-    Ok(Config {
-        power_fencing,
-        uses_keepalived_conf,
-        ..cluster.into_config(node.config, admin, &node.listen, cx)?
-    })
+
+    cluster
 }

@@ -21,7 +21,8 @@ pub enum ProgramError {
     #[error("cannot look up user or group {0}: {1}")]
     Lookup(String, #[serde(with = "serial_error")] io::Error),
     #[error(
-        "not run as root: {0} can be changed by other users; make it owned and writable only by root, or set `user`"
+        "not run as root: {0} can be changed by other users; make it owned and writable only by \
+         root, or set `user`"
     )]
     InsecurePath(PathBuf),
     #[error("cannot run {0}: {1}")]
@@ -51,16 +52,18 @@ impl Program {
         user: Option<&str>,
         protect_root: bool,
     ) -> Result<Self, ProgramError> {
-        let (uid, gid) = user
-            .map(find_user)
-            .transpose()?
-            .unwrap_or((Uid::effective(), Gid::effective()));
+        let (uid, gid) = match user {
+            Some(user) => find_user(user)?,
+            None => (Uid::effective(), Gid::effective()),
+        };
+
         let name = find_program(name)?;
         let path = if protect_root && uid.is_root() {
             check_root_only(&name)?
         } else {
             name.clone()
         };
+
         Ok(Self {
             name,
             path,
@@ -74,11 +77,14 @@ impl Program {
     pub fn check_executable(&self) -> Result<(), ProgramError> {
         let failed = |error| ProgramError::NotRunnable(self.name.clone(), error);
         let path = self.path.canonicalize().map_err(failed)?;
+
         for part in path.ancestors() {
-            if !self.may_execute(&part.metadata().map_err(failed)?) || !path.is_file() {
+            let metadata = part.metadata().map_err(failed)?;
+            if !self.may_execute(&metadata) || !path.is_file() {
                 return Err(failed(io::Error::from_raw_os_error(libc::EACCES)));
             }
         }
+
         Ok(())
     }
 
@@ -99,6 +105,7 @@ pub(crate) fn find_program(name: &str) -> Result<PathBuf, ProgramError> {
     if name.contains('/') {
         return Ok(PathBuf::from(name));
     }
+
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/sbin:/usr/bin:/sbin:/bin".into());
     let mut candidates = std::env::split_paths(&path).map(|directory| directory.join(name));
     let is_program = |path: &PathBuf| {
@@ -112,16 +119,19 @@ pub(crate) fn find_program(name: &str) -> Result<PathBuf, ProgramError> {
 
 /// Resolves `USER` or `USER:GROUP`. The default is the user's primary group.
 pub(crate) fn find_user(text: &str) -> Result<(Uid, Gid), ProgramError> {
-    let (name, group) = text
-        .split_once(':')
-        .map_or((text, None), |(name, group)| (name, Some(group)));
+    let (name, group) = match text.split_once(':') {
+        Some((name, group)) => (name, Some(group)),
+        None => (text, None),
+    };
     let failed = |error: nix::Error| ProgramError::Lookup(text.to_owned(), error.into());
+
     let user = User::from_name(name)
         .map_err(failed)?
         .ok_or_else(|| ProgramError::UnknownUser(name.to_owned()))?;
     let Some(name) = group else {
         return Ok((user.uid, user.gid));
     };
+
     let group = Group::from_name(name)
         .map_err(failed)?
         .ok_or_else(|| ProgramError::UnknownGroup(name.to_owned()))?;
@@ -136,11 +146,14 @@ pub(crate) fn find_user(text: &str) -> Result<(Uid, Gid), ProgramError> {
 fn check_root_only(program: &Path) -> Result<PathBuf, ProgramError> {
     let failed = |error| ProgramError::NotRunnable(program.into(), error);
     let resolve = |path: &Path| path.canonicalize().map_err(failed);
+
     let (directory, name) = program
         .parent()
         .zip(program.file_name())
         .ok_or_else(|| failed(io::ErrorKind::IsADirectory.into()))?;
-    let (resolved, path) = (resolve(program)?, resolve(directory)?.join(name));
+    let resolved = resolve(program)?;
+    let path = resolve(directory)?.join(name);
+
     for part in resolved.ancestors().chain(path.ancestors()) {
         let metadata = part.metadata().map_err(failed)?;
         let mode = metadata.mode();
@@ -151,5 +164,6 @@ fn check_root_only(program: &Path) -> Result<PathBuf, ProgramError> {
             return Err(ProgramError::InsecurePath(part.into()));
         }
     }
+
     Ok(path)
 }

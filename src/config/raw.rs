@@ -88,13 +88,13 @@ impl RawConfig {
                 format!("{subject} is configured in both cluster.toml and keepalived.conf");
             cx.report(Diagnostic::error(span, message).help(help));
         };
-        for name in other
-            .scripts
-            .keys()
-            .filter(|name| self.scripts.contains_key(*name))
-        {
-            report_conflict(&format!("script `{name}`"), "rename one of them");
+
+        for name in other.scripts.keys() {
+            if self.scripts.contains_key(name) {
+                report_conflict(&format!("script `{name}`"), "rename one of them");
+            }
         }
+
         for RawBfd { name, .. } in &other.bfd {
             if self
                 .bfd
@@ -107,6 +107,7 @@ impl RawConfig {
                 );
             }
         }
+
         if self.notify == NotifyConfig::default() {
             self.notify = other.notify;
         } else if other.notify != NotifyConfig::default() {
@@ -115,9 +116,11 @@ impl RawConfig {
                 "keep the global notification settings in one file",
             );
         }
+
         if self.ipvs == IpvsConfig::default() {
             self.ipvs = other.ipvs;
         }
+
         self.net_namespace = other.net_namespace;
         self.instances.extend(other.instances);
         self.sync_groups.extend(other.sync_groups);
@@ -201,6 +204,7 @@ impl RawInstance {
             .as_ref()
             .and_then(|unicast| Some(unicast.value.peers.first()?.address));
         let multicast = self.multicast.as_ref().map(|group| group.value);
+
         address
             .or(peer)
             .or(multicast)
@@ -213,6 +217,7 @@ impl RawInstance {
         if !name.is_empty() {
             return Some(name.clone());
         }
+
         let prefix = if self.family() == Family::V6 {
             "vrrp6"
         } else {
@@ -244,6 +249,7 @@ impl RawInstance {
         if self.is_primary_interface(interface) {
             return;
         }
+
         let required = Track {
             target: TrackTarget::Interface(interface.to_owned()),
             weight: 0,
@@ -277,9 +283,10 @@ impl RawInstance {
 
     pub fn build(mut self) -> Option<(String, InstanceConfig)> {
         let route_interfaces: Vec<String> = self.routing.tracked_interfaces().cloned().collect();
-        route_interfaces
-            .iter()
-            .for_each(|interface| self.require_interface(interface));
+        for interface in &route_interfaces {
+            self.require_interface(interface);
+        }
+
         let instance = InstanceConfig {
             mode: self.mode,
             withdrawal_delay: self.withdrawal_delay,
@@ -314,10 +321,10 @@ impl RawInstance {
             localnode: self.localnode,
             source: self.source.map(|source| source.value),
             track_src_ip: self.track_src_ip,
-            multicast: self
-                .multicast
-                .filter(|_| self.unicast.is_none())
-                .map(|group| group.value),
+            multicast: match self.unicast {
+                Some(_) => None,
+                None => self.multicast.map(|group| group.value),
+            },
             unicast: self.unicast.map(|unicast| unicast.value),
             timing: self.timing,
             garp_group: self.garp_group,
@@ -327,6 +334,7 @@ impl RawInstance {
             sync_group: self.sync_group,
             serves_without_quorum: self.serves_without_quorum,
         };
+
         Some((self.name.value, instance))
     }
 }
@@ -378,13 +386,13 @@ impl RawService {
             |address: SocketAddr| ServiceKey::Address(self.config.protocol, address.into());
         let mark_key =
             |(mark, family): Mark| ServiceKey::Mark(mark, family.unwrap_or(default_family));
+
         let addresses = self
             .listen
             .iter()
             .map(|address| address.clone().map(address_key));
-        addresses
-            .chain(self.mark.iter().map(|mark| mark.clone().map(mark_key)))
-            .collect()
+        let marks = self.mark.iter().map(|mark| mark.clone().map(mark_key));
+        addresses.chain(marks).collect()
     }
 
     /// Keeps the listen addresses and firewall marks whose key passes `keep`.
@@ -401,11 +409,11 @@ impl RawService {
             .servers
             .iter()
             .map(|server| (server.value.address, server.value.forwarding, &server.span));
-        servers.chain(
-            self.sorry_server
-                .iter()
-                .map(|sorry| (sorry.value.0, sorry.value.1, &sorry.span)),
-        )
+        let sorry_server = self
+            .sorry_server
+            .iter()
+            .map(|sorry| (sorry.value.0, sorry.value.1, &sorry.span));
+        servers.chain(sorry_server)
     }
 
     /// Infers the family of firewall marks. Tunnelled servers are the last resort, because a tunnel
@@ -430,18 +438,15 @@ impl RawService {
         // `collect` would keep the larger buffer of `self.servers`.
         let mut servers = Vec::with_capacity(self.servers.len());
         servers.extend(self.servers.into_iter().map(|server| server.value));
-        let sorry_server = self.sorry_server.map(|sorry| sorry.value);
-        let vip = self.vip.map(|vip| vip.value);
-        (
-            self.name.value,
-            ServiceConfig {
-                vip,
-                listen,
-                servers,
-                sorry_server,
-                ..self.config
-            },
-        )
+
+        let config = ServiceConfig {
+            vip: self.vip.map(|vip| vip.value),
+            listen,
+            servers,
+            sorry_server: self.sorry_server.map(|sorry| sorry.value),
+            ..self.config
+        };
+        (self.name.value, config)
     }
 }
 
@@ -455,33 +460,36 @@ pub fn dedup_servers(
     cx: &ParseContext,
 ) -> Vec<Spanned<RealServerConfig>> {
     let mut addresses = BTreeSet::new();
-    let is_new = |server: &Spanned<RealServerConfig>| {
+    let mut unique: Vec<Spanned<RealServerConfig>> = Vec::new();
+
+    for mut server in servers {
         let address = server.value.address;
         let is_new = addresses.insert(address);
         if !is_new {
-            cx.report(diagnostic(
-                &server.span,
-                format!("server `{address}` is listed twice"),
-            ));
+            let message = format!("server `{address}` is listed twice");
+            cx.report(diagnostic(&server.span, message));
+            continue;
         }
-        is_new
-    };
-    let mut unique: Vec<Spanned<RealServerConfig>> = Vec::new();
-    for mut server in servers.filter(is_new) {
-        if let Some(previous) = unique
-            .last()
-            .filter(|previous| previous.value.checks == server.value.checks)
+
+        if let Some(previous) = unique.last()
+            && previous.value.checks == server.value.checks
         {
             server.value.checks = previous.value.checks.clone();
         }
         unique.push(server);
     }
+
     unique
 }
 
 /// Returns the port of a service, or `None` if it has several ports, the wildcard port 0 or a
 /// firewall mark.
 pub fn single_port(listen: &[Spanned<SocketAddr>], marks: &[Spanned<Mark>]) -> Option<u16> {
-    let port = listen.first().filter(|_| marks.is_empty())?.value.port();
-    (port > 0 && listen.iter().all(|address| address.value.port() == port)).then_some(port)
+    if !marks.is_empty() {
+        return None;
+    }
+
+    let port = listen.first()?.value.port();
+    let is_shared = listen.iter().all(|address| address.value.port() == port);
+    (port > 0 && is_shared).then_some(port)
 }

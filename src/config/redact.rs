@@ -8,8 +8,9 @@ use std::ops::Range;
 /// The blocks of `keepalived.conf` in which a misplaced word may be a secret.
 const SECRET_BLOCKS: [&str; 2] = ["authentication", "auth_hmac"];
 /// The words of those blocks, and of the messages about them, that are not secret.
-const PUBLIC_WORDS: &str = "authentication auth_type auth_pass PASS AH auth_hmac key hex: active_key anti_replay time \
-                            monotonic time_window mode enforce permissive receive-only";
+const PUBLIC_WORDS: &str = "authentication auth_type auth_pass PASS AH auth_hmac key hex: \
+                            active_key anti_replay time monotonic time_window mode enforce \
+                            permissive receive-only";
 /// Also matches the common misspellings of `auth_pass`, and the keys that an operator might try in
 /// TOML.
 const PASSWORD_KEYWORDS: [&str; 5] = ["auth_pas", "auth-pas", "authpas", "password", "passwd"];
@@ -22,17 +23,19 @@ pub fn redact_lines(text: &str, range: Range<usize>) -> String {
         let local = secret.start - range.start..secret.end - range.start;
         redacted.replace_range(local, &"*".repeat(secret.len()));
     }
+
     redacted
 }
 
 /// Hides the words that `message` quotes in backticks, if `span` of `text` touches a secret.
 pub(super) fn redact_message(message: String, text: &str, span: &Range<usize>) -> String {
+    if !message.contains('`') {
+        return message;
+    }
+
+    let secrets = find_secrets(text, enclosing_lines(text, span));
     let overlaps = |secret: &Range<usize>| secret.start < span.end && span.start < secret.end;
-    if !message.contains('`')
-        || !find_secrets(text, enclosing_lines(text, span))
-            .iter()
-            .any(overlaps)
-    {
+    if !secrets.iter().any(overlaps) {
         return message;
     }
 
@@ -87,6 +90,7 @@ fn find_secrets(text: &str, lines: Range<usize>) -> Vec<Range<usize>> {
             }
         }
     }
+
     secrets.retain(|secret| secret.start >= lines.start);
     secrets
 }
@@ -99,12 +103,11 @@ fn open_block_start(text: &str, position: usize) -> Option<usize> {
         .iter()
         .filter_map(|block| unclosed.find(block))
         .min()?;
-    Some(
-        after_brace
-            + unclosed[..keyword]
-                .rfind('\n')
-                .map_or(0, |newline| newline + 1),
-    )
+
+    let line_start = unclosed[..keyword]
+        .rfind('\n')
+        .map_or(0, |newline| newline + 1);
+    Some(after_brace + line_start)
 }
 
 fn is_public(word: &str) -> bool {
@@ -117,6 +120,7 @@ fn is_password_keyword(word: &str) -> bool {
         .next()
         .unwrap_or(word)
         .to_ascii_lowercase();
+
     PASSWORD_KEYWORDS.iter().any(|keyword| {
         word.strip_prefix(keyword)
             .is_some_and(|rest| matches!(rest, "" | "s"))

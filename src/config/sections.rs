@@ -14,18 +14,22 @@ const MAX_DEPTH: usize = 3;
 /// no settings.
 pub fn setting_digests(text: &str, limit: usize) -> BTreeMap<String, String> {
     let root = text.parse::<Table>().unwrap_or_default();
-    let mut settings = Vec::from_iter(root.iter().map(|(name, value)| (name.clone(), value)));
+    let mut settings: Vec<_> = root
+        .iter()
+        .map(|(name, value)| (name.clone(), value))
+        .collect();
+
     for _ in 1..MAX_DEPTH {
-        let expanded = Vec::from_iter(
-            settings
-                .iter()
-                .flat_map(|(name, value)| expand(name, value)),
-        );
+        let expanded: Vec<_> = settings
+            .iter()
+            .flat_map(|(name, value)| expand(name, value))
+            .collect();
         if expanded.len() > limit {
             break;
         }
         settings = expanded;
     }
+
     settings
         .into_iter()
         .map(|(name, value)| (name, digest_of(&value.to_string()).abbreviated()))
@@ -45,27 +49,28 @@ fn expand<'a>(name: &str, value: &'a Value) -> Vec<(String, &'a Value)> {
 /// Returns the names of the `[vip.NAME]` sections.
 pub fn vip_names(text: &str) -> BTreeSet<String> {
     let root = text.parse::<Table>().unwrap_or_default();
-    root.get("vip")
-        .and_then(Value::as_table)
-        .into_iter()
-        .flat_map(Table::keys)
-        .cloned()
-        .collect()
+    let Some(vips) = root.get("vip").and_then(Value::as_table) else {
+        return BTreeSet::new();
+    };
+
+    vips.keys().cloned().collect()
 }
 
 /// Returns each pair of a VIP and a node name in its `priority` table.
 pub fn priority_names(text: &str) -> Vec<(String, String)> {
     let root = text.parse::<Table>().unwrap_or_default();
-    let vips = root
-        .get("vip")
-        .and_then(Value::as_table)
-        .into_iter()
-        .flatten();
-    let tables =
-        vips.filter_map(|(vip, section)| Some((vip, section.get("priority")?.as_table()?)));
-    tables
-        .flat_map(|(vip, table)| table.keys().map(move |node| (vip.clone(), node.clone())))
-        .collect()
+    let Some(vips) = root.get("vip").and_then(Value::as_table) else {
+        return Vec::new();
+    };
+
+    let mut names = Vec::new();
+    for (vip, section) in vips {
+        if let Some(priorities) = section.get("priority").and_then(Value::as_table) {
+            names.extend(priorities.keys().map(|node| (vip.clone(), node.clone())));
+        }
+    }
+
+    names
 }
 
 #[cfg(test)]
@@ -84,7 +89,9 @@ mod tests {
             setting_digests(&TEXT.replace("200", "201"), 10),
         );
         assert_eq!(
-            Vec::from_iter(old.keys().filter(|name| old[*name] != new[*name])),
+            old.keys()
+                .filter(|name| old[*name] != new[*name])
+                .collect::<Vec<_>>(),
             ["vip.web.priority"]
         );
     }
@@ -92,11 +99,11 @@ mod tests {
     #[test]
     fn many_settings_are_digested_by_section() {
         assert_eq!(
-            Vec::from_iter(setting_digests(TEXT, 2).into_keys()),
+            setting_digests(TEXT, 2).into_keys().collect::<Vec<_>>(),
             ["vip.db", "vip.web"]
         );
         assert_eq!(
-            Vec::from_iter(setting_digests(TEXT, 1).into_keys()),
+            setting_digests(TEXT, 1).into_keys().collect::<Vec<_>>(),
             ["vip"]
         );
     }

@@ -12,32 +12,35 @@ use hamesh_raft::command::{Role, anycast_group};
 /// static settings.
 pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseContext) -> RawConfig {
     let Some(node) = node.filter(|node| node.role == Role::Director) else {
-        raw.instances
-            .iter_mut()
-            .for_each(|instance| instance.priority = None);
+        for instance in &mut raw.instances {
+            instance.priority = None;
+        }
         raw.statics = StaticConfig::default();
         return raw;
     };
+
     for instance in &mut raw.instances {
         select_interface(instance, node, cx);
         instance.priority = node_priority(instance, node, cx);
         instance.anycast_group = (instance.mode == VipMode::Anycast)
             .then(|| anycast_group(&instance.name.value, &node.name));
-        instance.source = instance
-            .overrides
-            .source
-            .remove(&node.name)
-            .or(instance.source.take());
+        if let Some(source) = instance.overrides.source.remove(&node.name) {
+            instance.source = Some(source);
+        }
     }
+
     for session in &mut raw.bfd {
-        if let Some(source) = std::mem::take(&mut session.node_sources).get(&node.name) {
+        let node_sources = std::mem::take(&mut session.node_sources);
+        if let Some(source) = node_sources.get(&node.name) {
             session.config.source = Some(source.value);
         }
     }
+
     if let Some(mut statics) = raw.node_statics.remove(&node.name) {
         statics.extend(raw.statics);
         raw.statics = statics;
     }
+
     warn_missing_priorities(&raw.instances, &node.name, cx);
     raw
 }
@@ -45,19 +48,18 @@ pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseCont
 /// Replaces `interface = "auto"` with the node's interface, or else with the interface in the
 /// subnet of the VIPs.
 fn select_interface(instance: &mut RawInstance, node: &NodeConfig, cx: &ParseContext) {
-    let Some(interface) = instance
-        .interface
-        .as_mut()
-        .filter(|name| name.value == AUTO_INTERFACE)
-    else {
+    let Some(interface) = &mut instance.interface else {
         return;
     };
-    let vips = Vec::from_iter(
-        instance
-            .addresses
-            .iter()
-            .map(|address| address.value.addr()),
-    );
+    if interface.value != AUTO_INTERFACE {
+        return;
+    }
+
+    let vips: Vec<_> = instance
+        .addresses
+        .iter()
+        .map(|address| address.value.addr())
+        .collect();
     let in_subnet = || find_interface(&cx.files.interface_addresses(), &vips).map(str::to_owned);
     if let Some(name) = node.interface.clone().or_else(in_subnet) {
         interface.value = name;
@@ -78,28 +80,25 @@ fn node_priority(instance: &RawInstance, node: &NodeConfig, cx: &ParseContext) -
         .get(&node.name)
         .copied()
         .or(instance.priority)?;
-    let Some(weight) = instance
-        .overrides
-        .rack_weight
-        .get(&node.rack)
-        .filter(|_| priority != OWNER_PRIORITY)
-    else {
+    if priority == OWNER_PRIORITY {
+        return Some(priority);
+    }
+    let Some(weight) = instance.overrides.rack_weight.get(&node.rack) else {
         return Some(priority);
     };
+
     let sum = i16::from(priority) + weight.value;
-    u8::try_from(sum)
-        .ok()
-        .filter(|sum| (1..OWNER_PRIORITY).contains(sum))
-        .or_else(|| {
-            let message = format!(
-                "the weight of rack `{}` changes this node's priority to {sum}",
-                node.rack
-            );
-            cx.reject(
-                Diagnostic::error(&weight.span, message)
-                    .help("the result must be between 1 and 254"),
-            )
-        })
+    if let Ok(weighted) = u8::try_from(sum)
+        && (1..OWNER_PRIORITY).contains(&weighted)
+    {
+        return Some(weighted);
+    }
+
+    let message = format!(
+        "the weight of rack `{}` changes this node's priority to {sum}",
+        node.rack
+    );
+    cx.reject(Diagnostic::error(&weight.span, message).help("the result must be between 1 and 254"))
 }
 
 /// A missing priority may be a misspelled node name. It may also be intended, so one warning covers
@@ -109,6 +108,7 @@ fn warn_missing_priorities(instances: &[RawInstance], node: &str, cx: &ParseCont
         .iter()
         .filter(|instance| instance.priority.is_none());
     let Some(first) = missing.next() else { return };
+
     let affected = match missing.count() {
         0 => format!("`{}` and will never hold it", first.name.value),
         more => format!(

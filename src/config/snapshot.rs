@@ -75,54 +75,43 @@ impl ConfigSnapshot {
             .cluster_text
             .as_deref()
             .map_or(ClusterSource::File, ClusterSource::Text);
-        load_with_source(
-            Self {
-                locate: Some(locate),
-                ..self.clone()
-            },
-            Path::new(&self.node_file),
-            source,
-        )
+        let snapshot = Self {
+            locate: Some(locate),
+            ..self.clone()
+        };
+
+        load_with_source(snapshot, Path::new(&self.node_file), source)
     }
 
     /// Returns a file whose contents have changed since the load. `cluster_file` is the path of
     /// `cluster.toml`. Blocks.
     pub fn find_edited_file(&self, cluster_file: Option<&Path>) -> Option<PathBuf> {
-        let read_result = |(query, result): (&Query, &Arc<[u8]>)| {
-            if let Query::Read(path) = query {
-                Some((PathBuf::from(path), result.clone()))
-            } else {
-                None
-            }
-        };
-        let results = Vec::from_iter(
-            self.results
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .iter()
-                .filter_map(read_result),
-        );
-        let files = results.iter().filter_map(|(path, result)| {
-            Some((
-                path.as_path(),
-                bincode::deserialize::<Result<&[u8], SerialError>>(result)
-                    .ok()?
-                    .ok()?,
-            ))
+        let results = self.read_results();
+        let files = results.iter().filter_map(|(path, encoded)| {
+            let result: Result<&[u8], SerialError> = bincode::deserialize(encoded).ok()?;
+            Some((path.as_path(), result.ok()?))
         });
-        let is_edited = |&(path, loaded): &(&Path, &[u8])| {
-            let is_same = |now: Vec<u8>| {
-                now == loaded || SourceFile::decode(path, &now) == SourceFile::decode(path, loaded)
-            };
-            // A FIFO or a device cannot be read again.
-            Disk.kind(path) != Some(FileKind::Other) && !Disk.read(path).is_ok_and(is_same)
-        };
         let cluster_file = cluster_file.zip(self.cluster_text.as_deref().map(str::as_bytes));
+
         cluster_file
             .into_iter()
             .chain(files)
-            .find(is_edited)
+            .find(|(path, loaded)| is_edited(path, loaded))
             .map(|(path, _)| path.to_owned())
+    }
+
+    /// Returns the encoded result of each [`FileSource::read`].
+    fn read_results(&self) -> Vec<(PathBuf, Arc<[u8]>)> {
+        let results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+
+        let mut reads = Vec::new();
+        for (query, result) in results.iter() {
+            if let Query::Read(path) = query {
+                reads.push((PathBuf::from(path), result.clone()));
+            }
+        }
+
+        reads
     }
 
     fn cached<T: Serialize + DeserializeOwned>(
@@ -131,14 +120,18 @@ impl ConfigSnapshot {
         look_up: impl FnOnce() -> T,
     ) -> T {
         let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
-        results
-            .get(&query)
-            .and_then(|bytes| bincode::deserialize(bytes).ok())
-            .unwrap_or_else(|| {
-                let result = look_up();
-                results.extend(bincode::serialize(&result).map(|bytes| (query, bytes.into())));
-                result
-            })
+        if let Some(bytes) = results.get(&query)
+            && let Ok(result) = bincode::deserialize(bytes)
+        {
+            return result;
+        }
+
+        let result = look_up();
+        if let Ok(bytes) = bincode::serialize(&result) {
+            results.insert(query, bytes.into());
+        }
+
+        result
     }
 
     fn cached_read(
@@ -150,11 +143,22 @@ impl ConfigSnapshot {
     }
 }
 
+fn is_edited(path: &Path, loaded: &[u8]) -> bool {
+    // A FIFO or a device cannot be read again.
+    if Disk.kind(path) == Some(FileKind::Other) {
+        return false;
+    }
+
+    let Ok(now) = Disk.read(path) else {
+        return true;
+    };
+    now != loaded && SourceFile::decode(path, &now) != SourceFile::decode(path, loaded)
+}
+
 impl FileSource for ConfigSnapshot {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        self.cached_read(Query::Read(path.into()), || {
-            Disk.read(&self.locate.unwrap_or(Path::to_path_buf)(path))
-        })
+        let locate = self.locate.unwrap_or(Path::to_path_buf);
+        self.cached_read(Query::Read(path.into()), || Disk.read(&locate(path)))
     }
 
     fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {

@@ -81,10 +81,10 @@ impl FileSource for Disk {
         let mut bytes = Vec::with_capacity(expected.try_into().unwrap_or_default());
         let length = file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
         if length as u64 > MAX_FILE_BYTES {
-            Err(ErrorKind::FileTooLarge.into())
-        } else {
-            Ok(bytes)
+            return Err(ErrorKind::FileTooLarge.into());
         }
+
+        Ok(bytes)
     }
 
     fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
@@ -96,21 +96,26 @@ impl FileSource for Disk {
     }
 
     fn kind(&self, path: &Path) -> Option<FileKind> {
-        Some(match path.metadata().ok()? {
-            metadata if metadata.is_dir() => FileKind::Directory,
-            metadata if !metadata.is_file() => FileKind::Other,
-            metadata if metadata.permissions().mode() & 0o111 != 0 => FileKind::Executable,
-            _ => FileKind::File,
-        })
+        let metadata = path.metadata().ok()?;
+        let kind = if metadata.is_dir() {
+            FileKind::Directory
+        } else if !metadata.is_file() {
+            FileKind::Other
+        } else if metadata.permissions().mode() & 0o111 != 0 {
+            FileKind::Executable
+        } else {
+            FileKind::File
+        };
+
+        Some(kind)
     }
 
     fn list(&self, directory: &Path) -> Vec<OsString> {
-        fs::read_dir(directory)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.file_name())
-            .collect()
+        let Ok(entries) = fs::read_dir(directory) else {
+            return Vec::new();
+        };
+
+        entries.flatten().map(|entry| entry.file_name()).collect()
     }
 
     fn canonical(&self, path: &Path) -> PathBuf {
@@ -118,13 +123,9 @@ impl FileSource for Disk {
     }
 
     fn short_host_name(&self) -> String {
-        rustix::system::uname()
-            .nodename()
-            .to_string_lossy()
-            .split('.')
-            .next()
-            .unwrap_or_default()
-            .to_owned()
+        let uname = rustix::system::uname();
+        let host_name = uname.nodename().to_string_lossy();
+        host_name.split('.').next().unwrap_or_default().to_owned()
     }
 
     fn env_var(&self, name: &str) -> Option<String> {
@@ -157,12 +158,10 @@ pub struct MemoryFiles(BTreeMap<PathBuf, Vec<u8>>);
 
 impl<P: AsRef<Path>, C: Into<Vec<u8>>> FromIterator<(P, C)> for MemoryFiles {
     fn from_iter<I: IntoIterator<Item = (P, C)>>(files: I) -> Self {
-        Self(
-            files
-                .into_iter()
-                .map(|(path, contents)| (normalise(path.as_ref()), contents.into()))
-                .collect(),
-        )
+        let entries = files
+            .into_iter()
+            .map(|(path, contents)| (normalise(path.as_ref()), contents.into()));
+        Self(entries.collect())
     }
 }
 
@@ -178,6 +177,7 @@ impl FileSource for MemoryFiles {
         if self.0.contains_key(&normalise(path)) {
             return Some(FileKind::File);
         }
+
         (!self.list(path).is_empty()).then_some(FileKind::Directory)
     }
 
@@ -199,16 +199,18 @@ impl FileSource for MemoryFiles {
 /// Removes `.` and `..` without accessing the file system.
 fn normalise(path: &Path) -> PathBuf {
     let mut normalised = PathBuf::new();
-    for component in path
-        .components()
-        .filter(|component| *component != Component::CurDir)
-    {
+    for component in path.components() {
+        if component == Component::CurDir {
+            continue;
+        }
+
         if component == Component::ParentDir && normalised.file_name().is_some() {
             normalised.pop();
         } else {
             normalised.push(component);
         }
     }
+
     normalised
 }
 
@@ -229,6 +231,7 @@ impl SourceFile {
             text += chunk.valid();
             text.extend(chunk.invalid().iter().copied().map(char::from));
         }
+
         Self {
             path: path.to_owned(),
             text,

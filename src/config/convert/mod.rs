@@ -43,6 +43,7 @@ pub fn convert(
 ) -> Result<String, ConfigErrors> {
     let mut cx = ParseContext::new(Disk);
     cx.is_converting = true;
+
     let Some(file) = cx.open(path) else {
         return cx.finish(|_| None);
     };
@@ -54,24 +55,41 @@ pub fn convert(
         cx.report(error.help("it needs no conversion; validate it with `hamesh config check`"));
         return cx.finish(|_| None);
     }
+
     let node = node.map_or_else(|| cx.files.short_host_name().to_lowercase(), str::to_owned);
     let raw = keepalived::parse(&file, config_id, false, &cx);
     let namespace = raw.net_namespace.clone();
     let config = validate(raw, &[], &cx);
+
     cx.finish(|warnings| {
-        let mut header = format!("# Converted from {}.\n", path.display());
-        for Diagnostic { span, message, .. } in warnings {
-            let (line, column) = span.line_column();
-            header += &format!("# {}:{line}:{column}: {message}\n", span.file.path.display());
-        }
-        if let Some(name) = namespace {
-            header +=
-                &format!("# TOML has no `net_namespace`: set `NetworkNamespacePath=/run/netns/{name}` in the unit.\n");
-        }
+        let header = render_header(path, &warnings, namespace.as_deref());
         let body = render(&config, &node);
-        let differences = if body.contains("command = [") { SCRIPT_DIFFERENCES } else { "" };
+        let differences = if body.contains("command = [") {
+            SCRIPT_DIFFERENCES
+        } else {
+            ""
+        };
+
         Some(header + INSTRUCTIONS + differences + &body)
     })
+}
+
+fn render_header(path: &Path, warnings: &[Diagnostic], namespace: Option<&str>) -> String {
+    let mut header = format!("# Converted from {}.\n", path.display());
+    for Diagnostic { span, message, .. } in warnings {
+        let (line, column) = span.line_column();
+        let file = span.file.path.display();
+        header += &format!("# {file}:{line}:{column}: {message}\n");
+    }
+
+    if let Some(name) = namespace {
+        header += &format!(
+            "# TOML has no `net_namespace`: \
+             set `NetworkNamespacePath=/run/netns/{name}` in the unit.\n"
+        );
+    }
+
+    header
 }
 
 fn render(config: &Validated, node: &str) -> String {

@@ -10,6 +10,7 @@ use crate::config::syntax::{FIFO_TOPICS, NOTIFY_TRIGGERS};
 pub(super) fn global(config: &NotifyConfig) -> Table {
     let lifecycle =
         |script: &LifecycleScript| command(&script.command).set("timeout", script.timeout);
+
     Table::default()
         .set_unless("timeout", config.timeout, NotifyConfig::default().timeout)
         .optional("fifo", array(&config.fifos, fifo))
@@ -20,17 +21,18 @@ pub(super) fn global(config: &NotifyConfig) -> Table {
 }
 
 /// The `notify` value of an instance or a sync group.
-pub(super) fn instance(
-    InstanceNotify {
+pub(super) fn instance(notify: &InstanceNotify) -> Table {
+    let InstanceNotify {
         scripts,
         priority_changes,
         mail,
-    }: &InstanceNotify,
-) -> Table {
+    } = notify;
+
     let mut table = Table::default();
     for (trigger, script) in scripts {
         table = table.set(name_of(&NOTIFY_TRIGGERS, *trigger), command(script));
     }
+
     table
         .optional("priority_changes", *priority_changes)
         .optional("mail", *mail)
@@ -40,14 +42,14 @@ pub(super) fn command(ScriptCommand { argv, user, .. }: &ScriptCommand) -> Table
     Table::with("command", argv).set("user", user)
 }
 
-fn fifo(
-    FifoConfig {
+fn fifo(config: &FifoConfig) -> Table {
+    let FifoConfig {
         path,
         user,
         topic,
         script,
-    }: &FifoConfig,
-) -> Table {
+    } = config;
+
     let topic = topic.map(|topic| name_of(&FIFO_TOPICS, topic));
     Table::with("path", path)
         .set("user", user)

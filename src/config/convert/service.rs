@@ -14,28 +14,23 @@ use crate::model::ipvs::{Forwarding, Granularity, ServiceKey, Tunnel};
 
 /// A `[service.NAME]` section.
 pub(super) fn service(config: &ServiceConfig) -> Table {
-    let (mut addresses, mut marks) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut marks = Vec::new();
     for key in &config.listen {
         match key {
             ServiceKey::Address(_, address) => addresses.push(address.to_string()),
             ServiceKey::Mark(mark, family) => {
-                marks.push(Table::with(name_of(&FAMILIES, *family), mark))
+                marks.push(Table::with(name_of(&FAMILIES, *family), mark));
             }
         }
     }
-    let flags = [
-        ("flag-1", config.flags.first),
-        ("flag-2", config.flags.second),
-        ("flag-3", config.flags.third),
-    ];
-    let flags: Vec<_> = flags
-        .into_iter()
-        .filter_map(|(name, set)| set.then_some(name))
-        .collect();
+
+    let flags = scheduler_flag_names(config);
     let granularity = config.granularity.map(|granularity| match granularity {
         Granularity::Netmask(mask) => mask.to_string(),
         Granularity::Prefix(length) => length.to_string(),
     });
+
     // In TOML the sorry server uses the service's forwarding method, while real servers can
     // override it.
     let (sorry_server, sorry_forwarding) = config.sorry_server.unzip();
@@ -43,21 +38,12 @@ pub(super) fn service(config: &ServiceConfig) -> Table {
     let forwarding = sorry_forwarding
         .or(first.map(|server| server.forwarding))
         .unwrap_or(Forwarding::Nat);
-    let shared_checks = match first {
-        Some(first)
-            if config
-                .servers
-                .iter()
-                .all(|server| server.checks == first.checks) =>
-        {
-            &first.checks[..]
-        }
-        _ => &[],
-    };
+    let shared_checks = shared_checks(&config.servers);
     let servers = config
         .servers
         .iter()
         .map(|server| real_server(server, forwarding, shared_checks, config.mail));
+
     Table::with("vip", &config.vip)
         .one_or_many("listen", addresses)
         .one_or_many("mark", marks)
@@ -82,6 +68,27 @@ pub(super) fn service(config: &ServiceConfig) -> Table {
         .rows("server", servers)
 }
 
+fn scheduler_flag_names(config: &ServiceConfig) -> Vec<&'static str> {
+    let flags = [
+        ("flag-1", config.flags.first),
+        ("flag-2", config.flags.second),
+        ("flag-3", config.flags.third),
+    ];
+
+    flags
+        .into_iter()
+        .filter_map(|(name, set)| set.then_some(name))
+        .collect()
+}
+
+/// Returns the checks of the servers if they all have the same ones, and otherwise none.
+fn shared_checks(servers: &[RealServerConfig]) -> &[Check] {
+    match servers.first() {
+        Some(first) if servers.iter().all(|server| server.checks == first.checks) => &first.checks,
+        Some(_) | None => &[],
+    }
+}
+
 /// Omits the settings that equal the service's `forwarding`, `checks` and `mail`.
 fn real_server(
     server: &RealServerConfig,
@@ -89,17 +96,16 @@ fn real_server(
     checks: &[Check],
     mail: bool,
 ) -> Table {
+    let own_checks = if *server.checks == *checks {
+        Vec::new()
+    } else {
+        array(server.checks.iter(), check)
+    };
+
     Table::with("address", server.address)
         .set("weight", server.weight)
         .set_unless("forwarding", server.forwarding, forwarding)
-        .one_or_many(
-            "check",
-            if *server.checks == *checks {
-                Vec::new()
-            } else {
-                array(server.checks.iter(), check)
-            },
-        )
+        .one_or_many("check", own_checks)
         .optional("inhibit_on_failure", server.inhibit_on_failure)
         .optional("upper_threshold", server.upper_threshold)
         .optional("lower_threshold", server.lower_threshold)
@@ -118,11 +124,10 @@ impl ToToml for Forwarding {
                 return name_of(&FORWARDING_METHODS, *self).to_toml();
             }
         };
-        Table::with(
-            kind,
-            Table::with("port", port).set("checksum", name_of(&TUNNEL_CHECKSUMS, checksum)),
-        )
-        .to_toml()
+
+        let options =
+            Table::with("port", port).set("checksum", name_of(&TUNNEL_CHECKSUMS, checksum));
+        Table::with(kind, options).to_toml()
     }
 }
 
@@ -154,10 +159,8 @@ fn probe(probe: &Probe) -> Table {
             Table::with("name", name).set("type", name_of(&DNS_RECORD_TYPES, *record)),
         ),
         Probe::Smtp { helo } => ("smtp", Table::with("helo", helo)),
-        Probe::Http(http) => (
-            if http.tls.is_some() { "https" } else { "http" },
-            http_probe(http),
-        ),
+        Probe::Http(http) if http.tls.is_some() => ("https", http_probe(http)),
+        Probe::Http(http) => ("http", http_probe(http)),
         Probe::Script {
             command: script,
             dynamic,
@@ -175,6 +178,7 @@ fn probe(probe: &Probe) -> Table {
         Probe::Process(name) => ("process", Table::with("name", name)),
         Probe::Bfd(name) => return Table::with("bfd", name),
     };
+
     Table::with(kind, options)
 }
 
@@ -183,6 +187,7 @@ fn udp_probe(payload: Option<&[u8]>, reply: Option<&UdpReply>) -> Table {
     let Some(UdpReply { prefix, length }) = reply else {
         return table;
     };
+
     let table = if prefix.is_empty() {
         table.set("reply", true)
     } else {
@@ -193,8 +198,8 @@ fn udp_probe(payload: Option<&[u8]>, reply: Option<&UdpReply>) -> Table {
         .set("max_reply_length", length.end())
 }
 
-fn http_probe(
-    HttpProbe {
+fn http_probe(probe: &HttpProbe) -> Table {
+    let HttpProbe {
         path,
         host,
         version,
@@ -203,18 +208,17 @@ fn http_probe(
         regex,
         no_regex,
         tls,
-    }: &HttpProbe,
-) -> Table {
+    } = probe;
+
+    let status = array(status, |range| format!("{}-{}", range.start(), range.end()));
     let table = Table::with("path", path)
-        .set(
-            "status",
-            array(status, |range| format!("{}-{}", range.start(), range.end())).join(", "),
-        )
+        .set("status", status.join(", "))
         .set("host", host)
         .set("version", name_of(&HTTP_VERSIONS, *version))
         .set("digest", digest.map(|digest| hex(&digest)))
         .set("regex", regex.as_ref().map(|regex| regex.as_str()))
         .set("no_regex", no_regex.as_ref().map(|regex| regex.as_str()));
+
     let Some(tls) = tls else { return table };
     let (certificate, key) = tls.files.client.clone().unzip();
     // An empty name disables SNI.
@@ -229,13 +233,13 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// The `[ipvs]` section.
-pub(super) fn ipvs(
-    IpvsConfig {
+pub(super) fn ipvs(config: &IpvsConfig) -> Table {
+    let IpvsConfig {
         sync,
         timeouts,
         flush,
-    }: &IpvsConfig,
-) -> Table {
+    } = config;
+
     let sync = sync.as_ref().map(|sync| {
         Table::with("interface", &sync.interface)
             .set("id", sync.id)
@@ -249,6 +253,7 @@ pub(super) fn ipvs(
         .optional("tcp", timeouts.tcp)
         .optional("tcp_fin", timeouts.tcp_fin)
         .optional("udp", timeouts.udp);
+
     Table::with("sync", sync)
         .optional("timeouts", timeouts)
         .optional("flush", *flush)

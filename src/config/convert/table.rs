@@ -24,17 +24,19 @@ impl Table {
 
     /// Adds an entry, unless `value` is `None`.
     pub fn set(mut self, key: &str, value: impl ToToml) -> Self {
-        self.0.extend(
-            value
-                .to_toml()
-                .map(|value| format!("{} = {value}", quote_key(key))),
-        );
+        if let Some(value) = value.to_toml() {
+            self.0.push(format!("{} = {value}", quote_key(key)));
+        }
         self
     }
 
     /// Adds an entry, unless `value` equals `default`.
     pub fn set_unless<T: ToToml + PartialEq>(self, key: &str, value: T, default: T) -> Self {
-        self.set(key, (value != default).then_some(value))
+        if value == default {
+            self
+        } else {
+            self.set(key, value)
+        }
     }
 
     /// Adds an entry, unless `value` is false, zero or empty.
@@ -74,12 +76,12 @@ impl Table {
 
     /// Writes the table under a `[dotted.header]`. An empty table produces no text.
     pub fn section(&self, header: &[&str]) -> String {
-        let header: Vec<_> = header.iter().copied().map(quote_key).collect();
         if self.0.is_empty() {
-            String::new()
-        } else {
-            format!("\n[{}]\n{}\n", header.join("."), self.0.join("\n"))
+            return String::new();
         }
+
+        let header: Vec<_> = header.iter().copied().map(quote_key).collect();
+        format!("\n[{}]\n{}\n", header.join("."), self.0.join("\n"))
     }
 }
 
@@ -137,23 +139,18 @@ to_toml_with!(Duration => |duration: &Self| quote(humantime::format_duration(*du
 
 impl ToToml for Table {
     fn to_toml(&self) -> Option<String> {
-        Some(if self.0.is_empty() {
-            "{}".to_owned()
-        } else {
-            format!("{{ {} }}", self.0.join(", "))
-        })
+        if self.0.is_empty() {
+            return Some("{}".to_owned());
+        }
+
+        Some(format!("{{ {} }}", self.0.join(", ")))
     }
 }
 
 impl<T: ToToml> ToToml for Vec<T> {
     fn to_toml(&self) -> Option<String> {
-        Some(format!(
-            "[{}]",
-            self.iter()
-                .filter_map(T::to_toml)
-                .collect::<Vec<_>>()
-                .join(", ")
-        ))
+        let items: Vec<_> = self.iter().filter_map(T::to_toml).collect();
+        Some(format!("[{}]", items.join(", ")))
     }
 }
 

@@ -30,6 +30,8 @@ pub(super) fn instance(name: &str, config: &InstanceConfig, node: &str) -> Table
     } else {
         None
     };
+    let checksum = (config.checksum == ChecksumMode::Plain).then_some("plain");
+
     Table::with("interface", &config.interface)
         .set("vrid", config.vrid)
         .set("version", config.version.number())
@@ -39,10 +41,7 @@ pub(super) fn instance(name: &str, config: &InstanceConfig, node: &str) -> Table
         .optional("priority", Table::with(node, config.priority))
         .set_unless("accept", config.accept, true)
         .optional("nopreempt", config.nopreempt)
-        .set(
-            "checksum",
-            (config.checksum == ChecksumMode::Plain).then_some("plain"),
-        )
+        .set("checksum", checksum)
         .set("virtual_mac", &config.virtual_mac)
         .optional("vmac_xmit_base", config.vmac_xmit_base)
         .set_unless("track_primary", config.track_primary, true)
@@ -65,6 +64,7 @@ fn format_address(address: IpNet, peer: Option<IpAddr>, options: &str) -> String
     let Some(peer) = peer else {
         return format!("{address}{options}");
     };
+
     let options = options.replacen(
         &format!(" peer {peer}"),
         &format!(" peer {peer}/{}", address.prefix_len()),
@@ -73,14 +73,14 @@ fn format_address(address: IpNet, peer: Option<IpAddr>, options: &str) -> String
     format!("{}{options}", address.addr())
 }
 
-fn format_options(
-    AddressOptions {
+fn format_options(options: &AddressOptions) -> String {
+    let AddressOptions {
         device,
         parent,
         untracked,
         attributes,
-    }: &AddressOptions,
-) -> String {
+    } = options;
+
     let device = device
         .as_ref()
         .map(|device| format!(" dev {device}"))
@@ -89,25 +89,24 @@ fn format_options(
         .as_ref()
         .map(|parent| format!("@{parent}"))
         .unwrap_or_default();
-    format!(
-        "{device}{parent}{attributes}{}",
-        if *untracked { " no_track" } else { "" }
-    )
+    let no_track = if *untracked { " no_track" } else { "" };
+
+    format!("{device}{parent}{attributes}{no_track}")
 }
 
 /// Refers to secrets by file name, so that the output contains none.
 fn authentication(name: &str, config: &InstanceConfig) -> Table {
     let (secret, value) = match (&config.hmac, &config.auth) {
         (Some(hmac), _) => {
-            let add_file =
-                |files: Table, id: &u8| files.set(&id.to_string(), format!("{name}.{id}.key"));
-            let value = Table::with(
-                "hmac_files",
-                hmac.keys.keys().fold(Table::default(), add_file),
-            )
-            .set("active_key", hmac.active)
-            .set("mode", name_of(&HMAC_MODES, hmac.mode))
-            .set("window", hmac.window.unwrap_or_default());
+            let mut files = Table::default();
+            for id in hmac.keys.keys() {
+                files = files.set(&id.to_string(), format!("{name}.{id}.key"));
+            }
+
+            let value = Table::with("hmac_files", files)
+                .set("active_key", hmac.active)
+                .set("mode", name_of(&HMAC_MODES, hmac.mode))
+                .set("window", hmac.window.unwrap_or_default());
             ("each key", value)
         }
         (None, Auth::Pass(_)) => (
@@ -117,24 +116,26 @@ fn authentication(name: &str, config: &InstanceConfig) -> Table {
         (None, Auth::Ah(_)) => ("auth_pass", Table::with("ah_file", format!("{name}.pass"))),
         (None, Auth::None) => return Table::default(),
     };
+
     let instruction = format!("Write {secret} to the file named below, with mode 0600.");
     Table::default()
         .comment(&instruction)
         .set("authentication", value)
 }
 
-fn unicast(
-    Unicast {
+fn unicast(config: &Unicast) -> Table {
+    let Unicast {
         peers,
         check_source,
         ttl,
-    }: &Unicast,
-) -> Table {
+    } = config;
+
     let peer = |peer: &Peer| {
         Table::with("address", peer.address)
             .set("min_ttl", peer.min_ttl)
             .set("max_ttl", peer.max_ttl)
     };
+
     Table::with("peers", array(peers, peer))
         .set("check_source", check_source)
         .set("ttl", ttl)
@@ -172,13 +173,13 @@ fn routing(Routing { routes, rules }: &Routing) -> Table {
         .optional("rules", array(rules, ToString::to_string))
 }
 
-fn track(
-    Track {
+fn track(entry: &Track) -> Table {
+    let Track {
         target,
         weight,
         reverse,
-    }: &Track,
-) -> Table {
+    } = entry;
+
     let target = match target {
         TrackTarget::Interface(name) => Table::with("interface", name),
         TrackTarget::Script(name) => Table::with("script", name),
@@ -192,6 +193,7 @@ fn track(
             .set("down_delay", process.delays.down)
             .set("up_delay", process.delays.up),
     };
+
     target.set("weight", weight).set("reverse", reverse)
 }
 
@@ -218,6 +220,7 @@ pub(super) fn bfd(session: &BfdConfig, node: &str) -> Table {
         .as_ref()
         .map(|interface| format!("%{interface}"))
         .unwrap_or_default();
+
     Table::with("neighbour", format!("{}{zone}", session.neighbour))
         .optional("source", Table::with(node, session.source))
         .set("min_tx", session.min_tx)
@@ -240,11 +243,13 @@ pub(super) fn statics(config: &StaticConfig) -> Table {
             addresses.push(format_address(address, vip.attributes.peer, &options));
         }
     }
+
     let files = array(&config.files, |(path, init)| {
         Table::with("path", path)
             .set("initial_value", init.initial_value)
             .set("overwrite", init.overwrite)
     });
+
     Table::default()
         .optional("addresses", addresses)
         .append(routing(&config.routing))

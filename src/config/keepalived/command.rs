@@ -6,7 +6,7 @@ use crate::config::diagnostic::{Diagnostic, ParseContext, Span};
 use crate::config::program::ProgramError;
 use crate::config::schema::{ScriptCommand, ScriptRules};
 use std::cell::RefCell;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The default user of scripts, if it exists.
 const DEFAULT_USER: &str = "keepalived_script";
@@ -40,6 +40,7 @@ impl Scripts {
             user,
             ..Self::default()
         };
+
         scripts.record_default_users(statements, &mut false, cx);
         scripts
             .earlier_users
@@ -60,11 +61,12 @@ impl Scripts {
                 "script_user" => self.user = parse_user(line, cx).or(self.user.take()),
                 // There is no fallback to root, unless an earlier script has already caused it.
                 "enable_script_security" if !*is_decided => {
-                    drop(self.user.get_or_insert(DEFAULT_USER.to_owned()))
+                    self.user.get_or_insert(DEFAULT_USER.to_owned());
                 }
                 keyword if takes_user(keyword) => {
                     self.earlier_users
                         .push((line.span().clone(), self.user.clone()));
+
                     let names_user = line.arguments.len() > 1
                         || statements.iter().any(|line| line.keyword() == "user");
                     *is_decided |= !names_user && !keyword.ends_with("_fifo");
@@ -92,11 +94,8 @@ impl Scripts {
     ///
     /// Returns `None`, after a warning, if keepalived ignores the script.
     pub fn parse_notify(&self, line: &Statement, cx: &ParseContext) -> Option<ScriptCommand> {
-        self.parse(
-            line,
-            user_spec(line.arguments.get(1..).unwrap_or_default()),
-            cx,
-        )
+        let user = user_spec(line.arguments.get(1..).unwrap_or_default());
+        self.parse(line, user, cx)
     }
 
     /// Parses the `keyword` and `user` lines of a `vrrp_script` or `MISC_CHECK` block.
@@ -118,6 +117,7 @@ impl Scripts {
             );
             return None;
         };
+
         if let Some(extra) = line.arguments.get(1) {
             let message = format!(
                 "`{}` is not passed to the script, as in keepalived",
@@ -128,6 +128,7 @@ impl Scripts {
                     .help("quote the command together with its arguments"),
             );
         }
+
         let user = with_keyword(block.children(), "user")
             .filter_map(|line| parse_user(line, cx))
             .last();
@@ -141,10 +142,7 @@ impl Scripts {
         cx: &ParseContext,
     ) -> Option<ScriptCommand> {
         let word = line.arguments.first().unwrap_or(&line.head);
-        let argv = line
-            .arguments
-            .first()
-            .map_or(Some(Vec::new()), |word| split(&word.value));
+        let argv = line.arguments.first().and_then(|word| split(&word.value));
         let Some(argv) = argv.filter(|argv| !argv.is_empty()) else {
             let message = format!(
                 "`{}` has no complete command and is ignored, as in keepalived",
@@ -152,19 +150,18 @@ impl Scripts {
             );
             return cx.reject(Diagnostic::warning(&word.span, message).help("check the quotes"));
         };
+
         let user = user.or_else(|| self.default_user(line));
         let rules = ScriptRules::Keepalived {
             script_security: self.security,
         };
-        let command = check_on_host(
-            ScriptCommand {
-                user,
-                rules,
-                ..ScriptCommand::new(interpret(argv, word, cx))
-            },
-            line,
-            cx,
-        )?;
+        let command = ScriptCommand {
+            user,
+            rules,
+            ..ScriptCommand::new(interpret(argv, word, cx))
+        };
+        let command = check_on_host(command, line, cx)?;
+
         if command.user.is_none() {
             let help = match &self.user {
                 Some(_) => "`script_user` applies only to the scripts below it, as in keepalived",
@@ -173,6 +170,7 @@ impl Scripts {
             let message = format!("`{}` runs as root", line.keyword());
             cx.report(Diagnostic::warning(line.span(), message).help(help));
         }
+
         self.accepted
             .borrow_mut()
             .push((line.clone(), command.argv.clone()));
@@ -222,7 +220,10 @@ pub(super) fn user_spec(words: &[Word]) -> Option<String> {
 ///
 /// Returns `None` if a quote is not closed.
 fn split(command: &str) -> Option<Vec<String>> {
-    let (mut argv, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut argv = Vec::new();
+    let mut word: Option<String> = None;
+    let mut quote = None;
+
     let text: Vec<char> = command.chars().collect();
     let mut index = 0;
     while let Some(&c) = text.get(index) {
@@ -243,42 +244,26 @@ fn split(command: &str) -> Option<Vec<String>> {
         }
     }
     argv.extend(word);
+
     quote.is_none().then_some(argv)
 }
 
 /// Returns the command that has the effect of `argv` under keepalived, which uses a shell only for
 /// `</PATH`.
 fn interpret(mut argv: Vec<String>, word: &Word, cx: &ParseContext) -> Vec<String> {
-    if argv[0]
+    let is_redirection = argv[0]
         .strip_prefix('<')
-        .is_some_and(|path| path.trim_start().starts_with('/'))
-    {
-        let needs_bash = argv[0].contains("/dev/tcp/") || argv[0].contains("/dev/udp/");
-        if needs_bash && !cx.files.canonical(Path::new("/bin/sh")).ends_with("bash") {
-            let message =
-                "hamesh runs this check with bash; keepalived uses /bin/sh, where it always fails";
-            cx.warn(&word.span, message);
-        }
-        let arguments: String = argv[1..]
-            .iter()
-            .map(|argument| format!(" '{argument}'"))
-            .collect();
-        let shell = if needs_bash { "/bin/bash" } else { "/bin/sh" };
-        return vec![
-            shell.to_owned(),
-            "-c".to_owned(),
-            format!("{}{arguments}", argv[0]),
-        ];
+        .is_some_and(|path| path.trim_start().starts_with('/'));
+    if is_redirection {
+        return wrap_in_shell(&argv, word, cx);
     }
+
     // The search is by unquoted word, so that `sh -c 'a | b'` and URLs cause no warning.
     let is_operator = |argument: &&String| {
-        argument
-            .trim_start_matches(['1', '2'])
-            .starts_with(SHELL_METACHARACTERS)
-            && word
-                .value
-                .split_whitespace()
-                .any(|unquoted| unquoted == *argument)
+        let without_descriptor = argument.trim_start_matches(['1', '2']);
+        let mut unquoted_words = word.value.split_whitespace();
+        without_descriptor.starts_with(SHELL_METACHARACTERS)
+            && unquoted_words.any(|unquoted| unquoted == *argument)
     };
     if let Some(operator) = argv[1..].iter().find(is_operator) {
         let message = format!(
@@ -287,11 +272,33 @@ fn interpret(mut argv: Vec<String>, word: &Word, cx: &ParseContext) -> Vec<Strin
         let help = "move the command into a script file, or use /bin/sh -c '...'";
         cx.report(Diagnostic::warning(&word.span, message).help(help));
     }
+
     // keepalived runs in the root directory.
     if argv[0].contains('/') && !argv[0].starts_with('/') {
         argv[0].insert(0, '/');
     }
     argv
+}
+
+/// Returns the shell command that runs the redirection `</PATH` in `argv`.
+fn wrap_in_shell(argv: &[String], word: &Word, cx: &ParseContext) -> Vec<String> {
+    let needs_bash = argv[0].contains("/dev/tcp/") || argv[0].contains("/dev/udp/");
+    if needs_bash && !cx.files.canonical(Path::new("/bin/sh")).ends_with("bash") {
+        let message =
+            "hamesh runs this check with bash; keepalived uses /bin/sh, where it always fails";
+        cx.warn(&word.span, message);
+    }
+
+    let shell = if needs_bash { "/bin/bash" } else { "/bin/sh" };
+    let arguments: String = argv[1..]
+        .iter()
+        .map(|argument| format!(" '{argument}'"))
+        .collect();
+    vec![
+        shell.to_owned(),
+        "-c".to_owned(),
+        format!("{}{arguments}", argv[0]),
+    ]
 }
 
 /// Applies the checks that keepalived makes when it loads the file. Returns `None` if it ignores
@@ -302,26 +309,8 @@ fn check_on_host(
     cx: &ParseContext,
 ) -> Option<ScriptCommand> {
     let span = &line.arguments[0].span;
-    let find = |protect_root| {
-        cx.files
-            .find_program(&command.argv[0], command.user.as_deref(), protect_root)
-    };
-    let result = match find(true) {
-        Err(ProgramError::InsecurePath(part)) if !command.rules.protects_root() => find(false).inspect(|_| {
-            let message = if cx.is_converting {
-                format!(
-                    "cluster.toml refuses to run this script as root while other users can change {}",
-                    part.display()
-                )
-            } else {
-                format!("this script runs as root, although other users can change {}", part.display())
-            };
-            let help = "make it owned and writable only by root, and set `enable_script_security`";
-            cx.report(Diagnostic::warning(span, message).help(help));
-        }),
-        result => result,
-    };
-    let (problem, is_dropped) = match result.map(|path| read_interpreter(&path, cx)) {
+    let interpreter = find_program(&command, span, cx).map(|path| read_interpreter(&path, cx));
+    let (problem, is_dropped) = match interpreter {
         Err(error @ (ProgramError::UnknownUser(_) | ProgramError::UnknownGroup(_))) => (
             format!("{error}{}", explain_unknown_user(&command, line)),
             true,
@@ -333,12 +322,14 @@ fn check_on_host(
         Ok(Interpreter::Unnamed) => {
             let message =
                 "the script has no `#!` line: hamesh runs it with /bin/sh and acts on a failure";
-            let help = "Debian's keepalived never runs such a script and counts it as successful; add `#!/bin/sh`";
+            let help = "Debian's keepalived never runs such a script and counts it as \
+                        successful; add `#!/bin/sh`";
             cx.report(Diagnostic::warning(span, message).help(help));
             return Some(command);
         }
         Ok(Interpreter::Usable) => return Some(command),
     };
+
     if cx.is_converting {
         // The output may be meant for another host, so it keeps the script.
         cx.warn(
@@ -361,7 +352,38 @@ fn check_on_host(
         );
         command.argv = vec!["/bin/true".to_owned()];
     }
+
     Some(command)
+}
+
+/// Locates the program. Warns if other users can change it and the rules allow that.
+fn find_program(
+    command: &ScriptCommand,
+    span: &Span,
+    cx: &ParseContext,
+) -> Result<PathBuf, ProgramError> {
+    let find = |protect_root| {
+        cx.files
+            .find_program(&command.argv[0], command.user.as_deref(), protect_root)
+    };
+    let insecure_part = match find(true) {
+        Err(ProgramError::InsecurePath(part)) if !command.rules.protects_root() => part,
+        result => return result,
+    };
+    let path = find(false)?;
+
+    let part = insecure_part.display();
+    let message = if cx.is_converting {
+        format!(
+            "cluster.toml refuses to run this script as root while other users can change {part}"
+        )
+    } else {
+        format!("this script runs as root, although other users can change {part}")
+    };
+    let help = "make it owned and writable only by root, and set `enable_script_security`";
+    cx.report(Diagnostic::warning(span, message).help(help));
+
+    Ok(path)
 }
 
 fn explain_unknown_user(command: &ScriptCommand, line: &Statement) -> &'static str {
@@ -391,14 +413,17 @@ fn read_interpreter(program: &Path, cx: &ParseContext) -> Interpreter {
     let Some(line) = file.text.strip_prefix("#!") else {
         return Interpreter::Unnamed;
     };
+
     let path = line
         .trim_start_matches([' ', '\t'])
         .split([' ', '\t', '\n'])
         .next()
         .unwrap_or_default();
+    let absolute = Path::new("/").join(path);
+
     match cx
         .files
-        .find_program(&Path::new("/").join(path).to_string_lossy(), None, false)
+        .find_program(&absolute.to_string_lossy(), None, false)
     {
         Ok(_) => Interpreter::Usable,
         Err(_) => Interpreter::Missing(path.to_owned()),

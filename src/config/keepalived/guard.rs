@@ -11,11 +11,14 @@ use crate::config::diagnostic::{Diagnostic, ParseContext};
 use crate::config::raw::RawInstance;
 
 const GLOBAL_KEYWORDS: KeywordSet = KeywordSet(
-    "vrrp_strict vrrp_mcast_group4 vrrp_mcast_group6 vrrp_version v3_checksum_as_v2 vrrp_check_unicast_src vmac_prefix",
+    "vrrp_strict vrrp_mcast_group4 vrrp_mcast_group6 vrrp_version v3_checksum_as_v2 \
+     vrrp_check_unicast_src vmac_prefix",
 );
 const INSTANCE_KEYWORDS: KeywordSet = KeywordSet(
-    "strict_mode dont_track_primary use_vmac use_vmac_addr state interface virtual_router_id priority advert_int
-     version vrrp_version authentication virtual_ipaddress virtual_ipaddress_excluded preempt nopreempt
+    "strict_mode dont_track_primary use_vmac use_vmac_addr state interface \
+     virtual_router_id priority advert_int
+     version vrrp_version authentication virtual_ipaddress virtual_ipaddress_excluded \
+     preempt nopreempt
      v3_checksum_as_v2 no_virtual_ipaddress use_ipvlan",
 );
 
@@ -32,8 +35,10 @@ pub(super) fn retain_relevant(statements: &mut Vec<Statement>) {
             "vrrp_sync_group" => &[KeywordSet("group")],
             keyword => return matches!(keyword, "garp_group" | "net_namespace"),
         };
+
         if let Some(block) = &mut statement.block {
             block.retain(|line| relevant.iter().any(|set| set.contains(line.keyword())));
+
             let lists = block
                 .iter_mut()
                 .filter(|line| line.keyword().starts_with("virtual_ipaddress"));
@@ -41,6 +46,7 @@ pub(super) fn retain_relevant(statements: &mut Vec<Statement>) {
                 retain_interface_options(&mut address.arguments);
             }
         }
+
         true
     });
 }
@@ -66,13 +72,9 @@ pub(super) fn reject_hidden_vips(statements: &[Statement], cx: &ParseContext) {
             }
             _ => continue,
         };
-        cx.report(
-            Diagnostic::error(
-                line.span(),
-                format!("guard mode does not support {feature}"),
-            )
-            .help("remove it"),
-        );
+
+        let message = format!("guard mode does not support {feature}");
+        cx.report(Diagnostic::error(line.span(), message).help("remove it"));
     }
 }
 
@@ -81,11 +83,8 @@ pub(super) fn reject_address_vmacs(instances: &[RawInstance], cx: &ParseContext)
     for instance in instances {
         for address in instance.all_addresses() {
             let ip = address.value.addr();
-            if instance
-                .address_options
-                .get(&ip)
-                .is_some_and(|options| options.parent.is_some())
-            {
+            let options = instance.address_options.get(&ip);
+            if options.is_some_and(|options| options.parent.is_some()) {
                 let message =
                     format!("guard mode does not support a separate virtual MAC for `{ip}`");
                 let help =

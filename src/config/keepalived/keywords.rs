@@ -34,77 +34,117 @@ enum Handling {
 /// Each row has the handling, the keywords and a help text.
 #[rustfmt::skip]
 const UNSUPPORTED: &[(Handling, &str, &str)] = &[
-    (Ignored, "linkbeat_use_polling linkbeat_interfaces", "hamesh receives link state from netlink"),
+    (Ignored,
+        "linkbeat_use_polling linkbeat_interfaces",
+        "hamesh receives link state from netlink"),
     (Ignored, "child_wait_time", "hamesh has no subsystem processes to wait for"),
-    (Ignored, "instance use_pid_dir process_names process_name vrrp_process_name checker_process_name lvs_process_name
+    (Ignored,
+        "instance use_pid_dir process_names process_name vrrp_process_name checker_process_name \
+        lvs_process_name
         bfd_process_name",
         "hamesh runs as one process without a PID file"),
-    (Ignored, "vrrp_priority vrrp_no_swap vrrp_cpu_affinity vrrp_rt_priority vrrp_rlimit_rttime vrrp_rlimit_rtime
-        checker_priority checker_no_swap checker_cpu_affinity checker_rt_priority checker_rlimit_rttime
-        checker_rlimit_rtime bfd_priority bfd_no_swap bfd_cpu_affinity bfd_rt_priority bfd_rlimit_rttime
+    (Ignored,
+        "vrrp_priority vrrp_no_swap vrrp_cpu_affinity vrrp_rt_priority vrrp_rlimit_rttime \
+        vrrp_rlimit_rtime
+        checker_priority checker_no_swap checker_cpu_affinity checker_rt_priority \
+        checker_rlimit_rttime
+        checker_rlimit_rtime bfd_priority bfd_no_swap bfd_cpu_affinity bfd_rt_priority \
+        bfd_rlimit_rttime
         bfd_rlimit_rtime max_auto_priority min_auto_priority_delay",
         "the lease thread uses real-time priority and locked memory where permitted"),
-    (Ignored, "enable_snmp_vrrp enable_snmp_checker enable_snmp_rfc enable_snmp_rfcv2 enable_snmp_rfcv3
+    (Ignored,
+        "enable_snmp_vrrp enable_snmp_checker enable_snmp_rfc enable_snmp_rfcv2 enable_snmp_rfcv3
         enable_snmp_keepalived enable_traps snmp_socket snmp_name snmp_vs_stats_update_interval
         snmp_rs_stats_update_interval enable_dbus dbus_service_name dbus_no_interface_name",
         "hamesh has no SNMP or D-Bus interface; use `hamesh status --json` or `admin.metrics`"),
     (Ignored, "state_dump_file stats_dump_file json_dump_file json_version data_use_instance",
         "hamesh writes no dump files; use `hamesh status --json`"),
-    (Ignored, "vrrp_netlink_cmd_rcv_bufs vrrp_netlink_cmd_rcv_bufs_force vrrp_netlink_monitor_rcv_bufs
+    (Ignored,
+        "vrrp_netlink_cmd_rcv_bufs vrrp_netlink_cmd_rcv_bufs_force vrrp_netlink_monitor_rcv_bufs
         vrrp_netlink_monitor_rcv_bufs_force lvs_netlink_cmd_rcv_bufs lvs_netlink_cmd_rcv_bufs_force
         lvs_netlink_monitor_rcv_bufs lvs_netlink_monitor_rcv_bufs_force process_monitor_rcv_bufs
-        process_monitor_rcv_bufs_force vrrp_rx_bufs_policy vrrp_rx_bufs_multiplier kernel_rx_buf_size",
+        process_monitor_rcv_bufs_force vrrp_rx_bufs_policy vrrp_rx_bufs_multiplier \
+        kernel_rx_buf_size",
         "hamesh reads the kernel's state again after a buffer overflow"),
     (Ignored, "reload_check_config config_save_dir tmp_config_directory",
         "hamesh validates every reload, and keeps the running configuration on errors"),
-    (Ignored, "nftables nftables_priority nftables_counters nftables_ifindex vrrp_iptables vrrp_ipsets",
+    (Ignored,
+        "nftables nftables_priority nftables_counters nftables_ifindex vrrp_iptables vrrp_ipsets",
         "hamesh uses its own nftables tables"),
-    (Ignored, "checker_log_all_failures",
-        "every server state change is logged with its reason; `hamesh service show` has the last result"),
+    (Ignored,
+        "checker_log_all_failures",
+        "every server state change is logged with its reason; `hamesh service show` has the last \
+        result"),
     (Ignored, "promote_secondaries", "hamesh always enables it on interfaces with VIPs"),
-    (Ignored, "timer_expired_backup thread_timer_expired", "a delayed MASTER is fenced when its lease expires"),
+    (Ignored,
+        "timer_expired_backup thread_timer_expired",
+        "a delayed MASTER is fenced when its lease expires"),
     (Ignored, "nat_mask", "it is also obsolete in keepalived"),
-    (Ignored, "native_ipv6 debug hashed use_symlink_paths umask iproute_usr_dir iproute_etc_dir log_unknown_vrids
+    (Ignored,
+        "native_ipv6 debug hashed use_symlink_paths umask iproute_usr_dir iproute_etc_dir \
+        log_unknown_vrids
         random_seed lvs_flush_onstop namespace_with_ipsets",
         "it does not apply to hamesh"),
-    (Rejected, "net_namespace_ipvs", "the gate fences IPVS services only in the namespace of the VIPs"),
+    (Rejected,
+        "net_namespace_ipvs",
+        "the gate fences IPVS services only in the namespace of the VIPs"),
     (Misplaced, "net_namespace", "it is valid only outside all blocks"),
     (Ignored, "no_track", "hamesh restores removed addresses, routes and rules without a failover"),
-    (Ignored, "-nodad", "hamesh skips duplicate address detection, because the lease prevents duplicate owners"),
+    (Ignored,
+        "-nodad",
+        "hamesh skips duplicate address detection, because the lease prevents duplicate owners"),
     (Misplaced, "track_group", "it is valid only for static addresses, routes and rules"),
-    (Misplaced, "fwmark", "it is valid only in `virtual_server fwmark N`, `virtual_server_group`, checks and rules"),
+    (Misplaced,
+        "fwmark",
+        "it is valid only in `virtual_server fwmark N`, `virtual_server_group`, checks and rules"),
     (Ignored, "old_unicast_checksum", "upgrade the peers to keepalived 1.3.7 or later"),
     (Ignored, "vrf", "an instance uses the VRF of its `interface`"),
-    (Ignored, "disable_local_igmp", "a virtual MAC interface sends nothing, including IGMP, unless it holds its VIPs"),
-    (Ignored, "use_ipvlan",
-        "the VIPs are added to the parent interface, which has the same MAC address and sends the advertisements"),
-    (Ignored, "set_supplementary_groups", "a script runs with one group; name it after the script's user"),
-    (Ignored, "rs_init_notifies", "use `alpha`, which runs `notify_up` after a server's first successful check"),
+    (Ignored,
+        "disable_local_igmp",
+        "a virtual MAC interface sends nothing, including IGMP, unless it holds its VIPs"),
+    (Ignored,
+        "use_ipvlan",
+        "the VIPs are added to the parent interface, which has the same MAC address and sends the \
+        advertisements"),
+    (Ignored,
+        "set_supplementary_groups",
+        "a script runs with one group; name it after the script's user"),
+    (Ignored,
+        "rs_init_notifies",
+        "use `alpha`, which runs `notify_up` after a server's first successful check"),
     (Ignored, "reload_time_file reload_repeat reload_file",
         "run `hamesh reload` on each node; reloads need not be simultaneous"),
     (Ignored, "nftables_ipvs nftables_ipvs_priority nftables_ipvs_start_fwmark",
         "each `virtual_server` is a separate IPVS service"),
     (Ignored, "password", "decrypt the private key with `openssl pkey`"),
-    (Ignored, "allow_empty_class alt_bsux dupnames firstline", "rewrite the `regex` without this option"),
-    (Misplaced, "ip_family", "it is valid only in `virtual_server`; elsewhere the address determines the family"),
+    (Ignored,
+        "allow_empty_class alt_bsux dupnames firstline",
+        "rewrite the `regex` without this option"),
+    (Misplaced,
+        "ip_family",
+        "it is valid only in `virtual_server`; elsewhere the address determines the family"),
     (Misplaced, "vrrp_version", "it is valid only in `global_defs`; an instance has `version`"),
     (Misplaced, "lb_kind", "it is valid only in `virtual_server`; a real server has `lvs_method`"),
     (Misplaced, "nb_get_retry", "it is valid only in `HTTP_GET` and `SSL_GET`; use `retry`"),
-    (Misplaced, "global_defs vrrp_instance vrrp_sync_group vrrp_script virtual_server real_server group authentication
-        virtual_ipaddress unicast_peer track_script track_interface notify notify_master notify_backup notify_fault
+    (Misplaced,
+        "global_defs vrrp_instance vrrp_sync_group vrrp_script virtual_server real_server group \
+        authentication
+        virtual_ipaddress unicast_peer track_script track_interface notify notify_master \
+        notify_backup notify_fault
         notify_stop",
         "check the braces above this line"),
 ];
 
 /// An index of [`UNSUPPORTED`], because `~SEQ` can repeat a bad keyword 500,000 times.
 static BY_KEYWORD: LazyLock<BTreeMap<&str, (Handling, &str)>> = LazyLock::new(|| {
-    let rows = UNSUPPORTED.iter();
-    rows.flat_map(|&(handling, words, help)| {
-        KeywordSet(words)
-            .iter()
-            .map(move |word| (word, (handling, help)))
-    })
-    .collect()
+    let mut index = BTreeMap::new();
+    for &(handling, keywords, help) in UNSUPPORTED {
+        for keyword in KeywordSet(keywords).iter() {
+            index.insert(keyword, (handling, help));
+        }
+    }
+
+    index
 });
 
 /// Reports a keyword that the current block does not handle. `expected` provides spelling
@@ -115,46 +155,39 @@ pub(super) fn report_unexpected(word: &Word, expected: &[KeywordSet], cx: &Parse
         span,
     } = word;
     let error = |problem: &str| Diagnostic::error(span, format!("`{keyword}` {problem}"));
+
     match BY_KEYWORD.get(keyword.as_str()) {
         Some((Ignored, help)) => {
-            cx.report(Diagnostic::warning(span, format!("`{keyword}` has no effect")).help(*help))
+            cx.report(Diagnostic::warning(span, format!("`{keyword}` has no effect")).help(*help));
         }
         Some((Misplaced, help)) => cx.report(error("is not valid here").help(*help)),
         Some((Rejected, help)) => {
-            cx.without_recovery(|| cx.report(error("is not supported").help(*help)))
+            cx.without_recovery(|| cx.report(error("is not supported").help(*help)));
         }
         None => cx.report(describe_unknown(word, expected, cx)),
     }
 }
 
-fn describe_unknown(
-    Word {
-        value: keyword,
-        span,
-    }: &Word,
-    expected: &[KeywordSet],
-    cx: &ParseContext,
-) -> Diagnostic {
-    let error = Diagnostic::error(span, format!("unknown keyword `{keyword}`"));
-    if let Some(c) = keyword
+fn describe_unknown(word: &Word, expected: &[KeywordSet], cx: &ParseContext) -> Diagnostic {
+    let keyword = &word.value;
+    let error = Diagnostic::error(&word.span, format!("unknown keyword `{keyword}`"));
+
+    let invisible = keyword
         .chars()
-        .find(|c| c.is_whitespace() || *c == '\u{feff}')
-    {
-        error.help(format!(
-            "it contains the invisible character U+{:04X}",
-            u32::from(c)
-        ))
-    } else if cx.has_too_many_diagnostics() {
-        error
-    } else {
-        error.did_you_mean(
-            keyword,
-            expected
-                .iter()
-                .flat_map(|set| set.iter())
-                .chain(BY_KEYWORD.keys().copied()),
-        )
+        .find(|c| c.is_whitespace() || *c == '\u{feff}');
+    if let Some(c) = invisible {
+        let code = u32::from(c);
+        return error.help(format!("it contains the invisible character U+{code:04X}"));
     }
+    if cx.has_too_many_diagnostics() {
+        return error;
+    }
+
+    let candidates = expected
+        .iter()
+        .flat_map(|set| set.iter())
+        .chain(BY_KEYWORD.keys().copied());
+    error.did_you_mean(keyword, candidates)
 }
 
 #[cfg(test)]

@@ -38,8 +38,10 @@ use std::sync::Arc;
 use trackers::Trackers;
 
 const KEYWORDS: KeywordSet = KeywordSet(
-    "global_defs vrrp_instance vrrp_sync_group virtual_server virtual_server_group SSL vrrp_script vrrp_track_process
-     track_file vrrp_track_file bfd_instance track_group garp_group interface_up_down_delays static_ipaddress
+    "global_defs vrrp_instance vrrp_sync_group virtual_server virtual_server_group SSL \
+     vrrp_script vrrp_track_process
+     track_file vrrp_track_file bfd_instance track_group garp_group \
+     interface_up_down_delays static_ipaddress
      static_routes static_rules net_namespace",
 );
 
@@ -61,6 +63,7 @@ pub(super) fn parse(
         );
         cx.report(error.help("add a comment line if this is intended"));
     }
+
     let config_id = config_id.map_or_else(|| cx.files.short_host_name(), str::to_owned);
     let mut statements = lexer::parse(file, &config_id, cx);
     vrrp::remove_forward_references(&mut statements, cx);
@@ -68,19 +71,20 @@ pub(super) fn parse(
         guard::retain_relevant(&mut statements);
         guard::reject_hidden_vips(&statements, cx);
     }
+
     let config = cx.recover("the line is ignored", || interpret(&statements, cx));
     if guard_mode {
         guard::reject_address_vmacs(&config.instances, cx);
     }
+
     config
 }
 
 fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
-    for statement in statements
-        .iter()
-        .filter(|statement| !KEYWORDS.contains(statement.keyword()))
-    {
-        report_unexpected(&statement.head, &[KEYWORDS], cx);
+    for statement in statements {
+        if !KEYWORDS.contains(statement.keyword()) {
+            report_unexpected(&statement.head, &[KEYWORDS], cx);
+        }
     }
 
     // Each step depends on the ones before it, whatever the order of the blocks in the file.
@@ -90,11 +94,14 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     };
     let globals = Globals::parse(statements, cx);
     let trackers = Trackers::parse(statements, &globals.scripts, &mut config, cx);
+
     vrrp::parse(statements, &globals, &trackers, &mut config, cx);
     config.ipvs = globals.ipvs.build(&config.instances, cx);
     reconcile::vrrp(&mut config, cx);
-    config.services =
-        reconcile::services(lvs::parse(statements, &globals, &trackers, &config, cx), cx);
+
+    let services = lvs::parse(statements, &globals, &trackers, &config, cx);
+    config.services = reconcile::services(services, cx);
+
     config.notify = globals.notify.build(cx);
     control::report(globals.scripts.accepted(), &config, cx);
     config
@@ -104,11 +111,11 @@ fn parse_net_namespace(statements: &[Statement], cx: &ParseContext) -> Option<St
     let mut names = with_keyword(statements, "net_namespace")
         .filter_map(|line| value::optional_argument(line, cx));
     let first = names.next()?;
-    names.for_each(|name| {
-        cx.error(
-            &name.span,
-            format!("`net_namespace` is already set to `{}`", first.value),
-        )
-    });
+
+    for name in names {
+        let message = format!("`net_namespace` is already set to `{}`", first.value);
+        cx.error(&name.span, message);
+    }
+
     Some(first.value)
 }

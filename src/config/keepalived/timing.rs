@@ -11,14 +11,17 @@ use hamesh_raft::command::Family;
 use std::time::Duration;
 
 pub(super) const GLOBAL_KEYWORDS: KeywordSet = KeywordSet(
-    "vrrp_garp_master_delay vrrp_garp_master_repeat vrrp_garp_master_refresh vrrp_garp_master_refresh_repeat
-     vrrp_garp_lower_prio_delay vrrp_garp_lower_prio_repeat vrrp_garp_interval vrrp_gna_interval vrrp_min_garp
+    "vrrp_garp_master_delay vrrp_garp_master_repeat vrrp_garp_master_refresh \
+     vrrp_garp_master_refresh_repeat
+     vrrp_garp_lower_prio_delay vrrp_garp_lower_prio_repeat vrrp_garp_interval \
+     vrrp_gna_interval vrrp_min_garp
      vrrp_garp_extra_if vrrp_vmac_garp_intvl vrrp_down_timer_adverts vrrp_lower_prio_no_advert
      vrrp_higher_prio_send_advert vrrp_startup_delay vrrp_delay_after_boot",
 );
 
 pub(super) const INSTANCE_KEYWORDS: KeywordSet = KeywordSet(
-    "garp_master_delay garp_master_repeat garp_master_refresh garp_master_refresh_repeat garp_lower_prio_delay
+    "garp_master_delay garp_master_repeat garp_master_refresh garp_master_refresh_repeat \
+     garp_lower_prio_delay
      garp_lower_prio_repeat garp_extra_if vmac_garp_intvl down_timer_adverts lower_prio_no_advert
      higher_prio_send_advert preempt_delay",
 );
@@ -43,21 +46,23 @@ pub(super) struct TimingOptions {
 impl TimingOptions {
     /// Parses a line with one of [`GLOBAL_KEYWORDS`] or [`INSTANCE_KEYWORDS`].
     pub fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
-        let (keyword, timing) = (line.keyword(), &mut self.timing);
+        let keyword = line.keyword();
+        let timing = &mut self.timing;
+
         match keyword.strip_prefix("vrrp_").unwrap_or(keyword) {
             "garp_master_delay" => {
                 self.garp_master_delay =
                     whole_seconds(MAX_DELAY, line, cx).or(self.garp_master_delay);
             }
             "garp_master_repeat" => {
-                self.garp_master_repeat = repeat_count(line, 1, cx).or(self.garp_master_repeat)
+                self.garp_master_repeat = repeat_count(line, 1, cx).or(self.garp_master_repeat);
             }
             "garp_master_refresh" => {
                 self.garp_master_refresh =
                     whole_seconds(MAX_GARP_REFRESH, line, cx).or(self.garp_master_refresh);
             }
             "garp_master_refresh_repeat" => {
-                timing.garp.refresh_repeat = repeat_count(line, 1, cx).unwrap_or(1)
+                timing.garp.refresh_repeat = repeat_count(line, 1, cx).unwrap_or(1);
             }
             "garp_lower_prio_delay" => {
                 self.garp_lower_prio_delay =
@@ -68,14 +73,14 @@ impl TimingOptions {
                     repeat_count(line, 0, cx).or(self.garp_lower_prio_repeat);
             }
             "garp_extra_if" | "vmac_garp_intvl" => {
-                self.garp_extra_if = extra_interval(line, cx).or(self.garp_extra_if)
+                self.garp_extra_if = extra_interval(line, cx).or(self.garp_extra_if);
             }
             "garp_interval" => timing.garp.interval = delay(line, cx).unwrap_or_default(),
             "gna_interval" => self.gna_interval = delay(line, cx).unwrap_or_default(),
             "min_garp" => self.min_garp = flag(line, cx),
             // keepalived raises 0 to 1.
             "down_timer_adverts" => {
-                timing.down_timer_adverts = value::number(line, 0..=100, cx).unwrap_or(1_u8).max(1)
+                timing.down_timer_adverts = value::number(line, 0..=100, cx).unwrap_or(1_u8).max(1);
             }
             "lower_prio_no_advert" => timing.lower_prio_no_advert = flag(line, cx),
             "higher_prio_send_advert" => timing.higher_prio_send_advert = flag(line, cx),
@@ -117,17 +122,21 @@ impl TimingOptions {
                 ..garp
             };
         }
-        let refresh = self.garp_master_refresh.unwrap_or(garp.refresh);
-        let extra = self
-            .garp_extra_if
-            .filter(|extra| has_secondary_interface && !extra.is_zero());
+
+        // hamesh refreshes all addresses together, so the shorter of the two intervals applies.
+        let mut refresh = self.garp_master_refresh.unwrap_or(garp.refresh);
+        if has_secondary_interface
+            && let Some(extra) = self.garp_extra_if
+            && !extra.is_zero()
+            && (refresh.is_zero() || extra < refresh)
+        {
+            refresh = extra;
+        }
+
         let garp = Garp {
             repeat: self.garp_master_repeat.unwrap_or(garp.repeat),
             delay: self.garp_master_delay.unwrap_or(garp.delay),
-            // hamesh refreshes all addresses together, so the shorter of the two intervals applies.
-            refresh: extra
-                .filter(|extra| refresh.is_zero() || *extra < refresh)
-                .unwrap_or(refresh),
+            refresh,
             // The `lower_prio` settings default to the global `master` settings, not to those of
             // the instance.
             lower_prio_repeat: self
@@ -145,6 +154,7 @@ impl TimingOptions {
             },
             ..garp
         };
+
         Timing {
             garp,
             preempt_delay: self
@@ -158,12 +168,8 @@ impl TimingOptions {
 
 /// Parses seconds up to [`MAX_DELAY`].
 pub(super) fn delay(line: &Statement, cx: &ParseContext) -> Option<Duration> {
-    limit_duration(
-        MAX_DELAY,
-        value::spanned_seconds(line, cx)?,
-        line.keyword(),
-        cx,
-    )
+    let delay = value::spanned_seconds(line, cx)?;
+    limit_duration(MAX_DELAY, delay, line.keyword(), cx)
 }
 
 fn whole_seconds(max: Duration, line: &Statement, cx: &ParseContext) -> Option<Duration> {
@@ -188,5 +194,6 @@ fn repeat_count(line: &Statement, min: u8, cx: &ParseContext) -> Option<u8> {
             format!("`{}` is reduced to the maximum of 255", line.keyword()),
         );
     }
+
     Some(u8::try_from(count).unwrap_or(u8::MAX).max(min))
 }

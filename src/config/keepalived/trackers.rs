@@ -52,6 +52,7 @@ impl Weight {
         let Some((number, options)) = arguments.split_first() else {
             return cx.fail(&keyword.span, "expected `weight N [reverse|noreverse]`");
         };
+
         let reverse = match options.first() {
             Some(word) if word.value == "reverse" => true,
             Some(word) if word.value == "noreverse" => false,
@@ -67,6 +68,7 @@ impl Weight {
             }
             None => self.reverse,
         };
+
         let value = value::leading_number(number, "`weight`", -max..=max, cx)?;
         Some(Self { value, reverse })
     }
@@ -112,15 +114,15 @@ impl Trackers {
             .iter()
             .map(|(name, script)| (name.clone(), script.object.clone()))
             .collect();
-        let names = blocks("vrrp_script")
+
+        // A name keeps its `None` only if all of its definitions are ignored.
+        let defined = blocks("vrrp_script")
             .filter_map(|block| Some((block.arguments.first()?.value.clone(), None)));
-        let scripts = names
-            .chain(
-                scripts
-                    .into_iter()
-                    .map(|(name, script)| (name, Some(script))),
-            )
-            .collect();
+        let accepted = scripts
+            .into_iter()
+            .map(|(name, script)| (name, Some(script)));
+        let scripts = defined.chain(accepted).collect();
+
         let files = blocks("track_file").chain(blocks("vrrp_track_file"));
         Self {
             scripts,
@@ -147,13 +149,17 @@ fn collect_named<'a, T>(
             continue;
         };
         let Some(parsed) = parse(block) else { continue };
+
         match by_name.entry(name.value) {
-            Entry::Vacant(entry) => drop(entry.insert(parsed)),
+            Entry::Vacant(entry) => {
+                entry.insert(parsed);
+            }
             Entry::Occupied(first) => {
-                value::warn_duplicate(block, &format!("{} {}", block.keyword(), first.key()), cx)
+                value::warn_duplicate(block, &format!("{} {}", block.keyword(), first.key()), cx);
             }
         }
     }
+
     by_name
 }
 
@@ -164,9 +170,14 @@ fn parse_script(
 ) -> Option<Tracker<TrackScript>> {
     const KEYWORDS: KeywordSet =
         KeywordSet("script interval timeout weight rise fall user init_fail");
+
     let mut weight = Weight::default();
-    let (mut interval, mut timeout) = (Duration::from_secs(1), None);
-    let (mut rise, mut fall, mut init_fail) = (1, 1, false);
+    let mut interval = Duration::from_secs(1);
+    let mut timeout = None;
+    let mut rise = 1;
+    let mut fall = 1;
+    let mut init_fail = false;
+
     let count = |line| value::number(line, 0..=u32::MAX, cx).unwrap_or(1).max(1);
     for line in block.children() {
         match line.keyword() {
@@ -180,10 +191,9 @@ fn parse_script(
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
     }
-    let (command, timeout) = (
-        scripts.parse_check(block, "script", cx)?,
-        timeout.unwrap_or(interval),
-    );
+
+    let command = scripts.parse_check(block, "script", cx)?;
+    let timeout = timeout.unwrap_or(interval);
     Some(Tracker {
         object: TrackScript {
             command,
@@ -210,13 +220,18 @@ fn script_weight(line: &Statement, cx: &ParseContext) -> Option<Weight> {
             format!("`weight` is out of range; {value} is used, which has the same effect"),
         );
     }
+
     Some(Weight { value, ..weight })
 }
 
 /// Parses a script's `interval` or `timeout`. As in keepalived, 0 means one second.
 fn script_duration(line: &Statement, cx: &ParseContext) -> Option<Duration> {
-    let (keyword, word) = (line.keyword(), line.arguments.first().unwrap_or(&line.head));
-    match value::decimal_seconds(&word.value).filter(|duration| duration.subsec_nanos() > 0) {
+    let keyword = line.keyword();
+    let word = line.arguments.first().unwrap_or(&line.head);
+    let fractional =
+        value::decimal_seconds(&word.value).filter(|duration| duration.subsec_nanos() > 0);
+
+    match fractional {
         Some(duration) if duration < MIN_SCRIPT_INTERVAL => cx.fail(
             &word.span,
             format!("`{keyword}` must be at least {MIN_SCRIPT_INTERVAL:?}"),
@@ -237,10 +252,17 @@ fn script_duration(line: &Statement, cx: &ParseContext) -> Option<Duration> {
 
 fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackProcess>> {
     const KEYWORDS: KeywordSet = KeywordSet(
-        "process param_match weight quorum quorum_max delay fork_delay terminate_delay full_command",
+        "process param_match weight quorum quorum_max delay fork_delay \
+         terminate_delay full_command",
     );
-    let (mut command, mut arguments, mut weight) = (Vec::new(), None, Weight::default());
-    let (mut min_count, mut max_count, mut delays) = (1, None, UpDownDelays::default());
+
+    let mut command = Vec::new();
+    let mut arguments = None;
+    let mut weight = Weight::default();
+    let mut min_count = 1;
+    let mut max_count = None;
+    let mut delays = UpDownDelays::default();
+
     for line in block.children() {
         let count = || value::number(line, 0..=u32::MAX, cx);
         let warn_conflict = || {
@@ -249,6 +271,7 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
                 "`quorum` exceeds `quorum_max`; this line is ignored, as in keepalived",
             );
         };
+
         match line.keyword() {
             "process" if !command.is_empty() => value::warn_duplicate(line, "process", cx),
             "weight" if weight.value != 0 => value::warn_duplicate(line, "weight", cx),
@@ -258,7 +281,7 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
                     .arguments
                     .iter()
                     .map(|word| word.value.clone())
-                    .collect()
+                    .collect();
             }
             "param_match" => match line.arguments.first().map(|word| word.value.as_str()) {
                 None => arguments = Some(ArgumentMatch::Exact),
@@ -277,8 +300,10 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
                 max => max_count = max.or(max_count),
             },
             "delay" => {
-                delays =
-                    value::seconds(line, cx).map_or(delays, |down| UpDownDelays { down, up: down })
+                if let Some(delay) = value::seconds(line, cx) {
+                    delays.down = delay;
+                    delays.up = delay;
+                }
             }
             "fork_delay" => delays.up = value::seconds(line, cx).unwrap_or(delays.up),
             "terminate_delay" => delays.down = value::seconds(line, cx).unwrap_or(delays.down),
@@ -287,13 +312,15 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
     }
+
     value::require(command.first(), "process", block, cx)?;
-    let arguments = arguments.unwrap_or(if command.len() > 1 {
-        ArgumentMatch::Exact
-    } else {
-        ArgumentMatch::Any
-    });
+    let arguments = match arguments {
+        Some(arguments) => arguments,
+        None if command.len() > 1 => ArgumentMatch::Exact,
+        None => ArgumentMatch::Any,
+    };
     let min_count = if max_count == Some(0) { 0 } else { min_count };
+
     Some(Tracker {
         object: TrackProcess {
             command,
@@ -311,14 +338,12 @@ fn parse_file(
     config: &mut RawConfig,
     cx: &ParseContext,
 ) -> Option<Tracker<PathBuf>> {
-    let (mut path, mut weight, mut init) = (
-        None,
-        Weight {
-            value: 1,
-            reverse: false,
-        },
-        None,
-    );
+    let mut path = None;
+    let mut weight = Weight {
+        value: 1,
+        reverse: false,
+    };
+    let mut init = None;
     for line in block.children() {
         match line.keyword() {
             "file" if path.is_some() => value::warn_duplicate(line, "file", cx),
@@ -330,11 +355,12 @@ fn parse_file(
             _ => report_unexpected(&line.head, &[KeywordSet("file weight init_file")], cx),
         }
     }
+
     let path = value::require(path, "file", block, cx)?;
-    config
-        .statics
-        .files
-        .extend(init.map(|init| (path.clone(), init)));
+    if let Some(init) = init {
+        config.statics.files.insert(path.clone(), init);
+    }
+
     Some(Tracker {
         object: path,
         weight,
@@ -359,6 +385,7 @@ fn parse_init_file(line: &Statement, cx: &ParseContext) -> FileInit {
             ),
         }
     }
+
     init
 }
 
@@ -369,9 +396,11 @@ fn parse_bfd(
     cx: &ParseContext,
 ) -> Option<(String, Tracker<BfdUsers>)> {
     const KEYWORDS: KeywordSet = KeywordSet(
-        "neighbor_ip neighbour_ip source_ip min_rx min_tx idle_tx multiplier passive ttl hoplimit max_hops multihop
+        "neighbor_ip neighbour_ip source_ip min_rx min_tx idle_tx multiplier passive \
+         ttl hoplimit max_hops multihop
          weight vrrp checker",
     );
+
     let name = value::argument(block, cx)?;
     let mut session = BfdConfig {
         neighbour: [0; 4].into(),
@@ -386,8 +415,12 @@ fn parse_bfd(
         max_hops: 0,
         multihop: false,
     };
-    let (mut neighbour, mut ttl) = (None, None);
-    let (mut weight, mut vrrp, mut checker) = (Weight::default(), false, false);
+    let mut neighbour = None;
+    let mut ttl = None;
+    let mut weight = Weight::default();
+    let mut vrrp = false;
+    let mut checker = false;
+
     for line in block.children() {
         match line.keyword() {
             "neighbor_ip" | "neighbour_ip" => neighbour = value::parse(line, "an IP address", cx),
@@ -396,7 +429,7 @@ fn parse_bfd(
             "min_tx" => session.min_tx = bfd_interval(line, cx).unwrap_or(session.min_tx),
             "idle_tx" => session.idle_tx = bfd_interval(line, cx).unwrap_or(session.idle_tx),
             "multiplier" => {
-                session.multiplier = value::number(line, 1..=255, cx).unwrap_or(session.multiplier)
+                session.multiplier = value::number(line, 1..=255, cx).unwrap_or(session.multiplier);
             }
             "passive" => session.passive = true,
             "ttl" | "hoplimit" => ttl = value::number(line, 1..=255, cx),
@@ -412,6 +445,7 @@ fn parse_bfd(
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
     }
+
     let BfdNeighbour { address, interface } = value::require(neighbour, "neighbor_ip", block, cx)?;
     let ttl = ttl.unwrap_or(if address.is_ipv4() {
         BFD_TTL
@@ -424,16 +458,9 @@ fn parse_bfd(
         ttl,
         ..session
     };
-    let endpoints = |session: &BfdConfig| {
-        (
-            session.neighbour,
-            session.interface.clone(),
-            session.source,
-            session.multihop,
-        )
-    };
+
     let repeats = |other: &&RawBfd| {
-        other.name.value == name.value || endpoints(&other.config) == endpoints(&session)
+        other.name.value == name.value || has_same_endpoints(&other.config, &session)
     };
     if let Some(first) = config.bfd.iter().find(repeats) {
         let message = format!(
@@ -442,31 +469,35 @@ fn parse_bfd(
         );
         return cx.recover(value::BLOCK_IGNORED, || cx.fail(&name.span, message));
     }
+
     config.bfd.push(RawBfd {
         name: name.clone(),
         config: session,
         node_sources: BTreeMap::new(),
     });
+
     let users = match (vrrp, checker) {
         (true, false) => BfdUsers::Vrrp,
         (false, true) => BfdUsers::Checker,
         _ => BfdUsers::Both,
     };
-    Some((
-        name.value,
-        Tracker {
-            object: users,
-            weight,
-        },
-    ))
+    let tracker = Tracker {
+        object: users,
+        weight,
+    };
+    Some((name.value, tracker))
+}
+
+fn has_same_endpoints(a: &BfdConfig, b: &BfdConfig) -> bool {
+    a.neighbour == b.neighbour
+        && a.interface == b.interface
+        && a.source == b.source
+        && a.multihop == b.multihop
 }
 
 /// Parses decimal milliseconds.
 fn bfd_interval(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     let convert = |text: &str| Some(value::decimal_seconds(text)? / 1000);
-    check_bfd_interval(
-        value::parse_with(line, "a number of milliseconds", cx, convert)?,
-        line.keyword(),
-        cx,
-    )
+    let interval = value::parse_with(line, "a number of milliseconds", cx, convert)?;
+    check_bfd_interval(interval, line.keyword(), cx)
 }

@@ -57,14 +57,13 @@ pub(super) fn parse_with<T>(
     convert: impl FnOnce(&str) -> Option<T>,
 ) -> Option<Spanned<T>> {
     let word = argument(line, cx)?;
-    let value = convert(&word.value).or_else(|| {
-        cx.fail(
-            &word.span,
-            format!("`{}` must be {expected}", line.keyword()),
-        )
-    });
+    let Some(value) = convert(&word.value) else {
+        let message = format!("`{}` must be {expected}", line.keyword());
+        return cx.fail(&word.span, message);
+    };
+
     Some(Spanned {
-        value: value?,
+        value,
         span: word.span,
     })
 }
@@ -109,29 +108,26 @@ pub(super) fn leading_number<T: FromStr + Ord + Display>(
         .strip_prefix(['+', '-'])
         .unwrap_or(text)
         .trim_start_matches(|c: char| c.is_ascii_digit());
-    let digits = Some(&text[..text.len() - rest.len()])
-        .filter(|digits| digits.ends_with(|c: char| c.is_ascii_digit()));
-    let Some(number) = digits
-        .unwrap_or("0")
-        .parse()
-        .ok()
-        .filter(|number| range.contains(number))
-    else {
-        return cx.fail(
-            span,
-            format!(
-                "{subject} must be between {} and {}",
-                range.start(),
-                range.end()
-            ),
+    let prefix = &text[..text.len() - rest.len()];
+    let has_digits = prefix.ends_with(|c: char| c.is_ascii_digit());
+    let digits = if has_digits { prefix } else { "0" };
+
+    let Some(number) = digits.parse().ok().filter(|number| range.contains(number)) else {
+        let message = format!(
+            "{subject} must be between {} and {}",
+            range.start(),
+            range.end()
         );
+        return cx.fail(span, message);
     };
-    if digits != Some(text) {
+
+    if !has_digits || !rest.is_empty() {
         cx.warn(
             span,
             format!("`{text}` is not a whole number; {number} is used, as in keepalived"),
         );
     }
+
     Some(number)
 }
 
@@ -168,8 +164,10 @@ pub(super) fn number_ignoring_zero(line: &Statement, max: u32, cx: &ParseContext
                 line.keyword()
             ),
         );
+        return None;
     }
-    (number > 0).then_some(number)
+
+    Some(number)
 }
 
 /// Parses a keyword with an optional Boolean argument, which defaults to true.
@@ -177,6 +175,7 @@ pub(super) fn boolean(line: &Statement, cx: &ParseContext) -> Option<bool> {
     let Some(word) = line.arguments.first() else {
         return Some(true);
     };
+
     match word.value.as_str() {
         "true" | "on" | "yes" => Some(true),
         "false" | "off" | "no" => Some(false),
@@ -231,28 +230,20 @@ fn choose<T: Copy>(
     cx: &ParseContext,
 ) -> Option<T> {
     let word = argument(line, cx)?;
-    choices
-        .iter()
-        .find(|(name, _)| eq(name, &word.value))
-        .map(|(_, value)| *value)
-        .or_else(|| {
-            let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
-            let error = Diagnostic::error(
-                &word.span,
-                format!("`{}` must be one of {}", line.keyword(), names.join(", ")),
-            );
-            cx.reject(error.did_you_mean(&word.value, names))
-        })
+    if let Some((_, value)) = choices.iter().find(|(name, _)| eq(name, &word.value)) {
+        return Some(*value);
+    }
+
+    let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+    let message = format!("`{}` must be one of {}", line.keyword(), names.join(", "));
+    cx.reject(Diagnostic::error(&word.span, message).did_you_mean(&word.value, names))
 }
 
 pub(super) fn vrrp_version(line: &Statement, cx: &ParseContext) -> Option<Version> {
-    number(line, 2..=3, cx).map(|number| {
-        if number == 2 {
-            Version::V2
-        } else {
-            Version::V3
-        }
-    })
+    match number(line, 2..=3, cx)? {
+        2 => Some(Version::V2),
+        _ => Some(Version::V3),
+    }
 }
 
 /// Parses an IP address, and ignores a prefix length or range after it.
@@ -264,12 +255,14 @@ pub(super) fn host_address(
     let Ok(value) = host.parse() else {
         return cx.fail(span, format!("`{text}` is not an IP address"));
     };
+
     if host != text {
         cx.warn(
             span,
             format!("`{text}` is not a single address; {value} is used, as in keepalived"),
         );
     }
+
     Some(Spanned {
         value,
         span: span.clone(),
@@ -289,6 +282,7 @@ pub(super) fn multicast_group(line: &Statement, cx: &ParseContext) -> Option<Spa
             format!("`{}` is not a link-local multicast group", group.value),
         );
     }
+
     Some(group)
 }
 
@@ -306,12 +300,14 @@ pub(super) fn endpoint(line: &Statement, cx: &ParseContext) -> Option<Spanned<So
             format!("`{}` needs an address", line.keyword()),
         ));
     };
+
     let address = host_address(ip, cx)?;
-    let port = line
-        .arguments
-        .get(1)
-        .map_or(Some(0), |word| port(word, cx))?;
+    let port = match line.arguments.get(1) {
+        Some(word) => port(word, cx)?,
+        None => 0,
+    };
     ignore_surplus(line, 2, cx);
+
     Some(address.map(|address| SocketAddr::new(address, port)))
 }
 
@@ -320,9 +316,12 @@ pub(super) fn endpoint(line: &Statement, cx: &ParseContext) -> Option<Spanned<So
 pub(super) fn decimal_seconds(text: &str) -> Option<Duration> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let is_digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_digits(whole) || !is_digits(fraction) || matches!(text, "" | ".") {
+        return None;
+    }
+
     let nanos = format!("{whole}{fraction:0<9.9}").parse().ok()?;
-    (is_digits(whole) && is_digits(fraction) && !matches!(text, "" | "."))
-        .then(|| Duration::from_nanos(nanos))
+    Some(Duration::from_nanos(nanos))
 }
 
 pub(super) fn spanned_seconds(line: &Statement, cx: &ParseContext) -> Option<Spanned<Duration>> {
@@ -336,18 +335,16 @@ pub(super) fn seconds(line: &Statement, cx: &ParseContext) -> Option<Duration> {
 /// Parses the interval or timeout of a check. keepalived reads `3s` as 3 microseconds, which is
 /// never intended.
 pub(super) fn positive_seconds(line: &Statement, cx: &ParseContext) -> Option<Duration> {
-    let leading = |text: &str| decimal_seconds(text.trim_end_matches(['s', 'S', ';', ',']));
     let convert = |text: &str| {
-        Some((
-            leading(text).filter(|seconds| !seconds.is_zero())?,
-            decimal_seconds(text),
-        ))
+        let number = text.trim_end_matches(['s', 'S', ';', ',']);
+        let seconds = decimal_seconds(number).filter(|seconds| !seconds.is_zero())?;
+        let is_plain = decimal_seconds(text).is_some();
+        Some((seconds, is_plain))
     };
-    let Spanned {
-        value: (seconds, exact),
-        span,
-    } = parse_with(line, "a number of seconds above 0", cx, convert)?;
-    if exact.is_none() {
+    let Spanned { value, span } = parse_with(line, "a number of seconds above 0", cx, convert)?;
+    let (seconds, is_plain) = value;
+
+    if !is_plain {
         cx.warn(
             &span,
             format!(
@@ -356,6 +353,7 @@ pub(super) fn positive_seconds(line: &Statement, cx: &ParseContext) -> Option<Du
             ),
         );
     }
+
     Some(seconds)
 }
 
@@ -372,13 +370,18 @@ pub(super) fn new_name(
     cx: &ParseContext,
 ) -> Option<Word> {
     let keyword = block.keyword();
-    cx.recover(BLOCK_IGNORED, || match block.arguments.as_slice() {
-        [name] if defined.insert(name.value.clone()) => Some(name.clone()),
-        [name] => cx.fail(
-            &name.span,
-            format!("`{keyword} {}` is already defined", name.value),
-        ),
-        _ => cx.fail(block.span(), format!("`{keyword}` needs exactly one name")),
+    cx.recover(BLOCK_IGNORED, || {
+        let [name] = block.arguments.as_slice() else {
+            return cx.fail(block.span(), format!("`{keyword}` needs exactly one name"));
+        };
+
+        let is_new = defined.insert(name.value.clone());
+        if !is_new {
+            let message = format!("`{keyword} {}` is already defined", name.value);
+            return cx.fail(&name.span, message);
+        }
+
+        Some(name.clone())
     })
 }
 

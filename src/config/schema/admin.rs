@@ -34,9 +34,8 @@ impl AdminConfig {
 
 impl Default for AdminConfig {
     fn default() -> Self {
-        let socket = "/run/hamesh/hamesh.sock".into();
         Self {
-            socket,
+            socket: "/run/hamesh/hamesh.sock".into(),
             metrics: Some(DEFAULT_API_ADDRESS),
             token: None,
             certificate: None,

@@ -25,7 +25,8 @@ pub struct BfdConfig {
     pub min_rx: Duration,
     /// Replaces `min_tx` while the session is not up. At least 1 s.
     pub idle_tx: Duration,
-    /// The number of missed packets after which the neighbour declares the session down. At least 1.
+    /// The number of missed packets after which the neighbour declares the session down.
+    /// At least 1.
     pub multiplier: u8,
     /// Whether to wait for the neighbour's first packet before sending.
     pub passive: bool,

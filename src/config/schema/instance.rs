@@ -207,13 +207,11 @@ impl InstanceConfig {
     /// Returns a copy with only the addresses that `lease` covers.
     #[must_use]
     pub fn restricted_to(&self, lease: &GroupDefinition) -> Self {
+        let is_covered = |address: &IpNet| lease.addresses.contains(&address.addr());
+
         let mut instance = self.clone();
-        instance
-            .addresses
-            .retain(|address| lease.addresses.contains(&address.addr()));
-        instance
-            .excluded
-            .retain(|address| lease.addresses.contains(&address.addr()));
+        instance.addresses.retain(is_covered);
+        instance.excluded.retain(is_covered);
         instance
     }
 
@@ -222,6 +220,7 @@ impl InstanceConfig {
         let mut addresses: Vec<IpAddr> =
             self.all_addresses().map(|address| address.addr()).collect();
         addresses.sort_unstable();
+
         GroupDefinition {
             family: self.family,
             vrid: self.vrid,
@@ -247,13 +246,13 @@ impl InstanceConfig {
             .address_options
             .iter()
             .filter_map(|(address, options)| {
-                let (name, parent) = (options.device.as_deref()?, options.parent.as_deref()?);
                 Some(Macvlan {
-                    name,
-                    parent,
+                    name: options.device.as_deref()?,
+                    parent: options.parent.as_deref()?,
                     mac: virtual_mac(Family::of(*address), self.vrid),
                 })
             });
+
         secondary.chain(primary).collect()
     }
 
@@ -268,28 +267,20 @@ impl InstanceConfig {
 
     /// Returns the codec for this instance's advertisements.
     pub fn advert_format(&self) -> AdvertCodec {
-        let Self {
-            family,
-            version,
-            vrid,
-            interval,
-            auth,
-            checksum,
-            ..
-        } = *self;
         let addresses = self
             .addresses
             .iter()
             .map(IpNet::addr)
             .chain(self.advertised_only.iter().copied())
             .collect();
+
         AdvertCodec {
-            family,
-            version,
-            vrid,
-            interval,
-            auth,
-            checksum,
+            family: self.family,
+            version: self.version,
+            vrid: self.vrid,
+            interval: self.interval,
+            auth: self.auth,
+            checksum: self.checksum,
             addresses,
             unicast: self.unicast.clone(),
         }
@@ -312,14 +303,8 @@ impl InstanceConfig {
 
 /// 00-00-5e-00-01-VRID, or 00-00-5e-00-02-VRID for IPv6 (RFC 9568 section 7.3).
 fn virtual_mac(family: Family, vrid: u8) -> [u8; 6] {
-    [
-        0,
-        0,
-        0x5e,
-        0,
-        if family == Family::V4 { 1 } else { 2 },
-        vrid,
-    ]
+    let family_octet = if family == Family::V4 { 1 } else { 2 };
+    [0, 0, 0x5e, 0, family_octet, vrid]
 }
 
 /// The options that follow an address, as in `203.0.113.10/24 dev eth1 label eth1:1`.

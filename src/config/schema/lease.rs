@@ -50,6 +50,7 @@ impl LeaseProfile {
         if ttl < fastest.ttl {
             return Err(fastest.ttl);
         }
+
         let renew = ttl / 5;
         let fits = |raft: &RaftTiming| 2 * raft.election_max + renew <= ttl;
         let raft = LEASE_PROFILES
@@ -58,6 +59,7 @@ impl LeaseProfile {
             .map(|(_, profile)| profile.raft)
             .find(fits)
             .unwrap_or(fastest.raft);
+
         Ok(Self {
             ttl,
             renew,

@@ -35,14 +35,13 @@ pub struct NodeConfig {
 impl NodeConfig {
     /// Returns a director with default settings.
     pub fn new(name: &str, listen: SocketAddr) -> Self {
-        let (rack, data_dir) = (DEFAULT_RACK.into(), DEFAULT_DATA_DIR.into());
         Self {
             name: name.into(),
-            rack,
+            rack: DEFAULT_RACK.into(),
             role: Role::Director,
             address: listen.into(),
             interface: None,
-            data_dir,
+            data_dir: DEFAULT_DATA_DIR.into(),
             guard: false,
             watchdog: None,
         }
@@ -74,6 +73,7 @@ impl StaticConfig {
                 .or_default()
                 .extend(addresses);
         }
+
         self.routing.routes.extend(other.routing.routes);
         self.routing.rules.extend(other.routing.rules);
         self.files.extend(other.files);

@@ -121,12 +121,11 @@ pub struct NotifyConfig {
 
 impl Default for NotifyConfig {
     fn default() -> Self {
-        let timeout = Duration::from_secs(60);
         Self {
             fifos: Vec::new(),
             fifo_on_reload: false,
             mail: None,
-            timeout,
+            timeout: Duration::from_secs(60),
             startup: None,
             shutdown: None,
         }

@@ -140,6 +140,7 @@ impl Config {
                 };
                 Some((macvlan.name.to_owned(), delays))
             });
+
         inherited.chain(self.interface_delays.clone()).collect()
     }
 
@@ -147,11 +148,11 @@ impl Config {
     /// instance and interface.
     pub fn required_interfaces(&self) -> Vec<(&str, &str)> {
         let mut pairs = Vec::new();
-        for (name, instance) in self
-            .instances
-            .iter()
-            .filter(|(_, instance)| instance.priority.is_some())
-        {
+        for (name, instance) in &self.instances {
+            if instance.priority.is_none() {
+                continue;
+            }
+
             // hamesh creates the macvlan devices, so only their parents must exist.
             let macvlans = instance.macvlans();
             let underlying = |name| {
@@ -168,12 +169,12 @@ impl Config {
                 .map(underlying)
                 .chain([instance.interface.as_str()])
                 .collect();
-            pairs.extend(
-                required
-                    .into_iter()
-                    .map(|interface| (name.as_str(), interface)),
-            );
+
+            for interface in required {
+                pairs.push((name.as_str(), interface));
+            }
         }
+
         pairs
     }
 

@@ -31,7 +31,8 @@ pub struct ServiceConfig {
     pub one_packet: bool,
     /// The real servers.
     pub servers: Vec<RealServerConfig>,
-    /// A client stays on its server until it has been idle for this long. Whole seconds, at least 1.
+    /// A client stays on its server until it has been idle for this long. Whole seconds,
+    /// at least 1.
     pub persistence: Option<Duration>,
     /// Applies persistence per client network instead of per address.
     pub granularity: Option<Granularity>,

@@ -65,6 +65,7 @@ impl TlsConfig {
         if let Some(name) = &server_name {
             ServerName::try_from(name.as_str()).map_err(|_| TlsError::ServerName(name.clone()))?;
         }
+
         let mut material = TlsMaterial::default();
         if let Some(path) = &files.ca {
             let roots = read_certificates(path, source)?;
@@ -75,10 +76,12 @@ impl TlsConfig {
             }
             material.roots = Some(roots);
         }
+
         if let Some((chain_path, key_path)) = &files.client {
             let (certified, key) = read_key_pair(chain_path, key_path, source)?;
             material.client = Some((certified.cert, key));
         }
+
         Ok(Self {
             server_name,
             files,
@@ -94,11 +97,13 @@ pub(crate) fn read_key_pair(
     source: &dyn FileSource,
 ) -> Result<(CertifiedKey, PrivateKeyDer<'static>), TlsError> {
     let chain = read_certificates(chain_path, source)?;
+
     let key = source
         .read(key_path)
         .map_err(pem::Error::Io)
         .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem));
     let key = key.map_err(|error| TlsError::PrivateKey(key_path.to_owned(), error))?;
+
     let certified = CertifiedKey::from_der(chain, key.clone_key(), &ring::default_provider())
         .map_err(|error| {
             TlsError::InvalidKeyPair(chain_path.to_owned(), key_path.to_owned(), error)
@@ -115,12 +120,13 @@ fn read_certificates(
         .read(path)
         .map_err(pem::Error::Io)
         .map_err(with_path)?;
+
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem)
         .collect::<Result<_, _>>()
         .map_err(with_path)?;
     if certificates.is_empty() {
-        Err(with_path(pem::Error::NoItemsFound))
-    } else {
-        Ok(certificates)
+        return Err(with_path(pem::Error::NoItemsFound));
     }
+
+    Ok(certificates)
 }

@@ -22,11 +22,14 @@ pub fn parse_address(
 ) -> Option<(Spanned<IpNet>, AddressOptions)> {
     let mut words = words.iter();
     let first = words.next()?;
-    let help = "for example \"203.0.113.10/24\"";
-    let report = |error: &AddressError<'_>| {
-        cx.report(Diagnostic::error(&first.span, error.to_string()).help(help))
+    let mut address = match parse_assignable(&first.value) {
+        Ok(address) => Some(address),
+        Err(error) => {
+            let help = "for example \"203.0.113.10/24\"";
+            cx.reject(Diagnostic::error(&first.span, error.to_string()).help(help))
+        }
     };
-    let mut address = parse_assignable(&first.value).inspect_err(report).ok();
+
     let mut options = AddressOptions::default();
     while let Some(keyword) = words.next() {
         match keyword.value.as_str() {
@@ -45,13 +48,12 @@ pub fn parse_address(
             },
         }
     }
-    Some((
-        Spanned {
-            value: address?,
-            span: first.span.clone(),
-        },
-        options,
-    ))
+
+    let address = Spanned {
+        value: address?,
+        span: first.span.clone(),
+    };
+    Some((address, options))
 }
 
 /// Parses a static address and returns it with its interface.
@@ -62,33 +64,27 @@ pub fn parse_static_address(
 ) -> Option<(String, Vip)> {
     const EXAMPLE: &str = "for example `10.0.5.1/24 dev eth1`";
     let on_unknown = |word: &Spanned<String>| {
-        cx.report(
-            Diagnostic::error(
-                &word.span,
-                format!("unsupported address option `{}`", word.value),
-            )
-            .help(EXAMPLE),
-        );
+        let message = format!("unsupported address option `{}`", word.value);
+        cx.report(Diagnostic::error(&word.span, message).help(EXAMPLE));
         false
     };
     let (Spanned { value: net, span }, options) = parse_address(words, on_unknown, cx)?;
+
     if let Some(parent) = options.parent {
         let error = Diagnostic::error(&span, "a static address cannot have a virtual MAC");
         cx.report(error.help(format!("use `dev {parent}`")));
     }
+
     let Some(interface) = options.device.or(default_interface.map(str::to_owned)) else {
-        return cx.reject(
-            Diagnostic::error(&span, format!("`{}` needs an interface", words[0].value))
-                .help(EXAMPLE),
-        );
+        let message = format!("`{}` needs an interface", words[0].value);
+        return cx.reject(Diagnostic::error(&span, message).help(EXAMPLE));
     };
-    Some((
-        interface,
-        Vip {
-            attributes: options.attributes,
-            ..net.into()
-        },
-    ))
+
+    let vip = Vip {
+        attributes: options.attributes,
+        ..net.into()
+    };
+    Some((interface, vip))
 }
 
 /// Warns and returns true if a static address, route or rule has `no_track`.
@@ -96,6 +92,7 @@ pub fn warn_static_no_track(words: &[Spanned<String>], cx: &ParseContext) -> boo
     let Some(word) = words.iter().find(|word| word.value == "no_track") else {
         return false;
     };
+
     let warning = Diagnostic::warning(&word.span, "`no_track` has no effect on static entries");
     cx.report(warning.help("hamesh restores deleted entries without a failover"));
     true
@@ -115,6 +112,7 @@ enum AddressError<'a> {
 fn parse_assignable(text: &str) -> Result<IpNet, AddressError<'_>> {
     let (ip, length) = text.split_once('/').unwrap_or((text, ""));
     let ip: IpAddr = ip.parse().map_err(|_| AddressError::Syntax(text))?;
+
     let reserved = match ip {
         IpAddr::V4(ip) => ip.is_broadcast(),
         IpAddr::V6(ip) => ip.to_ipv4_mapped().is_some(),
@@ -122,6 +120,7 @@ fn parse_assignable(text: &str) -> Result<IpNet, AddressError<'_>> {
     if reserved || ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() {
         return Err(AddressError::Reserved(ip));
     }
+
     let max_length = IpNet::from(ip).max_prefix_len();
     parse_prefix(text)
         .filter(|net| net.prefix_len() > 0)
@@ -137,19 +136,9 @@ fn set_option(
 ) {
     let Spanned { value: text, span } = value;
     let attributes = &mut options.attributes;
+
     match (keyword.value.as_str(), address) {
-        ("dev", _) => {
-            let (device, parent) = text
-                .split_once('@')
-                .map_or((text.as_str(), None), |(device, parent)| {
-                    (device, Some(parent))
-                });
-            parent
-                .into_iter()
-                .chain([device])
-                .for_each(|name| check_interface_name(name, span, cx));
-            (options.device, options.parent) = (Some(device.to_owned()), parent.map(str::to_owned));
-        }
+        ("dev", _) => set_device(options, value, cx),
         // Lifetimes are refreshed while the address is held, so any non-zero value means forever.
         ("preferred_lft", _) => match text.parse::<u32>() {
             Ok(seconds) => attributes.preferred = Some(seconds > 0),
@@ -194,6 +183,23 @@ fn set_option(
             ),
         },
     }
+}
+
+/// Applies `INTERFACE[@PARENT]`.
+fn set_device(options: &mut AddressOptions, value: &Spanned<String>, cx: &ParseContext) {
+    let Spanned { value: text, span } = value;
+    let (device, parent) = match text.split_once('@') {
+        Some((device, parent)) => (device, Some(parent)),
+        None => (text.as_str(), None),
+    };
+
+    if let Some(parent) = parent {
+        check_interface_name(parent, span, cx);
+    }
+    check_interface_name(device, span, cx);
+
+    options.device = Some(device.to_owned());
+    options.parent = parent.map(str::to_owned);
 }
 
 /// Parses an address, `+` (all host bits set) or `-` (all host bits clear).

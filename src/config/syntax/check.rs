@@ -9,14 +9,15 @@ const MAX_PAYLOAD_BYTES: usize = 512;
 
 /// Parses a hexadecimal UDP payload.
 pub fn parse_payload(text: &Spanned<String>, cx: &ParseContext) -> Option<Vec<u8>> {
-    decode_hex(&text.value)
-        .filter(|bytes| bytes.len() <= MAX_PAYLOAD_BYTES)
-        .or_else(|| {
-            let message = format!(
-                "the payload must be up to {MAX_PAYLOAD_BYTES} pairs of hexadecimal digits"
-            );
-            cx.reject(Diagnostic::error(&text.span, message).help("for example \"70696e67\""))
-        })
+    if let Some(bytes) = decode_hex(&text.value)
+        && bytes.len() <= MAX_PAYLOAD_BYTES
+    {
+        return Some(bytes);
+    }
+
+    let message =
+        format!("the payload must be up to {MAX_PAYLOAD_BYTES} pairs of hexadecimal digits");
+    cx.reject(Diagnostic::error(&text.span, message).help("for example \"70696e67\""))
 }
 
 /// Parses the expected start of a UDP reply. `X` matches any hexadecimal digit.
@@ -29,6 +30,7 @@ pub fn parse_reply_pattern(text: &Spanned<String>, cx: &ParseContext) -> Option<
         return cx
             .reject(Diagnostic::error(&text.span, message).help("for example \"706f6e67XXXX\""));
     }
+
     Some(pattern)
 }
 
@@ -38,14 +40,13 @@ pub fn parse_domain(text: Spanned<String>, cx: &ParseContext) -> Option<String> 
     let is_label = |label: &str| {
         (1..=63).contains(&label.len()) && label.bytes().all(|byte| byte.is_ascii_graphic())
     };
+
     if text.value != "." && (labels.len() > 253 || !labels.split('.').all(is_label)) {
         let message = format!("invalid domain name `{}`", text.value.escape_default());
-        cx.report(
-            Diagnostic::error(&text.span, message)
-                .help("for example \"example.org\", or \".\" for the root"),
-        );
-        return None;
+        let help = "for example \"example.org\", or \".\" for the root";
+        return cx.reject(Diagnostic::error(&text.span, message).help(help));
     }
+
     Some(text.value)
 }
 
@@ -58,6 +59,7 @@ pub fn parse_helo_name(text: Spanned<String>, cx: &ParseContext) -> Option<Strin
         return cx
             .reject(Diagnostic::error(&text.span, message).help("for example \"lb.example.org\""));
     }
+
     Some(text.value)
 }
 
@@ -80,37 +82,38 @@ pub fn parse_status_range(text: &str) -> Option<RangeInclusive<u16>> {
             .ok()
             .filter(|code| (100..=599).contains(code))
     };
+
     let range = code(first)?..=code(last)?;
     (!range.is_empty()).then_some(range)
 }
 
 /// Parses an MD5 hash as `genhash` and `md5sum` print it.
 pub fn parse_digest(text: &Spanned<String>, cx: &ParseContext) -> Option<[u8; 16]> {
-    decode_hex(&text.value)
-        .and_then(|bytes| bytes.try_into().ok())
-        .or_else(|| {
-            let error = Diagnostic::error(
-                &text.span,
-                "the digest must be an MD5 hash of 32 hexadecimal digits",
-            );
-            cx.reject(error.help("compute it with `curl -s URL | md5sum`"))
-        })
+    if let Some(bytes) = decode_hex(&text.value)
+        && let Ok(digest) = bytes.try_into()
+    {
+        return Some(digest);
+    }
+
+    let message = "the digest must be an MD5 hash of 32 hexadecimal digits";
+    let help = "compute it with `curl -s URL | md5sum`";
+    cx.reject(Diagnostic::error(&text.span, message).help(help))
 }
 
 pub fn parse_body_pattern(text: &Spanned<String>, cx: &ParseContext) -> Option<BodyPattern> {
-    let pattern = BodyPattern::new(&text.value);
-    if let Err(error) = &pattern {
-        // Only the last line gives the reason. The lines before it quote the pattern.
-        let rendered = error.to_string();
-        let reason = rendered
-            .lines()
-            .last()
-            .unwrap_or_default()
-            .trim_start_matches("error: ");
-        let error = Diagnostic::error(&text.span, format!("invalid regular expression: {reason}"));
-        cx.report(error.help(
-            "the syntax is that of Rust's `regex`, which has no look-around and no back references",
-        ));
-    }
-    pattern.ok()
+    let rendered = match BodyPattern::new(&text.value) {
+        Ok(pattern) => return Some(pattern),
+        Err(error) => error.to_string(),
+    };
+
+    // Only the last line gives the reason. The lines before it quote the pattern.
+    let reason = rendered
+        .lines()
+        .last()
+        .unwrap_or_default()
+        .trim_start_matches("error: ");
+    let error = Diagnostic::error(&text.span, format!("invalid regular expression: {reason}"));
+    let help =
+        "the syntax is that of Rust's `regex`, which has no look-around and no back references";
+    cx.reject(error.help(help))
 }

@@ -31,6 +31,7 @@ pub fn hmac_settings(
             format!("the active key {} is not defined", active.value),
         );
     }
+
     Some(Settings {
         keys,
         active: active.value,
@@ -46,22 +47,25 @@ pub fn read_secret(path: &Path, cx: &ParseContext) -> io::Result<String> {
 }
 
 pub fn read_hmac_key(path: &Path, span: &Span, cx: &ParseContext) -> Option<Key> {
-    let text = read_secret(path, cx)
-        .inspect_err(|error| cx.error(span, format!("cannot read the key: {error}")));
-    parse_hmac_key(&text.ok()?, span, cx)
+    match read_secret(path, cx) {
+        Ok(text) => parse_hmac_key(&text, span, cx),
+        Err(error) => cx.fail(span, format!("cannot read the key: {error}")),
+    }
 }
 
 /// Parses a key that is either literal text or `hex:` followed by hexadecimal digits.
 pub fn parse_hmac_key(text: &str, span: &Span, cx: &ParseContext) -> Option<Key> {
-    let Some(key) = text
-        .strip_prefix("hex:")
-        .map_or_else(|| Some(text.into()), decode_hex)
-    else {
+    let decoded = match text.strip_prefix("hex:") {
+        Some(digits) => decode_hex(digits),
+        None => Some(text.into()),
+    };
+    let Some(key) = decoded else {
         return cx.fail(
             span,
             "`hex:` must be followed by pairs of hexadecimal digits",
         );
     };
+
     if !KEY_LEN.contains(&key.len()) {
         let message = format!(
             "the key has {} bytes: {} to {} are needed",
@@ -69,11 +73,9 @@ pub fn parse_hmac_key(text: &str, span: &Span, cx: &ParseContext) -> Option<Key>
             KEY_LEN.start(),
             KEY_LEN.end()
         );
-        cx.report(
-            Diagnostic::error(span, message)
-                .help("use `hex:` followed by the output of `openssl rand -hex 32`"),
-        );
-        return None;
+        let help = "use `hex:` followed by the output of `openssl rand -hex 32`";
+        return cx.reject(Diagnostic::error(span, message).help(help));
     }
+
     Some(Key(key))
 }

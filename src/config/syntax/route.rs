@@ -18,14 +18,15 @@ const TABLE_NAMES_FILE: &str = "/etc/iproute2/rt_tables";
 const REALM_NAMES_FILE: &str = "/etc/iproute2/rt_realms";
 const TOS_NAMES_FILE: &str = "/etc/iproute2/rt_dsfield";
 
-const ROUTE_USAGE: &str = "syntax: [local|blackhole|unreachable|prohibit|throw] DESTINATION [via ROUTER] \
-    [dev INTERFACE] [src ADDRESS] [table N] [metric N] [scope S] [tos N] [pref low|medium|high] [onlink] \
-    [mtu|advmss|window|hoplimit|initcwnd|... [lock] N] [congctl [lock] NAME] [realms [FROM/]TO] [no_track] \
-    [nexthop [via ROUTER] [dev INTERFACE] [weight N] [realms [FROM/]TO] [onlink]]...";
-const RULE_USAGE: &str = "syntax: [not] [from NETWORK] [to NETWORK] [tos N] [fwmark M[/MASK]] [iif INTERFACE] \
-    [oif INTERFACE] [ipproto P] [sport N[-N]] [dport N[-N]] [uidrange N-N] [tunnel-id N] [realms [FROM/]TO] \
-    [suppress_prefixlength N] [suppress_ifgroup N] [no_track] priority N \
-    (lookup TABLE|l3mdev|goto N|nop|blackhole|unreachable|prohibit)";
+const ROUTE_USAGE: &str = "syntax: [local|blackhole|unreachable|prohibit|throw] DESTINATION [via \
+    ROUTER] [dev INTERFACE] [src ADDRESS] [table N] [metric N] [scope S] [tos N] [pref \
+    low|medium|high] [onlink] [mtu|advmss|window|hoplimit|initcwnd|... [lock] N] [congctl [lock] \
+    NAME] [realms [FROM/]TO] [no_track] [nexthop [via ROUTER] [dev INTERFACE] [weight N] [realms \
+    [FROM/]TO] [onlink]]...";
+const RULE_USAGE: &str = "syntax: [not] [from NETWORK] [to NETWORK] [tos N] [fwmark M[/MASK]] \
+    [iif INTERFACE] [oif INTERFACE] [ipproto P] [sport N[-N]] [dport N[-N]] [uidrange N-N] \
+    [tunnel-id N] [realms [FROM/]TO] [suppress_prefixlength N] [suppress_ifgroup N] [no_track] \
+    priority N (lookup TABLE|l3mdev|goto N|nop|blackhole|unreachable|prohibit)";
 
 /// Route options of keepalived that hamesh rejects, each with a help text.
 pub const UNSUPPORTED_ROUTE_OPTIONS: [(&str, &str); 8] = [
@@ -68,7 +69,9 @@ const IP_PROTOCOLS: [(&str, u8); 12] = [
 
 pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route> {
     let mut route = Route::new(default_prefix(Family::V4));
-    let (mut destination, mut second_gateway) = (None, None);
+    let mut destination = None;
+    let mut second_gateway = None;
+
     let mut parser = OptionParser::new(words, cx)?;
     while let Some(keyword) = parser.next_keyword() {
         match keyword {
@@ -99,8 +102,8 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
                 route.congestion = Some(parser.value()?.value.clone());
             }
             "pref" => {
-                route.preference =
-                    Some(parser.parse("low, medium or high", |text| lookup(&PREFERENCES, text))?)
+                let parse_preference = |text: &str| lookup(&PREFERENCES, text);
+                route.preference = Some(parser.parse("low, medium or high", parse_preference)?);
             }
             "onlink" => route.onlink = true,
             "nexthop" => route.hops = parse_next_hops(&mut parser)?,
@@ -108,36 +111,30 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
             "protocol" => parser.ignore_protocol()?,
             _ => match METRICS.iter().position(|(name, _)| *name == keyword) {
                 Some(index) => {
-                    if parser.skip(&["lock"]) {
+                    let is_locked = parser.skip(&["lock"]);
+                    if is_locked {
                         route.locked.insert(index);
                     }
-                    route.metrics.insert(
-                        index,
-                        parser.parse("a number", |text| parse_metric(keyword, text))?,
-                    );
+
+                    let value = parser.parse("a number", |text| parse_metric(keyword, text))?;
+                    route.metrics.insert(index, value);
                 }
                 None if destination.is_none() => destination = Some(parser.keyword),
                 None => return parser.unsupported("route"),
             },
         }
     }
-    if second_gateway.is_some() {
-        // keepalived's `via A or B` is an equal-cost multipath route.
-        let (device, onlink) = (route.device.take(), std::mem::take(&mut route.onlink));
-        let hop = |via| NextHop {
-            via,
-            device: device.clone(),
-            weight: 1,
-            onlink,
-            realms: None,
-        };
-        route.hops = vec![hop(route.via.take()), hop(second_gateway)];
+
+    if let Some(gateway) = second_gateway {
+        add_second_gateway(&mut route, gateway);
     }
+
     let Some(destination) = destination else {
         return cx.reject(
             Diagnostic::error(&words[0].span, "a route needs a destination").help(ROUTE_USAGE),
         );
     };
+
     let default_family = if words.iter().any(|word| word.value == "inet6") {
         Family::V6
     } else {
@@ -147,10 +144,27 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
         .next()
         .map_or(default_family, Family::of);
     route.to = parse_network(destination, family, cx)?;
+
     if let Some(message) = find_route_error(&route) {
         return cx.reject(Diagnostic::error(&destination.span, message).help(ROUTE_USAGE));
     }
+
     Some(route)
+}
+
+/// keepalived's `via A or B` is an equal-cost multipath route.
+fn add_second_gateway(route: &mut Route, gateway: IpAddr) {
+    let device = route.device.take();
+    let onlink = std::mem::take(&mut route.onlink);
+    let hop = |via| NextHop {
+        via,
+        device: device.clone(),
+        weight: 1,
+        onlink,
+        realms: None,
+    };
+
+    route.hops = vec![hop(route.via.take()), hop(Some(gateway))];
 }
 
 /// Returns the gateways and the source address.
@@ -164,22 +178,28 @@ fn route_addresses(route: &Route) -> impl Iterator<Item = IpAddr> {
 /// Describes an invalid combination of options, if there is one.
 fn find_route_error(route: &Route) -> Option<String> {
     let family = Family::of(route.to.addr());
+    if let Some(ip) = route_addresses(route).find(|ip| Family::of(*ip) != family) {
+        return Some(format!(
+            "`{ip}` has a different address family than the route's destination"
+        ));
+    }
+
+    let has_realms = route.realms.is_some() || route.hops.iter().any(|hop| hop.realms.is_some());
+    if family == Family::V6 && has_realms {
+        return Some("`realms` is only valid for IPv4".into());
+    }
+
     let forwards = route.action == RouteAction::Forward;
     let has_single_hop = route.via.is_some() || route.device.is_some();
-    if let Some(ip) = route_addresses(route).find(|ip| Family::of(*ip) != family) {
-        Some(format!(
-            "`{ip}` has a different address family than the route's destination"
-        ))
-    } else if family == Family::V6
-        && (route.realms.is_some() || route.hops.iter().any(|hop| hop.realms.is_some()))
-    {
-        Some("`realms` is only valid for IPv4".into())
-    } else if route.hops.is_empty() {
-        (forwards && !has_single_hop).then(|| "a route needs `via`, `dev` or `nexthop`".into())
-    } else {
-        (!forwards || has_single_hop)
-            .then(|| "`nexthop` cannot follow `via`, `dev` or a route type".into())
+    let is_multipath = !route.hops.is_empty();
+    if !is_multipath && forwards && !has_single_hop {
+        return Some("a route needs `via`, `dev` or `nexthop`".into());
     }
+    if is_multipath && (!forwards || has_single_hop) {
+        return Some("`nexthop` cannot follow `via`, `dev` or a route type".into());
+    }
+
+    None
 }
 
 /// Parses the rest of the line after the first `nexthop`.
@@ -191,12 +211,14 @@ fn parse_next_hops(parser: &mut OptionParser<'_>) -> Option<Vec<NextHop>> {
         onlink: false,
         realms: None,
     };
-    let (mut hops, mut hop) = (Vec::new(), empty());
     let parse_weight = |text: &str| {
         text.parse()
             .ok()
             .filter(|weight| (1..=256).contains(weight))
     };
+
+    let mut hops = Vec::new();
+    let mut hop = empty();
     while let Some(keyword) = parser.next_keyword() {
         match keyword {
             "nexthop" => hops.push(std::mem::replace(&mut hop, empty())),
@@ -208,6 +230,7 @@ fn parse_next_hops(parser: &mut OptionParser<'_>) -> Option<Vec<NextHop>> {
             _ => return parser.unsupported("nexthop"),
         }
     }
+
     hops.push(hop);
     Some(hops)
 }
@@ -223,19 +246,21 @@ pub fn parse_rule(
         Family::V4
     };
     let mut rule = Rule::new(family);
-    let (mut table, mut priority) = (None, default_priority);
+    let mut table = None;
+    let mut priority = default_priority;
+
     let mut parser = OptionParser::new(words, cx)?;
     while let Some(keyword) = parser.next_keyword() {
         match keyword {
             "inet" | "inet6" | "type" => {}
             "not" => rule.invert = true,
             "from" => {
-                rule.from = Some(parse_network(parser.value()?, family, cx)?)
-                    .filter(|net| net.prefix_len() > 0)
+                let network = parse_network(parser.value()?, family, cx)?;
+                rule.from = (network.prefix_len() > 0).then_some(network);
             }
             "to" => {
-                rule.to = Some(parse_network(parser.value()?, family, cx)?)
-                    .filter(|net| net.prefix_len() > 0)
+                let network = parse_network(parser.value()?, family, cx)?;
+                rule.to = (network.prefix_len() > 0).then_some(network);
             }
             "tos" | "dsfield" => rule.tos = parser.tos()?,
             "fwmark" => rule.mark = Some(parser.parse("a firewall mark", parse_mark)?),
@@ -262,23 +287,27 @@ pub fn parse_rule(
             _ => return parser.unsupported("rule"),
         }
     }
+
     let span = &words[0].span;
     if table.is_none() && rule.action == RouteAction::Forward && !rule.l3mdev {
         return cx
             .reject(Diagnostic::error(span, "a rule needs a table or an action").help(RULE_USAGE));
     }
+
     // If the kernel chose the priority, hamesh could not identify the rule later.
     let Some(priority) = priority.filter(|priority| (1..32766).contains(priority)) else {
         return cx.reject(
             Diagnostic::error(span, "a rule needs a `priority` from 1 to 32765").help(RULE_USAGE),
         );
     };
+
     if matches!(rule.action, RouteAction::Goto(target) if target <= priority) {
         return cx.fail(
             span,
             format!("the `goto` target must be greater than the rule's priority, {priority}"),
         );
     }
+
     Some(Rule {
         table: table.unwrap_or(0),
         priority,
@@ -316,15 +345,19 @@ impl<'a> OptionParser<'a> {
 
     /// Consumes the next word and returns true if it is one of `optional`.
     fn skip(&mut self, optional: &[&str]) -> bool {
-        self.remaining
-            .first()
-            .is_some_and(|word| optional.contains(&word.value.as_str()))
-            && self.remaining.split_off_first().is_some()
+        match self.remaining {
+            [word, rest @ ..] if optional.contains(&word.value.as_str()) => {
+                self.remaining = rest;
+                true
+            }
+            _ => false,
+        }
     }
 
     fn value(&mut self) -> Option<&'a Spanned<String>> {
         // keepalived allows an address family before an address.
         self.skip(&["inet", "inet6"]);
+
         let Spanned {
             value: keyword,
             span,
@@ -355,11 +388,9 @@ impl<'a> OptionParser<'a> {
     fn range<T: FromStr + PartialOrd>(&mut self) -> Option<(T, T)> {
         self.parse("a number or a range such as 7-9", |text| {
             let (first, last) = text.split_once('-').unwrap_or((text, text));
-            first
-                .parse()
-                .ok()
-                .zip(last.parse().ok())
-                .filter(|(first, last)| first <= last)
+            let first: T = first.parse().ok()?;
+            let last: T = last.parse().ok()?;
+            (first <= last).then_some((first, last))
         })
     }
 
@@ -372,24 +403,20 @@ impl<'a> OptionParser<'a> {
     /// Parses `[FROM/]TO`.
     fn realms(&mut self) -> Option<Realms> {
         let cx = self.cx;
-        self.parse(
-            &format!("a realm number or a name in {REALM_NAMES_FILE}"),
-            |text| {
-                let (from, to) = text.split_once('/').unwrap_or(("0", text));
-                Some(Realms {
-                    from: parse_id(from, REALM_NAMES_FILE, cx)?,
-                    to: parse_id(to, REALM_NAMES_FILE, cx)?,
-                })
-            },
-        )
+        let expected = format!("a realm number or a name in {REALM_NAMES_FILE}");
+        self.parse(&expected, |text| {
+            let (from, to) = text.split_once('/').unwrap_or(("0", text));
+            Some(Realms {
+                from: parse_id(from, REALM_NAMES_FILE, cx)?,
+                to: parse_id(to, REALM_NAMES_FILE, cx)?,
+            })
+        })
     }
 
     fn tos(&mut self) -> Option<u8> {
         let cx = self.cx;
-        self.parse(
-            &format!("a number up to 255 or a name in {TOS_NAMES_FILE}"),
-            |text| parse_id(text, TOS_NAMES_FILE, cx),
-        )
+        let expected = format!("a number up to 255 or a name in {TOS_NAMES_FILE}");
+        self.parse(&expected, |text| parse_id(text, TOS_NAMES_FILE, cx))
     }
 
     fn ignore_protocol(&mut self) -> Option<()> {
@@ -398,6 +425,7 @@ impl<'a> OptionParser<'a> {
             self.cx
                 .report(warning.help("hamesh identifies its routes and rules by protocol 112"));
         }
+
         Some(())
     }
 
@@ -411,9 +439,9 @@ impl<'a> OptionParser<'a> {
             "rule" => RULE_USAGE,
             _ => lookup(&UNSUPPORTED_ROUTE_OPTIONS, keyword).unwrap_or(ROUTE_USAGE),
         };
-        self.cx.reject(
-            Diagnostic::error(span, format!("unsupported {object} option `{keyword}`")).help(help),
-        )
+
+        let message = format!("unsupported {object} option `{keyword}`");
+        self.cx.reject(Diagnostic::error(span, message).help(help))
     }
 }
 
@@ -433,6 +461,7 @@ fn parse_word<T>(
 fn parse_metric(metric: &str, text: &str) -> Option<u32> {
     let units_per_ms = lookup(&[("rtt", 8), ("rttvar", 4)], metric).unwrap_or(1);
     let scale = |number: &str, factor: u32| number.parse::<u32>().ok()?.checked_mul(factor);
+
     match text {
         "on" | "true" | "yes" => Some(1),
         "off" | "false" | "no" => Some(0),
@@ -446,17 +475,13 @@ fn parse_metric(metric: &str, text: &str) -> Option<u32> {
 }
 
 fn parse_table(word: &Spanned<String>, cx: &ParseContext) -> Option<u32> {
-    parse_word(
-        word,
-        &format!("a table number or a name in {TABLE_NAMES_FILE}"),
-        cx,
-        |text| match text {
-            "default" => Some(DEFAULT_TABLE),
-            "main" => Some(MAIN_TABLE),
-            "local" => Some(LOCAL_TABLE),
-            _ => parse_id(text, TABLE_NAMES_FILE, cx).filter(|table| *table != 0),
-        },
-    )
+    let expected = format!("a table number or a name in {TABLE_NAMES_FILE}");
+    parse_word(word, &expected, cx, |text| match text {
+        "default" => Some(DEFAULT_TABLE),
+        "main" => Some(MAIN_TABLE),
+        "local" => Some(LOCAL_TABLE),
+        _ => parse_id(text, TABLE_NAMES_FILE, cx).filter(|table| *table != 0),
+    })
 }
 
 /// Parses a number, or looks up a name in an iproute2 file of `NUMBER NAME` lines.
@@ -464,39 +489,38 @@ fn parse_id<T: TryFrom<u32>>(text: &str, names_file: &str, cx: &ParseContext) ->
     let match_line = |line: &str| {
         let mut words = line.split('#').next()?.split_whitespace();
         let number = words.next()?;
-        (words.next()? == text).then(|| parse_integer(number))?
+        let name = words.next()?;
+        if name == text {
+            parse_integer(number)
+        } else {
+            None
+        }
     };
+
     let id = parse_integer(text).or_else(|| {
-        cx.read(Path::new(names_file))
-            .ok()?
-            .text
-            .lines()
-            .find_map(match_line)
-    });
-    id?.try_into().ok()
+        let file = cx.read(Path::new(names_file)).ok()?;
+        file.text.lines().find_map(match_line)
+    })?;
+    id.try_into().ok()
 }
 
 /// Parses a decimal number, or a hexadecimal one with the prefix `0x`.
 fn parse_integer(text: &str) -> Option<u32> {
-    text.strip_prefix("0x").map_or_else(
-        || text.parse().ok(),
-        |hex| u32::from_str_radix(hex, 16).ok(),
-    )
+    match text.strip_prefix("0x") {
+        Some(hex) => u32::from_str_radix(hex, 16).ok(),
+        None => text.parse().ok(),
+    }
 }
 
 pub(super) fn parse_scope(word: &Spanned<String>, cx: &ParseContext) -> Option<u8> {
-    parse_word(
-        word,
-        "a scope: global, site, link, host or a number",
-        cx,
-        |text| match text {
-            "global" | "universe" => Some(0),
-            "site" => Some(200),
-            "link" => Some(253),
-            "host" => Some(254),
-            number => number.parse().ok(),
-        },
-    )
+    let expected = "a scope: global, site, link, host or a number";
+    parse_word(word, expected, cx, |text| match text {
+        "global" | "universe" => Some(0),
+        "site" => Some(200),
+        "link" => Some(253),
+        "host" => Some(254),
+        number => number.parse().ok(),
+    })
 }
 
 /// Parses `MARK[/MASK]`.

@@ -69,12 +69,12 @@ pub(super) fn decode_hex(text: &str) -> Option<Vec<u8>> {
         .chars()
         .map(|c| u8::try_from(c.to_digit(16)?).ok())
         .collect::<Option<_>>()?;
-    digits.len().is_multiple_of(2).then(|| {
-        digits
-            .chunks_exact(2)
-            .map(|pair| pair[0] << 4 | pair[1])
-            .collect()
-    })
+    if !digits.len().is_multiple_of(2) {
+        return None;
+    }
+
+    let bytes = digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]);
+    Some(bytes.collect())
 }
 
 /// Rejects a value of `key` that exceeds `max`.
@@ -87,6 +87,7 @@ pub fn limit_duration(
     if duration.value > max {
         return cx.fail(&duration.span, format!("`{key}` is longer than {max:?}"));
     }
+
     Some(duration.value)
 }
 
@@ -107,6 +108,7 @@ pub fn check_bfd_interval(
             format!("`{key}` must be between {min:?} and {MAX_BFD_INTERVAL:?}"),
         );
     }
+
     Some(interval.value)
 }
 
@@ -120,9 +122,11 @@ impl FromStr for BfdNeighbour {
     type Err = AddrParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (address, interface) = text
-            .split_once('%')
-            .map_or((text, None), |(address, name)| (address, Some(name)));
+        let (address, interface) = match text.split_once('%') {
+            Some((address, name)) => (address, Some(name)),
+            None => (text, None),
+        };
+
         Ok(Self {
             address: address.parse()?,
             interface: interface.map(str::to_owned),
@@ -132,22 +136,19 @@ impl FromStr for BfdNeighbour {
 
 /// Parses a persistence granularity: an IPv4 netmask or an IPv6 prefix length.
 pub fn parse_granularity(text: &Spanned<String>, cx: &ParseContext) -> Option<Granularity> {
-    let mask = text.value.parse().ok().map(Granularity::Netmask);
-    let prefix = text
-        .value
-        .parse()
-        .ok()
-        .filter(|prefix| (1..=128).contains(prefix))
-        .map(Granularity::Prefix);
-    mask.or(prefix).or_else(|| {
-        let message = format!(
-            "`{}` is neither a netmask nor the length of an IPv6 prefix",
-            text.value
-        );
-        cx.reject(
-            Diagnostic::error(&text.span, message).help("for example \"255.255.255.0\", or \"64\""),
-        )
-    })
+    if let Ok(mask) = text.value.parse() {
+        return Some(Granularity::Netmask(mask));
+    }
+    if let Ok(prefix @ 1..=128) = text.value.parse() {
+        return Some(Granularity::Prefix(prefix));
+    }
+
+    let message = format!(
+        "`{}` is neither a netmask nor the length of an IPv6 prefix",
+        text.value
+    );
+    let help = "for example \"255.255.255.0\", or \"64\"";
+    cx.reject(Diagnostic::error(&text.span, message).help(help))
 }
 
 /// Normalises `HOST` or `HOST:PORT` to `HOST:PORT`. A separate `port`, as in keepalived, takes
@@ -160,6 +161,7 @@ pub fn smtp_server_address(text: &str, port: Option<u16>) -> String {
         Some(_) | None => (text, None),
     };
     let port = port.or(inline_port).unwrap_or(SMTP_PORT);
+
     if host.contains(':') && !host.starts_with('[') {
         format!("[{host}]:{port}")
     } else {
@@ -177,10 +179,14 @@ pub fn is_smtp_word(text: &str) -> bool {
 /// overflowing.
 pub fn parse_duration(text: &str) -> Result<Duration, humantime::DurationError> {
     // humantime panics on "18446744073709551615s 1000ms", where the carry overflows the seconds.
-    let duration = (text.len() <= 24)
-        .then(|| humantime::parse_duration(text))
-        .transpose()?;
-    duration
-        .filter(|duration| *duration <= Duration::from_nanos(u64::MAX))
-        .ok_or(humantime::DurationError::NumberOverflow)
+    if text.len() > 24 {
+        return Err(humantime::DurationError::NumberOverflow);
+    }
+
+    let duration = humantime::parse_duration(text)?;
+    if duration > Duration::from_nanos(u64::MAX) {
+        return Err(humantime::DurationError::NumberOverflow);
+    }
+
+    Ok(duration)
 }

@@ -87,11 +87,10 @@ fn consecutive_servers_share_equal_checks() {
     let servers = &services["10.0.0.1:80/tcp"].servers;
     assert!(Arc::ptr_eq(&servers[0].checks, &servers[1].checks));
     assert_eq!(
-        Vec::from_iter(
-            servers
-                .iter()
-                .filter_map(|server| server.checks[0].connect.port)
-        ),
+        servers
+            .iter()
+            .filter_map(|server| server.checks[0].connect.port)
+            .collect::<Vec<_>>(),
         [81, 81, 82]
     );
 }

@@ -18,13 +18,14 @@ pub(super) fn read_admin(section: &Section<'_>) -> RawAdmin {
     match section.get("metrics") {
         None => {}
         Some(value) if value.is_boolean() => {
-            config.metrics = section.flag("metrics").then_some(DEFAULT_API_ADDRESS)
+            config.metrics = section.flag("metrics").then_some(DEFAULT_API_ADDRESS);
         }
         Some(value) => {
             let address = value.parse("an address and port", &DEFAULT_API_ADDRESS.to_string());
             config.metrics = address.map(|address| address.value).or(config.metrics);
         }
     }
+
     if let Some(Spanned { value: path, span }) = section.get("socket").and_then(Value::string) {
         if !(1..=MAX_SOCKET_PATH_LEN).contains(&path.len()) {
             let message = format!(
@@ -35,26 +36,25 @@ pub(super) fn read_admin(section: &Section<'_>) -> RawAdmin {
         }
         config.socket = span.file.resolve(&path);
     }
+
     let token_file = section.get("token_file").and_then(Value::path);
-    let tls_files = section.read_table("tls", |tls| {
-        let [certificate, key] = ["certificate", "key"].map(|key| tls.required(key)?.path());
-        Some(Spanned {
-            value: (certificate?.value, key?.value),
-            span: tls.span.clone(),
-        })
-    });
-    if let (Some(token_file), Some(address), None) =
-        (&token_file, config.metrics, section.get("tls"))
+    let tls_files = section.read_table("tls", read_tls_files);
+    let has_tls = section.get("tls").is_some();
+    if let Some(token_file) = &token_file
+        && let Some(address) = config.metrics
+        && !has_tls
         && !address.ip().to_canonical().is_loopback()
     {
         let message = format!(
             "`admin.token_file` needs `admin.tls`, because {address} is not a loopback address"
         );
-        let help = "set tls = { certificate = \"FILE\", key = \"FILE\" }, or remove `token_file` for read-only access";
+        let help = "set tls = { certificate = \"FILE\", key = \"FILE\" }, \
+                    or remove `token_file` for read-only access";
         section
             .cx
             .report(Diagnostic::error(&token_file.span, message).help(help));
     }
+
     RawAdmin {
         config,
         token_file,
@@ -62,19 +62,27 @@ pub(super) fn read_admin(section: &Section<'_>) -> RawAdmin {
     }
 }
 
+/// Reads the paths of the certificate and the key.
+fn read_tls_files(section: &Section<'_>) -> Option<Spanned<(PathBuf, PathBuf)>> {
+    let certificate = section.required("certificate").and_then(Value::path);
+    let key = section.required("key").and_then(Value::path);
+
+    Some(Spanned {
+        value: (certificate?.value, key?.value),
+        span: section.span.clone(),
+    })
+}
+
 /// Reads the token, the certificate and the key.
 pub fn load_credentials(admin: RawAdmin, cx: &ParseContext) -> AdminConfig {
-    let certificate = admin.tls_files.and_then(
-        |Spanned {
-             value: (chain, key),
-             span,
-         }| {
-            match read_key_pair(&chain, &key, cx.files.as_ref()) {
-                Ok((certified, _)) => Some(ServerCertificate(Arc::new(certified))),
-                Err(error) => cx.fail(&span, error.to_string()),
-            }
-        },
-    );
+    let certificate = admin.tls_files.and_then(|files| {
+        let (chain, key) = &files.value;
+        match read_key_pair(chain, key, cx.files.as_ref()) {
+            Ok((certified, _)) => Some(ServerCertificate(Arc::new(certified))),
+            Err(error) => cx.fail(&files.span, error.to_string()),
+        }
+    });
+
     AdminConfig {
         token: admin.token_file.and_then(|path| read_token(&path, cx)),
         certificate,
@@ -91,6 +99,7 @@ fn read_token(path: &Spanned<PathBuf>, cx: &ParseContext) -> Option<ApiToken> {
         ),
         Err(error) => format!("cannot read the token: {error}"),
     };
+
     let help = format!(
         "create one with `(umask 077; openssl rand -hex 32 > {})`",
         path.value.display()

@@ -38,12 +38,12 @@ pub fn read_checks(parent: &Section<'_>, sessions: &[RawBfd]) -> Option<Vec<Chec
         value if value.is_list() => value.list()?,
         value => return value.expected("a table, or a list of tables"),
     };
-    Some(
-        tables
-            .into_iter()
-            .filter_map(|table| table.read_table(|section| read_check(section, sessions)))
-            .collect(),
-    )
+
+    let checks = tables
+        .into_iter()
+        .filter_map(|table| table.read_table(|section| read_check(section, sessions)))
+        .collect();
+    Some(checks)
 }
 
 /// Reads the table of one check.
@@ -57,10 +57,12 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
     if interval.is_zero() || timeout.is_zero() {
         section.error("a check's `interval` and `timeout` must be above 0");
     }
+
     let retry_interval = section.duration("retry_interval").unwrap_or(interval);
     if retry_interval.is_zero() || retry_interval > interval {
         section.error("a check's `retry_interval` must be above 0 and not above its `interval`");
     }
+
     let probe = read_probe(section, sessions);
     let connect = read_connect_options(section);
     if connect
@@ -69,6 +71,7 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
     {
         section.error("a check's `connect_timeout` must be above 0 and not above its `timeout`");
     }
+
     // BFD already tolerates lost packets through its multiplier.
     let (default_fall, default_rise) = if matches!(probe, Some(Probe::Bfd(_))) {
         (1, 1)
@@ -80,6 +83,7 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
     let warmup = section.duration("warmup").unwrap_or(interval);
     let slow = section.get("slow").and_then(read_slow);
     let loss = section.read_table("loss", read_loss);
+
     Some(Check {
         probe: probe?,
         connect,
@@ -100,17 +104,17 @@ fn read_probe(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Probe> {
         .iter()
         .filter_map(|(key, read)| Some(section.get(key)?.read_table(read)))
         .collect();
-    probes.extend(
-        section
-            .get("bfd")
-            .map(|_| read_bfd_reference(section, sessions).map(Probe::Bfd)),
-    );
+    if section.get("bfd").is_some() {
+        probes.push(read_bfd_reference(section, sessions).map(Probe::Bfd));
+    }
+
     if probes.len() != 1 {
         section.error(format!(
             "a check needs one of `{}` and `bfd`",
             PROBE_TYPES.map(|(key, _)| key).join("`, `")
         ));
     }
+
     probes.pop()?
 }
 
@@ -131,6 +135,7 @@ fn read_slow(value: Value<'_>) -> Option<SlowPolicy> {
             weight_percent: 0,
         });
     }
+
     value.read_table(|section| {
         let threshold = section.required("threshold").and_then(Value::duration);
         let weight_percent = section.required("weight_percent")?.integer(1..=99)?.value;
@@ -142,8 +147,10 @@ fn read_slow(value: Value<'_>) -> Option<SlowPolicy> {
 }
 
 fn read_loss(section: &Section<'_>) -> Option<LossPolicy> {
-    let [window, max_failures] =
-        ["window", "max_failures"].map(|key| section.required(key)?.integer(1..=100));
+    let read_count = |key| section.required(key)?.integer(1..=100);
+    let window = read_count("window");
+    let max_failures = read_count("max_failures");
+
     let loss = LossPolicy {
         window: window?.value,
         max_failures: max_failures?.value,
@@ -151,6 +158,7 @@ fn read_loss(section: &Section<'_>) -> Option<LossPolicy> {
     if loss.max_failures >= loss.window {
         section.error("`max_failures` must be less than `window`");
     }
+
     Some(loss)
 }
 
@@ -172,6 +180,7 @@ fn read_connect_options(section: &Section<'_>) -> ConnectOptions {
 fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<Probe> {
     let cx = section.cx;
     let read_pattern = |key| syntax::parse_body_pattern(&section.get(key)?.string()?, cx);
+
     Some(Probe::Http(HttpProbe {
         host: section.string("host"),
         version: section
@@ -198,26 +207,33 @@ fn read_status_ranges(section: &Section<'_>) -> Option<Vec<RangeInclusive<u16>>>
         .split(',')
         .map(|range| syntax::parse_status_range(range.trim()))
         .collect();
-    let error = || Diagnostic::error(&span, format!("invalid HTTP status range `{text}`"));
-    ranges.or_else(|| {
-        section
+
+    if ranges.is_none() {
+        let error = Diagnostic::error(&span, format!("invalid HTTP status range `{text}`"));
+        return section
             .cx
-            .reject(error().help("for example \"200-299\" or \"200, 204\""))
-    })
+            .reject(error.help("for example \"200-299\" or \"200, 204\""));
+    }
+
+    ranges
 }
 
 fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
     // SNI defaults to `host` without its port. An empty string disables it.
     let server_name = match section.string("sni") {
-        Some(name) => Some(name).filter(|name| !name.is_empty()),
+        Some(name) if name.is_empty() => None,
+        Some(name) => Some(name),
         None => section
             .string("host")
             .map(|host| host.split(':').next().unwrap_or_default().to_owned()),
     };
-    let (certificate, key) = (section.path("certificate"), section.path("key"));
+
+    let certificate = section.path("certificate");
+    let key = section.path("key");
     if certificate.is_some() != key.is_some() {
         section.error("`certificate` and `key` must be set together");
     }
+
     let files = TlsFiles {
         ca: section.path("ca"),
         client: certificate.zip(key),
@@ -241,11 +257,13 @@ fn read_udp(section: &Section<'_>) -> Option<Probe> {
             syntax::parse_reply_pattern(&value.string()?, section.cx)
         }
     });
+
     let payload = match section.get("payload").and_then(Value::string) {
         None => Some(Vec::new()),
         Some(text) if text.value == "random" => None,
         Some(text) => Some(syntax::parse_payload(&text, section.cx)?),
     };
+
     Some(Probe::Udp {
         payload,
         reply: reply_prefix.map(|prefix| UdpReply {
@@ -262,6 +280,7 @@ fn read_dns(section: &Section<'_>) -> Option<Probe> {
     let record = section
         .choice("type", &DNS_RECORD_TYPES)
         .unwrap_or(DnsRecordType::Soa);
+
     Some(Probe::Dns {
         name: name.unwrap_or_else(|| ".".into()),
         record,
@@ -288,9 +307,7 @@ fn read_script(section: &Section<'_>) -> Option<Probe> {
 fn read_file(section: &Section<'_>) -> Option<Probe> {
     let weight = section.integer("weight", -i32::MAX..=i32::MAX).unwrap_or(0);
     let reverse = section.flag("reverse");
-    Some(Probe::file(
-        section.required("path")?.path()?.value,
-        weight,
-        reverse,
-    ))
+    let path = section.required("path")?.path()?;
+
+    Some(Probe::file(path.value, weight, reverse))
 }

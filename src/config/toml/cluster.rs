@@ -23,41 +23,43 @@ const DEFAULT_BFD_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Returns an empty configuration if the file has syntax errors.
 pub fn parse_cluster(file: &Arc<SourceFile>, cx: &ParseContext) -> RawConfig {
-    read_document(file, cx, |root| {
-        // These sections are read first because the others refer to them.
-        let globals = RawConfig {
-            lease: root.read_section("lease", read_lease).unwrap_or_default(),
-            scripts: root.read_sections("track_script", |name, section| {
-                Some((name.value, read_track_script(section)?))
-            }),
-            bfd: root.read_sections("bfd", read_bfd),
-            ..RawConfig::default()
-        };
-        RawConfig {
-            instances: root.read_sections("vip", |name, section| {
-                Some(read_instance(name, section, &globals))
-            }),
-            sync_groups: root.read_sections("sync", |name, section| {
-                Some(read_sync_group(name, section, &globals))
-            }),
-            services: root.read_sections("service", |name, section| {
-                Some(read_service(name, section, &globals.bfd))
-            }),
-            health: root.read_section("health", read_health).unwrap_or_default(),
-            notify: root
-                .read_section("notify", read_global_notify)
-                .unwrap_or_default(),
-            ipvs: root.read_section("ipvs", read_ipvs).unwrap_or_default(),
-            interface_delays: root.read_sections("interface", |name, section| {
-                Some((name.value, read_interface_delays(section)?))
-            }),
-            node_statics: root.read_sections("static", |node, section| {
-                Some((node.value, read_static(section)))
-            }),
-            ..globals
-        }
-    })
-    .unwrap_or_default()
+    read_document(file, cx, read_cluster).unwrap_or_default()
+}
+
+fn read_cluster(root: &Section<'_>) -> RawConfig {
+    // These sections are read first because the others refer to them.
+    let globals = RawConfig {
+        lease: root.read_section("lease", read_lease).unwrap_or_default(),
+        scripts: root.read_sections("track_script", |name, section| {
+            Some((name.value, read_track_script(section)?))
+        }),
+        bfd: root.read_sections("bfd", read_bfd),
+        ..RawConfig::default()
+    };
+
+    RawConfig {
+        instances: root.read_sections("vip", |name, section| {
+            Some(read_instance(name, section, &globals))
+        }),
+        sync_groups: root.read_sections("sync", |name, section| {
+            Some(read_sync_group(name, section, &globals))
+        }),
+        services: root.read_sections("service", |name, section| {
+            Some(read_service(name, section, &globals.bfd))
+        }),
+        health: root.read_section("health", read_health).unwrap_or_default(),
+        notify: root
+            .read_section("notify", read_global_notify)
+            .unwrap_or_default(),
+        ipvs: root.read_section("ipvs", read_ipvs).unwrap_or_default(),
+        interface_delays: root.read_sections("interface", |name, section| {
+            Some((name.value, read_interface_delays(section)?))
+        }),
+        node_statics: root.read_sections("static", |node, section| {
+            Some((node.value, read_static(section)))
+        }),
+        ..globals
+    }
 }
 
 fn read_lease(section: &Section<'_>) -> LeaseProfile {
@@ -65,7 +67,9 @@ fn read_lease(section: &Section<'_>) -> LeaseProfile {
     let profile = section
         .get("profile")
         .and_then(|value| value.choice(&LEASE_PROFILES));
-    let lease = match (profile, section.get("ttl").and_then(Value::duration)) {
+    let ttl = section.get("ttl").and_then(Value::duration);
+
+    let lease = match (profile, ttl) {
         (None, None) => LeaseProfile::default(),
         (None, Some(ttl)) => custom_lease(&ttl, cx),
         (Some(profile), None) => profile.value,
@@ -78,6 +82,7 @@ fn read_lease(section: &Section<'_>) -> LeaseProfile {
             profile.value
         }
     };
+
     LeaseProfile {
         damping: section
             .duration_up_to("damping", MAX_DELAY)
@@ -91,20 +96,14 @@ fn custom_lease(ttl: &Spanned<Duration>, cx: &ParseContext) -> LeaseProfile {
         let help = format!(
             "VIPs are unreachable for this long after a crash; the maximum is {MAX_LEASE_TTL:?}"
         );
-        cx.report(
-            Diagnostic::error(&ttl.span, format!("a lease of {:?} is too long", ttl.value))
-                .help(help),
-        );
+        let message = format!("a lease of {:?} is too long", ttl.value);
+        cx.report(Diagnostic::error(&ttl.span, message).help(help));
     }
+
     LeaseProfile::with_ttl(ttl.value).unwrap_or_else(|min| {
         let help = format!("the gate needs a safety margin: use {min:?} or more");
-        cx.report(
-            Diagnostic::error(
-                &ttl.span,
-                format!("a lease of {:?} is too short", ttl.value),
-            )
-            .help(help),
-        );
+        let message = format!("a lease of {:?} is too short", ttl.value);
+        cx.report(Diagnostic::error(&ttl.span, message).help(help));
         LeaseProfile::default()
     })
 }
@@ -116,6 +115,8 @@ fn read_bfd(name: Spanned<String>, section: &Section<'_>) -> Option<RawBfd> {
         .and_then(|value| value.parse::<BfdNeighbour>("an address", "10.0.0.254"));
     let (source, node_sources) = read_source(section);
     let multihop = section.flag("multihop");
+    let default_max_hops = if multihop { ANY_HOPS } else { 0 };
+
     let config = BfdConfig {
         source: source.map(|source| source.value),
         min_tx: interval("min_tx").unwrap_or(DEFAULT_BFD_INTERVAL),
@@ -124,15 +125,14 @@ fn read_bfd(name: Spanned<String>, section: &Section<'_>) -> Option<RawBfd> {
         multiplier: section.integer("multiplier", 1..=255).unwrap_or(3),
         passive: section.flag("passive"),
         ttl: section.integer("ttl", 1..=255).unwrap_or(BFD_TTL),
-        max_hops: section.integer("max_hops", 0..=255).unwrap_or(if multihop {
-            ANY_HOPS
-        } else {
-            0
-        }),
+        max_hops: section
+            .integer("max_hops", 0..=255)
+            .unwrap_or(default_max_hops),
         multihop,
         neighbour: neighbour.as_ref()?.value.address,
         interface: neighbour?.value.interface,
     };
+
     Some(RawBfd {
         name,
         config,
@@ -147,25 +147,25 @@ fn read_static(section: &Section<'_>) -> StaticConfig {
             syntax::warn_static_no_track(words, cx);
         })
     };
+
     let mut statics = StaticConfig::default();
-    for (interface, vip) in
-        lines("addresses").filter_map(|words| syntax::parse_static_address(&words, None, cx))
-    {
-        statics.addresses.entry(interface).or_default().push(vip);
+    for words in lines("addresses") {
+        if let Some((interface, vip)) = syntax::parse_static_address(&words, None, cx) {
+            statics.addresses.entry(interface).or_default().push(vip);
+        }
     }
-    statics
-        .routing
-        .routes
-        .extend(lines("routes").filter_map(|words| syntax::parse_route(&words, cx)));
-    statics
-        .routing
-        .rules
-        .extend(lines("rules").filter_map(|words| syntax::parse_rule(&words, None, cx)));
-    statics.files.extend(
-        section
-            .list("files")
-            .filter_map(|file| file.read_table(read_file_init)),
-    );
+
+    let routes = lines("routes").filter_map(|words| syntax::parse_route(&words, cx));
+    statics.routing.routes.extend(routes);
+
+    let rules = lines("rules").filter_map(|words| syntax::parse_rule(&words, None, cx));
+    statics.routing.rules.extend(rules);
+
+    let files = section
+        .list("files")
+        .filter_map(|file| file.read_table(read_file_init));
+    statics.files.extend(files);
+
     statics
 }
 
@@ -177,5 +177,7 @@ fn read_file_init(section: &Section<'_>) -> Option<(PathBuf, FileInit)> {
         initial_value,
         overwrite: section.flag("overwrite"),
     };
-    Some((section.required("path")?.path()?.value, init))
+
+    let path = section.required("path")?.path()?;
+    Some((path.value, init))
 }

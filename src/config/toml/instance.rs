@@ -68,6 +68,7 @@ pub fn read_instance(
     let cx = section.cx;
     let mode = section.choice("mode", &MODES).unwrap_or_default();
     reject_other_modes_keys(section, mode);
+
     let version = if section.integer("version", 2..=3) == Some(2) {
         Version::V2
     } else {
@@ -80,35 +81,22 @@ pub fn read_instance(
         value: DEFAULT_ADVERT_INTERVAL,
         span: name.span.clone(),
     });
-    let (interface, vrid) = if mode == VipMode::Vrrp {
-        let interface = section.required("interface").and_then(Value::string);
-        (
-            interface,
-            section
-                .required("vrid")
-                .and_then(|value| value.integer(1..=255)),
-        )
-    } else {
-        let loopback = || Some(name.clone().map(|_| LOOPBACK.to_owned()));
-        (
-            section
-                .get("interface")
-                .map_or_else(loopback, Value::string),
-            Some(name.clone().map(|_| 0)),
-        )
-    };
+    let (interface, vrid) = read_interface_and_vrid(section, &name, mode);
+
     let mut address_options = BTreeMap::new();
     let addresses = read_addresses(section.required("addresses"), &mut address_options, cx);
     let excluded = read_addresses(section.get("excluded_addresses"), &mut address_options, cx);
     let family = addresses
         .first()
         .map(|first| Family::of(first.value.addr()));
+
     let (auth, hmac) = section
         .read_table("authentication", |table| match table.get("hmac_files") {
             Some(files) => Some((Auth::None, read_hmac(table, files, interval.value))),
             None => Some((read_password(table, version)?, None)),
         })
         .unwrap_or_default();
+
     let (priority, node_priorities) = match section.get("priority") {
         Some(value) => value.per_node(|priority| Some(priority.integer(1..=255)?.value)),
         None => (Some(DEFAULT_PRIORITY), BTreeMap::new()),
@@ -119,6 +107,7 @@ pub fn read_instance(
         .unwrap_or_default();
     let (source, node_sources) = read_source(section);
     let vmac_xmit_base = section.get("vmac_xmit_base").and_then(Value::boolean);
+
     RawInstance {
         name,
         mode,
@@ -154,16 +143,7 @@ pub fn read_instance(
         garp_group: section.string("garp_group"),
         track: read_track_list(section, globals),
         notify: read_instance_notify(section),
-        routing: Routing {
-            routes: section
-                .list("routes")
-                .filter_map(|route| syntax::parse_route(&route.words()?, cx))
-                .collect(),
-            rules: section
-                .list("rules")
-                .filter_map(|rule| syntax::parse_rule(&rule.words()?, None, cx))
-                .collect(),
-        },
+        routing: read_routing(section),
         sync_group: None,
         serves_without_quorum: mode == VipMode::Anycast
             && section.choice("quorum_loss", &ANYCAST_QUORUM_LOSS) == Some(true),
@@ -199,6 +179,7 @@ fn reject_other_modes_keys(section: &Section<'_>, mode: VipMode) {
         VipMode::Routed => [&VRRP_KEYS[..], &["quorum_loss"]].concat(),
         VipMode::Anycast => [&VRRP_KEYS[..], &ELECTION_KEYS].concat(),
     };
+
     for key in keys {
         if let Some(value) = section.get(key) {
             let error = Diagnostic::error(
@@ -209,6 +190,49 @@ fn reject_other_modes_keys(section: &Section<'_>, mode: VipMode) {
                 .cx
                 .report(error.help(format!("remove `{key}`, or change `mode`")));
         }
+    }
+}
+
+/// Only VRRP requires the two keys. The other modes default to the loopback interface, and use
+/// VRID 0.
+fn read_interface_and_vrid(
+    section: &Section<'_>,
+    name: &Spanned<String>,
+    mode: VipMode,
+) -> (Option<Spanned<String>>, Option<Spanned<u8>>) {
+    if mode == VipMode::Vrrp {
+        let interface = section.required("interface").and_then(Value::string);
+        let vrid = section
+            .required("vrid")
+            .and_then(|value| value.integer(1..=255));
+        return (interface, vrid);
+    }
+
+    let interface = match section.get("interface") {
+        Some(value) => value.string(),
+        None => Some(Spanned {
+            value: LOOPBACK.to_owned(),
+            span: name.span.clone(),
+        }),
+    };
+    let vrid = Spanned {
+        value: 0,
+        span: name.span.clone(),
+    };
+    (interface, Some(vrid))
+}
+
+fn read_routing(section: &Section<'_>) -> Routing {
+    let cx = section.cx;
+    Routing {
+        routes: section
+            .list("routes")
+            .filter_map(|route| syntax::parse_route(&route.words()?, cx))
+            .collect(),
+        rules: section
+            .list("rules")
+            .filter_map(|rule| syntax::parse_rule(&rule.words()?, None, cx))
+            .collect(),
     }
 }
 
@@ -238,39 +262,35 @@ fn read_addresses(
     address_options: &mut BTreeMap<IpAddr, AddressOptions>,
     cx: &ParseContext,
 ) -> Vec<Spanned<IpNet>> {
-    let on_unknown =
-        |word: &Spanned<String>| {
-            let error = Diagnostic::error(
-                &word.span,
-                format!("unsupported address option `{}`", word.value),
-            );
-            cx.report(error.help(
-                "for example \"203.0.113.10/24\" or \"203.0.113.10/24 dev eth1 label eth1:1\"",
-            ));
-            false
-        };
-    let read_address = |item: Value<'_>| {
-        let (address, options) = syntax::parse_address(&item.words()?, on_unknown, cx)?;
-        address_options.insert(address.value.addr(), options);
-        Some(address)
+    let on_unknown = |word: &Spanned<String>| {
+        let message = format!("unsupported address option `{}`", word.value);
+        let help = "for example \"203.0.113.10/24\" or \"203.0.113.10/24 dev eth1 label eth1:1\"";
+        cx.report(Diagnostic::error(&word.span, message).help(help));
+        false
     };
-    list.and_then(Value::list)
-        .into_iter()
-        .flatten()
-        .filter_map(read_address)
-        .collect()
+
+    let mut addresses = Vec::new();
+    for item in list.and_then(Value::list).unwrap_or_default() {
+        if let Some(words) = item.words()
+            && let Some((address, options)) = syntax::parse_address(&words, on_unknown, cx)
+        {
+            address_options.insert(address.value.addr(), options);
+            addresses.push(address);
+        }
+    }
+
+    addresses
 }
 
 /// Reads an interface name or a boolean. `true` becomes an empty string, which selects the default
 /// name.
 fn read_virtual_mac(value: Value<'_>) -> Option<Spanned<String>> {
-    if value.is_boolean() {
-        return value
-            .boolean()
-            .filter(|flag| flag.value)
-            .map(|flag| flag.map(|_| String::new()));
+    if !value.is_boolean() {
+        return value.string();
     }
-    value.string()
+
+    let enabled = value.boolean()?;
+    enabled.value.then(|| enabled.map(|_| String::new()))
 }
 
 fn read_checksum(
@@ -289,11 +309,15 @@ fn read_checksum(
         );
         section.cx.report(error.help("remove `checksum`"));
     }
+
     Some(mode.value)
 }
 
 fn read_legacy_peers(section: &Section<'_>, family: Option<Family>) -> Option<Vec<IpAddr>> {
-    let multicast_family = family.filter(|_| section.get("unicast").is_none());
+    let multicast_family = match family {
+        Some(_) if section.get("unicast").is_some() => None,
+        family => family,
+    };
     let read_peer = |item: Value<'_>| {
         let Spanned { value: peer, span } = item.parse::<IpAddr>("an address", "10.0.0.12")?;
         let expected = match multicast_family {
@@ -302,6 +326,7 @@ fn read_legacy_peers(section: &Section<'_>, family: Option<Family>) -> Option<Ve
             Some(Family::V6) if !syntax::is_ipv6_link_local(peer) => "link-local IPv6 address",
             Some(_) | None => return Some(peer),
         };
+
         let error = Diagnostic::error(
             &span,
             format!("advertisements for this group cannot come from `{peer}`"),
@@ -310,30 +335,20 @@ fn read_legacy_peers(section: &Section<'_>, family: Option<Family>) -> Option<Ve
             .cx
             .reject(error.help(format!("use the {expected} that the peer sends from")))
     };
-    Some(
-        section
-            .get("legacy_peers")?
-            .list()?
-            .into_iter()
-            .filter_map(read_peer)
-            .collect(),
-    )
+
+    let peers = section.get("legacy_peers")?.list()?;
+    Some(peers.into_iter().filter_map(read_peer).collect())
 }
 
 fn read_unicast(section: &Section<'_>) -> Option<Spanned<Unicast>> {
-    let (check_source, ttl) = (
-        section.boolean("check_source"),
-        section.integer("ttl", 0..=255),
-    );
-    let mut unicast = Unicast::new(
-        section
-            .required("peers")?
-            .list()?
-            .into_iter()
-            .filter_map(read_unicast_peer),
-    );
+    let check_source = section.boolean("check_source");
+    let ttl = section.integer("ttl", 0..=255);
+    let peers = section.required("peers")?.list()?;
+
+    let mut unicast = Unicast::new(peers.into_iter().filter_map(read_unicast_peer));
     unicast.check_source = check_source.unwrap_or(unicast.check_source);
     unicast.ttl = ttl.unwrap_or(unicast.ttl);
+
     Some(Spanned {
         value: unicast,
         span: section.span.clone(),
@@ -347,6 +362,7 @@ fn read_unicast_peer(value: Value<'_>) -> Option<Peer> {
     if !value.is_table() {
         return read_address(value).map(Peer::from);
     }
+
     value.read_table(|peer| {
         let min_ttl = peer.integer("min_ttl", 0..=255).unwrap_or(0);
         let max_ttl = peer.integer("max_ttl", 0..=255).unwrap_or(255);
@@ -369,16 +385,20 @@ fn read_password(section: &Section<'_>, version: Version) -> Option<Auth> {
             .cx
             .report(error.help("remove `authentication`, set version = 2, or use `hmac_files`"));
     }
-    let (pass_file, ah_file) = (section.get("pass_file"), section.get("ah_file"));
+
+    let pass_file = section.get("pass_file");
+    let ah_file = section.get("ah_file");
     if pass_file.is_some() == ah_file.is_some() {
         section.error("`authentication` needs either `pass_file`, `ah_file` or `hmac_files`");
     }
+
     let method = if ah_file.is_some() {
         Auth::Ah
     } else {
         Auth::Pass
     };
     let path = pass_file.or(ah_file)?.path()?;
+
     let message = match syntax::read_secret(&path.value, section.cx) {
         Err(error) => format!("cannot read the password: {error}"),
         Ok(password) if password.is_empty() => "the password is empty".to_owned(),
@@ -407,19 +427,8 @@ fn read_hmac(
     let mode = section
         .choice("mode", &HMAC_MODES)
         .unwrap_or(hmac::Mode::Enforce);
-    let window = match section.get("window").and_then(Value::duration) {
-        None => Some(syntax::default_hmac_window(advert_interval)),
-        Some(window) if window.value.is_zero() => None,
-        Some(Spanned {
-            value: window,
-            span,
-        }) => {
-            if window.subsec_nanos() > 0 || !HMAC_WINDOW_SECS.contains(&window.as_secs()) {
-                cx.error(&span, "`window` must be 1s to 300s in whole seconds, or 0s to disable the clock check");
-            }
-            Some(window)
-        }
-    };
+    let window = read_hmac_window(section, advert_interval);
+
     let keys = files.entries()?.into_iter().filter_map(|(name, file)| {
         let Ok(id @ 1..) = name.value.parse::<u8>() else {
             return cx.fail(&name.span, "a key ID must be between 1 and 255");
@@ -427,13 +436,31 @@ fn read_hmac(
         let path = file.path()?;
         Some((id, syntax::read_hmac_key(&path.value, &path.span, cx)?))
     });
+
     syntax::hmac_settings(keys.collect(), active_key?, mode, window, cx)
 }
 
+/// Returns `None` if the clock check is disabled.
+fn read_hmac_window(section: &Section<'_>, advert_interval: Duration) -> Option<Duration> {
+    let Some(window) = section.get("window").and_then(Value::duration) else {
+        return Some(syntax::default_hmac_window(advert_interval));
+    };
+    if window.value.is_zero() {
+        return None;
+    }
+
+    if window.value.subsec_nanos() > 0 || !HMAC_WINDOW_SECS.contains(&window.value.as_secs()) {
+        let message =
+            "`window` must be 1s to 300s in whole seconds, or 0s to disable the clock check";
+        section.cx.error(&window.span, message);
+    }
+
+    Some(window.value)
+}
+
 fn read_timing(section: &Section<'_>) -> Timing {
-    if let Some(delay) = section
-        .get("preempt_delay")
-        .filter(|_| section.flag("nopreempt"))
+    if let Some(delay) = section.get("preempt_delay")
+        && section.flag("nopreempt")
     {
         let error = Diagnostic::error(
             &delay.span,
@@ -441,6 +468,7 @@ fn read_timing(section: &Section<'_>) -> Timing {
         );
         section.cx.report(error.help("remove one of them"));
     }
+
     let default = Timing::default();
     Timing {
         down_timer_adverts: section
@@ -469,6 +497,7 @@ fn read_garp(section: &Section<'_>) -> Garp {
     let delay = section
         .duration_up_to("delay", MAX_DELAY)
         .unwrap_or(default.delay);
+
     Garp {
         repeat,
         delay,

@@ -33,12 +33,14 @@ pub fn read_instance_notify(parent: &Section<'_>) -> InstanceNotify {
             .into_iter()
             .filter_map(read_script)
             .collect();
+
         Some(InstanceNotify {
             scripts,
             priority_changes: section.flag("priority_changes"),
             mail: section.flag("mail"),
         })
     });
+
     notify.unwrap_or_default()
 }
 
@@ -53,10 +55,12 @@ pub fn read_command(section: &Section<'_>) -> Option<ScriptCommand> {
         .filter_map(Value::string)
         .map(|word| word.value)
         .collect();
+
     // A relative path would depend on the daemon's working directory.
-    if !argv.first().is_some_and(|program| {
-        program.starts_with('/') || !program.is_empty() && !program.contains('/')
-    }) {
+    let is_valid_program = |program: &String| {
+        program.starts_with('/') || (!program.is_empty() && !program.contains('/'))
+    };
+    if !argv.first().is_some_and(is_valid_program) {
         let error = Diagnostic::error(
             &span,
             "a command must start with an absolute path or a program in `PATH`",
@@ -65,6 +69,7 @@ pub fn read_command(section: &Section<'_>) -> Option<ScriptCommand> {
             error.help("no shell is used; for example [\"/usr/bin/pgrep\", \"-x\", \"haproxy\"]"),
         );
     }
+
     Some(ScriptCommand {
         user,
         ..ScriptCommand::new(argv)
@@ -80,6 +85,7 @@ pub fn read_script_duration(section: &Section<'_>, key: &'static str) -> Option<
             format!("`{key}` must be at least {MIN_SCRIPT_DURATION:?}"),
         );
     }
+
     Some(duration.value)
 }
 
@@ -112,6 +118,7 @@ fn read_mail(section: &Section<'_>) -> MailConfig {
         }
         Some(value)
     };
+
     let recipients = section
         .required("to")
         .and_then(Value::list)
@@ -121,30 +128,21 @@ fn read_mail(section: &Section<'_>) -> MailConfig {
         let error = Diagnostic::error(&section.span, "`notify.mail` needs a recipient");
         cx.report(error.help("for example to = [\"root@localhost\"]"));
     }
+
     let name = section.get("name").and_then(Value::string);
-    if let Some(name) = name
-        .as_ref()
-        .filter(|name| name.value.contains(char::is_control))
+    if let Some(name) = &name
+        && name.value.contains(char::is_control)
     {
         cx.error(
             &name.span,
             "`notify.mail.name` cannot contain control characters",
         );
     }
+
     let server = section.get("server").and_then(read_word);
     let starttls = section.boolean("starttls").unwrap_or(default.starttls);
-    let login =
-        match ["username", "password_file"].map(|key| section.get(key).and_then(Value::string)) {
-            [None, None] => None,
-            [Some(username), Some(path)] if starttls => Some(MailLogin {
-                username: username.value,
-                password_file: path.span.file.resolve(&path.value),
-            }),
-            [Some(key), _] | [_, Some(key)] => cx.fail(
-                &key.span,
-                "SMTP authentication needs `username`, `password_file` and `starttls = true`",
-            ),
-        };
+    let login = read_mail_login(section, starttls);
+
     MailConfig {
         name: name.map(|name| name.value),
         server: server.map_or(default.server, |server| {
@@ -157,5 +155,22 @@ fn read_mail(section: &Section<'_>) -> MailConfig {
         starttls,
         login,
         ..default
+    }
+}
+
+fn read_mail_login(section: &Section<'_>, starttls: bool) -> Option<MailLogin> {
+    let username = section.get("username").and_then(Value::string);
+    let password_file = section.get("password_file").and_then(Value::string);
+
+    match (username, password_file) {
+        (None, None) => None,
+        (Some(username), Some(path)) if starttls => Some(MailLogin {
+            username: username.value,
+            password_file: path.span.file.resolve(&path.value),
+        }),
+        (Some(key), _) | (_, Some(key)) => section.cx.fail(
+            &key.span,
+            "SMTP authentication needs `username`, `password_file` and `starttls = true`",
+        ),
     }
 }

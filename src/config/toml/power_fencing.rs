@@ -8,6 +8,7 @@ use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::config::raw::RawPowerFencing;
 use crate::config::schema::{PowerFencingConfig, ScriptCommand, TrackScript};
 use crate::config::syntax::read_secret;
+use std::path::PathBuf;
 use std::time::Duration;
 
 const DEFAULT_DELAY: Duration = Duration::from_secs(1);
@@ -27,26 +28,16 @@ pub(super) fn read_power_fencing(section: &Section<'_>) -> Option<RawPowerFencin
             .unwrap_or_default()
             .into_iter()
     };
+
     let options = entries("options")
         .filter(|(name, _)| check_name(name, cx))
-        .filter_map(|(name, value)| {
-            if SECRET_OPTIONS.contains(&name.value.as_str()) {
-                let error = Diagnostic::error(
-                    &name.span,
-                    format!("`{}` must not be in hamesh.toml", name.value),
-                );
-                return cx.reject(error.help(format!(
-                    "use secret_files = {{ {} = \"FILE\" }}",
-                    name.value
-                )));
-            }
-            Some((name.value, check_value(value.string()?, cx)?))
-        });
-    let options = options.collect();
-    let files = entries("secret_files").filter(|(name, _)| check_name(name, cx));
-    let secret_files = files
+        .filter_map(|(name, value)| read_option(name, value, cx))
+        .collect();
+    let secret_files = entries("secret_files")
+        .filter(|(name, _)| check_name(name, cx))
         .filter_map(|(name, value)| Some((name.value, value.path()?)))
         .collect();
+
     let delay = section
         .duration_up_to("delay", MAX_DURATION)
         .unwrap_or(DEFAULT_DELAY);
@@ -56,7 +47,9 @@ pub(super) fn read_power_fencing(section: &Section<'_>) -> Option<RawPowerFencin
     if timeout.is_zero() {
         section.error("`power_fencing.timeout` cannot be zero");
     }
-    let [peer, agent] = ["peer", "agent"].map(|key| section.required(key)?.string());
+
+    let peer = section.required("peer").and_then(Value::string);
+    let agent = section.required("agent").and_then(Value::string);
     Some(RawPowerFencing {
         peer: peer?,
         agent: agent?.value,
@@ -65,6 +58,20 @@ pub(super) fn read_power_fencing(section: &Section<'_>) -> Option<RawPowerFencin
         delay,
         timeout,
     })
+}
+
+fn read_option(
+    name: Spanned<String>,
+    value: Value<'_>,
+    cx: &ParseContext,
+) -> Option<(String, String)> {
+    let Spanned { value: name, span } = name;
+    if SECRET_OPTIONS.contains(&name.as_str()) {
+        let error = Diagnostic::error(&span, format!("`{name}` must not be in hamesh.toml"));
+        return cx.reject(error.help(format!("use secret_files = {{ {name} = \"FILE\" }}")));
+    }
+
+    Some((name, check_value(value.string()?, cx)?))
 }
 
 /// Reads the secret files, and builds the agent's commands.
@@ -77,19 +84,18 @@ pub fn load_power_fencing(raw: RawPowerFencing, cx: &ParseContext) -> PowerFenci
         delay,
         timeout,
     } = raw;
-    let secrets = Vec::from_iter(secret_files.into_iter().filter_map(
-        |(name, Spanned { value: path, span })| match read_secret(&path, cx) {
-            Ok(value) => Some((name, check_value(Spanned { value, span }, cx)?)),
-            Err(error) => cx.fail(&span, format!("cannot read {}: {error}", path.display())),
-        },
-    ));
-    let lines = String::from_iter(
-        options
-            .iter()
-            .chain(&secrets)
-            .map(|(name, value)| format!("{name}={value}\n")),
-    );
-    let [off, status] = ["off", "status"].map(|action| {
+
+    let secrets: Vec<_> = secret_files
+        .into_iter()
+        .filter_map(|(name, file)| Some((name, load_secret(file, cx)?)))
+        .collect();
+    let lines: String = options
+        .iter()
+        .chain(&secrets)
+        .map(|(name, value)| format!("{name}={value}\n"))
+        .collect();
+
+    let agent_script = |action: &str| {
         let command = ScriptCommand {
             input: format!("{lines}action={action}\n"),
             ..ScriptCommand::new([&agent])
@@ -102,29 +108,35 @@ pub fn load_power_fencing(raw: RawPowerFencing, cx: &ParseContext) -> PowerFenci
             fall: 1,
             init_fail: false,
         }
-    });
-    let secrets = secrets.into_iter().map(|(_, value)| value).collect();
+    };
+
     PowerFencingConfig {
         peer: peer.value,
         delay,
-        off,
-        status,
-        secrets,
+        off: agent_script("off"),
+        status: agent_script("status"),
+        secrets: secrets.into_iter().map(|(_, value)| value).collect(),
+    }
+}
+
+fn load_secret(file: Spanned<PathBuf>, cx: &ParseContext) -> Option<String> {
+    let Spanned { value: path, span } = file;
+    match read_secret(&path, cx) {
+        Ok(value) => check_value(Spanned { value, span }, cx),
+        Err(error) => cx.fail(&span, format!("cannot read {}: {error}", path.display())),
     }
 }
 
 fn check_name(Spanned { value: name, span }: &Spanned<String>, cx: &ParseContext) -> bool {
+    let allowed = |c: char| c.is_alphanumeric() || "_-".contains(c);
     let help = if RESERVED_OPTIONS.contains(&name.as_str()) {
         "hamesh chooses the action"
-    } else if name.starts_with(char::is_alphabetic)
-        && name
-            .chars()
-            .all(|c| c.is_alphanumeric() || "_-".contains(c))
-    {
+    } else if name.starts_with(char::is_alphabetic) && name.chars().all(allowed) {
         return true;
     } else {
         "use a name from STDIN PARAMETERS in the agent's manual page"
     };
+
     cx.report(Diagnostic::error(span, format!("invalid agent option `{name}`")).help(help));
     false
 }

@@ -25,20 +25,19 @@ pub fn read_document<T>(
 ) -> Option<T> {
     let (table, errors) = DeTable::parse_recoverable(&file.text);
     for error in &errors {
-        cx.error(
-            &Span {
-                file: file.clone(),
-                range: error.span(),
-            },
-            error.message(),
-        );
+        let span = Span {
+            file: file.clone(),
+            range: error.span(),
+        };
+        cx.error(&span, error.message());
     }
-    let (table, span) = (table.into_inner(), Span::whole_file(file));
+
+    let table = table.into_inner();
     let root = Section {
         table: &table,
         name: String::new(),
         known_keys: RefCell::default(),
-        span,
+        span: Span::whole_file(file),
         cx,
     };
     errors.is_empty().then(|| root.read(read))
@@ -115,13 +114,12 @@ impl<'a> Section<'a> {
     ) -> Option<String> {
         let Spanned { value: name, span } = self.get(key)?.string()?;
         if !defined.clone().any(|defined| *defined == name) {
-            let error = Diagnostic::error(
-                &span,
-                format!("there is no section [{target_section}.{name}]"),
-            );
+            let message = format!("there is no section [{target_section}.{name}]");
+            let error = Diagnostic::error(&span, message);
             self.cx
                 .report(error.did_you_mean(&name, defined.map(String::as_str)));
         }
+
         Some(name)
     }
 
@@ -145,7 +143,8 @@ impl<'a> Section<'a> {
     /// Reads `[key]`. Diagnostics about the whole section point at its name.
     pub fn read_section<T>(&self, key: &'static str, read: impl FnOnce(&Self) -> T) -> Option<T> {
         let value = self.get(key)?;
-        let span = Span::at(&self.span.file, self.table.get_key_value(key)?.0.span());
+        let (name, _) = self.table.get_key_value(key)?;
+        let span = Span::at(&self.span.file, name.span());
         Some(value.section(span)?.read(read))
     }
 
@@ -155,16 +154,12 @@ impl<'a> Section<'a> {
         key: &'static str,
         read: impl Fn(Spanned<String>, &Self) -> Option<T>,
     ) -> C {
-        let entries = self
-            .get(key)
-            .and_then(Value::entries)
-            .unwrap_or_default()
-            .into_iter();
+        let entries = self.get(key).and_then(Value::entries).unwrap_or_default();
         entries
+            .into_iter()
             .filter_map(|(name, value)| {
-                value
-                    .section(name.span.clone())?
-                    .read(|section| read(name, section))
+                let section = value.section(name.span.clone())?;
+                section.read(|section| read(name, section))
             })
             .collect()
     }
@@ -174,12 +169,13 @@ impl<'a> Section<'a> {
     /// last in struct literals.
     pub fn read<T>(self, read: impl FnOnce(&Self) -> T) -> T {
         let result = read(&self);
+
         let known_keys = self.known_keys.borrow();
-        for (key, value) in self
-            .entries()
-            .iter()
-            .filter(|(key, _)| !known_keys.contains(&key.value.as_str()))
-        {
+        for (key, value) in self.entries() {
+            if known_keys.contains(&key.value.as_str()) {
+                continue;
+            }
+
             let kind = if value.is_table() && self.name.is_empty() {
                 "section"
             } else {
@@ -189,6 +185,7 @@ impl<'a> Section<'a> {
             self.cx
                 .report(error.did_you_mean(&key.value, known_keys.iter().copied()));
         }
+
         result
     }
 
@@ -206,6 +203,7 @@ impl<'a> Section<'a> {
             };
             entries.push((name, self.child(key.get_ref(), value)));
         }
+
         entries.sort_by_key(|(key, _)| key.span.start());
         entries
     }
@@ -216,6 +214,7 @@ impl<'a> Section<'a> {
         } else {
             format!("{}.{key}", self.name)
         };
+
         Value {
             value: value.get_ref(),
             name,
@@ -326,17 +325,16 @@ impl<'a> Value<'a> {
     /// reports an error.
     pub fn words(self) -> Option<Vec<Spanned<String>>> {
         let Spanned { value: text, span } = self.string()?;
-        let words = text
-            .split_whitespace()
-            .chain(text.trim().is_empty().then_some(""));
-        Some(
-            words
-                .map(|word| Spanned {
-                    value: word.to_owned(),
-                    span: span.clone(),
-                })
-                .collect(),
-        )
+        let mut words: Vec<_> = text.split_whitespace().collect();
+        if words.is_empty() {
+            words.push("");
+        }
+
+        let with_span = |word: &str| Spanned {
+            value: word.to_owned(),
+            span: span.clone(),
+        };
+        Some(words.into_iter().map(with_span).collect())
     }
 
     pub fn boolean(self) -> Option<Spanned<bool>> {
@@ -358,13 +356,13 @@ impl<'a> Value<'a> {
         let number = i64::from_str_radix(integer.as_str(), integer.radix())
             .ok()
             .and_then(|n| T::try_from(n).ok());
-        match number.filter(|number| range.contains(number)) {
-            Some(number) => self.accept(number),
-            None => self.cx.reject(self.error(format!(
-                "must be between {} and {}",
-                range.start(),
-                range.end()
-            ))),
+
+        match number {
+            Some(number) if range.contains(&number) => self.accept(number),
+            _ => {
+                let problem = format!("must be between {} and {}", range.start(), range.end());
+                self.cx.reject(self.error(problem))
+            }
         }
     }
 
@@ -373,6 +371,7 @@ impl<'a> Value<'a> {
             .value
             .as_str()
             .or_else(|| self.expected("a duration such as \"1s\" or \"200ms\""))?;
+
         match parse_duration(text) {
             Ok(duration) => self.accept(duration),
             Err(humantime::DurationError::NumberOverflow) => {
@@ -395,10 +394,11 @@ impl<'a> Value<'a> {
         if let Ok(value) = text.parse() {
             return self.accept(value);
         }
-        self.cx.reject(
-            self.error(format!("is not {description}"))
-                .help(format!("for example \"{example}\"")),
-        )
+
+        let error = self
+            .error(format!("is not {description}"))
+            .help(format!("for example \"{example}\""));
+        self.cx.reject(error)
     }
 
     /// Looks a string up in a table of `(name, value)` pairs.
@@ -407,6 +407,7 @@ impl<'a> Value<'a> {
         if let Some(value) = lookup(choices, text) {
             return self.accept(value);
         }
+
         let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
         let error = self
             .error(format!("cannot be \"{text}\""))
@@ -422,10 +423,11 @@ impl<'a> Value<'a> {
         } else {
             "a"
         };
-        self.cx.reject(
-            self.error(format!("must be {description}"))
-                .label(format!("this is {article} {found}")),
-        )
+
+        let error = self
+            .error(format!("must be {description}"))
+            .label(format!("this is {article} {found}"));
+        self.cx.reject(error)
     }
 
     /// Builds an error whose message starts with the value's key.

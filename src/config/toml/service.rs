@@ -35,13 +35,9 @@ pub fn read_service(
     let cx = section.cx;
     section.required("forwarding");
     let defaults = read_inherited(section, RealServerConfig::default(), sessions);
-    let mut flags = SchedulerFlags::default();
-    for set_flag in section
-        .list("scheduler_flags")
-        .filter_map(|flag| flag.choice(&SCHEDULER_FLAGS))
-    {
-        (set_flag.value)(&mut flags);
-    }
+    let flags = read_scheduler_flags(section);
+
+    // The iterator is lazy: `dedup_servers` reads the servers, after the keys of the service.
     let servers = section
         .required("server")
         .and_then(Value::list)
@@ -54,16 +50,16 @@ pub fn read_service(
         .and_then(|value| value.parse("an address and port", "10.0.5.99:80"));
     let sorry_server =
         sorry_server.map(|server| server.map(|address| (address, defaults.forwarding)));
-    let (vip, listen) = (
-        section.get("vip").and_then(Value::string),
-        read_listen(section),
-    );
+
+    let vip = section.get("vip").and_then(Value::string);
+    let listen = read_listen(section);
     let mark = section
         .get("mark")
         .into_iter()
         .flat_map(Value::one_or_more)
         .flat_map(read_marks)
         .collect();
+
     let granularity = section
         .get("persistence_granularity")
         .and_then(Value::string);
@@ -92,10 +88,10 @@ pub fn read_service(
         min_up: section.integer("min_up", 0..=65_535).unwrap_or(0),
         ..ServiceConfig::default()
     };
-    let (servers, default_scheduler) = (
-        dedup_servers(servers, Diagnostic::error, cx),
-        section.get("scheduler").is_none(),
-    );
+
+    let servers = dedup_servers(servers, Diagnostic::error, cx);
+    let default_scheduler = section.get("scheduler").is_none();
+
     RawService {
         name,
         vip,
@@ -108,12 +104,24 @@ pub fn read_service(
     }
 }
 
+fn read_scheduler_flags(section: &Section<'_>) -> SchedulerFlags {
+    let mut flags = SchedulerFlags::default();
+    for item in section.list("scheduler_flags") {
+        if let Some(set_flag) = item.choice(&SCHEDULER_FLAGS) {
+            (set_flag.value)(&mut flags);
+        }
+    }
+
+    flags
+}
+
 fn read_listen(section: &Section<'_>) -> Vec<Spanned<SocketAddr>> {
     let listen = if section.get("mark").is_some() {
         section.get("listen")
     } else {
         section.required("listen")
     };
+
     let addresses = listen.into_iter().flat_map(Value::one_or_more);
     addresses
         .filter_map(|address| address.parse("an address and port", "203.0.113.10:80"))
@@ -129,16 +137,16 @@ fn read_marks(value: Value<'_>) -> Vec<Spanned<Mark>> {
             span: mark.span,
         })
     };
+
     if !value.is_table() {
         return read_mark(value, None).into_iter().collect();
     }
+
     let marks = value.read_table(|table| {
-        Some(
-            FAMILIES
-                .into_iter()
-                .filter_map(|(key, family)| read_mark(table.get(key)?, Some(family)))
-                .collect(),
-        )
+        let by_family = FAMILIES
+            .into_iter()
+            .filter_map(|(key, family)| read_mark(table.get(key)?, Some(family)));
+        Some(by_family.collect())
     });
     marks.unwrap_or_default()
 }
@@ -151,6 +159,7 @@ fn read_server(
     let address = section
         .required("address")
         .and_then(|value| value.parse("an address and port", "10.0.5.11:80"));
+
     let upper_threshold = section
         .integer("upper_threshold", 0..=MAX_COUNT)
         .unwrap_or(0);
@@ -162,10 +171,12 @@ fn read_server(
             "`lower_threshold` ({lower_threshold}) exceeds `upper_threshold` ({upper_threshold})"
         ));
     }
+
     let weight = section
         .integer("weight", 0..=MAX_WEIGHT)
         .unwrap_or(defaults.weight);
     let inherited = read_inherited(section, defaults.clone(), sessions);
+
     Some(address?.map(|address| RealServerConfig {
         address,
         weight,
@@ -210,22 +221,24 @@ fn read_forwarding(value: Value<'_>) -> Option<Forwarding> {
     if !value.is_table() {
         return Some(value.choice(&FORWARDING_METHODS)?.value);
     }
-    let tunnel = value.read_table(|section| match (section.get("gue"), section.get("gre")) {
+
+    value.read_table(read_tunnel).map(Forwarding::Tunnel)
+}
+
+fn read_tunnel(section: &Section<'_>) -> Option<Tunnel> {
+    match (section.get("gue"), section.get("gre")) {
         (Some(gue), None) => gue.read_table(|gue| {
             let checksum = gue
                 .choice("checksum", &TUNNEL_CHECKSUMS)
                 .unwrap_or(Checksum::None);
-            Some(Tunnel::Gue {
-                port: gue.required("port")?.integer(1..=u16::MAX)?.value,
-                checksum,
-            })
+            let port = gue.required("port")?.integer(1..=u16::MAX)?.value;
+            Some(Tunnel::Gue { port, checksum })
         }),
         (None, Some(gre)) => gre.read_table(|gre| {
-            Some(Tunnel::Gre {
-                checksum: gre
-                    .choice("checksum", &TUNNEL_CHECKSUMS[..2])
-                    .unwrap_or(Checksum::None),
-            })
+            let checksum = gre
+                .choice("checksum", &TUNNEL_CHECKSUMS[..2])
+                .unwrap_or(Checksum::None);
+            Some(Tunnel::Gre { checksum })
         }),
         (None, None) | (Some(_), Some(_)) => {
             let error = Diagnostic::error(&section.span, "a tunnel needs either `gue` or `gre`");
@@ -233,8 +246,7 @@ fn read_forwarding(value: Value<'_>) -> Option<Forwarding> {
                 .cx
                 .reject(error.help("for example { gue = { port = 6080 } }; IP in IP is \"tunnel\""))
         }
-    });
-    tunnel.map(Forwarding::Tunnel)
+    }
 }
 
 fn read_persistence(section: &Section<'_>) -> Option<Duration> {
@@ -245,6 +257,7 @@ fn read_persistence(section: &Section<'_>) -> Option<Duration> {
             "`persistence` must be whole seconds, at least 1s",
         );
     }
+
     Some(timeout.value)
 }
 
@@ -261,6 +274,7 @@ pub fn read_health(section: &Section<'_>) -> HealthConfig {
             "`min_agreement` ({min_agreement}) exceeds `observers` ({observers})"
         ));
     }
+
     HealthConfig {
         observers,
         min_agreement,
@@ -280,6 +294,7 @@ pub fn read_ipvs(section: &Section<'_>) -> IpvsConfig {
 fn read_ipvs_sync(section: &Section<'_>) -> Option<IpvsSyncConfig> {
     let check_name =
         |name: &Spanned<String>| syntax::check_interface_name(&name.value, &name.span, section.cx);
+
     Some(IpvsSyncConfig {
         vip: section.string("vip"),
         id: section.integer("id", 0..=255).unwrap_or(0),
@@ -307,7 +322,10 @@ fn read_ipvs_timeouts(section: &Section<'_>) -> IpvsTimeouts {
         }
         Some(timeout.value)
     };
-    let [tcp, tcp_fin, udp] =
-        ["tcp", "tcp_fin", "udp"].map(|key| read_seconds(key).unwrap_or_default());
-    IpvsTimeouts { tcp, tcp_fin, udp }
+
+    IpvsTimeouts {
+        tcp: read_seconds("tcp").unwrap_or_default(),
+        tcp_fin: read_seconds("tcp_fin").unwrap_or_default(),
+        udp: read_seconds("udp").unwrap_or_default(),
+    }
 }

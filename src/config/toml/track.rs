@@ -19,6 +19,7 @@ pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
     let down = section
         .required("down_delay")
         .and(read_delay("down_delay"))?;
+
     Some(UpDownDelays {
         down,
         up: up.unwrap_or(down),
@@ -28,8 +29,10 @@ pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
 pub fn read_track_script(section: &Section<'_>) -> Option<TrackScript> {
     let interval = read_script_duration(section, "interval").unwrap_or(Duration::from_secs(1));
     let timeout = read_script_duration(section, "timeout").unwrap_or(interval);
-    let [rise, fall] = ["rise", "fall"].map(|key| section.integer(key, 1..=u32::MAX).unwrap_or(1));
+    let rise = section.integer("rise", 1..=u32::MAX).unwrap_or(1);
+    let fall = section.integer("fall", 1..=u32::MAX).unwrap_or(1);
     let init_fail = section.flag("init_fail");
+
     Some(TrackScript {
         command: read_command(section)?,
         interval,
@@ -48,11 +51,13 @@ pub fn read_track_list(parent: &Section<'_>, globals: &RawConfig) -> Vec<Track> 
         let Some(track) = item.read_table(|section| read_track(section, globals)) else {
             continue;
         };
+
         if tracks.iter().any(|earlier| earlier.target == track.target) {
             parent.cx.error(&span, "duplicate entry in `track`");
         }
         tracks.push(track);
     }
+
     tracks
 }
 
@@ -65,10 +70,13 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
         .integer("weight", -max_weight..=max_weight)
         .unwrap_or(default_weight);
     let reverse = section.flag("reverse");
-    let check = section
-        .get("check")
-        .map(|value| value.read_table(|check| read_track_check(check, globals)));
-    let has_invalid_check = matches!(check, Some(None));
+
+    let check_table = section.get("check");
+    let has_check = check_table.is_some();
+    let check =
+        check_table.and_then(|value| value.read_table(|check| read_track_check(check, globals)));
+    let has_invalid_check = has_check && check.is_none();
+
     let targets = [
         section.string("interface").map(TrackTarget::Interface),
         section
@@ -77,17 +85,20 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
         file.map(TrackTarget::File),
         read_bfd_reference(section, &globals.bfd).map(TrackTarget::Bfd),
         read_process(section).map(TrackTarget::Process),
-        check.flatten().map(TrackTarget::Check),
+        check.map(TrackTarget::Check),
     ];
+
     let mut targets = targets.into_iter().flatten();
     let (Some(target), None) = (targets.next(), targets.next()) else {
         if !has_invalid_check {
             section.error(
-                "a `track` entry needs exactly one of `check`, `interface`, `script`, `file`, `bfd` and `process`",
+                "a `track` entry needs exactly one of `check`, `interface`, `script`, `file`, \
+                 `bfd` and `process`",
             );
         }
         return None;
     };
+
     Some(Track {
         target,
         weight,
@@ -105,6 +116,7 @@ fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<Tr
             );
         }
     }
+
     let check = read_check(section, &globals.bfd)?;
     let port = if check.probe.uses_port() {
         section.required("port").and(check.connect.port)?
@@ -119,10 +131,9 @@ fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<Tr
             .cx
             .reject(error.help("`track` has its own keys `script`, `file`, `process` and `bfd`"));
     };
-    let address = SocketAddr::new(
-        check.connect.address.unwrap_or(Ipv4Addr::LOCALHOST.into()),
-        port,
-    );
+
+    let ip = check.connect.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let address = SocketAddr::new(ip, port);
     Some(Box::new(TrackCheck { address, check }))
 }
 
@@ -136,6 +147,7 @@ fn read_process(section: &Section<'_>) -> Option<TrackProcess> {
     } else {
         vec![process]
     };
+
     let command: Vec<String> = words
         .into_iter()
         .filter_map(Value::string)
@@ -144,26 +156,29 @@ fn read_process(section: &Section<'_>) -> Option<TrackProcess> {
     if command.first().is_none_or(String::is_empty) {
         section.cx.error(&span, "`process` needs a process name");
     }
+
     let min_count = section.integer("min_count", 0..=u32::MAX).unwrap_or(1);
     let max_count = section
         .get("max_count")
         .and_then(|value| value.integer(0..=u32::MAX));
-    if let Some(max_count) = max_count
-        .as_ref()
-        .filter(|max_count| (1..min_count).contains(&max_count.value))
+    if let Some(max_count) = &max_count
+        && (1..min_count).contains(&max_count.value)
     {
         section
             .cx
             .error(&max_count.span, "`max_count` is less than `min_count`");
     }
     let max_count = max_count.map(|count| count.value);
+
     let default_match = if command.len() > 1 {
         ArgumentMatch::Exact
     } else {
         ArgumentMatch::Any
     };
-    let [down, up] =
-        ["down_delay", "up_delay"].map(|key| section.duration(key).unwrap_or_default());
+
+    let down = section.duration("down_delay").unwrap_or_default();
+    let up = section.duration("up_delay").unwrap_or_default();
+
     Some(TrackProcess {
         command,
         arguments: section

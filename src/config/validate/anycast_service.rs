@@ -14,6 +14,7 @@ pub fn validate(service: &mut RawService, instance: &RawInstance, cx: &ParseCont
     if service.default_scheduler {
         service.config.scheduler = MAGLEV;
     }
+
     let reject = |span: &Span, option: &str, cause: &str, help: &str| {
         let error = Diagnostic::error(
             span,
@@ -25,77 +26,60 @@ pub fn validate(service: &mut RawService, instance: &RawInstance, cx: &ParseCont
                 .help(help),
         );
     };
+
     check_options(service, reject);
     check_servers(service, reject);
 
     // A failed server stays in the lookup table at weight 0, so that the clients of the other
     // servers do not move.
-    service
-        .servers
-        .iter_mut()
-        .for_each(|server| server.value.inhibit_on_failure = true);
-    let config = &mut service.config;
-    (
-        config.anycast,
-        config.flags.first,
-        config.sorry_server_inhibit,
-    ) = (true, true, true);
+    for server in &mut service.servers {
+        server.value.inhibit_on_failure = true;
+    }
+
+    service.config.anycast = true;
+    service.config.flags.first = true;
+    service.config.sorry_server_inhibit = true;
 }
 
 fn check_options(service: &RawService, reject: impl Fn(&Span, &str, &str, &str)) {
-    let (config, span) = (&service.config, &service.name.span);
+    let config = &service.config;
+    let span = &service.name.span;
+
     if config.scheduler != MAGLEV {
         let cause = "only `mh` selects the same server on every director";
-        reject(
-            span,
-            &format!("the scheduler `{}`", config.scheduler),
-            cause,
-            "remove `scheduler`, or set it to \"mh\"",
-        );
+        let help = "remove `scheduler`, or set it to \"mh\"";
+        let option = format!("the scheduler `{}`", config.scheduler);
+        reject(span, &option, cause, help);
     }
+
     if config.persistence.is_some() {
-        let help = "remove it; without the flag `mh-port`, all connections of a client reach the same server";
-        reject(
-            span,
-            "`persistence`",
-            "each director would record its own server for a client",
-            help,
-        );
+        let cause = "each director would record its own server for a client";
+        let help = "remove it; without the flag `mh-port`, all connections of a client \
+                    reach the same server";
+        reject(span, "`persistence`", cause, help);
     }
+
     if !config.slow_start.is_zero() {
+        let cause = "each director would raise the weight at its own time";
         let help = "remove it, or delay the recovery with the check's `rise`";
-        reject(
-            span,
-            "`slow_start`",
-            "each director would raise the weight at its own time",
-            help,
-        );
+        reject(span, "`slow_start`", cause, help);
     }
+
     if config.drain.is_some() {
+        let cause = "each director would remove the server at its own time";
         let help = "remove it, and end a drain with `hamesh service disable`";
-        reject(
-            span,
-            "`drain_timeout`",
-            "each director would remove the server at its own time",
-            help,
-        );
+        reject(span, "`drain_timeout`", cause, help);
     }
+
     if config.hysteresis > 0 {
+        let cause = "a director that starts later could disagree about the quorum";
         let help = "remove it, and damp changes with the check's `rise` and `fall`";
-        reject(
-            span,
-            "`hysteresis`",
-            "a director that starts later could disagree about the quorum",
-            help,
-        );
+        reject(span, "`hysteresis`", cause, help);
     }
+
     if config.ha_suspend {
-        reject(
-            span,
-            "`ha_suspend`",
-            "a director needs check results before it announces the VIP",
-            "remove it",
-        );
+        let cause = "a director needs check results before it announces the VIP";
+        reject(span, "`ha_suspend`", cause, "remove it");
     }
 }
 
@@ -105,43 +89,31 @@ fn check_servers(service: &RawService, reject: impl Fn(&Span, &str, &str, &str))
         .destinations()
         .find(|(_, forwarding, _)| *forwarding == Forwarding::Nat)
     {
-        let cause = "replies must return through the director that translated the request, and routers may choose another";
-        reject(
-            span,
-            "NAT",
-            cause,
-            "set `forwarding` to \"direct\" or a tunnel, or use mode = \"routed\"",
-        );
+        let cause = "replies must return through the director that translated the request, \
+                     and routers may choose another";
+        let help = "set `forwarding` to \"direct\" or a tunnel, or use mode = \"routed\"";
+        reject(span, "NAT", cause, help);
     }
+
     if let Some(Spanned { span, .. }) = service
         .servers
         .iter()
         .find(|server| server.value.upper_threshold > 0)
     {
+        let cause = "each director counts only its own connections";
         let help = "remove it, and limit the connections on the server";
-        reject(
-            span,
-            "`upper_threshold`",
-            "each director counts only its own connections",
-            help,
-        );
+        reject(span, "`upper_threshold`", cause, help);
     }
+
     let is_local = |probe: &Probe| matches!(probe, Probe::File { .. } | Probe::Process(_));
-    let mut servers = service.servers.iter();
-    if let Some(server) = servers.find(|server| {
-        server
-            .value
-            .checks
-            .iter()
-            .any(|check| is_local(&check.probe))
-    }) {
+    let locally_checked = service.servers.iter().find(|server| {
+        let checks = &server.value.checks;
+        checks.iter().any(|check| is_local(&check.probe))
+    });
+    if let Some(server) = locally_checked {
+        let cause = "the result applies to one director only";
         let help =
             "use `hamesh service drain` for a server, or the VIP group's `track` for a director";
-        reject(
-            &server.span,
-            "a file or process check",
-            "the result applies to one director only",
-            help,
-        );
+        reject(&server.span, "a file or process check", cause, help);
     }
 }

@@ -21,14 +21,17 @@ pub fn validate(instances: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &
     for (index, instance) in instances.iter().enumerate() {
         let earlier = &instances[..index];
         let Spanned { value: name, span } = &instance.name;
+
         check_group_name(&instance.name, cx);
         if let Some(other) = earlier.iter().find(|other| other.name.value == *name) {
             let error = Diagnostic::error(span, format!("duplicate VIP group `{name}`"));
             cx.report(error.related(&other.name.span, "first defined here"));
         }
+
         if let Some(interface) = &instance.interface {
             check_interface_name(&interface.value, &interface.span, cx);
         }
+
         if instance.mode == VipMode::Vrrp {
             check_vrid(instance, earlier, cx);
             check_interval(instance, cx);
@@ -38,11 +41,14 @@ pub fn validate(instances: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &
         } else {
             check_host_routes(instance, cx);
         }
+
         check_addresses(instance, earlier, listen, cx);
+
         if let (None, Some(span)) = (&instance.virtual_mac, &instance.vmac_xmit_base) {
             cx.warn(span, "`vmac_xmit_base` has no effect without a virtual MAC");
         }
     }
+
     check_macvlans(instances, cx);
     check_advert_rate(instances, cx);
 }
@@ -56,14 +62,12 @@ pub fn find_instance(
     let names = instances
         .iter()
         .map(|instance| instance.name.value.as_str());
-    let index = names.clone().position(|defined| defined == name.value);
-    let error = || {
-        Diagnostic::error(
-            &name.span,
-            format!("there is no VIP group `{}`", name.value),
-        )
-    };
-    index.or_else(|| cx.reject(error().did_you_mean(&name.value, names)))
+    if let Some(index) = names.clone().position(|defined| defined == name.value) {
+        return Some(index);
+    }
+
+    let message = format!("there is no VIP group `{}`", name.value);
+    cx.reject(Diagnostic::error(&name.span, message).did_you_mean(&name.value, names))
 }
 
 /// Checks the name of an instance or sync group.
@@ -84,9 +88,9 @@ fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
         .clone()
         .map(|interval| 1_000_000_000 / interval.value.as_nanos().max(1))
         .sum();
-    if let Some(shortest) = intervals
-        .min_by_key(|interval| interval.value)
-        .filter(|_| rate > MAX_ADVERTS_PER_SECOND)
+
+    if rate > MAX_ADVERTS_PER_SECOND
+        && let Some(shortest) = intervals.min_by_key(|interval| interval.value)
     {
         let message = format!("{rate} advertisements per second may overload a director");
         let help =
@@ -97,45 +101,18 @@ fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
 
 /// Validates the settings of a routed or anycast instance, and reports errors to `cx`.
 fn check_host_routes(instance: &RawInstance, cx: &ParseContext) {
-    let (Spanned { value: name, span }, mode) = (&instance.name, instance.mode);
+    let Spanned { value: name, span } = &instance.name;
+    let mode = instance.mode;
     if instance.addresses.is_empty() {
         cx.error(span, format!("`{name}` has no addresses to announce"));
     }
-    for Spanned {
-        value: address,
-        span,
-    } in &instance.addresses
-    {
-        let host = IpNet::from(address.addr());
-        let options = instance.address_options.get(&address.addr());
-        if is_ipv6_link_local(address.addr()) {
-            cx.error(
-                span,
-                format!(
-                    "the link-local address `{}` cannot be routed",
-                    address.addr()
-                ),
-            );
-        } else if *address != host {
-            let error = Diagnostic::error(
-                span,
-                format!("mode = \"{mode}\" announces only host routes"),
-            );
-            cx.report(error.help(format!("write \"{host}\"")));
-        } else if options
-            .is_some_and(|options| options.device.is_some() || options.attributes.peer.is_some())
-        {
-            let error = Diagnostic::error(
-                span,
-                format!("`dev` and `peer` do not apply with mode = \"{mode}\""),
-            );
-            cx.report(error.help("`interface` selects the device for all addresses"));
-        }
+
+    for address in &instance.addresses {
+        check_host_route(instance, address, cx);
     }
-    if let Some(sync_group) = instance
-        .sync_group
-        .as_ref()
-        .filter(|_| mode == VipMode::Anycast)
+
+    if mode == VipMode::Anycast
+        && let Some(sync_group) = &instance.sync_group
     {
         let error = Diagnostic::error(
             span,
@@ -145,24 +122,48 @@ fn check_host_routes(instance: &RawInstance, cx: &ParseContext) {
     }
 }
 
+fn check_host_route(instance: &RawInstance, address: &Spanned<IpNet>, cx: &ParseContext) {
+    let mode = instance.mode;
+    let span = &address.span;
+    let ip = address.value.addr();
+    let host = IpNet::from(ip);
+
+    if is_ipv6_link_local(ip) {
+        cx.error(
+            span,
+            format!("the link-local address `{ip}` cannot be routed"),
+        );
+    } else if address.value != host {
+        let message = format!("mode = \"{mode}\" announces only host routes");
+        cx.report(Diagnostic::error(span, message).help(format!("write \"{host}\"")));
+    } else if let Some(options) = instance.address_options.get(&ip)
+        && (options.device.is_some() || options.attributes.peer.is_some())
+    {
+        let message = format!("`dev` and `peer` do not apply with mode = \"{mode}\"");
+        let help = "`interface` selects the device for all addresses";
+        cx.report(Diagnostic::error(span, message).help(help));
+    }
+}
+
 fn check_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext) {
     let (Some(Spanned { value: name, .. }), Some(vrid)) = (&instance.interface, &instance.vrid)
     else {
         return;
     };
+
     for other in earlier {
         if let (Some(other_interface), Some(other_vrid)) = (&other.interface, &other.vrid)
-            && (other_vrid.value, &other_interface.value, other.family())
-                == (vrid.value, name, instance.family())
+            && other_vrid.value == vrid.value
+            && other_interface.value == *name
+            && other.family() == instance.family()
         {
             let error = Diagnostic::error(
                 &vrid.span,
                 format!("VRID {} is used twice on `{name}`", vrid.value),
             );
-            return cx.report(error.related(
-                &other_vrid.span,
-                format!("first used by `{}`", other.name.value),
-            ));
+            let label = format!("first used by `{}`", other.name.value);
+            cx.report(error.related(&other_vrid.span, label));
+            return;
         }
     }
 }
@@ -183,38 +184,32 @@ fn planned_macvlans(instance: &RawInstance) -> Vec<(PlannedMacvlan<'_>, &Span)> 
     let (Some(vrid), Some(interface)) = (&instance.vrid, &instance.interface) else {
         return Vec::new();
     };
-    let (vrid, instance_name) = (vrid.value, instance.name.value.as_str());
+
     let plan = |name, parent, family| PlannedMacvlan {
         name,
         parent,
         family,
-        vrid,
-        instance: instance_name,
+        vrid: vrid.value,
+        instance: &instance.name.value,
     };
     let primary = instance.virtual_mac.iter().filter_map(|setting| {
-        Some((
-            plan(instance.vmac_name()?, &interface.value, instance.family()),
-            &setting.span,
-        ))
+        let macvlan = plan(instance.vmac_name()?, &interface.value, instance.family());
+        Some((macvlan, &setting.span))
     });
     let secondary = instance.all_addresses().filter_map(|address| {
         let ip = address.value.addr();
         let parent = instance.address_options.get(&ip)?.parent.as_ref()?;
-        Some((
-            plan(
-                instance.secondary_interface(ip)?.clone(),
-                parent,
-                Family::of(ip),
-            ),
-            &address.span,
-        ))
+        let name = instance.secondary_interface(ip)?.clone();
+        Some((plan(name, parent, Family::of(ip)), &address.span))
     });
+
     primary.chain(secondary).collect()
 }
 
 fn check_macvlans(instances: &[RawInstance], cx: &ParseContext) {
     const RENAME_HELP: &str =
         "choose another name with `virtual_mac = \"NAME\"` or `dev NAME@INTERFACE`";
+
     let macvlans: Vec<_> = instances.iter().flat_map(planned_macvlans).collect();
     for (index, (macvlan, span)) in macvlans.iter().enumerate() {
         let PlannedMacvlan {
@@ -225,26 +220,24 @@ fn check_macvlans(instances: &[RawInstance], cx: &ParseContext) {
             ..
         } = *macvlan;
         check_interface_name(name, span, cx);
-        for (other, other_span) in macvlans[..index]
-            .iter()
-            .filter(|(other, _)| other != macvlan)
-        {
+
+        for (other, other_span) in &macvlans[..index] {
+            if other == macvlan {
+                continue;
+            }
+
             let error = if other.name == *name {
-                Diagnostic::error(
-                    span,
-                    format!("two virtual MAC interfaces are named `{name}`"),
-                )
-                .help(RENAME_HELP)
-            } else if (other.parent, other.family, other.vrid) == (parent, family, vrid) {
-                Diagnostic::error(
-                    span,
-                    format!("the virtual MAC of VRID {vrid} is used twice on `{parent}`"),
-                )
+                let message = format!("two virtual MAC interfaces are named `{name}`");
+                Diagnostic::error(span, message).help(RENAME_HELP)
+            } else if other.parent == parent && other.family == family && other.vrid == vrid {
+                let message = format!("the virtual MAC of VRID {vrid} is used twice on `{parent}`");
+                Diagnostic::error(span, message)
             } else {
                 continue;
             };
             cx.report(error.related(other_span, format!("first used by `{}`", other.instance)));
         }
+
         if let Some(other_span) = instances
             .iter()
             .find_map(|instance| find_interface_use(instance, name))
@@ -260,13 +253,12 @@ fn check_macvlans(instances: &[RawInstance], cx: &ParseContext) {
 
 /// Returns the location at which `instance` refers to `name` as an existing interface.
 fn find_interface_use<'a>(instance: &'a RawInstance, name: &str) -> Option<&'a Span> {
-    if let Some(interface) = instance
-        .interface
-        .as_ref()
-        .filter(|interface| interface.value == name)
+    if let Some(interface) = &instance.interface
+        && interface.value == name
     {
         return Some(&interface.span);
     }
+
     instance.all_addresses().find_map(|address| {
         let ip = address.value.addr();
         let is_macvlan = instance.address_options.get(&ip)?.parent.is_some();
@@ -290,6 +282,7 @@ fn check_interval(instance: &RawInstance, cx: &ParseContext) {
                 && (10..=40_950).contains(&interval.as_millis()),
         ),
     };
+
     if !is_valid {
         cx.report(
             Diagnostic::error(span, format!("invalid advertisement interval {interval:?}"))
@@ -310,17 +303,21 @@ fn check_family(instance: &RawInstance, cx: &ParseContext) {
             Diagnostic::error(span, "VRRP version 2 does not support IPv6").help("use version 3"),
         );
     }
+
     let [first, others @ ..] = &instance.addresses[..] else {
         return;
     };
-    for other in others
-        .iter()
-        .filter(|other| Family::of(other.value.addr()) != family)
-    {
+
+    for other in others {
+        if Family::of(other.value.addr()) == family {
+            continue;
+        }
+
         let error = family_mismatch(other.value.addr(), &other.span)
             .related(&first.span, "sets the family");
         cx.report(error.help("use a separate group for each family; both may have the same vrid"));
     }
+
     if family == Family::V6
         && !is_ipv6_link_local(first.value.addr())
         && let Some(link_local) = others
@@ -352,12 +349,12 @@ fn check_router_addresses(instance: &RawInstance, cx: &ParseContext) {
             .iter()
             .map(|peer| (peer.address, &unicast.span))
     });
-    for (ip, span) in peers.chain(
-        instance
-            .source
-            .iter()
-            .map(|source| (source.value, &source.span)),
-    ) {
+    let source = instance
+        .source
+        .iter()
+        .map(|source| (source.value, &source.span));
+
+    for (ip, span) in peers.chain(source) {
         if Family::of(ip) != instance.family() {
             cx.report(family_mismatch(ip, span));
         } else if instance.find_address(ip).is_some() {
@@ -371,6 +368,7 @@ fn check_multicast(instance: &RawInstance, cx: &ParseContext) {
     let Some(Spanned { value: group, span }) = &instance.multicast else {
         return;
     };
+
     if Family::of(*group) != instance.family() {
         cx.report(family_mismatch(*group, span));
     } else if !is_advert_group(*group) {
@@ -380,6 +378,7 @@ fn check_multicast(instance: &RawInstance, cx: &ParseContext) {
         );
         cx.report(error.help("for example 224.0.0.77 or ff02::77"));
     }
+
     if instance.unicast.is_some() {
         cx.warn(span, "the multicast group has no effect with unicast peers");
     }
@@ -391,25 +390,11 @@ fn check_addresses(
     listen: &[Spanned<SocketAddr>],
     cx: &ParseContext,
 ) {
-    for (
-        index,
-        Spanned {
-            value: address,
-            span,
-        },
-    ) in instance.all_addresses().enumerate()
-    {
-        let ip = address.addr();
-        let untracked = instance
-            .address_options
-            .get(&ip)
-            .is_some_and(|options| options.untracked);
-        if untracked && instance.secondary_interface(ip).is_none() {
-            let warning = Diagnostic::warning(span, format!("`no_track` has no effect on `{ip}`"));
-            cx.report(warning.help(
-                "it only ignores failures of a separate `dev`; deleted VIPs are always restored",
-            ));
-        }
+    for (index, address) in instance.all_addresses().enumerate() {
+        let ip = address.value.addr();
+        let span = &address.span;
+        check_no_track(instance, ip, span, cx);
+
         if let Some(first) = instance
             .all_addresses()
             .take(index)
@@ -421,40 +406,61 @@ fn check_addresses(
             cx.report(error.related(&first.span, "first listed here").help(help));
             continue;
         }
-        if let Some((other, first)) = earlier
-            .iter()
-            .find_map(|other| Some((other, other.find_address(ip)?)))
-        {
-            let error = Diagnostic::error(span, format!("`{ip}` is in two VIP groups"));
-            let help = if is_ipv6_link_local(ip) {
-                "only one lease can cover an address: use a different one on each LAN, such as fe80::1:1 and fe80::1:2"
-            } else {
-                "only one lease can cover an address: remove it from one group"
-            };
-            cx.report(
-                error
-                    .related(&first.span, format!("first used by `{}`", other.name.value))
-                    .help(help),
-            );
-        }
-        // A closed gate would block the mesh, so the node could never get the lease that opens it.
-        if let Some(listen) = listen.iter().find(|listen| listen.value.ip() == ip) {
-            let error = Diagnostic::error(
-                span,
-                format!("`{ip}` is both a VIP and this node's mesh address"),
-            );
-            let help = "set `node.listen` to an address that does not fail over";
-            cx.report(error.related(&listen.span, "the mesh address").help(help));
-        }
+
+        check_other_groups(earlier, ip, span, cx);
+        check_mesh_address(listen, ip, span, cx);
     }
-    if let Some(excess) = instance
-        .addresses
-        .get(MAX_ADDRESSES)
-        .filter(|_| instance.mode == VipMode::Vrrp)
+
+    if instance.mode == VipMode::Vrrp
+        && let Some(excess) = instance.addresses.get(MAX_ADDRESSES)
     {
         cx.error(
             &excess.span,
             format!("an advertisement holds at most {MAX_ADDRESSES} addresses"),
         );
     }
+}
+
+fn check_no_track(instance: &RawInstance, ip: IpAddr, span: &Span, cx: &ParseContext) {
+    let untracked = instance
+        .address_options
+        .get(&ip)
+        .is_some_and(|options| options.untracked);
+
+    if untracked && instance.secondary_interface(ip).is_none() {
+        let warning = Diagnostic::warning(span, format!("`no_track` has no effect on `{ip}`"));
+        let help = "it only ignores failures of a separate `dev`; deleted VIPs are always restored";
+        cx.report(warning.help(help));
+    }
+}
+
+fn check_other_groups(earlier: &[RawInstance], ip: IpAddr, span: &Span, cx: &ParseContext) {
+    let Some((other, first)) = earlier
+        .iter()
+        .find_map(|other| Some((other, other.find_address(ip)?)))
+    else {
+        return;
+    };
+
+    let error = Diagnostic::error(span, format!("`{ip}` is in two VIP groups"));
+    let label = format!("first used by `{}`", other.name.value);
+    let help = if is_ipv6_link_local(ip) {
+        "only one lease can cover an address: use a different one on each LAN, \
+         such as fe80::1:1 and fe80::1:2"
+    } else {
+        "only one lease can cover an address: remove it from one group"
+    };
+    cx.report(error.related(&first.span, label).help(help));
+}
+
+/// A closed gate would block the mesh, so the node could never get the lease that opens it.
+fn check_mesh_address(listen: &[Spanned<SocketAddr>], ip: IpAddr, span: &Span, cx: &ParseContext) {
+    let Some(listen) = listen.iter().find(|listen| listen.value.ip() == ip) else {
+        return;
+    };
+
+    let message = format!("`{ip}` is both a VIP and this node's mesh address");
+    let help = "set `node.listen` to an address that does not fail over";
+    let error = Diagnostic::error(span, message).related(&listen.span, "the mesh address");
+    cx.report(error.help(help));
 }

@@ -41,10 +41,12 @@ pub fn validate(
 ) -> Validated {
     let sync_groups =
         sync_group::validate(std::mem::take(&mut raw.sync_groups), &mut raw.instances, cx);
+
     instance::validate(&raw.instances, listen, cx);
     check_mail_delivery(&raw, cx);
     check_ipvs_sync(&raw, cx);
     check_static_addresses(&raw, cx);
+
     let bfd = bfd::validate(raw.bfd, cx);
     let services = service::validate(raw.services, &raw.instances, listen, cx);
     let instances = raw
@@ -52,28 +54,19 @@ pub fn validate(
         .into_iter()
         .filter_map(RawInstance::build)
         .collect();
-    let RawConfig {
-        lease,
-        health,
-        scripts,
-        interface_delays,
-        statics,
-        notify,
-        ipvs,
-        ..
-    } = raw;
+
     Validated {
-        lease,
-        health,
+        lease: raw.lease,
+        health: raw.health,
         instances,
         sync_groups,
         services,
-        scripts,
+        scripts: raw.scripts,
         bfd,
-        interface_delays,
-        statics,
-        notify,
-        ipvs,
+        interface_delays: raw.interface_delays,
+        statics: raw.statics,
+        notify: raw.notify,
+        ipvs: raw.ipvs,
     }
 }
 
@@ -102,6 +95,7 @@ pub fn validate_power_fencing(node: &RawNode, cx: &ParseContext) {
     let Some(peer) = node.power_fencing.as_ref().map(|fencing| &fencing.peer) else {
         return;
     };
+
     if node.role == Role::Witness {
         cx.report(
             Diagnostic::error(&peer.span, "a witness cannot use power fencing")
@@ -120,15 +114,20 @@ pub fn validate_power_fencing(node: &RawNode, cx: &ParseContext) {
 }
 
 fn check_mail_delivery(raw: &RawConfig, cx: &ParseContext) {
-    let instances = raw.instances.iter().filter(|instance| instance.notify.mail);
+    let instances = raw
+        .instances
+        .iter()
+        .filter(|instance| instance.notify.mail)
+        .map(|instance| &instance.name);
     let services = raw
         .services
         .iter()
-        .filter(|raw| raw.config.mail || raw.servers.iter().any(|server| server.value.mail));
-    for name in instances
-        .map(|instance| &instance.name)
-        .chain(services.map(|service| &service.name))
-    {
+        .filter(|service| {
+            service.config.mail || service.servers.iter().any(|server| server.value.mail)
+        })
+        .map(|service| &service.name);
+
+    for name in instances.chain(services) {
         if raw.notify.mail.is_none() {
             let message = format!(
                 "mail is enabled for `{}`, but there are no recipients",
@@ -154,15 +153,16 @@ fn check_ipvs_sync(raw: &RawConfig, cx: &ParseContext) {
     let Some(name) = raw.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_ref()) else {
         return;
     };
-    match (
-        raw.instances
-            .iter()
-            .find(|instance| instance.name.value == *name),
-        raw.instances.first(),
-    ) {
+
+    let followed = raw
+        .instances
+        .iter()
+        .find(|instance| instance.name.value == *name);
+    match (followed, raw.instances.first()) {
         (Some(instance), _) if instance.mode == VipMode::Anycast => {
             let message = format!(
-                "IPVS connection sync cannot follow the anycast group `{name}`: no director would receive"
+                "IPVS connection sync cannot follow the anycast group `{name}`: \
+                 no director would receive"
             );
             cx.report(
                 Diagnostic::error(&instance.name.span, message).help("remove `ipvs.sync.vip`"),
@@ -179,13 +179,8 @@ fn check_ipvs_sync(raw: &RawConfig, cx: &ParseContext) {
 }
 
 fn check_static_addresses(raw: &RawConfig, cx: &ParseContext) {
-    for ip in raw
-        .statics
-        .addresses
-        .values()
-        .flatten()
-        .map(|entry| entry.address)
-    {
+    for entry in raw.statics.addresses.values().flatten() {
+        let ip = entry.address;
         if let Some(vip) = raw
             .instances
             .iter()

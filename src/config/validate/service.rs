@@ -17,33 +17,47 @@ pub fn validate(
     cx: &ParseContext,
 ) -> BTreeMap<String, ServiceConfig> {
     check_duplicates(&services, cx);
-    let validated = services.into_iter().filter_map(|mut service| {
-        let keys = service.keys();
-        check_options(&service, cx);
-        check_servers(&service, cx);
-        check_families(&service, &keys, cx);
-        if keys.is_empty() {
-            return None;
-        }
-        service.vip = service
-            .vip
-            .take()
-            .or_else(|| instance_with_addresses(&service.listen, instances));
-        match &service.vip {
-            Some(vip) => {
-                let instance = &instances[find_instance(vip, instances, cx)?];
-                check_instance(&service, instance, cx);
-                if instance.mode == VipMode::Anycast {
-                    anycast_service::validate(&mut service, instance, cx);
-                }
+
+    services
+        .into_iter()
+        .filter_map(|service| validate_service(service, instances, mesh, cx))
+        .collect()
+}
+
+fn validate_service(
+    mut service: RawService,
+    instances: &[RawInstance],
+    mesh: &[Spanned<SocketAddr>],
+    cx: &ParseContext,
+) -> Option<(String, ServiceConfig)> {
+    let keys = service.keys();
+    check_options(&service, cx);
+    check_servers(&service, cx);
+    check_families(&service, &keys, cx);
+    if keys.is_empty() {
+        return None;
+    }
+
+    if service.vip.is_none() {
+        service.vip = instance_with_addresses(&service.listen, instances);
+    }
+
+    match &service.vip {
+        Some(vip) => {
+            let instance = &instances[find_instance(vip, instances, cx)?];
+            check_instance(&service, instance, cx);
+            if instance.mode == VipMode::Anycast {
+                anycast_service::validate(&mut service, instance, cx);
             }
-            None => mesh
-                .iter()
-                .for_each(|mesh| check_mesh_ports(&service, mesh, cx)),
         }
-        Some(service.build(keys.into_iter().map(|key| key.value).collect()))
-    });
-    validated.collect()
+        None => {
+            for address in mesh {
+                check_mesh_ports(&service, address, cx);
+            }
+        }
+    }
+
+    Some(service.build(keys.into_iter().map(|key| key.value).collect()))
 }
 
 /// Returns the name of the instance that has all addresses of a service.
@@ -51,6 +65,10 @@ fn instance_with_addresses(
     listen: &[Spanned<SocketAddr>],
     instances: &[RawInstance],
 ) -> Option<Spanned<String>> {
+    if listen.is_empty() {
+        return None;
+    }
+
     let has_all = |instance: &&RawInstance| {
         listen
             .iter()
@@ -59,23 +77,22 @@ fn instance_with_addresses(
     instances
         .iter()
         .find(has_all)
-        .filter(|_| !listen.is_empty())
         .map(|instance| instance.name.clone())
 }
 
 /// A standalone service is fenced until the node has a lease, so it must not match the packets that
 /// obtain the lease.
 fn check_mesh_ports(service: &RawService, mesh: &Spanned<SocketAddr>, cx: &ParseContext) {
+    if service.config.protocol != Protocol::Udp {
+        return;
+    }
+
     let ports = [0, mesh.value.port(), mesh.value.port().wrapping_add(1)];
     let overlaps = |listen: &&Spanned<SocketAddr>| {
         listen.value.ip() == mesh.value.ip() && ports.contains(&listen.value.port())
     };
-    if let Some(listen) = service
-        .listen
-        .iter()
-        .find(overlaps)
-        .filter(|_| service.config.protocol == Protocol::Udp)
-    {
+
+    if let Some(listen) = service.listen.iter().find(overlaps) {
         let error = Diagnostic::error(
             &listen.span,
             "this UDP service would receive the node's mesh traffic",
@@ -89,7 +106,9 @@ fn check_mesh_ports(service: &RawService, mesh: &Spanned<SocketAddr>, cx: &Parse
 }
 
 fn check_duplicates(services: &[RawService], cx: &ParseContext) {
-    let (mut names, mut first_uses) = (BTreeMap::new(), BTreeMap::new());
+    let mut names = BTreeMap::new();
+    let mut first_uses = BTreeMap::new();
+
     for (index, service) in services.iter().enumerate() {
         let mut reported = false;
         for Spanned { value: key, span } in service.keys() {
@@ -107,8 +126,10 @@ fn check_duplicates(services: &[RawService], cx: &ParseContext) {
                 );
             }
         }
+
         let Spanned { value: name, span } = &service.name;
-        if let Some(other) = names.insert(name, span).filter(|_| !reported) {
+        let duplicate = names.insert(name, span);
+        if !reported && let Some(other) = duplicate {
             let error = Diagnostic::error(span, format!("duplicate service `{name}`"));
             cx.report(error.related(other, "also defined here"));
         }
@@ -126,12 +147,14 @@ fn check_options(service: &RawService, cx: &ParseContext) {
         ..
     } = service.config;
     let span = &service.name.span;
+
     if hysteresis > 0 && hysteresis >= quorum {
         cx.error(
             span,
             format!("`hysteresis` ({hysteresis}) must be less than `quorum` ({quorum})"),
         );
     }
+
     let total_weight: u64 = service
         .servers
         .iter()
@@ -143,20 +166,27 @@ fn check_options(service: &RawService, cx: &ParseContext) {
             format!("`quorum` ({quorum}) exceeds the total weight of the servers ({total_weight})"),
         );
     }
+
     let server_count = service.servers.len();
     if min_up > 1 && min_up >= server_count {
-        cx.warn(span, format!("with `min_up` {min_up} and {server_count} servers, failed servers are never removed"));
+        let message = format!(
+            "with `min_up` {min_up} and {server_count} servers, failed servers are never removed"
+        );
+        cx.warn(span, message);
     }
-    if let Some(listen) = service
-        .listen
-        .iter()
-        .find(|listen| listen.value.port() == 0 && persistence.is_none())
+
+    if persistence.is_none()
+        && let Some(listen) = service
+            .listen
+            .iter()
+            .find(|listen| listen.value.port() == 0)
     {
         cx.error(
             &listen.span,
             "a service on port 0 (all ports) needs `persistence`",
         );
     }
+
     if one_packet && protocol != Protocol::Udp {
         cx.error(span, "`one_packet` is only valid for UDP");
     }
@@ -174,22 +204,20 @@ fn check_instance(service: &RawService, instance: &RawInstance, cx: &ParseContex
                 .help(help),
         );
     }
-    for listen in service
-        .listen
-        .iter()
-        .filter(|listen| instance.find_address(listen.value.ip()).is_none())
-    {
-        let message = format!(
-            "`{}` is not an address of VIP group `{name}`",
-            listen.value.ip()
-        );
-        cx.report(Diagnostic::error(&listen.span, message).related(span, "the VIP group"));
+
+    for listen in &service.listen {
+        let ip = listen.value.ip();
+        if instance.find_address(ip).is_none() {
+            let message = format!("`{ip}` is not an address of VIP group `{name}`");
+            cx.report(Diagnostic::error(&listen.span, message).related(span, "the VIP group"));
+        }
     }
 }
 
 /// Rejects the combinations of IPv4 and IPv6 that IPVS does not support.
 fn check_families(service: &RawService, keys: &[Spanned<ServiceKey>], cx: &ParseContext) {
     let key_of_other_family = |family| keys.iter().find(|key| key.value.family() != family);
+
     let granularity_family = service
         .config
         .granularity
@@ -205,6 +233,7 @@ fn check_families(service: &RawService, keys: &[Spanned<ServiceKey>], cx: &Parse
                 .help("use a separate service for each family"),
         );
     }
+
     for (address, forwarding, span) in service.destinations() {
         if !matches!(forwarding, Forwarding::Tunnel(_))
             && let Some(key) = key_of_other_family(Family::of(address.ip()))
@@ -225,8 +254,10 @@ fn check_servers(service: &RawService, cx: &ParseContext) {
         if ip.is_unspecified() || ip.is_multicast() {
             cx.error(span, format!("invalid server address `{ip}`"));
         }
-        if let Some(port) =
-            service_port.filter(|port| forwarding != Forwarding::Nat && *port != address.port())
+
+        if let Some(port) = service_port
+            && forwarding != Forwarding::Nat
+            && port != address.port()
         {
             let message = format!(
                 "`{address}` would receive packets on port {port}: only `nat` can change the port"
@@ -238,6 +269,7 @@ fn check_servers(service: &RawService, cx: &ParseContext) {
             cx.report(Diagnostic::error(span, message).help(help));
         }
     }
+
     for Spanned {
         value: server,
         span,

@@ -17,31 +17,9 @@ pub fn validate(
     for mut group in groups {
         check_name(&group, instances, &validated, cx);
         clear_weights_for_owner(&mut group, instances, cx);
-        let Spanned { value: name, span } = &group.name;
-        let mut members = Vec::new();
-        for member in &group.instances {
-            let Some(index) = find_instance(member, instances, cx) else {
-                continue;
-            };
-            if let Some(other) = instances[index].sync_group.replace(name.clone()) {
-                cx.error(
-                    &member.span,
-                    format!(
-                        "`{}` is already a member of sync group `{other}`",
-                        member.value
-                    ),
-                );
-                continue;
-            }
-            inherit_settings(&mut instances[index], &group, cx);
-            members.push(member.value.clone());
-        }
-        if group.instances.is_empty() {
-            cx.error(span, format!("sync group `{name}` has no members"));
-        } else if members.len() == 1 {
-            cx.warn(span, format!("sync group `{name}` has only one member"));
-        }
+        let mut members = add_members(&group, instances, cx);
         require_all_priorities(&group, instances, cx);
+
         // All nodes must use the same order, even if their files differ.
         members.sort_unstable();
         validated.insert(
@@ -52,7 +30,47 @@ pub fn validate(
             },
         );
     }
+
     validated
+}
+
+/// Assigns the listed instances to the group, and returns the names of those that were not in a
+/// group yet.
+fn add_members(
+    group: &RawSyncGroup,
+    instances: &mut [RawInstance],
+    cx: &ParseContext,
+) -> Vec<String> {
+    let Spanned { value: name, span } = &group.name;
+
+    let mut members = Vec::new();
+    for member in &group.instances {
+        let Some(index) = find_instance(member, instances, cx) else {
+            continue;
+        };
+
+        let instance = &mut instances[index];
+        let previous_group = instance.sync_group.replace(name.clone());
+        if let Some(other) = previous_group {
+            let message = format!(
+                "`{}` is already a member of sync group `{other}`",
+                member.value
+            );
+            cx.error(&member.span, message);
+            continue;
+        }
+
+        inherit_settings(instance, group, cx);
+        members.push(member.value.clone());
+    }
+
+    if group.instances.is_empty() {
+        cx.error(span, format!("sync group `{name}` has no members"));
+    } else if members.len() == 1 {
+        cx.warn(span, format!("sync group `{name}` has only one member"));
+    }
+
+    members
 }
 
 fn is_member(instance: &RawInstance, group: &RawSyncGroup) -> bool {
@@ -73,6 +91,7 @@ fn check_name(
     if earlier.contains_key(name) {
         cx.error(span, format!("duplicate sync group `{name}`"));
     }
+
     // The two would have leases with the same name.
     if let Some(other) = instances
         .iter()
@@ -96,14 +115,22 @@ fn clear_weights_for_owner(group: &mut RawSyncGroup, instances: &[RawInstance], 
     let owner = instances
         .iter()
         .find(|other| other.priority == Some(OWNER_PRIORITY) && is_member(other, group));
-    if let Some(owner) = owner.filter(|_| group.track.iter().any(|track| track.weight != 0)) {
-        let message = format!(
-            "the tracking weights of `{}` are ignored: failures cause FAULT",
-            group.name.value
-        );
-        let warning = Diagnostic::warning(&group.name.span, message);
-        cx.report(warning.related(&owner.name.span, "this member has priority 255"));
-        group.track.iter_mut().for_each(|track| track.weight = 0);
+    let Some(owner) = owner else {
+        return;
+    };
+    if group.track.iter().all(|track| track.weight == 0) {
+        return;
+    }
+
+    let message = format!(
+        "the tracking weights of `{}` are ignored: failures cause FAULT",
+        group.name.value
+    );
+    let warning = Diagnostic::warning(&group.name.span, message);
+    cx.report(warning.related(&owner.name.span, "this member has priority 255"));
+
+    for track in &mut group.track {
+        track.weight = 0;
     }
 }
 
@@ -113,15 +140,16 @@ fn inherit_settings(member: &mut RawInstance, group: &RawSyncGroup, cx: &ParseCo
         .iter()
         .filter_map(|track| track.clone().unweighted(false))
         .collect();
+
     if !group.keep_instance_weights && member.track != unweighted {
         member.track = unweighted;
         let message = format!(
             "the tracking weights of `{}` are ignored, as in keepalived",
             member.name.value
         );
-        let help = "move the weighted entries to the `vrrp_sync_group`, or set `sync_group_tracking_weight` there. \
-                    Otherwise a file with weight 1 causes FAULT. Other weighted files, scripts and BFD sessions are \
-                    not tracked";
+        let help = "move the weighted entries to the `vrrp_sync_group`, or set \
+                    `sync_group_tracking_weight` there. Otherwise a file with weight 1 causes \
+                    FAULT. Other weighted files, scripts and BFD sessions are not tracked";
         let warning = Diagnostic::warning(&member.name.span, message);
         cx.report(
             warning
@@ -129,6 +157,7 @@ fn inherit_settings(member: &mut RawInstance, group: &RawSyncGroup, cx: &ParseCo
                 .help(help),
         );
     }
+
     for track in &group.track {
         // As in keepalived, the group's weight replaces the member's, unless the member's entry
         // causes FAULT.
@@ -142,6 +171,7 @@ fn inherit_settings(member: &mut RawInstance, group: &RawSyncGroup, cx: &ParseCo
             None => member.track.push(track.clone()),
         }
     }
+
     member.notify.priority_changes |= group.notify.priority_changes;
 }
 
@@ -155,6 +185,7 @@ fn require_all_priorities(group: &RawSyncGroup, instances: &mut [RawInstance], c
     let Some(missing) = without_priority.first().map(|member| &member.name.value) else {
         return;
     };
+
     for member in with_priority {
         member.priority = None;
         let message = format!(

@@ -25,7 +25,11 @@ const COMMAND_FUNCTIONS: [&str; 8] = [
 
 static TOKEN: LazyLock<Regex> = LazyLock::new(|| {
     let documentation = r#"(?s:""".*?"""|'''.*?'''|\n=[a-z].*?\n=cut)|#.*"#;
-    let string = r#""((?:\\.|[^"\\\n])*)"|'((?:\\.|[^'\\\n])*)'|`([^`\n]*)`|q[qx]?\(([^)\n]*)\)|q[qx]?\{([^}\n]*)\}"#;
+    let string = concat!(
+        r#""((?:\\.|[^"\\\n])*)"|'((?:\\.|[^'\\\n])*)'|"#,
+        r"`([^`\n]*)`|q[qx]?\(([^)\n]*)\)|q[qx]?\{([^}\n]*)\}",
+    );
+
     Regex::new(&format!(
         r"{documentation}|{string}|[A-Za-z0-9_]+|[()\[\]=;\n]"
     ))
@@ -45,13 +49,21 @@ pub(super) struct Literal {
 /// Returns the literals of each statement, and the values of the variables. Comments and messages
 /// are omitted.
 pub(super) fn parse(script: &str) -> (Vec<Vec<Literal>>, BTreeMap<String, String>) {
-    let (mut statements, mut variables) = (Vec::new(), BTreeMap::<String, String>::new());
-    let (mut literals, mut depth, mut is_message) = (Vec::<Literal>::new(), 0_usize, false);
-    let (mut name, mut assigned) = ("", None);
+    let mut statements = Vec::new();
+    let mut variables = BTreeMap::<String, String>::new();
+
+    let mut literals = Vec::<Literal>::new();
+    let mut depth = 0_usize;
+    let mut is_message = false;
+    let mut name = "";
+    let mut assigned = None;
+
     for captures in TOKEN.captures_iter(script) {
         let token = captures.get_match();
         let range = token.range();
-        match (token.as_str(), captures.iter().skip(1).flatten().next()) {
+        let contents = captures.iter().skip(1).flatten().next();
+
+        match (token.as_str(), contents) {
             (_, Some(_)) if is_message => {}
             (_, Some(contents)) => {
                 literals.push(Literal {
@@ -65,35 +77,48 @@ pub(super) fn parse(script: &str) -> (Vec<Vec<Literal>>, BTreeMap<String, String
             ("=", _) if depth == 0 => assigned = Some(name),
             ("\n", _) if depth > 0 => {}
             ("\n" | ";", _) => {
-                if let (Some(name), [value]) = (assigned.take(), literals.as_slice()) {
+                if let (Some(name), [value]) = (assigned, literals.as_slice()) {
                     variables.insert(name.to_owned(), value.text.clone());
                 }
+
                 statements.push(std::mem::take(&mut literals));
-                (depth, is_message) = (0, false);
+                assigned = None;
+                depth = 0;
+                is_message = false;
             }
             (word, _) => {
                 name = word;
+
                 // The name of a variable that receives a result, such as `log`, does not make a
                 // message.
                 let is_target =
                     script[range.end..].trim_start_matches(' ').starts_with('=') && depth == 0;
-                let stem = word
-                    .to_lowercase()
-                    .split('_')
-                    .next()
-                    .unwrap_or_default()
-                    .to_owned();
-                is_message |= !is_target && MESSAGE_FUNCTIONS.contains(&stem.as_str());
-                is_message &= !COMMAND_FUNCTIONS.contains(&word);
-                let value = variables.get(word).filter(|_| !is_message && !is_target);
-                literals.extend(value.map(|text| Literal {
-                    text: text.clone(),
-                    range,
-                    contents: None,
-                }));
+                if COMMAND_FUNCTIONS.contains(&word) {
+                    is_message = false;
+                } else if !is_target && is_message_function(word) {
+                    is_message = true;
+                }
+
+                if !is_message
+                    && !is_target
+                    && let Some(text) = variables.get(word)
+                {
+                    literals.push(Literal {
+                        text: text.clone(),
+                        range,
+                        contents: None,
+                    });
+                }
             }
         }
     }
+
     statements.push(literals);
     (statements, variables)
+}
+
+fn is_message_function(name: &str) -> bool {
+    let name = name.to_lowercase();
+    let stem = name.split('_').next().unwrap_or_default();
+    MESSAGE_FUNCTIONS.contains(&stem)
 }

@@ -30,6 +30,14 @@ const FAULT_FILE: &str = "/run/vrrp-fault";
 /// Silences the warnings about the line whose comment contains it.
 const IGNORE_MARK: &str = "hamesh: ignore";
 
+/// A line of the configuration, and the calls that were found through it.
+struct ScannedLine<'a> {
+    line: &'a Statement,
+    /// The line's arguments, joined.
+    command_line: Arc<SourceFile>,
+    calls: Vec<Call>,
+}
+
 /// Warns about the `scripts` that control keepalived. Each is a line of the configuration with its
 /// arguments.
 pub(super) fn report(
@@ -41,8 +49,10 @@ pub(super) fn report(
     // A script file is scanned only once, and that must not be on behalf of a line that may stop
     // keepalived.
     scripts.sort_by_key(|(line, _)| runs_at_shutdown(line));
+
     let mut scanner = Scanner::new(cx);
-    let (mut found, mut fault_file_user) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut fault_file_user = None;
     for (line, argv) in &scripts {
         let command_line = Arc::new(SourceFile {
             path: "/".into(),
@@ -50,15 +60,21 @@ pub(super) fn report(
         });
         let mut calls = scanner.scan(&command_line);
         calls.retain(|call| !(runs_at_shutdown(line) && call.operation == Operation::Stop));
-        if scanner
-            .files
-            .drain(..)
-            .chain([command_line.clone()])
-            .any(|file| file.text.contains(FAULT_FILE))
-        {
-            fault_file_user.get_or_insert(line);
+
+        let files = std::mem::take(&mut scanner.files);
+        let uses_fault_file = files
+            .iter()
+            .chain([&command_line])
+            .any(|file| file.text.contains(FAULT_FILE));
+        if uses_fault_file && fault_file_user.is_none() {
+            fault_file_user = Some(line);
         }
-        found.push((line, command_line, calls));
+
+        found.push(ScannedLine {
+            line,
+            command_line,
+            calls,
+        });
     }
 
     let changes_state = |call: &Call| {
@@ -71,21 +87,23 @@ pub(super) fn report(
         uses_fault_file: fault_file_user.is_some()
             || found
                 .iter()
-                .flat_map(|(.., calls)| calls)
+                .flat_map(|scanned| &scanned.calls)
                 .any(changes_state),
         is_fault_file_tracked: untracking_instance(config).is_none(),
     };
-    for (line, command_line, calls) in &found {
-        for warning in calls
-            .iter()
-            .filter_map(|call| advisor.warning(call, calls, line, command_line))
-        {
-            cx.report(warning.blocking_migration());
+
+    for scanned in &found {
+        for call in &scanned.calls {
+            if let Some(warning) = advisor.warning(call, scanned) {
+                cx.report(warning.blocking_migration());
+            }
         }
     }
+
     if let Some((line, name)) = fault_file_user.zip(untracking_instance(config)) {
         let message = format!(
-            "the script uses {FAULT_FILE}, but `vrrp_instance {name}` does not track it with weight 0"
+            "the script uses {FAULT_FILE}, but `vrrp_instance {name}` does not track it \
+             with weight 0"
         );
         cx.report(
             Diagnostic::warning(line.span(), message)
@@ -98,12 +116,17 @@ pub(super) fn report(
 /// keepalived never runs a `vrrp_script` that nothing tracks.
 fn is_tracked(argv: &[String], config: &RawConfig) -> bool {
     let instances = config.instances.iter().flat_map(|instance| &instance.track);
-    instances
-        .chain(config.sync_groups.iter().flat_map(|group| &group.track))
-        .any(|track| {
-            matches!(&track.target, TrackTarget::Script(name)
-            if config.scripts.get(name).is_some_and(|script| script.command.argv == argv))
-        })
+    let groups = config.sync_groups.iter().flat_map(|group| &group.track);
+
+    instances.chain(groups).any(|track| {
+        let TrackTarget::Script(name) = &track.target else {
+            return false;
+        };
+        config
+            .scripts
+            .get(name)
+            .is_some_and(|script| script.command.argv == argv)
+    })
 }
 
 fn runs_at_shutdown(line: &Statement) -> bool {
@@ -124,6 +147,7 @@ fn untracking_instance(config: &RawConfig) -> Option<&str> {
             .filter(|group| group.track.contains(&required));
         groups.any(|group| group.instances.iter().any(|member| member.value == name))
     };
+
     let untracking = config
         .instances
         .iter()
@@ -156,47 +180,32 @@ struct Advisor {
 }
 
 impl Advisor {
-    /// `calls` were found through the configuration's `line`, whose arguments are joined in
-    /// `command_line`.
-    fn warning(
-        &self,
-        call: &Call,
-        calls: &[Call],
-        line: &Statement,
-        command_line: &Arc<SourceFile>,
-    ) -> Option<Diagnostic> {
-        let is_inline = Arc::ptr_eq(&call.file, command_line);
-        let origin = &line.arguments.first()?.span;
+    /// Returns the warning about `call`, one of the calls of `scanned`, unless it is silenced.
+    fn warning(&self, call: &Call, scanned: &ScannedLine<'_>) -> Option<Diagnostic> {
+        let is_inline = Arc::ptr_eq(&call.file, &scanned.command_line);
+        let origin = &scanned.line.arguments.first()?.span;
         let span = if is_inline {
             origin.clone()
         } else {
             Span::at(&call.file, call.range.clone())
         };
-        if span.file.text[whole_lines(&span.file.text, span.range.as_ref()?)].contains(IGNORE_MARK)
-        {
+
+        let lines = whole_lines(&span.file.text, span.range.as_ref()?);
+        if span.file.text[lines].contains(IGNORE_MARK) {
             return None;
         }
-        let message = match call.operation {
-            Operation::Stop => {
-                "the script stops keepalived, which does not release the VIPs under hamesh"
-            }
-            Operation::Restart => {
-                "the script restarts keepalived, which would then compete with hamesh"
-            }
-            Operation::Start => {
-                "the script starts keepalived, which would then compete with hamesh"
-            }
-            Operation::Reload => "the script reloads keepalived, which does not reload hamesh",
-            Operation::Dump => {
-                "the script requests a state dump from keepalived, which hamesh does not write"
-            }
-            Operation::Computed => {
-                "the script controls the keepalived service, which does not control hamesh"
-            }
-            Operation::Test => {
-                "the script tests for a keepalived process, which does not exist under hamesh"
-            }
-        };
+
+        let warning = Diagnostic::warning(&span, warning_message(call.operation))
+            .help(self.help(call, scanned, is_inline));
+        Some(if is_inline {
+            warning
+        } else {
+            warning.related(origin, "run from here")
+        })
+    }
+
+    /// Explains how to replace `call`. `is_inline` is true if it is in the configuration itself.
+    fn help(&self, call: &Call, scanned: &ScannedLine<'_>, is_inline: bool) -> String {
         let command = self.replacement(call.operation);
         let mut help = match (&command, call.operation, call.position) {
             (None, ..) => {
@@ -208,41 +217,36 @@ impl Advisor {
             }
             (Some(command), Operation::Test, Position::Embedded) => {
                 format!(
-                    "remove the code that depends on the process. To test that VRRP is active, use:\n    {command}"
+                    "remove the code that depends on the process. \
+                     To test that VRRP is active, use:\n    {command}"
                 )
             }
             (Some(command), _, Position::Embedded) => {
                 format!("in place of the part that acts on keepalived, run:\n    {command}")
             }
             (Some(_), ..) => {
-                let text = self.rewrite(call, calls);
-                format!(
-                    "replace the line with:\n    {}",
-                    if is_inline {
-                        configuration_line(line, &text)
-                    } else {
-                        text
-                    }
-                )
+                let mut text = self.rewrite(call, &scanned.calls);
+                if is_inline {
+                    text = configuration_line(scanned.line, &text);
+                }
+                format!("replace the line with:\n    {text}")
             }
         };
+
         if command.is_some_and(|command| command.contains(FAULT_FILE)) {
             if !self.is_fault_file_tracked {
                 help += &format!("\nThen {}", tracking_instructions());
             }
             help += &format!(
-                "\nThis works under keepalived too. `echo 0 > {FAULT_FILE}` returns the node to service."
+                "\nThis works under keepalived too. \
+                 `echo 0 > {FAULT_FILE}` returns the node to service."
             );
             if help.contains("sudo ") {
                 help += "\nThe sudo rules must permit the new command.";
             }
         }
-        let warning = Diagnostic::warning(&span, message).help(help);
-        Some(if is_inline {
-            warning
-        } else {
-            warning.related(origin, "run from here")
-        })
+
+        help
     }
 
     /// A shell command with the effect of `operation` under both daemons. It contains no quotes.
@@ -271,15 +275,20 @@ impl Advisor {
     fn rewrite(&self, call: &Call, calls: &[Call]) -> String {
         let text = &call.file.text;
         let lines = whole_lines(text, &call.range);
-        let (mut output, mut offset) = (String::new(), lines.start);
-        for other in calls
-            .iter()
-            .filter(|other| Arc::ptr_eq(&other.file, &call.file))
-        {
-            let is_within = other.range.start >= offset && other.range.end <= lines.end;
-            let Some(command) = self.replacement(other.operation).filter(|_| is_within) else {
+        let mut output = String::new();
+        let mut offset = lines.start;
+
+        for other in calls {
+            let is_within = Arc::ptr_eq(&other.file, &call.file)
+                && other.range.start >= offset
+                && other.range.end <= lines.end;
+            if !is_within {
+                continue;
+            }
+            let Some(command) = self.replacement(other.operation) else {
                 continue;
             };
+
             let is_in_single_quotes = !text[lines.start..other.range.start]
                 .matches('\'')
                 .count()
@@ -293,10 +302,34 @@ impl Advisor {
                 Position::Program | Position::Shell => command,
                 Position::ArgumentList => format!(r#""/bin/sh", "-c", "{command}""#),
             };
+
             output += &format!("{}{command}", &text[offset..other.range.start]);
             offset = other.range.end;
         }
+
         (output + &text[offset..lines.end]).trim().to_owned()
+    }
+}
+
+fn warning_message(operation: Operation) -> &'static str {
+    match operation {
+        Operation::Stop => {
+            "the script stops keepalived, which does not release the VIPs under hamesh"
+        }
+        Operation::Restart => {
+            "the script restarts keepalived, which would then compete with hamesh"
+        }
+        Operation::Start => "the script starts keepalived, which would then compete with hamesh",
+        Operation::Reload => "the script reloads keepalived, which does not reload hamesh",
+        Operation::Dump => {
+            "the script requests a state dump from keepalived, which hamesh does not write"
+        }
+        Operation::Computed => {
+            "the script controls the keepalived service, which does not control hamesh"
+        }
+        Operation::Test => {
+            "the script tests for a keepalived process, which does not exist under hamesh"
+        }
     }
 }
 
@@ -305,10 +338,11 @@ fn whole_lines(text: &str, range: &Range<usize>) -> Range<usize> {
     let start = text[..range.start]
         .rfind('\n')
         .map_or(0, |newline| newline + 1);
-    start
-        ..text[range.end..]
-            .find('\n')
-            .map_or(text.len(), |newline| range.end + newline)
+    let end = text[range.end..]
+        .find('\n')
+        .map_or(text.len(), |newline| range.end + newline);
+
+    start..end
 }
 
 /// Quotes `argv` in a way that both keepalived and a shell split into the same words.
@@ -321,7 +355,8 @@ fn join(argv: &[String]) -> String {
             text => format!("'{text}'"),
         }
     };
-    Vec::from_iter(argv.iter().map(quote)).join(" ")
+
+    argv.iter().map(quote).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns `line` with `command` as its first argument.
@@ -332,9 +367,7 @@ fn configuration_line(line: &Statement, command: &str) -> String {
         .skip(1)
         .map(|word| format!(" {}", word.value))
         .collect();
-    format!(
-        "{} \"{}\"{user}",
-        line.keyword(),
-        command.replace('\\', r"\\").replace('"', "\\\"")
-    )
+    let escaped = command.replace('\\', r"\\").replace('"', "\\\"");
+
+    format!("{} \"{escaped}\"{user}", line.keyword())
 }

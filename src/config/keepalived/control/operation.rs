@@ -23,6 +23,18 @@ const PID_FILES: [&str; 4] = [
     "keepalived_vrrp.pid",
     "keepalived-vrrp.pid",
 ];
+/// The options with which keepalived exits without starting the daemon.
+const QUERY_OPTIONS: [&str; 9] = [
+    "-v",
+    "-h",
+    "-t",
+    "-T",
+    "--version",
+    "--help",
+    "--config-test",
+    "--signum",
+    "--genhash",
+];
 
 /// The effect of a command on keepalived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,69 +64,47 @@ pub(super) struct Match {
 /// process IDs.
 pub(super) fn classify(program: &str, arguments: &[&str], has_pids: bool) -> Option<Match> {
     let operands: Vec<_> = operands(arguments).collect();
-    let count =
-        |predicate: fn(&str) -> bool| operands.iter().filter(|operand| predicate(operand)).count();
+    // The author has already adapted the command.
+    if operands
+        .iter()
+        .any(|operand| matches!(*operand, "hamesh" | "hamesh.service"))
+    {
+        return None;
+    }
+
+    let names_daemon = operands.iter().any(|operand| matches_daemon(operand));
+    let has_pid_file = arguments.iter().any(|argument| is_pid_file(argument));
     let found = |operation, is_replaceable| {
         Some(Match {
             operation,
             is_replaceable,
         })
     };
-    let has_pid_file = arguments.iter().any(|argument| is_pid_file(argument));
+
     match file_name(program) {
-        // The author has already adapted the command.
-        _ if operands
-            .iter()
-            .any(|operand| matches!(*operand, "hamesh" | "hamesh.service")) =>
-        {
-            None
-        }
         name if SERVICE_MANAGERS.contains(&name) => {
-            let is_container = name.starts_with("docker") || name == "podman";
-            let verbs = operands
-                .iter()
-                .enumerate()
-                .filter_map(|(index, verb)| Some((index, parse_verb(verb, arguments)?)));
-            let (verb, operation) =
-                verbs.min_by_key(|(_, operation)| *operation == Operation::Computed)?;
-            let is_target = |operand: &&str| {
-                is_daemon(operand) || is_container && operand.contains("keepalived")
-            };
-            let runs_inside = is_container
-                && operands[..verb]
-                    .iter()
-                    .any(|operand| matches!(*operand, "exec" | "run"));
-            let is_local = !runs_inside && !arguments.contains(&"-H");
-            operands.iter().any(is_target).then_some(())?;
-            found(operation, operands.len() == 2 && is_local)
+            classify_service_command(name, &operands, arguments)
         }
         "keepalived" if is_service_manager(program) => {
             found(parse_verb(operands.first()?, arguments)?, true)
         }
         "keepalived" if program == "keepalived" || program.ends_with("bin/keepalived") => {
-            let is_query = |argument: &&str| {
-                [
-                    "-v",
-                    "-h",
-                    "-t",
-                    "-T",
-                    "--version",
-                    "--help",
-                    "--config-test",
-                    "--signum",
-                    "--genhash",
-                ]
-                .iter()
-                .any(|option| argument.starts_with(option))
-            };
+            let is_query = arguments.iter().any(|argument| {
+                QUERY_OPTIONS
+                    .iter()
+                    .any(|option| argument.starts_with(option))
+            });
             let is_sentence = arguments
                 .first()
                 .is_some_and(|argument| !argument.starts_with('-'));
+            if is_query || is_sentence {
+                return None;
+            }
+
             found(Operation::Start, true)
-                .filter(|_| !is_sentence && !arguments.iter().any(is_query))
         }
         "kill" if has_pids => found(parse_signal(arguments), true),
-        "killall" | "pkill" | "killproc" if has_pid_file || count(matches_daemon) > 0 => {
+        "killall" | "pkill" | "killproc" if has_pid_file || names_daemon => {
             found(parse_signal(arguments), operands.len() <= 1)
         }
         "start-stop-daemon"
@@ -123,18 +113,14 @@ pub(super) fn classify(program: &str, arguments: &[&str], has_pids: bool) -> Opt
             let starts = arguments
                 .iter()
                 .any(|argument| matches!(*argument, "--start" | "-S"));
-            found(
-                if starts {
-                    Operation::Start
-                } else {
-                    parse_signal(arguments)
-                },
-                true,
-            )
+            let operation = if starts {
+                Operation::Start
+            } else {
+                parse_signal(arguments)
+            };
+            found(operation, true)
         }
-        "pidof" | "pgrep" | "ps" if count(matches_daemon) > 0 => {
-            found(Operation::Test, operands.len() == 1)
-        }
+        "pidof" | "pgrep" | "ps" if names_daemon => found(Operation::Test, operands.len() == 1),
         "ps" if has_pids => found(Operation::Test, true),
         "cat" | "head" | "pgrep" | "test" | "[" | "[[" if has_pid_file => {
             found(Operation::Test, false)
@@ -143,13 +129,41 @@ pub(super) fn classify(program: &str, arguments: &[&str], has_pids: bool) -> Opt
     }
 }
 
+/// Classifies a command of `manager`, one of the [`SERVICE_MANAGERS`].
+fn classify_service_command(manager: &str, operands: &[&str], arguments: &[&str]) -> Option<Match> {
+    let is_container = manager.starts_with("docker") || manager == "podman";
+    let is_target =
+        |operand: &&str| is_daemon(operand) || is_container && operand.contains("keepalived");
+    if !operands.iter().any(is_target) {
+        return None;
+    }
+
+    // A literal verb takes precedence over a variable.
+    let (verb_index, operation) = operands
+        .iter()
+        .enumerate()
+        .filter_map(|(index, verb)| Some((index, parse_verb(verb, arguments)?)))
+        .min_by_key(|(_, operation)| *operation == Operation::Computed)?;
+
+    let runs_inside = is_container
+        && operands[..verb_index]
+            .iter()
+            .any(|operand| matches!(*operand, "exec" | "run"));
+    let is_local = !runs_inside && !arguments.contains(&"-H");
+
+    Some(Match {
+        operation,
+        is_replaceable: operands.len() == 2 && is_local,
+    })
+}
+
 /// Guesses the effect of a shell function from its name and arguments, as in
 /// `stop_service keepalived`.
 pub(super) fn classify_function(name: &str, arguments: &[&str]) -> Option<Operation> {
-    arguments
-        .iter()
-        .any(|argument| is_daemon(argument))
-        .then_some(())?;
+    if !arguments.iter().any(|argument| is_daemon(argument)) {
+        return None;
+    }
+
     let words = name.split(['_', '-']).chain(arguments.iter().copied());
     words
         .filter_map(|word| parse_verb(word, arguments))
@@ -262,6 +276,7 @@ fn parse_signal(arguments: &[&str]) -> Operation {
             _ => None,
         }
     };
+
     // A bare number is a signal only after an option that takes one.
     let previous = std::iter::once(&"").chain(arguments);
     let candidates = arguments.iter().zip(previous);

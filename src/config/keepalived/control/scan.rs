@@ -5,7 +5,7 @@ use super::literals::{self, Literal};
 use super::operation::{
     Match, Operation, classify_function, file_name, is_daemon, is_pid_file, is_service_manager,
 };
-use super::shell::{self, Pipeline, Word};
+use super::shell::{self, Command, Pipeline, Word};
 use super::variables::{Invocation, Variables};
 use crate::config::diagnostic::ParseContext;
 use crate::config::source::SourceFile;
@@ -85,15 +85,18 @@ impl<'a> Scanner<'a> {
             is_captured: false,
             depth: 0,
         };
+
         self.scan_shell(0..command_line.text.len(), scope);
         std::mem::take(&mut self.calls)
     }
 
     fn scan_shell(&mut self, range: Range<usize>, scope: Scope<'_>) {
-        if scope.depth <= MAX_DEPTH {
-            shell::parse(&scope.file.text, range)
-                .iter()
-                .for_each(|pipeline| self.scan_pipeline(pipeline, scope));
+        if scope.depth > MAX_DEPTH {
+            return;
+        }
+
+        for pipeline in &shell::parse(&scope.file.text, range) {
+            self.scan_pipeline(pipeline, scope);
         }
     }
 
@@ -102,87 +105,104 @@ impl<'a> Scanner<'a> {
             .iter()
             .map(|command| self.variables.expand_command(command))
             .collect();
-        if let Some((
-            index,
-            Match {
-                operation,
-                is_replaceable,
-            },
-        )) = self.variables.classify_pipeline(pipeline, &invocations)
-        {
-            if operation == Operation::Test {
+
+        if let Some((index, effect)) = self.variables.classify_pipeline(pipeline, &invocations) {
+            if effect.operation == Operation::Test {
                 self.variables.assign_pids(&invocations);
             }
-            let invocation = &invocations[index];
-            // In `ps | grep | sudo xargs kill`, a replacement from `ps` onwards would lose the
-            // privileges.
-            let is_replaceable = is_replaceable
-                && operation != Operation::Computed
-                && !invocations[index + 1..]
-                    .iter()
-                    .any(|later| later.wrappers.contains(&"sudo"));
-            // The output of a test matters to whatever reads it.
-            let is_read = scope.is_captured && operation == Operation::Test;
-            let position = match (scope.position, invocation.wrappers.as_slice()) {
-                (_, wrappers) if !is_replaceable || is_read || wrappers.contains(&"ssh") => {
-                    Position::Embedded
-                }
-                (Position::Shell, [_, ..]) => Position::Program,
-                (position, _) => position,
-            };
-            let first = invocation
-                .argv
-                .first()
-                .map(|(_, word)| *word)
-                .or(pipeline[index].inputs.first());
-            let start = first.map_or(pipeline[index].end, |word| word.range.start);
-            let range = start
-                ..pipeline
-                    .iter()
-                    .map(|command| command.end)
-                    .fold(start, usize::max);
-            return self.calls.push(Call {
+            self.record_call(pipeline, &invocations, index, effect, scope);
+            return;
+        }
+
+        for (command, invocation) in pipeline.iter().zip(&invocations) {
+            self.scan_command(command, invocation, scope);
+        }
+    }
+
+    /// Records a pipeline that acts on keepalived from its command at `index` onwards.
+    fn record_call(
+        &mut self,
+        pipeline: &Pipeline,
+        invocations: &[Invocation<'_>],
+        index: usize,
+        effect: Match,
+        scope: Scope<'_>,
+    ) {
+        let Match {
+            operation,
+            is_replaceable,
+        } = effect;
+        let invocation = &invocations[index];
+
+        // In `ps | grep | sudo xargs kill`, a replacement from `ps` onwards would lose the
+        // privileges.
+        let is_replaceable = is_replaceable
+            && operation != Operation::Computed
+            && !invocations[index + 1..]
+                .iter()
+                .any(|later| later.wrappers.contains(&"sudo"));
+        // The output of a test matters to whatever reads it.
+        let is_read = scope.is_captured && operation == Operation::Test;
+        let position = match (scope.position, invocation.wrappers.as_slice()) {
+            (_, wrappers) if !is_replaceable || is_read || wrappers.contains(&"ssh") => {
+                Position::Embedded
+            }
+            (Position::Shell, [_, ..]) => Position::Program,
+            (position, _) => position,
+        };
+
+        let first = invocation
+            .argv
+            .first()
+            .map(|(_, word)| *word)
+            .or(pipeline[index].inputs.first());
+        let start = first.map_or(pipeline[index].end, |word| word.range.start);
+        let end = pipeline
+            .iter()
+            .map(|command| command.end)
+            .fold(start, usize::max);
+
+        self.calls.push(Call {
+            file: scope.file.clone(),
+            range: start..end,
+            operation,
+            position,
+        });
+    }
+
+    /// Scans the substitutions, functions and scripts that `command` runs.
+    fn scan_command(&mut self, command: &Command, invocation: &Invocation<'_>, scope: Scope<'_>) {
+        let inline = inline_script(invocation);
+        let captured = Scope {
+            is_captured: true,
+            ..scope
+        };
+        for word in &command.words {
+            if inline.is_some_and(|inline| inline.range == word.range) {
+                continue;
+            }
+            for pipeline in &word.substitutions {
+                self.scan_pipeline(pipeline, captured);
+            }
+        }
+
+        self.variables.assign(command, invocation);
+
+        if let Some(operation) = classify_function(invocation.program(), &invocation.arguments())
+            && defines_function(&scope.file.text, invocation.program())
+        {
+            let (_, program) = &invocation.argv[0];
+            self.calls.push(Call {
                 file: scope.file.clone(),
-                range,
+                range: program.range.start..command.end,
                 operation,
-                position,
+                position: Position::Embedded,
             });
         }
-        for (command, invocation) in pipeline.iter().zip(&invocations) {
-            let inline = inline_script(invocation);
-            for word in command
-                .words
-                .iter()
-                .filter(|word| inline.is_none_or(|inline| inline.range != word.range))
-            {
-                let captured = Scope {
-                    is_captured: true,
-                    ..scope
-                };
-                word.substitutions
-                    .iter()
-                    .for_each(|pipeline| self.scan_pipeline(pipeline, captured));
-            }
-            self.variables.assign(command, invocation);
-            if let Some(operation) =
-                classify_function(invocation.program(), &invocation.arguments())
-                && defines_function(&scope.file.text, invocation.program())
-            {
-                let (range, position) = (
-                    invocation.argv[0].1.range.start..command.end,
-                    Position::Embedded,
-                );
-                self.calls.push(Call {
-                    file: scope.file.clone(),
-                    range,
-                    operation,
-                    position,
-                });
-            }
-            match inline {
-                Some(word) => self.scan_inline(word, invocation.wrappers.contains(&"ssh"), scope),
-                None => self.scan_called_script(invocation, scope),
-            }
+
+        match inline {
+            Some(word) => self.scan_inline(word, invocation.wrappers.contains(&"ssh"), scope),
+            None => self.scan_called_script(invocation, scope),
         }
     }
 
@@ -194,26 +214,26 @@ impl<'a> Scanner<'a> {
                 .iter()
                 .any(|quote| text.starts_with(*quote) && text.ends_with(*quote));
         let margin = usize::from(is_quoted);
+        let range = word.range.start + margin..word.range.end - margin;
+
         let position = if is_remote {
             Position::Embedded
         } else {
             Position::Shell
         };
-        let range = word.range.start + margin..word.range.end - margin;
-        self.scan_shell(
-            range,
-            Scope {
-                position,
-                depth: scope.depth + 1,
-                ..scope
-            },
-        );
+        let scope = Scope {
+            position,
+            depth: scope.depth + 1,
+            ..scope
+        };
+        self.scan_shell(range, scope);
     }
 
     fn scan_called_script(&mut self, invocation: &Invocation<'_>, scope: Scope<'_>) {
         let name = file_name(invocation.program());
         let is_sourced = matches!(invocation.program(), "." | "source");
         let has_interpreter = is_sourced || SHELLS.contains(&name) || is_python_or_perl(name);
+
         let mut argv = invocation
             .argv
             .iter()
@@ -225,9 +245,11 @@ impl<'a> Scanner<'a> {
         if is_service_manager(script) {
             return;
         }
+
         let Some(path) = self.find_script(script, has_interpreter, scope.file) else {
             return;
         };
+
         let positions: Vec<_> = (1..)
             .zip(argv)
             .filter(|(_, argument)| is_daemon(argument))
@@ -240,6 +262,7 @@ impl<'a> Scanner<'a> {
             }
             return;
         }
+
         self.visited.insert(key.clone(), Variables::default());
         let Some(file) = self.cx.read_script(&path, MAX_SCRIPT_LEN) else {
             return;
@@ -247,10 +270,11 @@ impl<'a> Scanner<'a> {
         self.files.push(file.clone());
 
         let caller_variables = self.variables.clone();
-        positions.iter().for_each(|position| {
+        for position in &positions {
             self.variables
-                .set(position.to_string(), "keepalived".to_owned())
-        });
+                .set(position.to_string(), "keepalived".to_owned());
+        }
+
         let first_line = file
             .text
             .lines()
@@ -268,6 +292,7 @@ impl<'a> Scanner<'a> {
         } else {
             self.scan_shell(0..file.text.len(), scope);
         }
+
         self.visited.insert(key, self.variables.clone());
         if !is_sourced {
             self.variables = caller_variables;
@@ -286,13 +311,15 @@ impl<'a> Scanner<'a> {
         if !has_interpreter && !name.contains('/') {
             return find_program(name);
         }
+
         let is_relative = !name.starts_with('/') || name.contains('$');
-        let tails = name
-            .match_indices('/')
-            .filter(|_| is_relative)
-            .map(|(index, _)| &name[index + 1..]);
-        let mut candidates = std::iter::once(name)
-            .chain(tails)
+        let mut tails = vec![name];
+        if is_relative {
+            tails.extend(name.match_indices('/').map(|(index, _)| &name[index + 1..]));
+        }
+
+        let mut candidates = tails
+            .into_iter()
             .map(|tail| caller.resolve(tail.trim_start_matches("./")));
         let path = candidates.find(|path| self.cx.files.kind(path).is_some())?;
         if has_interpreter {
@@ -306,72 +333,84 @@ impl<'a> Scanner<'a> {
     /// statement together.
     fn scan_literals(&mut self, scope: Scope<'_>) {
         let (statements, variables) = literals::parse(&scope.file.text);
-        variables
-            .into_iter()
-            .for_each(|(name, text)| self.variables.set(name, text));
+        for (name, text) in variables {
+            self.variables.set(name, text);
+        }
+
         for statement in statements {
             let known_calls = self.calls.len();
-            for Literal { text, contents, .. } in &statement {
-                let Some(range) = contents.clone() else {
-                    continue;
-                };
-                if is_pid_file(text) && !text.contains(' ') {
-                    let (operation, position) = (Operation::Test, Position::Embedded);
-                    self.calls.push(Call {
-                        file: scope.file.clone(),
-                        range,
-                        operation,
-                        position,
-                    });
-                } else if !is_daemon(text) || text.contains(' ') {
-                    self.scan_shell(
-                        range,
-                        Scope {
-                            position: Position::Program,
-                            is_captured: true,
-                            ..scope
-                        },
-                    );
-                }
+            for literal in &statement {
+                self.scan_literal(literal, scope);
             }
-            if let [first, .., last] = statement.as_slice()
-                && self.calls.len() == known_calls
-            {
-                let text = Vec::from_iter(
-                    statement
-                        .iter()
-                        .map(|literal| literal.text.replace("%s", "")),
-                )
-                .join(" ");
-                let joined = Arc::new(SourceFile {
-                    path: scope.file.path.clone(),
-                    text,
-                });
-                self.scan_shell(
-                    0..joined.text.len(),
-                    Scope {
-                        file: &joined,
-                        is_captured: true,
-                        ..scope
-                    },
-                );
-                let is_list = scope.file.text[first.range.end..].starts_with(',')
-                    && !first.text.contains(' ');
-                for call in self.calls[known_calls..]
-                    .iter_mut()
-                    .filter(|call| Arc::ptr_eq(&call.file, &joined))
-                {
-                    let is_whole =
-                        is_list && call.position == Position::Shell && call.range.start == 0;
-                    call.position = if is_whole {
-                        Position::ArgumentList
-                    } else {
-                        Position::Embedded
-                    };
-                    (call.file, call.range) =
-                        (scope.file.clone(), first.range.start..last.range.end);
-                }
+
+            if self.calls.len() == known_calls {
+                self.scan_joined_literals(&statement, scope);
             }
+        }
+    }
+
+    fn scan_literal(&mut self, literal: &Literal, scope: Scope<'_>) {
+        let Some(range) = literal.contents.clone() else {
+            return;
+        };
+
+        let text = &literal.text;
+        if is_pid_file(text) && !text.contains(' ') {
+            self.calls.push(Call {
+                file: scope.file.clone(),
+                range,
+                operation: Operation::Test,
+                position: Position::Embedded,
+            });
+        } else if !is_daemon(text) || text.contains(' ') {
+            let scope = Scope {
+                position: Position::Program,
+                is_captured: true,
+                ..scope
+            };
+            self.scan_shell(range, scope);
+        }
+    }
+
+    /// Scans the strings of a statement as one command, if there are several.
+    fn scan_joined_literals(&mut self, statement: &[Literal], scope: Scope<'_>) {
+        let [first, .., last] = statement else {
+            return;
+        };
+
+        let words: Vec<_> = statement
+            .iter()
+            .map(|literal| literal.text.replace("%s", ""))
+            .collect();
+        let joined = Arc::new(SourceFile {
+            path: scope.file.path.clone(),
+            text: words.join(" "),
+        });
+
+        let known_calls = self.calls.len();
+        let joined_scope = Scope {
+            file: &joined,
+            is_captured: true,
+            ..scope
+        };
+        self.scan_shell(0..joined.text.len(), joined_scope);
+
+        // The new calls refer to the joined text, but warnings must point at the script.
+        let is_list =
+            scope.file.text[first.range.end..].starts_with(',') && !first.text.contains(' ');
+        for call in &mut self.calls[known_calls..] {
+            if !Arc::ptr_eq(&call.file, &joined) {
+                continue;
+            }
+
+            let is_whole = is_list && call.position == Position::Shell && call.range.start == 0;
+            call.position = if is_whole {
+                Position::ArgumentList
+            } else {
+                Position::Embedded
+            };
+            call.file = scope.file.clone();
+            call.range = first.range.start..last.range.end;
         }
     }
 }
@@ -386,12 +425,14 @@ fn inline_script<'a>(invocation: &Invocation<'a>) -> Option<&'a Word> {
         })?;
         return words.next();
     }
+
     if invocation.program() == "trap" {
         return words.nth(1);
     }
-    words.next().filter(|word| {
-        matches!(invocation.wrappers.last(), Some(&"eval" | &"ssh")) && word.text.contains(' ')
-    })
+
+    let word = words.next()?;
+    let is_evaluated = matches!(invocation.wrappers.last(), Some(&"eval" | &"ssh"));
+    (is_evaluated && word.text.contains(' ')).then_some(word)
 }
 
 fn defines_function(script: &str, name: &str) -> bool {

@@ -59,13 +59,22 @@ impl<'a> Parser<'a> {
     }
 
     fn advance(&mut self) -> Option<char> {
-        self.peek().inspect(|c| self.offset += c.len_utf8())
+        let c = self.peek()?;
+        self.offset += c.len_utf8();
+        Some(c)
     }
 
-    fn accept(&mut self, prefix: &str) -> bool {
-        let found = self.rest().starts_with(prefix);
-        self.offset += if found { prefix.len() } else { 0 };
-        found
+    fn is_at(&self, prefix: &str) -> bool {
+        self.rest().starts_with(prefix)
+    }
+
+    /// Whether a redirection such as `<`, `2>` or `&>` starts here.
+    fn is_at_redirection(&self) -> bool {
+        let rest = self.rest();
+        let operator = rest
+            .strip_prefix(|c: char| c.is_ascii_digit() || c == '&')
+            .unwrap_or(rest);
+        operator.starts_with(['<', '>'])
     }
 
     fn take_while(&mut self, predicate: impl Fn(char) -> bool) -> &'a str {
@@ -77,24 +86,24 @@ impl<'a> Parser<'a> {
 
     /// Parses up to and including `terminator`, or to the end of the text.
     fn parse_list(&mut self, terminator: Option<char>) -> Vec<Pipeline> {
-        let (mut list, mut pipeline, mut command) =
-            (Vec::new(), Pipeline::new(), Command::default());
+        let mut list = Vec::new();
+        let mut pipeline = Pipeline::new();
+        let mut command = Command::default();
         let mut subshells = 0_usize;
+
         while let Some(c) = self.peek() {
-            let is_empty = command.words.is_empty() && command.inputs.is_empty();
-            let operator = self
-                .rest()
-                .strip_prefix(|c: char| c.is_ascii_digit() || c == '&')
-                .unwrap_or(self.rest());
-            if self.accept("\\\n") || matches!(c, ' ' | '\t' | '\r') && self.advance().is_some() {
-                // Separates words.
+            if self.is_at("\\\n") {
+                self.offset += "\\\n".len();
+            } else if matches!(c, ' ' | '\t' | '\r') {
+                self.advance();
             } else if c == '#' {
                 self.take_while(|c| c != '\n' && (c != '`' || terminator != Some(c)));
-            } else if operator.starts_with(['<', '>']) {
+            } else if self.is_at_redirection() {
                 self.parse_redirection(&mut command, terminator);
-            } else if self.accept("()") {
+            } else if self.is_at("()") {
+                self.offset += "()".len();
                 command = Command::default();
-            } else if c == '|' && !self.rest().starts_with("||") {
+            } else if c == '|' && !self.is_at("||") {
                 self.advance();
                 pipeline.push(std::mem::take(&mut command));
                 self.take_while(char::is_whitespace);
@@ -104,7 +113,11 @@ impl<'a> Parser<'a> {
                 if Some(c) == terminator && (c != ')' || subshells == 0) {
                     break;
                 }
-                pipeline.extend((!is_empty).then(|| std::mem::take(&mut command)));
+
+                if !command.words.is_empty() || !command.inputs.is_empty() {
+                    pipeline.push(std::mem::take(&mut command));
+                }
+
                 match c {
                     '(' => subshells += 1,
                     ')' if subshells == 0 => pipeline.clear(),
@@ -112,12 +125,16 @@ impl<'a> Parser<'a> {
                     '\n' => self.skip_here_documents(),
                     _ => {}
                 }
-                list.extend((!pipeline.is_empty()).then(|| std::mem::take(&mut pipeline)));
+
+                if !pipeline.is_empty() {
+                    list.push(std::mem::take(&mut pipeline));
+                }
             } else {
                 command.words.push(self.parse_word(terminator));
                 command.end = self.offset;
             }
         }
+
         pipeline.push(command);
         list.push(pipeline);
         list
@@ -126,13 +143,15 @@ impl<'a> Parser<'a> {
     fn parse_redirection(&mut self, command: &mut Command, terminator: Option<char>) {
         self.take_while(|c| c.is_ascii_digit());
         let operator = self.take_while(|c| matches!(c, '<' | '>' | '&' | '-'));
-        self.take_while(|c| matches!(c, ' ' | '\t') && operator != ">&-");
+
         let target = if operator == ">&-" {
             Word::default()
         } else {
+            self.take_while(|c| matches!(c, ' ' | '\t'));
             self.parse_word(terminator)
         };
         command.end = self.offset;
+
         match operator {
             "<<" | "<<-" => self.here_documents.push(target.text),
             "<" => command.inputs.push(target),
@@ -144,53 +163,64 @@ impl<'a> Parser<'a> {
     fn skip_here_documents(&mut self) {
         for delimiter in std::mem::take(&mut self.here_documents) {
             let mut length = 0;
-            if self
-                .rest()
-                .split_inclusive('\n')
-                .inspect(|line| length += line.len())
-                .any(|line| line.trim() == delimiter)
-            {
-                self.offset += length;
+            for line in self.rest().split_inclusive('\n') {
+                length += line.len();
+                if line.trim() == delimiter {
+                    self.offset += length;
+                    break;
+                }
             }
         }
     }
 
     fn parse_word(&mut self, terminator: Option<char>) -> Word {
-        let (start, mut word, mut is_quoted) = (self.offset, Word::default(), false);
+        let start = self.offset;
+        let mut word = Word::default();
+        let mut is_quoted = false;
+
         while let Some(c) = self.peek() {
             let is_separator = " \t\r\n;&|<>()".contains(c) && !is_quoted;
             if is_separator || c == '`' && terminator == Some('`') {
                 break;
             }
+
             let from = self.offset;
             self.advance();
             match c {
                 '"' => is_quoted = !is_quoted,
-                '\\' => word.text.extend(self.advance().filter(|c| *c != '\n')),
+                '\\' => match self.advance() {
+                    Some('\n') | None => {}
+                    Some(escaped) => word.text.push(escaped),
+                },
                 '\'' if !is_quoted => {
                     word.text += self.take_while(|c| c != '\'');
                     self.advance();
                 }
-                '$' if self.accept("{") => {
+                '$' if self.is_at("{") => {
                     self.take_while(|c| !matches!(c, '}' | '\n'));
                     word.text += &self.text[from..self.offset];
                 }
-                '$' | '`' if self.depth < MAX_DEPTH && (c == '`' || self.accept("(")) => {
-                    self.depth += 1;
-                    word.substitutions.extend(self.parse_list(Some(if c == '`' {
-                        c
-                    } else {
-                        ')'
-                    })));
-                    self.depth -= 1;
+                '$' if self.depth < MAX_DEPTH && self.is_at("(") => {
+                    self.advance();
+                    word.substitutions.extend(self.parse_substitution(')'));
+                    word.text += &self.text[from..self.offset];
+                }
+                '`' if self.depth < MAX_DEPTH => {
+                    word.substitutions.extend(self.parse_substitution('`'));
                     word.text += &self.text[from..self.offset];
                 }
                 _ => word.text.push(c),
             }
         }
-        Word {
-            range: start..self.offset,
-            ..word
-        }
+
+        word.range = start..self.offset;
+        word
+    }
+
+    fn parse_substitution(&mut self, terminator: char) -> Vec<Pipeline> {
+        self.depth += 1;
+        let list = self.parse_list(Some(terminator));
+        self.depth -= 1;
+        list
     }
 }

@@ -14,24 +14,45 @@ const MAX_VALUE_LEN: usize = 4096;
 const RESERVED_WORDS: [&str; 10] = [
     "if", "then", "elif", "else", "while", "until", "do", "!", "{", "time",
 ];
-/// Programs that run another one: the name, the options that take a value, and the number of
-/// leading operands.
-const WRAPPERS: [(&str, &[&str], usize); 14] = [
-    ("sudo", &["-u", "-g"], 0),
-    ("doas", &["-u"], 0),
-    ("env", &["-u"], 0),
-    ("exec", &[], 0),
-    ("eval", &[], 0),
-    ("nohup", &[], 0),
-    ("setsid", &[], 0),
-    ("systemd-run", &["-u", "--unit", "-p"], 0),
-    ("busybox", &[], 0),
-    ("nice", &["-n"], 0),
-    ("xargs", &["-I", "-n", "-P"], 0),
-    ("timeout", &["-s", "-k"], 1),
-    ("flock", &["-w"], 1),
-    ("ssh", &["-p", "-i", "-o", "-l", "-F"], 1),
+const WRAPPERS: [Wrapper; 14] = [
+    Wrapper::new("sudo", &["-u", "-g"], 0),
+    Wrapper::new("doas", &["-u"], 0),
+    Wrapper::new("env", &["-u"], 0),
+    Wrapper::new("exec", &[], 0),
+    Wrapper::new("eval", &[], 0),
+    Wrapper::new("nohup", &[], 0),
+    Wrapper::new("setsid", &[], 0),
+    Wrapper::new("systemd-run", &["-u", "--unit", "-p"], 0),
+    Wrapper::new("busybox", &[], 0),
+    Wrapper::new("nice", &["-n"], 0),
+    Wrapper::new("xargs", &["-I", "-n", "-P"], 0),
+    Wrapper::new("timeout", &["-s", "-k"], 1),
+    Wrapper::new("flock", &["-w"], 1),
+    Wrapper::new("ssh", &["-p", "-i", "-o", "-l", "-F"], 1),
 ];
+
+/// A program that runs another one.
+struct Wrapper {
+    name: &'static str,
+    /// The options that take a value.
+    value_options: &'static [&'static str],
+    /// The number of operands before the program.
+    operands: usize,
+}
+
+impl Wrapper {
+    const fn new(
+        name: &'static str,
+        value_options: &'static [&'static str],
+        operands: usize,
+    ) -> Self {
+        Self {
+            name,
+            value_options,
+            operands,
+        }
+    }
+}
 
 /// `$NAME`, `${NAME}`, `${NAME:-DEFAULT}`, and `{NAME}` in a Python f-string.
 static VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
@@ -66,6 +87,26 @@ impl Invocation<'_> {
             .map(|(value, _)| value.text.as_str())
             .collect()
     }
+
+    /// Removes the leading wrappers and their arguments from `argv`, and records their names.
+    fn strip_wrappers(&mut self) {
+        while let Some(wrapper) = WRAPPERS
+            .iter()
+            .find(|wrapper| wrapper.name == file_name(self.program()))
+        {
+            let arguments = self.arguments();
+            let mut skipped = 0;
+            while let Some(option) = arguments.get(skipped)
+                && (option.starts_with('-') || is_assignment(option))
+            {
+                skipped += 1 + usize::from(wrapper.value_options.contains(option));
+            }
+
+            let length = self.argv.len().min(1 + skipped + wrapper.operands);
+            self.argv.drain(..length);
+            self.wrappers.push(wrapper.name);
+        }
+    }
 }
 
 /// The latest value that the text assigns to each variable, regardless of control flow.
@@ -92,51 +133,56 @@ impl Variables {
         if let ("for", [_, (name, _), _, values @ ..]) =
             (invocation.program(), invocation.argv.as_slice())
         {
-            let text =
-                Vec::from_iter(values.iter().map(|(value, _)| value.text.as_str())).join(" ");
+            let text = values
+                .iter()
+                .map(|(value, _)| value.text.as_str())
+                .collect::<Vec<_>>()
+                .join(" ");
             let has_pids = values.iter().any(|(value, _)| value.has_pids);
             self.0.insert(name.text.clone(), Value { text, has_pids });
         } else if matches!(
             invocation.program(),
             "" | "export" | "local" | "readonly" | "declare"
         ) {
-            for word in command
-                .words
-                .iter()
-                .filter(|word| is_assignment(&word.text))
-            {
-                let Value { text, has_pids } = self.expand(word);
-                let Some((name, text)) = text.split_once('=') else {
-                    continue;
-                };
-                // `$(which systemctl)` stands for the program.
-                let program = text
-                    .strip_prefix("$(which ")
-                    .or_else(|| text.strip_prefix("`which "));
-                let text = program
-                    .map_or(text, |program| program.trim_end_matches([')', '`']))
-                    .to_owned();
-                self.0.insert(name.to_owned(), Value { text, has_pids });
+            for word in &command.words {
+                if is_assignment(&word.text) {
+                    self.assign_word(word);
+                }
             }
         }
     }
 
+    fn assign_word(&mut self, word: &Word) {
+        let Value { text, has_pids } = self.expand(word);
+        let Some((name, text)) = text.split_once('=') else {
+            return;
+        };
+
+        // `$(which systemctl)` stands for the program.
+        let program = text
+            .strip_prefix("$(which ")
+            .or_else(|| text.strip_prefix("`which "));
+        let text = program
+            .map_or(text, |program| program.trim_end_matches([')', '`']))
+            .to_owned();
+
+        self.0.insert(name.to_owned(), Value { text, has_pids });
+    }
+
     /// Records the variables of each `read` in a pipeline that yields keepalived's process IDs.
     pub fn assign_pids(&mut self, invocations: &[Invocation<'_>]) {
-        let reads = invocations
+        let names = invocations
             .iter()
-            .filter(|invocation| invocation.program() == "read");
-        for name in reads
+            .filter(|invocation| invocation.program() == "read")
             .flat_map(Invocation::arguments)
-            .filter(|argument| !argument.starts_with('-'))
-        {
-            self.0.insert(
-                name.to_owned(),
-                Value {
-                    text: format!("${name}"),
-                    has_pids: true,
-                },
-            );
+            .filter(|argument| !argument.starts_with('-'));
+
+        for name in names {
+            let value = Value {
+                text: format!("${name}"),
+                has_pids: true,
+            };
+            self.0.insert(name.to_owned(), value);
         }
     }
 
@@ -151,45 +197,28 @@ impl Variables {
         {
             words = rest;
         }
+
         let mut argv = Vec::new();
         for word in words.iter().skip_while(is_prefix) {
             let value = self.expand(word);
             if word.text.starts_with('$') && !value.text.contains(['$', '`']) && !value.has_pids {
-                let fields = value.text.split_whitespace();
-                argv.extend(fields.map(|field| {
-                    (
-                        Value {
-                            text: field.to_owned(),
-                            has_pids: false,
-                        },
-                        word,
-                    )
-                }));
+                for field in value.text.split_whitespace() {
+                    let field = Value {
+                        text: field.to_owned(),
+                        has_pids: false,
+                    };
+                    argv.push((field, word));
+                }
             } else {
                 argv.push((value, word));
             }
         }
+
         let mut invocation = Invocation {
             argv,
             wrappers: Vec::new(),
         };
-        while let Some((name, options, operands)) = WRAPPERS
-            .iter()
-            .find(|(name, ..)| *name == file_name(invocation.program()))
-        {
-            let arguments = invocation.arguments();
-            let mut skipped = 0;
-            while let Some(option) = arguments
-                .get(skipped)
-                .filter(|word| word.starts_with('-') || is_assignment(word))
-            {
-                skipped += 1 + usize::from(options.contains(option));
-            }
-            invocation
-                .argv
-                .drain(..invocation.argv.len().min(1 + skipped + operands));
-            invocation.wrappers.push(name);
-        }
+        invocation.strip_wrappers();
         invocation
     }
 
@@ -202,6 +231,7 @@ impl Variables {
             self.classify_pipeline(pipeline, &invocations)
                 .is_some_and(|(_, effect)| effect.operation == Operation::Test)
         });
+
         let text = VARIABLE.replace_all(&word.text, |captures: &Captures<'_>| {
             let name = captures
                 .get(1)
@@ -212,11 +242,13 @@ impl Variables {
                 .get(name)
                 .filter(|value| value.text.len() <= MAX_VALUE_LEN);
             has_pids |= value.is_some_and(|value| value.has_pids);
+
             let default = captures
                 .get(3)
                 .map_or(&captures[0], |default| default.as_str());
             value.map_or(default, |value| &value.text).to_owned()
         });
+
         Value {
             text: text.into_owned(),
             has_pids,
@@ -232,7 +264,9 @@ impl Variables {
     ) -> Option<(usize, Match)> {
         let mut found: Option<(usize, Match)> = None;
         for (index, (command, invocation)) in pipeline.iter().zip(invocations).enumerate() {
-            let (program, arguments) = (invocation.program(), invocation.arguments());
+            let program = invocation.program();
+            let arguments = invocation.arguments();
+
             let reads_pid_file = command
                 .inputs
                 .iter()
@@ -244,6 +278,7 @@ impl Variables {
                 file_name(invocations[0].program()),
                 "ps" | "systemctl" | "docker"
             );
+
             let test = |is_replaceable| Match {
                 operation: Operation::Test,
                 is_replaceable,
@@ -265,6 +300,7 @@ impl Variables {
                 (found, None) => found,
             };
         }
+
         found
     }
 }

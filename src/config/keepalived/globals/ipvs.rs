@@ -6,6 +6,7 @@ use crate::config::keepalived::lexer::{Statement, with_keyword};
 use crate::config::keepalived::value;
 use crate::config::raw::RawInstance;
 use crate::config::schema::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
+use std::str::FromStr;
 use std::time::Duration;
 
 pub(super) const KEYWORDS: KeywordSet =
@@ -27,10 +28,10 @@ impl IpvsOptions {
             "lvs_flush" => self.config.flush = value::flag(line, cx),
             "lvs_timeouts" => {
                 self.config.timeouts =
-                    cx.recover("the option is ignored", || parse_timeouts(line, cx))
+                    cx.recover("the option is ignored", || parse_timeouts(line, cx));
             }
             "lvs_sync_daemon" if self.config.sync.is_some() => {
-                value::warn_duplicate(line, line.keyword(), cx)
+                value::warn_duplicate(line, line.keyword(), cx);
             }
             "lvs_sync_daemon" => self.parse_sync_daemon(line, cx),
             // `lvs_flush_on_stop`: hamesh always removes its own services when it stops, and never
@@ -56,28 +57,29 @@ impl IpvsOptions {
         }
     }
 
-    /// The sync ID defaults to the VRID of the sync daemon's instance.
     pub fn build(&self, instances: &[RawInstance], cx: &ParseContext) -> IpvsConfig {
-        let sync = self.config.sync.clone().and_then(|sync| {
-            let instance = instances
-                .iter()
-                .find(|instance| sync.vip.as_ref() == Some(&instance.name.value));
-            if let (Some(name), None) = (&sync.vip, instance) {
-                return cx.fail(
-                    self.sync_span.as_ref()?,
-                    format!("`vrrp_instance {name}` is not defined"),
-                );
-            }
-            let id = self
-                .sync_id
-                .or_else(|| Some(instance?.vrid.as_ref()?.value))
-                .unwrap_or(0);
-            Some(IpvsSyncConfig { id, ..sync })
-        });
         IpvsConfig {
-            sync,
+            sync: self.build_sync(instances, cx),
             ..self.config.clone()
         }
+    }
+
+    /// The sync ID defaults to the VRID of the sync daemon's instance.
+    fn build_sync(&self, instances: &[RawInstance], cx: &ParseContext) -> Option<IpvsSyncConfig> {
+        let sync = self.config.sync.clone()?;
+        let instance = instances
+            .iter()
+            .find(|instance| sync.vip.as_ref() == Some(&instance.name.value));
+        if let (Some(name), None) = (&sync.vip, instance) {
+            let message = format!("`vrrp_instance {name}` is not defined");
+            return cx.fail(self.sync_span.as_ref()?, message);
+        }
+
+        let vrid = instance
+            .and_then(|instance| instance.vrid.as_ref())
+            .map(|vrid| vrid.value);
+        let id = self.sync_id.or(vrid).unwrap_or(0);
+        Some(IpvsSyncConfig { id, ..sync })
     }
 
     /// Parses `INTERFACE [[inst] INSTANCE] [[id] N] [maxlen N] [port N] [ttl N] [group IP]`.
@@ -86,11 +88,13 @@ impl IpvsOptions {
         let Some(interface) = words.next().map(|word| word.value.clone()) else {
             return cx.error(line.span(), "`lvs_sync_daemon` needs an interface");
         };
+
         let sync = self.config.sync.insert(IpvsSyncConfig {
             interface,
             ..IpvsSyncConfig::default()
         });
         self.sync_span = Some(line.span().clone());
+
         while let Some(word) = words.next() {
             let (option, value) = match word.value.as_str() {
                 option @ ("inst" | "id" | "maxlen" | "port" | "ttl" | "group") => {
@@ -99,19 +103,17 @@ impl IpvsOptions {
                 // The older syntax gives the instance and the ID by position.
                 value => (if sync.vip.is_none() { "inst" } else { "id" }, value),
             };
+
             let valid = match option {
                 "inst" => {
-                    sync.vip = Some(value.to_owned()).filter(|name| !name.is_empty());
+                    sync.vip = (!value.is_empty()).then(|| value.to_owned());
                     sync.vip.is_some()
                 }
-                "id" => value.parse().map(|id| self.sync_id = Some(id)).is_ok(),
-                "maxlen" => value
-                    .parse()
-                    .map(|maxlen| sync.maxlen = Some(maxlen))
-                    .is_ok(),
-                "port" => value.parse().map(|port| sync.port = Some(port)).is_ok(),
-                "ttl" => value.parse().map(|ttl| sync.ttl = Some(ttl)).is_ok(),
-                _ => value.parse().map(|group| sync.group = Some(group)).is_ok(),
+                "id" => store_parsed(value, &mut self.sync_id),
+                "maxlen" => store_parsed(value, &mut sync.maxlen),
+                "port" => store_parsed(value, &mut sync.port),
+                "ttl" => store_parsed(value, &mut sync.ttl),
+                _ => store_parsed(value, &mut sync.group),
             };
             if !valid {
                 cx.warn(
@@ -121,6 +123,16 @@ impl IpvsOptions {
             }
         }
     }
+}
+
+/// Returns false, and leaves `setting` unchanged, if `text` is invalid.
+fn store_parsed<T: FromStr>(text: &str, setting: &mut Option<T>) -> bool {
+    let Ok(value) = text.parse() else {
+        return false;
+    };
+
+    *setting = Some(value);
+    true
 }
 
 /// Parses `[tcp N] [tcpfin N] [udp N]`.
@@ -141,5 +153,6 @@ fn parse_timeouts(line: &Statement, cx: &ParseContext) -> IpvsTimeouts {
             ),
         }
     }
+
     timeouts
 }

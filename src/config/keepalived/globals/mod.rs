@@ -16,7 +16,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 const KEYWORDS: KeywordSet = KeywordSet(
-    "vrrp_strict vrrp_owner_ignore_adverts vrrp_mcast_group4 vrrp_mcast_group6 vmac_prefix vmac_addr_prefix
+    "vrrp_strict vrrp_owner_ignore_adverts vrrp_mcast_group4 vrrp_mcast_group6 \
+     vmac_prefix vmac_addr_prefix
      default_interface dynamic_interfaces vrrp_check_unicast_src vrrp_version v3_checksum_as_v2
      vrrp_skip_check_adv_addr enable_script_security script_user",
 );
@@ -45,12 +46,14 @@ impl Globals {
             scripts: Scripts::new(statements, cx),
             ..Self::default()
         };
+
         for line in with_keyword(statements, "global_defs").flat_map(|block| block.children()) {
             globals.parse_line(line, cx);
         }
         for instance in with_keyword(statements, "vrrp_instance") {
             globals.ipvs.parse_instance(instance, cx);
         }
+
         globals
     }
 
@@ -72,7 +75,7 @@ impl Globals {
             "vrrp_skip_check_adv_addr" | "dynamic_interfaces" => {}
             keyword if ipvs::KEYWORDS.contains(keyword) => self.ipvs.parse_line(line, cx),
             keyword if timing::GLOBAL_KEYWORDS.contains(keyword) => {
-                self.timing.parse_line(line, cx)
+                self.timing.parse_line(line, cx);
             }
             keyword if notify::KEYWORDS.contains(keyword) => {
                 self.notify.parse_line(line, &self.scripts, cx);
@@ -101,6 +104,7 @@ impl Globals {
             );
             return cx.error(&group.span, message);
         }
+
         self.mcast_groups.insert(family, group);
     }
 }

@@ -14,10 +14,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub(super) const KEYWORDS: KeywordSet = KeywordSet(
-    "router_id startup_script startup_script_timeout shutdown_script shutdown_script_timeout notify_fifo
-     notify_fifo_script vrrp_notify_fifo vrrp_notify_fifo_script lvs_notify_fifo lvs_notify_fifo_script
-     fifo_write_vrrp_states_on_reload vrrp_notify_priority_changes notification_email notification_email_from
-     smtp_server smtp_connect_timeout smtp_helo_name smtp_alert smtp_alert_vrrp smtp_alert_checker no_email_faults
+    "router_id startup_script startup_script_timeout shutdown_script \
+     shutdown_script_timeout notify_fifo
+     notify_fifo_script vrrp_notify_fifo vrrp_notify_fifo_script lvs_notify_fifo \
+     lvs_notify_fifo_script
+     fifo_write_vrrp_states_on_reload vrrp_notify_priority_changes notification_email \
+     notification_email_from
+     smtp_server smtp_connect_timeout smtp_helo_name smtp_alert smtp_alert_vrrp \
+     smtp_alert_checker no_email_faults
      no_checker_emails",
 );
 
@@ -50,16 +54,16 @@ impl NotifyOptions {
             "router_id" => self.router_id = first.map(|word| word.value.clone()),
             "notify_fifo" | "notify_fifo_script" => self.fifo.parse_line(line, scripts, cx),
             "vrrp_notify_fifo" | "vrrp_notify_fifo_script" => {
-                self.vrrp_fifo.parse_line(line, scripts, cx)
+                self.vrrp_fifo.parse_line(line, scripts, cx);
             }
             "lvs_notify_fifo" | "lvs_notify_fifo_script" => {
-                self.lvs_fifo.parse_line(line, scripts, cx)
+                self.lvs_fifo.parse_line(line, scripts, cx);
             }
             "startup_script" | "startup_script_timeout" => {
-                self.startup.parse_line(line, scripts, cx)
+                self.startup.parse_line(line, scripts, cx);
             }
             "shutdown_script" | "shutdown_script_timeout" => {
-                self.shutdown.parse_line(line, scripts, cx)
+                self.shutdown.parse_line(line, scripts, cx);
             }
             "fifo_write_vrrp_states_on_reload" => self.fifo_on_reload = value::flag(line, cx),
             "vrrp_notify_priority_changes" => self.priority_changes = value::flag(line, cx),
@@ -116,6 +120,7 @@ impl NotifyOptions {
                 "no mail is sent without `smtp_server`, as in keepalived",
             );
         }
+
         let mail = self
             .recipients
             .zip(self.smtp_server)
@@ -131,11 +136,13 @@ impl NotifyOptions {
                     ..defaults
                 }
             });
+
         let fifos = [
             self.fifo.build(None, cx),
             self.vrrp_fifo.build(Some(FifoTopic::Vips), cx),
             self.lvs_fifo.build(Some(FifoTopic::Services), cx),
         ];
+
         NotifyConfig {
             fifos: fifos.into_iter().flatten().collect(),
             fifo_on_reload: self.fifo_on_reload,
@@ -173,6 +180,7 @@ impl FifoOptions {
         if let (None, Some(script)) = (&self.path, &self.script) {
             cx.error(&script.span, "no FIFO is configured for this script");
         }
+
         Some(FifoConfig {
             path: self.path?,
             user: self.owner,
@@ -206,6 +214,7 @@ impl LifecycleOptions {
                 format!("`{keyword}_timeout` needs `{keyword}`"),
             );
         }
+
         let timeout = self
             .timeout
             .map_or(LIFECYCLE_SCRIPT_TIMEOUT, |timeout| timeout.value);
@@ -221,11 +230,13 @@ fn parse_smtp_server(line: &Statement, cx: &ParseContext) -> Option<String> {
     let Some(host) = line.arguments.first() else {
         return value::string(line, cx);
     };
-    let port = line
-        .arguments
-        .get(1)
-        .map_or(Some(None), |port| value::port(port, cx).map(Some))?;
+
+    let port = match line.arguments.get(1) {
+        Some(word) => Some(value::port(word, cx)?),
+        None => None,
+    };
     value::ignore_surplus(line, 2, cx);
+
     Some(smtp_server_address(&smtp_word(host, cx)?, port))
 }
 
@@ -236,5 +247,6 @@ fn smtp_word(word: &Word, cx: &ParseContext) -> Option<String> {
             format!("`{}` is not a valid mail address or host name", word.value),
         );
     }
+
     Some(word.value.clone())
 }

@@ -21,37 +21,37 @@ pub(super) fn expand_braces(pattern: &str) -> Vec<String> {
         } else {
             None
         };
+
         match parts {
             Some(parts) => pending.extend(parts.into_iter().rev()),
             None => done.push(text),
         }
     }
+
     done
 }
 
 fn expand_first_braces(text: &str) -> Option<Vec<String>> {
     let begin = text.find('{')?;
-    let (mut depth, mut separators) = (0, vec![begin]);
+    let mut depth = 0;
+    let mut separators = vec![begin];
     for (at, c) in text.char_indices().skip_while(|(at, _)| *at < begin) {
         match c {
             '{' => depth += 1,
             ',' if depth == 1 => separators.push(at),
             '}' if depth == 1 => {
                 separators.push(at);
-                let part = |cut: &[usize]| {
-                    format!(
-                        "{}{}{}",
-                        &text[..begin],
-                        &text[cut[0] + 1..cut[1]],
-                        &text[at + 1..]
-                    )
-                };
-                return Some(separators.windows(2).map(part).collect());
+                let prefix = &text[..begin];
+                let suffix = &text[at + 1..];
+                let expand =
+                    |cut: &[usize]| format!("{prefix}{}{suffix}", &text[cut[0] + 1..cut[1]]);
+                return Some(separators.windows(2).map(expand).collect());
             }
             '}' => depth -= 1,
             _ => {}
         }
     }
+
     None
 }
 
@@ -60,39 +60,51 @@ pub(super) fn find_paths(pattern: &Path, files: &dyn FileSource) -> Vec<PathBuf>
     let mut found = vec![PathBuf::new()];
     for component in pattern.components() {
         let name = component.as_os_str().to_string_lossy();
-        if !has_wildcard(&name) {
-            found.iter_mut().for_each(|path| path.push(component));
-            continue;
-        }
-        let name: Vec<char> = name.chars().collect();
-        let mut next = Vec::new();
-        for directory in found {
-            let listed = if directory.as_os_str().is_empty() {
-                Path::new(".")
-            } else {
-                &directory
-            };
-            for file in files.list(listed).into_iter().take(MAX_MATCHES) {
-                let text: Vec<char> = file.to_string_lossy().chars().collect();
-                // As in the shell, a wildcard does not match a leading dot.
-                if matches(&name, &text)
-                    && (text.first() != Some(&'.') || name.first() == Some(&'.'))
-                {
-                    next.push(directory.join(file));
-                }
+        if has_wildcard(&name) {
+            found = find_entries(&found, &name, files);
+        } else {
+            for path in &mut found {
+                path.push(component);
             }
         }
-        next.sort();
-        next.truncate(MAX_MATCHES);
-        found = next;
     }
+
     found.retain(|path| files.kind(path).is_some());
     found
 }
 
+/// Returns the entries of `directories` whose names match `pattern`, sorted by path.
+fn find_entries(directories: &[PathBuf], pattern: &str, files: &dyn FileSource) -> Vec<PathBuf> {
+    let pattern: Vec<char> = pattern.chars().collect();
+    let mut entries = Vec::new();
+    for directory in directories {
+        let listed = if directory.as_os_str().is_empty() {
+            Path::new(".")
+        } else {
+            directory.as_path()
+        };
+
+        for file in files.list(listed).into_iter().take(MAX_MATCHES) {
+            let name: Vec<char> = file.to_string_lossy().chars().collect();
+            // As in the shell, a wildcard does not match a leading dot.
+            let is_hidden = name.first() == Some(&'.') && pattern.first() != Some(&'.');
+            if matches(&pattern, &name) && !is_hidden {
+                entries.push(directory.join(file));
+            }
+        }
+    }
+
+    entries.sort();
+    entries.truncate(MAX_MATCHES);
+    entries
+}
+
 fn matches(pattern: &[char], text: &[char]) -> bool {
-    // `star` holds the pattern and text positions after the latest `*`, for backtracking.
-    let (mut p, mut t, mut star) = (0, 0, None);
+    let mut p = 0;
+    let mut t = 0;
+    // The pattern and text positions after the latest `*`, for backtracking.
+    let mut star = None;
+
     loop {
         let step = match pattern.get(p) {
             Some('*') => {
@@ -107,11 +119,16 @@ fn matches(pattern: &[char], text: &[char]) -> bool {
             Some('[') => match_bracket(&pattern[p..], text[t]),
             Some(c) => (*c == text[t]).then_some(1),
         };
+
         match (step, star) {
-            (Some(length), _) => (p, t) = (p + length, t + 1),
+            (Some(length), _) => {
+                p += length;
+                t += 1;
+            }
             (None, Some((after, taken))) if taken < text.len() => {
                 star = Some((after, taken + 1));
-                (p, t) = (after, taken + 1);
+                p = after;
+                t = taken + 1;
             }
             (None, _) => return false,
         }
@@ -123,22 +140,23 @@ fn matches(pattern: &[char], text: &[char]) -> bool {
 fn match_bracket(pattern: &[char], c: char) -> Option<usize> {
     let negated = matches!(pattern.get(1)?, '!' | '^');
     let begin = if negated { 2 } else { 1 };
-    let (mut at, mut found) = (begin, false);
+
+    let mut at = begin;
+    let mut found = false;
     loop {
         let rest = &pattern[at..];
         let (matched, length) = match rest {
             [']', ..] if at > begin => return (found != negated).then_some(at + 1),
             ['[', ':', named @ ..] => {
                 let end = named.windows(2).position(|end| end == [':', ']'])?;
-                (
-                    in_named_class(&named[..end].iter().collect::<String>(), c)?,
-                    end + 4,
-                )
+                let class: String = named[..end].iter().collect();
+                (in_named_class(&class, c)?, end + 4)
             }
             [first, '-', last, ..] if *last != ']' => ((*first..=*last).contains(&c), 3),
             [literal, ..] => (*literal == c, 1),
             [] => return None,
         };
+
         found |= matched;
         at += length;
     }

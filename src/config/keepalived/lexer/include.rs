@@ -65,6 +65,7 @@ impl IncludeChecks {
         } else if !options.trim_start().starts_with(['+', '-']) {
             *self = Self::default();
         }
+
         for option in options.split_whitespace() {
             let enabled = !option.starts_with('-');
             match option.trim_start_matches(['+', '-']) {
@@ -74,7 +75,8 @@ impl IncludeChecks {
                 "wildcard_match" => self.wildcard_match = enabled,
                 "brace_match" => self.brace_match = enabled,
                 _ => {
-                    let help = "use readable, match, wildcard_match or brace_match, optionally after + or -";
+                    let help = "use readable, match, wildcard_match or brace_match, \
+                        optionally after + or -";
                     let message =
                         format!("unknown `include_check` option `{option}`; it is ignored");
                     cx.report(Diagnostic::warning(span, message).help(help));
@@ -103,6 +105,7 @@ pub(super) fn read_matching(
             Err(error) => cx.error(span, format!("cannot read {}: {error}", path.display())),
         }
     }
+
     files
 }
 
@@ -117,43 +120,35 @@ fn find_matching(
         let name = directory.to_string_lossy();
         name.is_empty() || has_wildcard(&name) || is_kind(directory, FileKind::Directory)
     };
+
     let alternatives = expand_braces(pattern);
-    let (mut paths, mut any_missing) = (Vec::new(), false);
+    let mut paths = Vec::new();
+    let mut any_missing = false;
     for alternative in &alternatives {
         let resolved = span.file.resolve(alternative);
         let matches = find_paths(&resolved, cx.files.as_ref());
+
         // A wildcard without matches in an existing directory does not count as missing.
         let missing = matches.is_empty()
             && !(has_wildcard(alternative) && resolved.parent().is_none_or(is_searchable));
         any_missing |= missing;
+
         let (regular, skipped): (Vec<_>, Vec<_>) = matches
             .into_iter()
             .partition(|path| is_kind(path, FileKind::File));
         for path in skipped {
-            let reason = if is_kind(&path, FileKind::Executable) {
-                "executable"
-            } else {
-                "not a regular file"
-            };
-            let diagnostic = if checks.readable {
-                Diagnostic::error
-            } else {
-                Diagnostic::warning
-            };
-            let message = format!(
-                "{} is skipped because it is {reason}, as in keepalived",
-                path.display()
-            );
-            cx.report(diagnostic(span, message));
+            report_skipped(&path, checks, span, cx);
             // Lets a reload detect that a previously included file is now skipped.
             cx.record_include(&path, false);
         }
+
         cx.record_include(&resolved, !regular.is_empty());
         if missing && checks.brace_match && alternatives.len() > 1 {
             cx.error(span, format!("no file matches `{alternative}`"));
         }
         paths.extend(regular);
     }
+
     if paths.is_empty() {
         let required = if any_missing {
             checks.exists && alternatives.len() == 1
@@ -169,5 +164,26 @@ fn find_matching(
             );
         }
     }
+
     paths
+}
+
+/// Reports a match that is not a regular, non-executable file.
+fn report_skipped(path: &Path, checks: IncludeChecks, span: &Span, cx: &ParseContext) {
+    let reason = if cx.files.kind(path) == Some(FileKind::Executable) {
+        "executable"
+    } else {
+        "not a regular file"
+    };
+    let message = format!(
+        "{} is skipped because it is {reason}, as in keepalived",
+        path.display()
+    );
+
+    let diagnostic = if checks.readable {
+        Diagnostic::error(span, message)
+    } else {
+        Diagnostic::warning(span, message)
+    };
+    cx.report(diagnostic);
 }

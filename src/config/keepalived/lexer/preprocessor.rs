@@ -10,6 +10,7 @@ use super::repetition::{Repetition, is_parameter_name, parse_repetition};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span};
 use crate::config::source::SourceFile;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -108,6 +109,7 @@ impl<'a> Preprocessor<'a> {
             );
             self.inputs.clear();
         }
+
         self.generated_lines <= MAX_GENERATED_LINES
     }
 
@@ -124,19 +126,18 @@ impl<'a> Preprocessor<'a> {
             } else if let Some((name, value)) = parse_definition(&line.text) {
                 self.definitions.insert(name, value);
                 return None;
-            } else if !self.substitute(&mut line)? {
-                return Some(line);
+            } else {
+                let is_changed = self.substitute(&mut line)?;
+                if !is_changed {
+                    return Some(line);
+                }
             }
         }
     }
 
     /// Strips a leading `@id` or `@^id`. Returns `None` if the condition excludes this node.
     fn apply_condition(&self, line: &mut Line) -> Option<()> {
-        let end = line
-            .text
-            .iter()
-            .position(|ch| is_space(ch.c))
-            .unwrap_or(line.text.len());
+        let end = first_word_len(&line.text);
         let word: String = line.text.drain(..end).skip(1).map(|ch| ch.c).collect();
         let matches = match word.strip_prefix('^') {
             Some(excluded) => excluded != self.config_id,
@@ -148,24 +149,29 @@ impl<'a> Preprocessor<'a> {
     /// Substitutes all parameters, and returns whether there were any. Returns `None` after an
     /// error, or if the result has several lines, which are then pushed as new input.
     fn substitute(&mut self, line: &mut Line) -> Option<bool> {
-        let (mut offset, mut replaced) = (0, 0);
+        let mut offset = 0;
+        let mut replaced = 0;
         while let Some((range, name)) = find_reference(&line.text, offset) {
             let span = line.span(&line.text[range.clone()]);
             let Some(value) = self.value(&name, &line.file, &span) else {
                 offset = range.end;
                 continue;
             };
+
             offset = range.start;
-            replaced += 1;
-            let (first, last) = (line.text[range.start], line.text[range.end - 1]);
-            let (from, to) = (first.from.min(last.from), first.to.max(last.to));
-            let is_multiline = value.contains('\n');
             // These expand to literal characters, which are not scanned again.
             if ["_HASH", "_BANG"].contains(&name.as_str()) {
                 offset += value.chars().count();
             }
+
+            let first = line.text[range.start];
+            let last = line.text[range.end - 1];
+            let from = first.from.min(last.from);
+            let to = first.to.max(last.to);
             line.text
                 .splice(range, value.chars().map(|c| SourceChar { c, from, to }));
+            replaced += 1;
+
             if replaced > MAX_SUBSTITUTIONS
                 || line.text.len() > MAX_LINE_CHARS
                 || line.depth > MAX_NESTING
@@ -178,42 +184,46 @@ impl<'a> Preprocessor<'a> {
                 self.definitions.insert(name, String::new());
                 return None;
             }
-            if is_multiline {
-                let parts: Vec<_> = line
-                    .text
-                    .split(|ch| ch.c == '\n')
-                    .map(<[SourceChar]>::to_vec)
-                    .collect();
-                let depth = line.depth + 1;
-                for text in parts.into_iter().rev().filter(|text| !text.is_empty()) {
-                    if !self.count_line(&span) {
-                        break;
-                    }
-                    self.inputs.push(Input::Line(Line {
-                        text,
-                        file: line.file.clone(),
-                        depth,
-                    }));
-                }
+
+            if value.contains('\n') {
+                self.push_lines(line, &span);
                 return None;
             }
         }
+
         Some(replaced > 0)
+    }
+
+    /// Pushes the non-empty lines of a multi-line expansion as new input.
+    fn push_lines(&mut self, expansion: &Line, span: &Span) {
+        // The input is a stack, so the last line is pushed first.
+        for text in expansion.text.rsplit(|ch| ch.c == '\n') {
+            if text.is_empty() {
+                continue;
+            }
+            if !self.count_line(span) {
+                break;
+            }
+
+            self.inputs.push(Input::Line(Line {
+                text: text.to_vec(),
+                file: expansion.file.clone(),
+                depth: expansion.depth + 1,
+            }));
+        }
     }
 
     /// Returns the current value of a user-defined or built-in parameter.
     fn value(&mut self, name: &str, file: &SourceFile, span: &Span) -> Option<String> {
         let mut words = name.split_whitespace();
-        let (head, argument) = (words.next()?, words.next());
+        let head = words.next()?;
+        let argument = words.next();
+
         let value = match (head, argument) {
             ("_PWD", None) => {
                 let directory = file.path.parent().unwrap_or(Path::new(""));
-                Some(
-                    std::path::absolute(directory)
-                        .unwrap_or(directory.into())
-                        .to_string_lossy()
-                        .into_owned(),
-                )
+                let directory = std::path::absolute(directory).unwrap_or(directory.into());
+                Some(directory.to_string_lossy().into_owned())
             }
             ("_INSTANCE", None) => Some(self.config_id.to_owned()),
             ("_HASH", None) => Some("#".to_owned()),
@@ -231,12 +241,15 @@ impl<'a> Preprocessor<'a> {
             (name, None) => self.definitions.get(name).cloned(),
             (_, Some(_)) => None,
         };
-        if value.is_none() && self.reported_names.insert(name.to_owned()) {
+
+        if value.is_none() && !self.reported_names.contains(name) {
+            self.reported_names.insert(name.to_owned());
             self.cx.warn(
                 span,
                 format!("undefined parameter `{name}` is left unexpanded, as in keepalived"),
             );
         }
+
         value
     }
 
@@ -248,29 +261,32 @@ impl<'a> Preprocessor<'a> {
                 .cx
                 .warn(&span, "unclosed parenthesis; the line is ignored");
         };
+
         let rest = Line {
             text: line.text.split_off(close + 1),
             ..line.clone()
         };
         line.text.pop();
         let span = line.span(&line.text);
+
         if self.substitute(&mut line).is_none() {
             return self.cx.error(
                 &span,
                 "the arguments of a sequence or list must expand to a single line",
             );
         }
+
         let text: String = line.text.iter().map(|ch| ch.c).collect();
-        let help = "use ~SEQ(NAME, START, STEP, END), ~LST(NAME, VALUE, ...) or ~LST({NAME, ...}, {VALUE, ...}, ...)";
-        match parse_repetition(&text) {
-            Some(repetition) => self.inputs.push(Input::Repeat { repetition, rest }),
-            None => {
-                self.cx.report(
-                    Diagnostic::warning(&span, "invalid sequence or list; the line is ignored")
-                        .help(help),
-                );
-            }
-        }
+        let Some(repetition) = parse_repetition(&text) else {
+            let message = "invalid sequence or list; the line is ignored";
+            let help = "use ~SEQ(NAME, START, STEP, END), ~LST(NAME, VALUE, ...) or \
+                        ~LST({NAME, ...}, {VALUE, ...}, ...)";
+            return self
+                .cx
+                .report(Diagnostic::warning(&span, message).help(help));
+        };
+
+        self.inputs.push(Input::Repeat { repetition, rest });
     }
 
     /// Whether `path` is in the chain of includes that leads to the current line.
@@ -278,8 +294,14 @@ impl<'a> Preprocessor<'a> {
         let files = self.cx.files.as_ref();
         // A file at offset 0 has only been queued by a pattern with several matches.
         self.inputs.iter().any(|input| {
-    matches!(input, Input::File { file, offset: 1.., .. } if files.canonical(&file.path) == files.canonical(path))
-    })
+            let Input::File {
+                file, offset: 1.., ..
+            } = input
+            else {
+                return false;
+            };
+            files.canonical(&file.path) == files.canonical(path)
+        })
     }
 
     /// Handles `include`, its variants and `include_check`. Returns false for any other line.
@@ -291,13 +313,17 @@ impl<'a> Preprocessor<'a> {
                 .update(argument, &line.span(&line.text), self.cx);
             return true;
         }
+
         let Some(checks) = self.include_checks.for_directive(keyword) else {
             return false;
         };
-        let (pattern, span) = (argument.trim(), line.span(&line.text));
+
+        let pattern = argument.trim();
+        let span = line.span(&line.text);
         if pattern.starts_with(['"', '\'']) {
             let message = format!(
-                "the quotes are part of the path {pattern}; the include is skipped, as in keepalived"
+                "the quotes are part of the path {pattern}; the include is skipped, \
+                 as in keepalived"
             );
             self.cx
                 .report(Diagnostic::warning(&span, message).help("remove the quotes"));
@@ -312,12 +338,10 @@ impl<'a> Preprocessor<'a> {
         } else if line.depth >= MAX_NESTING {
             self.cx.error(&span, "includes are nested too deeply");
         } else {
-            self.push_files(
-                include::read_matching(pattern, checks, &span, self.cx),
-                line.depth + 1,
-                &span,
-            );
+            let files = include::read_matching(pattern, checks, &span, self.cx);
+            self.push_files(files, line.depth + 1, &span);
         }
+
         true
     }
 
@@ -330,6 +354,7 @@ impl<'a> Preprocessor<'a> {
                 );
                 continue;
             }
+
             self.included_files += 1;
             if self.included_files > MAX_INCLUDED_FILES {
                 self.cx.error(
@@ -339,6 +364,7 @@ impl<'a> Preprocessor<'a> {
                 self.inputs.clear();
                 break;
             }
+
             self.inputs.push(Input::File {
                 file,
                 offset: 0,
@@ -368,6 +394,7 @@ impl Iterator for Preprocessor<'_> {
                         offset,
                         depth,
                     });
+
                     let line = Line { text, file, depth };
                     // Included lines count, because a file can be included many times.
                     if depth > 0 && !self.count_line(&line.span(&line.text)) {
@@ -382,10 +409,12 @@ impl Iterator for Preprocessor<'_> {
                     let Some(values) = repetition.next() else {
                         continue;
                     };
+
                     self.definitions.extend(values);
                     if !self.count_line(&rest.span(&rest.text)) {
                         continue;
                     }
+
                     self.inputs.push(Input::Repeat {
                         repetition,
                         rest: rest.clone(),
@@ -393,9 +422,12 @@ impl Iterator for Preprocessor<'_> {
                     rest
                 }
             };
-            if let Some(line) = self.expand(line)
-                && !self.handle_directive(&line)
-            {
+
+            let Some(line) = self.expand(line) else {
+                continue;
+            };
+            let is_directive = self.handle_directive(&line);
+            if !is_directive {
                 return Some(line);
             }
         }
@@ -406,39 +438,27 @@ impl Iterator for Preprocessor<'_> {
 /// of the file.
 fn read_logical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<SourceChar>> {
     let mut text = read_physical_line(file, offset)?;
-    let strip_continuation = |text: &mut Vec<SourceChar>| {
-        let more = text.pop_if(|ch| ch.c == '\\').is_some();
-        trim(text);
-        more
-    };
-    let mut body = text.clone();
-    while starts_with(&body, "@") {
-        let end = body
-            .iter()
-            .position(|ch| is_space(ch.c))
-            .unwrap_or(body.len());
-        body.drain(..end);
-        trim(&mut body);
-    }
-    if parse_definition(&body).is_none() || !strip_continuation(&mut text) {
+    if !is_definition(&text) {
         return Some(text);
     }
-    loop {
+
+    let mut continues = strip_continuation(&mut text);
+    while continues {
         let begin = *offset;
         let Some(mut more) = read_physical_line(file, offset) else {
-            return Some(text);
+            break;
         };
+
         if more.is_empty() {
             // An empty line ends the definition, but a comment line does not.
-            if file.text[begin..*offset]
-                .trim_end_matches(['\r', '\n'])
-                .is_empty()
-            {
-                return Some(text);
+            let source = &file.text[begin..*offset];
+            if source.trim_end_matches(['\r', '\n']).is_empty() {
+                break;
             }
             continue;
         }
-        let continues = strip_continuation(&mut more);
+
+        continues = strip_continuation(&mut more);
         let end = more.first().map_or(0, |ch| ch.from);
         text.push(SourceChar {
             c: '\n',
@@ -446,10 +466,27 @@ fn read_logical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Source
             to: end,
         });
         text.extend(more);
-        if !continues {
-            return Some(text);
-        }
     }
+
+    Some(text)
+}
+
+/// Whether `text` defines a parameter, after any `@id` conditions.
+fn is_definition(text: &[SourceChar]) -> bool {
+    let mut body = text.to_vec();
+    while starts_with(&body, "@") {
+        body.drain(..first_word_len(&body));
+        trim(&mut body);
+    }
+
+    parse_definition(&body).is_some()
+}
+
+/// Removes a trailing `\` and the white space before it. Returns whether there was a `\`.
+fn strip_continuation(text: &mut Vec<SourceChar>) -> bool {
+    let backslash = text.pop_if(|ch| ch.c == '\\');
+    trim(text);
+    backslash.is_some()
 }
 
 /// Reads one line and strips white space and the comment. `#` and `!` are literal in double quotes
@@ -459,21 +496,27 @@ fn read_physical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Sourc
     let line = rest.split_inclusive('\n').next()?;
     let begin = *offset;
     *offset += line.len();
-    let (mut text, mut quoted, mut escaped): (Vec<SourceChar>, _, _) = (Vec::new(), false, false);
+
+    let mut text: Vec<SourceChar> = Vec::new();
+    let mut quoted = false;
+    let mut escaped = false;
     for (index, c) in line.trim_end_matches(is_space).char_indices() {
         match c {
             '#' | '!' if !quoted && !escaped => break,
-            '#' | '!' if !quoted => drop(text.pop()),
+            '#' | '!' if !quoted => {
+                text.pop();
+            }
             '"' if !escaped => quoted = !quoted,
             _ => {}
         }
         escaped = c == '\\' && !escaped;
-        let from = begin + index;
+
         // `FileSource` limits files to far less than 4 GiB.
-        let [from, to] =
-            [from, from + c.len_utf8()].map(|offset| u32::try_from(offset).unwrap_or(u32::MAX));
+        let from = u32::try_from(begin + index).unwrap_or(u32::MAX);
+        let to = u32::try_from(begin + index + c.len_utf8()).unwrap_or(u32::MAX);
         text.push(SourceChar { c, from, to });
     }
+
     trim(&mut text);
     Some(text)
 }
@@ -485,11 +528,18 @@ pub(super) fn is_space(c: char) -> bool {
 
 fn trim(text: &mut Vec<SourceChar>) {
     while text.pop_if(|ch| is_space(ch.c)).is_some() {}
+
     let begin = text
         .iter()
         .position(|ch| !is_space(ch.c))
         .unwrap_or(text.len());
     text.drain(..begin);
+}
+
+fn first_word_len(text: &[SourceChar]) -> usize {
+    text.iter()
+        .position(|ch| is_space(ch.c))
+        .unwrap_or(text.len())
 }
 
 fn starts_with(text: &[SourceChar], prefix: &str) -> bool {
@@ -503,6 +553,7 @@ fn parse_definition(text: &[SourceChar]) -> Option<(String, String)> {
     if text.first()?.c != '$' || !is_parameter_name(&name) {
         return None;
     }
+
     let value: String = text[equals + 1..].iter().map(|ch| ch.c).collect();
     let value = value.trim_start_matches([' ', '\t']);
     Some((name, value.strip_prefix('\n').unwrap_or(value).to_owned()))
@@ -510,29 +561,35 @@ fn parse_definition(text: &[SourceChar]) -> Option<(String, String)> {
 
 /// Finds the next `${NAME}`, `${_ENV NAME}` or `$NAME`. The last form ends at white space, `,` or
 /// `)`.
-fn find_reference(text: &[SourceChar], from: usize) -> Option<(std::ops::Range<usize>, String)> {
-    let find = |offset: usize| {
-        let braced = text.get(offset + 1)?.c == '{';
-        let begin = offset + if braced { 2 } else { 1 };
-        let ends = |ch: &SourceChar| {
-            if braced {
-                ch.c == '}'
-            } else {
-                is_space(ch.c) || [',', ')'].contains(&ch.c)
-            }
-        };
-        let end = match text[begin..].iter().position(ends) {
-            Some(length) => begin + length,
-            None if braced => return None,
-            None => text.len(),
-        };
-        let name: String = text[begin..end].iter().map(|ch| ch.c).collect();
-        is_parameter_name(name.split_whitespace().next()?)
-            .then_some((offset..end + usize::from(braced), name))
-    };
+fn find_reference(text: &[SourceChar], from: usize) -> Option<(Range<usize>, String)> {
     (from..text.len())
         .filter(|offset| text[*offset].c == '$')
-        .find_map(find)
+        .find_map(|offset| parse_reference(text, offset))
+}
+
+/// Returns the range and the name of the reference whose `$` is at `offset`.
+fn parse_reference(text: &[SourceChar], offset: usize) -> Option<(Range<usize>, String)> {
+    let braced = text.get(offset + 1)?.c == '{';
+    let begin = offset + if braced { 2 } else { 1 };
+    let ends = |ch: &SourceChar| {
+        if braced {
+            ch.c == '}'
+        } else {
+            is_space(ch.c) || [',', ')'].contains(&ch.c)
+        }
+    };
+    let end = match text[begin..].iter().position(ends) {
+        Some(length) => begin + length,
+        None if braced => return None,
+        None => text.len(),
+    };
+
+    let name: String = text[begin..end].iter().map(|ch| ch.c).collect();
+    if !is_parameter_name(name.split_whitespace().next()?) {
+        return None;
+    }
+
+    Some((offset..end + usize::from(braced), name))
 }
 
 /// Returns the index of the parenthesis that closes the first opening one.
@@ -546,5 +603,6 @@ fn find_closing_parenthesis(text: &[SourceChar]) -> Option<usize> {
             _ => {}
         }
     }
+
     None
 }

@@ -1,5 +1,7 @@
 //! The `~SEQ`, `~SEQx` and `~LST` directives, which repeat a line with different parameter values.
 
+use std::iter;
+
 /// Yields the parameter names and values of each iteration.
 pub(super) type Repetition = Box<dyn Iterator<Item = Vec<(String, String)>>>;
 
@@ -15,33 +17,34 @@ pub(super) fn parse_repetition(text: &str) -> Option<Repetition> {
     }
 }
 
-/// Parses `NAME, [START, [STEP,]] END`. As in strtol(3), the prefix `0x` means hexadecimal and `0`
-/// means octal.
+struct Sequence {
+    start: i64,
+    step: i64,
+    end: i64,
+}
+
+/// Parses `NAME, [START, [STEP,]] END`.
 fn parse_sequence(arguments: &str, format: fn(i64) -> String) -> Option<Repetition> {
     let mut parts = arguments.split(',').map(str::trim);
     let name = parts
         .next()
         .filter(|name| is_parameter_name(name))?
         .to_owned();
-    let number = |text: &str| {
-        let (sign, digits) = text
-            .strip_prefix('-')
-            .map_or((1, text), |digits| (-1, digits));
-        let value = match digits
-            .strip_prefix("0x")
-            .or_else(|| digits.strip_prefix("0X"))
-        {
-            Some(digits) => i64::from_str_radix(digits, 16),
-            None => i64::from_str_radix(digits, if digits.starts_with('0') { 8 } else { 10 }),
-        };
-        value.ok().map(|value| sign * value)
-    };
-    let numbers: Option<Vec<i64>> = parts.map(number).collect();
+    let numbers: Vec<i64> = parts.map(parse_integer).collect::<Option<_>>()?;
+
     let direction = |start: i64, end: i64| if end < start { -1 } else { 1 };
-    let (start, step, end) = match numbers?.as_slice() {
-        [end] => (direction(0, *end), direction(0, *end), *end),
-        [start, end] => (*start, direction(*start, *end), *end),
-        [start, step, end] => (*start, *step, *end),
+    let Sequence { start, step, end } = match *numbers.as_slice() {
+        [end] => Sequence {
+            start: direction(0, end),
+            step: direction(0, end),
+            end,
+        },
+        [start, end] => Sequence {
+            start,
+            step: direction(start, end),
+            end,
+        },
+        [start, step, end] => Sequence { start, step, end },
         _ => return None,
     };
     let in_range = move |value: &i64| {
@@ -51,51 +54,77 @@ fn parse_sequence(arguments: &str, format: fn(i64) -> String) -> Option<Repetiti
             *value >= end
         }
     };
-    let values = std::iter::successors(Some(start), move |value: &i64| value.checked_add(step))
-        .take_while(in_range);
-    let repetition: Repetition =
-        Box::new(values.map(move |value| vec![(name.clone(), format(value))]));
-    (step != 0 && in_range(&start)).then_some(repetition)
+    if step == 0 || !in_range(&start) {
+        return None;
+    }
+
+    let iterations = iter::successors(Some(start), move |value| value.checked_add(step))
+        .take_while(in_range)
+        .map(move |value| vec![(name.clone(), format(value))]);
+    Some(Box::new(iterations))
+}
+
+/// As in strtol(3), the prefix `0x` means hexadecimal and `0` means octal.
+fn parse_integer(text: &str) -> Option<i64> {
+    let (sign, digits) = match text.strip_prefix('-') {
+        Some(digits) => (-1, digits),
+        None => (1, text),
+    };
+
+    let hex_digits = digits
+        .strip_prefix("0x")
+        .or_else(|| digits.strip_prefix("0X"));
+    let value = match hex_digits {
+        Some(digits) => i64::from_str_radix(digits, 16),
+        None if digits.starts_with('0') => i64::from_str_radix(digits, 8),
+        None => digits.parse(),
+    };
+
+    Some(sign * value.ok()?)
 }
 
 /// Parses `NAME, VALUE, ...` or `{NAME, ...}, {VALUE, ...}, ...`.
 fn parse_list(arguments: &str) -> Option<Repetition> {
-    let mut parts: Vec<Vec<String>> = Vec::new();
+    let mut rows = split_list(arguments)?;
+    if rows.len() < 2 {
+        return None;
+    }
+
+    let names = rows.remove(0);
+    if !names.iter().all(|name| is_parameter_name(name))
+        || rows.iter().any(|values| values.len() > names.len())
+    {
+        return None;
+    }
+
+    let iterations = rows.into_iter().map(move |values| {
+        let padded = values.into_iter().chain(iter::repeat(String::new()));
+        names.iter().cloned().zip(padded).collect::<Vec<_>>()
+    });
+    Some(Box::new(iterations))
+}
+
+/// Splits `a, {b, c}` into the rows `[a]` and `[b, c]`.
+fn split_list(arguments: &str) -> Option<Vec<Vec<String>>> {
+    let mut rows = Vec::new();
     let mut rest = arguments.trim();
     while !rest.is_empty() {
-        let (part, after) = match rest.strip_prefix('{') {
-            Some(open) => {
-                let (part, after) = open.split_once('}')?;
-                let after = after.trim_start();
-                let after = if after.is_empty() {
-                    after
-                } else {
-                    after.strip_prefix(',')?
-                };
-                (
-                    part.split(',').map(|word| word.trim().to_owned()).collect(),
-                    after,
-                )
+        if let Some(open) = rest.strip_prefix('{') {
+            let (row, after) = open.split_once('}')?;
+            rows.push(row.split(',').map(|word| word.trim().to_owned()).collect());
+
+            rest = after.trim_start();
+            if !rest.is_empty() {
+                rest = rest.strip_prefix(',')?.trim_start();
             }
-            None => {
-                let (part, after) = rest.split_once(',').unwrap_or((rest, ""));
-                (vec![part.trim().to_owned()], after)
-            }
-        };
-        parts.push(part);
-        rest = after.trim_start();
+        } else {
+            let (word, after) = rest.split_once(',').unwrap_or((rest, ""));
+            rows.push(vec![word.trim().to_owned()]);
+            rest = after.trim_start();
+        }
     }
-    let rows = parts.split_off(1.min(parts.len()));
-    let names = parts
-        .pop()
-        .filter(|names| names.iter().all(|name| is_parameter_name(name)))?;
-    let valid = !rows.is_empty() && rows.iter().all(|values| values.len() <= names.len());
-    let padded = rows
-        .into_iter()
-        .map(|values| values.into_iter().chain(std::iter::repeat(String::new())));
-    let repetition: Repetition =
-        Box::new(padded.map(move |values| Vec::from_iter(names.iter().cloned().zip(values))));
-    valid.then_some(repetition)
+
+    Some(rows)
 }
 
 pub(super) fn is_parameter_name(name: &str) -> bool {

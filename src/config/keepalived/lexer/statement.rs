@@ -66,14 +66,15 @@ pub fn parse(file: &Arc<SourceFile>, config_id: &str, cx: &ParseContext) -> Vec<
     let mut open_braces = Vec::new();
     let tokens = Preprocessor::new(file, config_id, cx).flat_map(|line| tokenize(&line, cx));
     let tokens = tokens.inspect(|token| track_braces(token, &mut open_braces, cx));
-    let statements = Parser {
+    let parser = Parser {
         tokens,
         window: VecDeque::new(),
         window_start: 0,
         position: 0,
         cx,
-    }
-    .parse_file();
+    };
+    let statements = parser.parse_file();
+
     if let Some(span) = open_braces.first() {
         let warning = Diagnostic::warning(
             span,
@@ -81,19 +82,23 @@ pub fn parse(file: &Arc<SourceFile>, config_id: &str, cx: &ParseContext) -> Vec<
         );
         cx.report(warning.help("add the missing `}`").unclosed_block());
     }
+
     statements
 }
 
 fn track_braces(token: &Token, open_braces: &mut Vec<Span>, cx: &ParseContext) {
     match token {
         Token::Open(span) => open_braces.push(span.clone()),
-        Token::Close(span) if open_braces.pop().is_none() => {
-            cx.warn(
-                span,
-                "unmatched `}`; it is ignored outside a block, as in keepalived",
-            );
+        Token::Close(span) => {
+            let opening = open_braces.pop();
+            if opening.is_none() {
+                cx.warn(
+                    span,
+                    "unmatched `}`; it is ignored outside a block, as in keepalived",
+                );
+            }
         }
-        Token::Close(_) | Token::Words(..) => {}
+        Token::Words(..) => {}
     }
 }
 
@@ -117,8 +122,10 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
     fn parse_file(mut self) -> Vec<Statement> {
         let mut readers =
             [Process::Parent, Process::Vrrp, Process::Checker].map(|process| (process, 0));
+        let mut statements = Vec::new();
         // Each token before `parsed_end` has been parsed or skipped.
-        let (mut statements, mut parsed_end) = (Vec::new(), 0);
+        let mut parsed_end = 0;
+
         loop {
             readers.sort_by_key(|(_, position)| *position);
             let (process, start) = readers[0];
@@ -126,6 +133,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
             let Some(token) = self.next_token() else {
                 return statements;
             };
+
             if let Token::Words(head, arguments) = token.clone() {
                 let statement = match top_level_block(&head.value) {
                     Some((owner, block)) if owner == process => {
@@ -135,15 +143,17 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
                         self.skip_block();
                         None
                     }
-                    None => {
-                        (start >= parsed_end).then(|| self.parse_statement(head, arguments, None))
+                    None if start >= parsed_end => {
+                        Some(self.parse_statement(head, arguments, None))
                     }
+                    None => None,
                 };
                 if let Some(statement) = statement {
                     statements.push(statement);
                     parsed_end = parsed_end.max(self.position);
                 }
             }
+
             readers[0].1 = self.position;
         }
     }
@@ -151,7 +161,8 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
     /// Continues at `position`, and discards the tokens before it.
     fn restart_at(&mut self, position: usize) {
         self.window.drain(..position - self.window_start);
-        (self.window_start, self.position) = (position, position);
+        self.window_start = position;
+        self.position = position;
     }
 
     fn peek_token(&mut self) -> Option<&Token> {
@@ -159,6 +170,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
         if index == self.window.len() {
             self.window.extend(self.tokens.next());
         }
+
         self.window.get(index)
     }
 
@@ -170,7 +182,12 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
 
     /// Consumes the next token and returns true if it is `{`.
     fn skip_opening_brace(&mut self) -> bool {
-        matches!(self.peek_token(), Some(Token::Open(_))) && self.next_token().is_some()
+        let is_brace = matches!(self.peek_token(), Some(Token::Open(_)));
+        if is_brace {
+            self.position += 1;
+        }
+
+        is_brace
     }
 
     fn skip_block(&mut self) {
@@ -200,31 +217,31 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
     }
 
     /// Parses the block of `keyword`, up to its `}` or the end of the input.
-    fn parse_block(
-        &mut self,
-        Word {
+    fn parse_block(&mut self, head: &Word, block: Block) -> Vec<Statement> {
+        let Word {
             value: keyword,
             span,
-        }: &Word,
-        block: Block,
-    ) -> Vec<Statement> {
-        if !self.skip_opening_brace() {
+        } = head;
+        let has_brace = self.skip_opening_brace();
+        if !has_brace {
             let message = format!(
                 "`{keyword}` has no `{{`; its block extends to the next `}}`, as in keepalived"
             );
-            let warning = Diagnostic::warning(span, message).help("put the contents in braces");
-            self.cx.report(if self.peek_token().is_none() {
-                warning.unclosed_block()
-            } else {
-                warning
-            });
+            let mut warning = Diagnostic::warning(span, message).help("put the contents in braces");
+            if self.peek_token().is_none() {
+                warning = warning.unclosed_block();
+            }
+            self.cx.report(warning);
         }
+
         let mut statements = Vec::new();
         loop {
             match self.next_token().cloned() {
                 Some(Token::Words(head, arguments)) => {
-                    let nested =
-                        nested_block(keyword, &head.value).filter(|_| block == Block::Statements);
+                    let nested = match block {
+                        Block::Statements => nested_block(keyword, &head.value),
+                        Block::List => None,
+                    };
                     statements.push(self.parse_statement(head, arguments, nested));
                 }
                 Some(Token::Open(brace)) => {
@@ -238,6 +255,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
                 Some(Token::Close(_)) | None => break,
             }
         }
+
         statements.shrink_to_fit();
         statements
     }

@@ -54,18 +54,14 @@ pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
             });
             index += 1;
         } else if let Some(Token::Words(head, arguments)) = tokens.last_mut() {
-            arguments.extend(scan_word(
-                line,
-                &mut index,
-                SHELL_QUOTED_KEYWORDS.contains(&head.value.as_str()),
-                cx,
-            ));
+            let shell_quoting = SHELL_QUOTED_KEYWORDS.contains(&head.value.as_str());
+            arguments.extend(scan_word(line, &mut index, shell_quoting, cx));
         } else {
-            tokens.extend(
-                scan_word(line, &mut index, false, cx).map(|head| Token::Words(head, Vec::new())),
-            );
+            let head = scan_word(line, &mut index, false, cx);
+            tokens.extend(head.map(|head| Token::Words(head, Vec::new())));
         }
     }
+
     tokens
 }
 
@@ -77,8 +73,11 @@ fn scan_word(
     shell_quoting: bool,
     cx: &ParseContext,
 ) -> Option<Word> {
-    let (text, start) = (&line.text, *index);
-    let (mut word, mut terminator) = (String::new(), None);
+    let text = &line.text;
+    let start = *index;
+    let mut word = String::new();
+    let mut terminator = None;
+
     while let Some(c) = text.get(*index).map(|ch| ch.c) {
         match terminator {
             None | Some('"' | '\'') if shell_quoting && c == '\\' => {
@@ -101,6 +100,7 @@ fn scan_word(
         }
         *index += 1;
     }
+
     let span = line.span(&text[start..text.len().min(*index)]);
     if terminator.is_some() {
         cx.warn(
@@ -109,6 +109,7 @@ fn scan_word(
         );
         return None;
     }
+
     Some(Word { value: word, span })
 }
 
@@ -119,15 +120,18 @@ pub fn decode_escape(peek: impl Fn(usize) -> Option<char>) -> (Option<char>, usi
         let digits: Vec<u32> = (skip..skip + max_digits)
             .map_while(|offset| peek(offset)?.to_digit(radix))
             .collect();
+        if digits.is_empty() {
+            return (None, skip);
+        }
+
         let value = digits.iter().fold(0, |value, digit| value * radix + digit);
-        (
-            char::from_u32(value & 0xff).filter(|_| !digits.is_empty()),
-            skip + digits.len(),
-        )
+        (char::from_u32(value & 0xff), skip + digits.len())
     };
+
     let Some(c) = peek(0) else {
         return (Some('\\'), 0);
     };
+
     let single = |c| (Some(c), 1);
     match c {
         'a' => single('\x07'),
@@ -140,9 +144,10 @@ pub fn decode_escape(peek: impl Fn(usize) -> Option<char>) -> (Option<char>, usi
         'v' => single('\x0b'),
         'x' => numeric(1, 2, 16),
         '0'..='7' => numeric(0, 3, 8),
-        'c' => peek(1).map_or(single('c'), |control| {
-            (char::from_u32(u32::from(control) & 0x1f), 2)
-        }),
+        'c' => match peek(1) {
+            Some(control) => (char::from_u32(u32::from(control) & 0x1f), 2),
+            None => single('c'),
+        },
         c => single(c),
     }
 }

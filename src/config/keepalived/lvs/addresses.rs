@@ -59,23 +59,31 @@ impl ServiceAddresses {
     /// instance, so there is one only if all instances fail over together. Otherwise the service is
     /// standalone.
     pub fn instance_for_marks(&self, config: &RawConfig) -> Option<Word> {
+        if !self.listen.is_empty() {
+            return None;
+        }
+
         let is_member = |members: &[Word], instance: &RawInstance| {
             members
                 .iter()
                 .any(|member| member.value == instance.name.value)
         };
+        let has_all_instances = |members: &[Word]| {
+            config
+                .instances
+                .iter()
+                .all(|instance| is_member(members, instance))
+        };
         let fail_over_together = config.instances.len() == 1
-            || config.sync_groups.iter().any(|group| {
-                config
-                    .instances
-                    .iter()
-                    .all(|one| is_member(&group.instances, one))
-            });
-        config
-            .instances
-            .first()
-            .filter(|_| self.listen.is_empty() && fail_over_together)
-            .map(|first| first.name.clone())
+            || config
+                .sync_groups
+                .iter()
+                .any(|group| has_all_instances(&group.instances));
+        if !fail_over_together {
+            return None;
+        }
+
+        Some(config.instances.first()?.name.clone())
     }
 }
 
@@ -93,11 +101,15 @@ pub(super) fn parse_groups(
     cx: &ParseContext,
 ) -> BTreeMap<String, ServiceAddresses> {
     let mut groups = BTreeMap::new();
-    for group in
-        with_keyword(statements, "virtual_server_group").filter_map(|block| parse_group(block, cx))
-    {
+    for block in with_keyword(statements, "virtual_server_group") {
+        let Some(group) = parse_group(block, cx) else {
+            continue;
+        };
+
         match groups.entry(group.name.value.clone()) {
-            Entry::Vacant(entry) => drop(entry.insert(group)),
+            Entry::Vacant(entry) => {
+                entry.insert(group);
+            }
             Entry::Occupied(first) => {
                 let message = format!(
                     "duplicate `virtual_server_group {}`; the first is used, as in keepalived",
@@ -107,59 +119,72 @@ pub(super) fn parse_groups(
             }
         }
     }
+
     groups
 }
 
 fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses> {
     let name = value::argument(block, cx)?;
-    let (mut listen, mut marks) = (Vec::new(), Vec::new());
+
+    let mut listen = Vec::new();
+    let mut marks = Vec::new();
     for line in block.children() {
-        match (line.keyword(), line.arguments.as_slice()) {
-            ("fwmark", []) => cx.error(line.span(), "expected `fwmark N [inet|inet6]`"),
-            ("fwmark", [number]) => marks.extend(parse_mark(number, None, cx)),
-            ("fwmark", [number, word, ..]) => {
-                match FAMILIES.iter().find(|(name, _)| *name == word.value) {
-                    Some((_, family)) => marks.extend(parse_mark(number, Some(*family), cx)),
-                    None => cx.error(&word.span, "the family must be inet or inet6"),
-                }
-            }
-            (range, arguments) => match expand_range(range) {
-                Some(ips) if ips.len() > MAX_RANGE_SIZE => {
-                    let message = format!("`{range}` has more than {MAX_RANGE_SIZE} addresses");
-                    return cx.refuse(
-                        Diagnostic::error(line.span(), message)
-                            .help("match the range with a `fwmark`"),
-                    );
-                }
-                Some(ips) => {
-                    let Some(port) = arguments
-                        .first()
-                        .map_or(Some(0), |port| value::port(port, cx))
-                    else {
-                        continue;
-                    };
-                    listen.extend(
-                        ips.into_iter()
-                            .map(|ip| line.spanned(SocketAddr::new(ip, port))),
-                    );
-                }
-                None => {
-                    let error =
-                        Diagnostic::error(line.span(), format!("invalid address range `{range}`"));
-                    cx.report(error.help("use the form 10.0.0.3-10 or 10.0.0.8/29"));
-                }
-            },
+        if line.keyword() == "fwmark" {
+            marks.extend(parse_mark_line(line, cx));
+        } else {
+            listen.extend(parse_range_line(line, cx)?);
         }
     }
+
     if listen.is_empty() && marks.is_empty() {
         let message = format!("`virtual_server_group {}` is empty", name.value);
         return cx.recover(value::BLOCK_IGNORED, || cx.fail(&name.span, message));
     }
+
     Some(ServiceAddresses {
         name,
         listen,
         marks,
     })
+}
+
+/// Parses `fwmark N [inet|inet6]`.
+fn parse_mark_line(line: &Statement, cx: &ParseContext) -> Option<Spanned<Mark>> {
+    match line.arguments.as_slice() {
+        [] => cx.fail(line.span(), "expected `fwmark N [inet|inet6]`"),
+        [number] => parse_mark(number, None, cx),
+        [number, word, ..] => match FAMILIES.iter().find(|(name, _)| *name == word.value) {
+            Some((_, family)) => parse_mark(number, Some(*family), cx),
+            None => cx.fail(&word.span, "the family must be inet or inet6"),
+        },
+    }
+}
+
+/// Parses `RANGE [PORT]`. An invalid line has no addresses. Returns `None` if the range is too
+/// large, which invalidates the whole group.
+fn parse_range_line(line: &Statement, cx: &ParseContext) -> Option<Vec<Spanned<SocketAddr>>> {
+    let range = line.keyword();
+    let Some(ips) = expand_range(range) else {
+        let error = Diagnostic::error(line.span(), format!("invalid address range `{range}`"));
+        cx.report(error.help("use the form 10.0.0.3-10 or 10.0.0.8/29"));
+        return Some(Vec::new());
+    };
+    if ips.len() > MAX_RANGE_SIZE {
+        let message = format!("`{range}` has more than {MAX_RANGE_SIZE} addresses");
+        let help = "match the range with a `fwmark`";
+        return cx.refuse(Diagnostic::error(line.span(), message).help(help));
+    }
+
+    let port = match line.arguments.first() {
+        Some(word) => value::port(word, cx),
+        None => Some(0),
+    };
+    let Some(port) = port else {
+        return Some(Vec::new());
+    };
+
+    let with_port = |ip| line.spanned(SocketAddr::new(ip, port));
+    Some(ips.into_iter().map(with_port).collect())
 }
 
 /// Lists the addresses of `10.0.0.3`, `10.0.0.3-10`, `10.0.0.3-10.0.1.5` or `10.0.0.8/29`. As in
@@ -168,21 +193,22 @@ fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses>
 fn expand_range(text: &str) -> Option<Vec<IpAddr>> {
     let bounds = if let Some((first, last)) = text.split_once('-') {
         let first = first.parse().ok()?;
-        (
-            first,
-            last.parse()
-                .ok()
-                .or_else(|| replace_last_segment(first, last))?,
-        )
+        let last = last
+            .parse()
+            .ok()
+            .or_else(|| replace_last_segment(first, last))?;
+        (first, last)
     } else {
         let prefix = parse_prefix(text).filter(|prefix| prefix.addr() == prefix.network())?;
         (prefix.network(), prefix.broadcast())
     };
+
     let range: IpAddrRange = match bounds {
         (IpAddr::V4(first), IpAddr::V4(last)) => Ipv4AddrRange::new(first, last).into(),
         (IpAddr::V6(first), IpAddr::V6(last)) => Ipv6AddrRange::new(first, last).into(),
         _ => return None,
     };
+
     let addresses: Vec<_> = range.take(MAX_RANGE_SIZE + 1).collect();
     (!addresses.is_empty()).then_some(addresses)
 }

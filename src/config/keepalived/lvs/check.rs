@@ -16,7 +16,8 @@ use crate::config::syntax::{
 use std::time::Duration;
 
 pub(super) const KEYWORDS: KeywordSet = KeywordSet(
-    "TCP_CHECK HTTP_GET SSL_GET SMTP_CHECK DNS_CHECK MISC_CHECK UDP_CHECK PING_CHECK FILE_CHECK BFD_CHECK",
+    "TCP_CHECK HTTP_GET SSL_GET SMTP_CHECK DNS_CHECK MISC_CHECK UDP_CHECK \
+     PING_CHECK FILE_CHECK BFD_CHECK",
 );
 
 /// The top-level blocks that servers and checkers refer to.
@@ -46,6 +47,7 @@ pub(super) fn parse(
         "SMTP_CHECK" => return parse_smtp(block, options, cx),
         _ => return http_check::parse(block, options, &definitions.tls_files, cx),
     };
+
     check.into_iter().collect()
 }
 
@@ -56,10 +58,10 @@ fn parse_basic(
     probe: Probe,
     cx: &ParseContext,
 ) -> Check {
-    block
-        .children()
-        .iter()
-        .for_each(|line| options.parse_line(line, KeywordSet(""), cx));
+    for line in block.children() {
+        options.parse_line(line, KeywordSet(""), cx);
+    }
+
     options.build(probe)
 }
 
@@ -72,21 +74,25 @@ fn parse_smtp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -
             "helo_name" => {
                 helo = value::argument(line, cx)
                     .and_then(|name| parse_helo_name(name, cx))
-                    .unwrap_or(helo)
+                    .unwrap_or(helo);
             }
             "host" => hosts.push(line),
             _ => options.parse_line(line, KeywordSet("helo_name host"), cx),
         }
     }
+
     let probe = Probe::Smtp { helo };
     if hosts.is_empty() {
         return vec![options.build(probe)];
     }
-    let message = "only the `host` blocks are checked, with the enclosing options; keepalived 2.2.7 gives them no timeout";
+
+    let message = "only the `host` blocks are checked, with the enclosing options; \
+        keepalived 2.2.7 gives them no timeout";
     cx.report(
         Diagnostic::warning(hosts[0].span(), message)
             .help("`host` is deprecated; use one `SMTP_CHECK` for each"),
     );
+
     hosts
         .into_iter()
         .map(|host| parse_basic(host, options.clone(), probe.clone(), cx))
@@ -94,38 +100,42 @@ fn parse_smtp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -
 }
 
 fn parse_dns(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Check {
-    let (mut name, mut record) = (".".to_owned(), DnsRecordType::Soa);
+    let mut name = ".".to_owned();
+    let mut record = DnsRecordType::Soa;
     for line in block.children() {
         match line.keyword() {
             "type" => record = value::choice(line, &DNS_RECORD_TYPES, cx).unwrap_or(record),
             "name" => {
                 name = value::argument(line, cx)
                     .and_then(|name| parse_domain(name, cx))
-                    .unwrap_or(name)
+                    .unwrap_or(name);
             }
             _ => options.parse_line(line, KeywordSet("type name"), cx),
         }
     }
+
     options.retry.get_or_insert(3);
     options.delay_before_retry.get_or_insert(options.interval());
     options.build(Probe::Dns { name, record })
 }
 
 fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Check {
-    let (mut payload, mut prefix) = (None, None);
-    let (mut min_length, mut max_length) = (0, 255);
+    let mut payload = None;
+    let mut prefix = None;
+    let mut min_length = 0;
+    let mut max_length = 255;
     for line in block.children() {
         match line.keyword() {
             "payload" => payload = join_hex(line, cx).and_then(|hex| parse_payload(&hex, cx)),
             "require_reply" if line.arguments.is_empty() => prefix = Some(String::new()),
             "require_reply" => {
-                prefix = join_hex(line, cx).and_then(|hex| parse_reply_pattern(&hex, cx))
+                prefix = join_hex(line, cx).and_then(|hex| parse_reply_pattern(&hex, cx));
             }
             "min_reply_length" => {
-                min_length = value::number(line, 0..=MAX_REPLY_LENGTH, cx).unwrap_or(min_length)
+                min_length = value::number(line, 0..=MAX_REPLY_LENGTH, cx).unwrap_or(min_length);
             }
             "max_reply_length" => {
-                max_length = value::number(line, 0..=MAX_REPLY_LENGTH, cx).unwrap_or(max_length)
+                max_length = value::number(line, 0..=MAX_REPLY_LENGTH, cx).unwrap_or(max_length);
             }
             _ => options.parse_line(
                 line,
@@ -134,6 +144,7 @@ fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
             ),
         }
     }
+
     let reply = prefix.map(|prefix| {
         // Contrary to its manual, keepalived checks the length only if `require_reply` has a
         // pattern.
@@ -144,6 +155,7 @@ fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
         };
         UdpReply { length, prefix }
     });
+
     options.build(Probe::Udp { payload, reply })
 }
 
@@ -153,6 +165,7 @@ fn join_hex(line: &Statement, cx: &ParseContext) -> Option<Word> {
     let Some(first) = line.arguments.first() else {
         return value::optional_argument(line, cx);
     };
+
     let groups = line
         .arguments
         .iter()
@@ -163,6 +176,7 @@ fn join_hex(line: &Statement, cx: &ParseContext) -> Option<Word> {
         }
         Some(_) | None => group.to_owned(),
     };
+
     Some(Word {
         value: groups.map(pad).collect(),
         span: first.span.clone(),
@@ -175,12 +189,13 @@ fn parse_misc(
     globals: &Globals,
     cx: &ParseContext,
 ) -> Option<Check> {
-    let (mut timeout, mut dynamic) = (None, false);
+    let mut timeout = None;
+    let mut dynamic = false;
     for line in block.children() {
         match line.keyword() {
             "misc_path" | "user" => {}
             "misc_timeout" => {
-                timeout = value::number(line, 0..=value::MAX_TIMEOUT.as_secs(), cx).or(timeout)
+                timeout = value::number(line, 0..=value::MAX_TIMEOUT.as_secs(), cx).or(timeout);
             }
             "misc_dynamic" => dynamic = value::switch(line, cx),
             _ => options.parse_line(
@@ -190,13 +205,14 @@ fn parse_misc(
             ),
         }
     }
+
     let command = globals.scripts.parse_check(block, "misc_path", cx)?;
     options.retry.get_or_insert(0);
-    options.connect_timeout = Some(
-        timeout
-            .filter(|seconds| *seconds > 0)
-            .map_or(options.interval(), Duration::from_secs),
-    );
+    options.connect_timeout = match timeout {
+        None | Some(0) => Some(options.interval()),
+        Some(seconds) => Some(Duration::from_secs(seconds)),
+    };
+
     Some(options.build(Probe::Script { command, dynamic }))
 }
 
@@ -207,7 +223,8 @@ fn parse_file(
     trackers: &Trackers,
     cx: &ParseContext,
 ) -> Option<Check> {
-    let (mut name, mut weight) = (None, None);
+    let mut name = None;
+    let mut weight = None;
     for line in block.children() {
         match line.keyword() {
             "track_file" => name = value::argument(line, cx),
@@ -216,17 +233,16 @@ fn parse_file(
             _ => options.parse_line(line, KeywordSet("track_file weight dynamic"), cx),
         }
     }
+
     let name = value::require(name, "track_file", block, cx)?;
     let file = cx.recover(value::BLOCK_IGNORED, || {
         value::lookup("track_file", &name, &trackers.files, cx)
     })?;
+
     let weight = weight.unwrap_or(file.weight);
     options.retry.get_or_insert(0);
-    Some(options.build(Probe::file(
-        file.object.clone(),
-        weight.value,
-        weight.reverse,
-    )))
+    let probe = Probe::file(file.object.clone(), weight.value, weight.reverse);
+    Some(options.build(probe))
 }
 
 fn parse_bfd(
@@ -236,6 +252,7 @@ fn parse_bfd(
     cx: &ParseContext,
 ) -> Option<Check> {
     const KEYWORDS: KeywordSet = KeywordSet("name alpha");
+
     let mut name = None;
     for line in block.children() {
         match line.keyword() {
@@ -244,6 +261,7 @@ fn parse_bfd(
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
     }
+
     let name = value::require(name, "name", block, cx)?;
     let session = cx.recover(value::BLOCK_IGNORED, || {
         value::lookup("bfd_instance", &name, &trackers.bfd, cx)
@@ -257,6 +275,7 @@ fn parse_bfd(
             cx.reject(error.help("add `checker` to it, or remove `vrrp`"))
         });
     }
+
     // BFD has its own detection time, so retries would only delay the result.
     options.retry = Some(0);
     options.connect_timeout = Some(options.interval());

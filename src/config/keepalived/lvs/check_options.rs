@@ -48,7 +48,7 @@ impl CheckOptions {
                     .or(self.retry);
             }
             "delay_before_retry" => {
-                self.delay_before_retry = value::seconds(line, cx).or(self.delay_before_retry)
+                self.delay_before_retry = value::seconds(line, cx).or(self.delay_before_retry);
             }
             "connect_timeout" => match value::positive_seconds(line, cx) {
                 Some(timeout) if timeout > value::MAX_TIMEOUT => {
@@ -62,6 +62,7 @@ impl CheckOptions {
             "warmup" => self.warmup = value::seconds(line, cx).or(self.warmup),
             _ => return false,
         }
+
         true
     }
 
@@ -69,16 +70,16 @@ impl CheckOptions {
     pub fn parse_line(&mut self, line: &Statement, specific: KeywordSet, cx: &ParseContext) {
         match line.keyword() {
             "connect_ip" => {
-                self.connect.address = value::ip_address(line, cx).map(|address| address.value)
+                self.connect.address = value::ip_address(line, cx).map(|address| address.value);
             }
             "connect_port" => {
-                self.connect.port = value::number(line, 1..=u16::MAX, cx).or(self.connect.port)
+                self.connect.port = value::number(line, 1..=u16::MAX, cx).or(self.connect.port);
             }
             "bindto" => {
-                self.connect.source = value::ip_address(line, cx).map(|address| address.value)
+                self.connect.source = value::ip_address(line, cx).map(|address| address.value);
             }
             "bind_port" => {
-                self.connect.source_port = value::number(line, 0..=u16::MAX, cx).unwrap_or(0)
+                self.connect.source_port = value::number(line, 0..=u16::MAX, cx).unwrap_or(0);
             }
             "bind_if" => self.connect.interface = value::string(line, cx),
             "fwmark" => self.connect.mark = value::parse(line, "a non-zero firewall mark", cx),
@@ -113,9 +114,16 @@ impl CheckOptions {
         } else {
             0
         };
+
         let interval = self.interval();
         let step_timeout = self.connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT);
         let retry_delay = self.delay_before_retry.unwrap_or(Duration::from_secs(1));
+        let retry_delay = if retry_delay.is_zero() {
+            IMMEDIATE_RETRY_DELAY
+        } else {
+            retry_delay
+        };
+
         Check {
             probe,
             connect: ConnectOptions {
@@ -123,11 +131,7 @@ impl CheckOptions {
                 ..self.connect.clone()
             },
             interval,
-            retry_interval: interval.min(if retry_delay.is_zero() {
-                IMMEDIATE_RETRY_DELAY
-            } else {
-                retry_delay
-            }),
+            retry_interval: interval.min(retry_delay),
             timeout: step_timeout * (1 + steps_after_connect),
             warmup: self.warmup.unwrap_or(interval),
             fall: self.retry.unwrap_or(1) + 1,
@@ -139,17 +143,16 @@ impl CheckOptions {
 }
 
 fn limit_retries(count: u32, line: &Statement, cx: &ParseContext) -> u8 {
-    u8::try_from(count)
-        .ok()
-        .filter(|count| *count <= MAX_RETRIES)
-        .unwrap_or_else(|| {
-            cx.warn(
-                line.span(),
-                format!(
-                    "`{}` is reduced to the maximum of {MAX_RETRIES}",
-                    line.keyword()
-                ),
-            );
-            MAX_RETRIES
-        })
+    if let Ok(count) = u8::try_from(count)
+        && count <= MAX_RETRIES
+    {
+        return count;
+    }
+
+    let message = format!(
+        "`{}` is reduced to the maximum of {MAX_RETRIES}",
+        line.keyword()
+    );
+    cx.warn(line.span(), message);
+    MAX_RETRIES
 }

@@ -26,8 +26,11 @@ pub(super) fn parse(
 ) -> Vec<Check> {
     const KEYWORDS: KeywordSet =
         KeywordSet("url nb_get_retry http_protocol virtualhost enable_sni sni_name fast_recovery");
-    let (mut urls, mut version) = (Vec::new(), HttpVersion::Http10);
-    let (mut enable_sni, mut sni_name) = (false, None);
+
+    let mut urls = Vec::new();
+    let mut version = HttpVersion::Http10;
+    let mut enable_sni = false;
+    let mut sni_name = None;
     for line in block.children() {
         match line.keyword() {
             "url" if with_keyword(line.children(), "path").next().is_some() => urls.push(line),
@@ -46,6 +49,7 @@ pub(super) fn parse(
             _ => options.parse_line(line, KEYWORDS, cx),
         }
     }
+
     if urls.is_empty() {
         cx.warn(
             block.span(),
@@ -55,23 +59,24 @@ pub(super) fn parse(
             ),
         );
     }
+
     options
         .delay_before_retry
         .get_or_insert(DEFAULT_RETRY_DELAY);
     let build_check = |url: &Statement| {
         let mut http = parse_url(url, options.virtualhost.clone(), version, cx)?;
         if block.keyword() == "SSL_GET" {
-            let host = http
-                .host
-                .as_ref()
-                .filter(|_| enable_sni)
-                .and_then(|host| host.split(':').next());
+            let host = match &http.host {
+                Some(host) if enable_sni => host.split(':').next(),
+                Some(_) | None => None,
+            };
             let server_name = sni_name.as_deref().or(host).map(str::to_owned);
             match TlsConfig::load(server_name, tls_files.clone(), cx.files.as_ref()) {
                 Ok(tls) => http.tls = Some(tls),
                 Err(error) => return cx.refuse(Diagnostic::error(url.span(), error.to_string())),
             }
         }
+
         Some(options.build(Probe::Http(http)))
     };
     urls.into_iter().filter_map(build_check).collect()
@@ -84,32 +89,39 @@ fn parse_url(
     cx: &ParseContext,
 ) -> Option<HttpProbe> {
     const KEYWORDS: KeywordSet = KeywordSet(
-        "path status_code virtualhost digest regex regex_no_match regex_options regex_stack regex_min_offset
+        "path status_code virtualhost digest regex regex_no_match regex_options \
+         regex_stack regex_min_offset
          regex_max_offset",
     );
-    let (mut path, mut status, mut digest) = (None, Vec::new(), None);
-    let (mut regex, mut no_match, mut regex_options) = (None, false, RegexOptions::default());
+
+    let mut path = None;
+    let mut status = Vec::new();
+    let mut digest = None;
+    let mut regex = None;
+    let mut no_match = false;
+    let mut regex_options = RegexOptions::default();
     for line in block.children() {
         match line.keyword() {
             "path" => path = value::argument(line, cx),
             "virtualhost" => host = value::string(line, cx),
             "digest" => digest = value::argument(line, cx).and_then(|word| parse_digest(&word, cx)),
             "status_code" if line.arguments.is_empty() => {
-                cx.error(line.span(), "`status_code` needs a value")
+                cx.error(line.span(), "`status_code` needs a value");
             }
-            "status_code" => status.extend(
-                line.arguments
-                    .iter()
-                    .filter_map(|word| parse_status(word, cx)),
-            ),
+            "status_code" => {
+                for word in &line.arguments {
+                    status.extend(parse_status(word, cx));
+                }
+            }
             "regex" => regex = value::argument(line, cx),
             "regex_no_match" => no_match = value::flag(line, cx),
-            "regex_options" => line
-                .arguments
-                .iter()
-                .for_each(|word| regex_options.parse_option(word, cx)),
+            "regex_options" => {
+                for word in &line.arguments {
+                    regex_options.parse_option(word, cx);
+                }
+            }
             "regex_min_offset" => {
-                regex_options.min_offset = value::number(line, 0..=u16::MAX, cx).unwrap_or(0)
+                regex_options.min_offset = value::number(line, 0..=u16::MAX, cx).unwrap_or(0);
             }
             "regex_max_offset" => regex_options.max_offset = value::number(line, 0..=u16::MAX, cx),
             // The `regex` crate has no stack to configure.
@@ -117,9 +129,11 @@ fn parse_url(
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
     }
+
     if status.is_empty() {
         status.push(200..=299);
     }
+
     let path = origin_form(path?, cx);
     // Without its path or pattern, the check would pass for servers that keepalived considers down.
     cx.without_recovery(|| check_http_path(&path, cx));
@@ -129,6 +143,7 @@ fn parse_url(
     } else {
         (pattern, None)
     };
+
     Some(HttpProbe {
         path: path.value,
         host,
@@ -147,18 +162,21 @@ fn origin_form(path: Word, cx: &ParseContext) -> Word {
     if path.value.starts_with('/') && path.value.parse::<PathAndQuery>().is_ok() {
         return path;
     }
-    let relative = match ["http://", "https://"]
+
+    let without_scheme = ["http://", "https://"]
         .iter()
-        .find_map(|scheme| path.value.strip_prefix(scheme))
-    {
+        .find_map(|scheme| path.value.strip_prefix(scheme));
+    let relative = match without_scheme {
         Some(url) => url.split_once('/').map_or("", |(_, relative)| relative),
         None => path.value.strip_prefix('/').unwrap_or(&path.value),
     };
+
     let encode = |byte: u8| match byte {
         b'!'..=b'~' if !b"\"<>`".contains(&byte) => char::from(byte).to_string(),
         _ => format!("%{byte:02X}"),
     };
     let converted = format!("/{}", relative.bytes().map(encode).collect::<String>());
+
     cx.warn(
         &path.span,
         format!(
@@ -170,14 +188,13 @@ fn origin_form(path: Word, cx: &ParseContext) -> Word {
 }
 
 fn parse_status(word: &Word, cx: &ParseContext) -> Option<RangeInclusive<u16>> {
-    let error = || {
-        Diagnostic::error(
-            &word.span,
-            format!("`{}` is not an HTTP status code or range", word.value),
-        )
-    };
-    let reject = || cx.reject(error().help("for example 200 or 200-299"));
-    parse_status_range(&word.value).or_else(|| cx.recover("the word is ignored", reject))
+    if let Some(range) = parse_status_range(&word.value) {
+        return Some(range);
+    }
+
+    let message = format!("`{}` is not an HTTP status code or range", word.value);
+    let error = Diagnostic::error(&word.span, message).help("for example 200 or 200-299");
+    cx.recover("the word is ignored", || cx.reject(error))
 }
 
 /// PCRE2 options and offsets, which are translated into the syntax of the `regex` crate.
@@ -195,9 +212,12 @@ impl RegexOptions {
             KeywordSet("caseless multiline dotall extended ungreedy utf ucp");
         /// These options only tune PCRE2, or select behaviour that the `regex` crate always has.
         const IGNORED: KeywordSet = KeywordSet(
-            "never_ucp never_utf no_auto_possess no_dotstar_anchor no_start_optimize alt_circumflex alt_verbnames
-             auto_callout dollar_endonly match_unset_backref never_backslash_c no_auto_capture use_offset_limit",
+            "never_ucp never_utf no_auto_possess no_dotstar_anchor no_start_optimize \
+             alt_circumflex alt_verbnames
+             auto_callout dollar_endonly match_unset_backref never_backslash_c \
+             no_auto_capture use_offset_limit",
         );
+
         match option.value.as_str() {
             "caseless" => self.flags.push('i'),
             "multiline" => self.flags.push('m'),
@@ -207,7 +227,7 @@ impl RegexOptions {
             "utf" | "ucp" => self.unicode = true,
             other if IGNORED.contains(other) => {}
             _ => cx.recover("the word is ignored", || {
-                report_unexpected(option, &[TRANSLATED, IGNORED], cx)
+                report_unexpected(option, &[TRANSLATED, IGNORED], cx);
             }),
         }
     }
@@ -219,6 +239,7 @@ impl RegexOptions {
         } else {
             format!("(?{flags})")
         };
+
         let translated = regex.map(|regex| match (self.min_offset, self.max_offset) {
             (0, None) => format!("{flags}{regex}"),
             (min, max) => {
@@ -229,6 +250,7 @@ impl RegexOptions {
                 format!(r"\A(?s-u:.{{{min},{max}}}){flags}(?:{regex}{newline})")
             }
         });
+
         parse_body_pattern(&translated, cx)
     }
 }
@@ -239,8 +261,10 @@ pub(super) fn parse_ssl(statements: &[Statement], cx: &ParseContext) -> TlsFiles
         ca: None,
         client: None,
     };
+
     for block in with_keyword(statements, "SSL") {
-        let (mut certificate, mut key) = (None, None);
+        let mut certificate = None;
+        let mut key = None;
         for line in block.children() {
             match line.keyword() {
                 "ca" => {
@@ -254,6 +278,7 @@ pub(super) fn parse_ssl(statements: &[Statement], cx: &ParseContext) -> TlsFiles
                 _ => report_unexpected(&line.head, &[KeywordSet("ca certificate key")], cx),
             }
         }
+
         match (certificate, key) {
             (Some(certificate), Some(key)) => files.client = Some((certificate.into(), key.into())),
             (None, None) => {}
@@ -263,5 +288,6 @@ pub(super) fn parse_ssl(statements: &[Statement], cx: &ParseContext) -> TlsFiles
             ),
         }
     }
+
     files
 }

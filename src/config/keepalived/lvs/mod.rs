@@ -29,6 +29,7 @@ pub(super) fn parse(
         tls_files: http_check::parse_ssl(statements, cx),
     };
     let groups = addresses::parse_groups(statements, cx);
+
     let parse_service = |block| {
         let addresses = cx.recover(BLOCK_IGNORED, || {
             addresses::ServiceAddresses::parse(block, &groups, cx)

@@ -3,6 +3,7 @@
 use super::check::{self, Definitions};
 use super::check_options::{CheckOptions, TIMING_KEYWORDS};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::config::keepalived::globals::Globals;
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::config::keepalived::lexer::{Statement, Word, with_keyword};
 use crate::config::keepalived::value;
@@ -14,7 +15,8 @@ use std::sync::Arc;
 const MAX_THRESHOLD: u32 = 1_000_000_000;
 
 const KEYWORDS: KeywordSet = KeywordSet(
-    "weight lvs_method uthreshold lthreshold inhibit_on_failure alpha notify_up notify_down smtp_alert
+    "weight lvs_method uthreshold lthreshold inhibit_on_failure alpha \
+     notify_up notify_down smtp_alert
      virtualhost",
 );
 
@@ -36,6 +38,7 @@ impl ServerDefaults {
             "virtualhost" => self.check.virtualhost = value::string(line, cx),
             _ => return self.check.parse_timing(line, cx),
         }
+
         true
     }
 
@@ -46,6 +49,7 @@ impl ServerDefaults {
             Forwarding::Direct => "DR",
             Forwarding::Tunnel(_) => "TUN",
         };
+
         let method = cx.recover(format!("{previous} is used, as in keepalived"), || {
             parse_forwarding(line, cx)
         });
@@ -65,37 +69,16 @@ pub(super) fn parse(
     let address = cx.recover(value::BLOCK_IGNORED, || value::endpoint(block, cx))?;
     let globals = definitions.globals;
     settings.server.mail = globals.notify.real_server_alert();
+
     let mut checkers = Vec::new();
     for line in block.children() {
-        let server = &mut settings.server;
-        match line.keyword() {
-            "weight" => {
-                server.weight = value::number(line, 0..=MAX_WEIGHT, cx).unwrap_or(server.weight)
-            }
-            "inhibit_on_failure" => {
-                server.inhibit_on_failure =
-                    value::boolean(line, cx).unwrap_or(server.inhibit_on_failure);
-            }
-            "notify_up" => server.notify_up = globals.scripts.parse_notify(line, cx).map(Arc::new),
-            "notify_down" => {
-                server.notify_down = globals.scripts.parse_notify(line, cx).map(Arc::new)
-            }
-            "smtp_alert" => server.mail = value::boolean(line, cx).unwrap_or(server.mail),
-            "uthreshold" => {
-                server.upper_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0)
-            }
-            "lthreshold" => {
-                server.lower_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0)
-            }
-            keyword if check::KEYWORDS.contains(keyword) => checkers.push(line),
-            _ if settings.parse_line(line, cx) => {}
-            _ => report_unexpected(
-                &line.head,
-                &[KEYWORDS, TIMING_KEYWORDS, check::KEYWORDS],
-                cx,
-            ),
+        if check::KEYWORDS.contains(line.keyword()) {
+            checkers.push(line);
+        } else {
+            parse_setting(line, &mut settings, globals, cx);
         }
     }
+
     // Each checker may override `alpha`. The server starts as down if any checker has it.
     let alpha = checkers.iter().any(|checker| {
         with_keyword(checker.children(), "alpha")
@@ -113,6 +96,7 @@ pub(super) fn parse(
             check.connect.port.get_or_insert(configured_port);
         }
     }
+
     let alpha = alpha && !checks.is_empty();
     let checks = if checks.is_empty() {
         Arc::default()
@@ -123,6 +107,7 @@ pub(super) fn parse(
         .server
         .lower_threshold
         .min(settings.server.upper_threshold);
+
     Some(address.map(|address| RealServerConfig {
         address,
         lower_threshold,
@@ -130,6 +115,40 @@ pub(super) fn parse(
         checks,
         ..settings.server
     }))
+}
+
+/// Parses a line of a `real_server` that is not a checker.
+fn parse_setting(
+    line: &Statement,
+    settings: &mut ServerDefaults,
+    globals: &Globals,
+    cx: &ParseContext,
+) {
+    let server = &mut settings.server;
+    match line.keyword() {
+        "weight" => {
+            server.weight = value::number(line, 0..=MAX_WEIGHT, cx).unwrap_or(server.weight);
+        }
+        "inhibit_on_failure" => {
+            server.inhibit_on_failure =
+                value::boolean(line, cx).unwrap_or(server.inhibit_on_failure);
+        }
+        "notify_up" => server.notify_up = globals.scripts.parse_notify(line, cx).map(Arc::new),
+        "notify_down" => server.notify_down = globals.scripts.parse_notify(line, cx).map(Arc::new),
+        "smtp_alert" => server.mail = value::boolean(line, cx).unwrap_or(server.mail),
+        "uthreshold" => {
+            server.upper_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0);
+        }
+        "lthreshold" => {
+            server.lower_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0);
+        }
+        _ if settings.parse_line(line, cx) => {}
+        _ => report_unexpected(
+            &line.head,
+            &[KEYWORDS, TIMING_KEYWORDS, check::KEYWORDS],
+            cx,
+        ),
+    }
 }
 
 /// Substitutes the service's port if the server has none, or if the forwarding method cannot
@@ -140,20 +159,24 @@ pub(super) fn resolve_port(
     service_port: Option<u16>,
     cx: &ParseContext,
 ) -> Spanned<SocketAddr> {
+    let Some(port) = service_port else {
+        return server;
+    };
     let configured = server.value.port();
-    if let Some(port) = service_port.filter(|_| configured == 0 || forwarding != Forwarding::Nat) {
-        if configured != 0 && configured != port {
-            let message = format!(
-                "only NAT can translate ports, so `{}` uses port {port}, as in keepalived",
-                server.value
-            );
-            cx.report(
-                Diagnostic::warning(&server.span, message)
-                    .help("use `connect_port` to check another port"),
-            );
-        }
-        server.value.set_port(port);
+    if configured != 0 && forwarding == Forwarding::Nat {
+        return server;
     }
+
+    if configured != 0 && configured != port {
+        let message = format!(
+            "only NAT can translate ports, so `{}` uses port {port}, as in keepalived",
+            server.value
+        );
+        let help = "use `connect_port` to check another port";
+        cx.report(Diagnostic::warning(&server.span, message).help(help));
+    }
+
+    server.value.set_port(port);
     server
 }
 
@@ -180,12 +203,16 @@ pub(super) fn parse_forwarding(line: &Statement, cx: &ParseContext) -> Option<Fo
             );
         }
     };
+
     value::ignore_surplus(line, 1, cx);
     Some(forwarding)
 }
 
 fn parse_tunnel(options: &[Word]) -> Option<Tunnel> {
-    let (mut kind, mut port, mut checksum) = ("ipip", None, Checksum::None);
+    let mut kind = "ipip";
+    let mut port = None;
+    let mut checksum = Checksum::None;
+
     let mut words = options.iter().map(|word| word.value.as_str());
     while let Some(word) = words.next() {
         match word {
@@ -194,7 +221,7 @@ fn parse_tunnel(options: &[Word]) -> Option<Tunnel> {
                 port = words
                     .next()
                     .and_then(|port| port.parse().ok())
-                    .filter(|port| *port > 0)
+                    .filter(|port| *port > 0);
             }
             "nocsum" => checksum = Checksum::None,
             "csum" => checksum = Checksum::Full,
@@ -202,6 +229,7 @@ fn parse_tunnel(options: &[Word]) -> Option<Tunnel> {
             _ => return None,
         }
     }
+
     match (kind, port) {
         ("ipip", None) => Some(Tunnel::Ipip),
         ("gue", Some(port)) => Some(Tunnel::Gue { port, checksum }),

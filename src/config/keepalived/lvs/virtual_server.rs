@@ -29,9 +29,11 @@ const PROTOCOLS: [(&str, Protocol); 3] = [
 ];
 
 const KEYWORDS: KeywordSet = KeywordSet(
-    "protocol ip_family lvs_sched lb_algo lvs_method lb_kind ops persistence_timeout persistence_granularity
+    "protocol ip_family lvs_sched lb_algo lvs_method lb_kind ops \
+     persistence_timeout persistence_granularity
      persistence_engine quorum hysteresis quorum_up quorum_down sorry_server sorry_server_inhibit
-     sorry_server_lvs_method alpha omega ha_suspend smtp_alert weight inhibit_on_failure virtualhost real_server",
+     sorry_server_lvs_method alpha omega ha_suspend smtp_alert \
+     weight inhibit_on_failure virtualhost real_server",
 );
 
 /// Parses the body of a `virtual_server`. The service gets a name such as `10.0.0.1:80/tcp` or
@@ -45,78 +47,47 @@ pub(super) fn parse(
 ) -> RawService {
     let mut options = ServiceOptions::default();
     options.config.mail = definitions.globals.notify.virtual_server_alert();
-    for line in block
-        .children()
-        .iter()
-        .filter(|line| line.keyword() != "real_server")
-    {
-        options.parse_line(line, definitions.globals, cx);
+    for line in block.children() {
+        if line.keyword() != "real_server" {
+            options.parse_line(line, definitions.globals, cx);
+        }
     }
+
     let marks_only = addresses.listen.is_empty();
     let protocol = options.resolve_protocol(block, marks_only, cx);
     if marks_only && options.ip_family.is_some() {
-        addresses
-            .marks
-            .iter_mut()
-            .for_each(|mark| mark.value.1 = options.ip_family);
+        for mark in &mut addresses.marks {
+            mark.value.1 = options.ip_family;
+        }
     }
+
     let mut family = addresses
         .listen
         .first()
         .map(|first| Family::of(first.value.ip()))
         .or(options.ip_family);
-    options.config.granularity = options
-        .granularity
-        .as_ref()
-        .and_then(|word| granularity(word, family, cx));
-    // A granularity implies persistence, and IPVS requires persistence for port 0.
-    if options.config.granularity.is_some()
-        || addresses
-            .listen
-            .iter()
-            .any(|address| address.value.port() == 0)
-    {
-        options
-            .config
-            .persistence
-            .get_or_insert(DEFAULT_PERSISTENCE);
-    }
+    options.resolve_persistence(&addresses, family, cx);
 
     let port = single_port(&addresses.listen, &addresses.marks);
-    let servers = with_keyword(block.children(), "real_server")
-        .filter_map(|server| {
-            real_server::parse(server, options.defaults.clone(), port, definitions, cx)
-        })
-        .filter(|server| {
-            is_reachable(
-                server.value.address,
-                server.value.forwarding,
-                &server.span,
-                &mut family,
-                cx,
-            )
-        });
-    let duplicate = |span: &Span, message: String| {
-        Diagnostic::warning(span, message + "; the first is used, as in keepalived")
-    };
-    let servers = dedup_servers(servers, duplicate, cx);
+    let servers = parse_servers(block, &options.defaults, port, &mut family, definitions, cx);
     let quorum = options
         .quorum
         .map_or(1, |quorum| limit_quorum(&quorum, &servers, cx));
     let hysteresis = options
         .hysteresis
         .map_or(0, |hysteresis| limit_hysteresis(&hysteresis, quorum, cx));
-    let (scheduler, one_packet) = (
-        options.scheduler.unwrap_or(DEFAULT_SCHEDULER),
-        options.ops.is_some(),
-    );
+
     let sorry_method = options
         .sorry_server_method
         .unwrap_or(options.defaults.server.forwarding);
-    let sorry_server = options
-        .sorry_server
-        .filter(|address| is_reachable(address.value, sorry_method, &address.span, &mut family, cx))
-        .map(|address| resolve_port(address, sorry_method, port, cx));
+    let mut sorry_server = None;
+    if let Some(address) = options.sorry_server {
+        let is_usable = is_reachable(address.value, sorry_method, &address.span, &mut family, cx);
+        if is_usable {
+            let address = resolve_port(address, sorry_method, port, cx);
+            sorry_server = Some(address.map(|address| (address, sorry_method)));
+        }
+    }
 
     if addresses.marks.is_empty() {
         addresses.name.value += &format!("/{protocol}").to_lowercase();
@@ -124,6 +95,7 @@ pub(super) fn parse(
         // One mark can have a separate service for each family.
         addresses.name.value += " inet6";
     }
+
     RawService {
         default_scheduler: false,
         vip: addresses.instance_for_marks(config),
@@ -131,16 +103,40 @@ pub(super) fn parse(
         listen: addresses.listen,
         mark: addresses.marks,
         servers,
-        sorry_server: sorry_server.map(|server| server.map(|address| (address, sorry_method))),
+        sorry_server,
         config: ServiceConfig {
             protocol,
-            scheduler,
-            one_packet,
+            scheduler: options.scheduler.unwrap_or(DEFAULT_SCHEDULER),
+            one_packet: options.ops.is_some(),
             quorum,
             hysteresis,
             ..options.config
         },
     }
+}
+
+/// Parses the `real_server` blocks, without duplicates and servers that IPVS cannot forward to.
+fn parse_servers(
+    block: &Statement,
+    defaults: &ServerDefaults,
+    port: Option<u16>,
+    family: &mut Option<Family>,
+    definitions: &Definitions<'_>,
+    cx: &ParseContext,
+) -> Vec<Spanned<RealServerConfig>> {
+    let servers = with_keyword(block.children(), "real_server")
+        .filter_map(|server| real_server::parse(server, defaults.clone(), port, definitions, cx))
+        .filter(
+            |Spanned {
+                 value: server,
+                 span,
+             }| is_reachable(server.address, server.forwarding, span, family, cx),
+        );
+
+    let duplicate = |span: &Span, message: String| {
+        Diagnostic::warning(span, message + "; the first is used, as in keepalived")
+    };
+    dedup_servers(servers, duplicate, cx)
 }
 
 /// The settings of one virtual server, before defaults are applied.
@@ -163,7 +159,9 @@ struct ServiceOptions {
 
 impl ServiceOptions {
     fn parse_line(&mut self, line: &Statement, globals: &Globals, cx: &ParseContext) {
-        let (config, server) = (&mut self.config, &mut self.defaults.server);
+        let config = &mut self.config;
+        let server = &mut self.defaults.server;
+
         match line.keyword() {
             "protocol" => self.protocol = value::choice(line, &PROTOCOLS, cx).or(self.protocol),
             "ip_family" => self.ip_family = value::choice(line, &FAMILIES, cx),
@@ -179,7 +177,7 @@ impl ServiceOptions {
             "alpha" => server.alpha = value::switch(line, cx),
             "ops" => self.ops = Some(line.span().clone()),
             "persistence_timeout" => {
-                config.persistence = parse_persistence(line, cx).or(config.persistence)
+                config.persistence = parse_persistence(line, cx).or(config.persistence);
             }
             "persistence_granularity" => self.granularity = value::argument(line, cx),
             "persistence_engine" => config.engine = value::choice(line, &PERSISTENCE_ENGINES, cx),
@@ -188,7 +186,7 @@ impl ServiceOptions {
             "quorum_up" => config.quorum_up = globals.scripts.parse_notify(line, cx),
             "quorum_down" => config.quorum_down = globals.scripts.parse_notify(line, cx),
             "sorry_server" => {
-                self.sorry_server = value::endpoint(line, cx).or(self.sorry_server.take())
+                self.sorry_server = value::endpoint(line, cx).or(self.sorry_server.take());
             }
             "sorry_server_lvs_method" => self.sorry_server_method = parse_forwarding(line, cx),
             "sorry_server_inhibit" => config.sorry_server_inhibit = true,
@@ -197,7 +195,7 @@ impl ServiceOptions {
             "smtp_alert" => config.mail = value::flag(line, cx),
             "weight" => {
                 server.weight =
-                    value::number_ignoring_zero(line, MAX_WEIGHT, cx).unwrap_or(server.weight)
+                    value::number_ignoring_zero(line, MAX_WEIGHT, cx).unwrap_or(server.weight);
             }
             "inhibit_on_failure" => server.inhibit_on_failure = true,
             _ if self.defaults.parse_line(line, cx) => {}
@@ -228,13 +226,40 @@ impl ServiceOptions {
                 Protocol::Udp
             }
         };
-        if let Some(span) = self.ops.take_if(|_| protocol != Protocol::Udp) {
+
+        if protocol != Protocol::Udp
+            && let Some(span) = &self.ops
+        {
             cx.warn(
-                &span,
+                span,
                 "`ops` has no effect unless the protocol is UDP, as in keepalived",
             );
+            self.ops = None;
         }
+
         protocol
+    }
+
+    /// Parses the granularity, and enables persistence if other settings need it.
+    fn resolve_persistence(
+        &mut self,
+        addresses: &ServiceAddresses,
+        family: Option<Family>,
+        cx: &ParseContext,
+    ) {
+        self.config.granularity = self
+            .granularity
+            .as_ref()
+            .and_then(|word| granularity(word, family, cx));
+
+        // A granularity implies persistence, and IPVS requires persistence for port 0.
+        let has_port_zero = addresses
+            .listen
+            .iter()
+            .any(|address| address.value.port() == 0);
+        if self.config.granularity.is_some() || has_port_zero {
+            self.config.persistence.get_or_insert(DEFAULT_PERSISTENCE);
+        }
     }
 }
 
@@ -247,6 +272,7 @@ fn parse_persistence(line: &Statement, cx: &ParseContext) -> Option<Duration> {
         cx.report(warning.help("it does not enable persistence, as in keepalived"));
         return None;
     }
+
     value::exact_number(line, 1..=MAX_PERSISTENCE_SECS, cx)
         .map(|seconds| Duration::from_secs(seconds.value))
 }
@@ -275,13 +301,16 @@ fn is_reachable(
     let ip = server.ip();
     let problem = if ip.is_unspecified() || ip.is_multicast() {
         "is not a valid server address"
-    } else if !matches!(method, Forwarding::Tunnel(_))
-        && *family.get_or_insert(Family::of(ip)) != Family::of(ip)
-    {
-        "has a different address family than the service and needs a tunnel"
-    } else {
+    } else if matches!(method, Forwarding::Tunnel(_)) {
         return true;
+    } else {
+        let service_family = *family.get_or_insert(Family::of(ip));
+        if service_family == Family::of(ip) {
+            return true;
+        }
+        "has a different address family than the service and needs a tunnel"
     };
+
     cx.warn(span, format!("`{ip}` {problem}; the server is ignored"));
     false
 }
@@ -296,6 +325,7 @@ fn limit_quorum(
         .iter()
         .map(|server| server.value.weight)
         .fold(0, u32::saturating_add);
+
     let limited = quorum.value.clamp(1, total.max(1));
     if limited != quorum.value {
         let message = format!(
@@ -307,6 +337,7 @@ fn limit_quorum(
         );
         cx.report(Diagnostic::warning(&quorum.span, message).help(help));
     }
+
     limited
 }
 
@@ -321,5 +352,6 @@ fn limit_hysteresis(hysteresis: &Spanned<u32>, quorum: u32, cx: &ParseContext) -
         let help = format!("it must be less than the quorum of {quorum}");
         cx.report(Diagnostic::warning(&hysteresis.span, message).help(help));
     }
+
     limited
 }

@@ -26,6 +26,7 @@ const FLAG_OPTIONS: KeywordSet =
 pub(super) fn address_words(words: &[Word], cx: &ParseContext) -> Option<Vec<Word>> {
     let (first, options) = words.split_first()?;
     let address = parse_prefix(first, cx)?;
+
     let mut used = vec![first.clone().map(|_| address.to_string())];
     let mut options = options.iter();
     while let Some(option) = options.next() {
@@ -34,50 +35,55 @@ pub(super) fn address_words(words: &[Word], cx: &ParseContext) -> Option<Vec<Wor
             let value = options
                 .next()
                 .or_else(|| cx.fail(&option.span, format!("`{name}` needs a value")))?;
-            let text = value.value.as_str();
-            let is_broadcast = address.addr().is_ipv4()
-                && (matches!(text, "+" | "-") || text.parse::<Ipv4Addr>().is_ok());
-            match name {
-                "dev" => cx.without_recovery(|| check_interface_name(text, &value.span, cx)),
-                "brd" | "broadcast" if !is_broadcast => {
-                    return cx.fail(
-                        &value.span,
-                        format!("`{text}` is not a valid broadcast address for `{address}`"),
-                    );
-                }
-                "label" if Label::new(text).is_none() => {
-                    return cx.fail(
-                        &value.span,
-                        format!("label `{text}` is longer than 15 bytes"),
-                    );
-                }
-                _ => {}
-            }
+            check_option_value(name, value, address, cx)?;
             used.extend([option.clone(), value.clone()]);
         } else if FLAG_OPTIONS.contains(name) {
             used.push(option.clone());
         } else {
             cx.recover("the word is ignored", || {
-                report_unexpected(option, &[VALUE_OPTIONS, FLAG_OPTIONS], cx)
+                report_unexpected(option, &[VALUE_OPTIONS, FLAG_OPTIONS], cx);
             });
         }
     }
+
     Some(used)
+}
+
+/// Checks the value of the option `name`. Returns `None` if keepalived skips the line.
+fn check_option_value(name: &str, value: &Word, address: IpNet, cx: &ParseContext) -> Option<()> {
+    let text = value.value.as_str();
+    let is_broadcast =
+        address.addr().is_ipv4() && (matches!(text, "+" | "-") || text.parse::<Ipv4Addr>().is_ok());
+
+    match name {
+        "dev" => cx.without_recovery(|| check_interface_name(text, &value.span, cx)),
+        "brd" | "broadcast" if !is_broadcast => {
+            return cx.fail(
+                &value.span,
+                format!("`{text}` is not a valid broadcast address for `{address}`"),
+            );
+        }
+        "label" if Label::new(text).is_none() => {
+            return cx.fail(
+                &value.span,
+                format!("label `{text}` is longer than 15 bytes"),
+            );
+        }
+        _ => {}
+    }
+
+    Some(())
 }
 
 /// Parses `IP[/LENGTH]`. An invalid length gives a host prefix.
 fn parse_prefix(word: &Word, cx: &ParseContext) -> Option<IpNet> {
-    let (ip, length) = word
-        .value
-        .split_once('/')
-        .map_or((word.value.as_str(), None), |(ip, length)| {
-            (ip, Some(length))
-        });
-    let host = IpNet::from(value::parse_word::<IpAddr>(
-        &word.clone().map(|_| ip.to_owned()),
-        "an IP address",
-        cx,
-    )?);
+    let (ip, length) = match word.value.split_once('/') {
+        Some((ip, length)) => (ip, Some(length)),
+        None => (word.value.as_str(), None),
+    };
+    let ip = word.clone().map(|_| ip.to_owned());
+    let host = IpNet::from(value::parse_word::<IpAddr>(&ip, "an IP address", cx)?);
+
     let max = host.max_prefix_len();
     let length = length.and_then(|length| {
         let length = word.clone().map(|_| length.to_owned());
@@ -85,6 +91,7 @@ fn parse_prefix(word: &Word, cx: &ParseContext) -> Option<IpNet> {
             value::leading_number(&length, "the prefix length", 1..=max, cx)
         })
     });
+
     IpNet::new(host.addr(), length.unwrap_or(max)).ok()
 }
 
@@ -112,6 +119,7 @@ impl VirtualAddresses {
             if is_advertised && !family.admit(ip, line.span(), cx) {
                 continue;
             }
+
             match self.parse_new_address(ip, &words, cx) {
                 Some(address) if is_advertised => self.advertised.push(address),
                 Some(address) => self.excluded.push(address),
@@ -136,27 +144,29 @@ impl VirtualAddresses {
                 format!("the multicast group `{ip}` cannot be a VIP"),
             ));
         }
+
         let is_vmac = |word: &Word| word.value == "use_vmac";
         let (address, mut options) =
             cx.recover("it is ignored", || parse_address(words, is_vmac, cx))?;
+
         if let Some(first) = self.options.get(&ip) {
             let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
-            if first
-                .device
-                .as_ref()
-                .zip(options.device.as_ref())
-                .is_some_and(|(first, second)| first != second)
+            if let (Some(first), Some(second)) = (&first.device, &options.device)
+                && first != second
             {
                 return cx.refuse(error.help("hamesh cannot add one address to two interfaces"));
             }
+
             let help =
                 "remove the duplicate on every router, because routers compare their address lists";
             return cx.recover("the first is used", || cx.reject(error.help(help)));
         }
+
         // keepalived deprecates only /128 addresses, so others may be chosen as source addresses.
         if ip.is_ipv6() && address.value.prefix_len() < 128 {
             options.attributes.preferred.get_or_insert(true);
         }
+
         if let Some(option) = words.iter().find(|word| is_vmac(word)) {
             if options.device.is_some() {
                 self.use_vmac.insert(address.value.addr());
@@ -167,6 +177,7 @@ impl VirtualAddresses {
                 );
             }
         }
+
         self.options.insert(address.value.addr(), options);
         Some(address)
     }
@@ -211,6 +222,7 @@ impl VirtualAddresses {
             } else {
                 requested || use_vmac_addr
             };
+
             if separate {
                 options.parent = Some(interface.to_owned());
                 options.device = None;
@@ -226,6 +238,7 @@ impl VirtualAddresses {
         } else {
             MAX_ADDRESSES
         };
+
         if let Some(surplus) = self.advertised.get(max) {
             cx.warn(
                 &surplus.span,

@@ -16,16 +16,19 @@ use std::time::Duration;
 pub(super) fn parse(instance: &Statement, cx: &ParseContext) -> Option<Spanned<Auth>> {
     const TYPES: [(&str, bool); 2] = [("PASS", false), ("AH", true)];
     let blocks = || with_keyword(instance.children(), "authentication");
-    let (mut is_ah, mut password) = (None, None);
+
+    let mut is_ah = None;
+    let mut password = None;
     for line in blocks().flat_map(Statement::children) {
         match line.keyword() {
             "auth_type" => is_ah = value::exact_choice(line, &TYPES, cx).or(is_ah),
             "auth_pass" => {
-                password = value::argument(line, cx).filter(|password| !password.value.is_empty())
+                password = value::argument(line, cx).filter(|password| !password.value.is_empty());
             }
             _ => report_unexpected(&line.head, &[KeywordSet("auth_type auth_pass")], cx),
         }
     }
+
     let block = blocks().last()?;
     let (Some(is_ah), Some(password)) = (is_ah, password) else {
         let message = "`authentication` needs `auth_type` and `auth_pass`";
@@ -34,6 +37,7 @@ pub(super) fn parse(instance: &Statement, cx: &ParseContext) -> Option<Spanned<A
             || cx.fail(block.span(), message),
         );
     };
+
     if password.value.len() > Password::MAX_LEN {
         let message = format!(
             "only the first {} bytes of `auth_pass` are used, as in keepalived",
@@ -41,12 +45,14 @@ pub(super) fn parse(instance: &Statement, cx: &ParseContext) -> Option<Spanned<A
         );
         cx.warn(&password.span, message);
     }
+
     let password = Password::truncated(&password.value);
-    Some(block.spanned(if is_ah {
+    let auth = if is_ah {
         Auth::Ah(password)
     } else {
         Auth::Pass(password)
-    }))
+    };
+    Some(block.spanned(auth))
 }
 
 /// The contents of `auth_hmac { ... }`, before defaults are applied.
@@ -64,22 +70,28 @@ impl HmacOptions {
     pub fn parse(block: &Statement, cx: &ParseContext) -> Self {
         const KEYWORDS: KeywordSet = KeywordSet("key active_key anti_replay time_window mode");
         const ANTI_REPLAY: [(&str, bool); 2] = [("time", false), ("monotonic", true)];
-        let (mut keys, mut active_key) = (BTreeMap::new(), None);
-        let (mut mode, mut time_window, mut monotonic) = (Mode::Enforce, None, false);
+
+        let mut keys = BTreeMap::new();
+        let mut active_key = None;
+        let mut mode = Mode::Enforce;
+        let mut time_window = None;
+        let mut monotonic = false;
         for line in block.children() {
             match line.keyword() {
                 "key" => parse_key(line, &mut keys, cx),
                 "active_key" => active_key = value::spanned_number(line, 1..=255, cx),
                 "anti_replay" => {
-                    monotonic = value::exact_choice(line, &ANTI_REPLAY, cx).unwrap_or(monotonic)
+                    monotonic = value::exact_choice(line, &ANTI_REPLAY, cx).unwrap_or(monotonic);
                 }
                 "time_window" => {
-                    time_window = value::number(line, HMAC_WINDOW_SECS, cx).map(Duration::from_secs)
+                    time_window =
+                        value::number(line, HMAC_WINDOW_SECS, cx).map(Duration::from_secs);
                 }
                 "mode" => mode = value::exact_choice(line, &HMAC_MODES, cx).unwrap_or(mode),
                 _ => report_unexpected(&line.head, &[KEYWORDS], cx),
             }
         }
+
         Self {
             span: block.span().clone(),
             keys,
@@ -92,7 +104,8 @@ impl HmacOptions {
 
     /// Strict mode never accepts unsigned advertisements.
     pub fn enforce_strict(&mut self, cx: &ParseContext) {
-        if std::mem::replace(&mut self.mode, Mode::Enforce) != Mode::Enforce {
+        if self.mode != Mode::Enforce {
+            self.mode = Mode::Enforce;
             cx.warn(
                 &self.span,
                 "strict mode always uses `mode enforce`, as in keepalived",
@@ -107,13 +120,9 @@ impl HmacOptions {
         let window = self
             .time_window
             .unwrap_or_else(|| default_hmac_window(advert_interval));
-        hmac_settings(
-            self.keys,
-            active_key,
-            self.mode,
-            (!self.monotonic).then_some(window),
-            cx,
-        )
+        let window = if self.monotonic { None } else { Some(window) };
+
+        hmac_settings(self.keys, active_key, self.mode, window, cx)
     }
 }
 
@@ -122,13 +131,19 @@ fn parse_key(line: &Statement, keys: &mut BTreeMap<u8, Key>, cx: &ParseContext) 
     let [id, secret] = line.arguments.as_slice() else {
         return cx.error(line.span(), "expected `key ID VALUE`");
     };
+
     let key = match secret.value.strip_prefix("file:") {
         Some(path) => read_hmac_key(&secret.span.file.resolve(path), &secret.span, cx),
         None => parse_hmac_key(&secret.value, &secret.span, cx),
     };
+
     match id.value.parse() {
         Ok(0) | Err(_) => cx.error(&id.span, "the key ID must be between 1 and 255"),
         Ok(id) if keys.contains_key(&id) => cx.error(line.span(), format!("duplicate key ID {id}")),
-        Ok(id) => keys.extend(key.map(|key| (id, key))),
+        Ok(id) => {
+            if let Some(key) = key {
+                keys.insert(id, key);
+            }
+        }
     }
 }

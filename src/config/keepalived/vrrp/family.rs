@@ -16,15 +16,17 @@ impl InstanceFamily {
             value: Family::of(ip),
             span: span.clone(),
         });
-        if first.value != Family::of(ip) {
-            let error = Diagnostic::error(
-                span,
-                format!("`{ip}` has a different address family than the instance"),
-            );
-            let help = "a VIP of the other family belongs in `virtual_ipaddress_excluded`";
-            cx.report(error.related(&first.span, "sets the family").help(help));
+        if first.value == Family::of(ip) {
+            return true;
         }
-        first.value == Family::of(ip)
+
+        let error = Diagnostic::error(
+            span,
+            format!("`{ip}` has a different address family than the instance"),
+        );
+        let help = "a VIP of the other family belongs in `virtual_ipaddress_excluded`";
+        cx.report(error.related(&first.span, "sets the family").help(help));
+        false
     }
 
     /// The default is IPv4.

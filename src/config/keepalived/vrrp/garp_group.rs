@@ -25,37 +25,60 @@ pub(super) fn apply(statements: &[Statement], instances: &mut [RawInstance], cx:
     let mut groups: Vec<_> = with_keyword(statements, "garp_group")
         .filter_map(|block| parse(block, cx))
         .collect();
+    remove_repeated_interfaces(&mut groups, instances, cx);
+
+    for group in &groups {
+        apply_interval(group, instances);
+    }
+}
+
+/// Keeps the first mention of each interface, and warns about interfaces without an instance.
+fn remove_repeated_interfaces(
+    groups: &mut [GarpGroup],
+    instances: &[RawInstance],
+    cx: &ParseContext,
+) {
     let mut seen = BTreeSet::new();
-    for group in &mut groups {
+    for group in groups {
         group.interfaces.retain(|Word { value: name, span }| {
             let is_new = seen.insert(name.clone());
             if !is_new {
-                cx.warn(span, format!("`{name}` is already in a `garp_group`; the first is used, as in keepalived"));
+                let message = format!(
+                    "`{name}` is already in a `garp_group`; the first is used, as in keepalived"
+                );
+                cx.warn(span, message);
             } else if !instances.iter().any(|instance| runs_on(instance, name)) {
-                cx.warn(span, format!("no instance runs on `{name}`; VIPs on it use the interval of their instance"));
+                let message = format!(
+                    "no instance runs on `{name}`; VIPs on it use the interval of their instance"
+                );
+                cx.warn(span, message);
             }
+
             is_new
         });
     }
-    for group in &groups {
-        let names: Vec<_> = group
-            .interfaces
-            .iter()
-            .map(|interface| interface.value.as_str())
-            .collect();
-        for instance in instances
-            .iter_mut()
-            .filter(|instance| names.iter().any(|name| runs_on(instance, name)))
-        {
-            let interval = if instance.family() == Family::V6 {
-                group.gna_interval
-            } else {
-                group.garp_interval
-            };
-            let interval = interval.unwrap_or_default();
-            instance.timing.garp.interval = interval;
-            instance.garp_group = (!interval.is_zero() && names.len() > 1).then(|| names.join("+"));
+}
+
+fn apply_interval(group: &GarpGroup, instances: &mut [RawInstance]) {
+    let names: Vec<_> = group
+        .interfaces
+        .iter()
+        .map(|interface| interface.value.as_str())
+        .collect();
+
+    for instance in instances {
+        if !names.iter().any(|name| runs_on(instance, name)) {
+            continue;
         }
+
+        let interval = match instance.family() {
+            Family::V4 => group.garp_interval,
+            Family::V6 => group.gna_interval,
+        };
+        let interval = interval.unwrap_or_default();
+        let is_shared = !interval.is_zero() && names.len() > 1;
+        instance.timing.garp.interval = interval;
+        instance.garp_group = is_shared.then(|| names.join("+"));
     }
 }
 
@@ -70,11 +93,13 @@ fn parse(block: &Statement, cx: &ParseContext) -> Option<GarpGroup> {
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
     }
+
     if group.garp_interval.is_none() && group.gna_interval.is_none() {
         let message = "`garp_group` needs `garp_interval` or `gna_interval`";
         return cx.recover(value::BLOCK_IGNORED, || cx.fail(block.span(), message));
     }
     value::require(group.interfaces.first(), "interfaces", block, cx)?;
+
     Some(group)
 }
 

@@ -32,8 +32,10 @@ const ADVERT_INTERVALS: RangeInclusive<Duration> =
 
 /// Keywords without a block.
 const SIMPLE_KEYWORDS: KeywordSet = KeywordSet(
-    "interface virtual_router_id priority advert_int version preempt nopreempt accept no_accept
-     strict_mode owner_ignore_adverts use_vmac use_vmac_addr vmac_xmit_base dont_track_primary no_virtual_ipaddress
+    "interface virtual_router_id priority advert_int version preempt nopreempt \
+     accept no_accept
+     strict_mode owner_ignore_adverts use_vmac use_vmac_addr vmac_xmit_base \
+     dont_track_primary no_virtual_ipaddress
      v3_checksum_as_v2 skip_check_adv_addr lvs_sync_daemon_interface",
 );
 /// Keywords whose repetitions are combined instead of overriding each other.
@@ -59,22 +61,19 @@ pub(super) fn parse(
     rules: &mut RuleParser,
     cx: &ParseContext,
 ) -> RawInstance {
-    let (notify, timing) = (globals.notify.instance_defaults(), globals.timing.clone());
     let mut options = InstanceOptions {
-        notify,
-        timing,
+        notify: globals.notify.instance_defaults(),
+        timing: globals.timing.clone(),
         auth: authentication::parse(block, cx),
         ..InstanceOptions::default()
     };
+
     let mut seen: BTreeMap<&str, &Span> = BTreeMap::new();
     for line in block.children() {
         let keyword = line.keyword();
-        if let Some(previous) = seen.insert(keyword, line.span())
-            && keyword != "version"
-            && ALL_KEYWORDS.iter().any(|set| set.contains(keyword))
-            && ![CUMULATIVE_KEYWORDS, track::KEYWORDS, notify::KEYWORDS]
-                .iter()
-                .any(|set| set.contains(keyword))
+        let previous = seen.insert(keyword, line.span());
+        if let Some(previous) = previous
+            && overrides_previous(keyword)
         {
             let warning = Diagnostic::warning(
                 line.span(),
@@ -82,30 +81,26 @@ pub(super) fn parse(
             );
             cx.report(warning.related(previous, "previously set here"));
         }
+
         match keyword {
             "virtual_routes" | "virtual_rules" => {
-                routing::parse_virtual(line, rules, &mut options.routing, cx)
+                routing::parse_virtual(line, rules, &mut options.routing, cx);
             }
             _ if track::KEYWORDS.contains(keyword) => {
-                track::parse_list(line, trackers, &mut options.track, cx)
+                track::parse_list(line, trackers, &mut options.track, cx);
             }
             _ if notify::KEYWORDS.contains(keyword) => {
-                notify::parse_line(line, globals, &mut options.notify, cx)
+                notify::parse_line(line, globals, &mut options.notify, cx);
             }
             _ => options.parse_line(line, cx),
         }
     }
-    for (keyword, is_set) in [
-        ("interface", options.interface.is_some()),
-        ("virtual_router_id", options.vrid.is_some()),
-    ] {
-        if !is_set {
-            let error = value::missing(keyword, block);
-            let invalid = seen
-                .get(keyword)
-                .map(|span| error.clone().related(span, "this line is invalid"));
-            cx.refuse::<()>(invalid.unwrap_or(error));
-        }
+
+    if options.interface.is_none() {
+        refuse_missing("interface", block, &seen, cx);
+    }
+    if options.vrid.is_none() {
+        refuse_missing("virtual_router_id", block, &seen, cx);
     }
     if options.addresses.is_omitted() && !options.no_virtual_ipaddress {
         cx.warn(
@@ -116,7 +111,31 @@ pub(super) fn parse(
             ),
         );
     }
+
     options.build(name, globals, cx)
+}
+
+/// Whether a second line with `keyword` replaces the first.
+fn overrides_previous(keyword: &str) -> bool {
+    let is_in = |sets: &[KeywordSet]| sets.iter().any(|set| set.contains(keyword));
+    keyword != "version"
+        && is_in(ALL_KEYWORDS)
+        && !is_in(&[CUMULATIVE_KEYWORDS, track::KEYWORDS, notify::KEYWORDS])
+}
+
+/// Reports that `block` has no valid line with `keyword`.
+fn refuse_missing(
+    keyword: &str,
+    block: &Statement,
+    seen: &BTreeMap<&str, &Span>,
+    cx: &ParseContext,
+) {
+    let mut error = value::missing(keyword, block);
+    if let Some(span) = seen.get(keyword) {
+        error = error.related(span, "this line is invalid");
+    }
+
+    cx.refuse::<()>(error);
 }
 
 /// The settings of one instance, before defaults are applied.
@@ -157,7 +176,7 @@ impl InstanceOptions {
             "state" => self.parse_state(line, cx),
             "interface" => self.interface = value::argument(line, cx),
             "virtual_router_id" => {
-                self.vrid = value::exact_number(line, 1..=255, cx).or(self.vrid.take())
+                self.vrid = value::exact_number(line, 1..=255, cx).or(self.vrid.take());
             }
             "priority" => {
                 let fallback = format!("{DEFAULT_PRIORITY} is used, as in keepalived");
@@ -169,7 +188,7 @@ impl InstanceOptions {
             // Any fallback would accept forged advertisements.
             "auth_hmac" => self.hmac = Some(cx.without_recovery(|| HmacOptions::parse(line, cx))),
             "virtual_ipaddress" | "virtual_ipaddress_excluded" => {
-                self.addresses.parse_list(line, &mut self.family, cx)
+                self.addresses.parse_list(line, &mut self.family, cx);
             }
             "no_virtual_ipaddress" => self.no_virtual_ipaddress = true,
             "nopreempt" => self.nopreempt = Some(line.span().clone()),
@@ -178,7 +197,7 @@ impl InstanceOptions {
             "accept" => self.accept = Some(true),
             "no_accept" => self.accept = Some(false),
             "owner_ignore_adverts" => {
-                self.owner_ignore_adverts = Some(line.spanned(value::flag(line, cx)))
+                self.owner_ignore_adverts = Some(line.spanned(value::flag(line, cx)));
             }
             "v3_checksum_as_v2" => self.v3_checksum_as_v2 = value::boolean(line, cx),
             "vmac_xmit_base" => self.vmac_xmit_base = Some(line.span().clone()),
@@ -188,10 +207,10 @@ impl InstanceOptions {
             // The first is always in effect. The others are parsed separately.
             "skip_check_adv_addr" | "lvs_sync_daemon_interface" | "authentication" => {}
             keyword if transport::KEYWORDS.contains(keyword) => {
-                self.transport.parse_line(line, &mut self.family, cx)
+                self.transport.parse_line(line, &mut self.family, cx);
             }
             keyword if timing::INSTANCE_KEYWORDS.contains(keyword) => {
-                self.timing.parse_line(line, cx)
+                self.timing.parse_line(line, cx);
             }
             _ => report_unexpected(&line.head, ALL_KEYWORDS, cx),
         }
@@ -206,6 +225,7 @@ impl InstanceOptions {
             value::decimal_seconds(text).filter(|interval| ADVERT_INTERVALS.contains(interval))
         };
         let parse = || value::parse_with(line, "between 0.01 and 255 seconds", cx, convert);
+
         self.advert_int = cx
             .recover(format!("{previous:?} is used, as in keepalived"), parse)
             .or(self.advert_int.take());
@@ -215,7 +235,7 @@ impl InstanceOptions {
         match value::vrrp_version(line, cx) {
             Some(_) if self.version.is_some() => value::warn_duplicate(line, "version", cx),
             Some(Version::V2) if self.family.get() == Family::V6 => {
-                cx.error(line.span(), "IPv6 needs version 3")
+                cx.error(line.span(), "IPv6 needs version 3");
             }
             version => self.version = version.or(self.version),
         }
@@ -225,6 +245,7 @@ impl InstanceOptions {
         let Some(Word { value: state, span }) = value::argument(line, cx) else {
             return;
         };
+
         match state.as_str() {
             "BACKUP" if self.state_master == Some(true) => {
                 return cx.warn(
@@ -238,12 +259,14 @@ impl InstanceOptions {
                 format!("unknown state `{state}` is treated as BACKUP, as in keepalived"),
             ),
         }
+
         self.state_master = Some(state == "MASTER");
     }
 
     fn build(mut self, name: Word, globals: &Globals, cx: &ParseContext) -> RawInstance {
         let family = self.family.get();
         let ipv4 = family == Family::V4;
+
         let default_priority = if self.state_master == Some(true) {
             OWNER_PRIORITY
         } else {
@@ -251,6 +274,7 @@ impl InstanceOptions {
         };
         let priority = self.priority.unwrap_or(default_priority);
         let is_owner = priority == OWNER_PRIORITY;
+
         // The global version applies only to IPv4.
         let default_version = if ipv4 {
             globals.vrrp_version.unwrap_or(Version::V2)
@@ -258,10 +282,14 @@ impl InstanceOptions {
             Version::V3
         };
         let mut version = self.version.unwrap_or(default_version);
+
         if self.use_vmac.is_some() && self.transport.is_unicast() && self.vmac_xmit_base.is_none() {
-            cx.warn(&name.span, "`use_vmac` with `unicast_peer` needs `vmac_xmit_base`; it is set, as in keepalived");
+            let message = "`use_vmac` with `unicast_peer` needs `vmac_xmit_base`; \
+                it is set, as in keepalived";
+            cx.warn(&name.span, message);
             self.vmac_xmit_base = Some(name.span.clone());
         }
+
         let strict = self.strict_mode.unwrap_or(globals.strict);
         if strict {
             self.enforce_strict(&name, &mut version, family, is_owner, cx);
@@ -289,6 +317,7 @@ impl InstanceOptions {
             self.use_vmac_addr,
         );
         self.addresses.limit_advertised(family, cx);
+
         let timing = self.timing.build(
             &globals.timing,
             family,
@@ -297,10 +326,22 @@ impl InstanceOptions {
         let interval = self
             .advert_int
             .unwrap_or_else(|| name.clone().map(|_| DEFAULT_ADVERT_INTERVAL));
+
         // Only VRRPv3 over IPv4 has two checksum variants.
         let plain_checksum = version == Version::V3
             && ipv4
             && self.v3_checksum_as_v2.unwrap_or(globals.v3_checksum_as_v2);
+
+        let hmac = self
+            .hmac
+            .and_then(|hmac| cx.without_recovery(|| hmac.build(interval.value, cx)));
+        let interval = round_interval(interval, version, cx);
+        let priority = if self.transport.lacks_required_peer(cx) {
+            None
+        } else {
+            Some(priority)
+        };
+
         RawInstance {
             name,
             mode: VipMode::Vrrp,
@@ -313,15 +354,13 @@ impl InstanceOptions {
             track_primary: !self.dont_track_primary,
             version,
             auth,
-            hmac: self
-                .hmac
-                .and_then(|hmac| cx.without_recovery(|| hmac.build(interval.value, cx))),
-            interval: round_interval(interval, version, cx),
+            hmac,
+            interval,
             addresses: self.addresses.advertised,
             excluded: self.addresses.excluded,
             advertised_only: self.addresses.advertised_only,
             address_options: self.addresses.options,
-            priority: (!self.transport.lacks_required_peer(cx)).then_some(priority),
+            priority,
             accept: self.accept.unwrap_or(!strict) || is_owner,
             nopreempt: self.nopreempt.is_some(),
             checksum: if plain_checksum {
@@ -366,23 +405,25 @@ impl InstanceOptions {
             )
         };
         let warn = |effect| cx.warn(&name.span, message(effect));
+
         if family == Family::V6 && *version == Version::V2 {
             warn("version 3 is used for IPv6");
             *version = Version::V3;
         }
-        if self
-            .state_master
-            .replace(is_owner)
-            .is_some_and(|master| master != is_owner)
-        {
+
+        let configured_master = self.state_master.replace(is_owner);
+        if configured_master.is_some_and(|master| master != is_owner) {
             warn("`state` is derived from the priority");
         }
-        if self.auth.take().is_some() {
+
+        if self.auth.is_some() {
+            self.auth = None;
             warn("`authentication` is ignored");
         }
         if let Some(hmac) = &mut self.hmac {
             hmac.enforce_strict(cx);
         }
+
         if self.transport.is_unicast() {
             let warning =
                 Diagnostic::warning(&name.span, message("`unicast_peer` is used nevertheless"));
@@ -390,7 +431,9 @@ impl InstanceOptions {
                 warning.help("other versions of keepalived reject this; set `strict_mode off`"),
             );
         }
-        if matches!(self.addresses.first(), Some(IpAddr::V6(first)) if !first.is_unicast_link_local())
+
+        if let Some(IpAddr::V6(first)) = self.addresses.first()
+            && !first.is_unicast_link_local()
         {
             warn("the first address should be link-local");
         }
@@ -400,25 +443,29 @@ impl InstanceOptions {
                 message("`virtual_ipaddress` is required"),
             ));
         }
-        if self.vmac_xmit_base.take().is_some() {
+
+        if self.vmac_xmit_base.is_some() {
+            self.vmac_xmit_base = None;
             warn("`vmac_xmit_base` is ignored");
         }
         if self.accept == Some(true) && !is_owner && *version == Version::V2 {
             warn("`accept` is ignored with version 2");
             self.accept = None;
         }
+
         self.timing.enforce_strict(cx);
     }
 
     /// Whether the instance ignores other routers' advertisements. Only the address owner may do
     /// so.
     fn ignores_adverts(&self, is_owner: bool, default: bool, cx: &ParseContext) -> bool {
-        if let Some(option) = self.owner_ignore_adverts.as_ref().filter(|_| !is_owner) {
+        if !is_owner && let Some(option) = &self.owner_ignore_adverts {
             cx.warn(
                 &option.span,
                 "`owner_ignore_adverts` has no effect below priority 255, as in keepalived",
             );
         }
+
         // keepalived enables the option even if its argument is false.
         is_owner && (self.owner_ignore_adverts.is_some() || default)
     }
@@ -427,11 +474,13 @@ impl InstanceOptions {
         let Some(auth) = self.auth.take() else {
             return Auth::None;
         };
+
         let conflict = match version {
             _ if self.hmac.is_some() => "`auth_hmac`",
             Version::V3 => "VRRP version 3",
             Version::V2 => return auth.value,
         };
+
         cx.warn(
             &auth.span,
             format!("`authentication` has no effect with {conflict}, as in keepalived"),
@@ -475,15 +524,16 @@ impl InstanceOptions {
             }
             self.track = unweighted;
         }
+
         let primary = self
             .interface
             .as_ref()
             .map(|interface| TrackTarget::Interface(interface.value.clone()));
-        if let Some(index) = self
+        let index = self
             .track
             .iter()
-            .position(|track| Some(&track.target) == primary.as_ref())
-        {
+            .position(|track| Some(&track.target) == primary.as_ref());
+        if let Some(index) = index {
             self.track.remove(index);
             cx.warn(
                 &name.span,
@@ -503,8 +553,10 @@ fn round_interval(
         Version::V2 => (Duration::from_secs(1), 255),
         Version::V3 => (Duration::from_millis(10), 4095),
     };
+
     let units = (interval.value + unit / 2).as_nanos() / unit.as_nanos();
     let rounded = unit * u32::try_from(units).map_or(max_units, |units| units.clamp(1, max_units));
+
     if rounded != interval.value {
         let message = format!(
             "`advert_int` is rounded from {:?} to {rounded:?}, as in keepalived",
@@ -512,5 +564,6 @@ fn round_interval(
         );
         cx.warn(&interval.span, message);
     }
+
     interval.map(|_| rounded)
 }

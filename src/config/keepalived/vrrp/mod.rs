@@ -36,38 +36,36 @@ pub(super) fn parse(
     // One pass, because static and virtual rules get their default priorities in file order.
     let mut rules = routing::RuleParser::default();
     let mut tracked_entries = Vec::new();
-    let (mut instance_names, mut group_names) = (BTreeSet::new(), BTreeSet::new());
+    let mut instance_names = BTreeSet::new();
+    let mut group_names = BTreeSet::new();
+
     for block in statements {
         match block.keyword() {
             "vrrp_instance" => {
-                let name = value::new_name(block, &mut instance_names, cx);
-                config.instances.extend(
-                    name.map(|name| {
-                        instance::parse(name, block, globals, trackers, &mut rules, cx)
-                    }),
-                );
+                if let Some(name) = value::new_name(block, &mut instance_names, cx) {
+                    let instance = instance::parse(name, block, globals, trackers, &mut rules, cx);
+                    config.instances.push(instance);
+                }
             }
             "vrrp_sync_group" => {
-                let name = value::new_name(block, &mut group_names, cx);
-                config
-                    .sync_groups
-                    .extend(name.map(|name| sync_group::parse(name, block, globals, trackers, cx)));
+                if let Some(name) = value::new_name(block, &mut group_names, cx) {
+                    let group = sync_group::parse(name, block, globals, trackers, cx);
+                    config.sync_groups.push(group);
+                }
             }
             "static_ipaddress" | "static_routes" | "static_rules" => {
-                tracked_entries.extend(routing::parse_static(
-                    block,
-                    globals,
-                    &mut rules,
-                    &mut config.statics,
-                    cx,
-                ));
+                let entries =
+                    routing::parse_static(block, globals, &mut rules, &mut config.statics, cx);
+                tracked_entries.extend(entries);
             }
-            "interface_up_down_delays" => config
-                .interface_delays
-                .extend(track::parse_interface_delays(block, cx)),
+            "interface_up_down_delays" => {
+                let delays = track::parse_interface_delays(block, cx);
+                config.interface_delays.extend(delays);
+            }
             _ => {}
         }
     }
+
     vmac::assign_names(&mut config.instances, globals, cx);
     track_group::apply(statements, tracked_entries, &mut config.instances, cx);
     garp_group::apply(statements, &mut config.instances, cx);

@@ -9,7 +9,8 @@ use crate::config::schema::{InstanceNotify, NotifyTrigger};
 use std::collections::btree_map::Entry;
 
 pub(super) const KEYWORDS: KeywordSet = KeywordSet(
-    "notify notify_master notify_backup notify_fault notify_stop notify_deleted notify_priority_changes smtp_alert
+    "notify notify_master notify_backup notify_fault notify_stop notify_deleted \
+     notify_priority_changes smtp_alert
      notify_master_rx_lower_pri",
 );
 
@@ -25,10 +26,13 @@ pub(super) fn parse_line(
             return;
         };
         match notify.scripts.entry(trigger) {
-            Entry::Vacant(entry) => drop(entry.insert(script)),
+            Entry::Vacant(entry) => {
+                entry.insert(script);
+            }
             Entry::Occupied(_) => value::warn_duplicate(line, line.keyword(), cx),
         }
     };
+
     match line.keyword() {
         "notify_priority_changes" => notify.priority_changes = value::flag(line, cx),
         "smtp_alert" => notify.mail = value::flag(line, cx),

@@ -23,12 +23,13 @@ pub(super) struct RuleParser {
 
 impl RuleParser {
     fn parse(&mut self, words: &[Word], cx: &ParseContext) -> Option<Rule> {
-        if words
+        let has_priority = words
             .iter()
-            .any(|word| matches!(word.value.as_str(), "priority" | "preference" | "order"))
-        {
+            .any(|word| matches!(word.value.as_str(), "priority" | "preference" | "order"));
+        if has_priority {
             return parse_rule(words, None, cx);
         }
+
         let assigned = if is_ipv6_rule(words) {
             &mut self.assigned_ipv6
         } else {
@@ -37,10 +38,12 @@ impl RuleParser {
         let priority = FIRST_DEFAULT_PRIORITY.saturating_sub(*assigned);
         let rule = parse_rule(words, Some(priority), cx)?;
         *assigned += 1;
+
         let message =
             format!("this rule has no `priority` and is assigned {priority}, as in keepalived");
         let help = "set a priority, so that adding other rules does not change it";
         cx.report(Diagnostic::warning(&words.first()?.span, message).help(help));
+
         Some(rule)
     }
 }
@@ -52,6 +55,7 @@ fn route(mut words: Vec<Word>, cx: &ParseContext) -> Option<Route> {
         let Some(index) = words.iter().position(|word| word.value == option) else {
             continue;
         };
+
         let span = &words[index].span;
         let length = match option {
             "add" | "append" => 1,
@@ -59,18 +63,16 @@ fn route(mut words: Vec<Word>, cx: &ParseContext) -> Option<Route> {
             // keepalived skips such a route as well.
             "from" if !is_ipv6_rule(&words) => continue,
             _ => {
-                return cx.refuse(
-                    Diagnostic::error(span, format!("unsupported route option `{option}`"))
-                        .help(help),
-                );
+                let message = format!("unsupported route option `{option}`");
+                return cx.refuse(Diagnostic::error(span, message).help(help));
             }
         };
-        cx.report(
-            Diagnostic::warning(span, format!("the route option `{option}` has no effect"))
-                .help(help),
-        );
+
+        let message = format!("the route option `{option}` has no effect");
+        cx.report(Diagnostic::warning(span, message).help(help));
         words.drain(index..words.len().min(index + length));
     }
+
     parse_route(&words, cx)
 }
 
@@ -103,41 +105,48 @@ pub(super) fn parse_static(
     for line in block.children() {
         let mut words = line.words();
         let no_track = warn_static_no_track(&words, cx);
-        let group = track_group::take_option(&mut words, cx).filter(|_| !no_track);
-        let mut track = |interface| {
-            tracked.extend(group.clone().map(|group| TrackedEntry { group, interface }))
-        };
-        match block.keyword() {
+        let group = track_group::take_option(&mut words, cx);
+
+        let interface = match block.keyword() {
             "static_ipaddress" => {
-                let Some(words) = address_words(&words, cx) else {
+                let Some(mut words) = address_words(&words, cx) else {
                     continue;
                 };
-                let words: Vec<_> = words
-                    .into_iter()
-                    .filter(|word| word.value != "use_vmac")
-                    .collect();
+                words.retain(|word| word.value != "use_vmac");
+
                 let parse = || parse_static_address(&words, Some(default_interface), cx);
                 let Some((interface, vip)) = cx.recover("it is ignored", parse) else {
                     continue;
                 };
-                track(Some(interface.clone()));
-                statics.addresses.entry(interface).or_default().push(vip);
+                statics
+                    .addresses
+                    .entry(interface.clone())
+                    .or_default()
+                    .push(vip);
+                Some(interface)
             }
             "static_routes" => {
                 let Some(route) = route(words, cx) else {
                     continue;
                 };
-                track(route.device.clone());
+                let interface = route.device.clone();
                 statics.routing.routes.push(route);
+                interface
             }
             _ => {
                 let Some(rule) = rules.parse(&words, cx) else {
                     continue;
                 };
-                track(rule.iif.clone());
+                let interface = rule.iif.clone();
                 statics.routing.rules.push(rule);
+                interface
             }
+        };
+
+        if !no_track && let Some(group) = group {
+            tracked.push(TrackedEntry { group, interface });
         }
     }
+
     tracked
 }

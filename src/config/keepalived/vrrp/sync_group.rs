@@ -26,6 +26,7 @@ pub(super) fn parse(
         keep_instance_weights: false,
         notify: globals.notify.instance_defaults(),
     };
+
     for line in block.children() {
         match line.keyword() {
             "group" if !group.instances.is_empty() => value::warn_duplicate(line, "group", cx),
@@ -40,10 +41,10 @@ pub(super) fn parse(
                 );
             }
             keyword if track::KEYWORDS.contains(keyword) => {
-                track::parse_list(line, trackers, &mut group.track, cx)
+                track::parse_list(line, trackers, &mut group.track, cx);
             }
             keyword if notify::KEYWORDS.contains(keyword) => {
-                notify::parse_line(line, globals, &mut group.notify, cx)
+                notify::parse_line(line, globals, &mut group.notify, cx);
             }
             _ => report_unexpected(
                 &line.head,
@@ -52,5 +53,6 @@ pub(super) fn parse(
             ),
         }
     }
+
     group
 }

@@ -1,6 +1,6 @@
 //! The `track_*` lists of instances and sync groups, and `interface_up_down_delays`.
 
-use crate::config::diagnostic::{Diagnostic, ParseContext};
+use crate::config::diagnostic::{Diagnostic, ParseContext, Span};
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::config::keepalived::lexer::{Statement, Word};
 use crate::config::keepalived::trackers::{BfdUsers, MAX_PRIORITY_WEIGHT, Trackers, Weight};
@@ -23,24 +23,8 @@ pub(super) fn parse_list(
         let Some((target, inherited)) = resolve(list.keyword(), &line.head, trackers, cx) else {
             continue;
         };
-        let weight = match line.arguments.as_slice() {
-            [] => Some(inherited),
-            [word] if word.value == "weight" => cx.fail(&word.span, "`weight` needs a value"),
-            [word, rest @ ..] if word.value == "weight" => {
-                let parse = || inherited.overridden(word, rest, MAX_PRIORITY_WEIGHT, cx);
-                Some(
-                    cx.recover(
-                        format!("{} is used, as in keepalived", inherited.value),
-                        parse,
-                    )
-                    .unwrap_or(inherited),
-                )
-            }
-            [word, ..] => {
-                report_unexpected(word, &[KeywordSet("weight")], cx);
-                None
-            }
-        };
+        let weight = parse_weight(&line.arguments, inherited, cx);
+
         if tracks.iter().any(|track| track.target == target) {
             value::warn_duplicate(line, line.keyword(), cx);
         } else if let Some(Weight { value, reverse }) = weight {
@@ -57,6 +41,23 @@ pub(super) fn parse_list(
                 weight,
                 reverse,
             });
+        }
+    }
+}
+
+/// Parses the arguments after a name. Returns `None` if keepalived ignores the line.
+fn parse_weight(arguments: &[Word], inherited: Weight, cx: &ParseContext) -> Option<Weight> {
+    match arguments {
+        [] => Some(inherited),
+        [word] if word.value == "weight" => cx.fail(&word.span, "`weight` needs a value"),
+        [word, rest @ ..] if word.value == "weight" => {
+            let fallback = format!("{} is used, as in keepalived", inherited.value);
+            let parse = || inherited.overridden(word, rest, MAX_PRIORITY_WEIGHT, cx);
+            Some(cx.recover(fallback, parse).unwrap_or(inherited))
+        }
+        [word, ..] => {
+            report_unexpected(word, &[KeywordSet("weight")], cx);
+            None
         }
     }
 }
@@ -91,6 +92,7 @@ fn resolve(
                         .help("add `vrrp` to it, or remove `checker`"),
                 );
             }
+
             (TrackTarget::Bfd(name.value.clone()), session.weight)
         }
         _ => {
@@ -102,6 +104,7 @@ fn resolve(
                 );
                 return cx.fail(&name.span, message);
             }
+
             (TrackTarget::File(file.object.clone()), file.weight)
         }
     })
@@ -110,6 +113,40 @@ fn resolve(
 /// Removes the references to objects that are defined further down. keepalived resolves them while
 /// it reads the file.
 pub fn remove_forward_references(statements: &mut [Statement], cx: &ParseContext) {
+    let definitions = find_definitions(statements);
+
+    for (index, block) in statements.iter_mut().enumerate() {
+        if !matches!(block.keyword(), "vrrp_instance" | "vrrp_sync_group") {
+            continue;
+        }
+
+        for list in block.block.iter_mut().flatten() {
+            let Some(references) = &mut list.block else {
+                continue;
+            };
+
+            references.retain(|reference| {
+                let name = reference.keyword();
+                let definition = definitions.get(&(list.head.value.clone(), name.to_owned()));
+                let Some((_, span)) = definition.filter(|(position, _)| *position > index) else {
+                    return true;
+                };
+
+                let message = format!(
+                    "`{name}` is defined after its use and is not tracked, as in keepalived"
+                );
+                let warning =
+                    Diagnostic::warning(reference.span(), message).related(span, "defined here");
+                cx.report(warning.help("to track it, move the definition above this block"));
+                false
+            });
+        }
+    }
+}
+
+/// Maps the keyword of a `track_*` list and a name to the index and position of the first block
+/// that defines the name.
+fn find_definitions(statements: &[Statement]) -> BTreeMap<(String, String), (usize, Span)> {
     let mut definitions = BTreeMap::new();
     for (index, block) in statements.iter().enumerate() {
         let list = match block.keyword() {
@@ -122,42 +159,13 @@ pub fn remove_forward_references(statements: &mut [Statement], cx: &ParseContext
         let Some(name) = block.arguments.first() else {
             continue;
         };
+
         definitions
             .entry((list.to_owned(), name.value.clone()))
             .or_insert((index, block.span().clone()));
     }
-    let is_tracking =
-        |block: &Statement| matches!(block.keyword(), "vrrp_instance" | "vrrp_sync_group");
-    for (index, block) in statements
-        .iter_mut()
-        .enumerate()
-        .filter(|(_, block)| is_tracking(block))
-    {
-        for Statement {
-            head: list,
-            block: references,
-            ..
-        } in block.block.iter_mut().flatten()
-        {
-            let Some(references) = references else {
-                continue;
-            };
-            references.retain(|reference| {
-                let name = reference.keyword();
-                let definition = definitions.get(&(list.value.clone(), name.to_owned()));
-                let Some((_, span)) = definition.filter(|(position, _)| *position > index) else {
-                    return true;
-                };
-                let message = format!(
-                    "`{name}` is defined after its use and is not tracked, as in keepalived"
-                );
-                let warning =
-                    Diagnostic::warning(reference.span(), message).related(span, "defined here");
-                cx.report(warning.help("to track it, move the definition above this block"));
-                false
-            });
-        }
-    }
+
+    definitions
 }
 
 /// Parses `interface_up_down_delays { INTERFACE DOWN [UP] ... }`. `UP` defaults to `DOWN`.
@@ -175,13 +183,16 @@ pub(super) fn parse_interface_delays(
             )
         })
     };
+
     let parse_line = |line: &Statement| {
         value::ignore_surplus(line, 2, cx);
         let ([down @ up] | [down, up, ..]) = line.arguments.as_slice() else {
             return cx.fail(line.span(), "expected `INTERFACE DOWN_DELAY [UP_DELAY]`");
         };
+
         let (down, up) = parse_delay(down).zip(parse_delay(up))?;
         Some((line.keyword().to_owned(), UpDownDelays { down, up }))
     };
+
     block.children().iter().filter_map(parse_line).collect()
 }

@@ -23,6 +23,7 @@ pub(super) fn take_option(words: &mut Vec<Word>, cx: &ParseContext) -> Option<Wo
             cx.fail(&keyword.span, "`track_group` needs a value")
         });
     }
+
     Some(words.remove(index))
 }
 
@@ -39,27 +40,31 @@ pub(super) fn apply(
         .map(|instance| instance.name.value.clone())
         .zip(0..)
         .collect();
+
     let mut groups: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     let mut names = BTreeSet::new();
     for block in with_keyword(statements, "track_group") {
         let Some(name) = value::new_name(block, &mut names, cx) else {
             continue;
         };
+
         let members = parse_members(&name, block, cx);
         let members = members
             .iter()
             .filter_map(|member| value::lookup("vrrp_instance", member, &indices, cx));
         groups.insert(name.value, members.copied().collect());
     }
+
     for TrackedEntry { group, interface } in entries {
         let members = cx.recover("the option is ignored", || {
             value::lookup("track_group", &group, &groups, cx)
         });
         let Some(members) = members else { continue };
+
         if let Some(interface) = interface {
-            members
-                .iter()
-                .for_each(|&index| instances[index].require_interface(&interface));
+            for &index in members {
+                instances[index].require_interface(&interface);
+            }
         } else {
             let warning = Diagnostic::warning(&group.span, "this entry has no interface to track");
             cx.report(
@@ -78,6 +83,7 @@ fn parse_members(name: &Word, block: &Statement, cx: &ParseContext) -> Vec<Word>
             _ => report_unexpected(&line.head, &[KeywordSet("group")], cx),
         }
     }
+
     if members.is_empty() {
         cx.warn(
             &name.span,
@@ -87,5 +93,6 @@ fn parse_members(name: &Word, block: &Statement, cx: &ParseContext) -> Vec<Word>
             ),
         );
     }
+
     members
 }

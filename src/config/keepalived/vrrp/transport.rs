@@ -12,7 +12,8 @@ use hamesh_raft::command::Family;
 use std::net::IpAddr;
 
 pub(in crate::config::keepalived) const KEYWORDS: KeywordSet = KeywordSet(
-    "mcast_dst_ip mcast_src_ip unicast_src_ip track_src_ip unicast_peer unicast_ttl unicast_fault_no_peer
+    "mcast_dst_ip mcast_src_ip unicast_src_ip track_src_ip unicast_peer unicast_ttl \
+     unicast_fault_no_peer
      check_unicast_src",
 );
 
@@ -40,7 +41,10 @@ impl TransportOptions {
             "unicast_peer" => {
                 self.unicast_peer = Some(line.span().clone());
                 for peer in line.children() {
-                    if let Some(address) = value::host_address(&peer.head, cx).filter(&mut admit) {
+                    let Some(address) = value::host_address(&peer.head, cx) else {
+                        continue;
+                    };
+                    if admit(&address) {
                         self.add_peer(address.value, peer, cx);
                     }
                 }
@@ -52,7 +56,7 @@ impl TransportOptions {
             "mcast_dst_ip" => self.mcast_dst_ip = value::multicast_group(line, cx).filter(admit),
             "mcast_src_ip" => self.source = value::ip_address(line, cx).filter(admit),
             "unicast_ttl" => {
-                self.unicast_ttl = value::exact_number(line, 1..=255, cx).map(|ttl| ttl.value)
+                self.unicast_ttl = value::exact_number(line, 1..=255, cx).map(|ttl| ttl.value);
             }
             "unicast_fault_no_peer" => self.unicast_fault_no_peer = Some(line.span().clone()),
             "check_unicast_src" => self.check_unicast_src = value::boolean(line, cx),
@@ -64,32 +68,32 @@ impl TransportOptions {
     fn add_peer(&mut self, address: IpAddr, line: &Statement, cx: &ParseContext) {
         let mut peer = Peer::from(address);
         for pair in line.arguments.chunks(2) {
-            match (
-                pair[0].value.as_str(),
-                pair.get(1).and_then(|word| word.value.parse().ok()),
-            ) {
+            let ttl = pair.get(1).and_then(|word| word.value.parse().ok());
+            match (pair[0].value.as_str(), ttl) {
                 ("min_ttl", Some(ttl)) => peer.min_ttl = ttl,
                 ("max_ttl", Some(ttl)) => peer.max_ttl = ttl,
                 _ => {
-                    let message = "expected `min_ttl` or `max_ttl` and a number up to 255; the option is ignored";
+                    let message = "expected `min_ttl` or `max_ttl` and a number up to 255; \
+                        the option is ignored";
                     cx.warn(&pair[0].span, message);
                     continue;
                 }
             }
             self.has_ttl_bounds = true;
         }
+
         self.peers.push(peer);
     }
 
     /// Warns and returns true if `unicast_fault_no_peer` keeps the instance from running.
     pub fn lacks_required_peer(&self, cx: &ParseContext) -> bool {
-        let Some(span) = self
-            .unicast_fault_no_peer
-            .as_ref()
-            .filter(|_| !self.is_unicast())
-        else {
+        let Some(span) = &self.unicast_fault_no_peer else {
             return false;
         };
+        if self.is_unicast() {
+            return false;
+        }
+
         cx.warn(
             span,
             "there is no `unicast_peer`; this node never becomes MASTER, as in keepalived",
@@ -109,10 +113,12 @@ impl TransportOptions {
     /// The multicast group, unless it is the standard one. Unicast instances do not inherit the
     /// global setting.
     pub fn multicast_group(&self, globals: &Globals, family: Family) -> Option<Spanned<IpAddr>> {
-        let inherited = globals
-            .mcast_groups
-            .get(&family)
-            .filter(|_| !self.is_unicast());
+        let inherited = if self.is_unicast() {
+            None
+        } else {
+            globals.mcast_groups.get(&family)
+        };
+
         self.mcast_dst_ip
             .as_ref()
             .or(inherited)
@@ -123,14 +129,16 @@ impl TransportOptions {
     /// The unicast settings, or `None` if there are no peers.
     pub fn into_unicast(self, globals: &Globals, cx: &ParseContext) -> Option<Spanned<Unicast>> {
         if !self.is_unicast() {
-            if let Some(span) = self
-                .unicast_src_ip
-                .filter(|_| self.unicast_fault_no_peer.is_none())
+            if self.unicast_fault_no_peer.is_none()
+                && let Some(span) = &self.unicast_src_ip
             {
-                cx.warn(&span, "without `unicast_peer`, advertisements are sent by multicast, as in keepalived");
+                let message = "without `unicast_peer`, advertisements are sent by multicast, \
+                    as in keepalived";
+                cx.warn(span, message);
             }
             return None;
         }
+
         let check_source =
             self.has_ttl_bounds || self.check_unicast_src.unwrap_or(globals.check_unicast_src);
         let unicast = Unicast {

@@ -16,8 +16,9 @@ pub(super) fn parse(line: &Statement, cx: &ParseContext) -> Word {
     while let Some(word) = words.next() {
         match word.value.as_str() {
             "netlink_notify_msg" => cx.warn(&word.span, "`netlink_notify_msg` has no effect"),
-            "group" if words.next().is_some() => {
-                cx.warn(&word.span, "the interface `group` has no effect")
+            "group" if !words.as_slice().is_empty() => {
+                words.next();
+                cx.warn(&word.span, "the interface `group` has no effect");
             }
             text if text.contains(':') => {
                 let message =
@@ -35,6 +36,7 @@ pub(super) fn parse(line: &Statement, cx: &ParseContext) -> Word {
             _ => name = Some(word),
         }
     }
+
     name.cloned().unwrap_or_else(|| line.spanned(String::new()))
 }
 
@@ -42,52 +44,70 @@ pub(super) fn parse(line: &Statement, cx: &ParseContext) -> Word {
 pub(super) fn assign_names(instances: &mut [RawInstance], globals: &Globals, cx: &ParseContext) {
     let prefix = globals.vmac_prefix.as_deref().unwrap_or("vrrp");
     let address_prefix = globals.vmac_addr_prefix.as_deref().unwrap_or(prefix);
-    let mut used = BTreeSet::new();
-    for Word { value: name, span } in instances
-        .iter_mut()
-        .filter_map(|instance| instance.virtual_mac.as_mut())
-    {
-        if !(name.is_empty() || is_interface_name(name) && used.insert(name.clone())) {
-            cx.warn(
-                span,
-                format!("the interface name `{name}` is invalid or in use; the default is used, as in keepalived"),
-            );
-            name.clear();
-        }
-    }
+    let mut used = reserve_explicit_names(instances, cx);
+
     for instance in instances {
         let family = instance.family();
         let Some(vrid) = instance.vrid.as_ref().map(|vrid| vrid.value) else {
             continue;
         };
-        if let Some(name) = instance
-            .virtual_mac
-            .as_mut()
-            .filter(|name| name.value.is_empty())
+
+        if let Some(name) = &mut instance.virtual_mac
+            && name.value.is_empty()
         {
             name.value = allocate_name(prefix, vrid, family, &mut used);
         }
-        // Addresses with the same parent interface and family share an interface.
-        let mut names = BTreeMap::new();
-        for address in instance
-            .addresses
-            .iter()
-            .chain(&instance.excluded)
-            .map(|address| address.value.addr())
-        {
-            let Some(options) = instance.address_options.get_mut(&address) else {
-                continue;
-            };
-            if let (None, Some(parent)) = (&options.device, &options.parent) {
-                let family = Family::of(address);
-                let allocate = || allocate_name(address_prefix, vrid, family, &mut used);
-                options.device = Some(
-                    names
-                        .entry((parent.clone(), family))
-                        .or_insert_with(allocate)
-                        .clone(),
-                );
-            }
+        assign_address_names(instance, address_prefix, vrid, &mut used);
+    }
+}
+
+/// Returns the names given with `use_vmac`, and clears those that are invalid or repeated.
+fn reserve_explicit_names(instances: &mut [RawInstance], cx: &ParseContext) -> BTreeSet<String> {
+    let mut used = BTreeSet::new();
+    for instance in instances {
+        let Some(Word { value: name, span }) = &mut instance.virtual_mac else {
+            continue;
+        };
+        if name.is_empty() {
+            continue;
+        }
+
+        if is_interface_name(name) && !used.contains(name.as_str()) {
+            used.insert(name.clone());
+        } else {
+            let message = format!(
+                "the interface name `{name}` is invalid or in use; the default is used, \
+                 as in keepalived"
+            );
+            cx.warn(span, message);
+            name.clear();
+        }
+    }
+
+    used
+}
+
+/// Names the interfaces of addresses with their own virtual MAC. Addresses with the same parent
+/// interface and family share an interface.
+fn assign_address_names(
+    instance: &mut RawInstance,
+    prefix: &str,
+    vrid: u8,
+    used: &mut BTreeSet<String>,
+) {
+    let mut names = BTreeMap::new();
+    for address in instance.addresses.iter().chain(&instance.excluded) {
+        let ip = address.value.addr();
+        let Some(options) = instance.address_options.get_mut(&ip) else {
+            continue;
+        };
+
+        if let (None, Some(parent)) = (&options.device, &options.parent) {
+            let family = Family::of(ip);
+            let name = names
+                .entry((parent.clone(), family))
+                .or_insert_with(|| allocate_name(prefix, vrid, family, used));
+            options.device = Some(name.clone());
         }
     }
 }
@@ -95,13 +115,19 @@ pub(super) fn assign_names(instances: &mut [RawInstance], globals: &Globals, cx:
 /// Takes the first unused name of `vrrp.VRID`, `vrrp6.VRID` (IPv6 only), `vrrp1.VRID`, `vrrp2.VRID`
 /// and so on.
 fn allocate_name(prefix: &str, vrid: u8, family: Family, used: &mut BTreeSet<String>) -> String {
-    let numbers = (family == Family::V6)
-        .then_some(6)
+    let ipv6_number = (family == Family::V6).then_some(6);
+    let other_numbers = (1..=u8::MAX).filter(|number| *number != 6);
+    let numbered = ipv6_number
         .into_iter()
-        .chain((1..=u8::MAX).filter(|number| *number != 6));
-    let numbered = numbers.map(|number| format!("{prefix}{number}.{vrid}"));
-    let mut candidates = std::iter::once(format!("{prefix}.{vrid}")).chain(numbered);
-    candidates
-        .find(|name| used.insert(name.clone()))
-        .unwrap_or_default()
+        .chain(other_numbers)
+        .map(|number| format!("{prefix}{number}.{vrid}"));
+
+    for name in std::iter::once(format!("{prefix}.{vrid}")).chain(numbered) {
+        if !used.contains(&name) {
+            used.insert(name.clone());
+            return name;
+        }
+    }
+
+    String::new()
 }

@@ -11,7 +11,7 @@ fn findings(conf: &str, scripts: Files<'_>) -> Vec<Diagnostic> {
     let files = [("/hamesh.toml", NODE), ("/k.conf", conf)]
         .into_iter()
         .chain(scripts.iter().copied());
-    let config = load_from(MemoryFiles::from_iter(files), Path::new("/hamesh.toml"))
+    let config = load_from(files.collect::<MemoryFiles>(), Path::new("/hamesh.toml"))
         .unwrap_or_else(|e| panic!("{e}"));
     config
         .warnings
@@ -317,7 +317,10 @@ fn called_and_sourced_scripts_are_followed() {
             warning.span.line_column().0,
         )
     });
-    assert_eq!(Vec::from_iter(places), [("/etc/stop", 2), ("/opt/a.py", 1)]);
+    assert_eq!(
+        places.collect::<Vec<_>>(),
+        [("/etc/stop", 2), ("/opt/a.py", 1)]
+    );
 }
 
 #[test]

@@ -50,7 +50,11 @@ fn load_uses(settings: &str, command: &str) -> (Vec<ScriptCommand>, String) {
         config.services.values().next().unwrap(),
     );
     assert_eq!(instance.track.len(), config.scripts.len());
-    let mut commands = Vec::from_iter(config.scripts.values().map(|script| script.command.clone()));
+    let mut commands = config
+        .scripts
+        .values()
+        .map(|script| script.command.clone())
+        .collect::<Vec<_>>();
     commands.extend(config.notify.startup.clone().map(|script| script.command));
     commands.extend(
         instance
@@ -94,7 +98,7 @@ fn shell_operators_are_arguments_with_a_warning() {
     for operator in [">", "|", "&&", "2>&1"] {
         let (commands, warnings) = load_uses("", &format!("\"/bin/true {operator} /dev/null\""));
         assert_eq!(
-            Vec::from_iter(commands.iter().map(|c| &c.argv)),
+            commands.iter().map(|c| &c.argv).collect::<Vec<_>>(),
             [&["/bin/true", operator, "/dev/null"]; 5]
         );
         assert_eq!(
@@ -178,7 +182,10 @@ fn script_with_missing_interpreter_counts_as_successful() {
     let (_dir, path) = write_script("#!/bin/sh\r\nexit 1\r\n", 0o755);
     let (commands, warnings) = load_uses("", &path);
     assert_eq!(
-        Vec::from_iter(commands.iter().map(|command| &command.argv)),
+        commands
+            .iter()
+            .map(|command| &command.argv)
+            .collect::<Vec<_>>(),
         [&["/bin/true"]; 5]
     );
     assert!(
@@ -211,9 +218,9 @@ fn insecure_script_runs_only_without_script_security_as_root() {
         (5, 5),
         "{warnings}"
     );
-    commands
-        .iter()
-        .for_each(|command| process::check_runnable(command).unwrap());
+    for command in commands.iter() {
+        process::check_runnable(command).unwrap();
+    }
 
     let (commands, warnings) = load_uses("script_user root\nenable_script_security", &path);
     assert_eq!(
@@ -240,7 +247,10 @@ fn script_security_never_falls_back_to_root() {
     let (commands, warnings) = load_uses("enable_script_security", "/bin/false");
     if Disk.user_exists("keepalived_script") {
         assert_eq!(
-            Vec::from_iter(commands.iter().map(|c| c.user.as_deref())),
+            commands
+                .iter()
+                .map(|c| c.user.as_deref())
+                .collect::<Vec<_>>(),
             [Some("keepalived_script"); 5]
         );
     } else {
@@ -255,7 +265,10 @@ fn script_security_never_falls_back_to_root() {
     }
     let (commands, _) = load_uses("enable_script_security\nscript_user root", "/bin/false");
     assert_eq!(
-        Vec::from_iter(commands.iter().map(|command| command.user.as_deref())),
+        commands
+            .iter()
+            .map(|command| command.user.as_deref())
+            .collect::<Vec<_>>(),
         [Some("root"); 5]
     );
 }

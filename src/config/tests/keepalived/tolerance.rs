@@ -365,7 +365,7 @@ fn text_after_a_group_port_or_garp_delay_is_ignored() {
         .values()
         .flat_map(|service| &service.listen)
         .map(ToString::to_string);
-    assert_eq!(Vec::from_iter(keys), ["TCP 10.0.0.100:80"]);
+    assert_eq!(keys.collect::<Vec<_>>(), ["TCP 10.0.0.100:80"]);
     assert_eq!(
         load_instance("garp_master_delay 10;").0.timing.garp.delay,
         Duration::from_secs(10)
