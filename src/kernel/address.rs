@@ -92,24 +92,24 @@ impl Addresses {
                     .iter()
                     .any(|found| found.origin == Origin::Foreign && found.vip.is_same_address(vip))
             };
-            let retried = Vec::from_iter(
-                existing
-                    .into_iter()
-                    .map(|(vip, _)| vip)
-                    .filter(|vip| !is_foreign(vip)),
-            );
+            let retried: Vec<_> = existing
+                .into_iter()
+                .map(|(vip, _)| vip)
+                .filter(|vip| !is_foreign(vip))
+                .collect();
             self.adopt(interface, retried.iter().copied());
             failures.extend(self.put(interface, &retried, ttl).await);
         }
 
-        let classify = |(vip, error): (Vip, _)| {
-            if is_rejection(&error) {
-                Ok((vip.address, error))
-            } else {
-                Err(error)
+        let mut rejected = Vec::new();
+        for (vip, error) in failures {
+            if !is_rejection(&error) {
+                return Err(error);
             }
-        };
-        failures.into_iter().map(classify).collect()
+            rejected.push((vip.address, error));
+        }
+
+        Ok(rejected)
     }
 
     /// Replaces the addresses that are known to be hamesh's, and creates the others. Returns the
@@ -130,32 +130,21 @@ impl Addresses {
             } else {
                 0
             };
-            let message = add_message(
-                interface.index,
-                *vip,
-                VIP_PROTOCOL,
-                Some(lifetimes(seconds, preferred)),
-            );
+            let lifetimes = lifetimes(seconds, preferred);
+            let message = add_message(interface.index, *vip, VIP_PROTOCOL, Some(lifetimes));
             let is_own = lock(&self.own).contains(&(interface.index, vip.identity()));
             let flags = NLM_F_CREATE | if is_own { NLM_F_REPLACE } else { NLM_F_EXCL };
 
-            let result = request(
-                &self.handle,
-                message,
-                flags,
-                format!("add {vip} to {}", interface.name),
-            )
-            .await;
+            let operation = format!("add {vip} to {}", interface.name);
+            let result = request(&self.handle, message, flags, operation).await;
             if result.is_ok() && !is_own {
                 self.adopt(interface, [*vip]);
             }
             result.err().map(|error| (*vip, error))
         };
-        join_all(vips.iter().map(send))
-            .await
-            .into_iter()
-            .flatten()
-            .collect()
+
+        let failures = join_all(vips.iter().map(send)).await;
+        failures.into_iter().flatten().collect()
     }
 
     /// Makes this client treat `vips` as its own, whoever has added them.
@@ -182,7 +171,10 @@ impl Addresses {
         // An IPv6 address that was replaced keeps its original prefix length, and deleting it
         // requires that length.
         let missing = self.delete(interface, &known).await;
-        unknown.extend(missing.iter().flatten().filter(|vip| vip.address.is_ipv6()));
+        if let Ok(missing) = &missing {
+            unknown.extend(missing.iter().filter(|vip| vip.address.is_ipv6()));
+        }
+
         let removed = self.remove_marked(interface, &unknown).await;
         missing.and(removed)
     }
@@ -192,36 +184,33 @@ impl Addresses {
         if vips.is_empty() {
             return Ok(());
         }
+
         let assigned = match self.list(interface).await {
             Err(error) if is_gone(&error) => return Ok(()),
             assigned => assigned?,
         };
-        let wanted = BTreeSet::from_iter(vips.iter().map(Vip::identity));
-        let own = assigned
+
+        let wanted: BTreeSet<_> = vips.iter().map(Vip::identity).collect();
+        let own: Vec<_> = assigned
             .iter()
-            .filter(|found| found.origin.is_own_vip() && wanted.contains(&found.vip.identity()));
-        self.delete(interface, &Vec::from_iter(own.map(|found| found.vip)))
-            .await
-            .map(drop)
+            .filter(|found| found.origin.is_own_vip() && wanted.contains(&found.vip.identity()))
+            .map(|found| found.vip)
+            .collect();
+        self.delete(interface, &own).await.map(drop)
     }
 
     /// Returns the addresses that the kernel did not find.
     async fn delete(&self, interface: &Interface, vips: &[Vip]) -> Result<Vec<Vip>, KernelError> {
         let send = async |vip: &Vip| {
             let message = RouteNetlinkMessage::DelAddress(message(interface.index, *vip));
-            match request(
-                &self.handle,
-                message,
-                0,
-                format!("remove {vip} from {}", interface.name),
-            )
-            .await
-            {
+            let operation = format!("remove {vip} from {}", interface.name);
+            match request(&self.handle, message, 0, operation).await {
                 Ok(()) => Ok(None),
                 Err(error) if is_gone(&error) => Ok(Some(*vip)),
                 Err(error) => Err(error),
             }
         };
+
         let results: Result<Vec<_>, _> =
             join_all(vips.iter().map(send)).await.into_iter().collect();
         Ok(results?.into_iter().flatten().collect())
@@ -231,14 +220,11 @@ impl Addresses {
     pub async fn remove_everywhere(&self, addresses: &[IpAddr]) -> Result<(), KernelError> {
         for (index, found) in self.find_everywhere(addresses).await? {
             if found.origin.is_own_vip() {
-                self.delete(
-                    &Interface {
-                        index,
-                        name: format!("interface {index}"),
-                    },
-                    &[found.vip],
-                )
-                .await?;
+                let interface = Interface {
+                    index,
+                    name: format!("interface {index}"),
+                };
+                self.delete(&interface, &[found.vip]).await?;
             }
         }
         Ok(())
@@ -249,10 +235,9 @@ impl Addresses {
         &self,
         addresses: &[IpAddr],
     ) -> Result<Vec<(u32, AssignedAddress)>, KernelError> {
-        let addresses = BTreeSet::from_iter(addresses);
-        Ok(self
-            .all()
-            .await?
+        let addresses: BTreeSet<_> = addresses.iter().collect();
+        let assigned = self.all().await?;
+        Ok(assigned
             .filter(|(_, found)| addresses.contains(&found.vip.address))
             .collect())
     }
@@ -284,17 +269,19 @@ impl Addresses {
     ) -> Result<(), KernelError> {
         let assigned = self.list(interface).await?;
         let mut result = Ok(());
-        for vip in addresses
-            .iter()
-            .filter(|vip| !assigned.iter().any(|other| other.vip.is_same_address(vip)))
-        {
+        for vip in addresses {
+            if assigned.iter().any(|other| other.vip.is_same_address(vip)) {
+                continue;
+            }
+
             let deprecated =
                 (vip.attributes.preferred == Some(false)).then(|| lifetimes(u32::MAX, 0));
             let message = add_message(interface.index, *vip, STATIC_PROTOCOL, deprecated);
             let operation = format!("add {vip} to {}", interface.name);
-            result = result
-                .and(request(&self.handle, message, NLM_F_CREATE | NLM_F_EXCL, operation).await);
+            let added = request(&self.handle, message, NLM_F_CREATE | NLM_F_EXCL, operation).await;
+            result = result.and(added);
         }
+
         result
     }
 
@@ -305,24 +292,20 @@ impl Addresses {
         interface: &Interface,
         addresses: &[Vip],
     ) -> Result<(), KernelError> {
-        let marked = self
-            .list(interface)
-            .await?
+        let assigned = self.list(interface).await?;
+        let vips: Vec<_> = assigned
             .into_iter()
-            .filter(|found| found.origin == Origin::Static);
-        let mut vips = Vec::from_iter(marked.map(|found| found.vip));
-        vips.retain(|vip| addresses.iter().any(|other| other.is_same_address(vip)));
+            .filter(|found| found.origin == Origin::Static)
+            .map(|found| found.vip)
+            .filter(|vip| addresses.iter().any(|other| other.is_same_address(vip)))
+            .collect();
         self.delete(interface, &vips).await.map(drop)
     }
 
     /// Lists the addresses of `interface`, in the kernel's order.
     pub async fn list(&self, interface: &Interface) -> Result<Vec<AssignedAddress>, KernelError> {
-        Ok(self
-            .dump(interface)
-            .await?
-            .iter()
-            .filter_map(parse_address)
-            .collect())
+        let messages = self.dump(interface).await?;
+        Ok(messages.iter().filter_map(parse_address).collect())
     }
 
     async fn dump(&self, interface: &Interface) -> Result<Vec<AddressMessage>, KernelError> {
@@ -366,6 +349,7 @@ fn message(index: u32, vip: Vip) -> AddressMessage {
     message.header.index = index;
     // Behind a closed gate, duplicate address detection would take a second and receive nothing.
     message.header.flags = AddressHeaderFlags::Nodad;
+
     let peer = vip.attributes.peer.unwrap_or(vip.address);
     message.attributes = vec![
         AddressAttribute::Local(vip.address),
@@ -388,34 +372,30 @@ fn add_message(
         flags,
         ..
     } = vip.attributes;
+    let flags = AddressFlags::Nodad | AddressFlags::from_bits_retain(flags);
+
     let mut message = message(index, vip);
-    message
-        .attributes
-        .extend(lifetimes.map(AddressAttribute::CacheInfo));
-    message.attributes.push(AddressAttribute::Flags(
-        AddressFlags::Nodad | AddressFlags::from_bits_retain(flags),
-    ));
-    message
-        .attributes
-        .push(AddressAttribute::Protocol(AddressProtocol::Other(protocol)));
-    message
-        .attributes
-        .extend(label.map(|label| AddressAttribute::Label(label.to_string())));
-    message
-        .attributes
-        .extend(broadcast.map(AddressAttribute::Broadcast));
+    let attributes = &mut message.attributes;
+    attributes.extend(lifetimes.map(AddressAttribute::CacheInfo));
+    attributes.push(AddressAttribute::Flags(flags));
+    attributes.push(AddressAttribute::Protocol(AddressProtocol::Other(protocol)));
+    attributes.extend(label.map(|label| AddressAttribute::Label(label.to_string())));
+    attributes.extend(broadcast.map(AddressAttribute::Broadcast));
+
     RouteNetlinkMessage::NewAddress(message)
 }
 
 fn lifetimes(valid_seconds: u32, preferred_seconds: u32) -> CacheInfo {
     let mut info = CacheInfo::default();
-    (info.ifa_valid, info.ifa_preferred) = (valid_seconds, preferred_seconds);
+    info.ifa_valid = valid_seconds;
+    info.ifa_preferred = preferred_seconds;
     info
 }
 
 fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
-    let (mut local, mut address, mut lifetime) = (None, None, None);
-    let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
+    let mut local = None;
+    let mut address = None;
+    let mut lifetime = None;
     for attribute in &message.attributes {
         if let AddressAttribute::Local(value) = attribute {
             local = Some(*value);
@@ -426,6 +406,7 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
                 .then(|| Duration::from_secs(cache_info.ifa_valid.into()));
         }
     }
+
     // IFA_ADDRESS holds the peer if there is one. IPv6 omits IFA_LOCAL otherwise.
     let own = local.or(address)?;
     let peer = address.filter(|address| *address != own);
@@ -433,6 +414,8 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
         peer,
         ..AddressAttributes::default()
     };
+    let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
+
     Some(AssignedAddress {
         vip: Vip {
             address: own,
@@ -448,11 +431,14 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
 /// Returns those of `addresses` that no interface has. Blocks while it lists all addresses of the
 /// host.
 pub fn find_unassigned(addresses: impl Iterator<Item = IpAddr>) -> std::io::Result<Vec<IpAddr>> {
-    let assigned = BTreeSet::from_iter(getifaddrs()?.filter_map(|entry| {
-        let address = entry.address?;
-        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
-        v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
-    }));
+    let assigned: BTreeSet<_> = getifaddrs()?
+        .filter_map(|entry| {
+            let address = entry.address?;
+            let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
+            v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
+        })
+        .collect();
+
     // The whole loopback prefix is local.
     Ok(addresses
         .filter(|address| !address.is_loopback() && !assigned.contains(address))

@@ -17,23 +17,23 @@ const SPARE_CONTENTS: [u8; 4096] = [b'\n'; 4096];
 /// After [`create_spare_files`] in the same directory, up to 4 KiB can be written even if the file
 /// system is full.
 pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let mut result = write_new_file(path, bytes, mode);
-    if result.as_ref().is_err_and(|error| {
-        matches!(
-            error.kind(),
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-        )
-    }) && spare_files(&directory_of(path))
-        .any(|spare| write_spare_file(&spare, path, bytes, mode).is_ok())
-    {
-        result = Ok(());
+    let Err(error) = write_new_file(path, bytes, mode) else {
+        return Ok(());
+    };
+
+    if matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    ) {
+        for spare in spare_files(&directory_of(path)) {
+            if write_spare_file(&spare, path, bytes, mode).is_ok() {
+                return Ok(());
+            }
+        }
     }
-    result.map_err(|error| {
-        io::Error::new(
-            error.kind(),
-            format!("cannot write {}: {error}", path.display()),
-        )
-    })
+
+    let message = format!("cannot write {}: {error}", path.display());
+    Err(io::Error::new(error.kind(), message))
 }
 
 fn write_new_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
@@ -54,6 +54,7 @@ fn write_new_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     file.write_all(bytes)
         .and_then(|()| file.sync_all())
         .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+
     fs::rename(&temporary, path)?;
     File::open(directory_of(path))?.sync_all()
 }
@@ -73,6 +74,7 @@ fn write_spare_file(spare: &Path, path: &Path, bytes: &[u8], mode: u32) -> io::R
         fs::rename(spare, path)?;
     }
     File::open(directory_of(path))?.sync_all()?;
+
     // The previous contents may be a key.
     open_own_file(spare)
         .and_then(|previous| previous.write_all_at(&SPARE_CONTENTS, 0))
@@ -86,6 +88,7 @@ fn open_own_file(path: &Path) -> io::Result<File> {
         .write(true)
         .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
         .open(path)?;
+
     let metadata = file.metadata()?;
     if !metadata.is_file()
         || metadata.nlink() != 1
@@ -93,6 +96,7 @@ fn open_own_file(path: &Path) -> io::Result<File> {
     {
         return Err(ErrorKind::PermissionDenied.into());
     }
+
     Ok(file)
 }
 
@@ -123,7 +127,10 @@ fn directory_of(path: &Path) -> PathBuf {
 
 /// Creates `directory` with mode 0700 unless it exists. Missing parents get the default mode.
 pub fn create_private_directory(directory: &Path) -> io::Result<()> {
-    directory.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if let Some(parent) = directory.parent() {
+        fs::create_dir_all(parent)?;
+    }
+
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -140,6 +147,7 @@ pub fn make_private(directory: &Path) -> io::Result<()> {
             fs::set_permissions(path, Permissions::from_mode(mode & 0o700))
         }
     };
+
     restrict(directory)?;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -147,6 +155,7 @@ pub fn make_private(directory: &Path) -> io::Result<()> {
             restrict(&entry.path())?;
         }
     }
+
     Ok(())
 }
 
@@ -158,6 +167,7 @@ pub fn open_regular(path: &Path) -> io::Result<File> {
             "not a regular file",
         ));
     }
+
     // The flags protect against a FIFO or terminal that replaces the file after the check.
     File::options()
         .read(true)
@@ -186,9 +196,9 @@ mod tests {
             "cluster.toml.new",
             "cluster.toml.tmp",
         ];
-        names
-            .iter()
-            .for_each(|name| fs::write(dir.path().join(name), "old").unwrap());
+        for name in names {
+            fs::write(dir.path().join(name), "old").unwrap();
+        }
         write_atomically(&dir.path().join("cluster.toml"), b"new", 0o600).unwrap();
         assert_eq!(
             names.map(|name| fs::read_to_string(dir.path().join(name)).unwrap()),

@@ -59,73 +59,88 @@ impl Links {
                 source,
             )
         };
-        let mut existing = self.find(name).await.map_err(failed)?;
-        let needs_replacement = |link: &mut LinkMessage| {
-            if is_virtual_router(link, parent.index, mac) {
-                macvlan_mode(link) != Some(MacVlanMode::Bridge)
-            } else {
-                ownership::is_own_device(link)
-            }
-        };
-        if let Some(link) = existing.take_if(needs_replacement) {
-            self.delete(&link).await.map_err(failed)?;
-        }
-        // The macvlan joins its parent's VRF. The controller must be a VRF: bridge and bond ports
-        // cannot have macvlans.
-        let parent_link = self.find(&parent.name).await.map_err(failed)?;
-        let is_controller =
-            |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::Controller(_));
-        let vrf = parent_link.and_then(|link| link.attributes.into_iter().find(is_controller));
-        if existing.is_none() {
-            let link = LinkMacVlan::new(name, parent.index, MacVlanMode::Bridge)
-                .address(mac.to_vec())
-                .build();
-            self.0
-                .link()
-                .add(link)
-                .execute()
-                .await
-                .map_err(|error| failed(io_error(error)))?;
-            existing = self.find(name).await.map_err(failed)?;
-        }
-        let message = existing.ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
-        if !is_virtual_router(&message, parent.index, mac) {
-            return Err(failed(io::Error::other(
-                "another interface has this name; configure a different one",
-            )));
-        }
-        // The kernel ignores an alias in the request that creates a device.
-        if !ownership::is_own_device(&message) {
-            let mark = LinkUnspec::new_with_index(message.header.index)
-                .append_extra_attribute(ownership::device_mark());
-            self.0
-                .link()
-                .change(mark.build())
-                .execute()
-                .await
-                .map_err(|error| failed(io_error(error)))?;
-        }
-        if let Some(vrf) = vrf.filter(|vrf| !message.attributes.contains(vrf)) {
-            let enslave = LinkUnspec::new_with_index(message.header.index)
-                .append_extra_attribute(vrf)
-                .build();
-            self.0
-                .link()
-                .change(enslave)
-                .execute()
-                .await
-                .map_err(|error| failed(io_error(error)))?;
-        }
+
+        let message = self
+            .ensure_device(name, parent, mac)
+            .await
+            .map_err(failed)?;
+
         sysctl::prepare_virtual_mac(&parent.name, name)?;
         sysctl::copy_forwarding(&parent.name, name)?;
         sysctl::restrict_arp_replies(&parent.name)?;
         // Replies leave through the parent, whose ARP requests would otherwise map the VIP to its
         // own MAC address.
         sysctl::restrict_arp_source(&parent.name)?;
+
         Ok(Interface {
             index: message.header.index,
             name: name.to_owned(),
         })
+    }
+
+    /// The netlink part of [`Self::ensure_macvlan`].
+    async fn ensure_device(
+        &self,
+        name: &str,
+        parent: &Interface,
+        mac: Mac,
+    ) -> io::Result<LinkMessage> {
+        let needs_replacement = |link: &LinkMessage| {
+            if is_virtual_router(link, parent.index, mac) {
+                macvlan_mode(link) != Some(MacVlanMode::Bridge)
+            } else {
+                ownership::is_own_device(link)
+            }
+        };
+        let mut existing = self.find(name).await?;
+        if let Some(link) = &existing
+            && needs_replacement(link)
+        {
+            self.delete(link).await?;
+            existing = None;
+        }
+
+        // The macvlan joins its parent's VRF. The controller must be a VRF: bridge and bond ports
+        // cannot have macvlans.
+        let parent_link = self.find(&parent.name).await?;
+        let is_controller =
+            |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::Controller(_));
+        let vrf = parent_link.and_then(|link| link.attributes.into_iter().find(is_controller));
+
+        if existing.is_none() {
+            let link = LinkMacVlan::new(name, parent.index, MacVlanMode::Bridge)
+                .address(mac.to_vec())
+                .build();
+            self.0.link().add(link).execute().await.map_err(io_error)?;
+            existing = self.find(name).await?;
+        }
+        let message = existing.ok_or(io::ErrorKind::NotFound)?;
+        if !is_virtual_router(&message, parent.index, mac) {
+            return Err(io::Error::other(
+                "another interface has this name; configure a different one",
+            ));
+        }
+
+        // The kernel ignores an alias in the request that creates a device.
+        if !ownership::is_own_device(&message) {
+            self.set_attribute(message.header.index, ownership::device_mark())
+                .await?;
+        }
+        if let Some(vrf) = vrf
+            && !message.attributes.contains(&vrf)
+        {
+            self.set_attribute(message.header.index, vrf).await?;
+        }
+
+        Ok(message)
+    }
+
+    async fn set_attribute(&self, index: u32, attribute: LinkAttribute) -> io::Result<()> {
+        let message = LinkUnspec::new_with_index(index)
+            .append_extra_attribute(attribute)
+            .build();
+        let result = self.0.link().change(message).execute().await;
+        result.map_err(io_error)
     }
 
     /// Brings an interface up.
@@ -147,6 +162,7 @@ impl Links {
         let Some(link) = self.find(name).await.map_err(failed)? else {
             return Ok(false);
         };
+
         let parent = self.find(parent).await.map_err(failed)?;
         let is_same_router =
             parent.is_some_and(|parent| is_virtual_router(&link, parent.header.index, mac));
@@ -166,14 +182,8 @@ impl Links {
     }
 
     async fn delete(&self, link: &LinkMessage) -> io::Result<()> {
-        match self
-            .0
-            .link()
-            .del(link.header.index)
-            .execute()
-            .await
-            .map_err(io_error)
-        {
+        let result = self.0.link().del(link.header.index).execute().await;
+        match result.map_err(io_error) {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
             result => result,
         }
@@ -190,11 +200,13 @@ impl Links {
         let Some(link) = self.find(name).await.map_err(failed)? else {
             return Ok(false);
         };
+
         let detached = LinkXdp::Attached(XdpAttached::None);
-        let is_xdp = |nla: &LinkAttribute| matches!(nla, LinkAttribute::Xdp(xdp) if !xdp.contains(&detached));
+        let is_xdp = |nla: &_| matches!(nla, LinkAttribute::Xdp(xdp) if !xdp.contains(&detached));
         if link.attributes.iter().any(is_xdp) {
             return Ok(true);
         }
+
         let filters = self
             .0
             .traffic_filter(link.header.index.cast_signed())
@@ -228,6 +240,7 @@ impl Links {
         let Some(message) = self.find(name).await.map_err(failed)? else {
             return Ok(None);
         };
+
         let mac = message.attributes.iter().find_map(|attribute| {
             if let LinkAttribute::Address(mac) = attribute {
                 mac[..].try_into().ok()
@@ -243,11 +256,13 @@ impl Links {
             index: message.header.index,
             name: name.to_owned(),
         };
+
         let assigned = match Addresses::new(self.0.clone()).list(&interface).await {
             // The interface was deleted between the two requests.
             Err(error) if error.errno() == Some(libc::ENODEV) => return Ok(None),
             assigned => assigned?,
         };
+
         let mut link = Link {
             interface,
             mac,
@@ -263,13 +278,13 @@ impl Links {
             link.networks.push(own.vip.network());
             match own.vip.address {
                 IpAddr::V4(ip) => link.primary_v4 = link.primary_v4.or(Some(ip)),
-                IpAddr::V6(ip) => {
-                    link.link_local_v6 = link
-                        .link_local_v6
-                        .or(ip.is_unicast_link_local().then_some(ip))
+                IpAddr::V6(ip) if ip.is_unicast_link_local() => {
+                    link.link_local_v6 = link.link_local_v6.or(Some(ip));
                 }
+                IpAddr::V6(_) => {}
             }
         }
+
         Ok(Some(link))
     }
 }
@@ -346,9 +361,11 @@ impl LinkMonitor {
         let groups = [
             Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule, Ipv6Rule,
         ];
+
         let (mut connection, _, messages) = new_multicast_connection(&groups)?;
         SockRef::from(connection.socket_mut().socket_ref()).attach_filter(&notification_filter())?;
         tokio::spawn(connection);
+
         Ok(Self {
             messages: messages.map(|(message, _)| message).boxed(),
         })

@@ -34,14 +34,17 @@ pub fn serve<T: Send>(name: &str, main: impl FnOnce() -> T + Send) -> io::Result
         queue.send(Message::Exit).ok();
         result
     };
+
     memory::release_unused();
     thread::scope(|scope| {
         let thread = thread::Builder::new()
             .name(name.to_owned())
             .spawn_scoped(scope, run_main)?;
+
         while let Some(Message::Run(job)) = next_message(&messages) {
             job();
         }
+
         Ok(thread
             .join()
             .unwrap_or_else(|payload| panic::resume_unwind(payload)))
@@ -70,6 +73,7 @@ pub async fn run<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) ->
         memory::release_unused();
         sender.send(output).ok();
     });
+
     let stopped = || io::Error::other("the daemon is stopping");
     QUEUE
         .get()

@@ -19,6 +19,7 @@ pub fn lock() {
     if getrlimit(Resource::Memlock).current.is_some() {
         return;
     }
+
     match mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT) {
         Ok(()) => IS_LOCKED.store(true, Ordering::Relaxed),
         Err(error) => tracing::warn!(%error, "cannot lock memory"),
@@ -54,6 +55,7 @@ pub fn configure_allocator(arenas: Arenas) {
 pub fn release_unused() {
     #[cfg(target_env = "gnu")]
     glibc::trim();
+
     if IS_LOCKED.load(Ordering::Relaxed) {
         lock();
     }
@@ -91,6 +93,7 @@ mod glibc {
             // SAFETY: the call takes no pointers, and rejects an invalid value.
             unsafe { libc::mallopt(parameter, value) };
         }
+
         // SAFETY: the call takes no pointers. With one thread, the total size of the arenas is that
         // of the main one.
         let size = usize::try_from(unsafe { libc::mallinfo() }.arena).unwrap_or_default();
@@ -104,6 +107,7 @@ mod glibc {
             // SAFETY: the call neither reads nor writes the range.
             unsafe { libc::munlock(start, program_break().addr().saturating_sub(start.addr())) };
         }
+
         // SAFETY: the call takes no pointers. It locks one arena at a time, and discards only free
         // pages.
         unsafe { libc::malloc_trim(0) };

@@ -79,6 +79,7 @@ impl NeighbourTables {
             .await
             .map_err(|error| KernelError::new("list interfaces", io_error(error)))?;
         let neighbours = read_entries(links, AddressFamily::Unspec).await?;
+
         let has_guests = devices
             .values()
             .any(|device| device.is_virtual_port && device.bridge.is_some());
@@ -87,9 +88,11 @@ impl NeighbourTables {
         } else {
             Vec::new()
         };
+
         let gateways = tokio::task::spawn_blocking(read_gateways)
             .await
             .unwrap_or_default();
+
         Ok(Self {
             devices,
             neighbours,
@@ -128,12 +131,14 @@ fn parse_device(link: &LinkMessage) -> Device {
         .iter()
         .any(|attribute| matches!(attribute, LinkAttribute::LinkNetNsId(_)));
     let has_parent = (is_kind(InfoKind::Vlan) || is_kind(InfoKind::MacVlan)) && !other_namespace;
+
     let mut device = Device {
         uses_arp: !link.header.flags.contains(LinkFlags::Noarp),
         is_macvlan: is_kind(InfoKind::MacVlan),
         is_virtual_port: is_kind(InfoKind::Veth) || is_kind(InfoKind::Tun),
         ..Device::default()
     };
+
     for attribute in &link.attributes {
         if let LinkAttribute::IfName(name) = attribute {
             device.name.clone_from(name);
@@ -145,11 +150,14 @@ fn parse_device(link: &LinkMessage) -> Device {
             device.bridge = Some(*index);
         }
     }
+
     device
 }
 
 fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
-    let (mut mac, mut address, mut age) = (None, None, 0);
+    let mut mac = None;
+    let mut address = None;
+    let mut age = 0;
     for attribute in &message.attributes {
         if let NeighbourAttribute::LinkLayerAddress(bytes) = attribute {
             mac = <[u8; 6]>::try_from(&bytes[..]).ok();
@@ -161,6 +169,7 @@ fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
             age = info.confirmed;
         }
     }
+
     let unicast = mac.filter(|mac| mac[0] & 1 == 0)?;
     let reachable = message.header.state == NeighbourState::Reachable;
     Some(NeighbourEntry {
@@ -193,15 +202,16 @@ fn read_gateways() -> Vec<(String, IpAddr)> {
 fn parse_gateway(family: Family, line: &str) -> Option<(String, IpAddr)> {
     let field = |index| line.split_whitespace().nth(index);
     let (device, gateway) = match family {
-        Family::V4 => (
-            field(0)?,
-            IpAddr::from(u32::from_str_radix(field(2)?, 16).ok()?.to_ne_bytes()),
-        ),
-        Family::V6 => (
-            field(9)?,
-            Ipv6Addr::from_bits(u128::from_str_radix(field(4)?, 16).ok()?).into(),
-        ),
+        Family::V4 => {
+            let bits = u32::from_str_radix(field(2)?, 16).ok()?;
+            (field(0)?, IpAddr::from(bits.to_ne_bytes()))
+        }
+        Family::V6 => {
+            let bits = u128::from_str_radix(field(4)?, 16).ok()?;
+            (field(9)?, Ipv6Addr::from_bits(bits).into())
+        }
     };
+
     (!gateway.is_unspecified()).then(|| (device.to_owned(), gateway))
 }
 

@@ -25,6 +25,7 @@ pub(super) async fn request(
         .clone()
         .request(request)
         .map_err(|error| KernelError::new(&operation, io_error(error)))?;
+
     while let Some(reply) = replies.next().await {
         if let NetlinkPayload::Error(ErrorMessage {
             code: Some(code), ..
@@ -36,6 +37,7 @@ pub(super) async fn request(
             ));
         }
     }
+
     Ok(())
 }
 

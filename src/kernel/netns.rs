@@ -10,13 +10,14 @@ use std::os::unix::fs::MetadataExt;
 pub enum NamespaceError {
     /// `/run/netns` has no such entry.
     #[error(
-        "the network namespace `{0}` does not exist. Create it with `ip netns add {0}`, or remove `net_namespace`"
+        "the network namespace `{0}` does not exist. Create it with `ip netns add {0}`, or remove \
+         `net_namespace`"
     )]
     Missing(String),
     /// The process lacks `CAP_SYS_ADMIN`, or a sandbox forbids `setns(2)`.
     #[error(
-        "cannot enter the network namespace `{0}`: permission denied. Run hamesh as root, or start it in that \
-         namespace with `NetworkNamespacePath=/run/netns/{0}` in its unit"
+        "cannot enter the network namespace `{0}`: permission denied. Run hamesh as root, or \
+         start it in that namespace with `NetworkNamespacePath=/run/netns/{0}` in its unit"
     )]
     NotPermitted(String),
     /// Any other cause, for example an entry that is not a namespace.
@@ -32,9 +33,13 @@ pub enum NamespaceError {
 /// Does nothing, and needs no privileges, if there is no name or the thread is already in that
 /// namespace.
 pub fn enter(name: Option<&str>) -> Result<(), NamespaceError> {
-    let Some(name) = name.filter(|name| !is_current(name)) else {
+    let Some(name) = name else {
         return Ok(());
     };
+    if is_current(name) {
+        return Ok(());
+    }
+
     let result = File::open(path(name)).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
     result.map_err(|error| match error.raw_os_error() {
         Some(libc::ENOENT) => NamespaceError::Missing(name.to_owned()),

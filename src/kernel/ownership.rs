@@ -34,7 +34,10 @@ static KERNEL_MARKS_ADDRESSES: LazyLock<bool> = LazyLock::new(|| {
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
         .map(|number| number.parse().unwrap_or(0_u32));
-    (numbers.next(), numbers.next()) >= (Some(5), Some(18))
+    let major = numbers.next();
+    let minor = numbers.next();
+
+    (major, minor) >= (Some(5), Some(18))
 });
 
 /// The creator of an address.
@@ -74,11 +77,8 @@ impl Origin {
 }
 
 pub(super) fn has_protocol(message: &AddressMessage, protocol: u8) -> bool {
-    message
-        .attributes
-        .contains(&AddressAttribute::Protocol(AddressProtocol::Other(
-            protocol,
-        )))
+    let mark = AddressAttribute::Protocol(AddressProtocol::Other(protocol));
+    message.attributes.contains(&mark)
 }
 
 pub(super) fn device_mark() -> LinkAttribute {

@@ -130,49 +130,53 @@ impl Completion {
 }
 
 /// Runs a command until it exits or exceeds its time limit. Dropping the future kills it.
-pub async fn run(
-    Job {
-        command,
-        time_limit,
-        output,
-        dies_with_parent,
-    }: &Job,
-) -> Completion {
-    let start = async {
-        let pipe = (*output == Output::Capture)
-            .then(OutputTail::new)
-            .transpose()
-            .map_err(ProcessError::Pipe)?;
-        let (writer, tail) = pipe.unzip();
-        let adjust = |command: &mut Command| {
-            if let Some(writer) = &writer {
-                command
-                    .stdout(writer.try_clone()?)
-                    .stderr(writer.try_clone()?);
-            }
-            if *dies_with_parent {
-                parent_death::kill_with_parent(command);
-            }
-            Ok(())
-        };
-        let running = spawn(command, adjust, *time_limit, || ready(true)).await?;
-        Ok::<_, ProcessError>((running.ok_or(ProcessError::Cancelled)?, tail))
-    };
-    let (result, output) = match start.await {
-        Ok((running, Some(mut tail))) => (
-            tail.read_until(running.wait(*time_limit)).await,
-            tail.finish(),
-        ),
-        Ok((running, None)) => (running.wait(*time_limit).await, String::new()),
+pub async fn run(job: &Job) -> Completion {
+    let (running, tail) = match start_job(job).await {
+        Ok(started) => started,
         Err(error) => return Completion::not_started(error),
     };
+
+    let exit = running.wait(job.time_limit);
+    let (result, output) = match tail {
+        Some(mut tail) => {
+            let result = tail.read_until(exit).await;
+            (result, tail.finish())
+        }
+        None => (exit.await, String::new()),
+    };
+
     let outcome = match result {
-        Ok(status) => status
-            .code()
-            .map_or_else(|| Outcome::Aborted(status.to_string()), Outcome::Exited),
+        Ok(status) => match status.code() {
+            Some(code) => Outcome::Exited(code),
+            None => Outcome::Aborted(status.to_string()),
+        },
         Err(error) => Outcome::Aborted(error.to_string()),
     };
     Completion { outcome, output }
+}
+
+/// Starts the command, with a reader for its output if the job captures that.
+async fn start_job(job: &Job) -> Result<(RunningCommand, Option<OutputTail>), ProcessError> {
+    let pipe = match job.output {
+        Output::Capture => Some(OutputTail::new().map_err(ProcessError::Pipe)?),
+        Output::Discard => None,
+    };
+    let (writer, tail) = pipe.unzip();
+
+    let adjust = |command: &mut Command| {
+        if let Some(writer) = &writer {
+            command
+                .stdout(writer.try_clone()?)
+                .stderr(writer.try_clone()?);
+        }
+        if job.dies_with_parent {
+            parent_death::kill_with_parent(command);
+        }
+        Ok(())
+    };
+
+    let running = spawn(&job.command, adjust, job.time_limit, || ready(true)).await?;
+    Ok((running.ok_or(ProcessError::Cancelled)?, tail))
 }
 
 /// A running command. Dropping it before it exits kills its process group.
@@ -183,20 +187,21 @@ impl RunningCommand {
     /// Waits for the command to exit. After `time_limit`, its process group receives SIGTERM and
     /// then SIGKILL.
     pub async fn wait(mut self, time_limit: Duration) -> Result<ExitStatus, ProcessError> {
-        let Ok(result) = timeout(time_limit, self.0.wait()).await else {
-            self.signal(Signal::TERM);
-            let exited = async {
-                while !self.has_exited() {
-                    sleep(EXIT_POLL_INTERVAL).await;
-                }
-            };
-            timeout(TERMINATION_GRACE.min(time_limit), exited)
-                .await
-                .ok();
-            // Dropping `self` sends SIGKILL, and tokio reaps the process in the background.
-            return Err(ProcessError::Timeout(time_limit));
+        if let Ok(result) = timeout(time_limit, self.0.wait()).await {
+            return result.map_err(ProcessError::Wait);
+        }
+
+        self.signal(Signal::TERM);
+        let exited = async {
+            while !self.has_exited() {
+                sleep(EXIT_POLL_INTERVAL).await;
+            }
         };
-        result.map_err(ProcessError::Wait)
+        let grace = TERMINATION_GRACE.min(time_limit);
+        timeout(grace, exited).await.ok();
+
+        // Dropping `self` sends SIGKILL, and tokio reaps the process in the background.
+        Err(ProcessError::Timeout(time_limit))
     }
 
     /// `None` once the process has been reaped, because the ID may then be reused.
@@ -229,15 +234,14 @@ impl Drop for RunningCommand {
 
 /// Sends SIGTERM to `commands`, and kills those that still run after `time_limit`.
 pub async fn terminate_all(commands: Vec<RunningCommand>, time_limit: Duration) {
-    commands
-        .iter()
-        .for_each(|running| running.signal(Signal::TERM));
-    join_all(
-        commands
-            .into_iter()
-            .map(async |mut running| timeout(time_limit, running.0.wait()).await.is_ok()),
-    )
-    .await;
+    for running in &commands {
+        running.signal(Signal::TERM);
+    }
+
+    let exits = commands
+        .into_iter()
+        .map(async |mut running| timeout(time_limit, running.0.wait()).await.is_ok());
+    join_all(exits).await;
 }
 
 /// Starts a command with additional environment `variables`. `time_limit` applies to the user and
@@ -288,30 +292,39 @@ async fn spawn<F: Future<Output = bool>>(
         Ok(Err(_)) => return Err(ProcessError::Cancelled),
         Err(_) => return Err(ProcessError::LookupTimeout(time_limit)),
     };
+
     let spawn = |command: &mut Command| {
         adjust(command)
             .and_then(|()| command.spawn())
             .map(RunningCommand)
     };
-    let mut result = condition().await.then(|| spawn(&mut direct));
-    if matches!(&result, Some(Err(error)) if error.raw_os_error() == Some(libc::ENOEXEC))
-        && is_text_file(direct.as_std().get_program().as_ref())
-    {
-        result = condition().await.then(|| spawn(&mut with_shell));
+
+    if !condition().await {
+        return Ok(None);
     }
-    Ok(result
-        .transpose()
-        .map_err(|error| ProgramError::NotRunnable(direct.as_std().get_program().into(), error))?)
+    let mut result = spawn(&mut direct);
+
+    let program = direct.as_std().get_program();
+    let is_unknown_format = result
+        .as_ref()
+        .is_err_and(|error| error.raw_os_error() == Some(libc::ENOEXEC));
+    if is_unknown_format && is_text_file(program.as_ref()) {
+        if !condition().await {
+            return Ok(None);
+        }
+        result = spawn(&mut with_shell);
+    }
+
+    let running = result.map_err(|error| ProgramError::NotRunnable(program.into(), error))?;
+    Ok(Some(running))
 }
 
 /// A damaged binary must not reach the shell, whose exit status would count as the result of a
 /// check.
 fn is_text_file(path: &Path) -> bool {
     let mut start = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(128).read_to_end(&mut start))
-        .is_ok()
-        && !start.contains(&0)
+    let result = File::open(path).and_then(|file| file.take(128).read_to_end(&mut start));
+    result.is_ok() && !start.contains(&0)
 }
 
 /// Checks the user, path and permissions of a command without starting it.
@@ -319,17 +332,10 @@ pub fn check_runnable(command: &ScriptCommand) -> Result<(), ProcessError> {
     Ok(resolve(command)?.check_executable()?)
 }
 
-fn resolve(
-    ScriptCommand {
-        argv, user, rules, ..
-    }: &ScriptCommand,
-) -> Result<Program, ProcessError> {
-    let name = argv.first().ok_or(ProcessError::EmptyCommand)?;
-    Ok(Program::resolve(
-        name,
-        user.as_deref(),
-        rules.protects_root(),
-    )?)
+fn resolve(command: &ScriptCommand) -> Result<Program, ProcessError> {
+    let name = command.argv.first().ok_or(ProcessError::EmptyCommand)?;
+    let user = command.user.as_deref();
+    Ok(Program::resolve(name, user, command.rules.protects_root())?)
 }
 
 /// A command whose user and path have been resolved and checked.
@@ -346,23 +352,29 @@ fn prepare(script: &ScriptCommand) -> Result<PreparedCommand, ProcessError> {
         uid,
         gid,
     } = resolve(script)?;
-    let (mut direct, mut with_shell) = (Command::new(&path), Command::new("/bin/sh"));
+
+    let mut direct = Command::new(&path);
     direct.arg0(name);
+    let mut with_shell = Command::new("/bin/sh");
     with_shell.arg("--").arg(path);
+
     for command in [&mut direct, &mut with_shell] {
         command.args(&script.argv[1..]).process_group(0);
         command
             .stdin(open_input(&script.input).map_err(ProcessError::Pipe)?)
             .stdout(Stdio::null())
             .stderr(Stdio::null());
+
         for variable in ["IFS", "LD_PRELOAD", "LD_LIBRARY_PATH", "NOTIFY_SOCKET"] {
             command.env_remove(variable);
         }
+
         if (uid, gid) != (Uid::effective(), Gid::effective()) {
             // Supplementary groups are dropped with the user.
             command.uid(uid.as_raw()).gid(gid.as_raw());
         }
     }
+
     Ok(PreparedCommand { direct, with_shell })
 }
 
@@ -375,6 +387,7 @@ fn open_input(text: &str) -> io::Result<Stdio> {
     if text.len() > libc::PIPE_BUF {
         return Err(io::Error::other("the input is longer than 4 KiB"));
     }
+
     let (reader, mut writer) = io::pipe()?;
     writer.write_all(text.as_bytes())?;
     Ok(reader.into())

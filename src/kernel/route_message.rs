@@ -33,8 +33,7 @@ pub(super) async fn encode_route(
     operation: &str,
 ) -> Result<RouteMessage, KernelError> {
     let mut message = RouteMessage::default();
-    let family = Family::of(route.to.addr());
-    message.header.address_family = address_family(family);
+    message.header.address_family = address_family(Family::of(route.to.addr()));
     message.header.destination_prefix_length = route.to.prefix_len();
     message.header.table = u8::try_from(route.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
     message.header.protocol = ROUTE_PROTOCOL;
@@ -47,65 +46,88 @@ pub(super) async fn encode_route(
         RouteAction::Throw => RouteType::Throw,
         RouteAction::Local => RouteType::Local,
     };
-    let direct = route.action == RouteAction::Forward
-        && route.via.is_none()
-        && route.hops.is_empty()
-        && family == Family::V4;
-    let default_scope = if route.action == RouteAction::Local {
-        RouteScope::Host
-    } else if direct {
-        RouteScope::Link
-    } else {
-        RouteScope::Universe
-    };
-    message.header.scope = route.scope.map_or(default_scope, RouteScope::from);
+    message.header.scope = route_scope(route);
     message.header.flags.set(RouteFlags::Onlink, route.onlink);
+
     let mut attributes = vec![RouteAttribute::Table(route.table)];
     if route.to.prefix_len() > 0 {
         attributes.push(RouteAttribute::Destination(route.to.addr().into()));
     }
-    attributes.extend(route.via.map(|via| RouteAttribute::Gateway(via.into())));
-    attributes.extend(
-        route
-            .source
-            .map(|source| RouteAttribute::PrefSource(source.into())),
-    );
+    if let Some(via) = route.via {
+        attributes.push(RouteAttribute::Gateway(via.into()));
+    }
+    if let Some(source) = route.source {
+        attributes.push(RouteAttribute::PrefSource(source.into()));
+    }
     attributes.extend(route.metric.map(RouteAttribute::Priority));
     if let Some(device) = &route.device {
-        attributes.push(RouteAttribute::Oif(
-            interface_index(links, device, operation).await?,
-        ));
+        let index = interface_index(links, device, operation).await?;
+        attributes.push(RouteAttribute::Oif(index));
     }
+
+    let hops = encode_hops(route, links, operation).await?;
+    if !hops.is_empty() {
+        attributes.push(RouteAttribute::MultiPath(hops));
+    }
+    if let Some(realms) = route.realms {
+        attributes.push(RouteAttribute::Realm(realms.into()));
+    }
+
+    let metrics = encode_metrics(route);
+    if !metrics.is_empty() {
+        attributes.push(RouteAttribute::Metrics(metrics));
+    }
+    if let Some(value) = route.preference {
+        attributes.push(RouteAttribute::Preference(RoutePreference::from(value)));
+    }
+
+    message.attributes = attributes;
+    Ok(message)
+}
+
+fn route_scope(route: &Route) -> RouteScope {
+    if let Some(scope) = route.scope {
+        return RouteScope::from(scope);
+    }
+
+    let is_direct = route.action == RouteAction::Forward
+        && route.via.is_none()
+        && route.hops.is_empty()
+        && Family::of(route.to.addr()) == Family::V4;
+    if route.action == RouteAction::Local {
+        RouteScope::Host
+    } else if is_direct {
+        RouteScope::Link
+    } else {
+        RouteScope::Universe
+    }
+}
+
+async fn encode_hops(
+    route: &Route,
+    links: &Links,
+    operation: &str,
+) -> Result<Vec<RouteNextHop>, KernelError> {
     let mut hops = Vec::new();
     for hop in &route.hops {
         let mut next = RouteNextHop::default();
         next.hops = u8::try_from(hop.weight.saturating_sub(1)).unwrap_or(u8::MAX);
-        let via = hop.via.map(|via| RouteAttribute::Gateway(via.into()));
-        let realms = hop
-            .realms
-            .map(|realms| RouteAttribute::Realm(realms.into()));
-        next.attributes = via.into_iter().chain(realms).collect();
         next.flags.set(RouteNextHopFlags::Onlink, hop.onlink);
+
+        if let Some(via) = hop.via {
+            next.attributes.push(RouteAttribute::Gateway(via.into()));
+        }
+        if let Some(realms) = hop.realms {
+            next.attributes.push(RouteAttribute::Realm(realms.into()));
+        }
         if let Some(device) = &hop.device {
             next.interface_index = interface_index(links, device, operation).await?;
         }
+
         hops.push(next);
     }
-    attributes.extend((!hops.is_empty()).then_some(RouteAttribute::MultiPath(hops)));
-    attributes.extend(
-        route
-            .realms
-            .map(|realms| RouteAttribute::Realm(realms.into())),
-    );
-    let metrics = encode_metrics(route);
-    attributes.extend((!metrics.is_empty()).then_some(RouteAttribute::Metrics(metrics)));
-    attributes.extend(
-        route
-            .preference
-            .map(|value| RouteAttribute::Preference(RoutePreference::from(value))),
-    );
-    message.attributes = attributes;
-    Ok(message)
+
+    Ok(hops)
 }
 
 fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
@@ -119,16 +141,18 @@ fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
         .filter_map(encode)
         .map(RouteMetric::Other)
         .collect();
-    let congestion_lock = route
-        .congestion_locked
-        .then(|| RouteMetric::CcAlgo(String::new()).kind());
-    let locks = route
-        .locked
-        .iter()
-        .filter_map(kind)
-        .chain(congestion_lock)
-        .fold(0, |bits, kind| bits | 1 << kind);
-    metrics.extend((locks != 0).then_some(RouteMetric::Lock(locks)));
+
+    let mut locks = 0;
+    for kind in route.locked.iter().filter_map(kind) {
+        locks |= 1 << kind;
+    }
+    if route.congestion_locked {
+        locks |= 1 << RouteMetric::CcAlgo(String::new()).kind();
+    }
+    if locks != 0 {
+        metrics.push(RouteMetric::Lock(locks));
+    }
+
     metrics.extend(route.congestion.clone().map(RouteMetric::CcAlgo));
     metrics
 }
@@ -136,8 +160,10 @@ fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
 /// Whether hamesh added `message` with the destination, type of service, table, metric and gateway
 /// of `route`.
 pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
-    let (mut to, mut table, mut metric, mut via) =
-        (None, u32::from(message.header.table), None, None);
+    let mut to = None;
+    let mut table = u32::from(message.header.table);
+    let mut metric = None;
+    let mut via = None;
     for attribute in &message.attributes {
         if let RouteAttribute::Destination(address) = attribute {
             to = Some(address.clone());
@@ -149,11 +175,14 @@ pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
             via = Some(gateway.clone());
         }
     }
+
     let expected = (route.to.prefix_len() > 0).then(|| RouteAddress::from(route.to.addr()));
     message.header.protocol == ROUTE_PROTOCOL
         && message.header.address_family == address_family(Family::of(route.to.addr()))
-        && (to, message.header.destination_prefix_length) == (expected, route.to.prefix_len())
-        && (table, message.header.tos) == (route.table, route.tos)
+        && to == expected
+        && message.header.destination_prefix_length == route.to.prefix_len()
+        && table == route.table
+        && message.header.tos == route.tos
         && route
             .metric
             .is_none_or(|expected| metric.unwrap_or(0) == expected)
@@ -216,6 +245,7 @@ pub(super) fn encode_rule(rule: &Rule) -> RuleMessage {
         RouteAction::Nop => RuleAction::Nop,
     };
     message.header.flags.set(RuleFlags::Invert, rule.invert);
+
     let mut attributes = vec![
         RuleAttribute::Priority(rule.priority),
         RuleAttribute::Protocol(ROUTE_PROTOCOL),
@@ -227,57 +257,64 @@ pub(super) fn encode_rule(rule: &Rule) -> RuleMessage {
         message.header.table = u8::try_from(rule.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
         attributes.push(RuleAttribute::Table(rule.table));
     }
-    attributes.extend(
-        rule.from
-            .filter(|net| net.prefix_len() > 0)
-            .map(|from| RuleAttribute::Source(from.addr())),
-    );
-    attributes.extend(
-        rule.to
-            .filter(|net| net.prefix_len() > 0)
-            .map(|to| RuleAttribute::Destination(to.addr())),
-    );
+
+    push_selectors(rule, &mut attributes);
+    attributes.extend(rule.suppress_length.map(RuleAttribute::SuppressPrefixLen));
+    attributes.extend(rule.suppress_group.map(RuleAttribute::SuppressIfGroup));
+    if let Some(realms) = rule.realms {
+        attributes.push(RuleAttribute::Realm(realms.into()));
+    }
+
+    message.attributes = attributes;
+    message
+}
+
+/// Adds the attributes that select the packets to which `rule` applies.
+fn push_selectors(rule: &Rule, attributes: &mut Vec<RuleAttribute>) {
+    if let Some(from) = rule.from
+        && from.prefix_len() > 0
+    {
+        attributes.push(RuleAttribute::Source(from.addr()));
+    }
+    if let Some(to) = rule.to
+        && to.prefix_len() > 0
+    {
+        attributes.push(RuleAttribute::Destination(to.addr()));
+    }
     if let Some((mark, mask)) = rule.mark {
         attributes.extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mask)]);
     }
     attributes.extend(rule.iif.clone().map(RuleAttribute::Iifname));
     attributes.extend(rule.oif.clone().map(RuleAttribute::Oifname));
-    attributes.extend(
-        rule.protocol
-            .map(|number| RuleAttribute::IpProtocol(IpProtocol::from(number))),
-    );
+
     let ports = |(start, end)| RulePortRange { start, end };
-    attributes.extend(
-        rule.source_ports
-            .map(|range| RuleAttribute::SourcePortRange(ports(range))),
-    );
-    attributes.extend(
-        rule.destination_ports
-            .map(|range| RuleAttribute::DestinationPortRange(ports(range))),
-    );
-    attributes.extend(
-        rule.users
-            .map(|(start, end)| RuleAttribute::UidRange(RuleUidRange { start, end })),
-    );
+    if let Some(number) = rule.protocol {
+        attributes.push(RuleAttribute::IpProtocol(IpProtocol::from(number)));
+    }
+    if let Some(range) = rule.source_ports {
+        attributes.push(RuleAttribute::SourcePortRange(ports(range)));
+    }
+    if let Some(range) = rule.destination_ports {
+        attributes.push(RuleAttribute::DestinationPortRange(ports(range)));
+    }
+
+    if let Some((start, end)) = rule.users {
+        attributes.push(RuleAttribute::UidRange(RuleUidRange { start, end }));
+    }
     attributes.extend(rule.tunnel.map(RuleAttribute::TunId));
-    attributes.extend(rule.l3mdev.then_some(RuleAttribute::L3MDev(true)));
-    attributes.extend(rule.suppress_length.map(RuleAttribute::SuppressPrefixLen));
-    attributes.extend(rule.suppress_group.map(RuleAttribute::SuppressIfGroup));
-    attributes.extend(
-        rule.realms
-            .map(|realms| RuleAttribute::Realm(realms.into())),
-    );
-    message.attributes = attributes;
-    message
+    if rule.l3mdev {
+        attributes.push(RuleAttribute::L3MDev(true));
+    }
 }
 
 /// Whether `message` describes `rule`. The kernel's dump may contain additional attributes.
 pub(super) fn rule_matches(rule: &Rule, message: &RuleMessage) -> bool {
     let expected = encode_rule(rule);
-    let key = |RuleMessage { header, .. }: &RuleMessage| {
-        (header.src_len, header.dst_len, header.tos, header.action)
-    };
-    key(&expected) == key(message)
+
+    expected.header.src_len == message.header.src_len
+        && expected.header.dst_len == message.header.dst_len
+        && expected.header.tos == message.header.tos
+        && expected.header.action == message.header.action
         && expected
             .attributes
             .iter()

@@ -37,69 +37,56 @@ impl Routes {
         for route in &routing.routes {
             result = result.and(self.add(route).await);
         }
+
         for rule in &routing.rules {
             let message = RouteNetlinkMessage::NewRule(encode_rule(rule));
-            let added = request(
-                self.0.handle(),
-                message,
-                NLM_F_CREATE | NLM_F_EXCL,
-                format!("add the rule {rule}"),
-            );
-            result = result.and(added.await.or_else(|error| error.ignore(&[libc::EEXIST])));
+            let flags = NLM_F_CREATE | NLM_F_EXCL;
+            let operation = format!("add the rule {rule}");
+            let added = request(self.0.handle(), message, flags, operation).await;
+            result = result.and(added.or_else(|error| error.ignore(&[libc::EEXIST])));
         }
+
         result
     }
 
     /// Removes the routes and rules that exist. Tries all of them, then returns the first error.
     pub async fn remove(&self, routing: &Routing) -> Result<(), KernelError> {
         const NOT_FOUND: [i32; 3] = [libc::ESRCH, libc::ENOENT, libc::ENODEV];
+
         let mut result = Ok(());
         for rule in &routing.rules {
             let message = RouteNetlinkMessage::DelRule(encode_rule(rule));
-            let removed = request(
-                self.0.handle(),
-                message,
-                0,
-                format!("remove the rule {rule}"),
-            )
-            .await;
+            let operation = format!("remove the rule {rule}");
+            let removed = request(self.0.handle(), message, 0, operation).await;
             result = result.and(removed.or_else(|error| error.ignore(&NOT_FOUND)));
         }
+
         for route in routing.routes.iter().rev() {
-            let operation = format!("remove the route {route}");
-            let mut message = encode_route(route, &self.0, &operation).await;
-            if message
-                .as_ref()
-                .is_err_and(|error| error.errno() == Some(libc::ENODEV))
-            {
-                // The interface may have been renamed, in which case the route still exists.
-                message = encode_route(
-                    &Route {
-                        device: None,
-                        ..route.clone()
-                    },
-                    &self.0,
-                    &operation,
-                )
-                .await;
-            }
-            let removed = match message {
-                Ok(mut message) => {
-                    // In a deletion, this matches any scope.
-                    message.header.scope = RouteScope::NoWhere;
-                    request(
-                        self.0.handle(),
-                        RouteNetlinkMessage::DelRoute(message),
-                        0,
-                        operation,
-                    )
-                    .await
-                }
-                Err(error) => Err(error),
-            };
+            let removed = self.remove_route(route).await;
             result = result.and(removed.or_else(|error| error.ignore(&NOT_FOUND)));
         }
+
         result
+    }
+
+    async fn remove_route(&self, route: &Route) -> Result<(), KernelError> {
+        let operation = format!("remove the route {route}");
+        let mut message = match encode_route(route, &self.0, &operation).await {
+            // The interface may have been renamed, in which case the route still exists.
+            Err(error) if error.errno() == Some(libc::ENODEV) => {
+                let on_any_device = Route {
+                    device: None,
+                    ..route.clone()
+                };
+                encode_route(&on_any_device, &self.0, &operation).await?
+            }
+            result => result?,
+        };
+        // In a deletion, this matches any scope.
+        message.header.scope = RouteScope::NoWhere;
+
+        let message = RouteNetlinkMessage::DelRoute(message);
+        request(self.0.handle(), message, 0, operation).await
     }
 
     /// Removes every route and rule that hamesh added, except those in `kept`. Stops at the first
@@ -107,38 +94,56 @@ impl Routes {
     ///
     /// The `local` table is left to [`Self::set_local`].
     pub async fn remove_all_except(&self, kept: &Routing) -> Result<(), KernelError> {
-        let handle = self.0.handle();
-        for (version, family) in [(IpVersion::V4, Family::V4), (IpVersion::V6, Family::V6)] {
-            let rules: Result<Vec<_>, _> = handle.rule().get(version).execute().try_collect().await;
-            for message in rules.map_err(|error| KernelError::new("list rules", io_error(error)))? {
-                let is_own = message
-                    .attributes
-                    .contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL));
-                let is_same = |rule: &Rule| rule.family == family && rule_matches(rule, &message);
-                if is_own && !kept.rules.iter().any(is_same) {
-                    tracing::info!(priority = rule_priority(&message), "removing stale rule");
-                    let operation = "remove a stale rule".to_owned();
-                    request(handle, RouteNetlinkMessage::DelRule(message), 0, operation).await?;
-                }
-            }
-            for message in self.list_own(family).await? {
-                if message.header.table != LOCAL_TABLE
-                    && !kept
-                        .routes
-                        .iter()
-                        .any(|route| route_matches(route, &message))
-                {
-                    tracing::info!(
-                        destination = route_destination(&message),
-                        "removing stale route"
-                    );
-                    let operation = "remove a stale route".to_owned();
-                    let removed =
-                        request(handle, RouteNetlinkMessage::DelRoute(message), 0, operation).await;
-                    removed.or_else(|error| error.ignore(&[libc::ESRCH]))?;
-                }
-            }
+        for family in [Family::V4, Family::V6] {
+            self.remove_stale_rules(family, &kept.rules).await?;
+            self.remove_stale_routes(family, &kept.routes).await?;
         }
+        Ok(())
+    }
+
+    async fn remove_stale_rules(&self, family: Family, kept: &[Rule]) -> Result<(), KernelError> {
+        let handle = self.0.handle();
+        let version = match family {
+            Family::V4 => IpVersion::V4,
+            Family::V6 => IpVersion::V6,
+        };
+        let rules: Result<Vec<_>, _> = handle.rule().get(version).execute().try_collect().await;
+        let rules = rules.map_err(|error| KernelError::new("list rules", io_error(error)))?;
+
+        for message in rules {
+            let is_own = message
+                .attributes
+                .contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL));
+            let is_same = |rule: &Rule| rule.family == family && rule_matches(rule, &message);
+            if !is_own || kept.iter().any(is_same) {
+                continue;
+            }
+
+            tracing::info!(priority = rule_priority(&message), "removing stale rule");
+            let operation = "remove a stale rule".to_owned();
+            request(handle, RouteNetlinkMessage::DelRule(message), 0, operation).await?;
+        }
+
+        Ok(())
+    }
+
+    async fn remove_stale_routes(&self, family: Family, kept: &[Route]) -> Result<(), KernelError> {
+        for message in self.list_own(family).await? {
+            let is_same = |route: &Route| route_matches(route, &message);
+            if message.header.table == LOCAL_TABLE || kept.iter().any(is_same) {
+                continue;
+            }
+
+            tracing::info!(
+                destination = route_destination(&message),
+                "removing stale route"
+            );
+            let message = RouteNetlinkMessage::DelRoute(message);
+            let operation = "remove a stale route".to_owned();
+            let removed = request(self.0.handle(), message, 0, operation).await;
+            removed.or_else(|error| error.ignore(&[libc::ESRCH]))?;
+        }
+
         Ok(())
     }
 
@@ -162,12 +167,14 @@ impl Routes {
                 }
             }
         }
+
         for &address in addresses {
             // Another program's local route has the same effect, and stays.
             self.add(&Route::local(address))
                 .await
                 .or_else(|error| error.ignore(&[libc::EEXIST]))?;
         }
+
         Ok(())
     }
 
@@ -177,14 +184,9 @@ impl Routes {
             RouteNetlinkMessage::NewRoute(encode_route(route, &self.0, &operation).await?);
         let family = Family::of(route.to.addr());
         let exclusive = if family == Family::V4 { 0 } else { NLM_F_EXCL };
-        match request(
-            self.0.handle(),
-            message,
-            NLM_F_CREATE | exclusive,
-            operation,
-        )
-        .await
-        {
+        let flags = NLM_F_CREATE | exclusive;
+
+        match request(self.0.handle(), message, flags, operation).await {
             // Without NLM_F_EXCL, only an identical route causes EEXIST.
             Err(error) if error.errno() == Some(libc::EEXIST) && exclusive == 0 => Ok(()),
             Err(error) if error.errno() == Some(libc::EEXIST) => {

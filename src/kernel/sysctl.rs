@@ -34,24 +34,27 @@ pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelEr
     set(&format!("net/ipv4/conf/{interface}/rp_filter"), "2")?;
     restrict_arp_replies(interface)?;
     promote_secondaries(interface)?;
+
     // The file is missing if the kernel has no IPv6.
-    if let Ok(disabled) =
-        fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{parent}/disable_ipv6"))
-    {
-        if disabled.trim() == "0" {
-            set(&format!("net/ipv6/conf/{interface}/disable_ipv6"), "0")?;
-        }
-        // Use a random address, because one derived from the virtual MAC would be the same on every
-        // router. Duplicate address detection cannot work behind a closed gate.
-        for (name, value) in [
-            ("accept_ra", "0"),
-            ("accept_dad", "0"),
-            ("dad_transmits", "0"),
-            ("addr_gen_mode", "3"),
-        ] {
-            set(&format!("net/ipv6/conf/{interface}/{name}"), value)?;
-        }
+    let path = format!("/proc/sys/net/ipv6/conf/{parent}/disable_ipv6");
+    let Ok(disabled) = fs::read_to_string(path) else {
+        return Ok(());
+    };
+    if disabled.trim() == "0" {
+        set(&format!("net/ipv6/conf/{interface}/disable_ipv6"), "0")?;
     }
+
+    // Use a random address, because one derived from the virtual MAC would be the same on every
+    // router. Duplicate address detection cannot work behind a closed gate.
+    for (name, value) in [
+        ("accept_ra", "0"),
+        ("accept_dad", "0"),
+        ("dad_transmits", "0"),
+        ("addr_gen_mode", "3"),
+    ] {
+        set(&format!("net/ipv6/conf/{interface}/{name}"), value)?;
+    }
+
     Ok(())
 }
 
@@ -60,13 +63,10 @@ pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelEr
 pub fn copy_forwarding(parent: &str, interface: &str) -> Result<(), KernelError> {
     for family in ["ipv4", "ipv6"] {
         // The kernel may lack one of the families.
-        if let Ok(forwards) =
-            fs::read_to_string(format!("/proc/sys/net/{family}/conf/{parent}/forwarding"))
-        {
-            set(
-                &format!("net/{family}/conf/{interface}/forwarding"),
-                forwards.trim(),
-            )?;
+        let path = format!("/proc/sys/net/{family}/conf/{parent}/forwarding");
+        if let Ok(forwards) = fs::read_to_string(path) {
+            let name = format!("net/{family}/conf/{interface}/forwarding");
+            set(&name, forwards.trim())?;
         }
     }
     Ok(())
@@ -76,9 +76,10 @@ pub fn copy_forwarding(parent: &str, interface: &str) -> Result<(), KernelError>
 /// that refer to them. By default, it schedules only a TCP SYN or an SCTP INIT, and the director
 /// resets the other connections.
 pub fn schedule_established_flows() -> Result<(), KernelError> {
-    ["sloppy_tcp", "sloppy_sctp", "schedule_icmp"]
-        .iter()
-        .try_for_each(|name| set(&format!("net/ipv4/vs/{name}"), "1"))
+    for name in ["sloppy_tcp", "sloppy_sctp", "schedule_icmp"] {
+        set(&format!("net/ipv4/vs/{name}"), "1")?;
+    }
+    Ok(())
 }
 
 /// Sets the boolean sysctl `net.ipv4.vs.NAME`, and returns its previous value.
@@ -109,8 +110,10 @@ fn set(name: &str, value: &str) -> Result<(), KernelError> {
             source,
         )
     };
+
     if fs::read_to_string(&path).map_err(failed)?.trim() == value {
         return Ok(());
     }
+
     fs::write(&path, value).map_err(failed)
 }

@@ -173,7 +173,10 @@ fn foreign_address_is_neither_changed_nor_removed() {
             .await
             .unwrap();
         let assigned = addresses.list(&eth0).await.unwrap();
-        let own = Vec::from_iter(assigned.iter().filter(|found| found.origin == Origin::Vip));
+        let own: Vec<_> = assigned
+            .iter()
+            .filter(|found| found.origin == Origin::Vip)
+            .collect();
         assert!(
             matches!(own[..], [found] if found.vip == vip(10) && found.lifetime > Some(LONG_LIFETIME * 3 / 2))
         );

@@ -10,15 +10,15 @@ pub fn spawn<F: Future<Output = ()>>(
     name: &str,
     task: impl FnOnce() -> F + Send + 'static,
 ) -> io::Result<Handle> {
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .thread_name(name)
+        .build()?;
     // If the spawn fails, the runtime is leaked, because dropping it would panic in an asynchronous
     // caller.
-    let runtime = ManuallyDrop::new(
-        Builder::new_current_thread()
-            .enable_all()
-            .thread_name(name)
-            .build()?,
-    );
+    let runtime = ManuallyDrop::new(runtime);
     let handle = runtime.handle().clone();
+
     let run = move || ManuallyDrop::into_inner(runtime).block_on(task());
     std::thread::Builder::new()
         .name(name.to_owned())

@@ -40,6 +40,7 @@ impl Watchdog {
         {
             return;
         }
+
         self.last_fed = Some(now);
         match self.device.write_all(b"\0") {
             Ok(()) => self.failing = false,

@@ -66,11 +66,13 @@ impl<'a> Attributes<'a> {
             let value = length
                 .and_then(|length| rest.get(..length))
                 .ok_or_else(|| missing(kind))?;
+
             attributes.insert(kind, value);
             bytes = rest
                 .get(value.len().next_multiple_of(4)..)
                 .unwrap_or_default();
         }
+
         Ok(Self(attributes))
     }
 
@@ -80,6 +82,19 @@ impl<'a> Attributes<'a> {
 
     pub(super) fn has(&self, kind: u16) -> bool {
         self.0.contains_key(&kind)
+    }
+
+    /// Reads an attribute with the getter `read`, or returns `None` if it is absent.
+    pub(super) fn optional<T>(
+        &self,
+        kind: u16,
+        read: impl FnOnce(&Self, u16) -> io::Result<T>,
+    ) -> io::Result<Option<T>> {
+        if self.has(kind) {
+            read(self, kind).map(Some)
+        } else {
+            Ok(None)
+        }
     }
 
     pub(super) fn array<const N: usize>(&self, kind: u16) -> io::Result<[u8; N]> {

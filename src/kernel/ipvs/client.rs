@@ -74,36 +74,36 @@ impl Ipvs {
         scope: &Scope,
         mut visit: impl FnMut(ServiceKey, Service, ServiceStats) -> bool,
     ) -> Result<bool, KernelError> {
-        for (key, settings, traffic) in self
-            .services()?
-            .into_iter()
-            .filter(|(key, ..)| scope.contains(key))
-        {
+        for (key, settings, traffic) in self.services()? {
+            if !scope.contains(&key) {
+                continue;
+            }
+
             let servers = self.servers(&key)?;
             let weights = servers
                 .iter()
                 .rev()
                 .map(|(endpoint, server, ..)| (*endpoint, server.weight));
             let layout = (settings.scheduler == MAGLEV).then(|| MaglevLayout(weights.collect()));
+
             let stats = servers
                 .iter()
                 .map(|(endpoint, _, connections, traffic)| (*endpoint, *connections, *traffic));
             let stats = ServiceStats::new(traffic, stats.collect());
+
             let servers = servers
                 .iter()
                 .map(|(endpoint, server, ..)| (*endpoint, *server))
                 .collect();
-            if !visit(
-                key,
-                Service {
-                    layout,
-                    ..Service::new(settings, servers)
-                },
-                stats,
-            ) {
+            let service = Service {
+                layout,
+                ..Service::new(settings, servers)
+            };
+            if !visit(key, service, stats) {
                 return Ok(false);
             }
         }
+
         Ok(true)
     }
 
@@ -111,21 +111,20 @@ impl Ipvs {
     pub fn apply(&mut self, changes: &[Change]) -> Vec<KernelError> {
         let mut failures = Vec::new();
         for batch in changes.chunks(BATCH_SIZE) {
-            match self
-                .0
-                .execute_batch(batch.iter().map(codec::encode_change).collect())
-            {
+            let requests = batch.iter().map(codec::encode_change).collect();
+            match self.0.execute_batch(requests) {
                 Ok(errors) => {
-                    failures.extend(errors.into_iter().map(
-                        |(index, error)| match batch.get(index) {
+                    for (index, error) in errors {
+                        failures.push(match batch.get(index) {
                             Some(change) => KernelError::new(change, error),
                             None => KernelError::new("change IPVS", error),
-                        },
-                    ))
+                        });
+                    }
                 }
                 Err(error) => failures.push(KernelError::new("change IPVS", error)),
             }
         }
+
         failures
     }
 
@@ -196,6 +195,7 @@ impl Ipvs {
                 udp: seconds(attributes::TIMEOUT_UDP)?,
             })
         };
+
         let reply = self
             .0
             .query(command::GET_CONFIG, Writer::default())
@@ -210,6 +210,7 @@ impl Ipvs {
         writer.u32(attributes::TIMEOUT_TCP, seconds(timeouts.tcp));
         writer.u32(attributes::TIMEOUT_TCP_FIN, seconds(timeouts.tcp_fin));
         writer.u32(attributes::TIMEOUT_UDP, seconds(timeouts.udp));
+
         self.execute(command::SET_CONFIG, writer, "set IPVS timeouts")
     }
 
@@ -258,8 +259,10 @@ impl Ipvs {
             .0
             .execute_batch(vec![(command, attributes)])
             .map_err(failed)?;
-        failures
-            .pop()
-            .map_or(Ok(()), |(_, error)| Err(failed(error)))
+
+        match failures.pop() {
+            Some((_, error)) => Err(failed(error)),
+            None => Ok(()),
+        }
     }
 }

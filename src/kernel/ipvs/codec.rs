@@ -129,6 +129,7 @@ pub(super) fn encode_change(change: &Change) -> (u8, Writer) {
             put_settings(inner, key.family(), settings);
         }
     });
+
     if let Change::AddServer(_, endpoint, server) | Change::SetServer(_, endpoint, server) = change
     {
         writer = writer.nested(attribute::DEST, |inner| {
@@ -138,6 +139,7 @@ pub(super) fn encode_change(change: &Change) -> (u8, Writer) {
     } else if let Change::RemoveServer(_, endpoint) = change {
         writer = writer.nested(attribute::DEST, |inner| put_endpoint(inner, endpoint));
     }
+
     let command = match change {
         Change::AddService(..) => command::NEW_SERVICE,
         Change::SetService(..) => command::SET_SERVICE,
@@ -157,37 +159,11 @@ pub(super) fn decode_service(bytes: &[u8]) -> io::Result<(ServiceKey, Settings, 
     let outer = Attributes::parse(bytes)?;
     let attributes = outer.nested(attribute::SERVICE)?;
     let family = get_family(&attributes, service::AF)?;
-    let key = match attributes
-        .has(service::FWMARK)
-        .then(|| attributes.u32(service::FWMARK))
-        .transpose()?
-    {
-        Some(mark) => ServiceKey::Mark(
-            NonZeroU32::new(mark).ok_or_else(|| unsupported("firewall mark 0"))?,
-            family,
-        ),
-        None => {
-            let protocol = match libc::c_int::from(attributes.u16(service::PROTOCOL)?) {
-                libc::IPPROTO_TCP => Protocol::Tcp,
-                libc::IPPROTO_UDP => Protocol::Udp,
-                libc::IPPROTO_SCTP => Protocol::Sctp,
-                number => return Err(unsupported(&format!("protocol {number}"))),
-            };
-            let ip = get_ip(&attributes, service::ADDR, family)?;
-            ServiceKey::Address(
-                protocol,
-                Endpoint {
-                    ip,
-                    port: attributes.be16(service::PORT)?,
-                },
-            )
-        }
-    };
-    Ok((
-        key,
-        get_settings(&attributes, family)?,
-        get_traffic(&attributes.nested(service::STATS64)?)?,
-    ))
+
+    let key = get_key(&attributes, family)?;
+    let settings = get_settings(&attributes, family)?;
+    let traffic = get_traffic(&attributes.nested(service::STATS64)?)?;
+    Ok((key, settings, traffic))
 }
 
 /// `family` is the address family of the server's service.
@@ -197,6 +173,7 @@ pub(super) fn decode_server(
 ) -> io::Result<(Endpoint, RealServer, Connections, Traffic)> {
     let outer = Attributes::parse(bytes)?;
     let attributes = outer.nested(attribute::DEST)?;
+
     // Before Linux 3.18, a server always has the family of its service.
     let has_family = attributes.has(dest::ADDR_FAMILY);
     let family = if has_family {
@@ -204,6 +181,7 @@ pub(super) fn decode_server(
     } else {
         family
     };
+
     let endpoint = Endpoint {
         ip: get_ip(&attributes, dest::ADDR, family)?,
         port: attributes.be16(dest::PORT)?,
@@ -219,12 +197,9 @@ pub(super) fn decode_server(
         inactive: attributes.u32(dest::INACT_CONNS)?,
         persistent: attributes.u32(dest::PERSIST_CONNS)?,
     };
-    Ok((
-        endpoint,
-        server,
-        connections,
-        get_traffic(&attributes.nested(dest::STATS64)?)?,
-    ))
+    let traffic = get_traffic(&attributes.nested(dest::STATS64)?)?;
+
+    Ok((endpoint, server, connections, traffic))
 }
 
 pub(super) fn encode_sync_daemon(settings: &SyncDaemon) -> Writer {
@@ -232,37 +207,36 @@ pub(super) fn encode_sync_daemon(settings: &SyncDaemon) -> Writer {
         inner.u32(daemon::STATE, role_number(settings.role));
         inner.text(daemon::MCAST_IFN, &settings.interface);
         inner.u32(daemon::SYNC_ID, settings.id.into());
+
         // The remaining attributes are optional, and require Linux 4.3.
-        settings
-            .maxlen
-            .into_iter()
-            .for_each(|maxlen| inner.u16(daemon::SYNC_MAXLEN, maxlen));
+        if let Some(maxlen) = settings.maxlen {
+            inner.u16(daemon::SYNC_MAXLEN, maxlen);
+        }
         match settings.group {
             Some(IpAddr::V4(group)) => inner.put(daemon::MCAST_GROUP, &group.octets()),
             Some(IpAddr::V6(group)) => inner.put(daemon::MCAST_GROUP6, &group.octets()),
             None => {}
         }
-        settings
-            .port
-            .into_iter()
-            .for_each(|port| inner.u16(daemon::MCAST_PORT, port));
-        settings
-            .ttl
-            .into_iter()
-            .for_each(|ttl| inner.u8(daemon::MCAST_TTL, ttl));
+        if let Some(port) = settings.port {
+            inner.u16(daemon::MCAST_PORT, port);
+        }
+        if let Some(ttl) = settings.ttl {
+            inner.u8(daemon::MCAST_TTL, ttl);
+        }
     })
 }
 
 /// The role is enough to identify a daemon to stop.
 pub(super) fn encode_sync_role(role: SyncRole) -> Writer {
     Writer::default().nested(attribute::DAEMON, |inner| {
-        inner.u32(daemon::STATE, role_number(role))
+        inner.u32(daemon::STATE, role_number(role));
     })
 }
 
 pub(super) fn decode_sync_daemon(bytes: &[u8]) -> io::Result<SyncDaemon> {
     let outer = Attributes::parse(bytes)?;
     let attributes = outer.nested(attribute::DAEMON)?;
+
     let role = match attributes.u32(daemon::STATE)? {
         daemon::MASTER => SyncRole::Master,
         daemon::BACKUP => SyncRole::Backup,
@@ -270,26 +244,22 @@ pub(super) fn decode_sync_daemon(bytes: &[u8]) -> io::Result<SyncDaemon> {
     };
     let id = u8::try_from(attributes.u32(daemon::SYNC_ID)?)
         .map_err(|_| unsupported("sync ID above 255"))?;
-    let has = |kind| Some(kind).filter(|kind| attributes.has(*kind));
-    let group = match (has(daemon::MCAST_GROUP), has(daemon::MCAST_GROUP6)) {
-        (Some(kind), _) => Some(IpAddr::from(attributes.array::<4>(kind)?)),
-        (None, Some(kind)) => Some(IpAddr::from(attributes.array::<16>(kind)?)),
-        (None, None) => None,
+    let group = if attributes.has(daemon::MCAST_GROUP) {
+        Some(IpAddr::from(attributes.array::<4>(daemon::MCAST_GROUP)?))
+    } else if attributes.has(daemon::MCAST_GROUP6) {
+        Some(IpAddr::from(attributes.array::<16>(daemon::MCAST_GROUP6)?))
+    } else {
+        None
     };
+
     Ok(SyncDaemon {
         role,
         interface: attributes.text(daemon::MCAST_IFN)?,
         id,
-        maxlen: has(daemon::SYNC_MAXLEN)
-            .map(|kind| attributes.u16(kind))
-            .transpose()?,
+        maxlen: attributes.optional(daemon::SYNC_MAXLEN, Attributes::u16)?,
         group,
-        port: has(daemon::MCAST_PORT)
-            .map(|kind| attributes.u16(kind))
-            .transpose()?,
-        ttl: has(daemon::MCAST_TTL)
-            .map(|kind| attributes.u8(kind))
-            .transpose()?,
+        port: attributes.optional(daemon::MCAST_PORT, Attributes::u16)?,
+        ttl: attributes.optional(daemon::MCAST_TTL, Attributes::u8)?,
     })
 }
 
@@ -312,6 +282,23 @@ fn put_key(writer: &mut Writer, key: &ServiceKey) {
     }
 }
 
+fn get_key(attributes: &Attributes<'_>, family: Family) -> io::Result<ServiceKey> {
+    if let Some(mark) = attributes.optional(service::FWMARK, Attributes::u32)? {
+        let mark = NonZeroU32::new(mark).ok_or_else(|| unsupported("firewall mark 0"))?;
+        return Ok(ServiceKey::Mark(mark, family));
+    }
+
+    let protocol = match libc::c_int::from(attributes.u16(service::PROTOCOL)?) {
+        libc::IPPROTO_TCP => Protocol::Tcp,
+        libc::IPPROTO_UDP => Protocol::Udp,
+        libc::IPPROTO_SCTP => Protocol::Sctp,
+        number => return Err(unsupported(&format!("protocol {number}"))),
+    };
+    let ip = get_ip(attributes, service::ADDR, family)?;
+    let port = attributes.be16(service::PORT)?;
+    Ok(ServiceKey::Address(protocol, Endpoint { ip, port }))
+}
+
 fn put_settings(writer: &mut Writer, family: Family, settings: &Settings) {
     let Settings {
         scheduler,
@@ -331,23 +318,28 @@ fn put_settings(writer: &mut Writer, family: Family, settings: &Settings) {
         .filter(|(set, _)| *set)
         .map(|(_, bit)| bit)
         .sum();
+
     writer.text(service::SCHED_NAME, scheduler);
     // `struct ip_vs_flags`: the values, followed by the mask of flags to change.
     writer.put(
         service::FLAGS,
         &[bits.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat(),
     );
+
     let seconds = persistence.as_ref().map_or(0, |p| {
         u32::try_from(p.timeout.as_secs()).unwrap_or(u32::MAX)
     });
     writer.u32(service::TIMEOUT, seconds);
-    match persistence
-        .as_ref()
-        .map_or_else(|| Granularity::single_address(family), |p| p.granularity)
-    {
+
+    let granularity = match persistence {
+        Some(persistence) => persistence.granularity,
+        None => Granularity::single_address(family),
+    };
+    match granularity {
         Granularity::Netmask(mask) => writer.put(service::NETMASK, &mask.octets()),
         Granularity::Prefix(bits) => writer.u32(service::NETMASK, u32::from(bits)),
     }
+
     if let Some(engine) = persistence.as_ref().and_then(|p| p.engine.as_ref()) {
         writer.text(service::PE_NAME, engine);
     }
@@ -357,28 +349,11 @@ fn get_settings(attributes: &Attributes<'_>, family: Family) -> io::Result<Setti
     let bits = attributes.u32(service::FLAGS)?;
     let has = |bit: u32| bits & bit != 0;
     let persistence = if has(flag::PERSISTENT) {
-        let granularity = match family {
-            Family::V4 => {
-                Granularity::Netmask(Ipv4Addr::from(attributes.array::<4>(service::NETMASK)?))
-            }
-            Family::V6 => {
-                let bits = u8::try_from(attributes.u32(service::NETMASK)?);
-                Granularity::Prefix(bits.map_err(|_| unsupported("prefix length above 255"))?)
-            }
-        };
-        let timeout = Duration::from_secs(attributes.u32(service::TIMEOUT)?.into());
-        let engine = attributes
-            .has(service::PE_NAME)
-            .then(|| attributes.text(service::PE_NAME))
-            .transpose()?;
-        Some(Persistence {
-            timeout,
-            granularity,
-            engine,
-        })
+        Some(get_persistence(attributes, family)?)
     } else {
         None
     };
+
     Ok(Settings {
         scheduler: attributes.text(service::SCHED_NAME)?,
         flags: SchedulerFlags {
@@ -388,6 +363,24 @@ fn get_settings(attributes: &Attributes<'_>, family: Family) -> io::Result<Setti
         },
         one_packet: has(flag::ONE_PACKET),
         persistence,
+    })
+}
+
+fn get_persistence(attributes: &Attributes<'_>, family: Family) -> io::Result<Persistence> {
+    let granularity = match family {
+        Family::V4 => {
+            Granularity::Netmask(Ipv4Addr::from(attributes.array::<4>(service::NETMASK)?))
+        }
+        Family::V6 => {
+            let bits = u8::try_from(attributes.u32(service::NETMASK)?);
+            Granularity::Prefix(bits.map_err(|_| unsupported("prefix length above 255"))?)
+        }
+    };
+
+    Ok(Persistence {
+        timeout: Duration::from_secs(attributes.u32(service::TIMEOUT)?.into()),
+        granularity,
+        engine: attributes.optional(service::PE_NAME, Attributes::text)?,
     })
 }
 
@@ -408,6 +401,7 @@ fn put_server(writer: &mut Writer, server: &RealServer) {
     writer.u32(dest::WEIGHT, server.weight);
     writer.u32(dest::U_THRESH, server.upper_threshold);
     writer.u32(dest::L_THRESH, server.lower_threshold);
+
     let flags = |checksum| match checksum {
         Checksum::None => 0,
         Checksum::Full => CHECKSUM,
@@ -433,35 +427,34 @@ fn get_forwarding(attributes: &Attributes<'_>) -> io::Result<Forwarding> {
     Ok(match method {
         NAT => Forwarding::Nat,
         DIRECT => Forwarding::Direct,
-        TUNNEL => {
-            // Before Linux 5.2, IPIP is the only tunnel type.
-            let kind = if attributes.has(dest::TUN_TYPE) {
-                attributes.u8(dest::TUN_TYPE)?
-            } else {
-                IPIP
-            };
-            let flags = if attributes.has(dest::TUN_FLAGS) {
-                attributes.u16(dest::TUN_FLAGS)?
-            } else {
-                0
-            };
-            let checksum = match (flags & REMOTE_CHECKSUM != 0, flags & CHECKSUM != 0) {
-                (true, _) => Checksum::Remote,
-                (false, true) => Checksum::Full,
-                (false, false) => Checksum::None,
-            };
-            Forwarding::Tunnel(match kind {
-                IPIP => Tunnel::Ipip,
-                GUE => Tunnel::Gue {
-                    port: attributes.be16(dest::TUN_PORT)?,
-                    checksum,
-                },
-                GRE => Tunnel::Gre { checksum },
-                other => return Err(unsupported(&format!("tunnel type {other}"))),
-            })
-        }
+        TUNNEL => Forwarding::Tunnel(get_tunnel(attributes)?),
         other => Forwarding::Other(u8::try_from(other).unwrap_or(u8::MAX)),
     })
+}
+
+fn get_tunnel(attributes: &Attributes<'_>) -> io::Result<Tunnel> {
+    let kind = attributes.optional(dest::TUN_TYPE, Attributes::u8)?;
+    let flags = attributes
+        .optional(dest::TUN_FLAGS, Attributes::u16)?
+        .unwrap_or(0);
+    let checksum = if flags & REMOTE_CHECKSUM != 0 {
+        Checksum::Remote
+    } else if flags & CHECKSUM != 0 {
+        Checksum::Full
+    } else {
+        Checksum::None
+    };
+
+    match kind {
+        // Before Linux 5.2, IPIP is the only tunnel type.
+        None | Some(IPIP) => Ok(Tunnel::Ipip),
+        Some(GUE) => Ok(Tunnel::Gue {
+            port: attributes.be16(dest::TUN_PORT)?,
+            checksum,
+        }),
+        Some(GRE) => Ok(Tunnel::Gre { checksum }),
+        Some(other) => Err(unsupported(&format!("tunnel type {other}"))),
+    }
 }
 
 fn get_traffic(attributes: &Attributes<'_>) -> io::Result<Traffic> {

@@ -84,14 +84,13 @@ fn replay(
 
     let mut count = 0;
     for line in table.lines() {
-        if let Some(bytes) = Entry::parse(&line?)
-            .and_then(&select)
-            .and_then(|entry| entry.encode())
-        {
+        let entry = Entry::parse(&line?).and_then(&select);
+        if let Some(bytes) = entry.and_then(|entry| entry.encode()) {
             sender.push(bytes)?;
             count += 1;
         }
     }
+
     sender.flush()?;
     Ok(count)
 }
@@ -109,8 +108,8 @@ struct MessageSender {
 impl MessageSender {
     fn open(daemon: &SyncDaemon, ttl: u8) -> io::Result<Self> {
         let group = daemon.group.unwrap_or(Ipv4Addr::new(224, 0, 0, 81).into());
-        let destination =
-            SocketAddr::new(group, daemon.port.filter(|port| *port != 0).unwrap_or(8848));
+        let port = daemon.port.filter(|port| *port != 0).unwrap_or(8848);
+        let destination = SocketAddr::new(group, port);
 
         let socket = Socket::new(Domain::for_address(destination), Type::DGRAM, None)?;
         socket.bind_device(Some(daemon.interface.as_bytes()))?;
@@ -138,11 +137,11 @@ impl MessageSender {
     }
 
     fn push(&mut self, entry: Vec<u8>) -> io::Result<()> {
-        if HEADER_LEN + self.entries.iter().map(Vec::len).sum::<usize>() + entry.len()
-            > self.max_len
-        {
+        let queued: usize = self.entries.iter().map(Vec::len).sum();
+        if HEADER_LEN + queued + entry.len() > self.max_len {
             self.flush()?;
         }
+
         self.entries.push(entry);
         Ok(())
     }
@@ -151,10 +150,9 @@ impl MessageSender {
         if self.entries.is_empty() {
             return Ok(());
         }
-        self.socket.send_to(
-            &encode_message(self.sync_id, &self.entries),
-            &self.destination.into(),
-        )?;
+
+        let message = encode_message(self.sync_id, &self.entries);
+        self.socket.send_to(&message, &self.destination.into())?;
         self.entries.clear();
 
         self.sent += 1;
@@ -191,6 +189,13 @@ struct Entry {
     is_synchronised: bool,
 }
 
+/// The service of an [`Entry`], and the forwarding method of the entry's server.
+struct ServiceMatch<'a> {
+    key: ServiceKey,
+    service: &'a Service,
+    forwarding: Forwarding,
+}
+
 impl Entry {
     /// Parses a line of `ip_vs_conn_sync`. Skips connections that are opening or closing, and the
     /// templates of firewall-mark services.
@@ -211,6 +216,7 @@ impl Entry {
         else {
             return None;
         };
+
         let protocol = match protocol {
             "TCP" => Protocol::Tcp,
             "UDP" => Protocol::Udp,
@@ -222,14 +228,16 @@ impl Entry {
         let remaining = remaining.parse::<u32>().ok()?.max(1);
 
         let is_template = client.port == 0 && server.port != INVALID_TEMPLATE_PORT;
-        let (flags, state, timeout) = match (protocol, state) {
-            (_, "NONE") if is_template => (TEMPLATE, 0, remaining),
-            (_, "ASSURED") if is_template => (TEMPLATE, 1, remaining),
-            (Protocol::Tcp, "ESTABLISHED") => (0, 1, 0),
-            (Protocol::Sctp, "ESTABLISHED") => (0, 8, 0),
-            (Protocol::Udp, "UDP") => (INACTIVE, 0, 0),
+        let (flags, state) = match (protocol, state) {
+            (_, "NONE") if is_template => (TEMPLATE, 0),
+            (_, "ASSURED") if is_template => (TEMPLATE, 1),
+            (Protocol::Tcp, "ESTABLISHED") => (0, 1),
+            (Protocol::Sctp, "ESTABLISHED") => (0, 8),
+            (Protocol::Udp, "UDP") => (INACTIVE, 0),
             _ => return None,
         };
+        let timeout = if flags == TEMPLATE { remaining } else { 0 };
+
         let service = parse_endpoint(service, service_port)?;
         Some(Self {
             protocol,
@@ -252,9 +260,8 @@ impl Entry {
     /// configured one.
     fn extend_template(&mut self, persistence: Duration) {
         if self.is_template() {
-            self.timeout = self
-                .timeout
-                .max(u32::try_from(persistence.as_secs()).unwrap_or(u32::MAX));
+            let seconds = u32::try_from(persistence.as_secs()).unwrap_or(u32::MAX);
+            self.timeout = self.timeout.max(seconds);
         }
     }
 
@@ -269,7 +276,12 @@ impl Entry {
     /// Adds the fields that the connection table does not show. Returns `None` if the entry is not
     /// one of `services`.
     fn for_other_directors(mut self, services: &Table) -> Option<Self> {
-        let (key, service, forwarding) = self.find_service(services)?;
+        let ServiceMatch {
+            key,
+            service,
+            forwarding,
+        } = self.find_service(services)?;
+
         if let ServiceKey::Mark(mark, _) = key {
             self.mark = mark.get();
         }
@@ -290,15 +302,13 @@ impl Entry {
             }
             self.extend_template(persistence.timeout);
         }
+
         Some(self)
     }
 
     /// Finds the service by its address, or else a firewall-mark service that has the entry's
     /// server.
-    fn find_service<'a>(
-        &self,
-        services: &'a Table,
-    ) -> Option<(ServiceKey, &'a Service, Forwarding)> {
+    fn find_service<'a>(&self, services: &'a Table) -> Option<ServiceMatch<'a>> {
         let any_port = |endpoint| Endpoint {
             port: 0,
             ..endpoint
@@ -317,7 +327,11 @@ impl Entry {
                 .servers
                 .get(&self.server)
                 .or_else(|| service.servers.get(&any_port(self.server)))?;
-            Some((*key, service, server.forwarding))
+            Some(ServiceMatch {
+                key: *key,
+                service,
+                forwarding: server.forwarding,
+            })
         })
     }
 
@@ -343,6 +357,7 @@ impl Entry {
                 IpAddr::V6(address) => bytes.extend(address.octets()),
             }
         }
+
         (bytes.len() == usize::from(size)).then_some(bytes)
     }
 }

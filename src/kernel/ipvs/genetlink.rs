@@ -82,6 +82,7 @@ impl GenlSocket {
         socket.set_non_blocking(true)?;
         // Error replies omit the request, so that they fit in the receive buffer.
         socket.set_cap_ack(true)?;
+
         // With CAP_NET_ADMIN, the buffers can exceed `wmem_max` and `rmem_max`.
         if sockopt::set_socket_send_buffer_size_force(&socket, SOCKET_BUFFER_SIZE).is_err() {
             sockopt::set_socket_send_buffer_size(&socket, SOCKET_BUFFER_SIZE)?;
@@ -89,6 +90,7 @@ impl GenlSocket {
         if sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_SIZE).is_err() {
             sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_SIZE)?;
         }
+
         let mut socket = Self {
             socket,
             family_id: GENL_ID_CTRL,
@@ -98,6 +100,7 @@ impl GenlSocket {
         let mut writer = Writer::default();
         writer.text(CTRL_ATTR_FAMILY_NAME, name);
         let reply = socket.query(CTRL_CMD_GETFAMILY, writer)?;
+
         socket.family_id = Attributes::parse(&reply.attributes)?.u16(CTRL_ATTR_FAMILY_ID)?;
         socket.version = version;
         Ok(socket)
@@ -116,6 +119,7 @@ impl GenlSocket {
         if count == 0 {
             return Ok(Vec::new());
         }
+
         let first = self.sequence.wrapping_add(1);
         let mut bytes = Vec::new();
         for (index, (command, attributes)) in requests.into_iter().enumerate() {
@@ -123,7 +127,9 @@ impl GenlSocket {
             self.append_request(&mut bytes, command, attributes, ack);
         }
         self.socket.send(&bytes, 0)?;
-        let (mut failures, mut complete) = (Vec::new(), false);
+
+        let mut failures = Vec::new();
+        let mut complete = false;
         for reply in self.receive_all()? {
             let index = usize::try_from(reply.header.sequence_number.wrapping_sub(first))
                 .unwrap_or(usize::MAX);
@@ -135,6 +141,7 @@ impl GenlSocket {
                 failures.push((index, io::Error::from_raw_os_error(-code.get())));
             }
         }
+
         if complete {
             Ok(failures)
         } else {
@@ -169,20 +176,24 @@ impl GenlSocket {
         let mut bytes = Vec::new();
         self.append_request(&mut bytes, command, attributes, flags);
         self.socket.send(&bytes, 0)?;
-        let payload = |reply: NetlinkMessage<Message>| match reply.payload {
-            NetlinkPayload::InnerMessage(message) => Some(Ok(message)),
-            NetlinkPayload::Error(error) => error
-                .code
-                .map(|code| Err(io::Error::from_raw_os_error(-code.get()))),
-            NetlinkPayload::Overrun(_) => {
-                Some(Err(io::Error::other("netlink receive buffer overrun")))
+
+        let mut messages = Vec::new();
+        for reply in self.receive_all()? {
+            match reply.payload {
+                NetlinkPayload::InnerMessage(message) => messages.push(message),
+                NetlinkPayload::Error(error) => {
+                    if let Some(code) = error.code {
+                        return Err(io::Error::from_raw_os_error(-code.get()));
+                    }
+                }
+                NetlinkPayload::Overrun(_) => {
+                    return Err(io::Error::other("netlink receive buffer overrun"));
+                }
+                NetlinkPayload::Done(_) | NetlinkPayload::Noop | _ => {}
             }
-            NetlinkPayload::Done(_) | NetlinkPayload::Noop | _ => None,
-        };
-        self.receive_all()?
-            .into_iter()
-            .filter_map(payload)
-            .collect()
+        }
+
+        Ok(messages)
     }
 
     fn append_request(&mut self, bytes: &mut Vec<u8>, command: u8, attributes: Writer, flags: u16) {
@@ -193,6 +204,7 @@ impl GenlSocket {
             version: self.version,
             attributes: attributes.finish(),
         };
+
         let mut message = NetlinkMessage::new(
             NetlinkHeader::default(),
             NetlinkPayload::InnerMessage(message),
@@ -200,6 +212,7 @@ impl GenlSocket {
         message.header.flags = NLM_F_REQUEST | flags;
         message.header.sequence_number = self.sequence;
         message.finalize();
+
         let start = bytes.len();
         bytes.resize(start + message.buffer_len(), 0);
         message.serialize(&mut bytes[start..]);
@@ -214,6 +227,7 @@ impl GenlSocket {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(replies),
                 Err(error) => return Err(error),
             };
+
             let mut rest = &datagram[..];
             while !rest.is_empty() {
                 let reply = NetlinkMessage::deserialize(rest).map_err(io::Error::other)?;

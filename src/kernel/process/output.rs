@@ -23,14 +23,13 @@ impl OutputTail {
         // A script that runs as another user must be able to open `/dev/stderr`.
         rustix::fs::fchmod(&writer, 0o622.into())?;
         let pipe = Receiver::from_owned_fd(OwnedFd::from(reader))?;
-        Ok((
-            writer,
-            Self {
-                pipe,
-                tail: Vec::new(),
-                is_truncated: false,
-            },
-        ))
+
+        let tail = Self {
+            pipe,
+            tail: Vec::new(),
+            is_truncated: false,
+        };
+        Ok((writer, tail))
     }
 
     /// Reads until `exit` completes. The end of the pipe is no sign of that, because children can
@@ -48,19 +47,18 @@ impl OutputTail {
     pub(super) fn finish(mut self) -> String {
         // tokio may not have noticed yet that the pipe is readable.
         self.read_with(|pipe, buffer| {
-            Ok(rustix::io::read(
-                pipe,
-                rustix::buffer::spare_capacity(buffer),
-            )?)
+            let spare = rustix::buffer::spare_capacity(buffer);
+            Ok(rustix::io::read(pipe, spare)?)
         })
         .ok();
+
         let text = String::from_utf8_lossy(&self.tail).replace(char::is_control, " ");
-        let words = self
-            .is_truncated
-            .then_some("…")
-            .into_iter()
-            .chain(text.split_whitespace());
-        let line = Vec::from_iter(words).join(" ");
+        let mut words: Vec<_> = text.split_whitespace().collect();
+        if self.is_truncated {
+            words.insert(0, "…");
+        }
+        let line = words.join(" ");
+
         tokio::spawn(async move { self.read_to_end().await });
         line
     }
@@ -82,11 +80,13 @@ impl OutputTail {
     ) -> io::Result<usize> {
         let mut buffer = Vec::with_capacity(READ_BYTES);
         let count = read(&self.pipe, &mut buffer)?;
+
         let keep = &buffer[count.saturating_sub(MAX_OUTPUT_BYTES)..];
         self.is_truncated |= self.tail.len() + count > MAX_OUTPUT_BYTES;
-        self.tail
-            .drain(..(self.tail.len() + keep.len()).saturating_sub(MAX_OUTPUT_BYTES));
+        let excess = (self.tail.len() + keep.len()).saturating_sub(MAX_OUTPUT_BYTES);
+        self.tail.drain(..excess);
         self.tail.extend(keep);
+
         Ok(count)
     }
 }

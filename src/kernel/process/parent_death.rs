@@ -20,6 +20,7 @@ pub(super) fn kill_with_parent(command: &mut Command) {
             Err(rustix::io::Errno::SRCH.into())
         }
     };
+
     // SAFETY: the closure makes two system calls, and neither allocates nor takes a lock.
     unsafe { command.pre_exec(request_signal) };
 }

@@ -25,17 +25,19 @@ pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
         };
         entry.as_ref().map_or(true, is_numeric)
     };
-    let all = fs::read_dir("/proc")?.filter(is_process).enumerate();
-    all.filter_map(|(index, entry)| {
+
+    let mut command_lines = Vec::new();
+    for (index, entry) in fs::read_dir("/proc")?.filter(is_process).enumerate() {
         if index >= MAX_PROCESSES {
             let message = format!("there are more than {MAX_PROCESSES}");
-            return (index == MAX_PROCESSES).then(|| Err(io::Error::other(message)));
+            return Err(io::Error::other(message));
         }
-        entry
-            .map(|entry| command_line_if_named(&entry.path(), name))
-            .transpose()
-    })
-    .collect()
+        if let Some(command_line) = command_line_if_named(&entry?.path(), name) {
+            command_lines.push(command_line);
+        }
+    }
+
+    Ok(command_lines)
 }
 
 /// `name` must equal `argv[0]`. A name without a slash may instead match `comm`, the program's or
@@ -48,13 +50,15 @@ fn command_line_if_named(process: &Path, name: &str) -> Option<Vec<u8>> {
         let read = opened.and_then(|file| file.take(limit).read_to_end(&mut bytes));
         if read.is_ok() { bytes } else { Vec::new() }
     };
+
     let command = read("cmdline", MAX_CMDLINE_LEN);
     let comm_matches = || {
-        read("comm", MAX_COMM_LEN).trim_ascii_end()
-            == &name.as_bytes()[..name.len().min(TRUNCATED_COMM_LEN)]
+        let truncated = &name.as_bytes()[..name.len().min(TRUNCATED_COMM_LEN)];
+        read("comm", MAX_COMM_LEN).trim_ascii_end() == truncated
     };
-    let matches = command.split(|byte| *byte == 0).next() == Some(name.as_bytes())
-        || (!name.contains('/') && comm_matches());
+    let program = command.split(|byte| *byte == 0).next();
+    let matches = program == Some(name.as_bytes()) || (!name.contains('/') && comm_matches());
+
     // A zombie has no command line.
     (matches && !command.is_empty()).then_some(command)
 }

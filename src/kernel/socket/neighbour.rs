@@ -46,11 +46,13 @@ impl NeighbourSocket {
         if family == Family::V6 {
             socket.attach_filter(&ndp_filter())?;
         }
+
         // The address from getifaddrs(3) has protocol 0, so binding to it keeps the socket's
         // protocol.
         let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
         let address = entries.find_map(|entry| entry.address?.as_link_addr().copied());
         bind(socket.as_raw_fd(), &address.ok_or(io::ErrorKind::NotFound)?)?;
+
         Ok(Self { socket, family })
     }
 
@@ -124,7 +126,7 @@ impl NeighbourSocket {
         loop {
             match self.try_receive() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    sys::readable(&self.socket).await?
+                    sys::readable(&self.socket).await?;
                 }
                 message => return message,
             }
@@ -156,6 +158,7 @@ fn ndp_filter() -> [SockFilter; 7] {
     const RETURN: u16 = 0x06;
     const NEXT_HEADER: u32 = 20;
     const ICMP_TYPE: u32 = 54;
+
     let instruction = SockFilter::new;
     [
         instruction(LOAD_BYTE, 0, 0, NEXT_HEADER),
@@ -202,6 +205,7 @@ pub fn find_users(
         let claims = messages.filter(|message| targets.contains(&message.claimed));
         users.extend(claims.map(|message| (message.claimed, message.mac)));
     }
+
     Ok(users)
 }
 
@@ -209,11 +213,7 @@ pub fn find_users(
 pub fn is_local_mac(mac: Mac) -> io::Result<bool> {
     let has_mac = |address: Option<&LinkAddr>| address.and_then(LinkAddr::addr) == Some(mac);
     Ok(getifaddrs()?.any(|interface| {
-        has_mac(
-            interface
-                .address
-                .as_ref()
-                .and_then(SockaddrStorage::as_link_addr),
-        )
+        let address = interface.address.as_ref();
+        has_mac(address.and_then(SockaddrStorage::as_link_addr))
     }))
 }

@@ -30,7 +30,9 @@ pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<Pa
         Some(&mut control_buffer),
         MsgFlags::empty(),
     )?;
-    let (mut destination, mut ttl) = (None, None);
+
+    let mut destination = None;
+    let mut ttl = None;
     for control in message.cmsgs()? {
         if let ControlMessageOwned::Ipv4PacketInfo(info) = control {
             let index = u32::try_from(info.ipi_ifindex).unwrap_or_default();
@@ -43,6 +45,7 @@ pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<Pa
             ttl = u8::try_from(value).ok();
         }
     }
+
     let source = message
         .address
         .and_then(|address| match address.as_sockaddr_in() {
@@ -53,6 +56,7 @@ pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<Pa
     else {
         return Ok(None);
     };
+
     Ok(Some(PacketInfo {
         source,
         destination,

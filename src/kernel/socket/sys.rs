@@ -1,7 +1,8 @@
 //! Safe wrappers for `AsyncFd` registration and sendmmsg(2).
 #![allow(
     unsafe_code,
-    reason = "tokio 1.54 deprecates the safe AsyncFd constructor; nix 0.31 does not return the count from sendmmsg"
+    reason = "tokio 1.54 deprecates the safe AsyncFd constructor; \
+              nix 0.31 does not return the count from sendmmsg"
 )]
 
 use socket2::{SockAddr, Socket};
@@ -43,20 +44,24 @@ pub(super) fn send_batch(
         iov_len: packet.len(),
     };
     let mut iovecs: Vec<libc::iovec> = packets.iter().map(to_iovec).collect();
+
     let header = |iovec: &mut libc::iovec| {
         // SAFETY: a `msghdr` consists of integers and raw pointers, for which zero is valid.
         let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
-        (header.msg_name, header.msg_namelen) =
-            (destination.as_ptr().cast_mut().cast(), destination.len());
-        (header.msg_iov, header.msg_iovlen) = (iovec, 1);
-        (header.msg_control, header.msg_controllen) =
-            (control.as_ptr().cast_mut().cast(), control.len());
+        header.msg_name = destination.as_ptr().cast_mut().cast();
+        header.msg_namelen = destination.len();
+        header.msg_iov = iovec;
+        header.msg_iovlen = 1;
+        header.msg_control = control.as_ptr().cast_mut().cast();
+        header.msg_controllen = control.len();
+
         libc::mmsghdr {
             msg_hdr: header,
             msg_len: 0,
         }
     };
     let mut headers: Vec<libc::mmsghdr> = iovecs.iter_mut().map(header).collect();
+
     let count = u32::try_from(headers.len()).unwrap_or(u32::MAX);
     // SAFETY: `headers` has at least `count` elements. Their buffers outlive the call, and the
     // kernel only reads them.

@@ -74,9 +74,11 @@ impl VrrpSocket {
                 setsockopt(socket, sockopt::Ipv6RecvHopLimit, &true)?;
             }
         }
+
         // Exceeding net.core.rmem_max is not permitted in a user namespace.
         set_socket_recv_buffer_size_force(socket, RECEIVE_BUFFER_BYTES)
             .or_else(|_| socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES))?;
+
         this.join(multicast_group(family))?;
         Ok(this)
     }
@@ -94,6 +96,7 @@ impl VrrpSocket {
             (Family::V6, IpAddr::V6(group)) => socket.join_multicast_v6(&group, self.interface),
             (Family::V4 | Family::V6, _) => Err(io::ErrorKind::InvalidInput.into()),
         };
+
         joined.or_else(|error| {
             if error.kind() == io::ErrorKind::AddrInUse {
                 Ok(())
@@ -129,6 +132,7 @@ impl VrrpSocket {
         };
         let protocol = Protocol::from(i32::from(if is_ah { ah::AH } else { PROTOCOL }));
         let socket = Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(protocol))?;
+
         socket.bind_device(Some(interface.name.as_bytes()))?;
         match family {
             Family::V4 => {
@@ -140,6 +144,7 @@ impl VrrpSocket {
         }
         // Must follow IP_TOS, which overwrites the priority.
         socket.set_priority(SOCKET_PRIORITY)?;
+
         Ok(Self {
             socket,
             family,
@@ -180,6 +185,7 @@ impl VrrpSocket {
             }
             (Family::V4 | Family::V6, _, _) => return Err(io::ErrorKind::InvalidInput.into()),
         };
+
         let to: SockAddr = match destination {
             IpAddr::V4(to) => SocketAddrV4::new(to, 0).into(),
             IpAddr::V6(to) => SocketAddrV6::new(to, 0, 0, self.interface).into(),
@@ -203,11 +209,12 @@ impl VrrpSocket {
         let (header_len, info) = loop {
             match self.read(buffer) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    sys::readable(&self.socket).await?
+                    sys::readable(&self.socket).await?;
                 }
                 read => break read?,
             }
         };
+
         Ok(split_packet(buffer, header_len, info))
     }
 
@@ -219,47 +226,12 @@ impl VrrpSocket {
 
     /// Reads one packet into `buffer`. Returns the length of its IP header and its metadata.
     fn read(&self, buffer: &mut [u8]) -> io::Result<(usize, PacketInfo)> {
-        let interface = self.interface;
         loop {
             match self.family {
                 Family::V4 => {
                     let length = rustix::io::read(&self.socket, &mut *buffer)?;
-                    // The kernel has already validated the header.
-                    if let [
-                        first,
-                        _,
-                        _,
-                        _,
-                        _,
-                        _,
-                        _,
-                        _,
-                        ttl,
-                        _,
-                        _,
-                        _,
-                        s0,
-                        s1,
-                        s2,
-                        s3,
-                        d0,
-                        d1,
-                        d2,
-                        d3,
-                        ..,
-                    ] = buffer[..length]
-                        && usize::from(first & 0xf) * 4 <= length
-                    {
-                        let [source, destination] =
-                            [[s0, s1, s2, s3], [d0, d1, d2, d3]].map(IpAddr::from);
-                        let info = PacketInfo {
-                            source,
-                            destination,
-                            ttl,
-                            interface,
-                            length,
-                        };
-                        return Ok((usize::from(first & 0xf) * 4, info));
+                    if let Some(parsed) = parse_ipv4_header(&buffer[..length], self.interface) {
+                        return Ok(parsed);
                     }
                 }
                 // Raw IPv6 sockets deliver the header fields as control messages.
@@ -271,6 +243,25 @@ impl VrrpSocket {
             }
         }
     }
+}
+
+/// Returns the length of the header and the packet's metadata. The kernel has already validated
+/// the header.
+fn parse_ipv4_header(packet: &[u8], interface: u32) -> Option<(usize, PacketInfo)> {
+    let header: &[u8; 20] = packet.first_chunk()?;
+    let header_len = usize::from(header[0] & 0xf) * 4;
+    if header_len > packet.len() {
+        return None;
+    }
+
+    let info = PacketInfo {
+        source: IpAddr::from([header[12], header[13], header[14], header[15]]),
+        destination: IpAddr::from([header[16], header[17], header[18], header[19]]),
+        ttl: header[8],
+        interface,
+        length: packet.len(),
+    };
+    Some((header_len, info))
 }
 
 /// Encodes a `cmsghdr` followed by `data`, padded to the word size.
