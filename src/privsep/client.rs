@@ -68,14 +68,17 @@ pub fn call_blocking<T: DeserializeOwned>(request: &Request) -> io::Result<(T, U
     let (mut own, other) = UnixStream::pair()?;
     send_descriptor(supervisor()?, other.as_fd(), SendFlags::empty())?;
     drop(other);
+
     own.write_all(&encode(request)?)?;
-    Ok((read_reply(&own)?, own))
+    let reply = read_reply(&own)?;
+    Ok((reply, own))
 }
 
 /// Like [`call_blocking`], for a request whose reply is a file descriptor.
 pub fn request_descriptor(request: &Request) -> io::Result<(OwnedFd, UnixStream)> {
     let ((), connection) = call_blocking(request)?;
-    Ok((receive_descriptor(connection.as_fd())?, connection))
+    let descriptor = receive_descriptor(connection.as_fd())?;
+    Ok((descriptor, connection))
 }
 
 /// Shows the supervisor that the current runtime makes progress. The lease thread has its own
@@ -83,6 +86,7 @@ pub fn request_descriptor(request: &Request) -> io::Result<(OwnedFd, UnixStream)
 pub async fn exchange_heartbeats() -> io::Result<()> {
     let mut connection = connect().await?;
     connection.send(&Request::Heartbeats).await?;
+
     loop {
         let mut reply = pin!(connection.call::<()>(&()));
         match timeout(HEARTBEAT_TIMEOUT, &mut reply).await {
@@ -108,6 +112,7 @@ pub async fn run_script(job: Job) -> Completion {
     if !is_supervised() {
         return process::run(&job).await;
     }
+
     // The limit applies once to the lookups of user and path, and once to the process.
     let reply_limit = job
         .time_limit
@@ -125,9 +130,8 @@ pub async fn run_script(job: Job) -> Completion {
 pub fn open_file(path: &Path) -> io::Result<File> {
     match crate::kernel::files::open_regular(path) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied && is_supervised() => {
-            Ok(request_descriptor(&Request::OpenFile(path.to_owned()))?
-                .0
-                .into())
+            let (descriptor, _) = request_descriptor(&Request::OpenFile(path.to_owned()))?;
+            Ok(descriptor.into())
         }
         result => result,
     }
@@ -136,11 +140,12 @@ pub fn open_file(path: &Path) -> io::Result<File> {
 /// As [`process::list_command_lines`]. The supervisor reads `/proc`, which may hide other users'
 /// processes. Blocks.
 pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
-    if is_supervised() {
-        Ok(call_blocking(&Request::CommandLines(name.to_owned()))?.0)
-    } else {
-        process::list_command_lines(name)
+    if !is_supervised() {
+        return process::list_command_lines(name);
     }
+
+    let (command_lines, _) = call_blocking(&Request::CommandLines(name.to_owned()))?;
+    Ok(command_lines)
 }
 
 /// Switches the calling thread to `SCHED_FIFO` and locks the process's memory. Failures are only
@@ -154,7 +159,11 @@ pub fn enable_realtime(priority: i32) {
         result => result,
     };
     if let Err(error) = result {
-        tracing::warn!(%error, "cannot enable real-time scheduling; grant CAP_SYS_NICE or raise LimitRTPRIO");
+        tracing::warn!(
+            %error,
+            "cannot enable real-time scheduling; grant CAP_SYS_NICE or raise LimitRTPRIO"
+        );
     }
+
     memory::lock();
 }

@@ -47,42 +47,76 @@ pub enum Confinement {
 pub fn confine(role: Role, data_dir: &Path, runtime_dir: &Path) -> io::Result<Confinement> {
     let permitted = capabilities(None)?.permitted;
     let account = select_account(permitted)?;
-    let mut opened = Vec::new();
-    let mut prepare = |path: &Path, flags| {
-        let directory = prepare_directory(path, flags, account).map_err(|error| {
-            io::Error::new(
-                error.kind(),
-                format!(
-                    "cannot give {} to the daemon's user: {error}",
-                    path.display()
-                ),
-            )
-        });
-        directory.map(|directory| opened.push((path.to_owned(), directory)))
+    let mut opened = prepare_directories(role, data_dir, runtime_dir, account)?;
+
+    drop_privileges(role, permitted, account)?;
+    // A change of user resets both settings.
+    set_dumpable_behavior(DumpableBehavior::Dumpable)?;
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+
+    opened.retain(|(path, _)| accessat(CWD, path, Access::EXISTS, AtFlags::EACCESS).is_err());
+    HIDDEN_DIRECTORIES.get_or_init(|| opened);
+
+    if Uid::effective().is_root() {
+        Ok(Confinement::StillRoot)
+    } else {
+        Ok(Confinement::Complete)
+    }
+}
+
+/// Opens the directories that `role` needs, and transfers them to `account`.
+fn prepare_directories(
+    role: Role,
+    data_dir: &Path,
+    runtime_dir: &Path,
+    account: Option<(Uid, Gid)>,
+) -> io::Result<Vec<(PathBuf, OwnedFd)>> {
+    let prepare = |path: &Path, flags| match prepare_directory(path, flags, account) {
+        Ok(directory) => Ok((path.to_owned(), directory)),
+        Err(error) => {
+            let path = path.display();
+            let message = format!("cannot give {path} to the daemon's user: {error}");
+            Err(io::Error::new(error.kind(), message))
+        }
     };
-    prepare(data_dir, OFlags::empty())?;
+
+    let mut opened = vec![prepare(data_dir, OFlags::empty())?];
     if role == Role::Director {
         // Any failure shows when the directory is opened. Its parent may be writable by everyone,
         // as /tmp is.
-        runtime_dir.parent().map(fs::create_dir_all);
+        if let Some(parent) = runtime_dir.parent() {
+            fs::create_dir_all(parent).ok();
+        }
         DirBuilder::new().mode(0o700).create(runtime_dir).ok();
-        prepare(runtime_dir, OFlags::NOFOLLOW)?;
+        opened.push(prepare(runtime_dir, OFlags::NOFOLLOW)?);
     }
 
+    Ok(opened)
+}
+
+/// Switches to `account`, and keeps only those `permitted` capabilities that `role` needs.
+fn drop_privileges(
+    role: Role,
+    permitted: CapabilitySet,
+    account: Option<(Uid, Gid)>,
+) -> io::Result<()> {
     let mut kept = CapabilitySet::NET_BIND_SERVICE;
     if role == Role::Director {
         kept |= CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW;
     }
+
     for capability in CapabilitySet::all().difference(kept).iter() {
         // This needs CAP_SETPCAP, but with no_new_privs an exec gains nothing in any case.
         remove_capability_from_bounding_set(capability).ok();
     }
+
     if let Some((user, group)) = account {
         set_keep_capabilities(true)?;
         setgroups(&[])?;
         setresgid(group, group, group)?;
         setresuid(user, user, user)?;
     }
+
     kept &= permitted;
     set_capabilities(
         None,
@@ -93,29 +127,20 @@ pub fn confine(role: Role, data_dir: &Path, runtime_dir: &Path) -> io::Result<Co
         },
     )?;
     set_no_new_privs(true)?;
-    // A change of user resets both settings.
-    set_dumpable_behavior(DumpableBehavior::Dumpable)?;
-    set_parent_process_death_signal(Some(Signal::KILL))?;
 
-    opened.retain(|(path, _)| accessat(CWD, path, Access::EXISTS, AtFlags::EACCESS).is_err());
-    HIDDEN_DIRECTORIES.get_or_init(|| opened);
-    Ok(if Uid::effective().is_root() {
-        Confinement::StillRoot
-    } else {
-        Confinement::Complete
-    })
+    Ok(())
 }
 
 /// Returns a path by which the daemon can reach one of its directories or a file in it, even below
 /// a directory that it may not enter. Other paths are returned unchanged.
 pub fn reachable_path(path: &Path) -> PathBuf {
-    let alias = aliases().find_map(|(directory, alias)| {
-        Some((PathBuf::from(alias), path.strip_prefix(directory).ok()?))
-    });
-    alias.map_or_else(
-        || path.to_owned(),
-        |(alias, rest)| alias.iter().chain(rest).collect(),
-    )
+    for (directory, alias) in aliases() {
+        if let Ok(rest) = path.strip_prefix(directory) {
+            return Path::new(&alias).iter().chain(rest).collect();
+        }
+    }
+
+    path.to_owned()
 }
 
 /// Replaces the results of [`reachable_path`] in a message by the configured paths.
@@ -142,27 +167,31 @@ fn select_account(permitted: CapabilitySet) -> io::Result<Option<(Uid, Gid)>> {
     if !Uid::effective().is_root() || !permitted.contains(needed) {
         return Ok(None);
     }
+
     let fallback = (Uid::from_raw(FALLBACK_ID), Gid::from_raw(FALLBACK_ID));
     // A static binary or a container may have no user database.
     let (user, group) = User::from_name(USER_NAME)
         .ok()
         .flatten()
         .map_or(fallback, |user| (user.uid, user.gid));
-    Ok(
-        (is_mapped("uid_map", user.as_raw())? && is_mapped("gid_map", group.as_raw())?)
-            .then_some((user, group)),
-    )
+
+    let is_usable = is_mapped("uid_map", user.as_raw())? && is_mapped("gid_map", group.as_raw())?;
+    Ok(is_usable.then_some((user, group)))
 }
 
 /// Whether this user namespace has `id`; see user_namespaces(7).
 fn is_mapped(map: &str, id: u32) -> io::Result<bool> {
     let contains_id = |line: &str| {
-        let fields = Vec::from_iter(
-            line.split_whitespace()
-                .filter_map(|field| field.parse::<u32>().ok()),
-        );
-        matches!(fields[..], [first, _, count] if id.checked_sub(first).is_some_and(|offset| offset < count))
+        let fields: Vec<u32> = line
+            .split_whitespace()
+            .filter_map(|field| field.parse().ok())
+            .collect();
+        let [first, _, count] = fields[..] else {
+            return false;
+        };
+        id.checked_sub(first).is_some_and(|offset| offset < count)
     };
+
     match fs::read_to_string(Path::new("/proc/self").join(map)) {
         // The kernel has no user namespaces.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
@@ -177,19 +206,14 @@ fn prepare_directory(
     flags: OFlags,
     account: Option<(Uid, Gid)>,
 ) -> io::Result<OwnedFd> {
-    let directory = openat(
-        CWD,
-        path,
-        flags | OFlags::DIRECTORY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?;
+    let flags = flags | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let directory = openat(CWD, path, flags, Mode::empty())?;
     let Some((user, group)) = account else {
         return Ok(directory);
     };
-    let (user, group) = (
-        rustix::fs::Uid::from_raw(user.as_raw()),
-        rustix::fs::Gid::from_raw(group.as_raw()),
-    );
+
+    let user = rustix::fs::Uid::from_raw(user.as_raw());
+    let group = rustix::fs::Gid::from_raw(group.as_raw());
     for entry in Dir::read_from(&directory)? {
         let entry = entry?;
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -197,12 +221,14 @@ fn prepare_directory(
             continue;
         };
         let status = fstat(&file)?;
+
         // An earlier daemon must not obtain another file by leaving a link to it.
         let is_own_file = FileType::from_raw_mode(status.st_mode).is_file() && status.st_nlink == 1;
         if (is_own_file || entry.file_name() == c".") && status.st_uid != user.as_raw() {
             chownat(&file, c"", Some(user), Some(group), AtFlags::EMPTY_PATH)?;
         }
     }
+
     Ok(directory)
 }
 

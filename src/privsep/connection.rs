@@ -28,7 +28,8 @@ impl Listener {
             SocketFlags::CLOEXEC,
             None,
         )?;
-        Ok((Self(Connection::new(own.into())?.0), other))
+        let connection = Connection::new(own.into())?;
+        Ok((Self(connection.0), other))
     }
 
     /// Waits for a connection. Fails with `UnexpectedEof` once the daemon has exited. Cancel safe.
@@ -59,10 +60,9 @@ impl Connection {
 
     /// Waits for one message.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        let (length, mut body) = (
-            self.0.read_u32_le().await.map_err(explain_closure)?,
-            Vec::new(),
-        );
+        let length = self.0.read_u32_le().await.map_err(explain_closure)?;
+
+        let mut body = Vec::new();
         (&mut self.0)
             .take(length.into())
             .read_to_end(&mut body)
@@ -116,8 +116,10 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
 
 /// Reads a [reply](Connection::reply), but not the descriptor that may follow it.
 pub(super) fn read_reply<T: DeserializeOwned>(mut stream: &BlockingStream) -> io::Result<T> {
-    let (mut length, mut body) = ([0; 4], Vec::new());
+    let mut length = [0; 4];
     stream.read_exact(&mut length).map_err(explain_closure)?;
+
+    let mut body = Vec::new();
     stream
         .take(u32::from_le_bytes(length).into())
         .read_to_end(&mut body)?;
@@ -141,22 +143,20 @@ pub(super) fn send_descriptor(
     descriptor: BorrowedFd<'_>,
     flags: SendFlags,
 ) -> io::Result<()> {
-    let (descriptors, mut space) = (
-        [descriptor],
-        [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))],
-    );
+    let descriptors = [descriptor];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
+
     rustix::io::retry_on_intr(|| sendmsg(socket, &[IoSlice::new(&[0])], &mut control, flags))?;
     Ok(())
 }
 
 pub(super) fn receive_descriptor(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-    let (mut byte, mut space) = (
-        [0],
-        [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))],
-    );
+    let mut byte = [0];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
+
     let receive = || {
         recvmsg(
             socket,
@@ -168,6 +168,7 @@ pub(super) fn receive_descriptor(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> 
     if rustix::io::retry_on_intr(receive)?.bytes == 0 {
         return Err(explain_closure(ErrorKind::UnexpectedEof.into()));
     }
+
     let descriptor = control.drain().find_map(|message| {
         if let RecvAncillaryMessage::ScmRights(mut descriptors) = message {
             descriptors.next()

@@ -70,6 +70,7 @@ impl ReportWriter {
         if matches!(report, Report::Event(_)) && self.backlog.len() > MAX_BACKLOG_BYTES {
             return tracing::error!("notification dropped: the supervisor does not respond");
         }
+
         self.backlog.extend(encode(report).unwrap_or_default());
         self.flush();
     }
@@ -96,7 +97,9 @@ impl ReportWriter {
     fn flush(&mut self) {
         while !self.backlog.is_empty() {
             match self.socket.write(self.backlog.as_slices().0) {
-                Ok(count) => drop(self.backlog.drain(..count)),
+                Ok(count) => {
+                    self.backlog.drain(..count);
+                }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 // The supervisor is restarting in place, and this process is about to be replaced.
                 Err(_) => self.backlog.clear(),
@@ -126,14 +129,18 @@ impl ReportReader {
     /// arrive.
     pub fn read(&mut self, mut deliver: impl FnMut(Report)) -> bool {
         let result = self.socket.read_to_end(&mut self.partial);
+
         let mut rest = self.partial.as_slice();
         while let Some((length, tail)) = rest.split_first_chunk()
             && let Some((body, tail)) = tail.split_at_checked(u32::from_le_bytes(*length) as usize)
         {
-            decode(body).into_iter().for_each(&mut deliver);
+            if let Ok(report) = decode(body) {
+                deliver(report);
+            }
             rest = tail;
         }
         self.partial = rest.to_vec();
+
         result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
 }
@@ -170,7 +177,7 @@ mod tests {
                 Report::Heartbeat | Report::Lease(_) | Report::Event(_) => has_heartbeat = true,
             }));
         }
-        assert_eq!(tokens, Vec::from_iter(0..50_000));
+        assert_eq!(tokens, (0..50_000).collect::<Vec<_>>());
         assert_eq!(writer.timeout(now), HEARTBEAT_INTERVAL);
         drop(writer);
         assert!(!reader.read(drop));
