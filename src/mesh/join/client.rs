@@ -21,7 +21,9 @@ use crate::model::digest::sha256;
 use hamesh_raft::address::MeshAddress;
 use hamesh_raft::codec::{FIRST_LEVEL, HANDSHAKE, LEVELS};
 use hamesh_raft::command::{NodeId, Role};
-use quinn::{ConnectionError, Endpoint, EndpointConfig, TokioRuntime, TransportErrorCode};
+use quinn::{
+    Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime, TransportErrorCode,
+};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -85,27 +87,33 @@ pub enum JoinError {
     #[error("{0}")]
     Refused(JoinRefusal),
     #[error(
-        "the key of {address} does not match the token: the address belongs to another node, or the connection was \
-         intercepted. The token was not sent"
+        "the key of {address} does not match the token: the address belongs to another node, or \
+         the connection was intercepted. The token was not sent"
     )]
     WrongKey { address: SocketAddr },
-    #[error("cannot reach {}: check that hamesh runs there and that its UDP port is open", format_attempts(.0))]
+    #[error(
+        "cannot reach {}: check that hamesh runs there and that its UDP port is open",
+        format_attempts(.0)
+    )]
     Unreachable(Vec<(SocketAddr, String)>),
     #[error("the response from {address} is not for this cluster and node: {reason}")]
     WrongCluster { address: SocketAddr, reason: String },
     #[error(
-        "no valid response from {address} ({reason}): run the same command again to complete the join"
+        "no valid response from {address} ({reason}): run the same command again to complete the \
+         join"
     )]
     ResponseLost { address: SocketAddr, reason: String },
     #[error(
-        "cannot copy the configuration to {}: no reachable member has the version that the token was created with. \
-         Create a new token on a running director, or copy the file from a director and join again",
+        "cannot copy the configuration to {}: no reachable member has the version that the token \
+         was created with. Create a new token on a running director, or copy the file from a \
+         director and join again",
         .0.display()
-)]
+    )]
     ConfigUnavailable(PathBuf),
     #[error(
-        "cannot listen on {address}/udp: {source}: check --address or `listen` in [node], and stop any running hamesh. The address \
-         must be on a local interface; behind NAT, put the public address in `advertise`"
+        "cannot listen on {address}/udp: {source}: check --address or `listen` in [node], and \
+         stop any running hamesh. The address must be on a local interface; behind NAT, put the \
+         public address in `advertise`"
     )]
     Listen {
         address: SocketAddr,
@@ -136,50 +144,43 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
             requested: joiner.role,
         }));
     }
+
     let key = load_or_create_key(&joiner.data_dir)?;
     let missing_file = joiner.cluster_file.as_deref().filter(|file| !file.exists());
     let request = new_request(token, joiner, &key, JoinStep::FetchConfig)?;
-    let mut probe_listeners = Vec::new();
-    let mesh = Vec::from_iter(joiner.address.listen());
-    let lease = joiner
-        .probe_lease_port
-        .then(|| mesh.iter().copied().map(lease_address).collect());
-    for addresses in [mesh].into_iter().chain(lease) {
-        let sockets = bind_links(&addresses)
-            .map_err(|(address, source)| JoinError::Listen { address, source })?;
-        for (socket, address) in sockets.into_iter().zip(addresses) {
-            probe_listeners.push((listen_for_probe(socket, address, &key)?, address));
-        }
-    }
+
+    let probe_listeners = open_listeners(joiner, &key)?;
     let result = async {
         let config = match missing_file.zip(token.config_hash) {
             Some((file, hash)) => Some(fetch_config(token, &request, file, hash).await?),
             None => None,
         };
-        request_admission(token, &request)
-            .await
-            .map(|response| (config, response))
+        let response = request_admission(token, &request).await?;
+        Ok::<_, JoinError>((config, response))
     }
     .await;
     for (listener, address) in probe_listeners {
         close_listener(listener, address).await;
     }
     let (config, (address, admitted)) = result?;
+
+    let wrong_cluster = |error: AuthorityError| JoinError::WrongCluster {
+        address,
+        reason: error.to_string(),
+    };
     let (record, credentials) =
-        verify_admission(token, joiner, key, &admitted).map_err(|error| {
-            JoinError::WrongCluster {
-                address,
-                reason: error.to_string(),
-            }
-        })?;
+        verify_admission(token, joiner, key, &admitted).map_err(wrong_cluster)?;
+
     let copied_cluster_file = config.is_some();
     // A witness can run with an empty file. A director would silently serve nothing.
-    if let Some(file) = missing_file.filter(|_| copied_cluster_file || joiner.role == Role::Witness)
+    if let Some(file) = missing_file
+        && (copied_cluster_file || joiner.role == Role::Witness)
     {
         write_atomically(file, config.unwrap_or_default().as_bytes(), 0o644)
             .map_err(IdentityError::Write)?;
     }
     install(&joiner.data_dir, &record, &credentials, &admitted.members)?;
+
     Ok(Joined {
         record,
         members: admitted.members,
@@ -199,7 +200,9 @@ pub async fn would_form_bare_pair(token: &JoinToken, joiner: &Joiner) -> Result<
             None
         }
     };
-    Ok(ask_directors(token, &request, accept).await?.1)
+
+    let (_, is_bare_pair) = ask_directors(token, &request, accept).await?;
+    Ok(is_bare_pair)
 }
 
 fn new_request(
@@ -235,11 +238,14 @@ async fn fetch_config(
         .iter()
         .map(|address| (*address, 1))
         .collect();
-    let (mut failure, mut unreachable) = (None, Vec::new());
+    let mut failure = None;
+    let mut unreachable = Vec::new();
+
     while let Some((address, attempt)) = queue.pop_front() {
         if attempt > 1 {
             sleep(RETRY_INTERVAL).await;
         }
+
         match send_request(token, address, request).await {
             Ok(JoinResponse::Config(text)) if sha256(text.as_bytes()) == hash => return Ok(text),
             Ok(JoinResponse::Refused(
@@ -248,7 +254,7 @@ async fn fetch_config(
                 queue.push_back((address, attempt + 1));
             }
             Ok(JoinResponse::Refused(refusal)) => {
-                failure = failure.or(Some(JoinError::Refused(refusal)))
+                failure = failure.or(Some(JoinError::Refused(refusal)));
             }
             Ok(_) => failure = Some(JoinError::ConfigUnavailable(file.to_owned())),
             Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
@@ -257,7 +263,30 @@ async fn fetch_config(
             Err(error) => return Err(error),
         }
     }
+
     Err(failure.unwrap_or(JoinError::Unreachable(unreachable)))
+}
+
+/// Listens for the director's probes on each mesh address, and on each lease address if requested.
+fn open_listeners(
+    joiner: &Joiner,
+    key: &PrivateKey,
+) -> Result<Vec<(Endpoint, SocketAddr)>, JoinError> {
+    let mut address_sets: Vec<Vec<_>> = vec![joiner.address.listen().collect()];
+    if joiner.probe_lease_port {
+        address_sets.push(joiner.address.listen().map(lease_address).collect());
+    }
+
+    let mut listeners = Vec::new();
+    for addresses in address_sets {
+        let sockets = bind_links(&addresses)
+            .map_err(|(address, source)| JoinError::Listen { address, source })?;
+        for (socket, address) in sockets.into_iter().zip(addresses) {
+            listeners.push((listen_for_probe(socket, address, key)?, address));
+        }
+    }
+
+    Ok(listeners)
 }
 
 /// Accepts the director's reachability probe on one of this node's addresses.
@@ -278,6 +307,7 @@ fn listen_for_probe(
         Arc::new(TokioRuntime),
     )
     .map_err(failed)?;
+
     let accepting = endpoint.clone();
     tokio::spawn(async move {
         while let Some(incoming) = accepting.accept().await {
@@ -288,6 +318,7 @@ fn listen_for_probe(
             });
         }
     });
+
     Ok(endpoint)
 }
 
@@ -299,10 +330,11 @@ async fn close_listener(probe_listener: Endpoint, listen: SocketAddr) {
         .await
         .ok();
     drop(probe_listener);
+
     for _ in 0..50 {
-        if !std::net::UdpSocket::bind(listen)
-            .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
-        {
+        let is_in_use = std::net::UdpSocket::bind(listen)
+            .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+        if !is_in_use {
             return;
         }
         sleep(Duration::from_millis(10)).await;
@@ -320,15 +352,12 @@ async fn request_admission(
             None
         }
     };
-    ask_directors(
-        token,
-        &JoinRequest {
-            step: JoinStep::Admit,
-            ..request.clone()
-        },
-        accept,
-    )
-    .await
+
+    let request = JoinRequest {
+        step: JoinStep::Admit,
+        ..request.clone()
+    };
+    ask_directors(token, &request, accept).await
 }
 
 /// Tries the token's addresses in order, until `accept` takes a response.
@@ -359,6 +388,7 @@ async fn ask_directors<T>(
             Err(error) => return Err(error),
         }
     }
+
     Err(last_refusal.unwrap_or(JoinError::Unreachable(unreachable)))
 }
 
@@ -367,8 +397,43 @@ async fn send_request(
     address: SocketAddr,
     request: &JoinRequest,
 ) -> Result<JoinResponse, JoinError> {
+    let (endpoint, connection) = connect(token, address).await?;
+
+    let exchange = async {
+        let (mut send, mut recv) = connection
+            .open_bi()
+            .await
+            .map_err(quinn::WriteError::from)?;
+        let body = HANDSHAKE.encode(FIRST_LEVEL, request);
+        frame::write_last(&mut send, JOIN_KIND, &body).await?;
+        frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_RESPONSE_LIMIT)).await
+    };
+    let result = timeout(RESPONSE_TIMEOUT, exchange).await;
+
+    let closed = connection.close_reason().map(|reason| describe(&reason));
+    connection.close(0u32.into(), b"done");
+    timeout(Duration::from_millis(200), endpoint.wait_idle())
+        .await
+        .ok();
+
+    let lost = |reason: String| JoinError::ResponseLost { address, reason };
+    match result {
+        Ok(Ok((_, body))) => HANDSHAKE
+            .decode(&body, JOIN_RESPONSE_LIMIT)
+            .map_err(|error| lost(error.to_string())),
+        Ok(Err(error)) => Err(lost(closed.unwrap_or_else(|| error.to_string()))),
+        Err(_) => Err(lost("timed out".into())),
+    }
+}
+
+/// Connects to the director at `address`, which must have one of the token's keys.
+async fn connect(
+    token: &JoinToken,
+    address: SocketAddr,
+) -> Result<(Endpoint, Connection), JoinError> {
     let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
     let client = tls::pinned_client(token.director_keys.clone(), tls::ALPN_JOIN, transport)?;
+
     // Use an ephemeral port. From the `listen` port, a stateful firewall would let the probe pass
     // as a reply.
     let any: IpAddr = if address.is_ipv4() {
@@ -382,44 +447,18 @@ async fn send_request(
     let connecting = endpoint
         .connect_with(client, address, "member.hamesh.internal")
         .map_err(|error| unreachable(error.to_string()))?;
-    let connection = match timeout(CONNECT_TIMEOUT, connecting).await {
-        Ok(Ok(connection)) => connection,
+
+    match timeout(CONNECT_TIMEOUT, connecting).await {
+        Ok(Ok(connection)) => Ok((endpoint, connection)),
         Ok(Err(ConnectionError::TransportError(error)))
             if error.code == TransportErrorCode::crypto(UNKNOWN_CA) =>
         {
-            return Err(JoinError::WrongKey { address });
+            Err(JoinError::WrongKey { address })
         }
         Ok(Err(ConnectionError::TimedOut)) | Err(_) => {
-            return Err(unreachable(explain_timeout(any, address).await));
+            Err(unreachable(explain_timeout(any, address).await))
         }
-        Ok(Err(error)) => return Err(unreachable(describe(&error))),
-    };
-    let exchange = async {
-        let (mut send, mut recv) = connection
-            .open_bi()
-            .await
-            .map_err(quinn::WriteError::from)?;
-        frame::write_last(
-            &mut send,
-            JOIN_KIND,
-            &HANDSHAKE.encode(FIRST_LEVEL, request),
-        )
-        .await?;
-        frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_RESPONSE_LIMIT)).await
-    };
-    let result = timeout(RESPONSE_TIMEOUT, exchange).await;
-    let closed = connection.close_reason().map(|reason| describe(&reason));
-    connection.close(0u32.into(), b"done");
-    timeout(Duration::from_millis(200), endpoint.wait_idle())
-        .await
-        .ok();
-    let lost = |reason: String| JoinError::ResponseLost { address, reason };
-    match result {
-        Ok(Ok((_, body))) => HANDSHAKE
-            .decode(&body, JOIN_RESPONSE_LIMIT)
-            .map_err(|error| lost(error.to_string())),
-        Ok(Err(error)) => Err(lost(closed.unwrap_or_else(|| error.to_string()))),
-        Err(_) => Err(lost("timed out".into())),
+        Ok(Err(error)) => Err(unreachable(describe(&error))),
     }
 }
 
@@ -436,6 +475,7 @@ async fn explain_timeout(local: IpAddr, address: SocketAddr) -> String {
         }
         io::Result::Ok(())
     };
+
     match probe.await {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             "connection refused: nothing listens on the port, or a firewall rejects it".into()
@@ -460,18 +500,13 @@ fn verify_admission(
             "it is for another cluster".into(),
         ));
     }
-    let (certificate, ca) = (
-        admitted.certificate.clone().into(),
-        admitted.ca.clone().into(),
-    );
-    let credentials = Credentials::new(
-        token.cluster,
-        key,
-        certificate,
-        ca,
-        admitted.ca_key.as_ref(),
-    )?;
+
+    let certificate = admitted.certificate.clone().into();
+    let ca = admitted.ca.clone().into();
+    let ca_key = admitted.ca_key.as_ref();
+    let credentials = Credentials::new(token.cluster, key, certificate, ca, ca_key)?;
     credentials.verify(token.cluster, admitted.node, joiner.role)?;
+
     let record = NodeRecord {
         id: admitted.node,
         name: joiner.name.clone(),

@@ -59,10 +59,11 @@ pub struct JoinRequest {
 impl JoinRequest {
     /// The addresses at which the director must reach a joiner whose mesh port is at `mesh`.
     pub(super) fn probed_addresses(&self, mesh: SocketAddr) -> Vec<SocketAddr> {
-        [mesh]
-            .into_iter()
-            .chain(self.probe_lease_port.then(|| lease_address(mesh)))
-            .collect()
+        let mut addresses = vec![mesh];
+        if self.probe_lease_port {
+            addresses.push(lease_address(mesh));
+        }
+        addresses
     }
 }
 
@@ -112,45 +113,53 @@ pub struct Admitted {
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum JoinRefusal {
     #[error(
-        "the cluster does not recognise the token, which may have been revoked: create one with `hamesh token` on a director"
+        "the cluster does not recognise the token, which may have been revoked: create one with \
+         `hamesh token` on a director"
     )]
     UnknownInvitation,
-    #[error("the token expired {} ago: create a new one with `hamesh token` on a director", format_seconds(*ago))]
+    #[error(
+        "the token expired {} ago: create a new one with `hamesh token` on a director",
+        format_seconds(*ago)
+    )]
     Expired { ago: Duration },
     #[error("the token was already used by {by}: create another with `hamesh token`")]
     Used { by: String },
     #[error(
-        "the token is for a {invited}, but this node is a {requested}: change `role` in [node], or use \
-         `hamesh token --role {requested}`"
+        "the token is for a {invited}, but this node is a {requested}: change `role` in [node], \
+         or use `hamesh token --role {requested}`"
     )]
     WrongRole { invited: Role, requested: Role },
     #[error(
-        "the name {name} belongs to the member at {address}, which is running: stop it to replace it, or choose another \
-         name with --node-name or `name` in [node]"
+        "the name {name} belongs to the member at {address}, which is running: stop it to replace \
+         it, or choose another name with --node-name or `name` in [node]"
     )]
     NameInUse { name: String, address: MeshAddress },
     #[error(
-        "the name {name} belongs to a {role}: run `hamesh node remove {name}` first, or choose another name with \
-         --node-name or `name` in [node]"
+        "the name {name} belongs to a {role}: run `hamesh node remove {name}` first, or choose \
+         another name with --node-name or `name` in [node]"
     )]
     NameOfOtherRole { name: String, role: Role },
     #[error(
-        "the address {address} belongs to {name}: choose another with --address or `listen` in [node], or remove that node first"
+        "the address {address} belongs to {name}: choose another with --address or `listen` in \
+         [node], or remove that node first"
     )]
     AddressInUse { address: DialAddress, name: String },
     #[error(
-        "this node's clock is {} {} the cluster's (limit {MAX_CLOCK_SKEW:?}): synchronise it, for example with NTP",
+        "this node's clock is {} {} the cluster's (limit {MAX_CLOCK_SKEW:?}): synchronise it, for \
+         example with NTP",
         format_seconds(*skew),
         if *ahead { "ahead of" } else { "behind" }
-)]
+    )]
     ClockSkew { skew: Duration, ahead: bool },
     #[error(
-        "the cluster cannot reach this node at {address}: {reason}; check the address, and allow the mesh's UDP \
-         ports (by default 7112 and 7113) in all firewalls. Behind NAT, forward them and set `advertise` in [node]"
+        "the cluster cannot reach this node at {address}: {reason}; check the address, and allow \
+         the mesh's UDP ports (by default 7112 and 7113) in all firewalls. Behind NAT, forward \
+         them and set `advertise` in [node]"
     )]
     JoinerUnreachable { address: SocketAddr, reason: String },
     #[error(
-        "the cluster cannot resolve {address}: {reason}; check `advertise` in [node], and DNS on the members"
+        "the cluster cannot resolve {address}: {reason}; check `advertise` in [node], and DNS on \
+         the members"
     )]
     Unresolved {
         address: DialAddress,
@@ -161,8 +170,8 @@ pub enum JoinRefusal {
     #[error("invalid join request: {reason}")]
     BadRequest { reason: String },
     #[error(
-        "the cluster uses format level {level}, but this binary supports {supported}: install the version of hamesh \
-         that the members run"
+        "the cluster uses format level {level}, but this binary supports {supported}: install the \
+         version of hamesh that the members run"
     )]
     UnsupportedLevel {
         level: FormatLevel,

@@ -64,12 +64,10 @@ pub async fn handle_request(body: &[u8], registrar: &dyn Registrar) -> Vec<u8> {
 
 /// Returns the encoded response of a member that cannot handle joins yet.
 pub fn not_ready(reason: &str) -> Vec<u8> {
-    HANDSHAKE.encode(
-        FIRST_LEVEL,
-        &JoinResponse::Refused(JoinRefusal::NotReady {
-            reason: reason.to_owned(),
-        }),
-    )
+    let refusal = JoinRefusal::NotReady {
+        reason: reason.to_owned(),
+    };
+    HANDSHAKE.encode(FIRST_LEVEL, &JoinResponse::Refused(refusal))
 }
 
 /// Handles a decoded request.
@@ -83,6 +81,7 @@ pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResp
             Err(refusal) => JoinResponse::Refused(refusal),
         };
     }
+
     match add_member(request, registrar).await {
         Ok(admitted) => {
             let JoinRequest {
@@ -100,7 +99,12 @@ pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResp
             JoinResponse::Refused(refusal)
         }
         Err(refusal) => {
-            tracing::warn!(name = request.name, address = %request.address, %refusal, "join refused");
+            tracing::warn!(
+                name = request.name,
+                address = %request.address,
+                %refusal,
+                "join refused"
+            );
             JoinResponse::Refused(refusal)
         }
     }
@@ -112,7 +116,9 @@ fn would_form_bare_pair(request: &JoinRequest, state: &State) -> bool {
         .members
         .values()
         .filter(|member| member.name != request.name);
-    let roles = Vec::from_iter(others.map(|member| member.role).chain([request.role]));
+    let mut roles: Vec<_> = others.map(|member| member.role).collect();
+    roles.push(request.role);
+
     roles == [Role::Director; 2] && state.tie_breaker.is_none()
 }
 
@@ -121,7 +127,9 @@ fn check_invitation(
     request: &JoinRequest,
     registrar: &dyn Registrar,
 ) -> Result<KeyHash, JoinRefusal> {
-    let (state, authority) = (registrar.state(), authority(registrar)?);
+    let state = registrar.state();
+    let authority = authority(registrar)?;
+
     // Check the secret first, so that other refusals reveal nothing to uninvited clients.
     let invitation = state
         .invitations
@@ -129,9 +137,11 @@ fn check_invitation(
         // Comparing hashes leaks no timing information about the secret.
         .filter(|invitation| invitation.secret_hash == sha256(&request.secret))
         .ok_or(JoinRefusal::UnknownInvitation)?;
+
     let key = request_key_hash(&request.csr).map_err(|error| JoinRefusal::BadRequest {
         reason: error.to_string(),
     })?;
+
     let now = registrar.now();
     let is_retry = state.admitted_with(invitation, key).is_some();
     if !is_retry && invitation.remaining() == 0 {
@@ -141,40 +151,45 @@ fn check_invitation(
                 .get(node)
                 .map_or("a node that was removed", |member| member.name.as_str())
         };
+        let names: Vec<_> = invitation.used_by.iter().map(name).collect();
         return Err(JoinRefusal::Used {
-            by: Vec::from_iter(invitation.used_by.iter().map(name)).join(", "),
+            by: names.join(", "),
         });
     }
+
     // This includes retries, because a forged state could present any request as a retry.
     if now >= invitation.expires_at {
         return Err(JoinRefusal::Expired {
             ago: now - invitation.expires_at,
         });
     }
+
     if request.role != invitation.role {
         return Err(JoinRefusal::WrongRole {
             invited: invitation.role,
             requested: request.role,
         });
     }
+
     let director_secret = authority.director_secret(request.invitation, invitation.expires_at);
     if request.role == Role::Director && !bool::from(request.secret.ct_eq(&director_secret)) {
         return Err(JoinRefusal::UnknownInvitation);
     }
+
     if !request.levels.contains(state.format_level()) {
         return Err(JoinRefusal::UnsupportedLevel {
             level: state.format_level(),
             supported: request.levels,
         });
     }
+
     if !is_retry {
-        let previous = state.replaceable_member(&request.name, request.role);
-        check_name_and_address(
-            request,
-            &state,
-            previous.filter(|node| !registrar.is_running(*node)),
-        )?;
+        let replaced = state
+            .replaceable_member(&request.name, request.role)
+            .filter(|node| !registrar.is_running(*node));
+        check_name_and_address(request, &state, replaced)?;
     }
+
     Ok(key)
 }
 
@@ -191,7 +206,12 @@ async fn add_member(
     registrar: &dyn Registrar,
 ) -> Result<Admitted, JoinRefusal> {
     let bad_request = |reason: String| JoinRefusal::BadRequest { reason };
+    let not_ready = |reason: &str| JoinRefusal::NotReady {
+        reason: reason.into(),
+    };
+
     let key = check_invitation(request, registrar)?;
+
     let now = registrar.now();
     let skew = request.wall.abs_diff(now);
     if skew > MAX_CLOCK_SKEW {
@@ -200,10 +220,9 @@ async fn add_member(
             ahead: request.wall > now,
         });
     }
-    let not_ready = |reason: &str| JoinRefusal::NotReady {
-        reason: reason.into(),
-    };
+
     check_reachable(request, key, registrar).await?;
+
     let member = NewMember {
         name: request.name.clone(),
         role: request.role,
@@ -215,11 +234,13 @@ async fn add_member(
         .propose(request.invitation, member, now)
         .await
         .map_err(|error| not_ready(&error.to_string()))?;
+
     // A CA rotation that began meanwhile would not include the new member.
     let authority = authority(registrar)?;
     let certificate = authority
         .sign(&request.csr, node, request.role, now)
         .map_err(|error| bad_request(error.to_string()))?;
+
     let state = registrar.state();
     let cluster = state
         .cluster
@@ -248,11 +269,13 @@ async fn check_reachable(
     let Err(refusal) = probe_link(request, 0, key, registrar).await else {
         return Ok(());
     };
+
     for link in 1..request.address.links().len() {
         if probe_link(request, link, key, registrar).await.is_ok() {
             return Ok(());
         }
     }
+
     Err(refusal)
 }
 
@@ -267,7 +290,9 @@ async fn probe_link(
         address: joiner.advertise.clone(),
         reason: error.to_string(),
     };
-    for address in request.probed_addresses(resolve(joiner).await.map_err(unresolved)?) {
+    let mesh = resolve(joiner).await.map_err(unresolved)?;
+
+    for address in request.probed_addresses(mesh) {
         if let Err(error) = registrar.probe_joiner(link, address, key).await {
             return Err(JoinRefusal::JoinerUnreachable {
                 address,
@@ -275,6 +300,7 @@ async fn probe_link(
             });
         }
     }
+
     Ok(())
 }
 
@@ -314,14 +340,14 @@ fn check_name_and_address(
     }
 
     for address in request.address.advertised() {
-        if address
+        let is_unspecified = address
             .socket_address()
-            .is_some_and(|address| address.ip().is_unspecified())
-            || matches!(address.port(), 0 | u16::MAX)
-        {
+            .is_some_and(|address| address.ip().is_unspecified());
+        if is_unspecified || matches!(address.port(), 0 | u16::MAX) {
             let reason = format!("{address} is not a specific address with a port from 1 to 65534");
             return Err(JoinRefusal::BadRequest { reason });
         }
+
         if let Some(member) =
             others().find(|member| member.address.advertised().any(|used| used == address))
         {
@@ -331,5 +357,6 @@ fn check_name_and_address(
             });
         }
     }
+
     Ok(())
 }

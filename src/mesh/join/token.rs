@@ -95,10 +95,11 @@ impl JoinToken {
     /// link, or the first link of another director.
     pub fn second_link(&self) -> Option<IpAddr> {
         let has_second_link = self.addresses.len() > self.director_keys.len();
-        self.addresses
-            .get(1)
-            .filter(|_| has_second_link)
-            .map(SocketAddr::ip)
+        if !has_second_link {
+            return None;
+        }
+
+        self.addresses.get(1).map(SocketAddr::ip)
     }
 
     /// Returns the SHA-256 of the secret.
@@ -119,13 +120,13 @@ impl JoinToken {
                 self.config_hash,
             ),
         );
-        let mut bytes = u16::try_from(payload.len())
-            .unwrap_or(u16::MAX)
-            .to_be_bytes()
-            .to_vec();
+
+        let length = u16::try_from(payload.len()).unwrap_or(u16::MAX);
+        let mut bytes = length.to_be_bytes().to_vec();
         bytes.extend(payload);
         let check = checksum(self.role, &bytes);
         bytes.extend(check);
+
         format!("{PREFIX}.{}.{}", self.role, ENGINE.encode(bytes))
     }
 
@@ -133,22 +134,13 @@ impl JoinToken {
     pub fn parse(text: &str) -> Result<Self, JoinTokenError> {
         let text = text.trim();
         let mut parts = text.splitn(3, '.');
-        let prefix = parts.next().unwrap_or_default();
-        if prefix != PREFIX {
-            let newer = prefix
-                .strip_prefix("hm")
-                .is_some_and(|rest| rest.parse::<u32>().is_ok_and(|version| version > 1));
-            return Err(if newer {
-                JoinTokenError::UnsupportedVersion(prefix.into())
-            } else {
-                JoinTokenError::WrongPrefix
-            });
-        }
+        check_prefix(parts.next().unwrap_or_default())?;
         let role = match parts.next().unwrap_or_default() {
             "director" => Role::Director,
             "witness" => Role::Witness,
             other => return Err(JoinTokenError::Role(other.into())),
         };
+
         let body = parts.next().unwrap_or_default();
         let is_base64 = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         if let Some((at, found)) = text
@@ -158,39 +150,12 @@ impl JoinToken {
         {
             return Err(JoinTokenError::Character { found, at: at + 1 });
         }
-        // Truncation can leave a single character in the last base64 group, which cannot be
-        // decoded.
-        let decodable = if body.len() % 4 == 1 {
-            body.get(..body.len() - 1).unwrap_or_default()
-        } else {
-            body
-        };
-        let bytes = ENGINE
-            .decode(decodable)
-            .map_err(|_| JoinTokenError::Checksum)?;
-        let Some((length, rest)) = bytes.split_first_chunk::<2>() else {
-            return Err(JoinTokenError::Truncated { missing: 1 });
-        };
-        let expected_len = usize::from(u16::from_be_bytes(*length)) + CHECKSUM_LEN;
-        if expected_len <= MAX_PAYLOAD_LEN && rest.len() < expected_len {
-            let full = ((expected_len + 2) * 4).div_ceil(3);
-            return Err(JoinTokenError::Truncated {
-                missing: full.saturating_sub(body.len()),
-            });
-        }
-        let (payload, check) = bytes
-            .split_last_chunk::<CHECKSUM_LEN>()
-            .ok_or(JoinTokenError::Checksum)?;
-        // Re-encoding detects changed trailing bits, which the decoder ignores.
-        if rest.len() != expected_len
-            || checksum(role, payload) != *check
-            || ENGINE.encode(&bytes) != body
-        {
-            return Err(JoinTokenError::Checksum);
-        }
+
+        let payload = decode_body(role, body)?;
         let (addresses, director_keys, cluster, invitation, secret, config_hash) = HANDSHAKE
-            .decode(payload.get(2..).unwrap_or_default(), MAX_PAYLOAD_LEN)
+            .decode(&payload, MAX_PAYLOAD_LEN)
             .map_err(|_| JoinTokenError::Checksum)?;
+
         Ok(Self {
             role,
             addresses,
@@ -201,6 +166,59 @@ impl JoinToken {
             config_hash,
         })
     }
+}
+
+fn check_prefix(prefix: &str) -> Result<(), JoinTokenError> {
+    if prefix == PREFIX {
+        return Ok(());
+    }
+
+    let is_newer = prefix
+        .strip_prefix("hm")
+        .is_some_and(|rest| rest.parse::<u32>().is_ok_and(|version| version > 1));
+    if is_newer {
+        Err(JoinTokenError::UnsupportedVersion(prefix.into()))
+    } else {
+        Err(JoinTokenError::WrongPrefix)
+    }
+}
+
+/// Decodes the last part of a token, checks its length and checksum, and returns the payload.
+fn decode_body(role: Role, body: &str) -> Result<Vec<u8>, JoinTokenError> {
+    // Truncation can leave a single character in the last base64 group, which cannot be
+    // decoded.
+    let decodable = if body.len() % 4 == 1 {
+        body.get(..body.len() - 1).unwrap_or_default()
+    } else {
+        body
+    };
+    let bytes = ENGINE
+        .decode(decodable)
+        .map_err(|_| JoinTokenError::Checksum)?;
+
+    let Some((length, rest)) = bytes.split_first_chunk::<2>() else {
+        return Err(JoinTokenError::Truncated { missing: 1 });
+    };
+    let expected_len = usize::from(u16::from_be_bytes(*length)) + CHECKSUM_LEN;
+    if expected_len <= MAX_PAYLOAD_LEN && rest.len() < expected_len {
+        let full = ((expected_len + 2) * 4).div_ceil(3);
+        return Err(JoinTokenError::Truncated {
+            missing: full.saturating_sub(body.len()),
+        });
+    }
+
+    let (covered, check) = bytes
+        .split_last_chunk::<CHECKSUM_LEN>()
+        .ok_or(JoinTokenError::Checksum)?;
+    // Re-encoding detects changed trailing bits, which the decoder ignores.
+    if rest.len() != expected_len
+        || checksum(role, covered) != *check
+        || ENGINE.encode(&bytes) != body
+    {
+        return Err(JoinTokenError::Checksum);
+    }
+
+    Ok(covered.get(2..).unwrap_or_default().to_vec())
 }
 
 fn checksum(role: Role, bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
@@ -278,7 +296,7 @@ mod tests {
         for kept in "hm1.director.".len() + 3..token.len() {
             match JoinToken::parse(&token[..kept]) {
                 Err(JoinTokenError::Truncated { missing }) => {
-                    assert_eq!(missing, token.len() - kept)
+                    assert_eq!(missing, token.len() - kept);
                 }
                 other => panic!("{kept}: {other:?}"),
             }

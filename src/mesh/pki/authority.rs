@@ -39,7 +39,10 @@ pub enum AuthorityError {
     Pem(#[from] rustls_pki_types::pem::Error),
     #[error("invalid certificate: {0}")]
     Certificate(String),
-    #[error("the certificate is for `{}`, expected one node name under {cluster}", found.join(", "))]
+    #[error(
+        "the certificate is for `{}`, expected one node name under {cluster}",
+        found.join(", ")
+    )]
     Name { found: Vec<String>, cluster: String },
 }
 
@@ -75,19 +78,15 @@ impl PrivateKey {
     /// Derives an HMAC key from this key and `label`, deterministically.
     pub fn derive(&self, label: &str) -> ring::hmac::Key {
         let base = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, self.0.serialized_der());
-        ring::hmac::Key::new(
-            ring::hmac::HMAC_SHA256,
-            ring::hmac::sign(&base, label.as_bytes()).as_ref(),
-        )
+        let tag = ring::hmac::sign(&base, label.as_bytes());
+        ring::hmac::Key::new(ring::hmac::HMAC_SHA256, tag.as_ref())
     }
 
     /// Creates a signing request (PKCS #10, DER). It contains no DNS name, because the cluster
     /// assigns the node ID.
     pub fn signing_request(&self) -> Result<Vec<u8>, AuthorityError> {
-        Ok(base_params("hamesh node")?
-            .serialize_request(&self.0)?
-            .der()
-            .to_vec())
+        let request = base_params("hamesh node")?.serialize_request(&self.0)?;
+        Ok(request.der().to_vec())
     }
 
     /// Creates a self-signed certificate.
@@ -95,10 +94,8 @@ impl PrivateKey {
         &self,
         common_name: &str,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
-        Ok(base_params(common_name)?
-            .self_signed(&self.0)?
-            .der()
-            .clone())
+        let certificate = base_params(common_name)?.self_signed(&self.0)?;
+        Ok(certificate.der().clone())
     }
 }
 
@@ -137,6 +134,7 @@ impl Authority {
     /// Creates a CA with a random key.
     pub fn create(cluster: ClusterId, now: WallTime) -> Result<Self, AuthorityError> {
         let key = PrivateKey::generate()?;
+
         let mut params = base_params(&format!("hamesh CA {}", domain(cluster)))?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -145,6 +143,7 @@ impl Authority {
             excluded_subtrees: Vec::new(),
         });
         params.not_after = date_time_ymd(1970, 1, 1) + now + LIFETIME * 2;
+
         Ok(Self {
             cluster,
             certificate: params.self_signed(&key.0)?.der().clone(),
@@ -163,6 +162,7 @@ impl Authority {
                 "the CA key does not match the CA certificate".into(),
             ));
         }
+
         Ok(Self {
             cluster,
             certificate,
@@ -189,6 +189,7 @@ impl Authority {
     pub fn director_secret(&self, invitation: InvitationId, expires_at: WallTime) -> [u8; 16] {
         let message = format!("{invitation} {}", expires_at.as_nanos());
         let tag = ring::hmac::sign(&self.key.derive("director invitation"), message.as_bytes());
+
         let mut secret = [0; 16];
         secret.copy_from_slice(&tag.as_ref()[..16]);
         secret
@@ -203,9 +204,8 @@ impl Authority {
         role: Role,
         now: WallTime,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
-        let request = CertificateSigningRequestParams::from_der(
-            &CertificateSigningRequestDer::from(request),
-        )?;
+        let der = CertificateSigningRequestDer::from(request);
+        let request = CertificateSigningRequestParams::from_der(&der)?;
         self.issue(&request.public_key, node, role, now)
     }
 
@@ -231,9 +231,9 @@ impl Authority {
         params
             .distinguished_name
             .push(DnType::OrganizationalUnitName, role.to_string());
-        params.subject_alt_names = vec![rcgen::SanType::DnsName(
-            node_name(node, self.cluster).try_into()?,
-        )];
+        let name = node_name(node, self.cluster).try_into()?;
+        params.subject_alt_names = vec![rcgen::SanType::DnsName(name)];
+
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
@@ -241,6 +241,7 @@ impl Authority {
         ];
         params.use_authority_key_identifier_extension = true;
         params.not_after = date_time_ymd(1970, 1, 1) + now + LIFETIME;
+
         let issuer = Issuer::from_ca_cert_der(&self.certificate, &self.key.0)?;
         Ok(params.signed_by(key, &issuer)?.der().clone())
     }
@@ -280,6 +281,7 @@ pub fn node_of(certificate: &[u8], cluster: ClusterId) -> Result<NodeId, Authori
             .collect(),
         Ok(None) | Err(_) => Vec::new(),
     };
+
     if let [name] = names.as_slice()
         && let Some((id, _)) = name.trim_start_matches('n').split_once('.')
         && let Ok(node) = id.parse().map(NodeId)
@@ -287,6 +289,7 @@ pub fn node_of(certificate: &[u8], cluster: ClusterId) -> Result<NodeId, Authori
     {
         return Ok(node);
     }
+
     Err(AuthorityError::Name {
         found: names,
         cluster: domain(cluster),
@@ -303,12 +306,9 @@ fn name_text(name: &GeneralName<'_>) -> String {
 
 /// Returns the role in a node's DER certificate.
 pub fn role_of(certificate: &[u8]) -> Result<Role, AuthorityError> {
-    match parse(certificate)?
-        .subject()
-        .iter_organizational_unit()
-        .next()
-        .and_then(|unit| unit.as_str().ok())
-    {
+    let parsed = parse(certificate)?;
+    let unit = parsed.subject().iter_organizational_unit().next();
+    match unit.and_then(|unit| unit.as_str().ok()) {
         Some("director") => Ok(Role::Director),
         Some("witness") => Ok(Role::Witness),
         _ => Err(AuthorityError::Certificate("it contains no role".into())),
@@ -316,16 +316,9 @@ pub fn role_of(certificate: &[u8]) -> Result<Role, AuthorityError> {
 }
 
 pub(super) fn common_name(certificate: &[u8]) -> Option<String> {
-    Some(
-        parse(certificate)
-            .ok()?
-            .subject()
-            .iter_common_name()
-            .next()?
-            .as_str()
-            .ok()?
-            .to_owned(),
-    )
+    let parsed = parse(certificate).ok()?;
+    let name = parsed.subject().iter_common_name().next()?;
+    Some(name.as_str().ok()?.to_owned())
 }
 
 /// Whether a DER certificate has a valid Ed25519 signature by the key in the DER certificate
@@ -334,6 +327,7 @@ pub(super) fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
     let (Ok(certificate), Ok(issuer)) = (parse(certificate), parse(issuer)) else {
         return false;
     };
+
     let key = UnparsedPublicKey::new(&ED25519, &issuer.public_key().subject_public_key.data);
     key.verify(
         certificate.tbs_certificate.as_ref(),
@@ -355,8 +349,8 @@ pub fn key_hash(certificate: &[u8]) -> Result<KeyHash, AuthorityError> {
 
 /// Verifies a signing request (PKCS #10, DER) and returns the SHA-256 of its public key.
 pub fn request_key_hash(request: &[u8]) -> Result<KeyHash, AuthorityError> {
-    let request =
-        CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))?;
+    let der = CertificateSigningRequestDer::from(request);
+    let request = CertificateSigningRequestParams::from_der(&der)?;
     Ok(sha256(&request.public_key.subject_public_key_info()))
 }
 
@@ -368,11 +362,13 @@ pub fn certificates_from_pem(pem: &str) -> Result<Vec<CertificateDer<'static>>, 
 /// Encodes a certificate in PEM format.
 pub fn certificate_to_pem(certificate: &CertificateDer<'_>) -> String {
     use base64::Engine;
+
     let text = base64::engine::general_purpose::STANDARD.encode(certificate);
     let lines: Vec<&str> = (0..text.len())
         .step_by(64)
         .filter_map(|at| text.get(at..(at + 64).min(text.len())))
         .collect();
+
     format!(
         "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
         lines.join("\n")
@@ -382,14 +378,15 @@ pub fn certificate_to_pem(certificate: &CertificateDer<'_>) -> String {
 fn parse(
     certificate: &[u8],
 ) -> Result<x509_parser::certificate::X509Certificate<'_>, AuthorityError> {
-    Ok(parse_x509_certificate(certificate)
-        .map_err(|error| AuthorityError::Certificate(error.to_string()))?
-        .1)
+    let (_, parsed) = parse_x509_certificate(certificate)
+        .map_err(|error| AuthorityError::Certificate(error.to_string()))?;
+    Ok(parsed)
 }
 
 /// Returns cryptographically secure random bytes.
 pub fn random<const N: usize>() -> Result<[u8; N], AuthorityError> {
     use ring::rand::SecureRandom;
+
     let mut bytes = [0; N];
     let system = ring::rand::SystemRandom::new();
     system

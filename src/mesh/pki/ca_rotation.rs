@@ -46,7 +46,7 @@ impl RotationStep {
     ) -> Result<(), RotationError> {
         match self {
             Self::Trust if !credentials.trusted.contains(ca) => {
-                credentials.trusted.push(ca.clone())
+                credentials.trusted.push(ca.clone());
             }
             Self::Probe | Self::Trust => {}
             _ if credentials.trusted.last() != Some(ca) => return Err(RotationError::Superseded),
@@ -63,6 +63,7 @@ impl RotationStep {
             }
             Self::Retire => credentials.trusted = vec![ca.clone()],
         }
+
         Ok(())
     }
 }

@@ -72,14 +72,15 @@ impl Credentials {
     /// Replaces the certificate. It must be from the same CA, because the peers may no longer trust
     /// an older one.
     pub fn renew(&mut self, certificate: CertificateDer<'static>) -> Result<(), AuthorityError> {
-        if !self
+        let has_same_issuer = self
             .issuer()
-            .is_some_and(|issuer| is_signed_by(&certificate, issuer))
-        {
+            .is_some_and(|issuer| is_signed_by(&certificate, issuer));
+        if !has_same_issuer {
             return Err(AuthorityError::Certificate(
                 "it is from another CA; complete `hamesh ca rotate` first".into(),
             ));
         }
+
         self.certificate = certificate;
         Ok(())
     }
@@ -92,6 +93,7 @@ impl Credentials {
     ) -> Result<(), AuthorityError> {
         let endorsement = endorse(&self.key, &key.hash())?;
         self.renew(certificate)?;
+
         self.endorsements.insert(0, endorsement);
         self.endorsements.truncate(MAX_ENDORSEMENTS);
         self.key = key;
@@ -117,6 +119,7 @@ impl Credentials {
         } else {
             return Ok(());
         };
+
         Err(AuthorityError::Certificate(reason.into()))
     }
 }
@@ -126,12 +129,10 @@ pub(super) fn import_authority(
     ca: &CertificateDer<'static>,
     key: Option<&ExportedKey>,
 ) -> Result<Option<Arc<Authority>>, AuthorityError> {
-    key.map(|key| {
-        Ok(Arc::new(Authority::restore(
-            cluster,
-            ca.clone(),
-            key.import()?,
-        )?))
-    })
-    .transpose()
+    let Some(key) = key else {
+        return Ok(None);
+    };
+
+    let authority = Authority::restore(cluster, ca.clone(), key.import()?)?;
+    Ok(Some(Arc::new(authority)))
 }

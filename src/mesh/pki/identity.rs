@@ -68,20 +68,14 @@ pub struct Peer {
 
 /// Returns every member in `state`.
 pub fn peers(state: &State) -> BTreeMap<NodeId, Peer> {
-    let peer = |&Member {
-                    ref name,
-                    role,
-                    ref address,
-                    key,
-                    incarnation,
-                    ..
-                }: &Member| Peer {
-        name: name.clone(),
-        role,
-        address: address.clone(),
-        key,
-        incarnation,
+    let peer = |member: &Member| Peer {
+        name: member.name.clone(),
+        role: member.role,
+        address: member.address.clone(),
+        key: member.key,
+        incarnation: member.incarnation,
     };
+
     state
         .members
         .iter()
@@ -134,9 +128,16 @@ impl NodeRecord {
 pub struct Identity {
     /// The contents of `node.toml`.
     pub record: NodeRecord,
-    credentials: RwLock<(Arc<Credentials>, Result<ParsedCredentials, rustls::Error>)>,
+    credentials: RwLock<ActiveCredentials>,
     /// Serialises updates. A handshake never waits for this lock, which is held during disk writes.
     updating: Mutex<()>,
+}
+
+/// Both forms of the credentials, which are replaced together.
+#[derive(Debug)]
+struct ActiveCredentials {
+    credentials: Arc<Credentials>,
+    parsed: Result<ParsedCredentials, rustls::Error>,
 }
 
 /// An error while loading or storing the identity.
@@ -144,15 +145,16 @@ pub struct Identity {
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum IdentityError {
     #[error(
-        "this node has not joined a cluster ({} has no node.toml): run `hamesh init` to create one, or `hamesh join` \
-         with the output of `hamesh token` from a member",
+        "this node has not joined a cluster ({} has no node.toml): run `hamesh init` to create \
+         one, or `hamesh join` with the output of `hamesh token` from a member",
         .0.display()
-)]
+    )]
     NotAMember(PathBuf),
     #[error(
-        "{} already belongs to node {node} of cluster {cluster}: move the directory away to create a new node",
+        "{} already belongs to node {node} of cluster {cluster}: move the directory away to \
+         create a new node",
         .path.display()
-)]
+    )]
     AlreadyAMember {
         path: PathBuf,
         node: String,
@@ -165,12 +167,15 @@ pub enum IdentityError {
         source: io::Error,
     },
     #[error(
-        "{} is accessible to other users (mode {mode:04o}): run `chmod 600` on it, and join as a new node if the key \
-         may have leaked",
+        "{} is accessible to other users (mode {mode:04o}): run `chmod 600` on it, and join as a \
+         new node if the key may have leaked",
         .path.display()
-)]
+    )]
     Exposed { path: PathBuf, mode: u32 },
-    #[error("{}: {reason}; restore the file from a backup, or move the directory away and join again", .path.display())]
+    #[error(
+        "{}: {reason}; restore the file from a backup, or move the directory away and join again",
+        .path.display()
+    )]
     Corrupt { path: PathBuf, reason: String },
     #[error(transparent)]
     Write(#[from] io::Error),
@@ -188,8 +193,11 @@ impl Identity {
         now: WallTime,
     ) -> Result<Self, IdentityError> {
         ensure_not_member(data_dir)?;
+
         let cluster = ClusterId(u128::from_be_bytes(random()?));
-        let (id, role, epoch) = (NodeId(1), Role::Director, ClusterEpoch::FIRST);
+        let id = NodeId(1);
+        let role = Role::Director;
+        let epoch = ClusterEpoch::FIRST;
         let record = NodeRecord {
             id,
             name: name.into(),
@@ -199,11 +207,14 @@ impl Identity {
             log_origin: epoch.log_origin(),
             epoch,
         };
+
         let authority = Authority::create(cluster, now)?;
         let key = load_or_create_key(data_dir)?;
         let certificate = authority.sign_own(&key, id, role, now)?;
-        let (ca, ca_key) = (authority.certificate().clone(), authority.export_key(role));
+        let ca = authority.certificate().clone();
+        let ca_key = authority.export_key(role);
         let credentials = Credentials::new(cluster, key, certificate, ca, ca_key.as_ref())?;
+
         install(data_dir, &record, &credentials, &BTreeMap::new())?;
         Ok(Self::new(record, credentials))
     }
@@ -213,7 +224,10 @@ impl Identity {
         let parsed = ParsedCredentials::new(&credentials);
         Self {
             record,
-            credentials: RwLock::new((Arc::new(credentials), parsed)),
+            credentials: RwLock::new(ActiveCredentials {
+                credentials: Arc::new(credentials),
+                parsed,
+            }),
             updating: Mutex::default(),
         }
     }
@@ -231,7 +245,7 @@ impl Identity {
         self.credentials
             .read()
             .unwrap_or_else(PoisonError::into_inner)
-            .0
+            .credentials
             .clone()
     }
 
@@ -240,7 +254,7 @@ impl Identity {
         self.credentials
             .read()
             .unwrap_or_else(PoisonError::into_inner)
-            .1
+            .parsed
             .clone()
     }
 
@@ -254,20 +268,27 @@ impl Identity {
         change: impl FnOnce(&mut Credentials) -> Result<(), E>,
     ) -> Result<(), E> {
         let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
+
         let old = self.credentials();
         let mut new = Credentials::clone(&old);
         change(&mut new)?;
+
         new.verify(self.record.cluster, self.record.id, self.record.role)
             .map_err(IdentityError::from)?;
         let unusable = |error: rustls::Error| {
             IdentityError::from(AuthorityError::Certificate(error.to_string()))
         };
         let parsed = ParsedCredentials::new(&new).map_err(unusable)?;
+
         write_credentials(data_dir, Some(&old), &new)?;
-        *self
+        let mut active = self
             .credentials
             .write()
-            .unwrap_or_else(PoisonError::into_inner) = (Arc::new(new), Ok(parsed));
+            .unwrap_or_else(PoisonError::into_inner);
+        *active = ActiveCredentials {
+            credentials: Arc::new(new),
+            parsed: Ok(parsed),
+        };
         Ok(())
     }
 
@@ -283,8 +304,11 @@ impl Identity {
 }
 
 fn read_credentials(data_dir: &Path, record: &NodeRecord) -> Result<Credentials, IdentityError> {
-    let [key_path, pem_path, ca_path, ca_key_path] =
-        ["node.key", "node.pem", "ca.pem", "ca.key"].map(|name| data_dir.join(name));
+    let key_path = data_dir.join("node.key");
+    let pem_path = data_dir.join("node.pem");
+    let ca_path = data_dir.join("ca.pem");
+    let ca_key_path = data_dir.join("ca.key");
+
     let mut chain = certificates_from_pem(&read(&pem_path)?)
         .map_err(corrupt(&pem_path))?
         .into_iter();
@@ -302,11 +326,13 @@ fn read_credentials(data_dir: &Path, record: &NodeRecord) -> Result<Credentials,
     credentials
         .verify(record.cluster, record.id, record.role)
         .map_err(corrupt(&pem_path))?;
+
     if let Some(issuer) = credentials.issuer().cloned()
         && let Some(key) = if_exists(read_key_for(&ca_key_path, &issuer, "ca.pem"))?
     {
         credentials.authority = Some(Arc::new(Authority::restore(record.cluster, issuer, key)?));
     }
+
     Ok(credentials)
 }
 
@@ -315,7 +341,7 @@ fn write_credentials(
     old: Option<&Credentials>,
     new: &Credentials,
 ) -> Result<(), IdentityError> {
-    for (name, text, mode) in credential_writes(old, new) {
+    for FileWrite { name, text, mode } in credential_writes(old, new) {
         let path = data_dir.join(name);
         if !fs::read_to_string(&path).is_ok_and(|stored| stored == text) {
             write_atomically(&path, text.as_bytes(), mode)?;
@@ -324,40 +350,56 @@ fn write_credentials(
     Ok(())
 }
 
-/// Returns the name, contents and mode of each file to write. The credentials can be loaded after
-/// any of the writes.
-fn credential_writes(
-    old: Option<&Credentials>,
-    new: &Credentials,
-) -> Vec<(&'static str, String, u32)> {
+/// The new contents of a file in the data directory.
+struct FileWrite {
+    name: &'static str,
+    text: String,
+    mode: u32,
+}
+
+impl FileWrite {
+    fn private(name: &'static str, text: String) -> Self {
+        Self {
+            name,
+            text,
+            mode: 0o600,
+        }
+    }
+}
+
+/// Returns the writes in order. The credentials can be loaded after any of them.
+fn credential_writes(old: Option<&Credentials>, new: &Credentials) -> Vec<FileWrite> {
     fn keys(credentials: &Credentials) -> [Option<&PrivateKey>; 2] {
         [
             Some(&credentials.key),
             credentials.authority.as_deref().map(Authority::key),
         ]
     }
-    let (mut writes, mut cleanup) = (Vec::new(), Vec::new());
-    for ((name, key), old_key) in ["node.key", "ca.key"]
-        .into_iter()
-        .zip(keys(new))
-        .zip(old.map_or([None; 2], keys))
-    {
+
+    let key_files = ["node.key", "ca.key"].into_iter().zip(keys(new));
+    let old_keys = old.map_or([None; 2], keys);
+    let mut writes = Vec::new();
+    let mut cleanup = Vec::new();
+    for ((name, key), old_key) in key_files.zip(old_keys) {
         let Some(key) = key else { continue };
-        let replaced = old_key.filter(|old_key| old_key.hash() != key.hash());
-        writes.push((
-            name,
-            key.to_pem() + &replaced.map(PrivateKey::to_pem).unwrap_or_default(),
-            0o600,
-        ));
-        cleanup.push((name, key.to_pem(), 0o600));
+
+        let mut text = key.to_pem();
+        if let Some(old_key) = old_key
+            && old_key.hash() != key.hash()
+        {
+            text.push_str(&old_key.to_pem());
+        }
+        writes.push(FileWrite::private(name, text));
+        cleanup.push(FileWrite::private(name, key.to_pem()));
     }
-    writes.push((
-        "ca.pem",
-        new.trusted.iter().map(certificate_to_pem).collect(),
-        0o600,
-    ));
+
+    let trusted = new.trusted.iter().map(certificate_to_pem).collect();
+    writes.push(FileWrite::private("ca.pem", trusted));
+
     let chain = [&new.certificate].into_iter().chain(&new.endorsements);
-    writes.push(("node.pem", chain.map(certificate_to_pem).collect(), 0o600));
+    let chain = chain.map(certificate_to_pem).collect();
+    writes.push(FileWrite::private("node.pem", chain));
+
     writes.extend(cleanup);
     writes
 }
@@ -372,6 +414,7 @@ pub fn install(
     // An interrupted `hamesh init` may have left the key of another CA.
     let ca_key = data_dir.join("ca.key");
     if_exists(fs::remove_file(&ca_key).map_err(file_error("remove", &ca_key)))?;
+
     write_credentials(data_dir, None, credentials)?;
     write_members(data_dir, members)?;
     write_record(data_dir, record)
@@ -400,6 +443,7 @@ pub fn write_members(
 pub fn read_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, IdentityError> {
     let path = data_dir.join("members.toml");
     let file: MembersFile = toml::from_str(&read(&path)?).map_err(corrupt(&path))?;
+
     let invalid = |id| {
         corrupt(&path)(format!(
             "the key of member {id} is not 64 hexadecimal digits"
@@ -413,16 +457,15 @@ pub fn read_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, IdentityE
 
 /// Loads `node.key`, or creates it. Reusing the key lets the cluster recognise a retried join.
 pub fn load_or_create_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
-    if let Some(key) = if_exists(read_keys(&data_dir.join("node.key")))?
-        .into_iter()
-        .flatten()
-        .next()
-    {
+    let path = data_dir.join("node.key");
+    let stored = if_exists(read_keys(&path))?.unwrap_or_default();
+    if let Some(key) = stored.into_iter().next() {
         return Ok(key);
     }
+
     let key = PrivateKey::generate()?;
     create_private_directory(data_dir).map_err(file_error("create", data_dir))?;
-    write_atomically(&data_dir.join("node.key"), key.to_pem().as_bytes(), 0o600)?;
+    write_atomically(&path, key.to_pem().as_bytes(), 0o600)?;
     Ok(key)
 }
 
@@ -431,6 +474,7 @@ pub fn ensure_not_member(data_dir: &Path) -> Result<(), IdentityError> {
     let Some(record) = read_record(data_dir)? else {
         return Ok(());
     };
+
     Err(IdentityError::AlreadyAMember {
         path: data_dir.into(),
         node: record.name,
@@ -464,6 +508,7 @@ fn read_record(data_dir: &Path) -> Result<Option<NodeRecord>, IdentityError> {
     let Some(text) = if_exists(read(&path))? else {
         return Ok(None);
     };
+
     let file: RecordFile = toml::from_str(&text).map_err(corrupt(&path))?;
     file.parse().map(Some).map_err(corrupt(&path))
 }
@@ -479,17 +524,15 @@ fn if_exists<T>(result: Result<T, IdentityError>) -> Result<Option<T>, IdentityE
 }
 
 fn read_secret(path: &Path) -> Result<String, IdentityError> {
-    let mode = fs::metadata(path)
-        .map_err(file_error("read", path))?
-        .permissions()
-        .mode()
-        & 0o7777;
+    let metadata = fs::metadata(path).map_err(file_error("read", path))?;
+    let mode = metadata.permissions().mode() & 0o7777;
     if mode & 0o077 != 0 {
         return Err(IdentityError::Exposed {
             path: path.into(),
             mode,
         });
     }
+
     read(path)
 }
 
@@ -564,7 +607,8 @@ impl RecordFile {
             checksum: _,
         } = self;
         let values = format!(
-            "{id}\n{name}\n{role}\n{cluster}\n{cluster_name}\n{log_origin}\n{epoch}\n{epoch_first_token}"
+            "{id}\n{name}\n{role}\n{cluster}\n{cluster_name}\n\
+             {log_origin}\n{epoch}\n{epoch_first_token}"
         );
         to_hex(&sha256(values.as_bytes()))
     }
@@ -573,6 +617,7 @@ impl RecordFile {
         if self.checksum != self.expected_checksum() {
             return Err("the checksum does not match the contents");
         }
+
         let cluster = u128::from_str_radix(&self.cluster, 16)
             .map_err(|_| "the cluster ID is not hexadecimal")?;
         Ok(NodeRecord {
@@ -622,10 +667,15 @@ impl MemberEntry {
     }
 
     fn parse(&self) -> Option<(NodeId, Peer)> {
+        if self.key.len() != 64 {
+            return None;
+        }
+
         let mut key = [0; 32];
         for (index, byte) in key.iter_mut().enumerate() {
             *byte = u8::from_str_radix(self.key.get(index * 2..index * 2 + 2)?, 16).ok()?;
         }
+
         let peer = Peer {
             name: self.name.clone(),
             role: self.role,
@@ -633,7 +683,7 @@ impl MemberEntry {
             key,
             incarnation: self.incarnation,
         };
-        (self.key.len() == 64).then_some((NodeId(self.id), peer))
+        Some((NodeId(self.id), peer))
     }
 }
 
@@ -752,7 +802,7 @@ mod tests {
                 authority: Some(authority),
             };
             let writes = credential_writes(Some(&old), &new);
-            for (name, text, mode) in &writes[..completed] {
+            for FileWrite { name, text, mode } in &writes[..completed] {
                 write_atomically(&dir.path().join(name), text.as_bytes(), *mode).unwrap();
             }
             let loaded = Identity::load(dir.path()).unwrap().credentials();

@@ -26,14 +26,15 @@ impl ParsedCredentials {
         let chain = [&credentials.certificate]
             .into_iter()
             .chain(&credentials.endorsements);
+
         let mut roots = RootCertStore::empty();
-        credentials
-            .trusted
-            .iter()
-            .try_for_each(|ca| roots.add(ca.clone()))?;
+        for ca in &credentials.trusted {
+            roots.add(ca.clone())?;
+        }
         let roots = Arc::new(roots);
         let verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build();
+
         Ok(Self {
             chain: Arc::new(CertifiedKey::new(chain.cloned().collect(), key)),
             roots,

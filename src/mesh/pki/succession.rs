@@ -36,11 +36,17 @@ impl KeyHistory {
         for (slot, endorsement) in previous.iter_mut().zip(endorsements) {
             let is_valid = common_name(endorsement) == Some(to_hex(&successor))
                 && is_signed_by(endorsement, endorsement);
-            let Some(key) = key_hash(endorsement).ok().filter(|_| is_valid) else {
+            if !is_valid {
+                break;
+            }
+            let Ok(key) = key_hash(endorsement) else {
                 break;
             };
-            (*slot, successor) = (Some(key), key);
+
+            *slot = Some(key);
+            successor = key;
         }
+
         Self { current, previous }
     }
 

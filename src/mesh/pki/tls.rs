@@ -143,6 +143,7 @@ impl ServerCertVerifier for ServerVerifier {
                 }
             }
         }
+
         Ok(ServerCertVerified::assertion())
     }
 
@@ -268,10 +269,12 @@ fn quic_server(
 ) -> Result<quinn::ServerConfig, TlsError> {
     // Only the client sends keep-alives.
     transport.keep_alive_interval(None);
+
     config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
+
     let mut quic = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(config)?));
     quic.transport_config(Arc::new(transport))
         .migration(false)
@@ -287,6 +290,7 @@ fn quic_client(
     config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
+
     let mut quic = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(config)?));
     quic.transport_config(transport);
     Ok(quic)

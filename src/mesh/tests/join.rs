@@ -362,7 +362,7 @@ async fn failed_join_reports_cause_and_changes_nothing() {
             .invitations
             .get_mut(&expired.invitation)
             .unwrap()
-            .expires_at = ended
+            .expires_at = ended;
     });
     assert!(
         fixture

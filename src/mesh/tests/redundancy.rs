@@ -51,7 +51,12 @@ fn start(cluster: &TestCluster, node: u64) -> (Mesh, Arc<Echo>) {
 }
 
 async fn wait_for_links(mesh: &Mesh, node: u64, expected: [bool; 2]) {
-    let states = || Vec::from_iter(mesh.links()[&NodeId(node)].iter().map(|link| link.up));
+    let states = || {
+        mesh.links()[&NodeId(node)]
+            .iter()
+            .map(|link| link.up)
+            .collect::<Vec<_>>()
+    };
     wait_until("the links have the expected states", async || {
         states() == expected
     })

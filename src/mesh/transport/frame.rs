@@ -93,6 +93,7 @@ pub(crate) async fn write(send: &mut SendStream, kind: u8, body: &[u8]) -> Resul
     })?;
     let mut header = [kind, 0, 0, 0, 0];
     header[1..].copy_from_slice(&len.to_be_bytes());
+
     send.write_all(&header).await?;
     send.write_all(body).await?;
     Ok(())
@@ -108,6 +109,7 @@ pub(crate) async fn read(
     recv.read_exact(&mut header).await?;
     let [kind, length @ ..] = header;
     let len = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
+
     let check_length = |limit: usize| {
         if len > limit {
             Err(FrameError::TooLong { len, limit })
@@ -120,6 +122,7 @@ pub(crate) async fn read(
         recv.stop(STOP).ok();
         return Err(error);
     }
+
     let mut body = vec![0; len];
     recv.read_exact(&mut body).await?;
     Ok((kind, body))

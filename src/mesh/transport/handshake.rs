@@ -140,8 +140,8 @@ pub enum Response {
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum HandshakeRefusal {
     #[error(
-        "incompatible versions of hamesh: the refusing node supports format {expected}, the other {found}. Install the \
-         same version on both"
+        "incompatible versions of hamesh: the refusing node supports format {expected}, \
+         the other {found}. Install the same version on both"
     )]
     Formats {
         expected: LevelRange,
@@ -168,7 +168,8 @@ pub enum HandshakeRefusal {
     #[error("the certificate of {node} is for a {certified}, which is not its registered role")]
     Role { node: String, certified: Role },
     #[error(
-        "{node} has incarnation {found}, but {known} is known: it runs twice or from an old copy of its disk"
+        "{node} has incarnation {found}, but {known} is known: \
+         it runs twice or from an old copy of its disk"
     )]
     Stale {
         node: String,
@@ -210,6 +211,7 @@ impl PeerCertificate {
         let (first, endorsements) = certificates
             .split_first()
             .ok_or_else(|| HandshakeRefusal::Certificate("no certificate was presented".into()))?;
+
         let invalid = |error: AuthorityError| HandshakeRefusal::Certificate(error.to_string());
         Ok(Self {
             node: node_of(first, cluster).map_err(invalid)?,
@@ -305,12 +307,14 @@ impl Admission {
                 found: hello.levels,
             });
         }
+
         if hello.cluster != self.cluster {
             return Err(HandshakeRefusal::Cluster {
                 expected: self.cluster,
                 found: hello.cluster,
             });
         }
+
         if hello.log.origin != self.log.summary.origin {
             let listing = self.listing(certificate);
             return Err(HandshakeRefusal::OtherLog {
@@ -319,25 +323,36 @@ impl Admission {
                 listing,
             });
         }
+
         if hello.node != certificate.node {
             return Err(HandshakeRefusal::WrongCertificate);
         }
-        self.check_voters(certificate, hello)?;
 
+        self.check_voters(certificate, hello)?;
+        self.check_member(certificate, hello)?;
+
+        self.certificates.insert(hello.node, certificate);
+        Ok(())
+    }
+
+    /// Compares the peer's key, incarnation and role with its entry in the member list.
+    fn check_member(
+        &self,
+        certificate: PeerCertificate,
+        hello: &Hello,
+    ) -> Result<(), HandshakeRefusal> {
         let node = hello.node;
-        let member = self
-            .members
-            .get(&node)
-            .filter(|_| node != self.me)
-            .ok_or(HandshakeRefusal::Unknown)?;
-        let known = member
-            .incarnation
-            .max(self.seen.get(&node).copied().unwrap_or(0));
+        if node == self.me {
+            return Err(HandshakeRefusal::Unknown);
+        }
+        let member = self.members.get(&node).ok_or(HandshakeRefusal::Unknown)?;
         let name = || member.name.clone();
-        match (
-            certificate.has_key(member.key),
-            incarnation::is_stale(hello.incarnation, known),
-        ) {
+
+        let seen = self.seen.get(&node).copied().unwrap_or(0);
+        let known = member.incarnation.max(seen);
+        let has_key = certificate.has_key(member.key);
+        let is_stale = incarnation::is_stale(hello.incarnation, known);
+        match (has_key, is_stale) {
             (true, false) => {}
             (true, true) => {
                 return Err(HandshakeRefusal::Stale {
@@ -349,18 +364,18 @@ impl Admission {
             (false, false) => return Err(HandshakeRefusal::Key(name())),
             (false, true) => return Err(HandshakeRefusal::ReplacedKey(name())),
         }
+
         // A witness that leads can put any role into the member list.
-        if member.role != certificate.role
-            || self
-                .certificate(node)
-                .is_some_and(|last| last.role != certificate.role)
-        {
+        let role_changed = self
+            .certificate(node)
+            .is_some_and(|last| last.role != certificate.role);
+        if member.role != certificate.role || role_changed {
             return Err(HandshakeRefusal::Role {
-                node: member.name.clone(),
+                node: name(),
                 certified: certificate.role,
             });
         }
-        self.certificates.insert(node, certificate);
+
         Ok(())
     }
 
@@ -374,6 +389,7 @@ impl Admission {
         let (Some(own), Some(other)) = (self.log.voters, hello.voters) else {
             return Ok(());
         };
+
         if other.is_lost_vote(hello.node, own) {
             return Err(HandshakeRefusal::FormerSoleVoter {
                 node: hello.node,
@@ -390,6 +406,7 @@ impl Admission {
                 later: other,
             });
         }
+
         Ok(())
     }
 
@@ -432,19 +449,18 @@ pub async fn initiate(
 ) -> Result<Hello, HandshakeError> {
     let (mut send, mut recv) = connection.open_bi().await?;
     frame::write(&mut send, HELLO, &HANDSHAKE.encode(FIRST_LEVEL, me)).await?;
-    match read(&mut recv, RESPONSE).await? {
-        Response::Refused(reason) => Err(HandshakeError::RefusedByPeer(reason)),
-        Response::Accepted(hello) => match admit(&hello) {
-            Ok(()) => {
-                frame::write_last(&mut send, CONFIRM, &[]).await?;
-                Ok(hello)
-            }
-            Err(reason) => {
-                connection.close(REFUSED, reason.to_string().as_bytes());
-                Err(HandshakeError::Refused(reason))
-            }
-        },
+
+    let hello = match read(&mut recv, RESPONSE).await? {
+        Response::Accepted(hello) => hello,
+        Response::Refused(reason) => return Err(HandshakeError::RefusedByPeer(reason)),
+    };
+    if let Err(reason) = admit(&hello) {
+        connection.close(REFUSED, reason.to_string().as_bytes());
+        return Err(HandshakeError::Refused(reason));
     }
+
+    frame::write_last(&mut send, CONFIRM, &[]).await?;
+    Ok(hello)
 }
 
 /// Runs the server side and returns the client's [`Hello`], which `admit` must accept.
@@ -460,28 +476,21 @@ pub async fn accept<F: Future<Output = Result<(), HandshakeRefusal>>>(
         connection.close(REFUSED, error.to_string().as_bytes());
     }
     let hello: Hello = read?;
+
     if let Err(reason) = admit(hello).await {
-        frame::write_last(
-            &mut send,
-            RESPONSE,
-            &HANDSHAKE.encode(FIRST_LEVEL, &Response::Refused(reason.clone())),
-        )
-        .await?;
+        let response = HANDSHAKE.encode(FIRST_LEVEL, &Response::Refused(reason.clone()));
+        frame::write_last(&mut send, RESPONSE, &response).await?;
+
         // Closing would discard the unsent response. The client closes once it has read it.
-        if tokio::time::timeout(Duration::from_secs(1), connection.closed())
-            .await
-            .is_err()
-        {
+        let closed = tokio::time::timeout(Duration::from_secs(1), connection.closed()).await;
+        if closed.is_err() {
             connection.close(REFUSED, reason.to_string().as_bytes());
         }
         return Err(HandshakeError::Refused(reason));
     }
-    frame::write_last(
-        &mut send,
-        RESPONSE,
-        &HANDSHAKE.encode(FIRST_LEVEL, &Response::Accepted(*me)),
-    )
-    .await?;
+
+    let response = HANDSHAKE.encode(FIRST_LEVEL, &Response::Accepted(*me));
+    frame::write_last(&mut send, RESPONSE, &response).await?;
     frame::read_last(&mut recv, frame::only(CONFIRM, 0)).await?;
     Ok(hello)
 }

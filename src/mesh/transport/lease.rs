@@ -91,13 +91,9 @@ impl LeaseEndpoint {
             transport,
             address: lease_address,
         };
-        let manager = ConnectionManager::bind(
-            address,
-            identity,
-            incarnation,
-            options,
-            Arc::new(DatagramHandler { sender }),
-        )?;
+        let handler = Arc::new(DatagramHandler { sender });
+        let manager = ConnectionManager::bind(address, identity, incarnation, options, handler)?;
+
         Ok((Self { manager }, datagrams))
     }
 
@@ -113,10 +109,8 @@ impl LeaseEndpoint {
 
     /// Sends a datagram on the outgoing connection to a member.
     pub fn send(&self, to: NodeId, bytes: Bytes) -> Result<(), SendError> {
-        self.reply(
-            &ReplyPath(self.manager.outgoing(to).ok_or(SendError::NotConnected)?),
-            bytes,
-        )
+        let connection = self.manager.outgoing(to).ok_or(SendError::NotConnected)?;
+        self.reply(&ReplyPath(connection), bytes)
     }
 
     /// Sends a datagram on the connection on which an earlier one arrived.
@@ -124,6 +118,7 @@ impl LeaseEndpoint {
         if bytes.len() > DATAGRAM_LIMIT {
             return Err(SendError::TooLong);
         }
+
         match via.0.send_datagram(bytes) {
             Err(quinn::SendDatagramError::TooLarge) => Err(SendError::TooLong),
             result => result.map_err(|_| SendError::NotConnected),

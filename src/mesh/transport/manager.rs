@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
@@ -44,6 +44,12 @@ pub enum ConnectError {
     Handshake(#[from] HandshakeError),
     #[error("timed out")]
     Timeout(#[from] tokio::time::error::Elapsed),
+}
+
+impl ConnectError {
+    fn is_peer_refusal(&self) -> bool {
+        matches!(self, Self::Handshake(HandshakeError::RefusedByPeer(_)))
+    }
 }
 
 /// The application protocol of an endpoint.
@@ -155,29 +161,15 @@ impl ConnectionManager {
         options: EndpointOptions,
         handler: Arc<dyn ConnectionHandler>,
     ) -> Result<Arc<Self>, BindError> {
-        let server = tls::server(
-            &identity,
-            options.alpn,
-            (options.transport)(&options.timing)?,
-        )?;
-        let alpn = options.alpn.first().copied().unwrap_or_default();
-        let mut attempts = Vec::new();
-        let mut timing = options.timing;
-        while timing.connect_timeout <= options.timing.connect_timeout * MAX_TIMEOUT_FACTOR {
-            let transport = Arc::new((options.transport)(&timing)?);
-            attempts.push((
-                timing.connect_timeout,
-                tls::client(&identity, alpn, transport)?,
-            ));
-            timing.connect_timeout *= 2;
-        }
-        let listen = Vec::from_iter(address.listen().map(options.address));
-        let paths = Arc::new(SharedPaths::new(PathTable::new(
-            identity.record.id,
-            listen.clone(),
-            options.address,
-        )));
+        let transport = (options.transport)(&options.timing)?;
+        let server = tls::server(&identity, options.alpn, transport)?;
+        let attempts = configure_attempts(&identity, &options)?;
+
+        let listen: Vec<_> = address.listen().map(options.address).collect();
+        let table = PathTable::new(identity.record.id, listen.clone(), options.address);
+        let paths = Arc::new(SharedPaths::new(table));
         let socket = Arc::new(RedundantSocket::bind(&listen, paths.clone())?);
+
         let config = quic::endpoint_config(&identity.credentials().key, options.label)?;
         let endpoint =
             Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(QuicRuntime))
@@ -185,6 +177,7 @@ impl ConnectionManager {
                     address: listen[0],
                     source,
                 })?;
+
         let record = &identity.record;
         let state = State {
             admission: Admission::new(record.id, record.cluster, LocalLog::new(record)),
@@ -208,6 +201,7 @@ impl ConnectionManager {
             refused: watch::Sender::new(BTreeMap::new()),
             identity,
         });
+
         tokio::spawn(manager.clone().accept());
         Ok(manager)
     }
@@ -217,6 +211,7 @@ impl ConnectionManager {
     pub fn set_members(self: &Arc<Self>, members: BTreeMap<NodeId, Peer>) {
         let me = self.identity.record.id;
         let mut state = self.state();
+
         let addresses = members
             .iter()
             .map(|(node, peer)| (*node, peer.address.clone()))
@@ -224,6 +219,7 @@ impl ConnectionManager {
         if !self.paths.read().has_members(&addresses) {
             self.paths.write().set_members(addresses);
         }
+
         let is_unchanged = |node: &NodeId, dialer: &Dialer| {
             members.get(node).is_some_and(|peer| dialer.targets(peer))
         };
@@ -234,47 +230,16 @@ impl ConnectionManager {
             .map(|(node, _)| *node)
             .collect();
         for node in &removed {
-            if let Some(dialer) = state.dialers.remove(node) {
-                dialer.task.abort();
-            }
-            self.set_refusal(*node, None);
-            for connection in [state.outgoing.remove(node), state.incoming.remove(node)]
-                .into_iter()
-                .flatten()
-            {
-                connection.close(
-                    handshake::REFUSED,
-                    b"no longer a member with this address and key",
-                );
-            }
+            self.disconnect_member(&mut state, *node);
         }
+
         for (&node, peer) in members.iter().filter(|(node, _)| **node != me) {
-            state.dialers.entry(node).or_insert_with(|| {
-                let retry_now = Arc::new(Notify::new());
-                let (address, alias) = (
-                    peer.address.first().advertise.clone(),
-                    self.paths.read().alias(node, &peer.address),
-                );
-                let task = self
-                    .runtime
-                    .spawn(self.clone().maintain_outgoing(
-                        node,
-                        peer.clone(),
-                        alias,
-                        retry_now.clone(),
-                    ))
-                    .abort_handle();
-                Dialer {
-                    address,
-                    alias,
-                    key: peer.key,
-                    retry_now,
-                    task,
-                    stopped: false,
-                    address_change: None,
-                }
-            });
+            state
+                .dialers
+                .entry(node)
+                .or_insert_with(|| self.spawn_dialer(node, peer));
         }
+
         self.connectivity.send_if_modified(|connectivity| {
             connectivity.retain(|node, _| !removed.contains(node));
             let kept = connectivity.len();
@@ -283,7 +248,44 @@ impl ConnectionManager {
             }
             !removed.is_empty() || connectivity.len() != kept
         });
+
         state.admission.set_members(members);
+    }
+
+    fn disconnect_member(&self, state: &mut State, node: NodeId) {
+        if let Some(dialer) = state.dialers.remove(&node) {
+            dialer.task.abort();
+        }
+        self.set_refusal(node, None);
+
+        let connections = [state.outgoing.remove(&node), state.incoming.remove(&node)];
+        for connection in connections.into_iter().flatten() {
+            connection.close(
+                handshake::REFUSED,
+                b"no longer a member with this address and key",
+            );
+        }
+    }
+
+    fn spawn_dialer(self: &Arc<Self>, node: NodeId, peer: &Peer) -> Dialer {
+        let retry_now = Arc::new(Notify::new());
+        let address = peer.address.first().advertise.clone();
+        let alias = self.paths.read().alias(node, &peer.address);
+
+        let maintain = self
+            .clone()
+            .maintain_outgoing(node, peer.clone(), alias, retry_now.clone());
+        let task = self.runtime.spawn(maintain).abort_handle();
+
+        Dialer {
+            address,
+            alias,
+            key: peer.key,
+            retry_now,
+            task,
+            stopped: false,
+            address_change: None,
+        }
     }
 
     /// The log that this node presents in handshakes.
@@ -295,12 +297,14 @@ impl ConnectionManager {
     /// at once.
     pub fn set_log(&self, log: LocalLog) {
         let mut state = self.state();
-        if std::mem::replace(&mut state.admission.log, log) == log {
+        if state.admission.log == log {
             return;
         }
+        state.admission.log = log;
+
         for (node, refusal) in self.refused_by.borrow().iter() {
-            if let (HandshakeRefusal::OtherLog { .. }, Some(dialer)) =
-                (&refusal.reason, state.dialers.get(node))
+            if matches!(refusal.reason, HandshakeRefusal::OtherLog { .. })
+                && let Some(dialer) = state.dialers.get(node)
             {
                 dialer.retry_now.notify_one();
             }
@@ -311,6 +315,7 @@ impl ConnectionManager {
     pub fn follow_names(&self, mut names: watch::Receiver<ResolvedNames>) {
         let paths = self.paths.clone();
         names.mark_changed();
+
         self.runtime.spawn(async move {
             while names.changed().await.is_ok() {
                 let names = names.borrow_and_update().clone();
@@ -330,6 +335,7 @@ impl ConnectionManager {
         if node == record.id {
             return record.name.clone();
         }
+
         self.state()
             .admission
             .name(node)
@@ -367,11 +373,10 @@ impl ConnectionManager {
         for dialer in dialers.values() {
             dialer.task.abort();
         }
+
         self.endpoint.close(SHUTDOWN, STOP_REASON);
-        if timeout(Duration::from_millis(500), self.endpoint.wait_idle())
-            .await
-            .is_err()
-        {
+        let drained = timeout(Duration::from_millis(500), self.endpoint.wait_idle()).await;
+        if drained.is_err() {
             tracing::debug!(
                 endpoint = self.options.label,
                 "timed out while closing connections"
@@ -407,8 +412,9 @@ impl ConnectionManager {
         retry_now: Arc<Notify>,
     ) {
         let timing = self.options.timing;
-        let initial = || (timing.backoff_min, self.attempts.iter());
-        let (mut backoff, mut attempts) = initial();
+        let mut backoff = timing.backoff_min;
+        let mut attempts = self.attempts.iter();
+
         loop {
             let Some((limit, client)) = attempts.next().or(self.attempts.last()) else {
                 return;
@@ -416,47 +422,25 @@ impl ConnectionManager {
             let result = tokio::select! {
                 result = timeout(*limit, self.dial(node, alias, client)) => result,
                 () = retry_now.notified(), if *limit > timing.connect_timeout => {
-                    (backoff, attempts) = initial();
+                    backoff = timing.backoff_min;
+                    attempts = self.attempts.iter();
                     continue;
                 }
             };
-            if !matches!(
-                result,
-                Ok(Err(ConnectError::Handshake(HandshakeError::RefusedByPeer(
-                    _
-                ))))
-            ) {
+
+            let is_refused = matches!(&result, Ok(Err(error)) if error.is_peer_refusal());
+            if !is_refused {
                 self.set_refusal(node, None);
             }
+
             let error = match result {
                 Ok(Ok((connection, hello))) => {
-                    {
-                        let mut state = self.state();
-                        // Another thread may have changed the members during the handshake.
-                        if !state
-                            .dialers
-                            .get(&node)
-                            .is_some_and(|dialer| dialer.targets(&peer))
-                        {
-                            return;
-                        }
-                        state.outgoing.insert(node, connection.clone());
-                    }
-                    connection.set_receive_window(quic::MEMBER_WINDOW);
-                    self.set_connection(node, Direction::Outgoing, Some(connection_info(&hello)));
-                    self.handler
-                        .handle_member(node, Direction::Outgoing, connection.clone())
-                        .await;
-                    let reason = connection.closed().await;
-                    if let Some(dialer) = self.state().dialers.get_mut(&node) {
-                        dialer.stopped = matches!(
-                            &reason,
-                            quinn::ConnectionError::ApplicationClosed(close) if close.reason == STOP_REASON
-                        );
-                    }
-                    self.state().outgoing.remove(&node);
-                    self.set_connection(node, Direction::Outgoing, None);
-                    (backoff, attempts) = initial();
+                    let Some(reason) = self.run_outgoing(node, &peer, connection, &hello).await
+                    else {
+                        return;
+                    };
+                    backoff = timing.backoff_min;
+                    attempts = self.attempts.iter();
                     describe(&reason)
                 }
                 Ok(Err(ConnectError::Connect(quinn::ConnectError::EndpointStopping))) => return,
@@ -471,16 +455,52 @@ impl ConnectionManager {
                 ),
             };
             self.set_last_error(node, error);
+
             // Jitter keeps two nodes from retrying in lockstep.
-            let woken = timeout(
-                backoff.mul_f64(0.5 + fastrand::f64() / 2.0),
-                retry_now.notified(),
-            );
+            let delay = backoff.mul_f64(0.5 + fastrand::f64() / 2.0);
             backoff = (backoff * 2).min(timing.backoff_max);
-            if woken.await.is_ok() {
-                (backoff, attempts) = initial();
+            if timeout(delay, retry_now.notified()).await.is_ok() {
+                backoff = timing.backoff_min;
+                attempts = self.attempts.iter();
             }
         }
+    }
+
+    /// Registers an outgoing connection, serves it until it closes, and returns the close reason.
+    /// Returns `None` at once if `peer` is no longer a member with this address and key.
+    async fn run_outgoing(
+        &self,
+        node: NodeId,
+        peer: &Peer,
+        connection: Connection,
+        hello: &Hello,
+    ) -> Option<quinn::ConnectionError> {
+        {
+            let mut state = self.state();
+            // Another thread may have changed the members during the handshake.
+            if !state.dialers.get(&node)?.targets(peer) {
+                return None;
+            }
+            state.outgoing.insert(node, connection.clone());
+        }
+
+        connection.set_receive_window(quic::MEMBER_WINDOW);
+        self.set_connection(node, Direction::Outgoing, Some(connection_info(hello)));
+        self.handler
+            .handle_member(node, Direction::Outgoing, connection.clone())
+            .await;
+        let reason = connection.closed().await;
+
+        if let Some(dialer) = self.state().dialers.get_mut(&node) {
+            dialer.stopped = matches!(
+                &reason,
+                quinn::ConnectionError::ApplicationClosed(close) if close.reason == STOP_REASON
+            );
+        }
+        self.state().outgoing.remove(&node);
+        self.set_connection(node, Direction::Outgoing, None);
+
+        Some(reason)
     }
 
     async fn dial(
@@ -494,28 +514,30 @@ impl ConnectionManager {
             .endpoint
             .connect_with(client.clone(), address, &node_name(node, cluster))?
             .await?;
+
         let certificate =
             PeerCertificate::of(&connection, cluster).map_err(HandshakeError::Refused)?;
         let result = handshake::initiate(&connection, &self.hello(), |hello| {
             self.admit(certificate, self.network_address(address), hello)
         })
         .await;
+
         match result {
             Ok(hello) => Ok((connection, hello)),
             Err(HandshakeError::RefusedByPeer(reason)) => {
                 if reason == HandshakeRefusal::Unknown {
                     self.refused_as_non_member.notify_waiters();
                 }
+
                 // A removed node still has a valid certificate, and must have no influence on this
                 // one.
                 let is_member = self.state().admission.is_registered(certificate);
-                self.set_refusal(
-                    node,
-                    is_member.then(|| PeerRefusal {
-                        role: certificate.role,
-                        reason: reason.clone(),
-                    }),
-                );
+                let refusal = is_member.then(|| PeerRefusal {
+                    role: certificate.role,
+                    reason: reason.clone(),
+                });
+                self.set_refusal(node, refusal);
+
                 Err(HandshakeError::RefusedByPeer(reason).into())
             }
             // The connection's close reason is more specific than the stream error.
@@ -545,6 +567,7 @@ impl ConnectionManager {
                 incoming.ignore();
                 continue;
             };
+
             // Half of the slots are reserved for members' addresses. A QUIC Retry rules out a
             // spoofed address.
             if handshakes.available_permits() < MAX_HANDSHAKES / 2 {
@@ -553,37 +576,46 @@ impl ConnectionManager {
                     drop(incoming.retry());
                     continue;
                 }
-                if !self
-                    .paths
-                    .read()
-                    .is_member_ip(incoming.remote_address().ip())
-                {
+
+                let source = incoming.remote_address().ip();
+                if !self.paths.read().is_member_ip(source) {
                     incoming.ignore();
                     continue;
                 }
             }
-            let manager = self.clone();
-            tokio::spawn(async move {
-                let (address, endpoint) = (
-                    manager.network_address(incoming.remote_address()),
-                    manager.options.label,
-                );
-                let limit = HANDSHAKE_TIMEOUT.max(manager.options.timing.connect_timeout);
-                let accepted = timeout(limit, manager.accept_connection(incoming)).await;
-                drop(permit);
-                match accepted {
-                    Ok(Ok(Accepted::Member(certificate, connection, hello))) => {
-                        manager.run_incoming(*certificate, connection, &hello).await;
-                    }
-                    Ok(Ok(Accepted::NonMember(connection))) => {
-                        manager.handler.handle_non_member(connection).await
-                    }
-                    Ok(Err(error)) => {
-                        tracing::debug!(%address, %error, endpoint, "incoming handshake failed")
-                    }
-                    Err(_) => tracing::debug!(%address, endpoint, "incoming handshake timed out"),
-                }
-            });
+
+            tokio::spawn(self.clone().serve_incoming(incoming, permit));
+        }
+    }
+
+    /// Runs the handshakes, releases `permit`, and then serves the connection.
+    async fn serve_incoming(
+        self: Arc<Self>,
+        incoming: quinn::Incoming,
+        permit: OwnedSemaphorePermit,
+    ) {
+        let address = self.network_address(incoming.remote_address());
+        let endpoint = self.options.label;
+
+        let limit = HANDSHAKE_TIMEOUT.max(self.options.timing.connect_timeout);
+        let accepted = timeout(limit, self.accept_connection(incoming)).await;
+        drop(permit);
+
+        match accepted {
+            Ok(Ok(Accepted::Member {
+                certificate,
+                connection,
+                hello,
+            })) => {
+                self.run_incoming(*certificate, connection, &hello).await;
+            }
+            Ok(Ok(Accepted::NonMember(connection))) => {
+                self.handler.handle_non_member(connection).await;
+            }
+            Ok(Err(error)) => {
+                tracing::debug!(%address, %error, endpoint, "incoming handshake failed");
+            }
+            Err(_) => tracing::debug!(%address, endpoint, "incoming handshake timed out"),
         }
     }
 
@@ -596,16 +628,19 @@ impl ConnectionManager {
         if protocol.as_deref() != self.options.alpn.first().copied() {
             return Ok(Accepted::NonMember(connection));
         }
+
         let certificate = PeerCertificate::of(&connection, self.identity.record.cluster)
             .inspect_err(|reason| {
-                connection.close(handshake::REFUSED, reason.to_string().as_bytes())
+                connection.close(handshake::REFUSED, reason.to_string().as_bytes());
             })
             .map_err(HandshakeError::Refused)?;
+
         let source = connection.remote_address();
         let result = handshake::accept(&connection, &self.hello(), |hello| {
             self.check_incoming(certificate, hello, source)
         })
         .await;
+
         // The failure of a clone does not concern the connected original.
         let connected = self
             .connectivity
@@ -615,12 +650,15 @@ impl ConnectionManager {
         if let Err(error) = &result
             && !connected
         {
-            self.set_last_error(
-                certificate.node,
-                format!("{}: {error}", self.network_address(source)),
-            );
+            let address = self.network_address(source);
+            self.set_last_error(certificate.node, format!("{address}: {error}"));
         }
-        Ok(Accepted::Member(Box::new(certificate), connection, result?))
+
+        Ok(Accepted::Member {
+            certificate: Box::new(certificate),
+            connection,
+            hello: result?,
+        })
     }
 
     /// Registers a member's incoming connection and serves it until it closes.
@@ -642,12 +680,14 @@ impl ConnectionManager {
                 connection.close(handshake::REFUSED, b"no longer a member");
                 return;
             };
+
             if !state.outgoing.contains_key(&node) {
                 dialer.retry_now.notify_one();
             }
             if let Some(old) = state.incoming.insert(node, connection.clone()) {
                 old.close(SUPERSEDED, b"superseded by a newer connection");
             }
+
             // If the member has restarted, the outgoing connection still leads to its previous
             // process.
             let outgoing = self
@@ -661,18 +701,20 @@ impl ConnectionManager {
                 old.close(SUPERSEDED, b"superseded by a restart");
             }
         }
+
         connection.set_receive_window(quic::MEMBER_WINDOW);
         self.set_connection(node, Direction::Incoming, Some(connection_info(hello)));
         self.handler
             .handle_member(node, Direction::Incoming, connection.clone())
             .await;
         connection.closed().await;
+
         let mut state = self.state();
-        if state
+        let is_current = state
             .incoming
             .get(&node)
-            .is_some_and(|current| current.stable_id() == connection.stable_id())
-        {
+            .is_some_and(|current| current.stable_id() == connection.stable_id());
+        if is_current {
             state.incoming.remove(&node);
             drop(state);
             self.set_connection(node, Direction::Incoming, None);
@@ -681,12 +723,10 @@ impl ConnectionManager {
 
     /// The address of the most recently refused clone of each member.
     pub fn recent_clones(&self) -> BTreeMap<NodeId, SocketAddr> {
-        let state = self.state();
-        let recent = state
+        self.state()
             .clones
             .iter()
-            .filter(|(_, (_, refused_at))| refused_at.elapsed() < CLONE_REPORT_DURATION);
-        recent
+            .filter(|(_, (_, refused_at))| refused_at.elapsed() < CLONE_REPORT_DURATION)
             .map(|(node, (address, _))| (*node, *address))
             .collect()
     }
@@ -704,20 +744,19 @@ impl ConnectionManager {
     pub async fn identify(&self, address: SocketAddr) -> Option<NodeId> {
         let (limit, client) = self.attempts.last()?;
         let alias = self.paths.read().to_alias(address);
-        let members = Vec::from_iter(self.state().dialers.keys().copied());
+        let members: Vec<_> = self.state().dialers.keys().copied().collect();
+
         let attempts = members.into_iter().map(|node| async move {
             let name = node_name(node, self.identity.record.cluster);
             let connecting = self
                 .endpoint
                 .connect_with(client.clone(), alias, &name)
                 .ok()?;
-            timeout(*limit, connecting)
-                .await
-                .ok()?
-                .ok()?
-                .close(SHUTDOWN, b"identified");
+            let connection = timeout(*limit, connecting).await.ok()?.ok()?;
+            connection.close(SHUTDOWN, b"identified");
             Some(node)
         });
+
         join_all(attempts).await.into_iter().flatten().next()
     }
 
@@ -730,6 +769,7 @@ impl ConnectionManager {
     ) -> Result<(), HandshakeRefusal> {
         let origin = self.find_origin(certificate, &hello, source).await;
         let source = self.network_address(source);
+
         let result = match origin {
             Origin::Registered => self.state().admission.admit(certificate, &hello),
             // The original may only be unreachable from here. Recording this incarnation would lock
@@ -746,6 +786,7 @@ impl ConnectionManager {
                 })
             }
         };
+
         self.record_result(certificate, source, result)
     }
 
@@ -774,8 +815,9 @@ impl ConnectionManager {
         {
             return Origin::Clone { original };
         }
+
         let started = Instant::now();
-        let mut baseline = None;
+        let mut previous_acks = None;
         loop {
             {
                 let state = &mut *self.state();
@@ -790,37 +832,37 @@ impl ConnectionManager {
                 if source == dialer.alias || state.admission.is_known_process(hello) {
                     return Origin::Registered;
                 }
+
                 match state.outgoing.get(&certificate.node) {
                     // Packets of a process that was just killed may still be in flight.
                     Some(connection) if started.elapsed() < connection.rtt() => {}
                     // A running process acknowledges the next keep-alive.
                     Some(connection) => {
                         let acks = connection.stats().frame_rx.acks;
-                        if baseline.replace(acks).is_some_and(|before| before < acks) {
-                            return Origin::Clone {
-                                original: self.network_address(dialer.alias),
-                            };
+                        if previous_acks.is_some_and(|before| before < acks) {
+                            let original = self.network_address(dialer.alias);
+                            return Origin::Clone { original };
                         }
+                        previous_acks = Some(acks);
                     }
                     // A restart in place has no time to wait: its lease is running.
                     None if dialer.stopped => return Origin::Moved,
                     // The timeout spans handshakes, because a delay in each would make them all
                     // fail on a slow link.
-                    None => match dialer
-                        .address_change
-                        .filter(|(incarnation, _)| *incarnation == hello.incarnation)
-                    {
-                        Some((_, since)) if since.elapsed() >= CLONE_CHECK_TIMEOUT => {
-                            return Origin::Moved;
+                    None => match dialer.address_change {
+                        Some((incarnation, since)) if incarnation == hello.incarnation => {
+                            if since.elapsed() >= CLONE_CHECK_TIMEOUT {
+                                return Origin::Moved;
+                            }
                         }
-                        Some(_) => {}
-                        None => {
+                        Some(_) | None => {
                             dialer.address_change = Some((hello.incarnation, Instant::now()));
                             dialer.retry_now.notify_one();
                         }
                     },
                 }
             }
+
             sleep(CLONE_CHECK_INTERVAL).await;
         }
     }
@@ -851,30 +893,37 @@ impl ConnectionManager {
                     key: keys.current,
                     reason: reason.clone(),
                 };
-                refused
-                    .insert(node, peer)
-                    .is_none_or(|last| last.reason != *reason)
+                let previous = refused.insert(node, peer);
+                previous.is_none_or(|last| last.reason != *reason)
             }
         });
+        if !changed {
+            return result;
+        }
 
         // Only a response to its own dial shows this node how the peer's log lists it. A former
         // sole voter, in turn, reacts only to a dial.
-        if changed
-            && matches!(
-                result,
-                Err(HandshakeRefusal::OtherLog { .. } | HandshakeRefusal::FormerSoleVoter { .. })
-            )
-            && let Some(dialer) = self.state().dialers.get(&node)
+        if matches!(
+            result,
+            Err(HandshakeRefusal::OtherLog { .. } | HandshakeRefusal::FormerSoleVoter { .. })
+        ) && let Some(dialer) = self.state().dialers.get(&node)
         {
             dialer.retry_now.notify_one();
         }
+
         // An unknown node is usually a new member, and the local member list is out of date.
-        if changed
-            && let Err(reason) = &result
+        if let Err(reason) = &result
             && *reason != HandshakeRefusal::Unknown
         {
-            tracing::warn!(node = %self.node_name(node), %address, %reason, endpoint = self.options.label, "peer connection refused");
+            tracing::warn!(
+                node = %self.node_name(node),
+                %address,
+                %reason,
+                endpoint = self.options.label,
+                "peer connection refused"
+            );
         }
+
         result
     }
 
@@ -883,6 +932,7 @@ impl ConnectionManager {
             let Some(entry) = connectivity.get_mut(&node) else {
                 return false;
             };
+
             match direction {
                 Direction::Outgoing => entry.outgoing = info,
                 Direction::Incoming => entry.incoming = info,
@@ -895,19 +945,27 @@ impl ConnectionManager {
     }
 
     fn set_last_error(&self, node: NodeId, error: String) {
-        self.connectivity.send_if_modified(|connectivity| match connectivity.get_mut(&node) {
-            Some(entry) if entry.last_error.as_ref() != Some(&error) => {
-                tracing::debug!(%node, %error, endpoint = self.options.label, "peer connection failed");
-                entry.last_error = Some(error);
-                true
+        self.connectivity.send_if_modified(|connectivity| {
+            let Some(entry) = connectivity.get_mut(&node) else {
+                return false;
+            };
+            if entry.last_error.as_ref() == Some(&error) {
+                return false;
             }
-            Some(_) | None => false,
+
+            tracing::debug!(%node, %error, endpoint = self.options.label, "peer connection failed");
+            entry.last_error = Some(error);
+            true
         });
     }
 }
 
 enum Accepted {
-    Member(Box<PeerCertificate>, Connection, Hello),
+    Member {
+        certificate: Box<PeerCertificate>,
+        connection: Connection,
+        hello: Hello,
+    },
     NonMember(Connection),
 }
 
@@ -919,6 +977,24 @@ enum Origin {
     Moved,
     /// At a new address, while another process responds at `original`.
     Clone { original: SocketAddr },
+}
+
+/// Returns the timeout and client configuration of successive connection attempts.
+fn configure_attempts(
+    identity: &Arc<Identity>,
+    options: &EndpointOptions,
+) -> Result<Vec<(Duration, quinn::ClientConfig)>, BindError> {
+    let alpn = options.alpn.first().copied().unwrap_or_default();
+    let mut attempts = Vec::new();
+    let mut timing = options.timing;
+    while timing.connect_timeout <= options.timing.connect_timeout * MAX_TIMEOUT_FACTOR {
+        let transport = Arc::new((options.transport)(&timing)?);
+        let client = tls::client(identity, alpn, transport)?;
+        attempts.push((timing.connect_timeout, client));
+        timing.connect_timeout *= 2;
+    }
+
+    Ok(attempts)
 }
 
 fn connection_info(hello: &Hello) -> ConnectionInfo {

@@ -91,47 +91,56 @@ impl PathTable {
             .members
             .get(&self.local)
             .map_or(usize::MAX, |address| address.links().len());
+
         let mut paths = Vec::<Path>::new();
         for link in 0..self.listen.len().min(registered) {
             for (&node, address) in self.members.iter().filter(|(node, _)| **node != self.local) {
                 let Some(link_address) = address.links().get(link) else {
                     continue;
                 };
+
                 let alias = self.alias(node, address);
                 let mut remote = self
                     .names
                     .address_of(link_address)
                     .map(self.endpoint_address);
-                // A source address has only one alias, and a member cannot take over the alias of
-                // another.
-                let is_other_alias = |(other, address): (&NodeId, &MeshAddress)| {
-                    Some(self.alias(*other, address)).filter(|other| *other != alias) == remote
-                };
-                if self.members.iter().any(is_other_alias)
-                    || paths
-                        .iter()
-                        .any(|path| path.remote == remote && path.alias != alias)
-                {
+                if remote.is_some_and(|remote| self.is_claimed(remote, alias, &paths)) {
                     remote = None;
                 }
-                let previous = self
+
+                let up_until = self
                     .paths
                     .iter()
-                    .find(|old| (old.node, old.link, old.remote) == (node, link, remote));
-                let up_until = previous
-                    .map_or(0, |old| old.up_until.load(Ordering::Relaxed))
-                    .into();
+                    .find(|old| old.node == node && old.link == link && old.remote == remote)
+                    .map_or(0, |old| old.up_until.load(Ordering::Relaxed));
                 paths.push(Path {
                     node,
                     link,
                     alias,
                     advertised: link_address.advertise.clone(),
                     remote,
-                    up_until,
+                    up_until: AtomicU64::new(up_until),
                 });
             }
         }
+
         self.paths = paths;
+    }
+
+    /// Whether `remote` belongs to a member with an alias other than `alias`.
+    ///
+    /// A source address has only one alias, and a member cannot take over the alias of another.
+    fn is_claimed(&self, remote: SocketAddr, alias: SocketAddr, paths: &[Path]) -> bool {
+        let is_other_alias = remote != alias
+            && self
+                .members
+                .iter()
+                .any(|(node, address)| self.alias(*node, address) == remote);
+
+        is_other_alias
+            || paths
+                .iter()
+                .any(|path| path.remote == Some(remote) && path.alias != alias)
     }
 
     /// The address under which QUIC knows a member.
@@ -139,6 +148,7 @@ impl PathTable {
         if let Some(first) = address.first().advertise.socket_address() {
             return (self.endpoint_address)(first);
         }
+
         // quinn dials only the family of the first socket. The prefixes are 0.0.0.0/8 and 100::/64
         // (RFC 6890).
         let [.., a, b, c] = node.0.to_be_bytes();
@@ -163,6 +173,7 @@ impl PathTable {
             .filter(move |path| path.alias == destination)
             .peekable();
         paths.peek()?;
+
         Some(paths.filter_map(|path| Some((path.link, path.remote?))))
     }
 
@@ -186,10 +197,10 @@ impl PathTable {
 
     /// Returns the first known network address for an alias, and any other address unchanged.
     pub fn to_network(&self, address: SocketAddr) -> Option<SocketAddr> {
-        self.destinations(address)
-            .map_or(Some(address), |mut copies| {
-                copies.next().map(|(_, remote)| remote)
-            })
+        match self.destinations(address) {
+            Some(mut copies) => copies.next().map(|(_, remote)| remote),
+            None => Some(address),
+        }
     }
 
     /// Whether `ip` belongs to an alias or to a link of a member.
@@ -241,7 +252,10 @@ mod tests {
             listen: ip("192.168.0.2:1"),
             advertise: text.parse().unwrap(),
         };
-        Vec::from_iter(advertised.iter().map(link))
+        advertised
+            .iter()
+            .map(link)
+            .collect::<Vec<_>>()
             .try_into()
             .unwrap()
     }
@@ -293,7 +307,10 @@ mod tests {
     fn link_is_up_until_the_timeout_after_its_last_datagram() {
         let mut table = table(&[LOCAL, PEER]);
         let states = |table: &PathTable, now| {
-            Vec::from_iter(table.links(now)[&NodeId(2)].iter().map(|link| link.up))
+            table.links(now)[&NodeId(2)]
+                .iter()
+                .map(|link| link.up)
+                .collect::<Vec<_>>()
         };
         assert_eq!(table.receive(ip(PEER[1]), Duration::ZERO), ip(PEER[0]));
         assert_eq!(

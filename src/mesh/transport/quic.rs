@@ -64,9 +64,8 @@ const CONNECTION_ID_LEN: usize = 8;
 impl ConnectionIdGenerator for OpaqueIdGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         self.next = self.next.wrapping_add(1);
-        ConnectionId::new(
-            &ring::hmac::sign(&self.id_key, &self.next.to_be_bytes()).as_ref()[..CONNECTION_ID_LEN],
-        )
+        let tag = ring::hmac::sign(&self.id_key, &self.next.to_be_bytes());
+        ConnectionId::new(&tag.as_ref()[..CONNECTION_ID_LEN])
     }
 
     fn cid_len(&self) -> usize {
@@ -82,11 +81,9 @@ impl ConnectionIdGenerator for OpaqueIdGenerator {
 /// the address.
 pub(crate) fn bind_socket(listen: SocketAddr, freebind: bool) -> io::Result<std::net::UdpSocket> {
     const BUFFER_SIZE: usize = 1 << 20;
-    let socket = socket2::Socket::new(
-        socket2::Domain::for_address(listen),
-        socket2::Type::DGRAM,
-        None,
-    )?;
+
+    let domain = socket2::Domain::for_address(listen);
+    let socket = socket2::Socket::new(domain, socket2::Type::DGRAM, None)?;
     socket.set_recv_buffer_size(BUFFER_SIZE)?;
     socket.set_send_buffer_size(BUFFER_SIZE)?;
     socket.set_nonblocking(true)?;
@@ -95,6 +92,7 @@ pub(crate) fn bind_socket(listen: SocketAddr, freebind: bool) -> io::Result<std:
         SocketAddr::V6(_) if freebind => socket.set_freebind_v6(true)?,
         SocketAddr::V4(_) | SocketAddr::V6(_) => {}
     }
+
     socket.bind(&listen.into())?;
     Ok(socket.into())
 }
@@ -106,10 +104,8 @@ pub(crate) fn describe(error: &ConnectionError) -> String {
         ConnectionError::Reset => "the peer restarted".into(),
         ConnectionError::LocallyClosed => "closed by this node".into(),
         ConnectionError::ApplicationClosed(close) => {
-            format!(
-                "closed by the peer: {}",
-                String::from_utf8_lossy(&close.reason)
-            )
+            let reason = String::from_utf8_lossy(&close.reason);
+            format!("closed by the peer: {reason}")
         }
         ConnectionError::ConnectionClosed(close) => close.to_string(),
         ConnectionError::TransportError(_)

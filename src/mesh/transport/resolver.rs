@@ -41,16 +41,17 @@ impl Resolver {
         runtime: &Handle,
     ) {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        let named = Vec::from_iter(
-            links
-                .into_iter()
-                .filter(|link| link.advertise.socket_address().is_none()),
-        );
+        let named: Vec<_> = links
+            .into_iter()
+            .filter(|link| link.advertise.socket_address().is_none())
+            .collect();
+
         for (link, task) in tasks.extract_if(.., |link, _| !named.contains(&link)) {
             task.abort();
             self.names
                 .send_if_modified(|names| names.0.remove(&link).is_some());
         }
+
         for link in named {
             let start = || {
                 runtime
@@ -69,17 +70,20 @@ async fn refresh(link: LinkAddress, names: watch::Sender<ResolvedNames>) {
         let result = resolve(&link).await;
         match &result {
             Ok(address) => {
-                if names.send_if_modified(|names| {
-                    names.0.insert(link.clone(), *address) != Some(*address)
-                }) {
+                let changed = names.send_if_modified(|names| {
+                    let previous = names.0.insert(link.clone(), *address);
+                    previous != Some(*address)
+                });
+                if changed {
                     tracing::info!(name = %link.advertise, %address, "resolved a member's name");
                 }
             }
             Err(_) if is_failing => {}
             Err(error) => {
-                tracing::warn!(name = %link.advertise, %error, "cannot resolve a member's name")
+                tracing::warn!(name = %link.advertise, %error, "cannot resolve a member's name");
             }
         }
+
         is_failing = result.is_err();
         tokio::time::sleep(LOOKUP_INTERVAL).await;
     }
@@ -95,6 +99,7 @@ pub(crate) async fn resolve(link: &LinkAddress) -> io::Result<SocketAddr> {
         DialAddress::Ip(address) => return Ok(*address),
         DialAddress::Name(host, port) => (host.clone(), *port),
     };
+
     // A runtime waits for its blocking tasks when it shuts down, and getaddrinfo cannot be
     // cancelled.
     let (sender, result) = oneshot::channel();
@@ -102,6 +107,7 @@ pub(crate) async fn resolve(link: &LinkAddress) -> io::Result<SocketAddr> {
         .name("resolve".into())
         .spawn(move || drop(sender.send(name.to_socket_addrs())))?;
     let addresses = result.await.map_err(io::Error::other)??;
+
     let family = if link.listen.is_ipv4() {
         "IPv4"
     } else {

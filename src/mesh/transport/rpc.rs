@@ -51,7 +51,10 @@ pub trait MeshHandler: Send + Sync + 'static {
 #[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum CallError {
     /// There is no connection, so the request was not sent.
-    #[error("{node} is not connected{}", last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default())]
+    #[error(
+        "{node} is not connected{}",
+        last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default()
+    )]
     NotConnected {
         node: String,
         last_error: Option<String>,
@@ -119,22 +122,19 @@ impl Mesh {
             transport: quic::transport_config,
             address: |listen| listen,
         };
-        let (non_member_slots, join_slots) = (
-            Arc::new(Semaphore::new(MAX_NON_MEMBERS)),
-            Arc::new(Semaphore::new(MAX_JOINS)),
-        );
         let handler = Arc::new(StreamHandler {
             handler,
-            non_member_slots,
-            join_slots,
+            non_member_slots: Arc::new(Semaphore::new(MAX_NON_MEMBERS)),
+            join_slots: Arc::new(Semaphore::new(MAX_JOINS)),
         });
         let manager = ConnectionManager::bind(address, identity, incarnation, options, handler)?;
+
         let resolver = Arc::new(Resolver::default());
         manager.follow_names(resolver.names.subscribe());
-        let message_slots = Arc::new(Semaphore::new(MAX_MESSAGES_IN_FLIGHT));
+
         Ok(Self {
             manager,
-            message_slots,
+            message_slots: Arc::new(Semaphore::new(MAX_MESSAGES_IN_FLIGHT)),
             resolver,
             lease_paths: Arc::default(),
         })
@@ -151,16 +151,19 @@ impl Mesh {
     /// both ports.
     pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
         let mut links = self.manager.paths.links();
-        for (node, lease_links) in self
-            .lease_paths
-            .get()
-            .map(|paths| paths.links())
-            .unwrap_or_default()
-        {
-            for (link, lease_link) in links.get_mut(&node).into_iter().flatten().zip(lease_links) {
+        let Some(lease_paths) = self.lease_paths.get() else {
+            return links;
+        };
+
+        for (node, lease_links) in lease_paths.links() {
+            let Some(mesh_links) = links.get_mut(&node) else {
+                continue;
+            };
+            for (link, lease_link) in mesh_links.iter_mut().zip(lease_links) {
                 link.up &= lease_link.up;
             }
         }
+
         links
     }
 
@@ -219,6 +222,7 @@ impl Mesh {
                 limit: kind.limit(),
             });
         }
+
         let Some(connection) = self.manager.outgoing(to) else {
             let last_error = self
                 .manager
@@ -231,6 +235,7 @@ impl Mesh {
                 last_error,
             });
         };
+
         match timeout(limit, call_on(&connection, kind, &body)).await {
             Ok(Ok((STATUS_OK, response))) => Ok(response),
             Ok(Ok((_, reason))) => Err(CallError::Remote(
@@ -255,16 +260,22 @@ impl Mesh {
     /// Sends a one-way message. Drops it if it is too long, the member is not connected, or too
     /// many are in flight.
     pub fn send_message(&self, to: NodeId, kind: MessageKind, body: Vec<u8>) {
-        let (Some(connection), Ok(permit)) = (
-            self.manager.outgoing(to),
-            self.message_slots.clone().try_acquire_owned(),
-        ) else {
+        let Some(connection) = self.manager.outgoing(to) else {
+            return;
+        };
+        let Ok(permit) = self.message_slots.clone().try_acquire_owned() else {
             return;
         };
         if body.len() > kind.limit() {
-            tracing::warn!(%kind, len = body.len(), limit = kind.limit(), "mesh message dropped: too long");
+            tracing::warn!(
+                %kind,
+                len = body.len(),
+                limit = kind.limit(),
+                "mesh message dropped: too long"
+            );
             return;
         }
+
         self.manager.runtime.spawn(async move {
             let sent = timeout(MESSAGE_TIMEOUT, send_on(&connection, kind, &body)).await;
             drop(permit);
@@ -313,14 +324,17 @@ impl Mesh {
             }
         });
         let probe = async {
-            join_all(Vec::from_iter(probes)).await;
+            join_all(probes.collect::<Vec<_>>()).await;
             std::future::pending::<()>().await;
         };
+
         // After an address change, the members probe too. Each needs the whole time to report a
         // clone.
         let may_end_early = vacated.is_empty();
+        let all_accepted =
+            connectivity.wait_for(|peers| peers.values().all(|peer| peer.outgoing.is_some()));
         tokio::select! {
-            _ = connectivity.wait_for(|peers| peers.values().all(|peer| peer.outgoing.is_some())), if may_end_early => {}
+            _ = all_accepted, if may_end_early => {}
             _ = timeout(limit, probe) => {}
         }
     }
@@ -353,13 +367,13 @@ impl Mesh {
     ) -> Result<(), ConnectError> {
         let transport = quic::transport_config(&ConnectionTiming::MESH)?;
         let client = tls::pinned_client(vec![key], tls::ALPN_PROBE, Arc::new(transport))?;
+
         // A node that repeats its join is already a member.
         let address = self.manager.paths.read().to_alias(address);
         self.manager.paths.route_probe(address, link);
-        let connecting =
-            self.manager
-                .endpoint
-                .connect_with(client, address, "joiner.hamesh.internal")?;
+
+        let endpoint = &self.manager.endpoint;
+        let connecting = endpoint.connect_with(client, address, "joiner.hamesh.internal")?;
         let connection = timeout(PROBE_TIMEOUT, connecting).await??;
         connection.close(0u32.into(), b"done");
         Ok(())
@@ -416,17 +430,19 @@ pub(crate) async fn call_on(
     };
     let send = &mut request.send;
     send.set_priority(kind.priority()).ok();
+
     // A peer that rejects the request stops the stream, and explains the reason in its response.
     let sent = frame::write_last(send, kind.byte(), body).await;
-    let response = frame::read_last(&mut recv, |status| match status {
+    let (status, response) = frame::read_last(&mut recv, |status| match status {
         STATUS_OK | STATUS_ERROR => Ok(kind.limit()),
         other => Err(FrameError::Kind(other)),
     })
     .await?;
-    if response.0 == STATUS_OK {
+    if status == STATUS_OK {
         sent?;
     }
-    Ok(response)
+
+    Ok((status, response))
 }
 
 pub(crate) async fn send_on(
@@ -466,27 +482,34 @@ impl ConnectionHandler for StreamHandler {
     }
 
     fn handle_non_member(&self, connection: Connection) -> BoxFuture<'static, ()> {
-        let (handler, non_member_slots, join_slots) = (
-            self.handler.clone(),
-            self.non_member_slots.clone(),
-            self.join_slots.clone(),
-        );
+        let handler = self.handler.clone();
+        let non_member_slots = self.non_member_slots.clone();
+        let join_slots = self.join_slots.clone();
+
         Box::pin(async move {
             let Ok(_slot) = non_member_slots.try_acquire() else {
-                return connection
-                    .close(REJECTED, b"too many unauthenticated connections, try again");
+                connection.close(REJECTED, b"too many unauthenticated connections, try again");
+                return;
             };
-            let (mut send, body) =
-                match timeout(JOIN_REQUEST_TIMEOUT, read_join_request(&connection)).await {
-                    Ok(Ok(request)) => request,
-                    Ok(Err(error)) => {
-                        return connection.close(REJECTED, error.to_string().as_bytes());
-                    }
-                    Err(_) => return connection.close(REJECTED, b"no join request in time"),
-                };
+
+            let request = timeout(JOIN_REQUEST_TIMEOUT, read_join_request(&connection)).await;
+            let (mut send, body) = match request {
+                Ok(Ok(request)) => request,
+                Ok(Err(error)) => {
+                    connection.close(REJECTED, error.to_string().as_bytes());
+                    return;
+                }
+                Err(_) => {
+                    connection.close(REJECTED, b"no join request in time");
+                    return;
+                }
+            };
+
             let Ok(join) = join_slots.try_acquire() else {
-                return connection.close(REJECTED, b"too many joins at once, try again");
+                connection.close(REJECTED, b"too many joins at once, try again");
+                return;
             };
+
             let responding = async {
                 let response = handler.handle_join(connection.remote_address(), body).await;
                 // Free the slot before waiting for the client to read the response.
@@ -515,24 +538,24 @@ pub(crate) async fn serve_member(
                 tokio::spawn(serve_call(member, handler, send, recv));
             }
             stream = connection.accept_uni() => {
-                let Ok(mut recv) = stream else { return };
-                tokio::spawn(async move {
-                    match timeout(MESSAGE_TIMEOUT, read_message(&mut recv)).await {
-                        Ok(Ok((kind, body))) => handler.handle_message(member, kind, body),
-                        Ok(Err(error)) => tracing::debug!(%member, %error, "cannot receive mesh message"),
-                        Err(_) => tracing::debug!(%member, "timed out receiving mesh message"),
-                    }
-                });
+                let Ok(recv) = stream else { return };
+                tokio::spawn(serve_message(member, handler, recv));
             }
         }
     }
 }
 
+async fn serve_message(member: NodeId, handler: Arc<dyn MeshHandler>, mut recv: RecvStream) {
+    match timeout(MESSAGE_TIMEOUT, read_message(&mut recv)).await {
+        Ok(Ok((kind, body))) => handler.handle_message(member, kind, body),
+        Ok(Err(error)) => tracing::debug!(%member, %error, "cannot receive mesh message"),
+        Err(_) => tracing::debug!(%member, "timed out receiving mesh message"),
+    }
+}
+
 async fn read_message(recv: &mut RecvStream) -> Result<(MessageKind, Vec<u8>), FrameError> {
-    let (kind, body) = frame::read_last(recv, |kind| {
-        MessageKind::from_byte(kind).map(MessageKind::limit)
-    })
-    .await?;
+    let limit = |kind| MessageKind::from_byte(kind).map(MessageKind::limit);
+    let (kind, body) = frame::read_last(recv, limit).await?;
     Ok((MessageKind::from_byte(kind)?, body))
 }
 
@@ -556,6 +579,7 @@ async fn serve_call(
         }
         Err(error) => (STATUS_ERROR, error.to_string().into_bytes()),
     };
+
     if let Err(error) = frame::write_last(&mut send, status, &response).await {
         tracing::debug!(%member, %error, "cannot send response");
     }
@@ -577,6 +601,7 @@ async fn write_join_response(send: &mut SendStream, response: &[u8]) -> Result<(
             limit: JOIN_RESPONSE_LIMIT,
         });
     }
+
     frame::write_last(send, JOIN_KIND, response).await?;
     // Wait for delivery, because closing the connection discards unsent data.
     send.stopped().await.ok();

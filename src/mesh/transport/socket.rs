@@ -37,7 +37,8 @@ const SOCKET_PRIORITY: u32 = 6;
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum BindError {
     #[error(
-        "cannot listen on {address}/udp: {source}: check `listen`, and that no other hamesh runs here"
+        "cannot listen on {address}/udp: {source}: \
+         check `listen`, and that no other hamesh runs here"
     )]
     Socket {
         address: SocketAddr,
@@ -55,7 +56,8 @@ pub enum BindError {
 /// addresses.
 pub fn bind_links(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, (SocketAddr, io::Error)> {
     let mut missing = 0;
-    let bind = |&address: &SocketAddr| {
+    let mut sockets = Vec::new();
+    for &address in addresses {
         let result = match bind_socket(address, false) {
             Err(error)
                 if error.kind() == ErrorKind::AddrNotAvailable && missing + 1 < addresses.len() =>
@@ -65,9 +67,10 @@ pub fn bind_links(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, (SocketAdd
             }
             result => result,
         };
-        result.map_err(|error| (address, error))
-    };
-    addresses.iter().map(bind).collect()
+        sockets.push(result.map_err(|error| (address, error))?);
+    }
+
+    Ok(sockets)
 }
 
 /// The [`PathTable`] of an endpoint, with its clock. Only a change of an address takes the write
@@ -171,6 +174,7 @@ impl RedundantSocket {
             LinkSocket::new(address.ip(), socket)
                 .map_err(|source| BindError::Socket { address, source })
         });
+
         Ok(Self {
             links: links.collect::<Result<_, BindError>>()?,
             paths,
@@ -205,10 +209,12 @@ impl AsyncUdpSocket for RedundantSocket {
         let link = request_link
             .or_else(|| self.paths.probe_link(transmit.destination))
             .unwrap_or(0);
+
         // A joining node may have more links than this one.
         if let Some(link) = self.links.get(link) {
             link.send(transmit.destination, transmit.contents);
         }
+
         Ok(())
     }
 
@@ -224,12 +230,16 @@ impl AsyncUdpSocket for RedundantSocket {
                 continue;
             };
             self.next_receiver.store(link + 1, Ordering::Relaxed);
-            let (paths, now) = (self.paths.read(), self.paths.created.elapsed());
+
+            let paths = self.paths.read();
+            let now = self.paths.created.elapsed();
             for datagram in meta.iter_mut().take(count) {
                 datagram.addr = paths.receive(datagram.addr, now);
             }
+
             return Poll::Ready(Ok(count));
         }
+
         Poll::Pending
     }
 
